@@ -1,10 +1,12 @@
 //! The set of active alarms, which tell operators about problems that need their attention.
 //!
-//! An alarm is identified by its code and its scope, such as a host or a workload. The engine may raise or clear the same alarm in every
-//! turn. Only the changes are written to the journal: one record when the alarm begins, and one when it ends.
+//! An alarm is identified by its code and its scope, such as a host or a workload. The engine may raise or
+//! clear the same alarm in every turn. Only the changes are written to the journal: one record when the alarm
+//! begins, and one when it ends.
 //!
-//! When a whole site is lost, each of its hosts and fence devices would cause alarms of its own. These alarms are *covered* by the alarm
-//! about the site: they stay active, but are neither recorded nor shown until the site is back.
+//! When a whole site is lost, each of its hosts and fence devices would cause alarms of its own. These alarms
+//! are *covered* by the alarm about the site: they stay active, but are neither recorded nor shown until the
+//! site is back.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -22,8 +24,8 @@ use palisade_config::{Cluster, ProbeId};
 /// The maximum number of active alarms. Further alarms are dropped, unless they are in [`NEVER_DROPPED`].
 const MAX_ALARMS: usize = 256;
 
-/// The alarms on which decisions of the engine depend, so that dropping one could let a workload run twice (SAFE-1). Their number is
-/// bounded by the number of workloads and hosts.
+/// The alarms on which decisions of the engine depend, so that dropping one could let a workload run twice
+/// (SAFE-1). Their number is bounded by the number of workloads and hosts.
 const NEVER_DROPPED: [AlarmCode; 3] =
     [AlarmCode::WorkloadStateUnknown, AlarmCode::HostStaysOff, AlarmCode::HostNotArmed];
 
@@ -181,7 +183,8 @@ impl AlarmSet {
         }
     }
 
-    /// Covers the alarms that were raised before the loss of their site was noticed. The journal shows them as ended.
+    /// Covers the alarms that were raised before the loss of their site was noticed. The journal shows them
+    /// as ended.
     fn cover_earlier_alarms(&mut self, actions: &mut VecDeque<EngineAction>) {
         let earlier_alarms: Vec<(AlarmKey, String)> = self
             .visible()
@@ -198,14 +201,15 @@ impl AlarmSet {
     fn uncover_alarms(&mut self, actions: &mut VecDeque<EngineAction>) {
         for key in std::mem::take(&mut self.covered) {
             let Some(message) = self.raised.remove(&key) else { continue };
-            // The test of a fence device was bound to fail while the site was lost, so only a new failure counts.
+            // Tests of fence devices always fail while their site is lost, so that alarm is dropped. The next
+            // test raises it again if the device is really broken.
             if key.code != AlarmCode::FencePathFailed {
                 self.raise(actions, key, message);
             }
         }
     }
 
-    /// Whether the alarm only repeats that a site is lost (PROTOCOL, "Sites", rule 8).
+    /// Whether the alarm only repeats that a site is lost (`witness/proto/PROTOCOL.md`, "Sites", rule 8).
     fn should_cover(&self, key: AlarmKey) -> bool {
         let host = match key.scope {
             AlarmScope::Host(host) => Some(host),
@@ -229,7 +233,8 @@ impl AlarmSet {
         site_index.is_some_and(|index| self.is_active((AlarmScope::Site(index), AlarmCode::SiteLost)))
     }
 
-    /// Returns the configured names of the things that an alarm is about. A problem that exists only on this host also names this host.
+    /// Returns the configured names of the things that an alarm is about. A problem that exists only on this
+    /// host also names this host.
     fn subject(&self, AlarmKey { scope, code }: AlarmKey) -> AlarmSubject {
         let host_name = |id: HostId| self.cluster.host(id).map(|host| host.name.clone());
         let local_host_name = || self.local_host.and_then(host_name);
@@ -313,7 +318,8 @@ impl AlarmSet {
     pub(crate) fn messages_and_statuses(&self) -> (Vec<String>, Vec<AlarmStatus>) {
         self.visible()
             .map(|(key, message)| {
-                // The engine cannot know the age of an alarm, because it raises all alarms anew after a restart of the agent.
+                // The engine cannot know the age of an alarm, because it raises all alarms anew after a
+                // restart of the agent.
                 let status = AlarmStatus { code: key.code, subject: self.subject(*key), active_for_ms: None };
                 (message.clone(), status)
             })
@@ -325,7 +331,7 @@ impl AlarmSet {
         self.raised.iter().filter(|(key, _)| !self.covered.contains(key))
     }
 
-    /// Whether there is a visible alarm other than those that all hosts raise alike.
+    /// Whether there is a visible alarm other than those that every host raises.
     pub(crate) fn has_host_specific_alarm(&self) -> bool {
         let cluster_wide_codes = [
             AlarmCode::FencingDisarmed,
@@ -340,15 +346,18 @@ impl AlarmSet {
     }
 }
 
-/// Whether the alarms with this scope no longer apply after the configuration has changed from `old` to `new`.
+/// Whether the alarms with this scope no longer apply after the configuration has changed from `old` to
+/// `new`.
 ///
-/// Sites, devices and storages are identified by their indices, which shift when an entry is removed. The alarms about a shifted entry
-/// are cleared too. If the problem persists, the next check raises them again under the new index.
+/// Sites, devices and storages are identified by their indices, which shift when an entry is removed. The
+/// alarms about a shifted entry are cleared too. If the problem persists, the next check raises them again
+/// under the new index.
 fn is_scope_obsolete(scope: AlarmScope, old: &Cluster, new: &Cluster) -> bool {
     match scope {
         AlarmScope::Cluster => false,
         AlarmScope::Host(host) => old.host(host).is_some() && new.host(host).is_none(),
-        // An alarm may report that a workload is missing from the configuration. That alarm ends when the workload is added again.
+        // An alarm may report that a workload is missing from the configuration. That alarm ends when the
+        // workload is added again.
         AlarmScope::Workload(id) => old.workload(id).is_some() != new.workload(id).is_some(),
         AlarmScope::Probe(id) => old.probe(id).is_some() && new.probe(id).is_none(),
         AlarmScope::Device(DeviceId(index)) => {

@@ -1,6 +1,7 @@
 //! Read-only access to the state of the engine, for the daemon, the simulation and tests.
 //!
-//! The documentation of the parent module defines the terms *incarnation*, *electorate*, *view* and *coordinator*.
+//! The documentation of the parent module defines the terms *incarnation*, *electorate*, *view* and
+//! *coordinator*.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,7 +34,8 @@ impl Engine {
             && self.quorum.held_until().is_some_and(|until| now < until)
     }
 
-    /// Returns the time at which the quorum expires unless it is renewed, or `None` if this host had no quorum at the last input.
+    /// Returns the time at which the quorum expires unless it is renewed, or `None` if this host had no
+    /// quorum at the last input.
     #[must_use]
     pub fn quorum_until(&self) -> Option<Time> {
         if self.is_admitted() { self.quorum.held_until() } else { None }
@@ -45,7 +47,8 @@ impl Engine {
         self.is_admitted()
     }
 
-    /// Returns the view: the voters that are connected with this host and with each other, including this host.
+    /// Returns the view: the voters that are connected with this host and with each other, including this
+    /// host.
     #[must_use]
     pub fn view(&self) -> &BTreeSet<Incarnation> {
         self.quorum.view()
@@ -62,7 +65,8 @@ impl Engine {
         self.electorate.isolated()
     }
 
-    /// Returns the incarnations that are proven dead, in the order in which this host learned of their deaths.
+    /// Returns the incarnations that are proven dead, in the order in which this host learned of their
+    /// deaths.
     pub fn dead_incarnations(&self) -> impl Iterator<Item = Incarnation> + '_ {
         self.electorate.deaths().iter().map(|death| death.incarnation)
     }
@@ -85,10 +89,11 @@ impl Engine {
         self.is_quorate(now) && self.quorum.view().first() == Some(&self.me) && !self.is_about_to_leave()
     }
 
-    /// Whether this host should keep its sessions with the fence devices open, so that it can fence without delay.
+    /// Whether this host should keep its sessions with the fence devices open, so that it can fence without
+    /// delay.
     ///
-    /// This applies to the coordinator and to the host that would succeed it. If each site can reach only its own power devices, it
-    /// applies to the first two hosts of each site.
+    /// This applies to the coordinator and to the host that would succeed it. If each site can reach only its
+    /// own power devices, it applies to the first two hosts of each site.
     #[must_use]
     pub fn should_keep_device_sessions(&self) -> bool {
         self.quorum
@@ -105,13 +110,14 @@ impl Engine {
         &self.cluster
     }
 
-    /// Returns the votes that this host has received for its current view, each as its voter and its expiry time. The voter `None` is the
-    /// witness.
+    /// Returns the votes that this host has received for its current view, each as its voter and its expiry
+    /// time. The voter `None` is the witness.
     pub fn votes(&self) -> impl Iterator<Item = (Option<Incarnation>, Time)> {
         self.view_support.held_grants()
     }
 
-    /// Whether this host still refuses to vote at `now`, because votes that it gave before a restart or a suspension may not have expired.
+    /// Whether this host still refuses to vote at `now`, because votes that it gave before a restart or a
+    /// suspension may not have expired.
     #[must_use]
     pub fn is_in_silent_period(&self, now: Time) -> bool {
         self.voter.is_silent(now)
@@ -123,7 +129,8 @@ impl Engine {
         self.exit_state.has_begun() || self.membership.presence() == MemberPresence::Left
     }
 
-    /// Whether the agent was asked to restart, and is waiting for the journal before it announces the restart.
+    /// Whether the agent was asked to restart, and is waiting for the journal before it announces the
+    /// restart.
     #[must_use]
     pub fn is_restart_pending(&self) -> bool {
         self.exit_state.is_restart_pending()
@@ -135,7 +142,8 @@ impl Engine {
         self.operator_state.admin_state()
     }
 
-    /// Returns the unexpired votes that this host has given, each as its holder, the view that it supports, and its expiry time.
+    /// Returns the unexpired votes that this host has given, each as its holder, the view that it supports,
+    /// and its expiry time.
     pub fn granted_leases(&self) -> impl Iterator<Item = (Incarnation, &[Incarnation], Time)> {
         self.voter.leases(self.now).map(|lease| (lease.holder, lease.view.as_slice(), lease.expires))
     }

@@ -1,7 +1,9 @@
-//! Raises the alarms about this host's relations with the rest of the cluster: that it has not been admitted as a member, that a peer has
-//! a different configuration, and that the witness (the external tie-breaker) does not answer.
+//! Raises the alarms about this host's relations with the rest of the cluster: that it has not been admitted
+//! as a member, that a peer has a different configuration, and that the witness (the external tie-breaker)
+//! does not answer.
 //!
-//! Each of these conditions also occurs briefly in normal operation, so its alarm is raised only after a delay.
+//! Each of these conditions also occurs briefly in normal operation, so its alarm is raised only after a
+//! delay.
 
 use std::sync::Arc;
 
@@ -48,14 +50,15 @@ impl Engine {
         let key = (peer.id, AlarmCode::ConfigurationMismatch);
         let name = &peer.name;
         let Some(heartbeat) = self.current_heartbeat(peer.id) else {
-            // A member that is only silent is assumed to have kept its configuration, so its alarm stays as it is.
+            // A member that is only silent is assumed to have kept its configuration, so its alarm stays as
+            // it is.
             if !self.is_host_living_voter(peer.id) {
                 self.alarms.clear(&mut self.actions, key);
             }
             return;
         };
 
-        // Different timing settings cost votes, so they are reported at once.
+        // Hosts with different timing settings do not vote for each other, so this is reported at once.
         if heartbeat.lease != self.timing().lease || heartbeat.drift != self.timing().clock_drift {
             let message = format!(
                 "{name} does not use the same `lease` or `drift` as this host, so they do not vote for each other. Write the same values into [timing] on both hosts"
@@ -96,7 +99,8 @@ impl Engine {
         }
     }
 
-    /// Tells the operator what keeps this host from joining the cluster. Causes on this host are named first.
+    /// Tells the operator what keeps this host from joining the cluster. Causes on this host are checked
+    /// first.
     fn explain_missing_admission(&self) -> String {
         let name = self.host_name(self.me.host);
         if !self.health.must_not_arm_reasons().is_empty() {
@@ -149,7 +153,8 @@ impl Engine {
 
     /// Returns the names of the silent hosts that this host must hear before it can join.
     ///
-    /// To join a running cluster, this host must hear the connected members. To form a new cluster, it waits for all configured hosts.
+    /// To join a running cluster, this host must hear the connected members. To form a new cluster, it waits
+    /// for all configured hosts.
     fn silent_hosts_needed_for_admission(&self) -> Vec<&str> {
         let member_heartbeat = self
             .heard_peers()

@@ -1,7 +1,8 @@
 //! Builds the contents of the journal records about fences and operators' orders.
 //!
-//! Such a record explains itself twice: in a sentence for people, and in a code with fields for programs. The functions in this module
-//! produce both forms, and translate the engine's ids into the configured names of hosts, workloads and devices.
+//! Such a record explains itself twice: in a sentence for people, and in a code with fields for programs. The
+//! functions in this module produce both forms, and translate the engine's ids into the configured names of
+//! hosts, workloads and devices.
 
 use palisade_ladder::{FenceProof, ProofEvidence};
 use palisade_proto::message::{HealthClass, MemberPresence};
@@ -107,11 +108,12 @@ impl Engine {
         }
     }
 
-    /// Returns the names of the health probes that `peer` listed as failing in its last heartbeat. A probe with a configured
-    /// `common_cause` is named after that cause.
+    /// Returns the names of the health probes that `peer` listed as failing in its last heartbeat. A probe
+    /// with a configured `common_cause` is named after that cause.
     fn failing_probes_of(&self, peer: Incarnation) -> Vec<String> {
         let Some(heartbeat) = self.heartbeat_of(peer) else { return Vec::new() };
-        // The list of a healthy host says nothing about it, because a host also lists the probes that it has not run yet.
+        // Ignore the list if the host reported itself as healthy. The list then contains no real failures,
+        // but may include probes that have not run yet.
         if heartbeat.health == HealthClass::Healthy {
             return Vec::new();
         }
@@ -158,8 +160,8 @@ impl Engine {
         }
     }
 
-    /// Records that the engine has decided not to take a step, such as a fence of `host`. The step and the reason are each given as a
-    /// phrase and as a code.
+    /// Records that the engine has decided not to take a step, such as a fence of `host`. The step and the
+    /// reason are each given as a phrase and as a code.
     pub(super) fn record_withheld_step(
         &mut self,
         host: HostId,

@@ -1,8 +1,8 @@
 //! Switches the running engine to a new configuration.
 //!
-//! A configuration that is valid by itself can still be unsafe to switch to. For example, if it removes a workload that is running, the
-//! agent would lose track of that workload. So a reload first checks the changes against the current state of the cluster, and either
-//! applies all of them or none.
+//! A configuration that is valid by itself can still be unsafe to switch to. For example, if it removes a
+//! workload that is running, the agent would lose track of that workload. So a reload first checks the
+//! changes against the current state of the cluster, and either applies all of them or none.
 //!
 //! A workload consists of *parts*, such as a systemd unit, an IP address or a virtual machine (a *guest*).
 
@@ -17,10 +17,12 @@ use crate::record;
 use palisade_config::{Cluster, Workload};
 
 impl Engine {
-    /// Switches to a configuration that has already been parsed and validated, and records the outcome in the journal.
+    /// Switches to a configuration that has already been parsed and validated, and records the outcome in the
+    /// journal.
     ///
     /// # Errors
-    /// Returns the reason if the change is unsafe in the current state of the cluster. The previous configuration then stays in use.
+    /// Returns the reason if the change is unsafe in the current state of the cluster. The previous
+    /// configuration then stays in use.
     pub fn handle_reload(&mut self, cluster: Arc<Cluster>, now: Time) -> Result<(), String> {
         self.begin_input(now);
         let result = self.switch_configuration(cluster.with_parts_at_site_of(self.me.host));
@@ -35,10 +37,12 @@ impl Engine {
         result
     }
 
-    /// Whether `file` differs from the configuration in use only in `[watchdog]`, and a peer already runs with it.
+    /// Whether `file` differs from the configuration in use only in `[watchdog]`, and a peer already runs
+    /// with it.
     ///
-    /// This happens when an operator changes that table on all hosts, and then restarts them one by one. The remaining hosts should then
-    /// reload the file, because a restarted host cannot rejoin members that have a different configuration.
+    /// This happens when an operator changes that table on all hosts, and then restarts them one by one. The
+    /// remaining hosts should then reload the file, because a restarted host cannot rejoin members that have
+    /// a different configuration.
     #[must_use]
     pub fn is_watchdog_change_under_way(&self, file: &Cluster) -> bool {
         let digest = file.digest();
@@ -74,7 +78,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Rejects a configuration that removes this host or another member, or assigns it to a different machine.
+    /// Rejects a configuration that removes this host or another member, or assigns it to a different
+    /// machine.
     fn check_host_changes(&self, old: &Cluster, new: &Cluster) -> Result<(), String> {
         if new.host(self.me.host).is_none_or(|host| host.machine_id.bytes() != self.machine_id) {
             return Err(
@@ -105,8 +110,8 @@ impl Engine {
 
     /// Rejects a configuration that changes all link addresses of a member at once.
     ///
-    /// The hosts reload one after the other. Without an address that both configurations share, they would lose contact in between,
-    /// and the member would be fenced.
+    /// The hosts reload one after the other. Without an address that both configurations share, they would
+    /// lose contact in between, and the member would be fenced.
     fn check_members_keep_a_link(&self, new: &Cluster) -> Result<(), String> {
         for host in &self.cluster.hosts {
             let Some(new_host) = new.host(host.id) else { continue };
@@ -172,8 +177,8 @@ impl Engine {
 
     /// Rejects a configuration that moves a part from a running workload to another workload.
     ///
-    /// SAFE-1: the host that runs the old workload may have rejected the change, or may not have stopped the part yet. The other
-    /// workload would then start a second instance of that part.
+    /// SAFE-1: the host that runs the old workload may have rejected the change, or may not have stopped the
+    /// part yet. The other workload would then start a second instance of that part.
     fn check_no_running_part_is_reassigned(&self, old: &Cluster, new: &Cluster) -> Result<(), String> {
         for workload in &old.workloads {
             if has_workload_changed(workload.id, old, new)

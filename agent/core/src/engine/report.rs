@@ -1,11 +1,13 @@
-//! Builds the status report that `palisade status` and the local API show: the state of the cluster, its hosts and its workloads, as this
-//! host sees it.
+//! Builds the status report that `palisade status` and the local API show: the state of the cluster, its
+//! hosts and its workloads, as this host sees it.
 //!
-//! The report is derived from the engine's own state and from the last heartbeat of each peer. Some fields need facts that the engine
-//! does not have, such as how long a host has been in its state. The engine leaves these fields empty for the daemon to fill in.
+//! The report is derived from the engine's own state and from the last heartbeat of each peer. Some fields
+//! need facts that the engine does not have, such as how long a host has been in its state. The engine leaves
+//! these fields empty for the daemon to fill in.
 //!
-//! An *incarnation* is one membership of a host, which ends when the host reboots or leaves. A host is *busy* with a workload from the
-//! moment it claims the workload (announces that it will start it) until the workload has stopped.
+//! An *incarnation* is one membership of a host, which ends when the host reboots or leaves. A host is *busy*
+//! with a workload from the moment it claims the workload (announces that it will start it) until the
+//! workload has stopped.
 
 use std::collections::BTreeMap;
 
@@ -109,7 +111,8 @@ impl Engine {
         }
     }
 
-    /// Returns the result of the last connection test for each fence device that this host is configured to reach.
+    /// Returns the result of the last connection test for each fence device that this host is configured to
+    /// reach.
     fn fence_path_statuses(&self, now: Time) -> Vec<FencePathStatus> {
         let age_ms = |time: Time| now.since(time).0;
         (0u16..)
@@ -152,8 +155,8 @@ impl Engine {
         }
     }
 
-    /// Splits the dead incarnations into two lists. The first has the last incarnation of each host that is still dead, and the second
-    /// has the incarnations that a newer one has replaced.
+    /// Splits the dead incarnations into two lists. The first has the last incarnation of each host that is
+    /// still dead, and the second has the incarnations that a newer one has replaced.
     fn dead_and_former_incarnations(&self) -> (Vec<Incarnation>, Vec<Incarnation>) {
         // A host that was removed from the configuration is left out, because its name is no longer known.
         let all_dead: Vec<Incarnation> = self
@@ -174,7 +177,8 @@ impl Engine {
         (still_dead, former)
     }
 
-    /// Whether an incarnation of `host` is proven dead, and no other incarnation is known that could be alive.
+    /// Whether an incarnation of `host` is proven dead, and no other incarnation is known that could be
+    /// alive.
     fn is_known_dead(&self, host: HostId) -> bool {
         let last_sender_may_be_alive =
             self.last_accepted(host).is_some_and(|last| !self.electorate.is_dead(last.heartbeat.from));
@@ -333,7 +337,8 @@ impl Engine {
 
 // Workloads.
 impl Engine {
-    /// `memory_left` is the memory that this host has left for further virtual machines (guests), if that is known.
+    /// Returns the status of one workload. `memory_left` is the memory that this host has left for further
+    /// virtual machines (guests), if that is known.
     fn workload_status(&self, workload: &Workload, memory_left: Option<u64>, now: Time) -> WorkloadStatus {
         let id = workload.id;
         let is_quorate = self.is_quorate(now);
@@ -367,7 +372,8 @@ impl Engine {
             }
         }
         if is_stopped {
-            // No host starts a stopped workload, but a lost host that was running it may have missed the order to stop.
+            // No host starts a stopped workload, but a lost host that was running it may have missed the
+            // order to stop.
             awaits_fencing_of.retain(|host| self.was_last_reported_busy(*host, id));
             possibly_running_on.retain(|host| self.was_last_reported_busy(*host, id));
         }
@@ -439,7 +445,8 @@ impl Engine {
         }
     }
 
-    /// Returns the peers that report being busy with the workload. A silent peer is included only while its agent is restarting.
+    /// Returns the peers that report being busy with the workload. A silent peer is included only while its
+    /// agent is restarting.
     fn busy_peers_with_reasons(&self, id: WorkloadId) -> Vec<(HostId, BusyReason)> {
         let is_stopped = self.workloads.desired_state().stopped.contains(id);
         let mut busy_peers = Vec::new();
@@ -452,7 +459,8 @@ impl Engine {
                 continue;
             }
 
-            // Heartbeats do not distinguish a start from a stop, but a host that hands a workload over also refuses to run it.
+            // Heartbeats do not distinguish a start from a stop, but a host that hands a workload over also
+            // refuses to run it.
             let reason = if heartbeat.is_running(id) {
                 BusyReason::Running
             } else if is_stopped || heartbeat.refused_workloads.contains(id) {
@@ -465,7 +473,8 @@ impl Engine {
         busy_peers
     }
 
-    /// Whether the agent cannot tell if the workload runs on this host, for example because it cannot clean up after a failed start.
+    /// Whether the agent cannot tell if the workload runs on this host, for example because it cannot clean
+    /// up after a failed start.
     fn is_local_workload_state_unknown(&self, id: WorkloadId) -> bool {
         let phase = self.workloads.local_phases().get(&id);
         matches!(
@@ -490,8 +499,8 @@ impl Engine {
         }
     }
 
-    /// Returns the hosts of a workload that are neither heard nor known to be off. These hosts may have a quorum of their own, so any of
-    /// them may have started the workload since its last heartbeat.
+    /// Returns the hosts of a workload that are neither heard nor known to be off. These hosts may have a
+    /// quorum of their own, so any of them may have started the workload since its last heartbeat.
     fn silent_hosts_of(&self, workload: &Workload, now: Time) -> Vec<HostId> {
         let mut silent = Vec::new();
         for host in workload.hosts.iter().filter_map(|host| self.cluster.host(*host)) {
@@ -505,7 +514,8 @@ impl Engine {
         silent
     }
 
-    /// Returns the result of the workload's service checks, or `None` if it has no checks or does not run on this host.
+    /// Returns the result of the workload's service checks, or `None` if it has no checks or does not run on
+    /// this host.
     fn service_check_status(&self, workload: &Workload) -> Option<CheckStatus> {
         let is_running = self.workloads.local_phases().get(&workload.id) == Some(&WorkloadPhase::Running);
         if !is_running || workload.checks().next().is_none() {

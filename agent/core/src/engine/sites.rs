@@ -1,10 +1,11 @@
-//! Answers questions about clusters whose hosts stand at two sites, and raises the alarm about a lost site (PROTOCOL, "Sites").
+//! Answers questions about clusters whose hosts are spread over two sites, and raises the alarm about a lost
+//! site (`witness/proto/PROTOCOL.md`, "Sites").
 //!
-//! A workload can have a *home site*, at which it normally runs. A site is *away* while an operator has drained all of its hosts, as
-//! `palisade site away` does. Its workloads then belong at the other site.
+//! A workload can have a *home site*, at which it normally runs. A site is *away* while an operator has
+//! drained all of its hosts, as `palisade site away` does. Its workloads then belong at the other site.
 //!
-//! A silent site is never taken as proof that its hosts are dead, because only the link between the sites may have failed. The silence
-//! affects only the timing of fences, and what operators are told.
+//! A silent site is never taken as proof that its hosts are dead, because only the link between the sites may
+//! have failed. The silence affects only the timing of fences, and what operators are told.
 
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{HostId, Incarnation, Time};
@@ -31,7 +32,8 @@ impl Engine {
         drained_mask & site.host_mask == site.host_mask
     }
 
-    /// Whether `host` is at the site at which the workload should run: its home site, or the other site while the home site is away.
+    /// Whether `host` is at the site at which the workload should run: its home site, or the other site while
+    /// the home site is away.
     pub(super) fn is_at_preferred_site(&self, workload: &Workload, host: HostId) -> bool {
         match self.cluster.home_site(workload) {
             None => true,
@@ -40,16 +42,19 @@ impl Engine {
         }
     }
 
-    /// Returns the home site of the workload if the workload is pinned to it, and therefore may not start on `host`.
+    /// Returns the home site of the workload if the workload is pinned to it, and therefore may not start on
+    /// `host`.
     ///
-    /// A pinned workload starts at the other site only while its home site is away (PROTOCOL, "Sites", rule 13).
+    /// A pinned workload starts at the other site only while its home site is away (`PROTOCOL.md`, "Sites",
+    /// rule 13).
     pub(super) fn pinned_home_site(&self, workload: &Workload, host: HostId) -> Option<&Site> {
         let is_pinned = workload.stays_at_home_site && !mutant::is_active(Mutant::SiteLeftUnordered);
         let home = self.cluster.home_site(workload)?;
         if is_pinned && !home.contains(host) && !self.is_site_away(home) { Some(home) } else { None }
     }
 
-    /// Tells the operator how to let a pinned workload start on `host`. Returns `None` if no pinning prevents that.
+    /// Tells the operator how to let a pinned workload start on `host`. Returns `None` if no pinning prevents
+    /// that.
     pub(super) fn describe_site_pinning(&self, workload: &Workload, host: HostId) -> Option<String> {
         let home = &self.pinned_home_site(workload, host)?.name;
         let name = self.host_name(host);
@@ -66,7 +71,8 @@ impl Engine {
         self.quorum.view().iter().any(|member| site.contains(member.host))
     }
 
-    /// Whether no host of a remote site is heard, and no announced restart, maintenance or leave explains that.
+    /// Whether no host of a remote site is heard, and no announced restart, maintenance or leave explains
+    /// that.
     fn is_silent_site(&self, site: &Site) -> bool {
         let hosts = || self.cluster.hosts_at(site).map(|host| host.id);
         !site.contains(self.me.host)
@@ -75,7 +81,8 @@ impl Engine {
             && !hosts().all(|host| self.is_in_maintenance(host) || self.has_left(host))
     }
 
-    /// Raises or clears the alarm about the other site, which replaces the alarms about its hosts (PROTOCOL, "Sites", rule 8).
+    /// Raises or clears the alarm about the other site, which replaces the alarms about its hosts
+    /// (`PROTOCOL.md`, "Sites", rule 8).
     pub(super) fn update_site_lost_alarm(&mut self) {
         let mut sites = self.cluster.sites.iter().enumerate();
         let Some((index, site)) = sites.find(|(_, site)| !site.contains(self.me.host)) else { return };
@@ -89,7 +96,8 @@ impl Engine {
             return;
         }
 
-        // The message depends on whether this host keeps its quorum, which it does not know right after the loss of the site.
+        // The message depends on whether this host keeps its quorum, which it does not know right after the
+        // loss of the site.
         let may_regain_quorum = self.is_admitted()
             && self
                 .quorum
@@ -145,7 +153,8 @@ impl Engine {
         )
     }
 
-    /// Returns the time by which the watchdogs of all `voters` have reset them, or `None` if that is not certain for one of them.
+    /// Returns the time by which the watchdogs of all `voters` have reset them, or `None` if that is not
+    /// certain for one of them.
     fn last_watchdog_reset_at(&self, voters: &[Incarnation]) -> Option<Time> {
         let mut latest = None;
         for voter in voters {

@@ -1,8 +1,8 @@
 //! One turn of the engine: the work that is done before and after each input.
 //!
-//! Every `handle_*` method calls `begin_input`, applies its input, and then calls `run_state_machines`. That method runs each subsystem
-//! once, in five phases. Each phase relies on the results of the phases before it, so a decision is never based on a quorum or a membership
-//! that the same input has already invalidated.
+//! Every `handle_*` method calls `begin_input`, applies its input, and then calls `run_state_machines`. That
+//! method runs each subsystem once, in five phases. Each phase relies on the results of the phases before it,
+//! so a decision is never based on a quorum or a membership that the same input has already invalidated.
 
 use palisade_proto::Time;
 
@@ -11,7 +11,8 @@ use super::Engine;
 impl Engine {
     /// Advances the engine's clock before an input is applied.
     ///
-    /// An expired quorum is ended first, so that a host that was frozen notices the loss before it acts on anything.
+    /// An expired quorum is ended first, so that a host that was frozen notices the loss before it acts on
+    /// anything.
     pub(super) fn begin_input(&mut self, now: Time) {
         self.now = self.now.max(now);
         self.detect_stall();
@@ -39,7 +40,8 @@ impl Engine {
 
     /// Phase 1: decides which hosts are members, and which of them this host can reach.
     ///
-    /// The view is chosen from the electorate, so dead members are removed first. A cold start and an admission then use that view.
+    /// The view is chosen from the electorate, so dead members are removed first. A cold start and an
+    /// admission then use that view.
     fn update_membership(&mut self) {
         self.run_agent_restart();
         self.shrink_electorate();
@@ -51,8 +53,9 @@ impl Engine {
 
     /// Phase 2: counts the votes, and reacts if this host has no quorum.
     ///
-    /// The count follows phase 1, because the number of votes needed depends on the electorate. Workloads are killed at the end of the
-    /// grace period before the host considers leaving, because both ways of leaving check whether that has happened.
+    /// The count follows phase 1, because the number of votes needed depends on the electorate. Workloads are
+    /// killed at the end of the grace period before the host considers leaving, because both ways of leaving
+    /// check whether that has happened.
     fn update_quorum(&mut self) {
         self.refresh_quorum();
         self.enforce_quorum_grace();
@@ -63,8 +66,8 @@ impl Engine {
 
     /// Phase 3: starts and advances fences.
     ///
-    /// Only a host with a quorum may fence, so this follows phase 2. It precedes phase 4, so that the workloads of a host that is proven dead
-    /// here can be placed in the same turn.
+    /// Only a host with a quorum may fence, so this follows phase 2. It precedes phase 4, so that the
+    /// workloads of a host that is proven dead here can be placed in the same turn.
     fn fence_lost_hosts(&mut self) {
         self.lost_hosts.set_coordinator(self.is_coordinator(self.now), self.now);
         self.run_fences();
@@ -72,8 +75,9 @@ impl Engine {
 
     /// Phase 4: decides which workloads stop, move or start on this host.
     ///
-    /// The steps that make this host give up or refuse a workload come first, so that the placement sees their results. Claims come last:
-    /// a claim acts on the placement, and may start a replicated workload only if its replica is ready to become the primary.
+    /// The steps that make this host give up or refuse a workload come first, so that the placement sees
+    /// their results. Claims come last: a claim acts on the placement, and may start a replicated workload
+    /// only if its replica is ready to become the primary.
     fn manage_workloads(&mut self) {
         self.run_admin_orders();
         self.run_power_down();
@@ -97,7 +101,8 @@ impl Engine {
 
     /// Phase 5: feeds the watchdog, and sends the results of this turn to the peers and the witness.
     ///
-    /// This phase is last, so that a heartbeat describes the state after all decisions. A host that is leaving sends only its announcements.
+    /// This phase is last, so that a heartbeat describes the state after all decisions. A host that is
+    /// leaving sends only its announcements.
     fn communicate(&mut self) {
         self.run_leave();
         if self.has_exited || self.is_announcing_exit() {

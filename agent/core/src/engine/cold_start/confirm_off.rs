@@ -61,8 +61,8 @@ impl Engine {
         all_confirmed
     }
 
-    /// Whether we still have to wait for the witness. A host with quorum does not, because it knows that no
-    /// other cluster is running.
+    /// Whether we still have to wait for the witness. A host with quorum never waits, because it knows that
+    /// no other cluster is running.
     pub(super) fn witness_blocks_cold_start(&self) -> bool {
         self.cold_start.asking_witness_since.is_none_or(|since| self.witness_may_object(since))
             && !self.is_quorate(self.now)

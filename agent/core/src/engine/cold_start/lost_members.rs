@@ -99,8 +99,8 @@ impl Engine {
             silent_members.truncate(1);
         }
 
-        // Wait for a fence that has sent its order, since it reads the device itself. Also wait until each
-        // host has been silent for `boot_wait`.
+        // If a fence has already sent its power-off order, let that fence produce the proof. Also wait until
+        // each host has been silent for `boot_wait`.
         let must_wait = silent_members
             .iter()
             .any(|member| self.is_switching_off(*member) || self.boot_wait_ended_at(member.host).is_none());
@@ -143,8 +143,9 @@ impl Engine {
             && self.may_have_been_isolated()
             && !mutant::is_active(Mutant::IsolatedSurvivorGoesOn)
         {
-            // An isolation is lifted only for a host that joins anew. So this host leaves, and the cold start
-            // that follows finds the same hosts off.
+            // The lost members may have cut this host off from its storage or network, and access is restored
+            // only when a host rejoins. So this host leaves. The cold start that follows will confirm again
+            // that the members are off.
             self.end_incarnation("the other members are off, and may have isolated this host before that");
             return;
         }

@@ -118,8 +118,8 @@ struct PowerReadings {
     /// The error of the last power-off order, if it failed.
     #[serde(default)]
     order_error: Option<String>,
-    /// The heartbeat after which the host was last read ahead of a fence, so that this happens once per
-    /// silence.
+    /// The arrival time of the host's last heartbeat when its power was last read in anticipation of a fence.
+    /// This limits such readings to one each time the host falls silent.
     #[serde(default)]
     read_ahead_heartbeat_at: Option<Time>,
     /// Since when each device is known to have been off without interruption.
@@ -188,7 +188,7 @@ impl ColdStart {
     }
 
     /// SAFE-4: a proof needs consecutive `off` readings. So they are discarded whenever the device reports
-    /// `on`, even if that was to a fence or a device test.
+    /// `on`, even if a fence or a device test requested that reading.
     pub(crate) fn forget_off_readings(&mut self, host: HostId, device: DeviceId) {
         if let Some(readings) = self.power_readings.get_mut(&host) {
             readings.read_off_at.remove(&device);

@@ -28,8 +28,8 @@ pub(crate) const HINT_READINGS: usize = 1;
 pub(crate) const CONFIRMING_READINGS: usize = 2;
 /// The number of consecutive `off` readings that a proof needs if no power-off order may be sent.
 pub(super) const READINGS_WITHOUT_ORDER: usize = 5;
-/// The hosts at another site take turns of this length in reading for us, in case one cannot reach the
-/// devices.
+/// How long we use one host at another site to read power devices for us. We then switch to the next host, in
+/// case the first one cannot reach the devices.
 const REMOTE_READER_TURN: Duration = Duration::secs(10);
 
 /// One of a host's first-level power devices.
@@ -178,8 +178,8 @@ impl Engine {
         let Some((device, requested_at)) = readings.in_flight.remove(&order) else { return false };
 
         let reading = reading_from_answer(answer);
-        // A slow device may have taken this reading only just now, so the next one has to keep its distance
-        // from now.
+        // A slow device may have taken this reading only just now, so the pause before the next reading
+        // counts from now.
         readings.next_read_at = readings.next_read_at.max(Some(self.now.after(MAX_FALSE_OFF_DURATION)));
         readings.is_on = reading == DeviceReading::On;
         readings.last_answer = Some(describe_power(answer));
@@ -260,8 +260,8 @@ impl Engine {
         }
     }
 
-    /// Returns how much older than a fence its reading ahead can be relied on to be. This is somewhat less
-    /// than half of `suspect_after`, to leave a margin.
+    /// Returns the minimum time between a reading ahead and the start of a fence. This is somewhat less than
+    /// half of `suspect_after`, to leave a margin.
     pub(in crate::engine) fn read_ahead_lead_time(&self) -> Duration {
         Duration(self.timing().suspect_after.0 * 2 / 5)
     }

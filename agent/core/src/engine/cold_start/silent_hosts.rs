@@ -153,8 +153,8 @@ impl Engine {
 
 // Silent hosts whose power devices the decider cannot reach, because it is at another site.
 impl Engine {
-    /// Polls the power of these hosts. The decider cannot power them on later, so we have to know which ones
-    /// are off.
+    /// Polls the power of the silent hosts that the decider cannot reach. The decider cannot power them on
+    /// later, so we have to know which ones are off.
     pub(super) fn read_local_site_power(&mut self, decider: HostId) {
         if !self.cluster.fencing.powers_on_after_outage {
             return;
@@ -168,8 +168,8 @@ impl Engine {
         }
     }
 
-    /// When we join the decider's cluster, takes on the job of powering on those of these hosts that have
-    /// read `off`.
+    /// Schedules a power-on for each host that has read `off`, and whose power devices we can reach but the
+    /// decider cannot. This is called when we join the decider's cluster.
     pub(in crate::engine) fn note_local_hosts_off(&mut self) {
         let Some(lock) = self.cold_start.lock else { return };
         if self.membership.cold_start_id() != Some(lock) {

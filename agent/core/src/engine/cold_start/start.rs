@@ -245,8 +245,8 @@ impl Engine {
         }
     }
 
-    /// Returns the state of every other host, or `None` if one of them is heard but is neither locked on us
-    /// nor has left.
+    /// Returns the state of every other host, or `None` if some host has neither locked on us nor left, and
+    /// has not been silent for long enough.
     fn classify_other_hosts(&mut self, lock: ColdStartId) -> Option<BTreeMap<HostId, ColdStartHostState>> {
         let linked_hosts = self.linked_joining_hosts();
         let mut host_states = BTreeMap::new();

@@ -55,8 +55,8 @@ impl Engine {
             && !mutant::is_active(Mutant::StatementUndoubted)
     }
 
-    /// While this host has quorum, no other group does. Returns whether that has lasted long enough for the
-    /// hosts of any other group to have killed their workloads.
+    /// Whether this host has had quorum for so long that all hosts outside its group must have killed their
+    /// workloads. Those hosts cannot have had quorum during that time.
     fn must_other_hosts_have_stopped(&self) -> bool {
         let Some(quorum_since) = self.quorum.held_since() else { return false };
         // The grace period of a host without quorum does not run while fencing is disarmed.
@@ -82,9 +82,11 @@ impl Engine {
         )
     }
 
-    /// Drops each statement that the witness still does not consent to, long after it was made. The witness
-    /// must then have heard other hosts since. A later consent would only show that those hosts have lost
-    /// quorum, and not that their workloads have ended.
+    /// Drops the statements that the witness has refused for longer than [`WITNESS_SILENCE_TIMEOUT`].
+    ///
+    /// Such a long refusal means that the witness has heard other hosts after the statement was made, so the
+    /// operator may have been wrong. Waiting for a later consent would be unsafe: those hosts could lose
+    /// quorum and still keep running their workloads.
     fn drop_refuted_statements(&mut self) {
         if !self.may_workloads_outlast_quorum() {
             return;

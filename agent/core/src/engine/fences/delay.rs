@@ -24,7 +24,7 @@ use crate::record::{AlarmCode, WithheldReason, WithheldStep};
 
 /// The total delay that a member gets for repeated absences, as a multiple of `fence_delay`.
 const TOTAL_DELAY_FACTOR: u64 = 3;
-/// A member earns back one second of used delay for this many seconds since its last return.
+/// The used delay shrinks by one second for every this many seconds that the member stays connected.
 const DELAY_REFILL_DIVISOR: u64 = 10;
 /// A link is reported as flapping when its host has returned this many times within [`FLAP_WINDOW`].
 const FLAP_THRESHOLD: usize = 3;

@@ -71,8 +71,8 @@ impl Engine {
 
 // Which members have to be fenced.
 impl Engine {
-    /// Whether `member` is lost and has no excuse for it. A member that is still joining is excused for
-    /// `join_timeout`, and one that restarts its agent for `restart_hold`.
+    /// Whether `member` is lost and has to be fenced. A member that is still joining is exempt for
+    /// `join_timeout`, and one that is restarting its agent is exempt for `restart_hold`.
     pub(in crate::engine) fn needs_fencing(&self, member: Incarnation) -> bool {
         let view = self.quorum.view();
         if !self.electorate.is_living_voter(member) || view.contains(&member) || member == self.me {
@@ -206,7 +206,8 @@ impl Engine {
 // Starting fences.
 impl Engine {
     fn start_automatic_fences(&mut self) {
-        // Other members fence only if power devices can be reached from their own site alone.
+        // Normally only the coordinator fences. Other members do so only if each site can reach just its own
+        // power devices.
         if !self.is_coordinator(self.now) && !self.cluster.fencing.power_devices_site_local {
             self.lost_hosts.shadow_fenced.clear();
             self.alarms.clear(&mut self.actions, AlarmCode::FenceBudgetSpent);
@@ -412,9 +413,9 @@ impl Engine {
             start_mode = FenceStartMode::CutAtOnce;
         }
 
-        // A reading from before the fence (see `read_power_ahead`) can shorten it. A read-only fence uses
-        // that reading only if it is so much older than its own that one glitch of the device cannot explain
-        // both.
+        // A reading from before the fence (see `read_power_ahead`) can serve as the first of the two required
+        // `off` readings. A read-only fence uses it only if the two readings are so far apart that a single
+        // glitch of the device cannot affect both.
         let outlasts_glitch = self.read_ahead_lead_time() >= MAX_FALSE_OFF_DURATION;
         let may_use_earlier_reading =
             start_mode != FenceStartMode::OnlyIfOff || (self.timing().fence_delay.0 > 0 && outlasts_glitch);

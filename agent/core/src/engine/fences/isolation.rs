@@ -71,9 +71,9 @@ impl Engine {
             return;
         }
 
-        // A host that opens its own paths may do so until it is admitted, which would undo the isolation. The
-        // coordinator cannot cause that race, because it opens a host's paths before the host becomes a
-        // voter.
+        // A host that opens its own paths may do so at any time until it is admitted, which would undo the
+        // isolation. So such a host is isolated only after its admission. Other hosts have no such race,
+        // because the coordinator opens their paths before they become voters.
         let presence = self.heartbeat_of(victim).map(|heartbeat| heartbeat.presence);
         let was_admitted =
             matches!(presence, Some(MemberPresence::Admitted | MemberPresence::AgentRestarting));

@@ -62,8 +62,8 @@ const NEVER_EXPIRES: Time = Time(u64::MAX);
 pub(crate) struct FencingState {
     running: BTreeMap<Incarnation, RunningFence>,
     restores: BTreeMap<(HostId, FenceEffect), PendingRestore>,
-    /// The joining incarnations whose paths have been opened, and can no longer be closed by an earlier
-    /// order.
+    /// The joining incarnations whose paths are open, with no earlier order pending that could close them
+    /// again.
     unfenced_incarnations: BTreeSet<Incarnation>,
     /// The time until which a device may still execute an order that it never answered.
     unanswered_orders_until: BTreeMap<(HostId, FenceEffect), Time>,
@@ -108,7 +108,7 @@ impl FencingState {
         self.vote_history.record(view, now);
     }
 
-    pub(crate) fn note_witness_votes(&mut self, request_seq: Seq, now: Time, included_for: Duration) {
+    pub(crate) fn note_witness_vote_history(&mut self, request_seq: Seq, now: Time, included_for: Duration) {
         self.witness_vote_report = Some((request_seq, now, included_for));
     }
 

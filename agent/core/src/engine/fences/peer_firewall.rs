@@ -42,12 +42,12 @@ pub(super) struct PeerFirewall {
     should_block: bool,
     /// `None` if the firewall has not been read since the last change.
     last_reading: Option<DeviceReading>,
-    /// When the firewall last read as it should.
+    /// When a reading last showed the wanted state.
     read_at: Time,
     /// When the next command is due.
     due_at: Time,
     retry_delay: Duration,
-    /// Whether a change has been sent since the firewall last read as it should.
+    /// Whether a change has been sent since a reading last showed the wanted state.
     has_switched: bool,
     /// Set while a command is waiting for its answer.
     answer_deadline: Option<Time>,
@@ -93,7 +93,7 @@ impl PeerFirewall {
         }
     }
 
-    /// Whether a command for `target` has been overtaken by a change of this entry.
+    /// Whether a command for `target` is obsolete, because this entry has changed since the command was sent.
     fn is_outdated(&self, target: Incarnation, command: DeviceCommand) -> bool {
         let opposite_command = if self.should_block { DeviceCommand::On } else { DeviceCommand::Off };
         self.incarnation != target || command == opposite_command
@@ -380,8 +380,8 @@ impl Engine {
         self.wake_at(due_at);
     }
 
-    /// SAFE-2: a member may block `target` while it has quorum without it, or once `target` is isolated. A
-    /// joining host relies on the coordinator that ordered the block.
+    /// SAFE-2: whether this host may block `target`. A member may do so while it has quorum without `target`,
+    /// or once `target` is isolated. A joining host relies on the coordinator that ordered the block.
     fn may_install_firewall_block(&self, target: Incarnation) -> bool {
         if self.is_fencing_in_shadow_mode() {
             return false;
@@ -394,8 +394,8 @@ impl Engine {
         self.electorate.is_living_voter(target) && (is_lost || self.electorate.is_isolated(target))
     }
 
-    /// A joining host keeps leftover rules until it hears a coordinator, which would announce a block that is
-    /// still needed.
+    /// Whether the rules against `target` may be removed. A joining host keeps leftover rules until it hears
+    /// a coordinator, because only a coordinator can tell it whether they are still needed.
     fn may_remove_firewall_block(&self, target: Incarnation) -> bool {
         !is_placeholder(target)
             || self.membership.presence() != MemberPresence::Joining

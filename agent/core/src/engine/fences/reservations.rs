@@ -35,6 +35,8 @@ impl Engine {
         self.submit_device_order(OrderPurpose::Restore(host, FenceEffect::Storage), order);
     }
 
+    /// Whether this host may register its key again.
+    ///
     /// SAFE-1: registering needs quorum. A host without quorum may have been isolated without knowing it, and
     /// an unreserved disk would not reject its key.
     pub(super) fn may_renew_reservation(&self) -> bool {

@@ -69,7 +69,8 @@ impl Engine {
             self.fences.hosts_with_closed_paths.remove(&host);
             return;
         }
-        // A running restore began after all earlier incarnations had died, so it serves this one too.
+        // An existing restore can be reused for this incarnation. It began after all earlier incarnations had
+        // died, so none of their fences can undo it.
         if let Some(restore) = self.fences.restores.get_mut(&(host, effect)) {
             restore.incarnation = incarnation;
             return;

@@ -94,8 +94,8 @@ impl Engine {
         }
     }
 
-    /// Only the coordinator raises the alarm about an overdue host. Every host keeps track of the time, so
-    /// that a new coordinator does not have to start over.
+    /// Raises an alarm if `host` is overdue. Only the coordinator (the host in charge of fencing) raises it,
+    /// but every host keeps track of the time, so that a new coordinator does not have to start over.
     fn watch_returning_host(&mut self, host: HostId) {
         let alarm = (host, AlarmCode::HostNotBack);
         if !self.is_expected_back(host) {
@@ -111,7 +111,7 @@ impl Engine {
         } else if self.is_coordinator(self.now) {
             let message = self.describe_missing_host(host);
             self.alarms.raise(&mut self.actions, alarm, message);
-        } else if self.defers_coordinator_alarms() {
+        } else if self.should_clear_coordinator_alarms() {
             self.alarms.clear(&mut self.actions, alarm);
         }
     }

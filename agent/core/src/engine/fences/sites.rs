@@ -107,14 +107,14 @@ impl Engine {
             return None;
         }
 
-        // One extra lease is usually enough for the victim to kill its workloads, and for its farewell to
-        // reach us through the witness's message broker.
+        // One extra lease is usually enough for the victim to kill its workloads, and for the announcement of
+        // its leave to reach us through the witness's message broker.
         let grace_end = self.member_lost_at(victim).after(self.cluster.losing_site_grace());
         Some(grace_end.after(self.timing().lease))
     }
 
-    /// Whether `victim` is at a lost site whose single slot in the budget is already taken by another host's
-    /// fence.
+    /// Whether `victim` is at a lost site, and the fence of another host at that site has already been
+    /// counted in the budget.
     pub(super) fn is_covered_by_site_fence(&self, victim: Incarnation) -> bool {
         if !self.shares_budget_slot(victim) {
             return false;

@@ -88,7 +88,8 @@ impl Engine {
     /// If `victim` is spared, returns its last power reading, which is `On` or `Unknown`. A host does not
     /// count as spared until it has been read, because fencing a host that is already off needs no budget.
     fn reading_of_spared_host(&self, victim: Incarnation) -> Option<DeviceReading> {
-        // The other two reasons for a read-only fence have to be ruled out.
+        // A fence is also read-only while the victim still has time to return, or while all remaining hosts
+        // may be about to lose power. Neither case is due to the budget.
         let is_held_back_by_budget = self.has_read_only_fence(victim)
             && self.will_one_host_stay_on()
             && self.fence_delay_end(victim).is_none();

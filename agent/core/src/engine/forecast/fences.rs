@@ -1,11 +1,13 @@
-//! Predicts whether and how soon the remaining hosts (the *survivors*) could prove that a departing host is off. Its workloads can start
-//! elsewhere only after such a proof.
+//! Predicts whether and how soon the remaining hosts (the *survivors*) could prove that a departing host is
+//! off. Its workloads can start elsewhere only after such a proof.
 //!
-//! There are three ways to get one: a fence device powers the host off, a fence device *isolates* it from shared storage or the network,
-//! or its hardware watchdog resets it within a known time. The fence devices of a host are grouped in *levels*. All devices of one level
-//! must work, and if a level fails, the next one is tried.
+//! There are three ways to get one: a fence device powers the host off, a fence device *isolates* it from
+//! shared storage or the network, or its hardware watchdog resets it within a known time. The fence devices
+//! of a host are grouped in *levels*. All devices of one level must work, and if a level fails, the next one
+//! is tried.
 //!
-//! A device counts as working only if the survivor that would use it has recently tested its connection to that device.
+//! A device counts as working only if the survivor that would use it has recently tested its connection to
+//! that device.
 
 use std::collections::BTreeSet;
 
@@ -19,8 +21,8 @@ use crate::status::{DepartureKind, FenceForecast, FenceObstacle};
 use palisade_config::{Device, FencingMode, Workload};
 
 impl Forecaster<'_> {
-    /// Returns one forecast for each departing member, or none for a drain, in which the hosts stay members. `orphans` are the workloads
-    /// of the departing hosts.
+    /// Returns one forecast for each departing member, or none for a drain, in which the hosts stay members.
+    /// `orphans` are the workloads of the departing hosts.
     pub(super) fn forecast_fences(&self, orphans: &[&Workload]) -> Vec<FenceForecast> {
         if self.departure == DepartureKind::Drain {
             return Vec::new();
@@ -28,9 +30,11 @@ impl Forecaster<'_> {
         self.departing_incarnations.iter().map(|victim| self.forecast_fence(*victim, orphans)).collect()
     }
 
-    /// Returns the longest time from the departure until all departing hosts are proven off, given the result of `forecast_fences`.
+    /// Returns the longest time from the departure until all departing hosts are proven off, given the result
+    /// of `forecast_fences`.
     pub(super) fn time_to_proof(&self, fences: &[FenceForecast]) -> Duration {
-        // The loss is noticed after `suspect_after`, and collecting the votes for a quorum of the survivors takes up to one lease.
+        // The loss is noticed after `suspect_after`, and collecting the votes for a quorum of the survivors
+        // takes up to one lease.
         let timing = self.engine.timing();
         let detection_ms = timing.suspect_after.0 + timing.lease.0;
         if self.departure.is_planned() {
@@ -54,7 +58,8 @@ impl Forecaster<'_> {
         let cluster = &self.engine.cluster;
         let timing = self.engine.timing();
 
-        // A host at the other site first gets the time to kill its workloads and leave by itself (PROTOCOL, "Sites", rule 5).
+        // A host at the other site first gets the time to kill its workloads and leave by itself
+        // (`witness/proto/PROTOCOL.md`, "Sites", rule 5).
         let is_at_other_site = self
             .survivors
             .first()
@@ -100,7 +105,8 @@ impl Forecaster<'_> {
         }
     }
 
-    /// Returns why `victim` could not be powered off. `fencer` is the survivor that would try, if any can reach the power devices.
+    /// Returns why `victim` could not be powered off. `fencer` is the survivor that would try, if any can
+    /// reach the power devices.
     fn power_off_obstacle(&self, fencer: Option<Incarnation>, victim: HostId) -> Option<FenceObstacle> {
         if self.departure == DepartureKind::PowerOutage {
             return Some(FenceObstacle::DeviceLosesPower);
@@ -145,7 +151,8 @@ impl Forecaster<'_> {
         victims.len() > fencing.budget as usize
     }
 
-    /// Returns the obstacle on the first level if every level has one, or `None` if all devices of some level work.
+    /// Returns the obstacle on the first level if every level has one, or `None` if all devices of some level
+    /// work.
     fn obstacle_on_all_levels(
         &self,
         fencer: Incarnation,
@@ -188,7 +195,8 @@ impl Forecaster<'_> {
         }
     }
 
-    /// Whether isolating `victim` would work, and would let all workloads continue without powering it off (PROTOCOL, "Isolation").
+    /// Whether isolating `victim` would work, and would let all workloads continue without powering it off
+    /// (`PROTOCOL.md`, "Isolation").
     fn isolation_suffices(&self, victim: HostId, orphans: &[&Workload]) -> bool {
         let engine = self.engine;
         if self.departure == DepartureKind::PowerOutage {
@@ -196,13 +204,15 @@ impl Forecaster<'_> {
         }
         let Some(effect) = engine.isolation_effect(victim) else { return false };
 
-        // An isolation by firewalls needs every other living host to take part, which a second departing host would not do.
+        // An isolation by firewalls needs every other living host to take part, which a second departing host
+        // would not do.
         let is_only_departure = self.departing_incarnations.len() == 1;
         let can_isolate = |survivor: &Incarnation| {
             self.general_obstacle(*survivor).is_none()
                 && self.obstacle_on_all_levels(*survivor, victim, effect).is_none()
         };
-        // An isolated host is not proven dead, so the writes of a replicated workload would keep waiting for its replica.
+        // An isolated host is not proven dead, so the writes of a replicated workload would keep waiting for
+        // its replica.
         let has_replica_on_victim =
             |workload: &Workload| workload.is_replicated() && workload.hosts.contains(&victim);
 

@@ -1,12 +1,15 @@
-//! Predicts what would happen if certain hosts went out of service now, whether by a drain, a reboot, a crash or a power outage.
+//! Predicts what would happen if certain hosts went out of service now, whether by a drain, a reboot, a crash
+//! or a power outage.
 //!
-//! The hosts in question are the *departing* hosts, and the other connected members are the *survivors*. A forecast has four parts, each
-//! in its own submodule: whether the survivors keep a `quorum`, whether their `fences` could prove the departing hosts off, where the
-//! `workloads` would start, and whether `replication` would lose data. This module adds the *concerns*: the present conditions that make
-//! the departure risky or the forecast uncertain.
+//! The hosts in question are the *departing* hosts, and the other connected members are the *survivors*. A
+//! forecast has four parts, each in its own submodule: whether the survivors keep a `quorum`, whether their
+//! `fences` could prove the departing hosts off, where the `workloads` would start, and whether `replication`
+//! would lose data. This module adds the *concerns*: the present conditions that make the departure risky or
+//! the forecast uncertain.
 //!
-//! A forecast is based on heartbeats and on the status reports that the caller has collected from the members, so every member arrives at
-//! the same result. A fact that no host has reported never counts in favour of a departure. Forecasting does not change the engine.
+//! A forecast is based on heartbeats and on the status reports that the caller has collected from the
+//! members, so every member arrives at the same result. A fact that no host has reported never counts in
+//! favour of a departure. Forecasting does not change the engine.
 //!
 //! An *incarnation* is one membership of a host, which ends when the host reboots or leaves.
 
@@ -35,7 +38,8 @@ struct Forecaster<'a> {
     departure: DepartureKind,
     /// The status report of each member that has answered, or `None` if the members were not asked.
     member_statuses: Option<&'a [Status]>,
-    /// The survivors in the order of their ids. The first would become the coordinator, which fences hosts and places workloads.
+    /// The survivors in the order of their ids. The first would become the coordinator, which fences hosts
+    /// and places workloads.
     survivors: Vec<Incarnation>,
     /// The incarnations of the departing hosts that may be running workloads.
     departing_incarnations: Vec<Incarnation>,
@@ -43,8 +47,8 @@ struct Forecaster<'a> {
 }
 
 impl Engine {
-    /// Predicts what would happen if `hosts` departed now. `statuses` has the status report of this host, and of each member that has
-    /// answered.
+    /// Predicts what would happen if `hosts` departed now. `statuses` has the status report of this host, and
+    /// of each member that has answered.
     #[must_use]
     pub fn forecast(
         &self,
@@ -66,8 +70,9 @@ impl Engine {
             .collect()
     }
 
-    /// Like [`Self::forecast`], but also works without status reports. The forecast then finds only the problems that heartbeats reveal,
-    /// so it is suitable for warnings, but must not be used to approve a departure.
+    /// Like [`Self::forecast`], but also works without status reports. The forecast then finds only the
+    /// problems that heartbeats reveal, so it is suitable for warnings, but must not be used to approve a
+    /// departure.
     pub(in crate::engine) fn forecast_from(
         &self,
         hosts: &[HostId],
@@ -78,8 +83,8 @@ impl Engine {
         self.forecaster(hosts, departure, statuses, now).build_forecast()
     }
 
-    /// Whether the other hosts would keep their quorum and their workloads if `host` fell silent. This assumes that they can reach the
-    /// witness (the external tie-breaker) if this host can.
+    /// Whether the other hosts would keep their quorum and their workloads if `host` fell silent. This
+    /// assumes that they can reach the witness (the external tie-breaker) if this host can.
     pub(in crate::engine) fn quorum_survives_crash_of(&self, host: HostId) -> bool {
         let hosts = [host];
         let forecaster = self.forecaster(&hosts, DepartureKind::Crash, None, self.now);
@@ -209,8 +214,9 @@ impl Forecaster<'_> {
             && !engine.requests_storage_fence(member)
     }
 
-    /// Returns a concern for each workload that should be running but is already down. Before a planned departure, this includes
-    /// workloads that fail their checks. `orphans` are the workloads of the departing hosts.
+    /// Returns a concern for each workload that should be running but is already down. Before a planned
+    /// departure, this includes workloads that fail their checks. `orphans` are the workloads of the
+    /// departing hosts.
     fn down_workload_concerns(&self, orphans: &[&Workload]) -> Vec<ClusterConcern> {
         let is_unresponsive = |workload: &Workload| {
             self.reported_statuses().any(|status| {

@@ -1,10 +1,12 @@
-//! Predicts whether the remaining hosts (the *survivors*) would keep their quorum after other hosts have departed.
+//! Predicts whether the remaining hosts (the *survivors*) would keep their quorum after other hosts have
+//! departed.
 //!
-//! The *margin* is the number of further hosts that could be lost before the quorum is. A negative margin means that there is no quorum.
-//! The *witness* is an optional tie-breaker outside the cluster, whose vote is counted only if every survivor can reach it.
+//! The *margin* is the number of further hosts that could be lost before the quorum is. A negative margin
+//! means that there is no quorum. The *witness* is an optional tie-breaker outside the cluster, whose vote is
+//! counted only if every survivor can reach it.
 //!
-//! Even survivors that have enough votes can be without a quorum for a moment. If that lasts longer than the configured grace period, they
-//! kill their workloads.
+//! Even survivors that have enough votes can be without a quorum for a moment. If that lasts longer than the
+//! configured grace period, they kill their workloads.
 
 use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
@@ -85,8 +87,8 @@ impl Forecaster<'_> {
                     ),
                 ]
             }
-            // A crashed host is counted until it has been fenced. The count may also include a host that has just died, and a joining
-            // host, which is counted before it can vote.
+            // A crashed host is counted until it has been fenced. The count may also include a host that has
+            // just died, and a joining host, which is counted before it can vote.
             DepartureKind::Crash | DepartureKind::Drill | DepartureKind::PowerOutage => vec![
                 cluster.votes_needed(self.living_hosts()),
                 self.engine.quorum_threshold(),
@@ -95,7 +97,8 @@ impl Forecaster<'_> {
         }
     }
 
-    /// Whether the survivors would be without a quorum for so long that they kill their workloads, or that their watchdogs reset them.
+    /// Whether the survivors would be without a quorum for so long that they kill their workloads, or that
+    /// their watchdogs reset them.
     pub(super) fn outlasts_grace(&self, quorum: &QuorumForecast) -> bool {
         let Some(gap_ms) = self.quorum_gap_ms(quorum) else { return false };
         let cluster = &self.engine.cluster;
@@ -111,15 +114,18 @@ impl Forecaster<'_> {
             && gap_ms >= tolerated_ms
     }
 
-    /// Returns how long the survivors would have to wait for their new quorum, or `None` if they need not wait for anything.
+    /// Returns how long the survivors would have to wait for their new quorum, or `None` if they need not
+    /// wait for anything.
     fn quorum_gap_ms(&self, quorum: &QuorumForecast) -> Option<u64> {
         let timing = self.engine.timing();
         match self.departure {
-            // A host that has left is counted until its last votes have expired, and the survivors are too few until then.
+            // A host that has left is counted until its last votes have expired, and the survivors are too
+            // few until then.
             DepartureKind::Leave if self.survivors.len() < self.engine.quorum_threshold().without_witness => {
                 Some(timing.vote_renewal_time().0)
             }
-            // The survivors must notice the loss, and then get the witness's vote. Their old votes cover the first lease of that time.
+            // The survivors must notice the loss, and then get the witness's vote. Their old votes cover the
+            // first lease of that time.
             DepartureKind::Crash | DepartureKind::Drill | DepartureKind::PowerOutage
                 if quorum.votes == VoteSufficiency::WithWitness =>
             {
@@ -149,7 +155,8 @@ impl Forecaster<'_> {
             .map(|heartbeat| heartbeat.from.host)
     }
 
-    /// Judges by the status report of `member`. If the members were not asked, this host's own connection stands in for all of them.
+    /// Returns whether the witness could vote for `member`, according to the member's status report. If the
+    /// members were not asked, this host's own connection stands in for all of them.
     fn witness_availability(&self, member: Incarnation) -> WitnessAvailability {
         let lease = self.engine.timing().lease;
         let can_vote = if self.member_statuses.is_none() || mutant::is_active(Mutant::ForecastOwnWitness) {

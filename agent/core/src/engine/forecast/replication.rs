@@ -1,8 +1,10 @@
-//! Predicts whether a replicated workload could continue without losing data after some hosts have departed (PROTOCOL, "Copies").
+//! Predicts whether a replicated workload could continue without losing data after some hosts have departed
+//! (`witness/proto/PROTOCOL.md`, "Copies").
 //!
-//! Such a workload runs on its *primary*, and its other hosts keep *replicas* of its data. A replica is *in sync* if it has every
-//! acknowledged write, and can then take over. A replica that lags behind can take over only if the workload's `max_loss` setting allows
-//! the resulting loss. Each host describes its replica in a *notice* in its heartbeats.
+//! Such a workload runs on its *primary*, and its other hosts keep *replicas* of its data. A replica is *in
+//! sync* if it has every acknowledged write, and can then take over. A replica that lags behind can take over
+//! only if the workload's `max_loss` setting allows the resulting loss. Each host describes its replica in a
+//! *notice* in its heartbeats.
 //!
 //! The members that remain after the departure are the *survivors*.
 
@@ -27,8 +29,8 @@ pub(super) enum TakeoverData {
 impl Forecaster<'_> {
     /// Predicts with which data `member` would take the workload over, or why it could not.
     ///
-    /// `refusals` are the member's present reasons not to start the workload, and `time_to_proof` is the time until the departing hosts
-    /// would be proven off.
+    /// `refusals` are the member's present reasons not to start the workload, and `time_to_proof` is the time
+    /// until the departing hosts would be proven off.
     pub(super) fn check_takeover(
         &self,
         workload: &Workload,
@@ -59,7 +61,8 @@ impl Forecaster<'_> {
         Ok(data)
     }
 
-    /// Checks that `member` has reported on its own replica, and has found nothing that would make a takeover fail.
+    /// Checks that `member` has reported on its own replica, and has found nothing that would make a takeover
+    /// fail.
     fn check_reported_obstacle(
         &self,
         workload: &Workload,
@@ -68,7 +71,8 @@ impl Forecaster<'_> {
         let replica = self.status_of(member).and_then(|status| {
             status.workload_named(&workload.name)?.replication.as_ref()?.replica_on(&status.host)
         });
-        // An agent of version 0.3 does not set `has_host_answered`, but does report the activity of its replica.
+        // An agent of version 0.3 does not set `has_host_answered`, but does report the activity of its
+        // replica.
         let replica = replica
             .filter(|replica| replica.has_host_answered || replica.activity.is_some())
             .ok_or(TakeoverObstacle::ReplicaUnreported)?;
@@ -80,8 +84,8 @@ impl Forecaster<'_> {
 
     /// Whether an asynchronous replica on `host` would be in sync by the time that it takes over.
     ///
-    /// When the primary's whole site is drained, the primary waits for the replica at the other site before it stops (PROTOCOL, "Sites").
-    /// A primary that is already stopping does not wait.
+    /// When the primary's whole site is drained, the primary waits for the replica at the other site before
+    /// it stops (`PROTOCOL.md`, "Sites"). A primary that is already stopping does not wait.
     pub(super) fn will_catch_up(&self, workload: &Workload, host: HostId) -> bool {
         let is_at_other_site =
             self.engine.cluster.home_site(workload).is_some_and(|home| !home.contains(host));
@@ -96,8 +100,8 @@ impl Forecaster<'_> {
             && !self.departing_incarnations.iter().any(is_stopping_on)
     }
 
-    /// Returns the concerns about workloads whose writes would block, or whose last in-sync replica would depart. `orphans` are the
-    /// forecasts for the workloads of the departing hosts.
+    /// Returns the concerns about workloads whose writes would block, or whose last in-sync replica would
+    /// depart. `orphans` are the forecasts for the workloads of the departing hosts.
     pub(super) fn replicas_at_risk(&self, orphans: &[WorkloadForecast]) -> Vec<ClusterConcern> {
         // A drained host keeps its replicas.
         if self.departure == DepartureKind::Drain {
@@ -142,7 +146,8 @@ impl Forecaster<'_> {
         concerns
     }
 
-    /// Whether `member` is the primary, but lacks a complete disk of its own and depends on that of a peer (PROTOCOL, "Copies", rule 9).
+    /// Whether `member` is the primary, but lacks a complete disk of its own and depends on that of a peer
+    /// (`PROTOCOL.md`, "Copies", rule 9).
     fn is_primary_without_disk(
         &self,
         workload: &Workload,
@@ -155,7 +160,8 @@ impl Forecaster<'_> {
                 .is_some_and(|notice| notice.state == ReplicaState::Partial)
     }
 
-    /// Checks that `max_loss` would let the lagging replica of `member` take over (PROTOCOL, "Copies", rule 8).
+    /// Checks that `max_loss` would let the lagging replica of `member` take over (`PROTOCOL.md`, "Copies",
+    /// rule 8).
     fn check_max_loss(
         &self,
         workload: &Workload,
@@ -164,7 +170,8 @@ impl Forecaster<'_> {
         notice: &ReplicaNotice,
         time_to_proof: Duration,
     ) -> Result<(), TakeoverObstacle> {
-        // Data may be given up only if the departing primary has named this replica as a successor, and no survivor has all the data.
+        // Data may be given up only if the departing primary has listed this replica as allowed to take over
+        // with a loss (a *successor*), and no survivor has all the data.
         let is_loss_permitted = workload.max_data_loss > Duration(0)
             && self.departure != DepartureKind::Drain
             && notice.state == ReplicaState::Usable

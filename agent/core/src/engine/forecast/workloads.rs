@@ -1,11 +1,12 @@
 //! Predicts where the workloads of departing hosts (the *orphans*) would start, or why they would not.
 //!
-//! The orphans are placed one by one on the remaining members (the *survivors*), so that each placement sees the memory that the earlier
-//! ones have used, and their affinity rules. The logic mirrors the real placement in `workloads/placement.rs`, and the simulation tests
-//! check that the two agree.
+//! The orphans are placed one by one on the remaining members (the *survivors*), so that each placement sees
+//! the memory that the earlier ones have used, and their affinity rules. The logic mirrors the real placement
+//! in `workloads/placement.rs`, and the simulation tests check that the two agree.
 //!
-//! A *drained* host is one that an operator has ordered to run no workloads. A *guest* is a virtual machine. In all signatures,
-//! `time_to_proof` is the time until the departing hosts would be proven off, which adds to the data that a lagging replica would lose.
+//! A *drained* host is one that an operator has ordered to run no workloads. A *guest* is a virtual machine.
+//! In all signatures, `time_to_proof` is the time until the departing hosts would be proven off, which adds
+//! to the data that a lagging replica would lose.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -34,7 +35,8 @@ struct Candidate {
 }
 
 impl<'a> Forecaster<'a> {
-    /// Returns the orphans in the order of their placement: each after the workloads that it depends on, and otherwise by priority.
+    /// Returns the orphans in the order of their placement: each after the workloads that it depends on, and
+    /// otherwise by priority.
     pub(super) fn orphaned_workloads(&self) -> Vec<&'a Workload> {
         let mut remaining: Vec<&Workload> =
             self.engine.cluster.workloads.iter().filter(|workload| self.is_orphan(workload)).collect();
@@ -49,7 +51,8 @@ impl<'a> Forecaster<'a> {
             let (ready, blocked): (Vec<&Workload>, Vec<&Workload>) =
                 remaining.iter().copied().partition(is_ready);
             if ready.is_empty() {
-                // The dependencies form a cycle, which is possible between a database and a workload that reads from it.
+                // The dependencies form a cycle, which is possible between a database and a workload that
+                // reads from it.
                 ordered.extend(blocked);
                 break;
             }
@@ -111,7 +114,7 @@ impl<'a> Forecaster<'a> {
         forecasts
     }
 
-    /// Returns a workload in `start_after` for which this workload would wait in vain.
+    /// Returns a workload in `start_after` that would not be running, so that this workload could not start.
     fn missing_dependency(
         &self,
         workload: &Workload,
@@ -130,7 +133,8 @@ impl<'a> Forecaster<'a> {
         workload.start_after.iter().copied().find(|id| !is_satisfied(*id))
     }
 
-    /// Returns another orphan of the same `anti_affinity` group if placing that group first would leave `workload` without a host.
+    /// Returns another orphan of the same `anti_affinity` group if placing that group first would leave
+    /// `workload` without a host.
     ///
     /// Several hosts never depart at exactly the same time, so their workloads may be placed in any order.
     fn anti_affinity_rival<'b>(
@@ -154,7 +158,8 @@ impl<'a> Forecaster<'a> {
         }
     }
 
-    /// Returns the host that would take the workload, or else the name and the obstacle of each host that might have.
+    /// Returns the host that would take the workload, or else the name and the obstacle of each host that
+    /// might have.
     fn choose_host(
         &self,
         workload: &Workload,
@@ -170,8 +175,8 @@ impl<'a> Forecaster<'a> {
             }
         }
 
-        // A lagging replica does not take over while a survivor may have newer data, even if that survivor cannot start the workload
-        // (PROTOCOL, "Copies", rule 8).
+        // A lagging replica does not take over while a survivor may have newer data, even if that survivor
+        // cannot start the workload (`witness/proto/PROTOCOL.md`, "Copies", rule 8).
         let may_have_newer_data = |(host, obstacle): &(HostId, TakeoverObstacle)| {
             self.survivors.iter().any(|survivor| survivor.host == *host)
                 && !matches!(obstacle, TakeoverObstacle::BeyondMaxLoss(_))
@@ -271,10 +276,12 @@ impl<'a> Forecaster<'a> {
             return true;
         }
         match refusal {
-            // A drained host takes a workload as a last resort, and `check_takeover` judges the replica as it would be by then.
+            // A drained host takes a workload as a last resort, and `check_takeover` judges the replica as it
+            // would be by then.
             StartRefusal::Drained | StartRefusal::ReplicaOutOfSync => true,
             StartRefusal::NoReadableReplica => self.would_run_database_of(workload, member, placed),
-            // Without status reports the reason is unknown. It is taken for a drain or a lagging replica if either could explain it.
+            // Without status reports the reason is unknown. The reason is assumed to be a drain or a lagging
+            // replica if either could explain it.
             StartRefusal::Other => {
                 self.member_statuses.is_none() && (is_drained || self.will_catch_up(workload, member.host))
             }
@@ -294,8 +301,8 @@ impl<'a> Forecaster<'a> {
         }
     }
 
-    /// Returns the warning of `member` that a start of the workload may fail. The warning is ignored if the workload has started
-    /// successfully on its present host despite the same warning.
+    /// Returns the warning of `member` that a start of the workload may fail. The warning is ignored if the
+    /// workload has started successfully on its present host despite the same warning.
     fn relevant_start_warning(&self, workload: &Workload, member: Incarnation) -> Option<&String> {
         let warning = self.status_of(member)?.workload_named(&workload.name)?.start_warning.as_ref()?;
         let has_started_despite_warning = self
@@ -323,7 +330,8 @@ impl<'a> Forecaster<'a> {
         }
     }
 
-    /// Whether the departure is a drain after which the whole home site of the workload is drained, as by `palisade site away`.
+    /// Whether the departure is a drain after which the whole home site of the workload is drained, as by
+    /// `palisade site away`.
     pub(super) fn drains_home_of(&self, workload: &Workload) -> bool {
         let home = self.engine.cluster.home_site(workload);
         self.departure == DepartureKind::Drain
@@ -340,7 +348,8 @@ impl<'a> Forecaster<'a> {
         workload.reads_from_database.is_some_and(|database| self.would_run(database, member, placed))
     }
 
-    /// Whether the workload would end up on another host than a *companion* (a workload with the same `affinity`) if `member` took it.
+    /// Whether the workload would be separated from a *companion* (a workload with the same `affinity`) if
+    /// `member` took it.
     fn would_separate_from_companion(
         &self,
         workload: &Workload,
@@ -360,8 +369,8 @@ impl<'a> Forecaster<'a> {
         })
     }
 
-    /// Whether `member` would have enough memory left for the workload's guest, by the sizes that the member itself has measured. An
-    /// unknown size is assumed to fit.
+    /// Whether `member` would have enough memory left for the workload's guest, by the sizes that the member
+    /// itself has measured. An unknown size is assumed to fit.
     fn guest_fits(&self, workload: &Workload, member: Incarnation, placed: &Placements) -> bool {
         let engine = self.engine;
         let is_local = member == engine.me;
@@ -372,7 +381,8 @@ impl<'a> Forecaster<'a> {
             peer_status.and_then(|status| status.memory_for_guests)
         };
 
-        // The sizes are indexed by name, because a linear search would make a forecast cubic in the number of guests.
+        // The sizes are indexed by name, because a linear search would make a forecast cubic in the number of
+        // guests.
         let reported_sizes: BTreeMap<&str, u64> = peer_status
             .into_iter()
             .flat_map(|status| &status.workloads)
@@ -393,9 +403,10 @@ impl<'a> Forecaster<'a> {
             .is_none_or(|available| needed <= available)
     }
 
-    /// Whether the workload fits into the configured capacity of `member`, beside the other workloads that it would run.
+    /// Whether the workload fits into the configured capacity of `member`, together with the other workloads
+    /// that it would run.
     fn has_capacity_for(&self, workload: &Workload, member: Incarnation, placed: &Placements) -> bool {
-        self.engine.has_room_beside(workload, member.host, |other| self.would_run(other, member, placed))
+        self.engine.has_room_for(workload, member.host, |other| self.would_run(other, member, placed))
     }
 }
 

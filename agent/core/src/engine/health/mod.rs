@@ -1,12 +1,14 @@
 //! Tracks the health of this host, and decides what a failure leads to.
 //!
-//! A *probe* is a configured check that the daemon runs regularly, for example of a storage or of a network link. Depending on the probe's
-//! policy, its failure is only reported, makes the host hand its workloads over, or makes the host reboot.
+//! A *probe* is a configured check that the daemon runs regularly, for example of a storage or of a network
+//! link. Depending on the probe's policy, its failure is only reported, makes the host hand its workloads
+//! over, or makes the host reboot.
 //!
 //! This module holds the state, and its submodules hold the rules:
 //!
 //! - `reports` receives the daemon's findings about the journal, the storages and the links.
-//! - `probes` receives the results of probes, and tells a failure of this host from one that many hosts share.
+//! - `probes` receives the results of probes, and tells a failure of this host from one that many hosts
+//!   share.
 //! - `drain` moves workloads away from a host that has failed, or that an operator has drained.
 
 mod drain;
@@ -28,7 +30,8 @@ use palisade_config::{Cluster, ProbeId};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct ProbeState {
     unhealthy: UnhealthyProbe,
-    /// The earliest time to act on a failure. By then, the peers have reported whether they have the same failure.
+    /// The earliest time to act on a failure. By then, the peers have reported whether they have the same
+    /// failure.
     actionable_at: Time,
 }
 
@@ -48,15 +51,16 @@ pub(crate) struct LocalHealth {
     advertised_class: HealthClass,
     /// The workloads that should leave this host, but that no other host can take.
     stuck_workloads: WorkloadSet,
-    /// When the engine last noticed that it had been called much too late, for example because the host was overloaded.
+    /// When the engine last noticed that it had been called much too late, for example because the host was
+    /// overloaded.
     last_stall_at: Option<Time>,
     must_not_arm_reasons: Vec<String>,
     journal_error: Option<String>,
     /// Whether the daemon has raised alarms of its own.
     #[serde(default)]
     has_external_alarms: bool,
-    /// The workloads that this host should not run, but that run nowhere and have no other possible host, each with the time at which
-    /// this was first noticed.
+    /// The workloads that this host should not run, but that run nowhere and have no other possible host,
+    /// each with the time at which this was first noticed.
     #[serde(default)]
     orphaned_since: BTreeMap<WorkloadId, Time>,
     #[serde(default)]
@@ -112,7 +116,8 @@ impl LocalHealth {
         self.advertised_class = class;
     }
 
-    /// Switches to the storages of a new configuration. An unchanged storage keeps its health, even if its index has changed.
+    /// Switches to the storages of a new configuration. An unchanged storage keeps its health, even if its
+    /// index has changed.
     pub(crate) fn reconfigure(&mut self, old: &Cluster, new: &Cluster) {
         let previous_health = |storage| {
             let old_index = old.storages.iter().position(|old_storage| old_storage == storage);

@@ -1,11 +1,14 @@
-//! Receives the results of this host's health probes, derives the health that it reports, and detects failures that many hosts share.
+//! Receives the results of this host's health probes, derives the health that it reports, and detects
+//! failures that many hosts share.
 //!
-//! A *sample* is the result of one run of a probe, and a *verdict* is the conclusion from several samples in a row.
+//! A *sample* is the result of one run of a probe, and a *verdict* is the conclusion from several samples in
+//! a row.
 //!
-//! If a shared component such as a switch fails, the same probe fails on many hosts, and moving workloads would not help. To recognize
-//! such a *common failure*, each host lists a probe in its heartbeats as soon as one sample fails. It acts only later, on a verdict, and
-//! after a delay in which its peers have had time to report the same failure. Probes that check the same component have the same *cause*,
-//! and share one id in heartbeats.
+//! If a shared component such as a switch fails, the same probe fails on many hosts, and moving workloads
+//! would not help. To recognize such a *common failure*, each host lists a probe in its heartbeats as soon as
+//! one sample fails. It acts only later, on a verdict, and after a delay in which its peers have had time to
+//! report the same failure. Probes that check the same component have the same *cause*, and share one id in
+//! heartbeats.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -24,10 +27,11 @@ use palisade_config::{Cluster, FailurePolicy, Probe, ProbeId, ProbeKind};
 /// How long a host reports itself as degraded after its agent has stalled.
 const STALL_PENALTY_DURATION: Duration = Duration::secs(10);
 
-/// A reserved id in a heartbeat's list of failed probes, which says that the host has an alarm although no probe is failing.
+/// A reserved id in a heartbeat's list of failed probes, which says that the host has an alarm although no
+/// probe is failing.
 const NEEDS_ATTENTION_ID: FailedProbeId = 0;
-/// A reserved id in a heartbeat's list of failed probes, which says that the host's hardware is about to fail. An older agent takes it
-/// for the id of an unknown probe.
+/// A reserved id in a heartbeat's list of failed probes, which says that the host's hardware is about to
+/// fail. An older agent treats it as the id of an unknown probe.
 const ABOUT_TO_FAIL_ID: FailedProbeId = 1;
 
 /// The time within which a peer has sampled a probe and reported the result, in probe intervals.
@@ -91,7 +95,8 @@ impl Engine {
                 self.now.after(self.delay_before_acting(probe, is_first_verdict))
             }
         };
-        // Nothing is reported about a probe before its first sample, so operators know it as healthy until then.
+        // Nothing is reported about a probe before its first sample, so operators know it as healthy until
+        // then.
         let was_reported = previous.is_some_and(|previous| previous.unhealthy.has_sample);
         let reported_verdict = if was_reported { previous_verdict } else { ProbeVerdict::Healthy };
 
@@ -103,10 +108,12 @@ impl Engine {
         }
     }
 
-    /// Returns how long this host waits after a verdict, so that each peer has reported the same failure or has timed out by then.
+    /// Returns how long this host waits after a verdict, so that each peer has reported the same failure or
+    /// has timed out by then.
     ///
-    /// The wait is based on the slowest probe with the same cause. The time that this host has needed to reach its verdict is deducted,
-    /// except for a first verdict, for which the samples are taken in quick succession.
+    /// The wait is based on the slowest probe with the same cause. The time that this host has needed to
+    /// reach its verdict is deducted, except for a first verdict, for which the samples are taken in quick
+    /// succession.
     fn delay_before_acting(&self, probe: &Probe, is_first_verdict: bool) -> Duration {
         let slowest_interval =
             self.probes_with_same_cause(probe).map(|other| other.interval).max().unwrap_or(probe.interval);
@@ -169,10 +176,12 @@ impl Engine {
         self.health.unhealthy_probes.retain(|id, _| new.probe(*id).is_some());
     }
 
-    /// Notes if the engine is called much later than it has requested, for example because the host is overloaded.
+    /// Notes if the engine is called much later than it has requested, for example because the host is
+    /// overloaded.
     ///
-    /// Missed heartbeats are then probably this host's own fault. It reports itself as degraded for a while, so that the cluster prefers
-    /// its peers if it has to choose. This affects only that ranking, and never the validity of a vote.
+    /// Missed heartbeats are then probably this host's own fault. It reports itself as degraded for a while,
+    /// so that the cluster prefers its peers if it has to choose. This affects only that ranking, and never
+    /// the validity of a vote.
     pub(in crate::engine) fn detect_stall(&mut self) {
         if self.now.since(self.next_wakeup).0 > self.timing().suspect_after.0 / 2 {
             self.health.last_stall_at = Some(self.now);
@@ -182,7 +191,8 @@ impl Engine {
 
 // Reporting this host's health.
 impl Engine {
-    /// Returns the health that this host reports. A host that must not join, or that must give all its workloads away, counts as failed.
+    /// Returns the health that this host reports. A host that must not join, or that must give all its
+    /// workloads away, counts as failed.
     pub(in crate::engine) fn own_health(&self) -> HealthClass {
         if self.must_not_join() || self.has_host_wide_failure() {
             return HealthClass::Failed;
@@ -202,13 +212,15 @@ impl Engine {
         }
     }
 
-    /// Returns the list of failed probes for this host's heartbeat. The list stays empty while a peer is too old to read it.
+    /// Returns the list of failed probes for this host's heartbeat. The list stays empty while a peer is too
+    /// old to read it.
     pub(in crate::engine) fn failed_probes_to_send(&self) -> heapless::Vec<FailedProbeId, MAX_FAILED_PROBES> {
         if self.hears_older_agent(PROBES_AND_ADMIN_VERSION) {
             return heapless::Vec::new();
         }
 
-        // Until the first results arrive, every probe is listed, so that no peer mistakes a common failure for its own.
+        // Until the first results arrive, every probe is listed, so that no peer mistakes a common failure
+        // for its own.
         let may_be_failing = |probe: &Probe| {
             !self.health.has_probe_results
                 || self
@@ -227,7 +239,8 @@ impl Engine {
             .collect();
         failures.sort_unstable();
 
-        // Ids that do not fit are dropped. The receivers of a full list assume that any other probe may be failing too.
+        // Ids that do not fit are dropped. The receivers of a full list assume that any other probe may be
+        // failing too.
         let mut ids = heapless::Vec::new();
         for (_, id) in failures {
             if !ids.contains(&id) {
@@ -243,7 +256,8 @@ impl Engine {
         ids
     }
 
-    /// Returns the health by which `member` is ranked as a host for a workload. A member that is about to fail ranks last.
+    /// Returns the health by which `member` is ranked as a host for a workload. A member that is about to
+    /// fail ranks last.
     pub(in crate::engine) fn health_for_placement(&self, member: Incarnation) -> HealthClass {
         let is_about_to_fail = if member == self.me {
             self.health.is_about_to_fail
@@ -254,7 +268,8 @@ impl Engine {
         if is_about_to_fail { HealthClass::Failed } else { self.health_of(member) }
     }
 
-    /// Whether this host has a problem of its own that an operator should look at. A single failed sample is not enough.
+    /// Whether this host has a problem of its own that an operator should look at. A single failed sample is
+    /// not enough.
     pub(in crate::engine) fn needs_attention(&self) -> bool {
         let has_unhealthy_verdict = self
             .health
@@ -282,8 +297,8 @@ impl Engine {
 impl Engine {
     /// Assuming that `probe` fails on this host, returns the extent of the failure if it is a common one.
     ///
-    /// SAFE-8: a host must not act on a failure that at least two hosts have, if these are at least half of the reachable hosts that run
-    /// a probe with that cause.
+    /// SAFE-8: a host must not act on a failure that at least two hosts have, if these are at least half of
+    /// the reachable hosts that run a probe with that cause.
     pub(super) fn common_failure(&self, probe: &Probe) -> Option<CommonFailure> {
         if mutant::is_active(Mutant::CommonCauseDrains) {
             return None;
@@ -297,8 +312,8 @@ impl Engine {
                 continue;
             }
             probing_hosts += 1;
-            // A peer with another configuration may not run this probe, and a peer whose list is full may have left it out. Both count as
-            // failing, which is the cautious assumption.
+            // A peer with another configuration may not run this probe, and a peer whose list is full may
+            // have left it out. Both count as failing, which is the cautious assumption.
             let is_result_unknown =
                 heartbeat.config_digest != self.config_digest || heartbeat.failed_probes.is_full();
             if is_result_unknown || heartbeat.failed_probes.contains(&probe.announced_id.0) {

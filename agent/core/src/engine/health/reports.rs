@@ -1,8 +1,8 @@
-//! Receives the daemon's findings about this host: the state of its journal, its storages and its network links, and its fitness to run
-//! workloads.
+//! Receives the daemon's findings about this host: the state of its journal, its storages and its network
+//! links, and its fitness to run workloads.
 //!
-//! Each handler stores the finding, and raises or clears the matching alarm. A finding that the peers need to know sets
-//! `has_unsent_changes`, so that the next heartbeat is sent early.
+//! Each handler stores the finding, and raises or clears the matching alarm. A finding that the peers need to
+//! know sets `has_unsent_changes`, so that the next heartbeat is sent early.
 
 use palisade_proto::message::HealthClass;
 use palisade_proto::{HostId, Time};
@@ -62,7 +62,8 @@ impl Engine {
 
     /// Keeps this host out of the cluster for as long as `reasons` is not empty.
     ///
-    /// The daemon no longer sends this input. The handler exists so that recordings of earlier releases can be replayed.
+    /// The daemon no longer sends this input. The handler exists so that recordings of earlier releases can
+    /// be replayed.
     pub fn handle_must_not_be_armed(&mut self, reasons: Vec<String>, now: Time) {
         self.begin_input(now);
         if reasons != self.health.must_not_arm_reasons {
@@ -82,10 +83,11 @@ impl Engine {
         self.run_state_machines();
     }
 
-    /// Handles a change in the set of network links on which `peer` is silent while it is still heard on another link.
+    /// Handles a change in the set of network links on which `peer` is silent while it is still heard on
+    /// another link.
     ///
-    /// Bit 0 of `silent_link_mask` stands for the first link. The mask is zero if the peer is silent on all links, because the fault then
-    /// probably lies with the peer itself.
+    /// Bit 0 of `silent_link_mask` stands for the first link. The mask is zero if the peer is silent on all
+    /// links, because the fault then probably lies with the peer itself.
     pub fn handle_silent_links(&mut self, peer: HostId, silent_link_mask: u32, now: Time) {
         self.begin_input(now);
         let key = (peer, AlarmCode::LinkSilent);
@@ -107,8 +109,8 @@ impl Engine {
         self.run_state_machines();
     }
 
-    /// Handles the news of whether a hardware component shows signs of imminent failure. If so, this host gets a workload only if no
-    /// healthier host can take it.
+    /// Handles a report of whether a hardware component shows signs of imminent failure. If so, this host
+    /// gets a workload only if no healthier host can take it.
     pub fn handle_about_to_fail(&mut self, is_about_to_fail: bool, now: Time) {
         self.begin_input(now);
         self.has_unsent_changes |= self.health.is_about_to_fail != is_about_to_fail;
@@ -116,7 +118,8 @@ impl Engine {
         self.run_state_machines();
     }
 
-    /// Handles the news of whether the daemon has alarms of its own, for example about its connections, files or packages.
+    /// Handles a report of whether the daemon has alarms of its own, for example about its connections, files
+    /// or packages.
     pub fn handle_external_alarms(&mut self, has_alarms: bool, now: Time) {
         self.begin_input(now);
         self.health.has_external_alarms = has_alarms;

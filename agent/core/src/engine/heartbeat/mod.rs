@@ -1,8 +1,8 @@
 //! Sends this host's heartbeats, and saves the state that they announce.
 //!
-//! A heartbeat is the periodic message in which a host tells all peers its state, requests their votes, and gives its own. Peers rely on
-//! what it says, so the host first saves whatever it must not forget in a restart of its agent. This module holds the state of the sender,
-//! and `sending` holds its logic.
+//! A heartbeat is the periodic message in which a host tells all peers its state, requests their votes, and
+//! gives its own. Peers rely on what it says, so the host first saves whatever it must not forget in a
+//! restart of its agent. This module holds the state of the sender, and `sending` holds its logic.
 
 mod sending;
 
@@ -11,10 +11,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::persisted::PersistedState;
 
-/// The minimum time between two heartbeats, which limits the rate at which changes are sent ahead of the regular interval.
+/// The minimum time between two heartbeats, which limits the rate at which changes are sent ahead of the
+/// regular interval.
 pub(crate) const MIN_HEARTBEAT_INTERVAL: Duration = Duration::ms(10);
 
-/// Fields that are not urgent are sent only once in this many sequence numbers: the ages of past fences, and the sender's MAC addresses.
+/// Fields that are not urgent are sent only once in this many sequence numbers: the ages of past fences, and
+/// the sender's MAC addresses.
 pub(crate) const OCCASIONAL_FIELDS_PERIOD: Seq = 8;
 
 /// The schedule of this host's heartbeats, and a copy of the state that it has last saved.
@@ -23,8 +25,8 @@ pub(crate) struct HeartbeatSender {
     saved_state: PersistedState,
     last_sent_at: Option<Time>,
     next_send_at: Time,
-    /// Whether heartbeats are sent right after those of the connected member with the lowest id. This is false only when a recording of
-    /// a release without that feature is replayed.
+    /// Whether heartbeats are sent right after those of the connected member with the lowest id. This is
+    /// false only when a recording of a release without that feature is replayed.
     #[serde(default)]
     aligns_with_lowest_host: bool,
 }

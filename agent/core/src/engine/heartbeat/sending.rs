@@ -1,10 +1,11 @@
 //! Decides when this host sends a heartbeat, builds the heartbeat, and saves the state that it announces.
 //!
-//! A heartbeat is sent once per interval, and earlier if something has changed. To reduce wake-ups, all members send theirs right after
-//! the *leader*, the host with the lowest id in their *view* (the group of members that all hear each other).
+//! A heartbeat is sent once per interval, and earlier if something has changed. To reduce wake-ups, all
+//! members send theirs right after the *leader*, the host with the lowest id in their *view* (the group of
+//! members that all hear each other).
 //!
-//! Peers act on what a heartbeat promises, so a restarted agent must still know these promises. The action that saves the state is
-//! therefore always queued before the action that sends the heartbeat.
+//! Peers act on what a heartbeat promises, so a restarted agent must still know these promises. The action
+//! that saves the state is therefore always queued before the action that sends the heartbeat.
 
 use std::sync::Arc;
 
@@ -19,14 +20,14 @@ use crate::engine::Engine;
 use crate::engine::workloads::WorkloadPhase;
 use crate::persisted::PersistedState;
 
-/// A host other than the leader extends its heartbeat interval by the interval divided by this number, so
+/// Hosts other than the leader lengthen their heartbeat interval by a fraction of one over this number, so
 /// that the leader's heartbeat normally arrives first.
 const FOLLOWER_DELAY_DIVISOR: u64 = 16;
 
 impl Engine {
     pub(in crate::engine) fn send_heartbeat_if_due(&mut self) {
-        // SAFE-9: the heartbeat of a joining host tells the peers that no workload runs on it. So the host stays silent until it has
-        // checked all workloads, and has killed those that were running.
+        // SAFE-9: the heartbeat of a joining host tells the peers that no workload runs on it. So the host
+        // stays silent until it has checked all workloads, and has killed those that were running.
         if self.membership.presence() == MemberPresence::Joining
             && self.may_have_stray_workloads()
             && !self.is_exiting_process()
@@ -96,10 +97,11 @@ impl Engine {
         }
     }
 
-    /// Makes the next heartbeat due at once if `received` comes from the leader, unless this host has sent one in the last half interval.
+    /// Makes the next heartbeat due at once if `received` comes from the leader, unless this host has sent
+    /// one in the last half interval.
     ///
-    /// The heartbeats of all hosts then arrive in one burst, which wakes each agent only once. Wake-ups account for most of an agent's CPU
-    /// time.
+    /// The heartbeats of all hosts then arrive in one burst, which wakes each agent only once. Wake-ups
+    /// account for most of an agent's CPU time.
     pub(in crate::engine) fn align_heartbeat(&mut self, received: &Heartbeat) {
         let is_from_leader =
             self.quorum.view().first() == Some(&received.from) && received.from.host < self.me.host;
@@ -143,7 +145,8 @@ impl Engine {
             dead,
             fenced_secs_ago: self.advertised_fence_ages(seq, &fenced),
             fenced,
-            // The receivers interpret an isolation by the current configuration, so isolations under an earlier one are left out.
+            // The receivers interpret an isolation by the current configuration, so isolations under an
+            // earlier one are left out.
             isolated: self
                 .electorate
                 .isolated()
@@ -175,7 +178,8 @@ impl Engine {
         }
     }
 
-    /// Returns the dead incarnations. In case not all of them fit, those that are still voters come first, followed by the most recent.
+    /// Returns the dead incarnations. In case not all of them fit, those that are still voters come first,
+    /// followed by the most recent.
     fn advertised_deaths(&self) -> IncarnationSet {
         let voters = self.electorate.voters();
         let dead = || self.electorate.deaths().iter().map(|death| death.incarnation);
@@ -184,8 +188,8 @@ impl Engine {
         dead_voters.chain(former_voters).collect()
     }
 
-    /// Returns those of `dead` that were fenced recently enough to count towards the limit on fences. SAFE-8: every host enforces that
-    /// limit, so a host that joins must learn of these fences.
+    /// Returns the incarnations in `dead` that were fenced recently enough to count towards the limit on
+    /// fences. SAFE-8: every host enforces that limit, so a host that joins must learn of these fences.
     fn advertised_fence_victims(&self, dead: &IncarnationSet) -> IncarnationSet {
         if mutant::is_active(Mutant::FencesUntold) {
             return IncarnationSet::new();
@@ -201,12 +205,13 @@ impl Engine {
 
     /// Returns the peers that this host reports as heard, from which the receivers compute their views.
     fn advertised_heard_peers(&self) -> IncarnationSet {
-        // A joining host cannot send `AgentRestarting`, so the empty set is its only way to announce a restart.
+        // A joining host cannot send `AgentRestarting`, so the empty set is its only way to announce a
+        // restart.
         if self.is_announcing_exit() {
             return IncarnationSet::new();
         }
-        // A restarting peer is left out until its new process is heard. Otherwise this report could bring it back into a view too early,
-        // which would end its protection from fencing.
+        // A restarting peer is left out until its new process is heard. Otherwise this report could bring it
+        // back into a view too early, which would end its protection from fencing.
         self.heard_peers()
             .filter(|accepted| accepted.heartbeat.presence != MemberPresence::AgentRestarting)
             .map(|accepted| accepted.heartbeat.from)
@@ -214,7 +219,8 @@ impl Engine {
             .collect()
     }
 
-    /// Returns the last vote that this host has given to each peer, if it was given to the incarnation that the heartbeat echoes.
+    /// Returns the last vote that this host has given to each peer, if it was given to the incarnation that
+    /// the heartbeat echoes.
     fn advertised_votes(&self) -> impl Iterator<Item = VoteGrant> {
         let may_vote = self.is_admitted() || mutant::is_active(Mutant::UnadmittedVote);
         self.peers.all().filter_map(move |peer| {
@@ -224,8 +230,8 @@ impl Engine {
         })
     }
 
-    /// Returns the configured workloads if a peer has a different configuration, and therefore cannot know which workloads this host
-    /// reports on. The set stays empty while a peer is too old to read it.
+    /// Returns the configured workloads if a peer has a different configuration, and therefore cannot know
+    /// which workloads this host reports on. The set stays empty while a peer is too old to read it.
     fn advertised_known_workloads(&self) -> WorkloadSet {
         let has_differing_peer =
             self.heard_peers().any(|accepted| accepted.heartbeat.config_digest != self.config_digest);

@@ -1,15 +1,17 @@
 //! Admits a new incarnation (a host that has booted, or returns after a leave) to a running cluster.
 //!
-//! Two quorums are sure to overlap only if every host counts every voter. So a newcomer may vote only after all members have added it to
-//! their *electorate*, the set of incarnations whose votes they count. This takes three steps (PROTOCOL, "Growing"):
+//! Two quorums are sure to overlap only if every host counts every voter. So a newcomer may vote only after
+//! all members have added it to their *electorate*, the set of incarnations whose votes they count. This
+//! takes three steps (`witness/proto/PROTOCOL.md`, "Growing"):
 //!
-//! 1. The *coordinator*, the lowest host of the group that has the quorum, adds the newcomer to its electorate. The other members copy
-//!    that from its heartbeats.
+//! 1. The *coordinator*, the lowest host of the group that has the quorum, adds the newcomer to its
+//!    electorate. The other members copy that from its heartbeats.
 //! 2. The newcomer copies the electorate from a member that counts it.
 //! 3. The newcomer is admitted once every other voter has reported that it counts the newcomer.
 //!
-//! A cluster is identified by its *lineage*: the id of the cold start in which it was formed. During a cold start, a host holds a *lock*,
-//! which is its promise to follow only the host that leads that cold start (the *decider*).
+//! A cluster is identified by its *lineage*: the id of the cold start in which it was formed. During a cold
+//! start, a host holds a *lock*, which is its promise to follow only the host that leads that cold start (the
+//! *decider*).
 
 use palisade_proto::message::{HealthClass, MAX_INCARNATIONS, MemberPresence};
 use palisade_proto::mutant::Mutant;
@@ -18,7 +20,8 @@ use palisade_proto::{Heartbeat, Incarnation, Time, mutant};
 use crate::engine::Engine;
 use crate::record;
 
-/// The maximum size of the electorate, including dead voters. It stays well below the number of incarnations that a heartbeat can list.
+/// The maximum size of the electorate, including dead voters. It stays well below the number of incarnations
+/// that a heartbeat can list.
 const MAX_VOTERS: usize = MAX_INCARNATIONS * 3 / 4;
 
 impl Engine {
@@ -45,13 +48,15 @@ impl Engine {
         }
     }
 
-    /// Returns the time by which each new voter must have been admitted. A voter that misses its deadline is fenced.
+    /// Returns the time by which each new voter must have been admitted. A voter that misses its deadline is
+    /// fenced.
     fn join_deadlines(&self) -> Vec<(Incarnation, Time)> {
         let join_timeout = self.timing().join_timeout;
         self.peers.joining_since.iter().map(|(voter, since)| (*voter, since.after(join_timeout))).collect()
     }
 
-    /// Step 1: adds one newcomer to the electorate. The newcomer must have been heard without interruption for `rejoin_hold`.
+    /// Step 1: adds one newcomer to the electorate. The newcomer must have been heard without interruption
+    /// for `rejoin_hold`.
     fn add_next_newcomer(&mut self) {
         if !self.may_grow_electorate() {
             return;
@@ -70,7 +75,8 @@ impl Engine {
             return;
         }
 
-        // An isolated host first needs its access to storage and network back. While that is pending, the next newcomer gets its turn.
+        // An isolated host first needs its access to storage and network back. While that is pending, the
+        // next newcomer gets its turn.
         for (newcomer, ready_at) in newcomers {
             if self.now >= ready_at && self.ensure_paths_open(newcomer) {
                 self.add_voters(vec![newcomer]);
@@ -87,7 +93,8 @@ impl Engine {
             return false;
         }
 
-        // The size of a quorum depends on the voters' sites, so all members must agree on the newcomer's (PROTOCOL, "Sites", rule 3).
+        // The size of a quorum depends on the voters' sites, so all members must agree on the newcomer's site
+        // (`PROTOCOL.md`, "Sites", rule 3).
         let has_same_config = |member: &Incarnation| {
             self.heartbeat_of(*member).is_none_or(|heartbeat| heartbeat.config_digest == self.config_digest)
         };
@@ -98,7 +105,8 @@ impl Engine {
 
     fn is_eligible_newcomer(&self, heartbeat: &Heartbeat) -> bool {
         let newcomer = heartbeat.from;
-        // A host that follows another decider cannot join yet. That decider abandons its cold start when it hears this cluster.
+        // A host that follows another decider cannot join yet. That decider abandons its cold start when it
+        // hears this cluster.
         let follows_other_decider = heartbeat
             .cold_start_lock
             .is_some_and(|lock| lock.decider != newcomer && self.recent_heartbeat_of(lock.decider).is_some());
@@ -158,7 +166,8 @@ impl Engine {
         if is_other_lineage && !self.may_switch_lineage(heartbeat) {
             return;
         }
-        // A host that has promised to follow another decider may join only that decider's cluster. A decider drops its own lock here.
+        // A host that has promised to follow another decider may join only that decider's cluster. A decider
+        // drops its own lock here.
         if !self.cold_start.may_join(self.me, heartbeat.lineage) {
             return;
         }
@@ -188,8 +197,8 @@ impl Engine {
         }
     }
 
-    /// Copies the sender's voters. This includes those that have died within the last lease, because another member may still count a
-    /// vote that they gave just before their death (PROTOCOL, "Quorum", S2).
+    /// Copies the sender's voters. This includes those that have died within the last lease, because another
+    /// member may still count a vote that they gave just before their death (`PROTOCOL.md`, "Quorum", S2).
     fn copy_voters_from(&mut self, heartbeat: &Heartbeat) {
         let voter_lease = self.timing().voter_lease();
         let voters: Vec<Incarnation> = heartbeat
@@ -211,8 +220,9 @@ impl Engine {
 
     /// Whether this host may stop joining its current cluster, and join the sender's instead.
     ///
-    /// The current cluster may already count this host, and the heartbeat may be a delayed one from a cluster that no longer exists. So
-    /// the heartbeat must echo a message that this host has sent since it chose its current cluster.
+    /// The current cluster may already count this host, and the heartbeat may be a delayed one from a cluster
+    /// that no longer exists. So the heartbeat must echo a message that this host has sent since it chose its
+    /// current cluster.
     fn may_switch_lineage(&self, heartbeat: &Heartbeat) -> bool {
         let sent_since_choice = self.membership.cold_start_seq..self.next_seq;
         let is_fresh = heartbeat
@@ -221,10 +231,12 @@ impl Engine {
         self.membership.cold_start_id.is_none() || is_fresh
     }
 
-    /// Step 3: whether this host runs no workloads, all other voters count it, and at least one of them is admitted.
+    /// Step 3: whether this host runs no workloads, all other voters count it, and at least one of them is
+    /// admitted.
     fn is_ready_for_admission(&self) -> bool {
         let Some(lineage) = self.membership.cold_start_id else { return false };
-        // While this host follows another decider, heartbeats from any other cluster may be delayed ones, and must not admit it.
+        // While this host follows another decider, heartbeats from any other cluster may be delayed ones, and
+        // must not admit it.
         let follows_other_cold_start =
             self.cold_start.lock().is_some_and(|lock| lock.decider != self.me && lock != lineage);
         if follows_other_cold_start && !mutant::is_active(Mutant::LockedJoinsAnyone) {
@@ -264,7 +276,8 @@ impl Engine {
         self.note_local_hosts_off();
         self.cold_start.clear();
 
-        // This host does not know when the other voters began to join, so each gets a full `join_timeout` from now on.
+        // This host does not know when the other voters began to join, so each gets a full `join_timeout`
+        // from now on.
         self.peers.joining_since = self.electorate.voters().iter().map(|voter| (*voter, self.now)).collect();
         self.quorum.begin_grace(self.now);
         self.has_unsent_changes = true;

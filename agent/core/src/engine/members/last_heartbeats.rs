@@ -1,7 +1,9 @@
-//! Looks up the last heartbeat that this host has accepted from a peer, with different requirements for its age.
+//! Looks up the last heartbeat that this host has accepted from a peer, with different requirements for its
+//! age.
 //!
-//! A heartbeat is *recent* if it has arrived within the timeout `suspect_after`, and its sender then counts as *heard*. A recent heartbeat
-//! may still have been delayed in the network. A *fresh* one has not, because it acknowledges (echoes) a recent message of this host.
+//! A heartbeat is *recent* if it has arrived within the timeout `suspect_after`, and its sender then counts
+//! as *heard*. A recent heartbeat may still have been delayed in the network. A *fresh* heartbeat cannot have
+//! been delayed for long, because it acknowledges (echoes) a recent message of this host.
 //!
 //! An *incarnation* is one membership of a host, which ends when the host reboots or leaves.
 

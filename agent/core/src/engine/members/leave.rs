@@ -1,15 +1,17 @@
 //! Takes this host out of the cluster, or restarts its agent, in such a way that the peers need not fence it.
 //!
-//! An *incarnation* is one membership of a host. There are three kinds of exit (PROTOCOL, "Leaving and restarting"):
+//! An *incarnation* is one membership of a host. There are three kinds of exit (`witness/proto/PROTOCOL.md`,
+//! "Leaving and restarting"):
 //!
 //! | kind | workloads | announcement | afterwards |
 //! |---|---|---|---|
 //! | `LeftCluster` | are stopped | `Left` | the host stays out of the cluster |
-//! | `NewIncarnation` | are killed, or have already ended | `Left` | the host joins again as a new incarnation |
+//! | `NewIncarnation` | are killed if still running | `Left` | the host rejoins as a new incarnation |
 //! | `AgentRestart` | keep running | `AgentRestarting` | a new process continues the same incarnation |
 //!
-//! The peers take `Left` as proof that nothing runs on this host, and start its workloads elsewhere. So a host announces `Left` only after
-//! all its workloads have ended, and after it has saved that this incarnation is over.
+//! The peers take `Left` as proof that nothing runs on this host, and start its workloads elsewhere. So a
+//! host announces `Left` only after all its workloads have ended, and after it has saved that this
+//! incarnation is over.
 
 use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::Mutant;
@@ -29,15 +31,16 @@ struct AnnouncementSchedule {
 
 const LEFT_ANNOUNCEMENTS: AnnouncementSchedule =
     AnnouncementSchedule { count: 4, interval: Duration::ms(60) };
-/// The schedule for a `Left` that can reach the members only through the witness's MQTT broker. It lasts long enough for TCP to
-/// retransmit lost segments.
+/// The schedule for a `Left` that can reach the members only through the witness's MQTT broker. It lasts long
+/// enough for TCP to retransmit lost segments.
 const RELAYED_LEFT_ANNOUNCEMENTS: AnnouncementSchedule =
     AnnouncementSchedule { count: 12, interval: Duration::ms(250) };
 /// The schedule for a restart is short, so that the agent is back soon.
 const RESTART_ANNOUNCEMENTS: AnnouncementSchedule =
     AnnouncementSchedule { count: 3, interval: Duration::ms(20) };
 
-/// How long a restart waits for its journal record to reach the disk. The wait is limited because a full disk never confirms the record.
+/// How long a restart waits for its journal record to reach the disk. The wait is limited because a full disk
+/// never confirms the record.
 const RESTART_JOURNAL_TIMEOUT: Duration = Duration::secs(10);
 
 // Beginning an exit.
@@ -79,7 +82,8 @@ impl Engine {
         self.record(record::Left { reason: reason.to_owned() });
     }
 
-    /// Kills all workloads and ends this incarnation, for example because the peers consider it dead or have cut it off from its storage.
+    /// Kills all workloads and ends this incarnation, for example because the peers consider it dead or have
+    /// cut it off from its storage.
     pub(in crate::engine) fn end_incarnation(&mut self, reason: &str) {
         if self.is_incarnation_ending() || self.membership.presence == MemberPresence::Left {
             return;
@@ -89,8 +93,9 @@ impl Engine {
         self.record(record::SelfFenced { reason: reason.to_owned() });
     }
 
-    /// Ends this incarnation because another host has sent an order to power this host off. The process keeps running while the order
-    /// can still take effect, so that no new incarnation joins only to lose its power (PROTOCOL, "Power").
+    /// Ends this incarnation because another host has sent an order to power this host off. The process keeps
+    /// running while the order can still take effect, so that no new incarnation joins only to lose its power
+    /// (`PROTOCOL.md`, "Power").
     pub(in crate::engine) fn leave_for_power_off(&mut self) {
         if self.exit_state.has_begun() {
             return;
@@ -102,15 +107,18 @@ impl Engine {
         }
     }
 
-    /// Ends the process for a restart of the agent, for example in an upgrade. The workloads and the watchdog keep running.
+    /// Ends the process for a restart of the agent, for example in an upgrade. The workloads and the watchdog
+    /// keep running.
     ///
-    /// The peers fence a host that does not return in time after it has announced a restart, and a process cannot exit while it is
-    /// blocked on the disk. So a member announces the restart only after the journal has written its record. A joining host does not
-    /// wait, so that it is gone before the peers begin to count it as a voter.
+    /// The peers fence a host that does not return in time after it has announced a restart, and a process
+    /// cannot exit while it is blocked on the disk. So a member announces the restart only after the journal
+    /// has written its record. A joining host does not wait, so that it is gone before the peers begin to
+    /// count it as a voter.
     pub fn handle_restart(&mut self, now: Time) {
         self.begin_input(now);
         if let Some(exit) = &mut self.exit_state.pending_exit {
-            // If the host is in maintenance, the next process finds that in the saved state, and leaves again.
+            // If the host is in maintenance, the next process finds that in the saved state, and leaves
+            // again.
             exit.process_keeps_running = false;
         } else if self.exit_state.pending_restart.is_none() {
             let ticket = self.record_intent(record::Away {});
@@ -141,7 +149,8 @@ impl Engine {
         }
 
         self.exit_state.pending_exit = Some(PendingExit::new(ExitKind::AgentRestart, "restart", self.now));
-        // The peers withdraw their votes for this host when they hear of the restart, so it must stop counting them first.
+        // The peers withdraw their votes for this host when they hear of the restart, so it must stop
+        // counting them first.
         if !mutant::is_active(Mutant::AwayKeepsGrants) {
             self.view_support.void_all();
         }
@@ -177,14 +186,16 @@ impl Engine {
         })
     }
 
-    /// Whether this host is leaving and has no workloads left to stop. It must then begin no fence, because it would not see the result.
+    /// Whether this host is leaving and has no workloads left to stop. It must then begin no fence, because
+    /// it would not see the result.
     pub(in crate::engine) fn is_about_to_leave(&self) -> bool {
         self.exit_state.pending_exit.as_ref().is_some_and(|exit| {
             exit.kind == ExitKind::LeftCluster && self.workloads.local_phases().is_empty()
         })
     }
 
-    /// Whether this incarnation is about to be replaced by a new one. Such an incarnation no longer acts or votes.
+    /// Whether this incarnation is about to be replaced by a new one. Such an incarnation no longer acts or
+    /// votes.
     pub(in crate::engine) fn is_incarnation_ending(&self) -> bool {
         self.exit_state.pending_exit.as_ref().is_some_and(|exit| exit.kind == ExitKind::NewIncarnation)
     }
@@ -192,7 +203,8 @@ impl Engine {
 
 // Carrying out an exit.
 impl Engine {
-    /// Advances a pending exit: stops the workloads, gives up the membership, announces the exit, and ends the process.
+    /// Advances a pending exit: stops the workloads, gives up the membership, announces the exit, and ends
+    /// the process.
     pub(in crate::engine) fn run_leave(&mut self) {
         let Some(PendingExit { kind, process_keeps_running, .. }) = self.exit_state.pending_exit else {
             return;
@@ -200,7 +212,8 @@ impl Engine {
         let is_joining = self.membership.presence == MemberPresence::Joining;
         let has_unchecked_workloads = !self.workloads.not_checked_yet().is_empty();
         if process_keeps_running && is_joining {
-            // This process is in no hurry, so it completes its start first: it checks its workloads, and listens to its peers.
+            // This process is in no hurry, so it completes its start first: it checks its workloads, and
+            // listens to its peers.
             if has_unchecked_workloads {
                 return;
             }
@@ -210,8 +223,8 @@ impl Engine {
             }
         }
 
-        // SAFE-9: a host that has not checked its workloads cannot assure the peers that none is running, so it exits silently. A host
-        // that no peer has heard of has nothing to announce either.
+        // SAFE-9: a host that has not checked its workloads cannot assure the peers that none is running, so
+        // it exits silently. A host that no peer has heard of has nothing to announce either.
         let is_unknown_to_peers = is_joining && self.heartbeat_sender.last_sent_at().is_none();
         let exits_silently = has_unchecked_workloads || (is_unknown_to_peers && !process_keeps_running);
 
@@ -291,7 +304,8 @@ impl Engine {
         false
     }
 
-    /// Ends the process, unless it is meant to keep running for as long as the host `must_stay_out` of the cluster.
+    /// Ends the process, unless it is meant to keep running for as long as the host `must_stay_out` of the
+    /// cluster.
     fn finish_exit(&mut self, must_stay_out: bool) {
         let Some(PendingExit { kind, process_keeps_running, .. }) = self.exit_state.pending_exit else {
             return;
@@ -304,19 +318,22 @@ impl Engine {
             return;
         }
 
-        // A process that has kept running has waited for the host to be allowed back, so the host now rejoins.
+        // A process that has kept running has waited for the host to be allowed back, so the host now
+        // rejoins.
         let kind = if process_keeps_running { ExitKind::NewIncarnation } else { kind };
-        // The state may have changed since the last heartbeat. For example, the next process must not resume a finished maintenance.
+        // The state may have changed since the last heartbeat. For example, the next process must not resume
+        // a finished maintenance.
         self.save_state();
         self.has_exited = true;
         self.actions.push_back(EngineAction::Exit(kind));
     }
 
-    /// Whether the process should keep waiting for all members to acknowledge (echo) the announcement of its restart.
+    /// Whether the process should keep waiting for all members to acknowledge (echo) the announcement of its
+    /// restart.
     ///
-    /// A member that has heard the announcement does not fence this host during `restart_hold`. If all have heard it, the next process
-    /// knows that no power-off order for this host is under way, and can fence other hosts without delay. The wait lasts for at most one
-    /// heartbeat interval.
+    /// A member that has heard the announcement does not fence this host during `restart_hold`. If all have
+    /// heard it, the next process knows that no power-off order for this host is under way, and can fence
+    /// other hosts without delay. The wait lasts for at most one heartbeat interval.
     fn awaits_echo_of_restart(&mut self) -> bool {
         let Some((announced_at, seq)) = self.exit_state.awaited_echo else { return false };
         let has_echoed =

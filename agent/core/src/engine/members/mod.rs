@@ -1,14 +1,17 @@
 //! Cluster membership: what this host knows about its peers, and how it joins and leaves the cluster.
 //!
-//! Members are not hosts but *incarnations*. A host begins a new incarnation when it reboots, or when it returns after leaving. So a proof
-//! that an incarnation is dead stays true forever, even if its host comes back. The *electorate* is the set of incarnations that vote.
+//! Members are not hosts but *incarnations*. A host begins a new incarnation when it reboots, or when it
+//! returns after leaving. So a proof that an incarnation is dead stays true forever, even if its host comes
+//! back. The *electorate* is the set of incarnations that vote.
 //!
-//! Every message has a sequence number (*seq*), and each heartbeat *echoes* the last seq that its sender has received from each peer. A
-//! heartbeat that echoes a recent seq of this host cannot be a delayed or replayed one.
+//! Every message has a sequence number (*seq*), and each heartbeat *echoes* the last seq that its sender has
+//! received from each peer. A heartbeat that echoes a recent seq of this host cannot be a delayed or replayed
+//! one.
 //!
 //! This module holds the state, and its submodules hold the rules:
 //!
-//! - `packets` decides which heartbeats are accepted, and applies them. `last_heartbeats` looks them up afterwards.
+//! - `packets` decides which heartbeats are accepted, and applies them. `last_heartbeats` looks them up
+//!   afterwards.
 //! - `admission` adds new incarnations to the electorate.
 //! - `leave` ends an incarnation, or restarts the agent.
 //! - `yielding` makes the losing site leave after two sites have lost their link.
@@ -36,7 +39,8 @@ use palisade_config::Cluster;
 /// What this host knows about another host.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Peer {
-    /// The sender and seq of the last heartbeat received, whether it was accepted or not. This host echoes them in its own heartbeats.
+    /// The sender and seq of the last heartbeat received, whether it was accepted or not. This host echoes
+    /// them in its own heartbeats.
     pub(crate) last_received_echo: Option<HeartbeatEcho>,
     pub(crate) last_accepted: Option<AcceptedHeartbeat>,
     /// The lowest seq of this host that an unknown incarnation of the peer must echo to be accepted.
@@ -51,13 +55,15 @@ pub(crate) struct Peer {
     /// Since when the peer's configuration has differed from that of this host.
     #[serde(default)]
     differs_since: Option<Time>,
-    /// The arrival time and the highest supported wire version of the peer's last heartbeat, if that version is older than ours.
+    /// The arrival time and the highest supported wire version of the peer's last heartbeat, if that version
+    /// is older than ours.
     #[serde(default)]
     older_version_seen: Option<(Time, u8)>,
     /// The incarnation of the peer for which a split brain has already been reported.
     #[serde(default)]
     rival_incarnation: Option<Incarnation>,
-    /// The time within which the peer's watchdog resets it after a loss of quorum, with the incarnation that has announced this time.
+    /// The time within which the peer's watchdog resets it after a loss of quorum, with the incarnation that
+    /// has announced this time.
     #[serde(default)]
     pub(crate) watchdog_bound: Option<(Incarnation, Duration)>,
 }
@@ -75,10 +81,11 @@ pub(crate) struct AcceptedHeartbeat {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Membership {
     presence: MemberPresence,
-    /// The cold start in which the cluster was formed. Two hosts belong to the same cluster only if they agree on this id.
+    /// The cold start in which the cluster was formed. Two hosts belong to the same cluster only if they
+    /// agree on this id.
     cold_start_id: Option<ColdStartId>,
-    /// The first seq that this host sent after it last adopted a `cold_start_id` or was admitted. A heartbeat that echoes this seq or a
-    /// later one was built after that event.
+    /// The first seq that this host sent after it last adopted a `cold_start_id` or was admitted. A heartbeat
+    /// that echoes this seq or a later one was built after that event.
     cold_start_seq: Seq,
 }
 
@@ -104,13 +111,15 @@ impl Membership {
 /// What this host knows about all other configured hosts.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Peers {
-    /// When the `join_timeout` of each voter began: when it was added to the electorate, or when this host was admitted.
+    /// When the `join_timeout` of each voter began: when it was added to the electorate, or when this host
+    /// was admitted.
     joining_since: BTreeMap<Incarnation, Time>,
     by_host: BTreeMap<HostId, Peer>,
 }
 
 impl Peers {
-    /// Creates an entry for each configured host except `me`. The first heartbeat of a peer must echo at least `min_fresh_seq`.
+    /// Creates an entry for each configured host except `me`. The first heartbeat of a peer must echo at
+    /// least `min_fresh_seq`.
     pub(crate) fn new(cluster: &Cluster, me: HostId, min_fresh_seq: Seq) -> Self {
         let mut peers = Self { joining_since: BTreeMap::new(), by_host: BTreeMap::new() };
         peers.reconfigure(cluster, me, min_fresh_seq);
@@ -130,7 +139,8 @@ impl Peers {
         self.all().filter(|peer| peer.armed_since.is_some()).filter_map(|peer| peer.watchdog_bound)
     }
 
-    /// Restores the watchdog bounds that the previous process has saved. The wait for each bound starts again at `now`.
+    /// Restores the watchdog bounds that the previous process has saved. The wait for each bound starts again
+    /// at `now`.
     pub(crate) fn restore_watchdog_bounds(&mut self, bounds: &[(Incarnation, Duration)], now: Time) {
         if mutant::is_active(Mutant::WatchdogBoundUnwritten) {
             return;
@@ -143,7 +153,8 @@ impl Peers {
         }
     }
 
-    /// Returns since when this process has counted `voter`, or `None` if the voter was restored from the state of an earlier process.
+    /// Returns since when this process has counted `voter`, or `None` if the voter was restored from the
+    /// state of an earlier process.
     pub(crate) fn counted_since(&self, voter: Incarnation) -> Option<Time> {
         self.joining_since.get(&voter).copied()
     }
@@ -155,7 +166,8 @@ impl Peers {
         }
     }
 
-    /// Notes whether the configuration of `host` differs from that of this host, and returns since when it has differed.
+    /// Notes whether the configuration of `host` differs from that of this host, and returns since when it
+    /// has differed.
     pub(crate) fn track_config_mismatch(&mut self, host: HostId, differs: bool, now: Time) -> Option<Time> {
         let peer = self.by_host.get_mut(&host)?;
         peer.differs_since = if differs { peer.differs_since.or(Some(now)) } else { None };
@@ -171,7 +183,8 @@ impl Peers {
     }
 }
 
-/// The hosts whose identity another machine is using, such as a clone, with the time of that machine's last heartbeat.
+/// The hosts whose identity another machine is using, such as a clone, with the time of that machine's last
+/// heartbeat.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct DuplicateHosts {
     last_heard: BTreeMap<HostId, Time>,
@@ -185,7 +198,8 @@ struct PendingExit {
     /// The number of heartbeats that have announced the exit so far.
     announcements_sent: u8,
     next_announcement_at: Time,
-    /// Whether the process stays and keeps announcing `Left` for as long as the host must not rejoin, for example during maintenance.
+    /// Whether the process stays and keeps announcing `Left` for as long as the host must not rejoin, for
+    /// example during maintenance.
     process_keeps_running: bool,
 }
 
@@ -205,12 +219,14 @@ impl PendingExit {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ExitState {
     pending_exit: Option<PendingExit>,
-    /// The journal record that a requested restart is waiting for, and the time at which the restart begins at the latest.
+    /// The journal record that a requested restart is waiting for, and the time at which the restart begins
+    /// at the latest.
     pending_restart: Option<(JournalTicket, Time)>,
     /// Whether this host is leaving because another host has sent an order to power it off.
     #[serde(default)]
     is_for_power_off: bool,
-    /// The time and the seq of the first announcement of a restart, if the process waits for all members to echo that announcement.
+    /// The time and the seq of the first announcement of a restart, if the process waits for all members to
+    /// echo that announcement.
     #[serde(default)]
     awaited_echo: Option<(Time, Seq)>,
 }

@@ -1,11 +1,12 @@
 //! Detects and resolves a split brain: two separate clusters of the same hosts that come to hear each other.
 //!
-//! The protocol rules this out, but a fence device that wrongly reports a host as off, or an operator who wrongly confirms that, can
-//! still cause it. Both sides then apply the same ranking, and the hosts of the losing side kill their workloads and join the other side
-//! (PROTOCOL, "Split brain").
+//! The protocol rules this out, but a fence device that wrongly reports a host as off, or an operator who
+//! wrongly confirms that, can still cause it. Both sides then apply the same ranking, and the hosts of the
+//! losing side kill their workloads and join the other side (`witness/proto/PROTOCOL.md`, "Split brain").
 //!
-//! The ranking does not decide which side has the right data. The losing side marks its replicas as *disputed*, so that they are not
-//! overwritten before an operator has chosen. A cluster's *lineage* is the id of the cold start in which it was formed.
+//! The ranking does not decide which side has the right data. The losing side marks its replicas as
+//! *disputed*, so that they are not overwritten before an operator has chosen. A cluster's *lineage* is the
+//! id of the cold start in which it was formed.
 
 use std::cmp::Reverse;
 
@@ -25,9 +26,11 @@ enum LosingSide {
 }
 
 impl Engine {
-    /// Checks whether an accepted heartbeat reveals a split brain. Call this before the sender's lists of voters and deaths are merged.
+    /// Checks whether an accepted heartbeat reveals a split brain. Call this before the sender's lists of
+    /// voters and deaths are merged.
     pub(super) fn check_for_rival_cluster(&mut self, heartbeat: &Heartbeat) {
-        // The echo shows that the heartbeat was sent after this host's admission, so both hosts have been members at the same time.
+        // The echo shows that the heartbeat was sent after this host's admission, so both hosts have been
+        // members at the same time.
         let are_both_members = self.is_admitted()
             && heartbeat.presence == MemberPresence::Admitted
             && echoes_seq(heartbeat, self.me, self.membership.cold_start_seq);
@@ -74,7 +77,8 @@ impl Engine {
         }
     }
 
-    /// Kills the workloads and rejoins the cluster, because the member that has sent `heartbeat` considers this host dead.
+    /// Kills the workloads and rejoins the cluster, because the member that has sent `heartbeat` considers
+    /// this host dead.
     pub(super) fn end_as_declared_dead(&mut self, heartbeat: &Heartbeat) {
         if self.is_incarnation_ending() {
             return;
@@ -82,7 +86,8 @@ impl Engine {
         let local_name = self.host_name(self.me.host).to_owned();
         let sender_name = self.host_name(heartbeat.from.host).to_owned();
 
-        // A workload may have run twice even if the heartbeat does not show it, because it shows only what the sender runs right now.
+        // A workload may have run twice even if the heartbeat does not show it, because it shows only what
+        // the sender runs right now.
         let had_workloads = !self.workloads.local_phases().is_empty() || self.quorum.has_killed_writers();
         let has_reported_double_run = self.report_double_runs_with(heartbeat, &local_name);
         if !has_reported_double_run && had_workloads && !mutant::is_active(Mutant::DeadRunsUntold) {
@@ -101,7 +106,8 @@ impl Engine {
         ));
     }
 
-    /// Decides which side loses, or returns `None` if it is too early to tell. A side with a quorum beats a side without one.
+    /// Decides which side loses, or returns `None` if it is too early to tell. A side with a quorum beats a
+    /// side without one.
     fn losing_side_against(&self, rival: &Heartbeat) -> Option<LosingSide> {
         // Such an old agent does not detect a split brain, so it would never give way.
         if rival.max_wire_version < POWER_OFFS_VERSION {
@@ -123,7 +129,8 @@ impl Engine {
         Some(if self.outranks_rival(rival) { LosingSide::Remote } else { LosingSide::Local })
     }
 
-    /// Whether this side has more connected hosts. Ties go to the lower lineage, and then to the side with the lowest host id.
+    /// Whether this side has more connected hosts. Ties go to the lower lineage, and then to the side with
+    /// the lowest host id.
     fn outranks_rival(&self, rival: &Heartbeat) -> bool {
         let view = self.quorum.view();
         let local_rank = (Reverse(view.len()), self.membership.cold_start_id, view.first().copied());

@@ -1,11 +1,13 @@
-//! Lets the workloads fail over when the link between two sites breaks (PROTOCOL, "Sites", rule 11).
+//! Lets the workloads fail over when the link between two sites breaks (`witness/proto/PROTOCOL.md`, "Sites",
+//! rule 11).
 //!
-//! The witness, a tie-breaker at a third location, gives the quorum to one site. That site needs proof that the hosts of the other site
-//! have stopped their workloads, but may be unable to reach their fence devices. So the losing hosts *yield*: they kill their workloads,
-//! leave the cluster, and announce that through the witness's MQTT broker, which both sites can still reach.
+//! The witness, a tie-breaker at a third location, gives the quorum to one site. That site needs proof that
+//! the hosts of the other site have stopped their workloads, but may be unable to reach their fence devices.
+//! So the losing hosts *yield*: they kill their workloads, leave the cluster, and announce that through the
+//! witness's MQTT broker, which both sites can still reach.
 //!
-//! An announcement proves only that the *incarnation* (the single membership of a host) that sent it has ended. The absence of messages
-//! on the broker proves nothing (SAFE-11).
+//! An announcement proves only that the *incarnation* (the single membership of a host) that sent it has
+//! ended. The absence of messages on the broker proves nothing (SAFE-11).
 
 use palisade_ladder::FenceProof;
 use palisade_proto::mutant::{self, Mutant};
@@ -14,7 +16,8 @@ use palisade_proto::{Incarnation, Time, WitnessVerdict};
 use crate::action::EngineAction;
 use crate::engine::Engine;
 
-/// A reachable witness answers a host within this multiple of `suspect_after` after the host has lost its quorum.
+/// A reachable witness answers a host within this multiple of `suspect_after` after the host has lost its
+/// quorum.
 const WITNESS_ANSWER_TIME_FACTOR: u64 = 2;
 
 impl Engine {
@@ -34,8 +37,8 @@ impl Engine {
 
     /// Leaves the cluster if this host has no quorum, and the witness votes for other hosts.
     ///
-    /// Without that answer from the witness, the other site may have no quorum either. This host then stays, because it may still regain
-    /// its own.
+    /// Without that answer from the witness, the other site may have no quorum either. This host then stays,
+    /// because it may still regain quorum.
     pub(in crate::engine) fn yield_to_other_site(&mut self) {
         if self.cluster.sites.is_empty() || !self.is_admitted() || self.exit_state.has_begun() {
             return;
@@ -61,9 +64,11 @@ impl Engine {
         }
     }
 
-    /// Returns the time at which this host kills its workloads in order to yield, or `None` if there is no such deadline.
+    /// Returns the time at which this host kills its workloads in order to yield, or `None` if there is no
+    /// such deadline.
     ///
-    /// With `fence_delay`, the other site waits for a while in case the link recovers. This host keeps its workloads for as long.
+    /// With `fence_delay`, the other site waits for a while in case the link recovers. This host keeps its
+    /// workloads for as long.
     fn yield_deadline(&self) -> Option<Time> {
         let timing = self.timing();
         if timing.fence_delay.0 == 0 || self.is_disarmed() {
@@ -85,7 +90,8 @@ impl Engine {
         Some(refused_at.after(delay))
     }
 
-    /// Whether this incarnation is ending while it hears no host with a quorum, so that only the broker can carry its announcement.
+    /// Whether this incarnation is ending while it hears no host with a quorum, so that only the broker can
+    /// carry its announcement.
     pub(super) fn is_only_heard_via_broker(&self) -> bool {
         !self.cluster.sites.is_empty()
             && self.is_incarnation_ending()

@@ -1,12 +1,14 @@
-//! Carries out the *admin orders*: the orders of operators that stay in effect until they are ended (see [`crate::admin`]).
+//! Carries out the *admin orders*: the orders of operators that stay in effect until they are ended (see
+//! [`crate::admin`]).
 //!
 //! - A *drained* host hands its workloads to other hosts and takes no new ones, but stays a member and votes.
 //! - A host in *maintenance* also leaves the cluster. Once it has left, it is neither fenced nor powered on.
-//! - While fencing is *disarmed*, no host is fenced automatically. This order ends by itself after the given time.
+//! - While fencing is *disarmed*, no host is fenced automatically. This order ends by itself after the given
+//!   time.
 //!
-//! Every change increments a version number. Heartbeats carry all admin orders, and each host adopts those with the highest version. A
-//! change is refused while a peer is too old to understand it. Each order raises an alarm for as long as it lasts, so that it is not
-//! forgotten.
+//! Every change increments a version number. Heartbeats carry all admin orders, and each host adopts those
+//! with the highest version. A change is refused while a peer is too old to understand it. Each order raises
+//! an alarm for as long as it lasts, so that it is not forgotten.
 
 use std::sync::Arc;
 
@@ -37,13 +39,14 @@ impl Engine {
         self.admin_state().maintenance_until.contains_key(&host)
     }
 
-    /// Whether the cluster must leave `host` off and outside because of its maintenance. This holds even if the host has not received the
-    /// order itself.
+    /// Whether the cluster must leave `host` off and outside because of its maintenance. This holds even if
+    /// the host has not received the order itself.
     pub(in crate::engine) fn is_kept_out_for_maintenance(&self, host: HostId) -> bool {
         self.is_in_maintenance(host) && !mutant::is_active(Mutant::MaintenanceForgotten)
     }
 
-    /// Returns the planned remaining time of the maintenance of `host`, which is zero once the maintenance is overdue.
+    /// Returns the planned remaining time of the maintenance of `host`, which is zero once the maintenance is
+    /// overdue.
     pub(in crate::engine) fn maintenance_time_left(&self, host: HostId, now: Time) -> Option<Duration> {
         self.admin_state().maintenance_time_left(host, now)
     }
@@ -59,8 +62,8 @@ impl Engine {
         if remaining.0 > 0 { Some(remaining) } else { None }
     }
 
-    /// Returns the members that have not yet acknowledged that fencing is disarmed. Older agents send no acknowledgements, so no member
-    /// is listed while there is one.
+    /// Returns the members that have not yet acknowledged that fencing is disarmed. Older agents send no
+    /// acknowledgements, so the result is empty while the cluster has an older agent.
     pub(in crate::engine) fn members_unaware_of_disarm(&self) -> impl Iterator<Item = Incarnation> {
         let has_acknowledged = |member: Incarnation| {
             if member == self.me {
@@ -107,8 +110,8 @@ impl Engine {
         })
     }
 
-    /// Drains all hosts of a site, or ends their drain. This is a single change, so that no workload moves to a host that is drained next
-    /// (PROTOCOL, "Sites", rule 9).
+    /// Drains all hosts of a site, or ends their drain. This is a single change, so that no workload moves to
+    /// a host that is drained next (`witness/proto/PROTOCOL.md`, "Sites", rule 9).
     pub(super) fn set_site_drained(
         &mut self,
         name: &str,
@@ -183,7 +186,8 @@ impl Engine {
         ))
     }
 
-    /// Puts `host` into maintenance. The maintenance does not end after `duration`, but its alarm then reports it as overdue.
+    /// Puts `host` into maintenance. The maintenance does not end after `duration`, but its alarm then
+    /// reports it as overdue.
     pub(super) fn begin_maintenance(
         &mut self,
         host: HostId,
@@ -220,7 +224,8 @@ impl Engine {
 
     /// Ends the maintenance of `host`.
     ///
-    /// This needs no quorum: the host rejoins by the normal rules, which is always safe, and the others may need it to regain their quorum.
+    /// This needs no quorum: the host rejoins by the normal rules, which is always safe, and the others may
+    /// need it to regain their quorum.
     pub(super) fn end_maintenance(
         &mut self,
         host: HostId,
@@ -232,8 +237,8 @@ impl Engine {
             return Ok(format!("{name} is not in maintenance"));
         }
 
-        // If an older agent keeps the remaining orders from being sent, the change stays on this host. That is of use only if this host
-        // is the one in maintenance.
+        // While a peer is too old to read the remaining orders, no orders are sent at all, and this change
+        // would reach no other host. So the change is refused, unless it ends this host's own maintenance.
         let state = self.admin_state();
         let has_unmanaged = !state.unmanaged_until.is_empty();
         let has_other_maintenance = state.maintenance_until.len() > 1;
@@ -250,7 +255,8 @@ impl Engine {
         ))
     }
 
-    /// Refuses a change unless this host has a quorum and a working journal, and all reachable peers can read `wire_version`.
+    /// Refuses a change unless this host has a quorum and a working journal, and all reachable peers can read
+    /// `wire_version`.
     pub(super) fn check_admin_change(&self, wire_version: u8) -> Result<(), RequestRefusedError> {
         if !self.is_quorate(self.now) {
             return Err(RequestRefusedError::NotQuorate);
@@ -304,8 +310,8 @@ impl Engine {
 
 // Exchanging the orders with peers.
 impl Engine {
-    /// Returns the orders for this host's heartbeat. None are sent while a peer is too old to read all of them, because that peer would
-    /// pass on an incomplete set.
+    /// Returns the orders for this host's heartbeat. None are sent while a peer is too old to read all of
+    /// them, because that peer would pass on an incomplete set.
     pub(in crate::engine) fn admin_orders_to_send(&self) -> AdminOrders {
         if self.hears_older_agent(self.wire_version_for_admin_orders()) {
             return AdminOrders::default();
@@ -339,7 +345,8 @@ impl Engine {
         self.run_unmanaged();
         self.update_drain_and_maintenance_alarms();
 
-        // A host that is leaving shuts a virtual machine down if its live migration fails. So the machines move before the leave begins.
+        // A host that is leaving shuts a virtual machine down if its live migration fails. So the virtual
+        // machines are migrated first, and the host leaves only afterwards.
         if self.is_in_maintenance(self.me.host) && !self.has_guests_to_migrate() {
             self.leave_for_maintenance();
         }

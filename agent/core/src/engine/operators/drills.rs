@@ -1,9 +1,12 @@
-//! Carries out the two orders that a *drill* needs. A drill tests a failover by crashing a host or killing a workload on purpose.
+//! Carries out the two orders that a *drill* needs. A drill tests a failover by crashing a host or killing a
+//! workload on purpose.
 //!
-//! The cluster limits how many hosts it fences within a period (the *fence budget*), and keeps a host off that is fenced too often
-//! (*quarantine*). The first order exempts the target of a drill from both counts (SAFE-8). The second order kills a workload.
+//! The cluster limits how many hosts it fences within a period (the *fence budget*), and keeps a host off
+//! that is fenced too often (*quarantine*). The first order exempts the target of a drill from both counts
+//! (SAFE-8). The second order kills a workload.
 //!
-//! The engine makes no other exception for a drill: it detects, fences and proves the loss of the host as it would in a real failure.
+//! The engine makes no other exception for a drill: it detects, fences and proves the loss of the host as it
+//! would in a real failure.
 
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Time, WorkloadId};
@@ -14,13 +17,15 @@ use crate::engine::workloads::WorkloadPhase;
 use crate::record::{WorkloadChangeReason, WorkloadState};
 use crate::status::BudgetExemption;
 
-/// The maximum length of an exemption from the fence budget, which leaves ample time for any fence that succeeds.
+/// The maximum length of an exemption from the fence budget, which leaves ample time for any fence that
+/// succeeds.
 const MAX_EXEMPTION_DURATION: Duration = Duration::secs(600);
 
 impl Engine {
     /// Exempts the fence of `host` from the budget for `duration`. A duration of zero ends the exemption.
     ///
-    /// SAFE-8: an exemption is short, covers only one host, and ends when that host reboots. So no order can switch the budget off.
+    /// SAFE-8: an exemption is short, covers only one host, and ends when that host reboots. So no order can
+    /// switch the budget off.
     pub(super) fn exempt_from_budget(
         &mut self,
         host: HostId,

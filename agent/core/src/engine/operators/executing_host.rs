@@ -1,10 +1,12 @@
 //! Decides which host has to carry out an operator's order.
 //!
-//! An operator can give any order on any host, but some orders work only on a certain one: the host that runs the workload, the host that
-//! can reach the fence device, or the *coordinator* (the member with the lowest id in the group that has the quorum). The daemon forwards
-//! such an order to the host that this module names.
+//! An operator can give any order on any host, but some orders work only on a certain one: the host that runs
+//! the workload, the host that can reach the fence device, or the *coordinator* (the member with the lowest
+//! id in the group that has the quorum). The daemon forwards such an order to the host that this module
+//! chooses.
 //!
-//! The decision changes nothing, and is not recorded. The host that carries out or rejects the order writes the journal record.
+//! The decision changes nothing, and is not recorded. The host that carries out or rejects the order writes
+//! the journal record.
 
 use palisade_proto::{HostId, Time};
 
@@ -13,12 +15,14 @@ use crate::engine::Engine;
 use crate::engine::workloads::WorkloadPhase;
 
 impl Engine {
-    /// Returns the host to which the order must be forwarded, or `None` if this host should carry it out or reject it.
+    /// Returns the host to which the order must be forwarded, or `None` if this host should carry it out or
+    /// reject it.
     #[must_use]
     pub fn executing_host(&self, request: &OrderRequest, now: Time) -> Option<HostId> {
         let unless_local = |host: HostId| if host == self.me.host { None } else { Some(host) };
 
-        // While a new cluster is being formed, the host that leads this cold start needs the confirmation, and no host has a quorum yet.
+        // While a new cluster is being formed, the host that leads this cold start needs the confirmation,
+        // and no host has a quorum yet.
         if let OrderRequest::ConfirmDead { host, .. } = request
             && !self.is_admitted()
             && let Some(lock) = self.cold_start.lock()
@@ -27,7 +31,8 @@ impl Engine {
             return if decider == *host { None } else { unless_local(decider) };
         }
 
-        // An order about a replica goes to the host that has the replica, whether that host has a quorum or not.
+        // An order about a replica goes to the host that has the replica, whether that host has a quorum or
+        // not.
         if let OrderRequest::AcceptLoss { workload, .. } = request {
             return self.host_for_accepted_loss(*workload);
         }
@@ -41,7 +46,8 @@ impl Engine {
             return host.and_then(unless_local);
         }
 
-        // These orders affect only the host that receives them, so the sender gives them to each host separately.
+        // These orders affect only the host that receives them, so the sender gives them to each host
+        // separately.
         if let OrderRequest::ExemptFromFenceBudget { .. } | OrderRequest::PowerDown { .. } = request {
             return None;
         }
@@ -58,8 +64,8 @@ impl Engine {
             {
                 self.power_switcher_of(*host).map(|switcher| switcher.host)
             }
-            // The host that switches the target's power can power it on. But only the coordinator can end a quarantine, which keeps a
-            // host off after too many fences.
+            // The host that switches the target's power can power it on. But only the coordinator can end a
+            // quarantine, which keeps a host off after too many fences.
             OrderRequest::Unfence { host, .. }
                 if self.power_switcher_of(*host).is_some() && !self.is_quarantined(*host) =>
             {
@@ -75,7 +81,8 @@ impl Engine {
             {
                 self.other_host_running(*workload)
             }
-            // An order to fence this host is rejected instead of being forwarded, because the operator would not get to see its result.
+            // An order to fence this host is rejected instead of being forwarded, because the operator would
+            // not get to see its result.
             OrderRequest::Fence { .. }
             | OrderRequest::AcceptLoss { .. }
             | OrderRequest::RebuildReplica { .. }
@@ -97,7 +104,8 @@ impl Engine {
         }
     }
 
-    /// Returns a peer that reports a quorum, other than the host that the order is about, which the order may take out of service.
+    /// Returns a peer that reports a quorum. The target of the order is never chosen, because the order may
+    /// take it out of service.
     fn quorate_peer_for(&self, request: &OrderRequest) -> Option<HostId> {
         let (_, target_host, ..) = request.to_order();
         self.heard_peers()

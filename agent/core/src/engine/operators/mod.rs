@@ -1,7 +1,7 @@
 //! Carries out the orders that operators give to the cluster.
 //!
-//! Some orders take effect once, such as a manual fence. *Admin orders* last, and spread to all hosts through heartbeats: they drain a
-//! host, put it into maintenance, leave a workload unmanaged, or disarm fencing.
+//! Some orders take effect once, such as a manual fence. *Admin orders* last, and spread to all hosts through
+//! heartbeats: they drain a host, put it into maintenance, leave a workload unmanaged, or disarm fencing.
 //!
 //! This module holds the state, and its submodules hold the rules:
 //!
@@ -30,9 +30,11 @@ use crate::persisted::{PersistedState, PowerDownTimes};
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct OperatorState {
     admin_state: AdminState,
-    /// The facts from which the alarms about drains and maintenance were last built. The alarms are rebuilt only when these change.
+    /// The facts from which the alarms about drains and maintenance were last built. The alarms are rebuilt
+    /// only when these change.
     alarmed_hosts: AlarmedHosts,
-    /// The member whose fence is part of a drill and does not count towards the limit on fences, with the end of that exemption.
+    /// The member whose fence is part of a drill and does not count towards the limit on fences, with the end
+    /// of that exemption.
     #[serde(default)]
     budget_exemption: Option<(Incarnation, Time)>,
     /// Present while this host is about to shut down.
@@ -70,7 +72,8 @@ impl OperatorState {
         &self.admin_state
     }
 
-    /// Makes the next turn update the alarms about drains and maintenance, because a reload may have changed the hosts or their names.
+    /// Makes the next turn update the alarms about drains and maintenance, because a reload may have changed
+    /// the hosts or their names.
     pub(crate) fn reset_alarmed_hosts(&mut self) {
         self.alarmed_hosts = AlarmedHosts::default();
     }

@@ -1,8 +1,10 @@
-//! Prepares this host for a shutdown, for example before the battery of its UPS runs out (PROTOCOL, "Power-down").
+//! Prepares this host for a shutdown, for example before the battery of its UPS runs out
+//! (`witness/proto/PROTOCOL.md`, "Power-down").
 //!
-//! The host takes no more workloads, and stops its own within a deadline. In the first half of that time, a workload waits for those that
-//! depend on it. In the second half, all remaining workloads stop in parallel, and at the deadline they are killed. The host stays a member
-//! throughout, so that its vote and its replicas serve the other hosts until they have stopped their workloads too.
+//! The host takes no more workloads, and stops its own within a deadline. In the first half of that time, a
+//! workload waits for those that depend on it. In the second half, all remaining workloads stop in parallel,
+//! and at the deadline they are killed. The host stays a member throughout, so that its vote and its replicas
+//! serve the other hosts until they have stopped their workloads too.
 //!
 //! The order is forgotten at the next boot, so nothing has to be undone when the power returns.
 
@@ -17,15 +19,17 @@ use crate::record::{AlarmCode, WorkloadChangeReason, WorkloadState};
 use crate::status::PowerDownStatus;
 use palisade_config::{KILL_TIMEOUT, Workload};
 
-/// The time for the other hosts on the same UPS to get their orders. A workload that stopped sooner would start on one of these hosts.
+/// The delay before the first workload stops, in which the other hosts on the same UPS get their orders too.
+/// Without it, a stopped workload could restart on a host that is also about to shut down.
 const DELAY_BEFORE_FIRST_STOP: Duration = Duration::secs(2);
-/// If the host is still running this long after it became ready, no shutdown is coming, and the host takes workloads again.
+/// If the host is still running this long after it became ready, no shutdown is coming, and the host takes
+/// workloads again.
 const ORDER_EXPIRY_AFTER_READY: Duration = Duration::secs(300);
 const MAX_POWER_DOWN_TIMEOUT: Duration = Duration::secs(24 * 3600);
 
 impl Engine {
-    /// Orders this host to stop its workloads within `timeout`. A timeout of zero cancels the order, and a repeated order can only bring
-    /// the deadline forward.
+    /// Orders this host to stop its workloads within `timeout`. A timeout of zero cancels the order, and a
+    /// repeated order can only bring the deadline forward.
     ///
     /// The order needs neither a quorum nor a working journal, because the power fails either way.
     pub(super) fn order_power_down(&mut self, timeout: Duration) -> Result<String, RequestRefusedError> {
@@ -89,7 +93,8 @@ impl Engine {
             } else if phase != WorkloadPhase::NotCheckedYet
                 && (now >= half_time || !self.should_delay_stop(id))
             {
-                // A virtual machine is stopped too instead of being migrated, because a live migration cannot be given a deadline.
+                // A virtual machine is stopped too instead of being migrated, because a live migration cannot
+                // be given a deadline.
                 let reason = "the host is about to shut down".to_owned();
                 self.stop_workload(id, WorkloadChangeReason::Evacuated { reason, drained: false });
             }
@@ -115,7 +120,8 @@ impl Engine {
         }
     }
 
-    /// Whether a workload that depends on this one has yet to stop, or this workload's replica at the other site has yet to catch up.
+    /// Whether a workload that depends on this one has yet to stop, or this workload's replica at the other
+    /// site has yet to catch up.
     fn should_delay_stop(&self, id: WorkloadId) -> bool {
         let is_active_dependent = |other: &Workload| {
             other.start_after.contains(&id)
@@ -127,7 +133,8 @@ impl Engine {
         waits_for_dependent || self.awaits_other_site_replica(id)
     }
 
-    /// Whether another member still has the workload but refuses to run it, which is what a host reports while it powers down.
+    /// Whether another member still has the workload but refuses to run it, which is what a host reports
+    /// while it powers down.
     fn is_stopping_on_peer(&self, id: WorkloadId) -> bool {
         let mut heartbeats = self.quorum.view().iter().filter_map(|member| self.heartbeat_of(*member));
         heartbeats.any(|heartbeat| {

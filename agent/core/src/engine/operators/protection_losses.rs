@@ -1,7 +1,8 @@
-//! Works out the warnings that an operator sees before a risky order, for example that a workload would have no host left to fail over to.
+//! Works out the warnings that an operator sees before a risky order, for example that a workload would have
+//! no host left to fail over to.
 //!
-//! The warnings about an order that takes hosts out of service come from the *forecast*, which predicts the outcome of their departure.
-//! The warnings only inform, and never decide whether an order is carried out.
+//! The warnings about an order that takes hosts out of service come from the *forecast*, which predicts the
+//! outcome of their departure. The warnings only inform, and never decide whether an order is carried out.
 
 use palisade_proto::{Duration, HostId, Time, WorkloadId};
 
@@ -14,8 +15,8 @@ use palisade_config::FencingMode;
 impl Engine {
     /// Returns one sentence for each protection that the cluster would lose by this order.
     ///
-    /// `statuses` are the status reports of the members, as for [`Self::forecast`]. Without them, only the losses that are evident from
-    /// heartbeats are named.
+    /// `statuses` are the status reports of the members, as for [`Self::forecast`]. Without them, only the
+    /// losses that are evident from heartbeats are reported.
     #[must_use]
     pub fn protection_losses(
         &self,
@@ -28,46 +29,45 @@ impl Engine {
             return Vec::new();
         }
 
-        let losses_without =
-            |hosts: &[HostId], departure| self.losses_by_departure(hosts, departure, statuses, now);
+        let warnings_for =
+            |hosts: &[HostId], departure| self.departure_warnings(hosts, departure, statuses, now);
         match request {
             OrderRequest::SetDrain { host, drain: true, .. } if !self.is_drained(*host) => {
-                losses_without(&[*host], DepartureKind::Drain)
+                warnings_for(&[*host], DepartureKind::Drain)
             }
             OrderRequest::SetSiteDrain { site, drain: true, .. } => {
                 let hosts: Vec<HostId> = match self.cluster.site_named(site) {
                     Some(site) => self.cluster.hosts_at(site).map(|host| host.id).collect(),
                     None => Vec::new(),
                 };
-                losses_without(&hosts, DepartureKind::Drain)
+                warnings_for(&hosts, DepartureKind::Drain)
             }
             OrderRequest::SetMaintenance { host, duration: Some(_), .. }
                 if !self.is_in_maintenance(*host) =>
             {
-                losses_without(&[*host], DepartureKind::Leave)
+                warnings_for(&[*host], DepartureKind::Leave)
             }
             OrderRequest::Fence { host, .. } => {
-                // A fenced host is missing as after a crash until it is proven off, and from then on as if it had left.
+                // Until a fenced host is proven off, the effect on the quorum is that of a crash. From then
+                // on, the effect is that of a host that has left.
                 let quorum_gap =
                     self.forecast_from(&[*host], DepartureKind::Crash, statuses, now).describe_quorum_gap();
-                quorum_gap.into_iter().chain(losses_without(&[*host], DepartureKind::Leave)).collect()
+                quorum_gap.into_iter().chain(warnings_for(&[*host], DepartureKind::Leave)).collect()
             }
-            OrderRequest::SetDisarm { disarm_for, .. } => self.losses_by_disarm(*disarm_for, now),
+            OrderRequest::SetDisarm { disarm_for, .. } => self.disarm_warnings(*disarm_for, now),
             OrderRequest::SetDesiredState { workload, should_run: false, .. } => {
-                self.losses_by_workload_stop(*workload)
+                self.workload_stop_warnings(*workload)
             }
             OrderRequest::SetDesiredState { workload, should_run: true, .. } => {
-                self.losses_by_workload_start(*workload, statuses, now)
+                self.workload_start_warnings(*workload, statuses, now)
             }
             OrderRequest::RebuildReplica { workload, .. } => {
-                let loss = self
-                    .cluster
-                    .workload(*workload)
-                    .and_then(|workload| self.protection_lost_by_rebuild(workload));
+                let loss =
+                    self.cluster.workload(*workload).and_then(|workload| self.rebuild_warning(workload));
                 loss.into_iter().collect()
             }
-            // The engine has no warnings for the remaining orders. Only the program that manages a replica knows which writes
-            // `AcceptLoss` would give up.
+            // The engine has no warnings for the remaining orders. Only the program that manages a replica
+            // knows which writes `AcceptLoss` would give up.
             OrderRequest::AcceptLoss { .. }
             | OrderRequest::SetDrain { .. }
             | OrderRequest::SetMaintenance { .. }
@@ -85,17 +85,18 @@ impl Engine {
         }
     }
 
-    /// Returns one sentence for each protection that the cluster would lose if this host's agent were stopped.
+    /// Returns one sentence for each protection that the cluster would lose if this host's agent were
+    /// stopped.
     #[must_use]
     pub fn protection_losses_of_stop(&self) -> Vec<String> {
         if !self.is_quorate(self.now) || self.is_in_maintenance(self.me.host) {
             return Vec::new();
         }
-        self.losses_by_departure(&[self.me.host], DepartureKind::Leave, None, self.now)
+        self.departure_warnings(&[self.me.host], DepartureKind::Leave, None, self.now)
     }
 
     /// Warns if the order suspends automatic fencing, or extends the time for which it is suspended.
-    fn losses_by_disarm(&self, duration: Duration, now: Time) -> Vec<String> {
+    fn disarm_warnings(&self, duration: Duration, now: Time) -> Vec<String> {
         let is_fencing_enforced = self.cluster.fencing.mode == FencingMode::Enforce;
         let extends_disarm =
             duration.0 > 0 && self.disarm_time_left(now).is_none_or(|remaining| remaining < duration);
@@ -108,7 +109,7 @@ impl Engine {
     }
 
     /// Warns of each workload that depends on the one being stopped, and that keeps running.
-    fn losses_by_workload_stop(&self, id: WorkloadId) -> Vec<String> {
+    fn workload_stop_warnings(&self, id: WorkloadId) -> Vec<String> {
         let name = self.named_workload(id);
         let mut warnings = Vec::new();
         for workload in &self.cluster.workloads {
@@ -124,13 +125,9 @@ impl Engine {
         warnings
     }
 
-    /// Warns if the workload is marked as stopped, and an alarm on any member says that it may be running outside the cluster.
-    fn losses_by_workload_start(
-        &self,
-        id: WorkloadId,
-        statuses: Option<&[Status]>,
-        now: Time,
-    ) -> Vec<String> {
+    /// Warns if the workload is marked as stopped, and an alarm on any member says that it may be running
+    /// outside the cluster.
+    fn workload_start_warnings(&self, id: WorkloadId, statuses: Option<&[Status]>, now: Time) -> Vec<String> {
         let name = self.named_workload(id).name;
         let own_status = self.status(now);
         let may_run_outside =
@@ -145,8 +142,9 @@ impl Engine {
         )]
     }
 
-    /// Returns the problems in the forecast that the departure of `hosts` would cause. Problems that already exist are left out.
-    fn losses_by_departure(
+    /// Returns the problems in the forecast that the departure of `hosts` would cause. Problems that already
+    /// exist are left out.
+    fn departure_warnings(
         &self,
         hosts: &[HostId],
         departure: DepartureKind,

@@ -1,10 +1,11 @@
 //! Lets an operator take manual control of a workload, for example to upgrade it.
 //!
-//! While a workload is *unmanaged*, the cluster does not check, restart or move it. Its host keeps the workload reserved whether it appears
-//! to run or not, and every host refuses to start it. The order lasts until an operator ends it. Its duration only determines when the
-//! alarm about it is reported as overdue.
+//! While a workload is *unmanaged*, the cluster does not check, restart or move it. Its host keeps the
+//! workload reserved whether it appears to run or not, and every host refuses to start it. The order lasts
+//! until an operator ends it. Its duration only determines when the alarm about it is reported as overdue.
 //!
-//! The safety rules still apply: a host that leaves the cluster or has to kill its workloads also ends the unmanaged ones.
+//! The safety rules still apply: a host that leaves the cluster or has to kill its workloads also ends the
+//! unmanaged ones.
 
 use std::sync::Arc;
 
@@ -30,7 +31,7 @@ impl Engine {
         self.operator_state.admin_state.unmanaged_until.contains_key(&id)
     }
 
-    pub(super) fn unmanage_by_hand(
+    pub(super) fn order_unmanage(
         &mut self,
         id: WorkloadId,
         duration: Duration,
@@ -63,8 +64,9 @@ impl Engine {
             return None;
         }
 
-        // SAFE-13: a database server that was started by hand could acknowledge writes that its replicas do not have. DRBD replicates
-        // below the workload, so it does not depend on how the workload was started.
+        // SAFE-13: a database server that was started by hand could acknowledge writes that its replicas do
+        // not have. DRBD replicates below the workload, so it does not depend on how the workload was
+        // started.
         let is_replicated_by_its_server = workload.is_replicated()
             && !workload.parts.iter().any(|part| matches!(part.kind, PartKind::Drbd(_)));
         if is_replicated_by_its_server {
@@ -85,13 +87,14 @@ impl Engine {
         None
     }
 
-    pub(super) fn manage_by_hand(
+    pub(super) fn order_manage(
         &mut self,
         id: WorkloadId,
         operator: &str,
     ) -> Result<String, RequestRefusedError> {
-        // While a peer is too old to know about unmanaged workloads, they keep all lasting orders from being sent to the peers. This order
-        // is the only way out of that, so it must be accepted despite such a peer.
+        // If a peer is too old to know about unmanaged workloads, this host sends no admin orders at all
+        // while any workload is unmanaged. Managing the workloads again is the only way to end that, so the
+        // version check ignores them.
         let has_unmanaged = false;
         let has_maintenance = !self.operator_state.admin_state.maintenance_until.is_empty();
         self.check_admin_change(min_wire_version(has_unmanaged, has_maintenance))?;
@@ -134,7 +137,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Takes note of workloads that were started by hand, discards the check results of unmanaged ones, and maintains their alarms.
+    /// Takes note of workloads that were started by hand, discards the check results of unmanaged ones, and
+    /// maintains their alarms.
     pub(super) fn run_unmanaged(&mut self) {
         self.run_adoptions();
         if self.operator_state.admin_state.unmanaged_until.is_empty() && !self.alarms.has_any() {
@@ -153,7 +157,8 @@ impl Engine {
         self.forget_removed_unmanaged();
     }
 
-    /// Raises the one alarm that applies, and clears the other. `planned_end` is `None` for a managed workload, which has neither.
+    /// Raises the one alarm that applies, and clears the other. `planned_end` is `None` for a managed
+    /// workload, which has neither.
     fn update_unmanaged_alarms(&mut self, workload: &Workload, planned_end: Option<Time>) {
         let name = &workload.name;
         let active_code = planned_end.map(|end| {
@@ -173,7 +178,8 @@ impl Engine {
         }
     }
 
-    /// Ends the order for a workload that all members have removed from their configurations, because its id may be reused.
+    /// Ends the order for a workload that all members have removed from their configurations, because its id
+    /// may be reused.
     fn forget_removed_unmanaged(&mut self) {
         let Some(removed_id) =
             self.unmanaged_workloads().iter().find(|id| self.cluster.workload(*id).is_none())

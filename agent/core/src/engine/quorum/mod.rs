@@ -1,17 +1,20 @@
 //! Decides whether this host may act for the cluster, and keeps it from doing harm when it may not.
 //!
-//! The *electorate* is the set of members whose votes count, and the *view* is the largest group of them that includes this host and in
-//! which all hosts hear each other. A host has a *quorum* while enough voters support its view. Only then may it fence other hosts and
-//! start workloads. Two groups that cannot reach each other never both have a quorum.
+//! The *electorate* is the set of members whose votes count, and the *view* is the largest group of them that
+//! includes this host and in which all hosts hear each other. A host has a *quorum* while enough voters
+//! support its view. Only then may it fence other hosts and start workloads. Two groups that cannot reach
+//! each other never both have a quorum.
 //!
 //! This module holds the state, and its submodules hold the rules:
 //!
 //! - `view` computes the view.
 //! - `state` counts the votes, and kills the workloads once the quorum has been lost for the grace period.
-//! - `witness` requests the vote of the *witness*, an external tie-breaker. `rank` decides which side of a tie asks first.
+//! - `witness` requests the vote of the *witness*, an external tie-breaker. `rank` decides which side of a
+//!   tie asks first.
 //! - `site_change` keeps the count safe while hosts are reassigned to other sites.
-//! - `watchdog` feeds the hardware watchdog, which resets a host that hangs or has no quorum. `watchdog_pause` handles the changes that
-//!   delay such a reset, and `watchdog_proof` concludes that a silent peer has been reset.
+//! - `watchdog` feeds the hardware watchdog, which resets a host that hangs or has no quorum.
+//!   `watchdog_pause` handles the changes that delay such a reset, and `watchdog_proof` concludes that a
+//!   silent peer has been reset.
 
 mod rank;
 mod site_change;
@@ -45,7 +48,8 @@ pub(crate) struct QuorumState {
     view_since: Time,
     /// When each absent voter dropped out of the view.
     outside_since: BTreeMap<Incarnation, Time>,
-    /// The time at which the quorum expires unless it is renewed. `None` if there was no quorum at the last input.
+    /// The time at which the quorum expires unless it is renewed. `None` if there was no quorum at the last
+    /// input.
     held_until: Option<Time>,
     /// Since when this host has had a quorum without interruption.
     held_since: Option<Time>,
@@ -59,13 +63,14 @@ pub(crate) struct QuorumState {
     has_self_fenced: bool,
     #[serde(default)]
     site_change: SiteChange,
-    /// Whether the kernel may still hold unwritten data of the workloads that were killed at the end of the grace period.
+    /// Whether the kernel may still hold unwritten data of the workloads that were killed at the end of the
+    /// grace period.
     #[serde(default)]
     may_have_pending_writes: bool,
     /// When the daemon was asked to flush that data to the disks.
     #[serde(default)]
     flush_requested_at: Option<Time>,
-    /// The end, past or future, of the last operator's order to disarm fencing that this host has acknowledged.
+    /// When the last period of disarmed fencing that this host has acknowledged ends, or has ended.
     #[serde(default)]
     disarm_end: Option<Time>,
 }
@@ -130,7 +135,8 @@ impl QuorumState {
         self.has_self_fenced
     }
 
-    /// Whether workloads have been killed since the quorum was lost, and their data may not have been flushed yet.
+    /// Whether workloads have been killed since the quorum was lost, and their data may not have been flushed
+    /// yet.
     pub(crate) fn has_killed_writers(&self) -> bool {
         self.has_self_fenced && self.may_have_pending_writes
     }
@@ -159,9 +165,9 @@ impl QuorumState {
 /// The state of this host's exchange with the witness.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct WitnessLink {
-    /// When the newest request was sent that the witness has answered.
+    /// The send time of the newest request that the witness has answered.
     last_answer_at: Option<Time>,
-    /// When the first request was sent that no answer has followed.
+    /// The send time of the first request since the witness last answered.
     unanswered_since: Option<Time>,
     verdict: Option<WitnessVerdict>,
     next_beacon_at: Time,
@@ -171,7 +177,8 @@ pub(crate) struct WitnessLink {
     /// Since when the witness has refused its vote because it supports other hosts.
     #[serde(default)]
     refused_since: Option<Time>,
-    /// Whether the witness last answered that it cannot serve this cluster. Only the status report uses this, so snapshots omit it.
+    /// Whether the witness last answered that it cannot serve this cluster. Only the status report uses this,
+    /// so snapshots omit it.
     #[serde(skip)]
     is_rejecting: bool,
 }
@@ -225,22 +232,27 @@ pub(crate) struct WatchdogState {
     /// The timeout of the device, once the daemon has shortened it.
     #[serde(default)]
     short_timeout: Option<Duration>,
-    /// How long the watchdog may still be fed after a loss of the quorum. This grows only after all members have heard the new value.
+    /// How long the watchdog may still be fed after a loss of the quorum. This grows only after all members
+    /// have heard the new value.
     #[serde(default)]
     quorum_loss_allowance: Duration,
     /// When that allowance runs out, if the quorum is lost at present.
     #[serde(default)]
     feeds_until: Option<Time>,
-    /// Whether the watchdog may be stopped while fencing is disarmed, because all members know that they cannot rely on it.
+    /// Whether the watchdog may be stopped while fencing is disarmed, because all members know that they
+    /// cannot rely on it.
     #[serde(default)]
     is_paused: bool,
-    /// The change that is being announced, with the sequence number of the heartbeat that all members must acknowledge.
+    /// The change that is being announced, with the sequence number of the heartbeat that all members must
+    /// acknowledge.
     #[serde(default)]
     announced_change: Option<(watchdog_pause::WatchdogChange, Seq)>,
-    /// The sequence number of this process's first message, or zero in a snapshot from a release that did not store it.
+    /// The sequence number of this process's first message, or zero in a snapshot from a release that did not
+    /// store it.
     #[serde(default)]
     first_seq: Seq,
-    /// Whether `[watchdog]` has changed in the configuration, and the device may still be running with the previous settings.
+    /// Whether `[watchdog]` has changed in the configuration, and the device may still be running with the
+    /// previous settings.
     #[serde(default)]
     has_outdated_settings: bool,
 }

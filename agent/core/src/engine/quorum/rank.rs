@@ -1,8 +1,10 @@
-//! Ranks the two sides of a network partition, so that the side that is better able to run the workloads gets the quorum.
+//! Ranks the two sides of a network partition, so that the side that is better able to run the workloads gets
+//! the quorum.
 //!
-//! The witness, an external tie-breaker, votes for the side that asks first. So the side that ranks lower delays its request (PROTOCOL,
-//! "Witness" and "Sites", rule 4). Safety does not depend on the ranking: if the two sides disagree about it, both ask at once or both
-//! wait, and the witness still supports only one of them.
+//! The witness, an external tie-breaker, votes for the side that asks first. So the side that ranks lower
+//! delays its request (`witness/proto/PROTOCOL.md`, "Witness" and "Sites", rule 4). Safety does not depend on
+//! the ranking: if the two sides disagree about it, both ask at once or both wait, and the witness still
+//! supports only one of them.
 
 use std::cmp::Reverse;
 
@@ -13,7 +15,8 @@ use super::view::health_weight;
 use crate::engine::Engine;
 use palisade_config::Workload;
 
-/// The rank of a group of hosts. The fields are compared in order, and the group with the lower value asks the witness first.
+/// The rank of a group of hosts. The fields are compared in order, and the group with the lower value asks
+/// the witness first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct GroupRank {
     undrained_hosts_at_preferred_site: Reverse<usize>,
@@ -28,22 +31,24 @@ struct GroupRank {
 impl Engine {
     /// Whether `group` should ask the witness before `others` do.
     pub(in crate::engine) fn ranks_above(&self, group: &[Incarnation], others: &[Incarnation]) -> bool {
-        // If only one side has the current data of a replicated workload, the side on which more workloads depend goes first.
-        let needing_group = self.workloads_only_runnable_in(group, others);
-        let needing_others = self.workloads_only_runnable_in(others, group);
+        // If only one side has the current data of a replicated workload, the side that is the only option
+        // for more workloads goes first.
+        let exclusive_to_group = self.workloads_only_runnable_in(group, others);
+        let exclusive_to_others = self.workloads_only_runnable_in(others, group);
         let is_data_at_stake =
-            needing_group.iter().chain(&needing_others).any(|workload| workload.is_replicated());
+            exclusive_to_group.iter().chain(&exclusive_to_others).any(|workload| workload.is_replicated());
         if is_data_at_stake
-            && needing_group.len() != needing_others.len()
+            && exclusive_to_group.len() != exclusive_to_others.len()
             && !mutant::is_active(Mutant::SiteDataIgnored)
         {
-            return needing_group.len() > needing_others.len();
+            return exclusive_to_group.len() > exclusive_to_others.len();
         }
 
         self.group_rank(group) < self.group_rank(others)
     }
 
-    /// Returns the workloads that should run, and that would stop or lose writes if `others` got the quorum instead of `group`.
+    /// Returns the workloads that should run, and that would stop or lose writes if `others` got the quorum
+    /// instead of `group`.
     fn workloads_only_runnable_in(&self, group: &[Incarnation], others: &[Incarnation]) -> Vec<&Workload> {
         let can_run_in = |workload: &Workload, members: &[Incarnation]| {
             members.iter().any(|member| {
@@ -67,7 +72,8 @@ impl Engine {
         let mut workload_count = 0;
         let mut lowest_host_id = u8::MAX;
         for member in group {
-            // Drained hosts do not count, so that a site that an operator has evacuated does not win the workloads back.
+            // Drained hosts do not count, so that a site that an operator has evacuated does not win the
+            // workloads back.
             if let Some(site) = self.cluster.site_of(member.host)
                 && !self.is_drained(member.host)
             {

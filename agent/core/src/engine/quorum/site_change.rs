@@ -1,8 +1,10 @@
-//! Keeps the quorum safe while a new configuration assigns hosts to different sites (PROTOCOL, "Sites", rule 3).
+//! Keeps the quorum safe while a new configuration assigns hosts to different sites
+//! (`witness/proto/PROTOCOL.md`, "Sites", rule 3).
 //!
-//! The number of votes that make a quorum depends on the *site layout*: which host stands at which site. The hosts reload their
-//! configurations one after the other, and two hosts that count by different layouts could both find a quorum. So after a change, a host
-//! requires enough votes under the new layout and under the former ones, until all members are known to use the new layout.
+//! The number of votes that make a quorum depends on the *site layout*: which host is at which site. The
+//! hosts reload their configurations one after the other, and two hosts that count by different layouts could
+//! both find a quorum. So after a change, a host requires enough votes under the new layout and under the
+//! former ones, until all members are known to use the new layout.
 
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Incarnation, QuorumThreshold, Seq, Time};
@@ -13,7 +15,8 @@ use crate::engine::workloads::echoes_seq;
 use crate::persisted::PersistedState;
 use palisade_config::{Cluster, SiteLayout};
 
-/// The maximum number of former layouts that a host remembers. SAFE-12 requires a bound on everything that is held in memory.
+/// The maximum number of former layouts that a host remembers. SAFE-12 requires a bound on everything that is
+/// held in memory.
 const MAX_FORMER_LAYOUTS: usize = 8;
 
 /// A change of the site layout that some members may not have made yet.
@@ -30,8 +33,8 @@ pub(crate) struct SiteChange {
 }
 
 impl SiteChange {
-    /// Restores the change that the previous process has saved. If the layout differs from the one that the previous process used, that
-    /// is a further change.
+    /// Restores the change that the previous process has saved. If the layout differs from the one that the
+    /// previous process used, that is a further change.
     pub(crate) fn restore(cluster: &Cluster, saved: &PersistedState, first_seq: Seq) -> Self {
         let former_layouts = if mutant::is_active(Mutant::SiteChangeUnwritten) {
             Vec::new()
@@ -70,7 +73,8 @@ impl Engine {
             .fold(self.cluster.votes_needed(voters()), QuorumThreshold::combine)
     }
 
-    /// Begins a change if the configuration `new` has a different site layout. The caller must switch to `new` if this succeeds.
+    /// Begins a change if the configuration `new` has a different site layout. The caller must switch to
+    /// `new` if this succeeds.
     pub(in crate::engine) fn apply_site_change(&mut self, new: &Cluster) -> Result<(), String> {
         let old_layout = self.cluster.site_layout();
         let new_layout = new.site_layout();
@@ -97,7 +101,8 @@ impl Engine {
             return;
         }
 
-        // A quorum that a member has counted under a former layout stays valid until its votes expire, which takes up to one lease.
+        // A quorum that a member has counted under a former layout stays valid until its votes expire, which
+        // takes up to one lease.
         let agreed_since = *self.quorum.site_change.agreed_since.get_or_insert(self.now);
         if self.now >= agreed_since.after(self.timing().voter_lease()) {
             self.quorum.site_change = SiteChange::default();
@@ -105,8 +110,9 @@ impl Engine {
         }
     }
 
-    /// Whether `peer` has reported this host's configuration in a heartbeat that acknowledges (echoes) a message from after the change.
-    /// An older heartbeat is no evidence, because the peer may have returned to a former layout since.
+    /// Whether `peer` has reported this host's configuration in a heartbeat that acknowledges (echoes) a
+    /// message from after the change. An older heartbeat is no evidence, because the peer may have returned
+    /// to a former layout since.
     fn has_adopted_site_change(&self, peer: Incarnation) -> bool {
         let Some(heartbeat) = self.heartbeat_of(peer) else { return false };
         let is_fresh = echoes_seq(heartbeat, self.me, self.quorum.site_change.first_seq);

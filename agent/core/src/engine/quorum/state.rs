@@ -1,10 +1,12 @@
 //! Counts this host's votes, and reacts when it gains or loses its quorum.
 //!
-//! A host without a quorum may be cut off from a majority that wants to take its workloads over. Unless it is configured to keep them,
-//! it therefore *fences itself*: it kills its workloads if the quorum has not returned by the end of the grace period (the setting
-//! `grace`). In the first part of that period, the host may still feed its hardware watchdog.
+//! A host without a quorum may be cut off from a majority that wants to take its workloads over. Unless it is
+//! configured to keep them, it therefore *fences itself*: it kills its workloads if the quorum has not
+//! returned by the end of the grace period (the setting `grace`). In the first part of that period, the host
+//! may still feed its hardware watchdog.
 //!
-//! An operator can *disarm* fencing for some time, for example during work on the network. The grace period does not run then.
+//! An operator can *disarm* fencing for some time, for example during work on the network. The grace period
+//! does not run then.
 
 use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::Mutant;
@@ -17,13 +19,15 @@ use crate::view_support::Tally;
 use palisade_config::OnQuorumLoss;
 
 impl Engine {
-    /// Whether this host has given up its workloads, because the grace period has ended or because it has to join the cluster anew.
+    /// Whether this host has given up its workloads, because the grace period has ended or because it has to
+    /// join the cluster anew.
     #[must_use]
     pub fn has_fenced_itself(&self) -> bool {
         self.quorum.has_self_fenced || self.is_incarnation_ending()
     }
 
-    /// Whether this host has left the cluster, or has not joined it yet. Its heartbeats then tell the peers that nothing runs on it.
+    /// Whether this host has left the cluster, or has not joined it yet. Its heartbeats then tell the peers
+    /// that nothing runs on it.
     #[must_use]
     pub fn is_outside_cluster(&self) -> bool {
         matches!(self.membership.presence(), MemberPresence::Left | MemberPresence::Joining)
@@ -53,7 +57,8 @@ impl Engine {
         self.prove_deaths_by_watchdog();
     }
 
-    /// Writes a journal record if the quorum was gained or lost, or if the votes of a member without a quorum have changed.
+    /// Writes a journal record if the quorum was gained or lost, or if the votes of a member without a quorum
+    /// have changed.
     fn record_quorum_change(&mut self, tally: &Tally) {
         let previous = &self.quorum.recorded_votes;
         let have_votes_changed =
@@ -82,7 +87,8 @@ impl Engine {
 
     /// Notes that the quorum was lost at `lost_at`, which starts the grace period.
     pub(in crate::engine) fn end_quorum(&mut self, lost_at: Time) {
-        // If the machine was suspended, the votes may have expired earlier. The peers count the watchdog's time from then.
+        // If the machine was suspended, the votes may have expired earlier. The peers expect the watchdog
+        // reset relative to that expiry, so the feeding deadline has to count from it too.
         let expired_at = self.quorum.held_until.take().map_or(lost_at, |expiry| expiry.min(lost_at));
         let allowance = self.watchdog.quorum_loss_allowance;
         self.watchdog.feeds_until = if allowance.0 > 0 { Some(expired_at.after(allowance)) } else { None };
@@ -126,7 +132,8 @@ impl Engine {
         };
     }
 
-    /// Returns when the grace period begins after a loss of the quorum at `lost_at`, or `None` if the host keeps its workloads for now.
+    /// Returns when the grace period begins after a loss of the quorum at `lost_at`, or `None` if the host
+    /// keeps its workloads for now.
     fn grace_start(&self, lost_at: Time) -> Option<Time> {
         let is_set_to_keep = self.cluster.on_quorum_loss == OnQuorumLoss::Keep
             && !mutant::is_active(Mutant::DelayedStillKills);
@@ -134,25 +141,29 @@ impl Engine {
             return None;
         }
 
-        // If fencing was disarmed while the quorum was lost, the grace period begins only when fencing is armed again.
+        // If fencing was disarmed while the quorum was lost, the grace period begins only when fencing is
+        // armed again.
         let disarm_end = self.quorum.disarm_end.filter(|end| *end > lost_at && !self.watchdog.is_armed);
         match disarm_end {
             None => Some(lost_at),
             Some(_) if mutant::is_active(Mutant::DisarmedKills) => Some(lost_at),
             Some(end) if self.now < end => None,
             Some(_) if mutant::is_active(Mutant::DisarmEndKills) => Some(lost_at),
-            // The workloads are killed only because peers rely on the watchdog. No peer does so until the watchdog is armed again, which
-            // requires a quorum.
+            // In this configuration, the workloads are killed only because the peers may assume a watchdog
+            // reset. The watchdog was stopped while fencing was disarmed, and cannot be armed again without a
+            // quorum. So no peer assumes a reset, and the workloads can keep running.
             Some(_) if self.cluster.stop_implied_by_watchdog => None,
             Some(end) => Some(end),
         }
     }
 
-    /// Whether this host should clear the alarms that only the coordinator (the host that fences and places workloads) maintains.
+    /// Whether this host should clear the alarms that only the coordinator (the host that fences and places
+    /// workloads) maintains.
     ///
-    /// That is the case if another host is the coordinator, or if this host has had no quorum for some time. The brief loss of the quorum
-    /// while the votes are counted again for a smaller group of hosts does not clear them.
-    pub(in crate::engine) fn defers_coordinator_alarms(&self) -> bool {
+    /// That is the case if another host is the coordinator, or if this host has had no quorum for some time.
+    /// The brief loss of the quorum while the votes are counted again for a smaller group of hosts does not
+    /// clear them.
+    pub(in crate::engine) fn should_clear_coordinator_alarms(&self) -> bool {
         let is_quorum_loss_lasting = self
             .quorum
             .lost_since

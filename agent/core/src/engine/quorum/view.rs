@@ -1,10 +1,13 @@
-//! Computes this host's *view*: the largest group of members that includes this host, and in which all hosts hear each other.
+//! Computes this host's *view*: the largest group of members that includes this host, and in which all hosts
+//! hear each other.
 //!
-//! A host requests votes for its view, and the members outside a view that has a quorum are fenced. Each heartbeat lists the hosts that
-//! its sender hears, so this host knows the graph of working links. The view is the best clique in that graph (PROTOCOL, "Views").
+//! A host requests votes for its view, and the members outside a view that has a quorum are fenced. Each
+//! heartbeat lists the hosts that its sender hears, so this host knows the graph of working links. The view
+//! is the best clique in that graph (`witness/proto/PROTOCOL.md`, "Views").
 //!
-//! Members are identified by their *incarnation*, which changes when a host reboots or leaves. An *isolated* member has been cut off from
-//! shared storage or from the network by a fence device, but may still be running.
+//! Members are identified by their *incarnation*, which changes when a host reboots or leaves. An *isolated*
+//! member has been cut off from shared storage or from the network by a fence device, but may still be
+//! running.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +21,8 @@ use crate::record::{self, LostHost};
 use crate::view::{ViewCandidate, best_clique, set_bit_positions};
 
 impl Engine {
-    /// Recomputes the view if any of its inputs has changed. A host that is not a full member has an empty view.
+    /// Recomputes the view if any of its inputs has changed. A host that is not a full member has an empty
+    /// view.
     pub(in crate::engine) fn refresh_view(&mut self) {
         let mut candidates = Vec::new();
         if self.is_admitted() {
@@ -88,8 +92,9 @@ impl Engine {
 
     /// Whether this host keeps `peer` out of its view because of an isolation under an earlier configuration.
     ///
-    /// Heartbeats do not announce such an isolation, so this host must report that it does not hear the peer. Otherwise the other hosts
-    /// could keep both in their views, and would never vote for the view of this host.
+    /// Heartbeats do not announce such an isolation, so this host must report that it does not hear the peer.
+    /// Otherwise the other hosts could keep both in their views, and would never vote for the view of this
+    /// host.
     pub(in crate::engine) fn excludes_unannounced_isolation(&self, peer: Incarnation) -> bool {
         self.is_admitted()
             && self.electorate.is_isolated(peer)
@@ -113,7 +118,8 @@ impl Engine {
             .collect()
     }
 
-    /// Returns the recent heartbeats of the living members that count this host as a voter, except for isolated members.
+    /// Returns the recent heartbeats of the living members that count this host as a voter, except for
+    /// isolated members.
     fn heartbeats_of_view_candidates(&self) -> Vec<&Heartbeat> {
         let mut heartbeats: Vec<&Heartbeat> = Vec::with_capacity(self.peers.all().len());
         for accepted in self.heard_peers() {
@@ -126,8 +132,8 @@ impl Engine {
             }
         }
 
-        // A member that was isolated under an earlier configuration may stay in the view as an exception: if the quorum needs its vote,
-        // and this host has not taken over any of its workloads.
+        // A member that was isolated under an earlier configuration may stay in the view as an exception: if
+        // the quorum needs its vote, and this host has not taken over any of its workloads.
         let unisolated_peers =
             heartbeats.iter().filter(|heartbeat| !self.electorate.is_isolated(heartbeat.from)).count();
         let unisolated_hosts = unisolated_peers + 1;
@@ -146,7 +152,8 @@ impl Engine {
     }
 }
 
-/// Returns the penalty for a host's health in the comparison of two groups of hosts. The group with the lower sum is preferred.
+/// Returns the penalty for a host's health in the comparison of two groups of hosts. The group with the lower
+/// sum is preferred.
 pub(super) fn health_weight(class: HealthClass) -> u32 {
     match class {
         HealthClass::Healthy => 0,
@@ -155,7 +162,8 @@ pub(super) fn health_weight(class: HealthClass) -> u32 {
     }
 }
 
-/// Returns, for each host id, the bitmask of the hosts that it is linked with. Two hosts are linked if each hears the other.
+/// Returns, for each host id, the bitmask of the hosts that it is linked with. Two hosts are linked if each
+/// hears the other.
 ///
 /// `peers` are the recent heartbeats of the other candidates, so `me` hears all of their senders.
 fn link_masks(me: Incarnation, peers: &[&Heartbeat]) -> [u32; MAX_HOSTS] {
@@ -165,7 +173,7 @@ fn link_masks(me: Incarnation, peers: &[&Heartbeat]) -> [u32; MAX_HOSTS] {
             *slot = Some(incarnation);
         }
     }
-    // A peer may hear another incarnation of a host than this host does, which does not count as a link.
+    // A link counts only if the peer hears the same incarnation of the other host as this host does.
     let is_candidate =
         |incarnation: &Incarnation| candidates.get(incarnation.host.index()) == Some(&Some(*incarnation));
 

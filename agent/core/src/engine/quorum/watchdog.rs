@@ -1,10 +1,12 @@
-//! Arms and feeds this host's hardware watchdog (PROTOCOL, "The watchdog").
+//! Arms and feeds this host's hardware watchdog (`witness/proto/PROTOCOL.md`, "The watchdog").
 //!
-//! The watchdog resets the host unless it is fed regularly. The agent feeds it only while the host has a quorum, and for a limited
-//! *allowance* after the quorum was lost. So a host that hangs or is cut off is certain to be reset within a known time, its *watchdog
-//! bound*. The host announces this bound in its heartbeats, and its peers may start its workloads once it has been silent for that long.
+//! The watchdog resets the host unless it is fed regularly. The agent feeds it only while the host has a
+//! quorum, and for a limited *allowance* after the quorum was lost. So a host that hangs or is cut off is
+//! certain to be reset within a known time, its *watchdog bound*. The host announces this bound in its
+//! heartbeats, and its peers may start its workloads once it has been silent for that long.
 //!
-//! The engine only decides. The daemon operates the device, and reports the results to the `handle_*` methods in this module.
+//! The engine only decides. The daemon operates the device, and reports the results to the `handle_*` methods
+//! in this module.
 
 use palisade_proto::mutant::Mutant;
 use palisade_proto::{Duration, Time, mutant};
@@ -14,7 +16,8 @@ use crate::engine::Engine;
 use crate::record::AlarmCode;
 use palisade_config::OnQuorumLoss;
 
-/// The delay before the next attempt to arm the watchdog, after an attempt has failed or the device was stopped.
+/// The delay before the next attempt to arm the watchdog, after an attempt has failed or the device was
+/// stopped.
 pub(super) const REARM_DELAY: Duration = Duration::secs(1);
 /// A feed interval that suits any device: a quarter of the shortest possible timeout.
 const SHORTEST_FEED_INTERVAL: Duration = Duration::ms(250);
@@ -62,10 +65,11 @@ impl Engine {
         self.wake_at(self.watchdog.next_feed_at);
     }
 
-    /// Spares a host without a quorum its reset if it can no longer write to shared data (PROTOCOL, "Loss of the quorum").
+    /// Avoids the watchdog reset of a host without a quorum, if the host can no longer write to shared data
+    /// (`PROTOCOL.md`, "Loss of the quorum").
     ///
-    /// Once its workloads have ended and their data is flushed, the host leaves the cluster shortly before the watchdog would fire.
-    /// Leaving stops the watchdog.
+    /// Once its workloads have ended and their data is flushed, the host leaves the cluster shortly before
+    /// the watchdog would fire. Leaving stops the watchdog.
     pub(in crate::engine) fn leave_before_watchdog_reset(&mut self) {
         let Some(config) = &self.cluster.watchdog else { return };
         let Some(lost_at) = self.quorum.lost_since else { return };
@@ -78,8 +82,8 @@ impl Engine {
             return;
         }
 
-        // The kernel could still write the data of killed workloads after another host has taken them over. If the flush does not
-        // finish in time, only the reset prevents that.
+        // The kernel could still write the data of killed workloads after another host has taken them over.
+        // If the flush does not finish in time, only the reset prevents that.
         if self.quorum.may_have_pending_writes && !mutant::is_active(Mutant::LeavesUnflushed) {
             if self.quorum.flush_requested_at.is_none() {
                 self.quorum.flush_requested_at = Some(self.now);
@@ -110,7 +114,8 @@ impl Engine {
 
     /// Asks the daemon to arm the watchdog if the configuration calls for that.
     ///
-    /// Opening the device also feeds it, so call this only while the host has a quorum, or at its admission to the cluster.
+    /// Opening the device also feeds it, so call this only while the host has a quorum, or at its admission
+    /// to the cluster.
     pub(in crate::engine) fn arm_watchdog(&mut self) {
         if self.cluster.watchdog.is_some()
             && self.cluster.on_quorum_loss == OnQuorumLoss::Stop
@@ -123,7 +128,8 @@ impl Engine {
         }
     }
 
-    /// Handles the result of the daemon's attempt to arm the watchdog, or to take over one that was already running.
+    /// Handles the result of the daemon's attempt to arm the watchdog, or to take over one that was already
+    /// running.
     pub fn handle_watchdog_armed(&mut self, result: Result<(), String>, now: Time) {
         self.begin_input(now);
         match result {
@@ -149,9 +155,10 @@ impl Engine {
         self.run_state_machines();
     }
 
-    /// Handles the news that the daemon has shortened the timeout of the device, which shortens the bound.
+    /// Handles a report that the daemon has shortened the timeout of the device, which shortens the bound.
     ///
-    /// From then on, a helper process also feeds the device, but only until a deadline that each feed by the agent extends.
+    /// From then on, a helper process also feeds the device, but only until a deadline that each feed by the
+    /// agent extends.
     pub fn handle_watchdog_shortened(&mut self, timeout: Duration, now: Time) {
         self.begin_input(now);
         self.watchdog.short_timeout = Some(timeout);
@@ -165,7 +172,8 @@ impl Engine {
         self.watchdog.short_timeout.is_some()
     }
 
-    /// Returns the watchdog bound for this host's heartbeats. In a heartbeat, zero means that the peers must not rely on a reset.
+    /// Returns the watchdog bound for this host's heartbeats. In a heartbeat, zero means that the peers must
+    /// not rely on a reset.
     pub(in crate::engine) fn advertised_watchdog_bound(&self) -> Duration {
         let Some(config) = &self.cluster.watchdog else { return Duration::ms(0) };
         let is_reset_certain = config.runs_while_frozen

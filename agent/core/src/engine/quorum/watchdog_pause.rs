@@ -1,8 +1,10 @@
-//! Applies the changes after which this host's watchdog would reset it later than before, or not at all (PROTOCOL, "The watchdog").
+//! Applies the changes that delay or disable the reset of this host by its watchdog
+//! (`witness/proto/PROTOCOL.md`, "The watchdog").
 //!
-//! A host announces a *watchdog bound* in its heartbeats: the time within which it is reset after it has lost its quorum. Its peers start
-//! its workloads once it has been silent for that long. It is therefore unsafe to delay the reset while a peer may still rely on the old
-//! bound. Each such change is announced first, and takes effect only when all living members have acknowledged (echoed) the announcement.
+//! A host announces a *watchdog bound* in its heartbeats: the time within which it is reset after it has lost
+//! its quorum. Its peers start its workloads once it has been silent for that long. It is therefore unsafe to
+//! delay the reset while a peer may still rely on the old bound. Each such change is announced first, and
+//! takes effect only when all living members have acknowledged (echoed) the announcement.
 //!
 //! The *allowance* is the time for which a host keeps feeding its watchdog after it has lost its quorum.
 
@@ -26,7 +28,8 @@ pub(super) enum WatchdogChange {
 }
 
 impl Engine {
-    /// Whether fencing is disarmed and the watchdog is stopped, so that this host and its workloads survive a loss of the quorum.
+    /// Whether fencing is disarmed and the watchdog is stopped, so that this host and its workloads survive a
+    /// loss of the quorum.
     pub(in crate::engine) fn has_acknowledged_disarm(&self) -> bool {
         self.is_disarmed()
             && !self.watchdog.is_armed
@@ -78,7 +81,8 @@ impl Engine {
         }
     }
 
-    /// Stops a device that is running with outdated settings. If a watchdog is still configured, it is armed again later.
+    /// Stops a device that is running with outdated settings. If a watchdog is still configured, it is armed
+    /// again later.
     pub(super) fn stop_outdated_watchdog(&mut self) {
         if self.watchdog.is_armed && self.cluster.watchdog.is_none() {
             self.watchdog.has_outdated_settings = true;
@@ -129,7 +133,8 @@ impl Engine {
                 || mutant::is_active(Mutant::WatchdogChangesUnheard))
     }
 
-    /// Stops the device. The state is saved first, so that a restarted agent does not announce a bound for a stopped device.
+    /// Stops the device. The state is saved first, so that a restarted agent does not announce a bound for a
+    /// stopped device.
     pub(super) fn pause_watchdog(&mut self) {
         if self.watchdog.is_armed || self.watchdog.should_be_armed {
             self.watchdog.is_armed = false;

@@ -1,8 +1,10 @@
-//! Proves a silent peer dead once its hardware watchdog must have reset it (PROTOCOL, "The watchdog").
+//! Proves a silent peer dead once its hardware watchdog must have reset it (`witness/proto/PROTOCOL.md`, "The
+//! watchdog").
 //!
-//! A host stops feeding its watchdog when it loses its quorum, and announces in its heartbeats how long the reset takes from then on at
-//! most: its *watchdog bound*. While this host has a quorum, no peer outside its *view* (the group of hosts that it is connected with) can
-//! have one. So a peer that has been outside the view for its whole bound, while this host had a quorum all the time, has been reset.
+//! A host stops feeding its watchdog when it loses its quorum, and announces in its heartbeats the maximum
+//! time from then until the reset: its *watchdog bound*. While this host has a quorum, no peer outside its
+//! *view* (the group of hosts that it is connected with) can have one. So a peer that has been outside the
+//! view for its whole bound, while this host had a quorum all the time, has been reset.
 
 use palisade_ladder::FenceProof;
 use palisade_proto::mutant::Mutant;
@@ -27,7 +29,8 @@ impl Engine {
         }
     }
 
-    /// Returns the start and the length of the wait after which `absent` is proven dead, or `None` if its watchdog proves nothing.
+    /// Returns the start and the length of the wait after which `absent` is proven dead, or `None` if its
+    /// watchdog proves nothing.
     pub(in crate::engine) fn watchdog_countdown_of(&self, absent: Incarnation) -> Option<(Time, Duration)> {
         // A peer that is still sending heartbeats has evidently not been reset.
         if !self.is_quorate(self.now) || self.recent_heartbeat_of(absent).is_some() {
@@ -55,23 +58,27 @@ impl Engine {
         }
     }
 
-    /// Returns the bound on which this host may rely for the sender of `heartbeat` from now on, or `None` if there is none.
+    /// Returns the bound on which this host may rely for the sender of `heartbeat` from now on, or `None` if
+    /// there is none.
     ///
-    /// The bound is saved before this host acknowledges (echoes) the heartbeat, because the sender may then delay its reset accordingly.
+    /// The bound is saved before this host acknowledges (echoes) the heartbeat, because the sender may then
+    /// delay its reset accordingly.
     pub(in crate::engine) fn watchdog_bound_after(&self, heartbeat: &Heartbeat) -> Option<Duration> {
         let announced_bound = heartbeat.watchdog_bound;
         if announced_bound.0 == 0 {
             return None;
         }
 
-        // A snapshot from a release without this check has no first sequence number, and is replayed without the check.
+        // A snapshot from a release without this check has no first sequence number, and is replayed without
+        // the check.
         let first_seq = self.watchdog.first_seq;
         let was_sent_after_process_start = first_seq == 0 || echoes_seq(heartbeat, self.me, first_seq);
         if was_sent_after_process_start || mutant::is_active(Mutant::WatchdogOldBoundCounts) {
             return Some(announced_bound);
         }
 
-        // The heartbeat may be a delayed one, and an earlier process of this host may have acknowledged a longer bound since.
+        // The heartbeat may be a delayed one, and an earlier process of this host may have acknowledged a
+        // longer bound since.
         self.known_watchdog_bound(heartbeat.from).map(|known_bound| known_bound.max(announced_bound))
     }
 

@@ -1,13 +1,15 @@
-//! Sends requests to the witness, and handles its answers (PROTOCOL, "Witness").
+//! Sends requests to the witness, and handles its answers (`witness/proto/PROTOCOL.md`, "Witness").
 //!
-//! The witness is a tie-breaker outside the cluster. If the hosts split into two equal groups, it votes for the group that asks first, and
-//! never for both. A host's group is its *view*: the members that it is connected with. There are four kinds of requests:
+//! The witness is a tie-breaker outside the cluster. If the hosts split into two equal groups, it votes for
+//! the group that asks first, and never for both. A host's group is its *view*: the members that it is
+//! connected with. There are four kinds of requests:
 //!
 //! - `QuorumVote` asks for the witness's vote, normally only when that vote would decide the quorum.
 //! - `Beacon` tells the witness regularly that a cluster with a quorum exists.
-//! - `ColdStartConsent` asks whether hosts may form a new cluster. The witness agrees only if it has had no sign of a running one.
-//! - `VoteHistoryQuery` asks for how long the witness has not voted for a view without this host. The answer can rule out that another
-//!   host has ordered this host's power off.
+//! - `ColdStartConsent` asks whether hosts may form a new cluster. The witness agrees only if it has had no
+//!   sign of a running one.
+//! - `VoteHistoryQuery` asks for how long the witness has not voted for a view without this host. The answer
+//!   can rule out that another host has ordered this host's power off.
 
 use palisade_proto::message::{IncarnationSet, MemberPresence, WitnessVerdict};
 use palisade_proto::mutant::Mutant;
@@ -35,11 +37,12 @@ impl Engine {
     }
 
     fn apply_witness_answer(&mut self, answer: &WitnessAnswer) {
-        // An answer that matches no pending request may be a replayed one, and does not show that the witness is reachable.
+        // An answer that matches no pending request may be a replayed one, and does not show that the witness
+        // is reachable.
         let Some(requested_at) = self.witness.pending_requests.remove(&answer.request_seq) else { return };
         self.witness.last_answer_at = self.witness.last_answer_at.max(Some(requested_at));
         if let WitnessVerdict::NotExcludedForMs(ms) = answer.verdict {
-            self.fences.note_witness_votes(answer.request_seq, self.now, Duration(ms.into()));
+            self.fences.note_witness_vote_history(answer.request_seq, self.now, Duration(ms.into()));
             return;
         }
 
@@ -99,10 +102,11 @@ impl Engine {
         }
     }
 
-    /// Requests the witness's vote or its consent if this host needs either, and schedules the renewal after one heartbeat interval.
+    /// Requests the witness's vote or its consent if this host needs either, and schedules the renewal after
+    /// one heartbeat interval.
     fn request_witness_vote_or_consent(&mut self) {
         if self.is_admitted() && self.should_request_witness_vote() {
-            if self.wants_witness_votes() {
+            if self.needs_witness_vote_history() {
                 self.send_witness_request(WitnessRequestKind::VoteHistoryQuery, IncarnationSet::new());
             }
             let view = self.quorum.view.iter().copied().collect();
@@ -148,9 +152,11 @@ impl Engine {
         seq
     }
 
-    /// Whether this host should request the witness's vote now. If it should do so a little later, a wake-up is scheduled.
+    /// Whether this host should request the witness's vote now. If it should do so a little later, a wake-up
+    /// is scheduled.
     fn should_request_witness_vote(&mut self) -> bool {
-        // The only member needs no vote. It holds the witness's vote so that a host which was wrongly confirmed off cannot get it.
+        // A sole member has a quorum without the witness, but requests its vote anyway. This keeps the vote
+        // from going to a host that is still running although it was confirmed off.
         if self.electorate.living_voters().all(|voter| voter == self.me)
             && !mutant::is_active(Mutant::SurvivorLeavesVote)
         {
@@ -161,7 +167,8 @@ impl Engine {
             return false;
         }
 
-        // Hosts whose agents are restarting do not compete for the vote, so there is no reason to wait for them.
+        // Hosts whose agents are restarting do not compete for the vote, so there is no reason to wait for
+        // them.
         let absent_voters: Vec<Incarnation> =
             self.electorate.living_voters().filter(|voter| !self.quorum.view.contains(voter)).collect();
         let is_restarting = |voter: &Incarnation| {
@@ -188,10 +195,11 @@ impl Engine {
         true
     }
 
-    /// Whether the view includes a host at the other site that has not been heard since the view last changed.
+    /// Whether the view includes a host at the other site that has not been heard since the view last
+    /// changed.
     ///
-    /// The hosts of a lost site time out one by one, so such a view may be about to shrink again. The request waits until the view has
-    /// settled (PROTOCOL, "Sites", rule 2).
+    /// The hosts of a lost site time out one by one, so such a view may be about to shrink again. The request
+    /// waits until the view has settled (`PROTOCOL.md`, "Sites", rule 2).
     fn may_be_losing_a_site(&self) -> bool {
         let is_remote = |member: &Incarnation| self.cluster.are_at_different_sites(self.me.host, member.host);
         let is_unheard = |member: &Incarnation| {
@@ -201,7 +209,8 @@ impl Engine {
             && !mutant::is_active(Mutant::SiteSpanAsksAtOnce)
     }
 
-    /// Whether `member` is past its *silent period*, the time after the start of its agent in which it gives no votes.
+    /// Whether `member` is past its *silent period*, the time after the start of its agent in which it gives
+    /// no votes.
     fn is_able_to_vote(&self, member: Incarnation) -> bool {
         if member == self.me {
             !self.voter.is_silent(self.now) || mutant::is_active(Mutant::SilentCountAsVoters)

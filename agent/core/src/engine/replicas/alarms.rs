@@ -1,7 +1,11 @@
-//! Raises and clears the alarms about replicas.
+//! Raises and clears the alarms about the replicas of a workload's data.
 //!
-//! The primary's host reports missing replicas and stalled writes, because it knows the most about them.
-//! These two alarms are delayed, so that a routine restart or fence does not raise them.
+//! The host that runs the workload (the *primary*) reports missing replicas and stalled writes, because it
+//! knows the most about them. These two alarms are delayed, so that a routine restart or fence does not raise
+//! them.
+//!
+//! The other hosts with a replica are *standbys*. The *sync set* lists the replicas that have every
+//! acknowledged write, and a write is acknowledged only when all of them have received it.
 
 use palisade_proto::replication::{ReplicaNotice, ReplicaState};
 use palisade_proto::{Duration, HostId, WorkloadId};
@@ -11,9 +15,10 @@ use crate::engine::workloads::WorkloadPhase;
 use crate::record::AlarmCode;
 use palisade_config::{PartKind, Workload};
 
-/// A standby that merely restarts is back within this time.
+/// The delay of the alarm about a missing replica. This is enough for a standby to restart.
 const MISSING_REPLICA_DELAY: Duration = Duration::secs(10);
-/// A lost standby is usually confirmed off within this time, and then the writes go on.
+/// The delay of the alarm about stalled writes. This is usually enough to confirm that a lost standby is off,
+/// after which the writes resume.
 const STALLED_WRITES_DELAY: Duration = Duration::secs(3);
 
 impl Engine {
@@ -47,8 +52,8 @@ impl Engine {
         }
     }
 
-    /// Raises or clears the alarm for a problem that the keeper of this host's replica cannot solve by
-    /// itself.
+    /// Raises the alarm about a problem that the local replica's driver cannot fix, or clears the alarm if
+    /// `problem` is `None`.
     pub(super) fn report_keeper_problem(&mut self, id: WorkloadId, problem: Option<&str>) {
         let name = self.named_workload(id);
         let here = self.host_name(self.me.host);
@@ -57,8 +62,9 @@ impl Engine {
         self.alarms.set(&mut self.actions, (id, AlarmCode::ReplicaFailed), message);
     }
 
-    /// Returns the message once its condition has lasted for `delay`. `since` selects the field that holds
-    /// the start of the condition.
+    /// Returns `message` once the alarm condition has lasted for `delay`, and `None` until then. The argument
+    /// `message` is `None` while the condition is absent. `since` selects the field that stores when the
+    /// condition began.
     fn delay_alarm(
         &mut self,
         id: WorkloadId,
@@ -89,9 +95,11 @@ impl Engine {
         let replica = self.workloads.replicas.get(&workload.id)?;
         let others = workload.hosts.iter().copied().filter(|host| *host != self.me.host);
         let others: Vec<HostId> = others.collect();
-        let has_second = replica.known_sync_set.complete_replicas.iter().any(|member| *member != self.me);
-        // The configuration accepts the loss of the writes that such a replica lacks.
-        let is_recent = |notice: &ReplicaNotice| {
+        let has_in_sync_standby =
+            replica.known_sync_set.complete_replicas.iter().any(|member| *member != self.me);
+        // A lagging replica is good enough if its lag is within `max_loss` and the sync set lists its host as
+        // a *successor*, that is, as a host that may take over despite missing writes.
+        let is_within_max_loss = |notice: &ReplicaNotice| {
             notice.state == ReplicaState::Usable
                 && notice.max_lag.is_some_and(|lag| lag <= workload.max_data_loss)
         };
@@ -99,12 +107,12 @@ impl Engine {
             .other_replica_holders(workload.id)
             .filter(|(member, _)| replica.known_sync_set.successors.contains(member.host));
         let mut notices = successors.filter_map(|(_, notice)| notice);
-        // With `replication = "async"` and no `max_loss`, lag is expected, and an operator decides about each
-        // loss.
+        // With `replication = "async"` and no `max_loss`, a connected standby is expected to lag, so its lag
+        // is no reason for an alarm.
         let is_lag_expected = workload.replicates_async
             && workload.max_data_loss == Duration(0)
             && !replica.connected_standbys.is_empty();
-        if has_second || is_lag_expected || others.is_empty() || notices.any(is_recent) {
+        if has_in_sync_standby || is_lag_expected || others.is_empty() || notices.any(is_within_max_loss) {
             return None;
         }
         let reasons =
@@ -118,7 +126,8 @@ impl Engine {
     }
 
     fn describe_incomplete_replica(&self, workload: &Workload, host: HostId) -> String {
-        let never_waits = workload.parts.iter().any(|part| matches!(part.kind, PartKind::CustomReplica(_)));
+        let is_always_async =
+            workload.parts.iter().any(|part| matches!(part.kind, PartKind::CustomReplica(_)));
         let name = self.host_name(host);
         let here = self.host_name(self.me.host);
         if self.is_in_maintenance(host) {
@@ -133,7 +142,7 @@ impl Engine {
             return format!("the agent on {name} does not report a replica. If it is older, upgrade it");
         };
         match notice.state {
-            ReplicaState::Usable if never_waits && workload.max_data_loss == Duration(0) => {
+            ReplicaState::Usable if is_always_async && workload.max_data_loss == Duration(0) => {
                 format!(
                     "the replica on {name} may lack the last writes. To accept their loss, set `max_loss`"
                 )
@@ -167,8 +176,9 @@ impl Engine {
         ))
     }
 
-    /// Says what has to happen before the primary can go on without a standby. Every member with a replica
-    /// must know the new sync set or be proven dead, and then the primary must store the sync set.
+    /// Describes the step that the primary is waiting for before it can drop a standby. First, every other
+    /// member with a replica has to confirm the new sync set or be proven dead. Then the primary has to write
+    /// the sync set to its disk.
     fn describe_pending_removal(&self, id: WorkloadId) -> String {
         let Some(member) = self.members_unaware_of_sync_set(id).next() else {
             return format!(

@@ -1,9 +1,16 @@
-//! Keeps older data from undoing a setup, a restore, an upgrade or an accepted loss (PROTOCOL,
-//! "Generations").
+//! Prevents outdated replicas from overwriting data that was replaced on purpose.
 //!
-//! A sync set says which hosts are in sync, but not which data they hold. So each replacement of the data
-//! begins a new *generation*: a sync set with one more number in `generations`, which names only the host
-//! with the new data. It is newer than every sync set before it, also for the agents of earlier releases.
+//! A workload's data is replaced by a setup, a restore, a major upgrade, or a failover that accepts the loss
+//! of writes. Each replacement begins a new *generation* of the data. A replica of an older generation must
+//! never become the primary automatically, or it would undo the replacement.
+//!
+//! Generations are tracked in the *sync set*, the versioned list of the replicas that have every acknowledged
+//! write. A new generation appends a number to the sync set's `generations`, and lists only the host with the
+//! new data. Such a sync set ranks above all earlier ones.
+//!
+//! A *keeper* is the process that manages a replica on its host, and reports what is on the disk. A
+//! *successor* is a host that may take over although its replica lags. See `witness/proto/PROTOCOL.md`,
+//! "Generations", for the full rules.
 
 use std::collections::BTreeSet;
 
@@ -17,12 +24,12 @@ use crate::engine::workloads::WorkloadPhase;
 use crate::record::ReplicaChange;
 use palisade_config::Workload;
 
-/// A keeper reports within this time after a boot or a setup, even on a cold disk. Until then, waiting for it
-/// raises no alarm.
+/// How long to wait for a keeper's first report before an alarm is raised. This allows for a slow disk after
+/// a boot.
 const KEEPER_START_GRACE: Duration = Duration::secs(30);
 
-/// The successors in the first sync set of a generation. There are none, because no other replica has the new
-/// data yet.
+/// Returns the successors for the first sync set of a generation. The set is empty, because no other replica
+/// has the new data yet.
 pub(super) fn first_successors(previous: &SyncSet) -> SuccessorSet {
     if mutant::is_active(Mutant::OldGenerationSucceeds) {
         previous.successors
@@ -33,7 +40,7 @@ pub(super) fn first_successors(previous: &SyncSet) -> SuccessorSet {
 
 impl Engine {
     /// Begins a generation because a command has replaced the data on the host `target`, or is about to.
-    pub(in crate::engine) fn begin_generation_by_hand(
+    pub(in crate::engine) fn order_new_generation(
         &mut self,
         id: WorkloadId,
         target: Option<HostId>,
@@ -53,7 +60,7 @@ impl Engine {
             return refused(format!("{here} has no replica of the data of {name}"));
         }
         self.check_generation_may_begin(id)?;
-        self.begin_generation(id, self.unique_number(self.next_seq));
+        self.begin_generation(id, self.derive_nonce(self.next_seq));
         Ok(format!("the data of {name} on {here} supersedes all other replicas"))
     }
 
@@ -63,7 +70,8 @@ impl Engine {
         if self.is_any_host_busy(id) {
             return refused(format!("{name} is not stopped. Run `palisade workload stop {name}` first"));
         }
-        // The generation has to descend from all that exist, and each member has to learn it.
+        // Every member with a replica has to be reachable. A silent member might know of a generation that
+        // this host does not, and would not learn of the new one.
         let silent = self
             .other_replica_holders(id)
             .map(|(member, _)| member)
@@ -93,13 +101,15 @@ impl Engine {
         })
     }
 
-    /// Makes this host's older data supersede another member's newer generation, for example after a restore
-    /// that does not start. The generation begins at once, because the other host would otherwise start
-    /// first.
+    /// Rolls the workload back to this host's older data, for example because a restored database fails to
+    /// start on another host.
+    ///
+    /// The rollback begins a new generation immediately. If it waited until the workload starts, the other
+    /// host could start first with the data that the operator wants to discard.
     pub(super) fn return_to_superseded_data(
         &mut self,
         id: WorkloadId,
-        random: u64,
+        nonce: u64,
         operator: &str,
     ) -> Result<String, RequestRefusedError> {
         if !self.is_quorate(self.now) {
@@ -108,10 +118,10 @@ impl Engine {
         self.check_generation_may_begin(id)?;
         let newest = self.newest_sync_set(id);
         if let Some(replica) = self.workloads.replicas.get_mut(&id) {
-            replica.accepted_loss = Some(random);
+            replica.accepted_loss = Some(nonce);
         }
         self.record_data_loss(id, &newest);
-        self.begin_generation(id, random);
+        self.begin_generation(id, nonce);
         self.order_desired_state(id, true, operator);
         Ok(format!(
             "{} starts on {} with the data from before its last replacement. The other replicas follow this one, and set their data aside",
@@ -120,18 +130,18 @@ impl Engine {
         ))
     }
 
-    /// Restarts the takeover in a new generation, because the driver has found replaced data while preparing
-    /// a start.
+    /// Begins a new generation when the driver reports, while it prepares to start the workload, that the
+    /// data has been replaced. An administrator's manual recovery of a database is one cause.
     pub(super) fn begin_generation_for_start(&mut self, id: WorkloadId) {
         let Some(WorkloadPhase::Claimed(claim)) = self.workloads.local_phases().get(&id).copied() else {
             return;
         };
         let Some(replica) = self.workloads.replicas.get_mut(&id) else { return };
-        // The new data may supersede the other replicas only if the previous data was good enough for a
-        // takeover.
+        // Proceed only if this host had already qualified as the primary for this start, and only once per
+        // start. Otherwise, a host with an outdated replica could override the up-to-date ones.
         if replica.proposed_for_claim == Some(claim) && replica.replaced_for_claim != Some(claim) {
             replica.replaced_for_claim = Some(claim);
-            self.begin_generation(id, self.unique_number(claim));
+            self.begin_generation(id, self.derive_nonce(claim));
         }
     }
 
@@ -144,8 +154,9 @@ impl Engine {
         }
     }
 
-    /// Begins a generation for a replica that was declared the origin. An origin supersedes the sync sets
-    /// that the agents remember, but never a usable replica (SAFE-13).
+    /// Begins a generation if a setup command has declared the local replica the *origin*, from which all
+    /// other replicas are to be copied. The declaration is dropped if another host has a usable replica,
+    /// because that replica's data would be overwritten (SAFE-13).
     fn begin_generation_of_origin(&mut self, id: WorkloadId) {
         let is_new_origin =
             self.workloads.replicas.get(&id).is_some_and(|replica| replica.is_declared_origin);
@@ -160,21 +171,22 @@ impl Engine {
             .other_replica_holders(id)
             .any(|(_, notice)| notice.is_some_and(|notice| notice.state == ReplicaState::Usable));
         if !has_other_usable_replica {
-            self.begin_generation(id, self.unique_number(self.next_seq));
+            self.begin_generation(id, self.derive_nonce(self.next_seq));
         } else if let Some(replica) = self.workloads.replicas.get_mut(&id) {
             replica.is_declared_origin = false;
             self.has_unsent_changes = true;
         }
     }
 
-    fn begin_generation(&mut self, id: WorkloadId, random: u64) {
-        let generations = self.next_generations(id, random);
+    fn begin_generation(&mut self, id: WorkloadId, nonce: u64) {
+        let generations = self.next_generations(id, nonce);
         let Some(replica) = self.workloads.replicas.get_mut(&id) else { return };
         replica.is_declared_origin = false;
         if mutant::is_active(Mutant::GenerationIgnored) {
             return;
         }
-        // The term stays, so that it shows whether the new data has been started.
+        // Only a takeover increments the term. An unchanged term shows that the workload has not run with the
+        // new data yet.
         let sync_set = SyncSet {
             generations,
             term: replica.stored_sync_set.term,
@@ -190,9 +202,10 @@ impl Engine {
         self.write_sync_set(id, sync_set);
     }
 
-    /// Stores a generation of this incarnation beside the stopped data, once every member knows it. This
-    /// happens again if a command brings data with an older file into place. A takeover stores its own sync
-    /// set.
+    /// Writes a generation that this host has begun to the disk, once every member has confirmed it.
+    ///
+    /// The write is repeated if a command later replaces the data directory, and with it the stored sync set.
+    /// This function applies only to a stopped workload, because a start stores the sync set itself.
     fn store_generation(&mut self, id: WorkloadId) {
         let Some(replica) = self.workloads.replicas.get(&id) else { return };
         let is_due = replica.known_sync_set.written_by == Some(self.me)
@@ -205,12 +218,8 @@ impl Engine {
         }
     }
 
-    /// The numbers of the generations that this host and the members know, followed by a new one.
-    pub(super) fn next_generations(
-        &self,
-        id: WorkloadId,
-        random: u64,
-    ) -> heapless::Vec<u64, MAX_GENERATIONS> {
+    /// Returns the most recent generation numbers known to any member, followed by a new one.
+    pub(super) fn next_generations(&self, id: WorkloadId, nonce: u64) -> heapless::Vec<u64, MAX_GENERATIONS> {
         let own = self
             .workloads
             .replicas
@@ -220,20 +229,21 @@ impl Engine {
         let reported = self.other_replica_holders(id).filter_map(|(_, notice)| Some(&notice?.sync_set));
         let mut numbers: BTreeSet<u64> =
             own.chain(reported).flat_map(|sync_set| sync_set.generations.iter().copied()).collect();
-        numbers.insert(SyncSet::next_generation(numbers.iter().copied(), random));
+        numbers.insert(SyncSet::next_generation(numbers.iter().copied(), nonce));
         numbers.iter().skip(numbers.len().saturating_sub(MAX_GENERATIONS)).copied().collect()
     }
 
-    /// A number that differs for each incarnation and message, and is the same in a replay.
-    pub(super) fn unique_number(&self, seq: Seq) -> u64 {
+    /// Derives a substitute for a random number from this host's incarnation id and `seq`. The engine has no
+    /// source of randomness, because a replay of its inputs must give the same results.
+    pub(super) fn derive_nonce(&self, seq: Seq) -> u64 {
         self.me.id.0.iter().fold(seq, |number, byte| number.wrapping_mul(257).wrapping_add(u64::from(*byte)))
     }
 
-    /// Whether the replica on `host` has received data from this primary. Only then may it become a
-    /// successor.
+    /// Whether the replica on `host` holds data of this primary's generation. A host must not become a
+    /// successor before that.
     pub(super) fn has_current_generation(&self, id: WorkloadId, host: HostId) -> bool {
         let Some(replica) = self.workloads.replicas.get(&id) else { return false };
-        // Without any generation, all replicas have the same data.
+        // If the data has never been replaced, there is no older generation that a replica could hold.
         if replica.known_sync_set.contains_host(host)
             || replica.known_sync_set.generation().is_none()
             || mutant::is_active(Mutant::OldGenerationSucceeds)
@@ -244,23 +254,24 @@ impl Engine {
             return false;
         };
         self.last_replica_notice(&accepted.heartbeat, id).is_some_and(|notice| {
-            let is_fresh = notice.max_lag.is_some_and(|lag| lag < accepted.received_at.since(primary_since));
-            is_fresh
+            let has_data_from_this_primary =
+                notice.max_lag.is_some_and(|lag| lag < accepted.received_at.since(primary_since));
+            has_data_from_this_primary
                 && notice.state == ReplicaState::Usable
                 && notice.sync_set.descends_from(&replica.known_sync_set)
         })
     }
 
-    /// The members whose keepers have not reported yet.
-    fn unread_hosts(&self, id: WorkloadId) -> Vec<HostId> {
+    /// Returns the members whose keepers have not read their disks yet.
+    fn hosts_with_unread_disk(&self, id: WorkloadId) -> Vec<HostId> {
         let unread = self
             .other_replica_holders(id)
             .filter(|(_, notice)| notice.is_some_and(|notice| notice.is_disk_unread));
         unread.map(|(member, _)| member.host).collect()
     }
 
-    /// Returns the members whose keepers have not reported yet, and those that should have a replica but send
-    /// no notice about it.
+    /// Returns the members whose replicas are in an unknown state: their keepers have not read the disk yet,
+    /// or their heartbeats do not mention the replica.
     pub(super) fn hosts_without_report(&self, id: WorkloadId) -> Vec<HostId> {
         let missing = self
             .other_replica_holders(id)
@@ -269,22 +280,22 @@ impl Engine {
     }
 
     pub(super) fn watch_unreported_replicas(&mut self, id: WorkloadId) {
-        let has_unread = !self.hosts_without_report(id).is_empty();
+        let is_report_missing = !self.hosts_without_report(id).is_empty();
         let Some(replica) = self.workloads.replicas.get_mut(&id) else { return };
-        if has_unread {
+        if is_report_missing {
             replica.keeper_unreported_since.get_or_insert(self.now);
         } else {
             replica.keeper_unreported_since = None;
         }
     }
 
-    /// Whether it is too early for an alarm that the workload runs nowhere, because keepers are still
-    /// starting.
+    /// Whether some keeper is still starting up. The alarm that the workload runs nowhere is suppressed
+    /// meanwhile.
     pub(in crate::engine) fn awaits_replica_keepers(&self, id: WorkloadId) -> bool {
         let Some(replica) = self.workloads.replicas.get(&id) else { return false };
-        let is_recent =
+        let is_within_grace =
             replica.keeper_unreported_since.is_none_or(|since| self.now < since.after(KEEPER_START_GRACE));
-        let awaits_members = replica.is_declared_origin || !self.unread_hosts(id).is_empty();
-        !replica.has_driver_report || (awaits_members && is_recent)
+        let awaits_members = replica.is_declared_origin || !self.hosts_with_unread_disk(id).is_empty();
+        !replica.has_driver_report || (awaits_members && is_within_grace)
     }
 }

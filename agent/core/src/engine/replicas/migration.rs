@@ -1,9 +1,13 @@
-//! Opens the replica on the destination of a live migration, so that both hosts can use the guest's disks
-//! while it moves.
+//! Lets a virtual machine (a *guest*) with replicated disks migrate live.
 //!
-//! An open replica acknowledges no write without the other replica until its host has taken over, as it would
-//! after a claim. This keeps both replicas complete (SAFE-13). The rule numbers refer to PROTOCOL, "Live
-//! migration with copies".
+//! Normally only the host that runs the guest, the *primary*, can write to the disks. During a live
+//! migration, the destination needs access too. So the primary *invites* the destination in its heartbeats,
+//! and the destination *opens* its replica for writing. Once the guest has arrived, the destination *takes
+//! over*: it becomes the primary by publishing a new *sync set*, the list of the replicas that have every
+//! acknowledged write.
+//!
+//! Until the takeover, the destination acknowledges a write only when both replicas have it, so neither can
+//! fall behind (SAFE-13). See `witness/proto/PROTOCOL.md`, "Live migration with copies", for the full rules.
 
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::replication::{ReplicaMigration, ReplicaState};
@@ -16,7 +20,7 @@ use crate::engine::Engine;
 use crate::engine::workloads::WorkloadPhase;
 use crate::record::WorkloadState;
 
-/// The other host opens its replica well within this time.
+/// How long the primary waits for the destination to open its replica before it gives up the migration.
 const OPEN_TIMEOUT: Duration = Duration::secs(15);
 
 /// The progress of opening a standby's replica for an arriving guest.
@@ -39,38 +43,39 @@ pub(in crate::engine) enum ReceiverDisks {
 }
 
 impl Engine {
-    /// Whether the last takeover of this incarnation is in force and on the disk.
+    /// Whether this host has become the primary, and has stored the sync set of that takeover on its disk.
     fn has_taken_over(&self, replica: &LocalReplica) -> bool {
         replica.known_sync_set.written_by == Some(self.me)
             && replica.stored_sync_set.written_by == Some(self.me)
             && replica.stored_sync_set.term == replica.known_sync_set.term
     }
 
-    /// Whether a guest has just left this host, or has just arrived. The host then leaves no replica out.
+    /// Whether a guest has just left this host, or has arrived and the takeover is not complete yet. No
+    /// replica may be removed from the sync set during that time.
     pub(super) fn is_guest_in_handover(&self, id: WorkloadId) -> bool {
         let has_arrived =
             || self.workloads.replicas.get(&id).is_some_and(|replica| !self.has_taken_over(replica));
         self.may_run_without_claim(id) && (self.has_sent_guest(id) || has_arrived())
     }
 
-    /// Whether the workload can come to run here before its takeover: by a live migration, or because an
-    /// operator has started it.
+    /// Whether the workload may be running here although this host has not started it, because it has
+    /// migrated here or an operator has started it manually.
     fn may_run_without_claim(&self, id: WorkloadId) -> bool {
         self.may_arrive_by_migration(id) || self.workloads.is_being_adopted(id)
     }
 
-    /// Returns the migration state for this host's notice. A primary invites the destination while both
-    /// replicas are complete, and keeps doing so after the guest has left (rule 1).
+    /// Returns the migration state to report in this host's heartbeats. A primary invites the destination
+    /// while both replicas are in sync, and keeps inviting it after the guest has left.
     pub(super) fn replica_migration_state(&self, id: WorkloadId) -> ReplicaMigration {
         let Some(replica) = self.workloads.replicas.get(&id) else { return ReplicaMigration::None };
-        let are_complete = |destination| {
+        let are_both_in_sync = |destination| {
             replica.known_sync_set == replica.stored_sync_set
                 && replica.known_sync_set.contains_host(destination)
                 && !replica.lagging_standbys.contains(&destination)
                 && !replica.has_failed_disk()
         };
         match self.migration_destination(id) {
-            Some(destination) if self.has_sent_guest(id) || are_complete(destination) => {
+            Some(destination) if self.has_sent_guest(id) || are_both_in_sync(destination) => {
                 ReplicaMigration::InvitesTarget
             }
             None if replica.open_state == StandbyOpenState::Open => ReplicaMigration::OpenOnTarget,
@@ -107,7 +112,7 @@ impl Engine {
         }
     }
 
-    /// Whether the primary under the sync set that this host knows wants to send the guest here.
+    /// Whether the current primary invites this host, and this host is fit to receive the guest.
     fn is_invited(&self, id: WorkloadId, replica: &LocalReplica) -> bool {
         let primary = replica
             .known_sync_set
@@ -122,12 +127,12 @@ impl Engine {
             && !self.exit_state.has_begun()
     }
 
-    pub(super) fn run_replicated_guests(&mut self) {
-        let takes_part = |(id, replica): &(&WorkloadId, &LocalReplica)| {
+    pub(super) fn run_replica_migrations(&mut self) {
+        let may_migrate = |(id, replica): &(&WorkloadId, &LocalReplica)| {
             replica.open_state != StandbyOpenState::Closed || self.may_run_without_claim(**id)
         };
         let ids: Vec<WorkloadId> =
-            self.workloads.replicas.iter().filter(takes_part).map(|(id, _)| *id).collect();
+            self.workloads.replicas.iter().filter(may_migrate).map(|(id, _)| *id).collect();
         for id in ids {
             self.take_over_guest(id);
             let next_state = self.open_or_close_replica(id);
@@ -144,8 +149,8 @@ impl Engine {
         }
     }
 
-    /// Opens this standby when it is invited, and closes it when the invitation ends (rules 2 and 3). Returns
-    /// the next state.
+    /// Opens the local replica when this host is invited, and closes it when the invitation ends. Returns the
+    /// next state.
     fn open_or_close_replica(&mut self, id: WorkloadId) -> StandbyOpenState {
         let Some(replica) = self.workloads.replicas.get(&id) else { return StandbyOpenState::Closed };
         let open_state = replica.open_state;
@@ -153,7 +158,8 @@ impl Engine {
         let is_invited = self.is_invited(id, replica)
             || (open_state != StandbyOpenState::Closed && mutant::is_active(Mutant::CopyStaysOpen));
         match (phase, open_state) {
-            // The replica is the primary now, or its driver closes it.
+            // The guest is active here, so the migration no longer controls the replica. Either this host
+            // becomes the primary, or the driver closes the replica when it stops the guest.
             (
                 Some(
                     WorkloadPhase::Starting
@@ -193,8 +199,7 @@ impl Engine {
         }
     }
 
-    /// Takes over the data for a guest that has arrived, or kills the guest if this replica may lack writes
-    /// (rule 4).
+    /// Takes over the data for a guest that has arrived, or kills the guest if this replica may lack writes.
     fn take_over_guest(&mut self, id: WorkloadId) {
         let needs_takeover = self
             .workloads

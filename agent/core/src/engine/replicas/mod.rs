@@ -1,18 +1,28 @@
 //! Tracks which replicas of a workload's data, such as PostgreSQL standbys or DRBD disks, have every
 //! acknowledged write (SAFE-13).
 //!
-//! Only one host runs such a workload (SAFE-1), and that host is the *primary*. A [`SyncSet`] names the
-//! incarnations whose replicas are complete. An incarnation that is named in the newest sync set that it
-//! knows can rely on that, because a primary goes on without a replica only after the replica's incarnation
-//! has confirmed the newer sync set, or is proven dead.
+//! Only one host runs such a workload (SAFE-1). That host is the *primary*, and the other hosts with a
+//! replica are *standbys*. The primary publishes a [`SyncSet`], a versioned list of the replicas that have
+//! every acknowledged write. The list identifies hosts by their *incarnation*, which changes when a host
+//! reboots or leaves the cluster.
 //!
-//! The *data program* is the software that replicates, such as PostgreSQL. The engine controls it through the
-//! workload's driver, whose *keeper* looks after the replica on each host.
+//! A standby can trust the newest sync set that it knows. This is because the primary keeps waiting for a
+//! standby until the standby has confirmed its removal from the sync set, is proven dead or has timed out.
 //!
-//! `takeover` decides whether this host may become the primary, and `standbys` decides which replicas a
-//! primary waits for. `generation` keeps older data from undoing a restore, and `standby_timeout` lets a
-//! primary go on without a silent standby. `notices` exchanges the sync sets, and `migration` lets a guest
-//! migrate live. `status`, `alarms`, `loss` and `records` report to operators.
+//! The replication itself is done by a *backend*, such as PostgreSQL or DRBD. The engine controls the backend
+//! through the workload's driver. Each host describes its replica in a *notice* in its heartbeats. A new
+//! *generation* of the data begins whenever the data is replaced, as in a restore, or a loss of writes is
+//! accepted. See `witness/proto/PROTOCOL.md`, "Copies", for the full rules.
+//!
+//! - `takeover` decides whether this host may become the primary.
+//! - `standbys` decides which replicas the primary waits for, and `standby_timeout` lets it drop a silent
+//!   one.
+//! - `generation` keeps older data from undoing a restore.
+//! - `notices` exchanges the notices between the hosts.
+//! - `migration` lets a virtual machine with replicated disks migrate live.
+//! - `readers` places the workloads that read from a standby.
+//! - `orders` and `tasks` carry out operators' commands.
+//! - `status`, `alarms`, `loss` and `records` report to operators.
 
 mod alarms;
 mod generation;
@@ -53,7 +63,8 @@ struct LocalReplica {
     /// The newest sync set that this incarnation knows. It is saved in `/run`, so that a restart of the agent
     /// does not forget it.
     known_sync_set: SyncSet,
-    /// The sync set beside the replica on the disk: the last one under which this host was the primary.
+    /// The sync set that is stored on disk with the replica. This is usually the last one under which this
+    /// host was the primary.
     stored_sync_set: SyncSet,
     state: ReplicaState,
     /// Whether the driver has reported what is on the disk.
@@ -63,27 +74,27 @@ struct LocalReplica {
     /// Set if an operator has accepted a loss of writes for the next takeover. The random number identifies
     /// the loss.
     accepted_loss: Option<u64>,
-    /// The claim for which `known_sync_set` was written.
+    /// The claim (the attempt to start the workload here) for which this host has proposed `known_sync_set`.
     proposed_for_claim: Option<Seq>,
-    /// The hosts that the data program was told to wait for, with the number of that order.
+    /// The standbys that the backend was last told to wait for, and the number of that order.
     wait_order: Option<(Vec<HostId>, u64)>,
-    /// The last such order that the data program has confirmed.
+    /// The number of the last `wait_order` that the backend has confirmed.
     confirmed_wait_order: Option<u64>,
     /// The standby that is about to rejoin the sync set, with the number of the order that checks whether it
     /// has caught up.
     catching_up_standby: Option<(Incarnation, Option<u64>)>,
-    /// The standbys that the data program sends to.
+    /// The standbys that are receiving data from this primary.
     connected_standbys: BTreeSet<HostId>,
-    /// The standbys that the data program waits for in vain.
+    /// The standbys that are disconnected, or that have kept this primary waiting for too long.
     lagging_standbys: BTreeSet<HostId>,
     last_order: u64,
     /// The primary that this replica was told to follow.
     followed_primary: Option<HostId>,
-    /// Whether this replica cannot follow the primary as it is.
+    /// Whether this replica has to be rebuilt before it can follow the primary.
     cannot_follow: bool,
-    /// Since when only this host has had all data.
+    /// Since when this host has had the only in-sync replica.
     sole_replica_since: Option<Time>,
-    /// Since when writes have waited for a standby that does not follow.
+    /// Since when writes have waited for a lagging standby.
     stalled_since: Option<Time>,
     /// The time and the value of the driver's last report of this replica's lag.
     reported_lag: Option<(Time, Duration)>,
@@ -91,23 +102,24 @@ struct LocalReplica {
     other_members: BTreeSet<Incarnation>,
     /// The latest time at which another host may have been the primary without this incarnation's knowledge.
     unknown_primary_until: Option<Time>,
-    /// The driver was told that this host no longer keeps the replica.
+    /// Whether the driver was told to stop replicating to this host.
     #[serde(default)]
     has_stopped_replicating: bool,
     /// The standby that an operator is about to restart, and until when this primary does not wait for it.
     #[serde(default)]
     released_standby: Option<(HostId, Time)>,
-    /// Since when this standby has been recent enough for readers, and until when it stays so without another
-    /// report.
+    /// The period in which this standby is up to date enough to serve read queries. Each report from the
+    /// driver moves the end of the period.
     #[serde(default)]
     readable_period: Option<(Time, Time)>,
-    /// Whether this standby is open for a guest that arrives.
+    /// Whether this replica is open for writing, so that a virtual machine can migrate here.
     #[serde(default)]
     open_state: StandbyOpenState,
-    /// Since when this primary waits for the other host to open its replica.
+    /// When this primary asked the destination of a live migration to open its replica.
     #[serde(default)]
     migration_invited_at: Option<Time>,
-    /// A command has declared this replica the origin of all replicas, and its generation has not begun yet.
+    /// Whether a setup command has chosen this replica as the source of all others. This is reset when the
+    /// resulting generation begins.
     #[serde(default)]
     is_declared_origin: bool,
     /// The claim during which the driver has reported that the data was replaced.
@@ -116,24 +128,24 @@ struct LocalReplica {
     /// Since when this process has run the workload as the primary.
     #[serde(default)]
     primary_since: Option<Time>,
-    /// Since when the keeper of a member has not reported.
+    /// Since when this host has been waiting for another member to report the state of its replica.
     #[serde(default)]
     keeper_unreported_since: Option<Time>,
-    /// What this incarnation has promised for the time in which it is a standby.
+    /// This host's promise not to take over after a long time without quorum. See `standby_timeout`.
     #[serde(default)]
     standby_promise: Option<StandbyPromiseState>,
-    /// The silent standbys that this primary is about to go on without.
+    /// The silent standbys that this primary is about to drop from its sync set.
     #[serde(default)]
     silent_standbys: BTreeMap<Incarnation, SilentStandby>,
-    /// The sync set that was in force when this replica was ordered to be rebuilt.
+    /// The sync set that was current when the rebuild of this replica began.
     #[serde(default)]
     rebuilt_under: Option<SyncSet>,
 }
 
 impl LocalReplica {
-    /// Forgets all reports and orders, because the configuration now names other data, as in a major upgrade
-    /// of PostgreSQL. The known sync set and the standby promise remain valid (SAFE-13).
-    pub(super) fn reset_for_other_data(&mut self) {
+    /// Forgets all reports and orders, because the configuration now refers to different data, as in a major
+    /// upgrade of PostgreSQL. The known sync set and the standby promise remain valid (SAFE-13).
+    pub(super) fn reset_for_new_data(&mut self) {
         let promise = self.standby_promise.take();
         *self = Self {
             known_sync_set: self.known_sync_set.clone(),
@@ -143,8 +155,9 @@ impl LocalReplica {
         };
     }
 
-    /// Returns the state that this host reports to the others. A replica without a stored sync set counts as
-    /// absent: its disk was replaced or rebuilt, so it does not show which sync sets its host wrote before.
+    /// Returns the state that this host reports to the others. A replica without a stored sync set is
+    /// reported as absent. The disk may have been replaced, so this host can no longer tell whether it has
+    /// been the primary before.
     fn advertised_state(&self) -> ReplicaState {
         if self.stored_sync_set == SyncSet::default() { ReplicaState::Absent } else { self.state }
     }
@@ -183,14 +196,15 @@ impl Engine {
                     if replica.stored_sync_set != sync_set {
                         replica.is_declared_origin = sync_set == SyncSet::for_origin(me.host);
                     }
-                    // SAFE-13: a generation that this incarnation has learned before the first report must
-                    // not hide an independent one.
-                    let is_hidden =
+                    // SAFE-13: this host may have adopted a peer's sync set before it read its own disk. If
+                    // the disk has a generation that the peer's sync set lacks, the stored sync set has to
+                    // win. Otherwise, the conflict between the two replicas would go unnoticed.
+                    let has_unknown_generation =
                         !replica.has_driver_report && !replica.known_sync_set.descends_from(&sync_set);
                     replica.has_driver_report = true;
                     replica.state = state;
                     replica.stored_sync_set = sync_set;
-                    if replica.stored_sync_set.is_newer(&replica.known_sync_set) || is_hidden {
+                    if replica.stored_sync_set.is_newer(&replica.known_sync_set) || has_unknown_generation {
                         replica.known_sync_set = replica.stored_sync_set.clone();
                     }
                 }
@@ -198,7 +212,8 @@ impl Engine {
                     replica.storing_sync_set.take_if(|storing| *storing == sync_set);
                     replica.is_declared_origin = false;
                     let before = std::mem::replace(&mut replica.stored_sync_set, sync_set);
-                    // The other hosts learn only now which replica counts again.
+                    // A sync set that adds a replica is announced to the other hosts only after it has
+                    // reached the disk.
                     if replica.stored_sync_set.is_newer(&replica.known_sync_set)
                         && replica.stored_sync_set.written_by == Some(me)
                     {
@@ -233,7 +248,7 @@ impl Engine {
                     if let Some((member, Some(awaited_order))) = replica.catching_up_standby
                         && (member.host, awaited_order) == (host, order)
                     {
-                        self.count_replica_in_sync(id, member);
+                        self.add_to_sync_set(id, member);
                     }
                 }
             }
@@ -241,8 +256,9 @@ impl Engine {
         self.run_state_machines();
     }
 
-    /// Marks the replica as disputed because the workload has also run on another host. Only an operator may
-    /// then discard what this incarnation has written (SAFE-13).
+    /// Marks the local replica as *disputed*, because the workload has run both here and on another host. A
+    /// disputed replica may hold writes that exist nowhere else, so only an operator may discard it
+    /// (SAFE-13).
     pub(super) fn mark_replica_disputed(&mut self, id: WorkloadId) {
         let was_primary = self
             .workloads
@@ -255,10 +271,11 @@ impl Engine {
         }
     }
 
-    /// Marks each replica as disputed that went on alone after a loss of which the running primary has never
-    /// heard. This happens when a reboot has ended a split brain. Only an operator may discard such a replica
-    /// (SAFE-13).
-    fn dispute_unheard_losses(&mut self) {
+    /// Marks each local replica as disputed if it has a generation that the running primary does not know.
+    ///
+    /// This happens if this host ran the workload during a split brain, and has rebooted since. The replica
+    /// may hold writes that the primary lacks, so only an operator may discard it (SAFE-13).
+    fn dispute_unknown_generations(&mut self) {
         let unaware_primaries: Vec<(WorkloadId, Incarnation)> = self
             .workloads
             .replicas
@@ -297,9 +314,10 @@ impl Engine {
         if is_unaware { Some(primary) } else { None }
     }
 
-    /// Stores the dispute beside each disputed replica, as soon as its workload has ended on this host.
+    /// Writes the disputed mark of each replica to the disk, as soon as the workload has stopped on this
+    /// host.
     fn store_disputed_marks(&mut self) {
-        self.dispute_unheard_losses();
+        self.dispute_unknown_generations();
         for id in self
             .workloads
             .disputed_workloads
@@ -340,7 +358,7 @@ impl Engine {
         })
     }
 
-    /// The sync set under which this incarnation is the primary.
+    /// Returns the current sync set if this incarnation has written it and has stored it on disk.
     #[must_use]
     pub fn sync_set_in_force(&self, id: WorkloadId) -> Option<&SyncSet> {
         let replica = self.workloads.replicas.get(&id)?;
@@ -349,9 +367,10 @@ impl Engine {
         .then_some(&replica.known_sync_set)
     }
 
-    /// Adopts the newer sync sets from a member that wrote them, or that knows a newer generation. A delayed
-    /// heartbeat from a dead host is ignored. A host that is not a member yet adopts nothing, because the
-    /// members do not wait for its confirmation.
+    /// Adopts the newer sync sets that `heartbeat` reports.
+    ///
+    /// A delayed heartbeat from a dead host is ignored. Nothing is adopted before this host is a member,
+    /// because a primary could remove a non-member from the sync set without waiting for its confirmation.
     pub(in crate::engine) fn merge_sync_sets(&mut self, heartbeat: &Heartbeat) {
         let is_member = self.is_admitted() || mutant::is_active(Mutant::CopyNewcomerTakes);
         let is_living =
@@ -373,8 +392,8 @@ impl Engine {
             if replica.open_state == StandbyOpenState::Closed || mutant::is_active(Mutant::CopyOpenLearns) {
                 let before = std::mem::replace(&mut replica.known_sync_set, notice.sync_set.clone());
                 if !before.descends_from(&replica.known_sync_set) {
-                    // The age of the old data says nothing about the new data, which has to be copied even
-                    // from the same primary.
+                    // A new generation has begun, so the measured lag refers to obsolete data. The replica
+                    // also has to be told to follow again, even if the primary is the same.
                     replica.reported_lag = None;
                     replica.followed_primary = None;
                 }
@@ -388,27 +407,31 @@ impl Engine {
         }
     }
 
-    /// The other living members that have a replica or should have one, each with its last notice about it. A
-    /// host that a sync set names counts too, even if the configuration no longer has it. A successor counts
-    /// until its heartbeat shows that it has no replica.
+    /// Returns the other living members that have a replica or should have one, each with its last notice.
+    ///
+    /// This includes the members in the sync set, even if the configuration no longer lists them for the
+    /// workload. It also includes each *successor* (a host that may take over although it lags), until a
+    /// heartbeat shows that the successor has no replica.
     fn other_replica_holders(
         &self,
         id: WorkloadId,
     ) -> impl Iterator<Item = (Incarnation, Option<&ReplicaNotice>)> {
         let hosts = self.cluster.workload(id).map_or(&[][..], |workload| &workload.hosts);
         let replica = self.workloads.replicas.get(&id);
-        let is_named = move |member: &Incarnation| {
+        let is_in_sync_set = move |member: &Incarnation| {
             replica.is_some_and(|replica| {
                 replica.stored_sync_set.complete_replicas.contains(member)
                     || replica.known_sync_set.complete_replicas.contains(member)
             })
         };
-        // SAFE-13: a successor without a notice may still have its replica. A restarted agent has no
-        // heartbeat from a host that is cut off, and no host sends notices while it hears an older agent.
-        let may_succeed = move |member: &Incarnation| {
-            let names = |sync_set: &SyncSet| sync_set.successors.contains(member.host);
-            replica.is_some_and(|replica| names(&replica.stored_sync_set) || names(&replica.known_sync_set))
-                && (self.heartbeat_of(*member).is_none() || self.hears_older_agent(SUCCESSORS_VERSION))
+        // SAFE-13: a missing notice does not prove that the successor has no replica. This agent may have
+        // restarted and not heard from the successor since. Also, hosts send no notices while an agent that
+        // cannot parse them is present.
+        let may_be_successor = move |member: &Incarnation| {
+            let lists_as_successor = |sync_set: &SyncSet| sync_set.successors.contains(member.host);
+            replica.is_some_and(|replica| {
+                lists_as_successor(&replica.stored_sync_set) || lists_as_successor(&replica.known_sync_set)
+            }) && (self.heartbeat_of(*member).is_none() || self.hears_older_agent(SUCCESSORS_VERSION))
                 && !mutant::is_active(Mutant::CopySuccessorUnheard)
         };
         let others = self.electorate.living_voters().filter(|member| *member != self.me);
@@ -420,7 +443,10 @@ impl Engine {
                 )
             })
             .filter(move |(member, notice)| {
-                notice.is_some() || hosts.contains(&member.host) || is_named(member) || may_succeed(member)
+                notice.is_some()
+                    || hosts.contains(&member.host)
+                    || is_in_sync_set(member)
+                    || may_be_successor(member)
             })
     }
 
@@ -430,14 +456,13 @@ impl Engine {
             && self.other_replica_holders(id).any(|(holder, _)| holder == member)
     }
 
-    /// Whether every other living member with a replica knows exactly this sync set. Then none of them can go
-    /// on from an older one.
+    /// Whether every other living member with a replica has confirmed this host's sync set. If so, none of
+    /// them can take over on the basis of an older sync set.
     fn is_sync_set_in_force(&self, id: WorkloadId) -> bool {
         mutant::is_active(Mutant::CopyUnconfirmed) || self.members_unaware_of_sync_set(id).next().is_none()
     }
 
-    /// The other living members with a replica that do not report exactly the sync set that this incarnation
-    /// knows.
+    /// Returns the other living members with a replica that have not confirmed this host's sync set.
     fn members_unaware_of_sync_set(&self, id: WorkloadId) -> impl Iterator<Item = Incarnation> {
         let known = self.workloads.replicas.get(&id).map(|replica| &replica.known_sync_set);
         let unaware = self
@@ -463,7 +488,7 @@ impl Engine {
         }
     }
 
-    /// Stores the known sync set beside the replica. Returns true once it is on the disk.
+    /// Asks the driver to write the known sync set to the disk, if necessary. Returns true once it is stored.
     fn store_known_sync_set(&mut self, id: WorkloadId) -> bool {
         let Some(replica) = self.workloads.replicas.get(&id) else { return true };
         if replica.known_sync_set != replica.stored_sync_set && replica.storing_sync_set.is_none() {

@@ -1,8 +1,13 @@
-//! Exchanges the notices in which hosts describe their replicas to each other.
+//! Exchanges the *notices* in which hosts describe their replicas to each other.
 //!
-//! A host with more replicas than fit into a heartbeat sends their notices in rotation. Each heartbeat then
-//! says for how many heartbeats each notice has been unchanged, so a receiver can tell whether its stored
-//! notice is still current (PROTOCOL, "Copies", rule 10).
+//! A notice gives the state of one replica, its lag, and the newest *sync set* that its host knows. The sync
+//! set lists the replicas that have every acknowledged write, and is written by the host that runs the
+//! workload (the *primary*).
+//!
+//! Notices are sent in heartbeats. A host with more replicas than fit into one heartbeat sends their notices
+//! in rotation. Each heartbeat then says for how many heartbeats each notice has been unchanged, so a
+//! receiver can tell whether its cached copy is still current (`witness/proto/PROTOCOL.md`, "Copies", rule
+//! 10).
 
 use std::collections::BTreeMap;
 
@@ -17,10 +22,11 @@ use serde::{Deserialize, Serialize};
 use crate::engine::Engine;
 use crate::engine::workloads::WorkloadPhase;
 
-/// How often a changed notice is sent before the others get their turn, because a packet may be lost.
-const REPEATS: u8 = 2;
+/// The number of times that a changed notice is sent with priority, in case a packet is lost.
+const CHANGED_NOTICE_REPEATS: u8 = 2;
 
-/// The notices that are sent in turns. It is empty while no host has more than [`MAX_NOTICES`] replicas.
+/// The notices that this host has sent and received in rotation. Both maps are empty while no host has more
+/// than [`MAX_NOTICES`] replicas.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ReplicaNoticeRotation {
     sent: BTreeMap<WorkloadId, SentNotice>,
@@ -53,9 +59,10 @@ struct ReceivedNotice {
 }
 
 impl Engine {
-    /// Returns the notices about this host's replicas. There are none while this host hears an agent that is
-    /// too old to read them. No sync set comes into force during that time, so a primary keeps running and no
-    /// other host takes over.
+    /// Returns the notices about this host's replicas, or none while a peer is too old to parse them.
+    ///
+    /// Without notices, the hosts cannot agree on a new sync set. This is safe: a running primary keeps
+    /// running, and no other host takes over.
     pub(in crate::engine) fn own_replica_notices(&self) -> impl Iterator<Item = ReplicaNotice> {
         let replicas = &self.workloads.replicas;
         let version = if replicas.len() > MAX_NOTICES {
@@ -70,7 +77,7 @@ impl Engine {
         };
         let peers_can_read = !replicas.is_empty() && !self.hears_older_agent(version);
         let reports_migrations = peers_can_read && !self.hears_older_agent(LIVE_MIGRATION_VERSION);
-        let peers_know_standby_fields = peers_can_read && !self.knows_older_agent(STANDBY_VERSION);
+        let peers_support_standby_fields = peers_can_read && !self.knows_older_agent(STANDBY_VERSION);
         replicas.iter().take(if peers_can_read { MAX_REPLICATED_WORKLOADS } else { 0 }).map(
             move |(id, replica)| ReplicaNotice {
                 workload: *id,
@@ -85,10 +92,10 @@ impl Engine {
                 } else {
                     ReplicaMigration::None
                 },
-                is_disk_unread: peers_know_standby_fields
+                is_disk_unread: peers_support_standby_fields
                     && !replica.has_driver_report
                     && self.is_configured_replica_host(*id),
-                standby_timeout: if peers_know_standby_fields {
+                standby_timeout: if peers_support_standby_fields {
                     self.promised_standby_timeout(*id)
                 } else {
                     None
@@ -97,15 +104,16 @@ impl Engine {
         )
     }
 
-    /// Whether the configuration gives this host a replica, so that a keeper will report on it.
+    /// Whether the configuration gives this host a replica, so that the driver can be expected to report its
+    /// state.
     fn is_configured_replica_host(&self, id: WorkloadId) -> bool {
         self.cluster
             .workload(id)
             .is_some_and(|workload| workload.is_replicated() && workload.hosts.contains(&self.me.host))
     }
 
-    /// Adds the notices whose turn it is to this host's heartbeat. Returns true if a changed notice still has
-    /// to be sent or repeated.
+    /// Adds as many notices to `heartbeat` as fit, beginning with those that have changed. Returns true if a
+    /// changed notice still has to be sent or repeated.
     pub(in crate::engine) fn add_replica_notices(&mut self, heartbeat: &mut Heartbeat) -> bool {
         let mut notices: Vec<ReplicaNotice> = self.own_replica_notices().collect();
         let seq = heartbeat.seq;
@@ -139,15 +147,15 @@ impl Engine {
         for notice in &notices {
             if let Some(entry) = sent.get_mut(&notice.workload) {
                 entry.last_sent_in = seq;
-                entry.repeats = REPEATS.min(entry.repeats + 1);
+                entry.repeats = CHANGED_NOTICE_REPEATS.min(entry.repeats + 1);
             }
         }
         heartbeat.replica_notices = notices.into_iter().collect();
-        sent.values().any(|entry| entry.repeats < REPEATS)
+        sent.values().any(|entry| entry.repeats < CHANGED_NOTICE_REPEATS)
     }
 
-    /// Stores the notices of a host that sends them in rotation. `is_same_incarnation` says whether this
-    /// heartbeat comes from the same incarnation as the host's previous one.
+    /// Stores the notices of a host that sends them in rotation. `is_same_incarnation` is false if the sender
+    /// may have rebooted or rejoined since its previous heartbeat, which invalidates its cached notices.
     pub(in crate::engine) fn store_replica_notices(
         &mut self,
         heartbeat: &Heartbeat,
@@ -196,8 +204,8 @@ impl Engine {
             .or_else(|| Some(&self.workloads.notice_rotation.heard.get(&(heartbeat.from.host, id))?.notice))
     }
 
-    /// Whether every member's last notice about this workload is valid for its latest heartbeat. No decision
-    /// may rest on an older notice (SAFE-13).
+    /// Whether every member's last notice about this workload is valid for its latest heartbeat. Decisions
+    /// about the workload have to wait until this is true (SAFE-13).
     pub(in crate::engine) fn has_current_replica_notices(&self, id: WorkloadId) -> bool {
         let is_current = |heartbeat: &Heartbeat| {
             let heard = self.workloads.notice_rotation.heard.get(&(heartbeat.from.host, id));
@@ -207,14 +215,15 @@ impl Engine {
             || self.electorate.living_voters().filter_map(|member| self.heartbeat_of(member)).all(is_current)
     }
 
-    /// The notices with a sync set that is newer than the one which this host knows, and that this host may
-    /// learn from the sender.
+    /// Returns the sender's notices whose sync sets are newer than this host's, and may be adopted.
     pub(super) fn notices_with_newer_sync_set(&self, heartbeat: &Heartbeat) -> Vec<ReplicaNotice> {
         let newer = self.workloads.replicas.iter().filter_map(|(id, replica)| {
             self.last_replica_notice(heartbeat, *id).filter(|notice| {
                 let sync_set = &notice.sync_set;
-                // The writer of a generation may have rebooted since. Beside a running primary, a newer
-                // generation is a split brain.
+                // A sync set is normally adopted only from its author. The exception is one that begins a new
+                // *generation* (a replacement of the data, as in a restore), because its author may have
+                // rebooted since. The exception does not apply while any host has the workload, because the
+                // new generation would then indicate a split brain.
                 let is_new_generation = !replica.known_sync_set.descends_from(sync_set)
                     && !sync_set.contains_host(self.me.host)
                     && !self.is_any_host_busy(*id);

@@ -1,7 +1,8 @@
 //! Handles an operator's orders to accept a loss of writes and to rebuild a replica.
 //!
-//! Both orders can discard data, so each is refused unless it is needed and the state of the replicas permits
-//! it.
+//! Both orders can discard data, so each is refused unless the state of the replicas makes it safe or
+//! necessary. That state is described by the *sync set*, which lists the replicas that have every
+//! acknowledged write. The host that runs the workload is the *primary*.
 
 use palisade_proto::replication::{ReplicaNotice, ReplicaState};
 use palisade_proto::{HostId, Incarnation, WorkloadId};
@@ -11,13 +12,13 @@ use crate::engine::Engine;
 use palisade_config::Workload;
 
 impl Engine {
-    /// Lets the workload start here although this host's replica may lack acknowledged writes. `loss` is a
-    /// new random number that identifies the loss. The permission is valid for one start, and ends with the
-    /// agent's process.
-    pub(in crate::engine) fn accept_loss_by_hand(
+    /// Lets the workload start here although this host's replica may lack acknowledged writes. `nonce` is a
+    /// random number that identifies this order. The permission is valid for one start, and is forgotten when
+    /// the agent restarts.
+    pub(in crate::engine) fn order_accept_loss(
         &mut self,
         id: WorkloadId,
-        loss: u64,
+        nonce: u64,
         operator: &str,
     ) -> Result<String, RequestRefusedError> {
         self.check_journal_writable()?;
@@ -32,23 +33,24 @@ impl Engine {
                 "another host has news about its replica of {name}. Run the command again in a moment"
             ));
         }
-        // If a third replica has other writes, neither of two complete replicas starts until an operator has
-        // chosen one.
-        let is_named = self
+        // The order is normally refused if another host is in sync, because that host could start without a
+        // loss. But if the replicas have diverged, even an in-sync host cannot start. The order then selects
+        // the replica to keep.
+        let is_in_sync_set = self
             .workloads
             .replicas
             .get(&id)
             .is_some_and(|replica| replica.known_sync_set.complete_replicas.contains(&self.me));
-        let is_choosing_between_replicas = is_named && self.have_replicas_diverged(id);
-        let complete = if is_choosing_between_replicas {
+        let is_choosing_between_replicas = is_in_sync_set && self.have_replicas_diverged(id);
+        let in_sync_holder = if is_choosing_between_replicas {
             None
         } else {
             self.other_replica_holders(id)
                 .find(|(member, notice)| self.has_complete_replica(id, *member, *notice))
         };
-        if let Some((member, _)) = complete {
+        if let Some((member, _)) = in_sync_holder {
             if self.has_superseded_data(id) {
-                return self.return_to_superseded_data(id, loss, operator);
+                return self.return_to_superseded_data(id, nonce, operator);
             }
             return refused(format!(
                 "the replica of {name} on {other} is in sync, so nothing has to be lost. `palisade status` on {other} shows why {name} does not start there",
@@ -69,10 +71,10 @@ impl Engine {
                     "the replica of {name} on {here} is in sync, so nothing has to be lost. `palisade status` shows why {name} does not start"
                 ));
             }
-            Some(replica) => replica.accepted_loss = Some(loss),
+            Some(replica) => replica.accepted_loss = Some(nonce),
         }
         self.has_unsent_changes = true;
-        // Earlier failures of the workload do not count any more.
+        // Ordering a start also resets the workload's failure count, which could otherwise block the start.
         if self.is_quorate(self.now) {
             self.order_desired_state(id, true, operator);
         }
@@ -81,8 +83,8 @@ impl Engine {
         ))
     }
 
-    /// Whether a member's replica has all data, and its sync set has every accepted loss that this host
-    /// knows.
+    /// Whether `member` may run the workload and has an in-sync replica. The replica does not count if it
+    /// predates a restore or an accepted loss that this host knows of.
     fn has_complete_replica(
         &self,
         id: WorkloadId,
@@ -100,7 +102,7 @@ impl Engine {
     }
 
     /// Removes the replica on this host and rebuilds it from the primary, at an operator's request.
-    pub(in crate::engine) fn rebuild_replica_by_hand(
+    pub(in crate::engine) fn order_replica_rebuild(
         &mut self,
         id: WorkloadId,
         target: Option<HostId>,
@@ -156,7 +158,7 @@ impl Engine {
     }
 
     /// Returns a warning if only one in-sync replica would remain while this host's replica is rebuilt.
-    pub(in crate::engine) fn protection_lost_by_rebuild(&self, workload: &Workload) -> Option<String> {
+    pub(in crate::engine) fn rebuild_warning(&self, workload: &Workload) -> Option<String> {
         let replica = self.workloads.replicas.get(&workload.id)?;
         let others = replica.known_sync_set.complete_replicas.iter().filter(|member| **member != self.me);
         let others: Vec<&str> = others.map(|member| self.host_name(member.host)).collect();

@@ -1,8 +1,10 @@
-//! Places workloads with `reads_from`, such as an address for database readers.
+//! Places *reader* workloads, which have the setting `reads_from`. An example is an IP address for the
+//! read-only clients of a database.
 //!
-//! Such a workload runs beside a standby that is up to date, or beside the primary while there is no such
-//! standby. This module decides which hosts refuse the workload and when a host hands it over. The workload
-//! is claimed like any other, so it never runs on two hosts (SAFE-1).
+//! A reader runs on the host of an up-to-date standby of that database. If there is no such standby, it runs
+//! on the host of the primary. This module decides when this host refuses a reader, and when it hands one
+//! over. A reader starts with the same safety checks as any other workload, so it never runs on two hosts
+//! (SAFE-1).
 
 use palisade_proto::{Duration, Incarnation, Time, WorkloadId};
 
@@ -14,19 +16,21 @@ use palisade_config::Workload;
 
 /// A standby that lags by more than this does not serve readers.
 const MAX_READER_LAG: Duration = Duration::secs(5);
-/// How long a standby must have been up to date before it takes the readers, because each move ends their
-/// connections.
+/// How long a standby must have been up to date before it accepts a reader. This avoids frequent moves, each
+/// of which disconnects the clients.
 const SETTLE_TIME: Duration = Duration::secs(5);
 
 impl LocalReplica {
-    /// Records that the standby has applied everything that it had received `delay_ms` ago.
+    /// Updates the period in which this standby may serve readers. The standby has applied everything that it
+    /// had received `delay_ms` ago. `None` means that it does not answer queries.
     pub(super) fn note_apply_delay(&mut self, me: Incarnation, delay_ms: Option<u64>, now: Time) {
         let receive_lag = if self.known_sync_set.complete_replicas.contains(&me) {
             Some(Duration(0))
         } else {
             self.lag_at(now)
         };
-        let lag_ms = delay_ms.zip(receive_lag).map(|(delay_ms, age)| delay_ms.saturating_add(age.0));
+        let lag_ms =
+            delay_ms.zip(receive_lag).map(|(delay_ms, receive_lag)| delay_ms.saturating_add(receive_lag.0));
         let remaining_ms = lag_ms.and_then(|lag_ms| MAX_READER_LAG.0.checked_sub(lag_ms));
         let since = self.readable_since(now).unwrap_or(now);
         self.readable_period = remaining_ms.map(|remaining_ms| (since, now.after(Duration(remaining_ms))));
@@ -38,7 +42,8 @@ impl LocalReplica {
 }
 
 impl Engine {
-    /// Whether the workload must not be on this host, because the data here are missing or too old.
+    /// Whether the workload is a reader that must not run here, because the local replica is missing or too
+    /// far behind.
     pub(in crate::engine) fn lacks_data_to_read(&self, workload: &Workload) -> bool {
         let is_primary = |source: &WorkloadId| {
             self.workloads
@@ -51,14 +56,16 @@ impl Engine {
         };
         let since = self.workloads.replicas.get(&source).and_then(|replica| replica.readable_since(self.now));
         if self.workloads.local_phases().contains_key(&workload.id) {
-            // An agent that has just restarted has no report yet, which is no reason to move the readers.
+            // A restarted agent has not measured the lag yet, so it keeps the reader until the first
+            // measurement is overdue.
             since.is_none() && self.now >= self.started_at.after(MAX_READER_LAG)
         } else {
             since.is_none_or(|since| self.now < since.after(SETTLE_TIME))
         }
     }
 
-    /// Whether the workload would read from the primary on this host, which is the last choice.
+    /// Whether the workload is a reader, and `member` is the primary of its database. Such a member is chosen
+    /// last.
     pub(in crate::engine) fn would_read_from_primary(
         &self,
         workload: &Workload,
@@ -67,7 +74,8 @@ impl Engine {
         workload.reads_from_database.is_some_and(|source| self.is_busy_with_workload(member, source))
     }
 
-    /// Gives the readers away if this standby is behind, or if a standby can relieve this primary.
+    /// Hands a reader over if the local standby has fallen behind, or if this host is the primary and a
+    /// standby can take the reader.
     pub(in crate::engine) fn run_reader_workloads(&mut self) {
         let is_up = |id: &WorkloadId| {
             matches!(
@@ -83,12 +91,12 @@ impl Engine {
                     "the replica of {source} on {here} is behind, or does not answer queries"
                 ));
             }
-            let is_relieved = self.would_read_from_primary(workload, self.me)
+            let can_move_to_standby = self.would_read_from_primary(workload, self.me)
                 && self.is_quorate(self.now)
                 && self.destinations(workload).any(|member| {
                     !self.would_read_from_primary(workload, member) && self.may_place(workload, member)
                 });
-            if !is_relieved {
+            if !can_move_to_standby {
                 return None;
             }
             Some(format!("a standby of {source} can serve the readers"))

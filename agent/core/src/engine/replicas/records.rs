@@ -1,4 +1,6 @@
-//! Writes journal records when a replica is promoted, leaves the sync set or rejoins it.
+//! Writes journal records when a replica is promoted to primary, leaves the sync set or rejoins it.
+//!
+//! The *sync set* lists the replicas of a workload's data that have every acknowledged write.
 
 use palisade_proto::replication::SyncSet;
 use palisade_proto::{HostId, Incarnation, WorkloadId};
@@ -18,7 +20,8 @@ impl Engine {
             return;
         };
         let stored = replica.stored_sync_set.clone();
-        // A generation of a stopped workload has its own record.
+        // If the workload is stopped, the change stems from a replacement of its data, such as a restore. The
+        // module `generation` has already recorded that.
         if !self.workloads.local_phases().contains_key(&id) {
             return;
         }
@@ -34,8 +37,8 @@ impl Engine {
         }
     }
 
-    /// Records that a newly learned sync set leaves this host out. If the primary is lost later, only this
-    /// record shows since when this replica has lacked writes.
+    /// Writes a record if a sync set received from the primary has removed this host. The primary records the
+    /// removal too, but its journal may be unavailable after a failure.
     pub(super) fn record_left_out_of_sync_set(&mut self, id: WorkloadId, before: &SyncSet) {
         let Some(replica) = self.workloads.replicas.get(&id) else { return };
         if before.complete_replicas.contains(&self.me)

@@ -1,9 +1,16 @@
-//! Lets a primary go on without a silent standby that cannot be proven dead (PROTOCOL, "A standby that stays
-//! silent").
+//! Lets a primary resume its writes when a standby is silent and cannot be proven dead.
 //!
-//! The standby promises to stop counting its own replica as complete after `standby_timeout` without a
-//! quorum. While the primary has a quorum without the standby, the standby has none (S1). So after that time
-//! the standby no longer takes over, although it has never heard that it was left out (SAFE-13).
+//! The *sync set* lists the replicas that have every acknowledged write, and any host in that list may take
+//! over. So the primary normally keeps waiting for a standby until the standby has confirmed its removal from
+//! the list, or is proven dead.
+//!
+//! With the setting `standby_timeout`, each standby makes a *promise*: after that much time without quorum,
+//! it *expires*, and no longer considers itself in sync. While the primary has quorum without the standby,
+//! the standby cannot have quorum. So once that has lasted for the timeout, the primary knows that the
+//! standby will not take over, and can stop waiting for it (SAFE-13).
+//!
+//! Having quorum renews a promise that has not expired. See `witness/proto/PROTOCOL.md`, "A standby that
+//! stays silent", for the full rules.
 
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::replication::SyncSet;
@@ -23,12 +30,15 @@ const RENEWALS_PER_TIMEOUT: u64 = 8;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct StandbyPromiseState {
     saved: StandbyPromise,
-    /// For an expired promise, the seq of one of this host's messages and a time before it was sent. Evidence
-    /// that answers this message renews the promise as of that time.
-    question: Option<(Seq, Time)>,
-    /// If the configuration now has a longer timeout or none, the seq of the first message that announced it,
-    /// and the new timeout.
-    relaxed: Option<(Seq, Option<Duration>)>,
+    /// Set while an expired promise is waiting to be renewed: the sequence number of one of this host's
+    /// messages, and a time just before that message was sent. If a reply to that message shows that the
+    /// replica is still in sync, the promise counts as renewed at that time.
+    #[serde(rename = "question")]
+    renewal_request: Option<(Seq, Time)>,
+    /// Set while the timeout is being raised or removed: the sequence number of the first message that
+    /// announced the change, and the new timeout.
+    #[serde(rename = "relaxed")]
+    pending_relaxation: Option<(Seq, Option<Duration>)>,
 }
 
 /// A standby that the primary has removed from its sync set, and that has not confirmed the removal.
@@ -41,7 +51,7 @@ pub(super) struct SilentStandby {
 
 impl StandbyPromiseState {
     pub(super) fn new(saved: StandbyPromise) -> Self {
-        Self { saved, question: None, relaxed: None }
+        Self { saved, renewal_request: None, pending_relaxation: None }
     }
 
     fn has_expired(&self, now: Time) -> bool {
@@ -65,7 +75,8 @@ impl Engine {
         self.workloads.replicas.get_mut(&id)?.standby_promise.as_mut()
     }
 
-    /// The timeout for this host's notice. The host obeys this one or a shorter one.
+    /// Returns the timeout to announce in heartbeats. This is never shorter than the timeout that this host
+    /// actually applies.
     pub(super) fn promised_standby_timeout(&self, id: WorkloadId) -> Option<Duration> {
         Some(self.configured_standby_timeout(id)?.max(self.promise(id)?.saved.timeout))
     }
@@ -79,8 +90,8 @@ impl Engine {
             .collect()
     }
 
-    /// SAFE-13: whether a primary may have gone on without this replica, although the sync set that this
-    /// incarnation knows names it.
+    /// SAFE-13: whether this host is a standby whose promise has expired. The primary may then have dropped
+    /// it, even though the last sync set that this host has received still lists it.
     pub(super) fn has_expired_as_standby(&self, id: WorkloadId) -> bool {
         let Some(replica) = self.workloads.replicas.get(&id) else { return false };
         replica.standby_promise.as_ref().is_some_and(|promise| promise.has_expired(self.now))
@@ -88,7 +99,8 @@ impl Engine {
             && replica.known_sync_set.complete_replicas.contains(&self.me)
     }
 
-    /// Whether the earlier votes of the witness could let a replica on this host count again.
+    /// Whether this host has an expired promise that the voting history could renew. If so, it is worth
+    /// asking the witness (the external tie-breaker) for its past votes.
     pub(in crate::engine) fn has_expired_standby(&self) -> bool {
         let may_be_renewed = |id: WorkloadId| {
             self.promise(id).is_some_and(|promise| promise.saved.voters == *self.electorate.voters())
@@ -96,8 +108,8 @@ impl Engine {
         self.workloads.replicas.keys().any(|id| self.has_expired_as_standby(*id) && may_be_renewed(*id))
     }
 
-    /// The sync set for this host's notice. An expired standby leaves itself out, so that no third host
-    /// counts it either.
+    /// Returns the sync set to report in heartbeats. An expired standby omits itself, so that other hosts do
+    /// not consider it in sync either.
     pub(super) fn reported_sync_set(&self, id: WorkloadId, replica: &LocalReplica) -> SyncSet {
         let mut sync_set = replica.known_sync_set.clone();
         if self.has_expired_as_standby(id) {
@@ -133,38 +145,43 @@ impl Engine {
         }
     }
 
-    /// An expired promise is renewed when the primary or the voters show that no primary has gone on without
-    /// this replica.
+    /// Renews an expired promise if there is evidence that this replica is still in sync. Either the primary
+    /// confirms that the sync set is unchanged, or the voters confirm that no quorum has existed without this
+    /// host.
     fn renew_expired_promise(&mut self, id: WorkloadId) {
         let now = self.now;
         let Some(promise) = self.promise(id).filter(|promise| promise.has_expired(now)) else { return };
-        // The answer to an old question would renew the promise for too short a time.
-        let lifetime = Duration(promise.saved.timeout.0 / 2);
-        let question = promise.question.filter(|(_, asked_at)| now < asked_at.after(lifetime));
-        let (seq, asked_at) = question.unwrap_or((self.next_seq, now));
+        // A renewal is backdated to the time of the request. An old request is therefore replaced, or the
+        // renewed promise would expire again almost at once.
+        let max_request_age = Duration(promise.saved.timeout.0 / 2);
+        let renewal_request =
+            promise.renewal_request.filter(|(_, requested_at)| now < requested_at.after(max_request_age));
+        let (seq, requested_at) = renewal_request.unwrap_or((self.next_seq, now));
         let StandbyPromise { renewed_at, voters, .. } = &promise.saved;
-        let by_voters = self.voters_rule_out_other_quorum(voters, seq, |heard| heard.since(*renewed_at));
-        let by_primary = self.primary_confirms_sync_set(id, seq);
+        let is_confirmed_by_voters =
+            self.voters_rule_out_other_quorum(voters, seq, |heard| heard.since(*renewed_at));
+        let is_confirmed_by_primary = self.primary_confirms_sync_set(id, seq);
         let Some(promise) = self.promise_mut(id) else { return };
-        if by_voters || by_primary {
-            promise.saved.renewed_at = asked_at;
-            promise.question = None;
-            if !by_voters {
+        if is_confirmed_by_voters || is_confirmed_by_primary {
+            promise.saved.renewed_at = requested_at;
+            promise.renewal_request = None;
+            if !is_confirmed_by_voters {
                 promise.saved.voters.clear();
             }
             self.has_unsent_changes = true;
         } else {
-            promise.question = Some((seq, asked_at));
+            promise.renewal_request = Some((seq, requested_at));
         }
     }
 
-    /// Whether the writer of the newest sync set still had that sync set after it had received the message
-    /// `seq`.
+    /// Whether the primary has reported the same sync set as this host has, after it received this host's
+    /// message `seq`.
     fn primary_confirms_sync_set(&self, id: WorkloadId, seq: Seq) -> bool {
         let Some(known) = self.workloads.replicas.get(&id).map(|replica| &replica.known_sync_set) else {
             return false;
         };
-        // No other host becomes the primary without the answer of this one.
+        // This host wrote the sync set itself. No other host can have replaced it without this host's
+        // confirmation.
         if known.written_by == Some(self.me) {
             return true;
         }
@@ -184,7 +201,7 @@ impl Engine {
         let now = self.now;
         let next_seq = self.next_seq;
         let is_announced =
-            self.promise(id).and_then(|promise| promise.relaxed).is_some_and(|(seq, timeout)| {
+            self.promise(id).and_then(|promise| promise.pending_relaxation).is_some_and(|(seq, timeout)| {
                 let has_heard =
                     |member| self.heartbeat_of(member).is_some_and(|last| echoes_seq(last, self.me, seq));
                 timeout == configured && self.other_replica_holders(id).all(|(member, _)| has_heard(member))
@@ -200,18 +217,19 @@ impl Engine {
             }
             (Some(promise), Some(timeout)) if timeout <= promise.saved.timeout || may_relax => {
                 promise.saved.timeout = timeout;
-                promise.relaxed = None;
+                promise.pending_relaxation = None;
             }
             (Some(_), None) if may_relax => replica.standby_promise = None,
             (Some(promise), _) => {
-                if promise.relaxed.is_none_or(|(_, timeout)| timeout != configured) {
-                    promise.relaxed = Some((next_seq, configured));
+                if promise.pending_relaxation.is_none_or(|(_, timeout)| timeout != configured) {
+                    promise.pending_relaxation = Some((next_seq, configured));
                 }
             }
         }
     }
 
-    /// Notes since when each standby has been left out and silent, with its promise unchanged.
+    /// Tracks how long each removed standby has been silent. The timer restarts if the standby's promised
+    /// timeout changes.
     pub(super) fn watch_silent_standbys(&mut self, id: WorkloadId) {
         let silent: Vec<(Incarnation, Duration)> = self
             .members_unaware_of_sync_set(id)
@@ -224,12 +242,12 @@ impl Engine {
         }
     }
 
-    /// The timeout that a member has promised, if this primary may rely on it.
+    /// Returns the timeout that a member has promised, if this primary may rely on it.
     fn reliable_promised_timeout(&self, id: WorkloadId, member: Incarnation) -> Option<Duration> {
         let configured = self.configured_standby_timeout(id)?;
         let replica = self.workloads.replicas.get(&id)?;
-        // The promise is only about `complete_replicas`. A silent successor could still take over with a
-        // loss.
+        // The promise does not cover the list of *successors*, the hosts that may take over despite missing
+        // writes. A change to the member's entry in that list therefore needs the member's confirmation.
         let is_successor_status_unchanged = replica.known_sync_set.successors.contains(member.host)
             == replica.stored_sync_set.successors.contains(member.host);
         if replica.known_sync_set.complete_replicas.contains(&member)
@@ -245,8 +263,8 @@ impl Engine {
         Some(self.last_replica_notice(self.heartbeat_of(member)?, id)?.standby_timeout?.max(configured))
     }
 
-    /// Returns how long this primary needs a quorum without the silent standby before it goes on, or `None`
-    /// if it has to wait for proof that the standby is dead.
+    /// Returns how long this primary needs a quorum without the silent standby before it drops that standby,
+    /// or `None` if it has to wait for proof that the standby is dead.
     pub(super) fn silent_standby_timeout(&self, id: WorkloadId, member: Incarnation) -> Option<Duration> {
         if !self.is_quorate(self.now) {
             return None;

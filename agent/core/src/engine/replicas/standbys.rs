@@ -1,9 +1,17 @@
 //! Keeps a primary's sync set up to date, and makes standbys follow their primary.
 //!
-//! A primary acknowledges a write only when every replica in its sync set has it. To stay available, the
-//! primary removes replicas that are lost or lagging, and adds them again when they have caught up. The order
-//! of the steps ensures that a replica never counts as complete while the primary does not wait for it
-//! (SAFE-13).
+//! The *sync set* lists the replicas that have every acknowledged write. The primary acknowledges a write
+//! only when all of these replicas have it. To stay available, the primary removes replicas that are lost or
+//! lagging, and adds them again when they have caught up. The steps are ordered so that the primary always
+//! waits for every replica that any host considers in sync (SAFE-13).
+//!
+//! - The *backend* is the software that replicates the data, such as PostgreSQL or DRBD.
+//! - An *incarnation* is one membership of a host, which ends when the host reboots or leaves.
+//! - A *successor* is a host that the sync set allows to take over although its replica lags.
+//! - A new *generation* of the data begins whenever the data is replaced, as in a restore.
+//! - A sync set is *in force* once all other members with a replica have confirmed it.
+//!
+//! See `witness/proto/PROTOCOL.md`, "Copies", for the full rules.
 
 use std::collections::BTreeSet;
 
@@ -25,11 +33,12 @@ impl Engine {
         self.store_disputed_marks();
         self.run_generations();
         self.run_standby_promises();
-        self.note_lost_replicas();
-        self.run_replicated_guests();
+        self.update_unknown_primary_times();
+        self.run_replica_migrations();
 
         let phases = self.workloads.local_phases();
-        // A start or a stop also writes, and would otherwise wait for a lost replica.
+        // A workload also writes while it starts or stops. The sync set has to be maintained in these phases
+        // too, or a lost replica would block them.
         let may_write = |id: &&WorkloadId| match phases.get(*id) {
             Some(
                 WorkloadPhase::Starting
@@ -69,16 +78,18 @@ impl Engine {
         self.watch_replicas();
     }
 
-    /// Stops a standby that was removed from the configuration, as soon as the primary goes on without it.
-    /// The host still sends notices about the replica. Returns true if the standby keeps replicating.
+    /// Stops a standby that was removed from the configuration, as soon as the primary has dropped it from
+    /// the sync set. The host keeps reporting the replica in its heartbeats. Returns true if the standby
+    /// keeps replicating.
     fn stop_standby_unless_needed(&mut self, id: WorkloadId) -> bool {
         let workload = self.cluster.workload(id).filter(|workload| workload.is_replicated());
-        let is_wanted = workload.map(|workload| workload.hosts.contains(&self.me.host));
+        let is_configured_host = workload.map(|workload| workload.hosts.contains(&self.me.host));
         let Some(replica) = self.workloads.replicas.get_mut(&id) else { return false };
-        // A replica that the sync set names may be the last complete one.
+        // A replica in the sync set keeps replicating, because it may be the last one that has all writes.
         let is_in_sync_set = replica.known_sync_set.contains_host(self.me.host);
-        let should_stop = is_wanted
-            .is_none_or(|is_wanted| !is_wanted && (!is_in_sync_set || replica.has_stopped_replicating));
+        let should_stop = is_configured_host.is_none_or(|is_configured_host| {
+            !is_configured_host && (!is_in_sync_set || replica.has_stopped_replicating)
+        });
         if should_stop && !replica.has_stopped_replicating {
             replica.followed_primary = None;
             replica.reported_lag = None;
@@ -88,8 +99,8 @@ impl Engine {
         !should_stop
     }
 
-    /// Points this standby at the running primary, and rebuilds it if it cannot follow and is no longer
-    /// needed.
+    /// Makes this standby follow the running primary. A replica that cannot follow is rebuilt, but only after
+    /// the primary has dropped it from the sync set.
     fn follow_primary(&mut self, id: WorkloadId) {
         let me = self.me.host;
         let Some(replica) = self.workloads.replicas.get(&id) else { return };
@@ -104,17 +115,19 @@ impl Engine {
         else {
             return;
         };
-        // The primary goes on without this replica, so no host needs it any more.
-        let is_left_out =
+        // Once the primary has dropped this replica, no host relies on its data, so it is safe to overwrite.
+        let is_dropped =
             !replica.known_sync_set.contains_host(self.me.host) && notice.sync_set == replica.known_sync_set;
-        let may_reinitialise = is_left_out || mutant::is_active(Mutant::CopyRemadeWhileNamed);
+        let may_reinitialise = is_dropped || mutant::is_active(Mutant::CopyRemadeWhileNamed);
         let Some(host) = replica.known_sync_set.written_by.map(|writer| writer.host) else { return };
-        // The sync set that leaves this replica out is on the disk of the primary, so no older one can come
-        // into force any more.
+        // A rebuilt replica has no stored sync set, and is reported as absent until it gets one. Storing the
+        // current sync set is safe, because the primary has stored it too, so no older one can take effect
+        // again.
         let needs_sync_set = replica.state == ReplicaState::Usable
             && replica.advertised_state() == ReplicaState::Absent
-            && is_left_out;
-        // The primary names this replica only after it has received the data of the present generation.
+            && is_dropped;
+        // The primary lists a replica only after the replica has received data of the current generation. So
+        // a listed replica can record that generation on its own disk.
         let has_joined_generation = notice.sync_set == replica.known_sync_set
             && !replica.stored_sync_set.descends_from(&replica.known_sync_set)
             && replica.state == ReplicaState::Usable
@@ -123,8 +136,8 @@ impl Engine {
                 || replica.known_sync_set.successors.contains(me));
 
         let Some(replica) = self.workloads.replicas.get_mut(&id) else { return };
-        // An accepted loss was meant for a start that has become unnecessary, and must not excuse a later
-        // one.
+        // Another host is the primary now, so discard any permission from an operator to start here with
+        // missing writes. Otherwise, a later failover could use that permission to lose different writes.
         replica.accepted_loss = None;
         if replica.followed_primary != Some(host) {
             replica.followed_primary = Some(host);
@@ -132,7 +145,7 @@ impl Engine {
         }
         if replica.cannot_follow && may_reinitialise {
             replica.cannot_follow = false;
-            // The other hosts learn that the replica is not usable before it changes.
+            // Report the replica as unusable right away, so that no host relies on it during the rebuild.
             replica.state = ReplicaState::Partial;
             replica.reported_lag = None;
             self.has_unsent_changes = true;
@@ -153,8 +166,8 @@ impl Engine {
         }
     }
 
-    /// Stores a sync set beside a rebuilt replica. If a generation began during the rebuild, the replica may
-    /// hold the older data, so it gets the sync set from the start of the rebuild.
+    /// Stores a sync set on the disk of a rebuilt replica. If a new generation began during the rebuild, the
+    /// replica may hold the older data. In that case, the sync set from the start of the rebuild is stored.
     fn store_after_rebuild(&mut self, id: WorkloadId) {
         let Some(replica) =
             self.workloads.replicas.get(&id).filter(|replica| replica.storing_sync_set.is_none())
@@ -180,40 +193,55 @@ impl Engine {
         replica.primary_since.get_or_insert(self.now);
         let Some(replica) = self.workloads.replicas.get(&id) else { return };
         if replica.known_sync_set == replica.stored_sync_set {
-            // A primary whose own disk has failed depends on its standbys, so it removes none of them (rule
-            // 9). The exception is the old incarnation of a host whose new incarnation is in the sync set.
-            let needs_all = replica.has_failed_disk() && !mutant::is_active(Mutant::CopyDisklessLeavesOut);
+            // A primary whose own disk has failed reads and writes through its standbys, so it removes none
+            // of them. The only entry that it may remove is an old incarnation of a host whose new
+            // incarnation is listed too.
+            let depends_on_standbys =
+                replica.has_failed_disk() && !mutant::is_active(Mutant::CopyDisklessLeavesOut);
             let is_replaced = |old: &Incarnation| {
-                let mut named = replica.known_sync_set.complete_replicas.iter();
-                named.any(|new| new.host == old.host && new != old && self.electorate.is_living_voter(*new))
+                let mut listed = replica.known_sync_set.complete_replicas.iter();
+                listed.any(|new| new.host == old.host && new != old && self.electorate.is_living_voter(*new))
             };
             let stays_in_sync_set = |member: &Incarnation| {
                 let is_healthy = self.electorate.is_living_voter(*member)
                     && !replica.lagging_standbys.contains(&member.host);
                 *member == self.me
-                    || (is_healthy && self.is_waited_for(id, member.host))
-                    || (needs_all && !is_replaced(member))
+                    || (is_healthy && self.should_wait_for_replica(id, member.host))
+                    || (depends_on_standbys && !is_replaced(member))
             };
-            let complete: heapless::Vec<_, _> =
+            let remaining_replicas: heapless::Vec<_, _> =
                 replica.known_sync_set.complete_replicas.iter().copied().filter(stays_in_sync_set).collect();
-            let next =
+            let next_sync_set =
                 SyncSet { version: replica.known_sync_set.version + 1, ..replica.known_sync_set.clone() };
-            let wanted = self.wanted_successors(id);
-            let named = next.successors;
-            let successors = named.iter().filter(|host| wanted.contains(*host)).collect();
-            let is_eligible = |host: &HostId| named.contains(*host) || self.has_current_generation(id, *host);
-            let wanted: SuccessorSet = wanted.iter().filter(is_eligible).collect();
-            if complete != next.complete_replicas || successors != named {
-                self.write_sync_set(id, SyncSet { complete_replicas: complete, successors, ..next });
-            } else if wanted != named && !self.hears_older_agent(SUCCESSORS_VERSION) {
-                // A new successor learns of this sync set only when it is on the disk.
-                self.store_sync_set(id, SyncSet { successors: wanted, ..next });
+            let configured_successors = self.configured_successors(id);
+            let current_successors = next_sync_set.successors;
+            let remaining_successors =
+                current_successors.iter().filter(|host| configured_successors.contains(*host)).collect();
+            let is_eligible =
+                |host: &HostId| current_successors.contains(*host) || self.has_current_generation(id, *host);
+            let eligible_successors: SuccessorSet =
+                configured_successors.iter().filter(is_eligible).collect();
+            if remaining_replicas != next_sync_set.complete_replicas
+                || remaining_successors != current_successors
+            {
+                self.write_sync_set(
+                    id,
+                    SyncSet {
+                        complete_replicas: remaining_replicas,
+                        successors: remaining_successors,
+                        ..next_sync_set
+                    },
+                );
+            } else if eligible_successors != current_successors && !self.hears_older_agent(SUCCESSORS_VERSION)
+            {
+                // Store the sync set before announcing it. After a power failure, this host has to know of
+                // every successor that may have taken over.
+                self.store_sync_set(id, SyncSet { successors: eligible_successors, ..next_sync_set });
             } else {
                 self.admit_next_standby(id);
             }
         }
-        // Until the new sync set is in force and on the disk, writes go on waiting for the replica that is
-        // left out.
+        // Writes keep waiting for a removed replica until the new sync set is in force and on the disk.
         self.watch_silent_standbys(id);
         if self.is_sync_set_in_force(id)
             || self.have_unaware_members_expired(id)
@@ -224,7 +252,7 @@ impl Engine {
         self.ensure_waiting_for_standbys(id);
     }
 
-    /// Hands the workload to a host with a complete replica if the primary's disk has failed (rule 9).
+    /// Hands the workload to a host with a complete replica if the primary's disk has failed.
     fn evacuate_if_disk_failed(&mut self, id: WorkloadId) {
         let has_failed = self.workloads.replicas.get(&id).is_some_and(LocalReplica::has_failed_disk);
         if has_failed
@@ -238,21 +266,24 @@ impl Engine {
         }
     }
 
-    /// Whether the configuration wants writes to wait for the replica on `host`. With `replication =
-    /// "async"`, they wait for the other site only while the workload should move there or this host shuts
-    /// down, so that a planned move loses nothing.
-    fn is_waited_for(&self, id: WorkloadId, host: HostId) -> bool {
+    /// Whether the configuration wants writes to wait for the replica on `host`.
+    ///
+    /// With `replication = "async"`, writes normally do not wait for a replica at the other site. They do
+    /// wait before a planned move, so that the move loses nothing: when the workload belongs at the other
+    /// site, or when this host is about to shut down.
+    fn should_wait_for_replica(&self, id: WorkloadId, host: HostId) -> bool {
         self.cluster.workload(id).is_some_and(|workload| {
-            let powers_down = self.is_powering_down() && !mutant::is_active(Mutant::PowerDownLosesWrites);
+            let is_powering_down =
+                self.is_powering_down() && !mutant::is_active(Mutant::PowerDownLosesWrites);
             let is_async_remote =
                 workload.replicates_async && self.cluster.are_at_different_sites(self.me.host, host);
             workload.hosts.contains(&host)
                 && !self.is_standby_released(id, host)
-                && (!is_async_remote || self.is_at_preferred_site(workload, host) || powers_down)
+                && (!is_async_remote || self.is_at_preferred_site(workload, host) || is_powering_down)
         })
     }
 
-    /// Whether a replica at the other site follows this primary, and does not count as complete yet.
+    /// Whether a replica at the other site is catching up with this primary, and is not in the sync set yet.
     pub(in crate::engine) fn awaits_other_site_replica(&self, id: WorkloadId) -> bool {
         if !self.is_local_primary(id) {
             return false;
@@ -266,28 +297,30 @@ impl Engine {
                 .filter(|member| self.cluster.are_at_different_sites(self.me.host, member.host));
             remote_members.any(|member| {
                 replica.connected_standbys.contains(&member.host)
-                    && self.is_waited_for(id, member.host)
+                    && self.should_wait_for_replica(id, member.host)
                     && !self.reports_replica_in_sync(*member, id)
             })
         })
     }
 
-    /// The hosts that the configuration allows to take over with a loss.
-    fn wanted_successors(&self, id: WorkloadId) -> SuccessorSet {
+    /// Returns the hosts that the configuration allows to take over with a loss.
+    fn configured_successors(&self, id: WorkloadId) -> SuccessorSet {
         let workload = self.cluster.workload(id).filter(|workload| workload.max_data_loss > Duration(0));
         workload.into_iter().flat_map(|workload| workload.hosts.iter().copied()).collect()
     }
 
-    /// Adds standbys to the sync set, one at a time. First the data program starts to wait for the standby.
-    /// Then the standby has to reach a log position that was read after that. Then the new sync set is
-    /// stored, and only after that do the other hosts learn of it.
+    /// Adds standbys to the sync set, one at a time, in these steps:
+    ///
+    /// 1. The backend begins to wait for the standby on every write.
+    /// 2. The backend confirms that the standby has also received all earlier writes.
+    /// 3. The new sync set is stored on the disk, and only then announced to the other hosts.
     fn admit_next_standby(&mut self, id: WorkloadId) {
         let Some(replica) = self.workloads.replicas.get(&id) else { return };
         let is_candidate = |(member, notice): &(Incarnation, Option<&ReplicaNotice>)| {
             self.heartbeat_of(*member).is_some_and(|heartbeat| heartbeat.presence == MemberPresence::Admitted)
                 && notice.is_some_and(|notice| notice.state == ReplicaState::Usable)
                 && replica.connected_standbys.contains(&member.host)
-                && self.is_waited_for(id, member.host)
+                && self.should_wait_for_replica(id, member.host)
                 && !replica.known_sync_set.complete_replicas.contains(member)
         };
         let candidates: Vec<Incarnation> =
@@ -308,13 +341,13 @@ impl Engine {
             let order = ReplicaOrder::AwaitCatchUp { host: member.host, order_number };
             self.actions.push_back(EngineAction::Replica { id, order });
             if mutant::is_active(Mutant::CopyCountsBehind) {
-                self.count_replica_in_sync(id, member);
+                self.add_to_sync_set(id, member);
             }
         }
     }
 
     /// Adds a member whose replica has caught up to the sync set.
-    pub(super) fn count_replica_in_sync(&mut self, id: WorkloadId, member: Incarnation) {
+    pub(super) fn add_to_sync_set(&mut self, id: WorkloadId, member: Incarnation) {
         let is_running = self.workloads.local_phases().get(&id) == Some(&WorkloadPhase::Running);
         let Some(replica) = self.workloads.replicas.get_mut(&id) else { return };
         // If another change is in progress, the catch-up check is repeated afterwards.
@@ -342,7 +375,7 @@ impl Engine {
         self.store_sync_set(id, sync_set);
     }
 
-    /// Tells the data program which replicas to wait for, if that has changed. Returns true once it has
+    /// Tells the backend which replicas to wait for, if that has changed. Returns true once the backend has
     /// confirmed the order.
     pub(super) fn ensure_waiting_for_standbys(&mut self, id: WorkloadId) -> bool {
         let me = self.me;
@@ -350,25 +383,26 @@ impl Engine {
             return false;
         }
         let Some(replica) = self.workloads.replicas.get_mut(&id) else { return true };
-        // A replica that the stored sync set names can still become the primary after a power failure of all
-        // hosts.
-        let is_own =
+        // Keep waiting for the replicas in the stored sync set too. After a power failure of all hosts, only
+        // the stored sync set remains, and any replica in it could become the primary.
+        let is_stored_by_this_primary =
             replica.stored_sync_set.written_by == Some(me) && !mutant::is_active(Mutant::CopyReleasedEarly);
-        let stored: &[Incarnation] = if is_own { &replica.stored_sync_set.complete_replicas } else { &[] };
+        let stored: &[Incarnation] =
+            if is_stored_by_this_primary { &replica.stored_sync_set.complete_replicas } else { &[] };
         let storing = replica.storing_sync_set.iter().flat_map(|storing| &storing.complete_replicas);
         let joining = replica.catching_up_standby.iter().map(|(member, _)| member);
-        let named =
+        let awaited_members =
             stored.iter().chain(storing).chain(&replica.known_sync_set.complete_replicas).chain(joining);
-        let wanted: BTreeSet<HostId> =
-            named.map(|member| member.host).filter(|host| *host != me.host).collect();
-        let wanted: Vec<HostId> = wanted.into_iter().collect();
-        if replica.wait_order.as_ref().is_none_or(|(ordered_hosts, _)| *ordered_hosts != wanted) {
+        let awaited_hosts: BTreeSet<HostId> =
+            awaited_members.map(|member| member.host).filter(|host| *host != me.host).collect();
+        let awaited_hosts: Vec<HostId> = awaited_hosts.into_iter().collect();
+        if replica.wait_order.as_ref().is_none_or(|(ordered_hosts, _)| *ordered_hosts != awaited_hosts) {
             let order_number = replica.next_order_number();
-            replica.wait_order = Some((wanted.clone(), order_number));
-            let order = ReplicaOrder::WaitForStandbys { hosts: wanted, order_number };
+            replica.wait_order = Some((awaited_hosts.clone(), order_number));
+            let order = ReplicaOrder::WaitForStandbys { hosts: awaited_hosts, order_number };
             self.actions.push_back(EngineAction::Replica { id, order });
         }
-        // A confirmation of an earlier order does not count, even if that order named the same hosts.
+        // A confirmation of an earlier order does not count, even if that order listed the same hosts.
         replica.wait_order.as_ref().is_some_and(|(_, order)| replica.confirmed_wait_order == Some(*order))
     }
 }

@@ -1,4 +1,8 @@
 //! Describes the replicas for `palisade status`, and explains why no host can start a replicated workload.
+//!
+//! The *sync set* lists the replicas that have every acknowledged write. Each host reports its replica, and
+//! the newest sync set that it knows, in a *notice* in its heartbeats. A new *generation* of the data begins
+//! whenever the data is replaced, as in a restore.
 
 use std::collections::BTreeSet;
 
@@ -22,10 +26,11 @@ impl Engine {
             .copied()
             .chain(newest.complete_replicas.iter().map(|member| member.host))
             .collect();
-        let hosts = hosts.into_iter().map(|host| self.replica_status(workload.id, host, &newest)).collect();
+        let replicas =
+            hosts.into_iter().map(|host| self.replica_status(workload.id, host, &newest)).collect();
         let last_primary = newest.written_by.map(|writer| self.host_name(writer.host).to_owned());
         Some(ReplicationStatus {
-            replicas: hosts,
+            replicas,
             no_redundancy_for_ms: None,
             last_primary,
             synchronous_strict: workload.parts.iter().any(
@@ -43,34 +48,36 @@ impl Engine {
 
     fn replica_status(&self, id: WorkloadId, host: HostId, newest: &SyncSet) -> ReplicaStatus {
         let is_me = host == self.me.host;
-        let heard =
+        let recent_heartbeat =
             self.last_accepted(host).and_then(|accepted| self.recent_heartbeat_of(accepted.heartbeat.from));
-        let own = self
+        let local_state = self
             .workloads
             .replicas
             .get(&id)
             .filter(|replica| is_me && replica.has_driver_report)
             .map(|replica| replica.state);
-        let notice = heard
+        let notice = recent_heartbeat
             .and_then(|heartbeat| self.last_replica_notice(heartbeat, id))
             .filter(|notice| !notice.is_disk_unread);
-        let state = own.or(notice.map(|notice| notice.state));
+        let state = local_state.or(notice.map(|notice| notice.state));
         let is_running = if is_me {
             self.is_local_primary(id)
         } else {
-            heard.is_some_and(|heartbeat| heartbeat.is_running(id))
+            recent_heartbeat.is_some_and(|heartbeat| heartbeat.is_running(id))
         };
-        // A replica whose disk has failed stays in the sync set for a while.
+        // A replica whose disk has failed is shown as out of sync, even if the sync set still lists it.
         let is_partial = state == Some(ReplicaState::Partial);
-        let state = match state {
+        let role = match state {
             _ if is_running => ReplicaRole::Primary,
             None => ReplicaRole::Unknown,
             Some(ReplicaState::Usable) => ReplicaRole::Standby,
             Some(ReplicaState::Partial) => ReplicaRole::Partial,
             Some(ReplicaState::Absent) => ReplicaRole::Absent,
         };
-        // A lost host had every write that was acknowledged while it was named.
-        let incarnation = if is_me { Some(self.me) } else { heard.map(|heartbeat| heartbeat.from) };
+        // The current incarnation (boot) of a silent host is unknown, so that host is looked up in the sync
+        // set by its host id alone.
+        let incarnation =
+            if is_me { Some(self.me) } else { recent_heartbeat.map(|heartbeat| heartbeat.from) };
         let has_expired = is_me && self.has_expired_as_standby(id);
         let is_in_sync = !is_partial
             && !has_expired
@@ -78,19 +85,19 @@ impl Engine {
                 || newest.contains_host(host),
                 |incarnation| newest.complete_replicas.contains(&incarnation),
             );
-        let age = if is_me {
+        let lag = if is_me {
             self.workloads.replicas.get(&id).and_then(|replica| replica.lag_at(self.now))
         } else {
-            heard.and_then(|heartbeat| self.last_replica_notice(heartbeat, id)?.max_lag)
+            recent_heartbeat.and_then(|heartbeat| self.last_replica_notice(heartbeat, id)?.max_lag)
         };
-        let is_own_standby = is_me && !is_running;
-        let is_barred = is_own_standby
+        let is_local_standby = is_me && !is_running;
+        let is_start_forbidden = is_local_standby
             && self.cluster.workload(id).is_some_and(|workload| self.is_start_forbidden(workload));
-        // A primary's host whose agent restarts is not fenced yet.
+        // If the primary's agent is restarting, its host is not fenced for a while, which delays a takeover.
         let absent_primary = newest.written_by.filter(|writer| {
             self.electorate.is_living_voter(*writer) && !self.quorum.view().contains(writer)
         });
-        let hold = absent_primary
+        let fence_hold_left = absent_primary
             .and_then(|writer| self.restart_hold_end(writer))
             .filter(|end| self.now < *end)
             .map(|end| end.since(self.now));
@@ -98,10 +105,10 @@ impl Engine {
             host: self.host_name(host).to_owned(),
             max_takeover_ms: self
                 .remaining_backoff(id)
-                .max(hold)
-                .filter(|_| is_own_standby)
+                .max(fence_hold_left)
+                .filter(|_| is_local_standby)
                 .map(|wait| wait.0),
-            takeover_obstacle: if is_barred {
+            takeover_obstacle: if is_start_forbidden {
                 Some(format!(
                     "the host cannot start this workload now. `palisade status` on {} says why",
                     self.host_name(host)
@@ -109,8 +116,8 @@ impl Engine {
             } else {
                 None
             },
-            data_age_ms: if is_in_sync { None } else { age.map(|age| age.0) },
-            state,
+            data_age_ms: if is_in_sync { None } else { lag.map(|lag| lag.0) },
+            state: role,
             is_in_sync,
             data_generation: if is_me {
                 self.workloads.replicas.get(&id).and_then(|replica| replica.stored_sync_set.generation())
@@ -121,12 +128,12 @@ impl Engine {
         }
     }
 
-    /// The newest sync set that this host has heard of.
+    /// Returns the newest sync set that this host has heard of.
     pub(super) fn newest_sync_set(&self, id: WorkloadId) -> SyncSet {
         let own = self.workloads.replicas.get(&id).map(|replica| &replica.known_sync_set);
         let reported = self.other_replica_holders(id).filter_map(|(_, notice)| Some(&notice?.sync_set));
-        let newest = own.into_iter().chain(reported);
-        newest
+        let sync_sets = own.into_iter().chain(reported);
+        sync_sets
             .reduce(|newest, next| if next.is_newer(newest) { next } else { newest })
             .cloned()
             .unwrap_or_default()
@@ -142,8 +149,8 @@ impl Engine {
             })
         };
         let others_refuse = self.quorum.view().iter().filter(|member| **member != self.me).all(is_refused);
-        let is_wanted = !self.workloads.desired_state().stopped.contains(id) && !self.is_any_host_busy(id);
-        if is_wanted && others_refuse { self.describe_missing_writes(workload) } else { None }
+        let needs_start = !self.workloads.desired_state().stopped.contains(id) && !self.is_any_host_busy(id);
+        if needs_start && others_refuse { self.describe_missing_writes(workload) } else { None }
     }
 
     /// Explains why this host must not start the workload with its own replica, and what to do.
@@ -154,8 +161,8 @@ impl Engine {
         let accept = format!("`palisade workload start {name} --accept-loss` on {here}");
         let mut reason = self.missing_writes_reason(workload.id)?;
         if reason == MissingWritesReason::NewerOnMembers(Vec::new()) {
-            // This replica was being made when the last primary was lost, so any other host may have newer
-            // writes.
+            // The local replica was being rebuilt when the last primary was lost, so any other host may have
+            // newer writes.
             let others = workload.hosts.iter().copied().filter(|host| *host != self.me.host);
             reason = MissingWritesReason::HostsUnavailable(others.collect());
         }
@@ -171,7 +178,9 @@ impl Engine {
                     )
                 )
             }
-            MissingWritesReason::HostsUnavailable(hosts) if self.was_in_sync_with_absent(workload.id) => {
+            MissingWritesReason::HostsUnavailable(hosts)
+                if self.was_in_sync_with_absent_hosts(workload.id) =>
+            {
                 format!(
                     "{name} waits for {0}, which may have newer writes than the replica on {here}. Both were in sync when {here} last ran {name}, so nothing is missing unless {name} has run on {0} without {here} since. Start {0}, or repair the network to it. To go on without {0}, run {accept}",
                     names(&hosts)
@@ -234,8 +243,8 @@ impl Engine {
         hosts.iter().map(|host| self.host_name(*host)).collect::<Vec<_>>().join(" and ")
     }
 
-    /// Returns a member with a usable replica if this host's replica is partial, as after a restore from a
-    /// snapshot.
+    /// Returns another member with a usable replica, provided that the local replica is incomplete. A replica
+    /// is marked incomplete, for example, when its disk has been rolled back to a snapshot.
     fn fallback_replica_host(&self, workload: &Workload) -> Option<HostId> {
         self.workloads.replicas.get(&workload.id).filter(|replica| replica.state == ReplicaState::Partial)?;
         let usable = self.other_replica_holders(workload.id).find(|(member, notice)| {
@@ -253,8 +262,8 @@ impl Engine {
         )
     }
 
-    /// Whether two replicas have different writes, after different losses were accepted or the workload has
-    /// run twice.
+    /// Whether two replicas each have writes that the other lacks. This happens if the workload has run on
+    /// two hosts at once, or if a loss of writes was accepted on two hosts independently.
     pub(super) fn have_replicas_diverged(&self, id: WorkloadId) -> bool {
         let Some(replica) = self.workloads.replicas.get(&id) else { return false };
         let has_diverged = |notice: &ReplicaNotice| {

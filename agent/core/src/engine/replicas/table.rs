@@ -19,9 +19,9 @@ use crate::persisted::PersistedState;
 pub(in crate::engine) struct ReplicaTable(BTreeMap<WorkloadId, LocalReplica>);
 
 impl ReplicaTable {
-    /// Restores the replicas that the previous agent process of this incarnation knew.
+    /// Restores the replicas from the state that the previous agent process has saved.
     ///
-    /// A replica stays in the table even if the configuration no longer names it, because a primary may still
+    /// A replica stays in the table even if the configuration no longer lists it, because a primary may still
     /// rely on it.
     pub(in crate::engine) fn restore(cluster: &Cluster, saved: &PersistedState, me: HostId) -> Self {
         let mut replicas = BTreeMap::new();
@@ -55,7 +55,8 @@ impl ReplicaTable {
         self.0.keys()
     }
 
-    /// Returns the newest known sync set of each replica, for the state file.
+    /// Returns each workload's newest known sync set (the list of its up-to-date replicas), for the state
+    /// file.
     pub(in crate::engine) fn sync_sets(&self) -> Vec<(WorkloadId, SyncSet)> {
         self.0.iter().map(|(id, replica)| (*id, replica.known_sync_set.clone())).collect()
     }
@@ -65,11 +66,11 @@ impl ReplicaTable {
         self.0.entry(id).or_default();
     }
 
-    /// Forgets what is known about the replica's data, because the configuration now names other data for the
-    /// workload.
-    pub(in crate::engine) fn reset_for_other_data(&mut self, id: WorkloadId) {
+    /// Forgets what is known about the replica's data, because the configuration now refers to different data
+    /// for the workload.
+    pub(in crate::engine) fn reset_for_new_data(&mut self, id: WorkloadId) {
         if let Some(replica) = self.0.get_mut(&id) {
-            replica.reset_for_other_data();
+            replica.reset_for_new_data();
         }
     }
 
@@ -98,8 +99,8 @@ impl ReplicaTable {
     }
 }
 
-/// The workloads that have run on two hosts at once. A workload stays in this set until that fact is stored
-/// beside its replica.
+/// The workloads that have run on two hosts at once. A workload stays in this set until its replica is marked
+/// as disputed on the disk, which protects the replica from being overwritten.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(in crate::engine) struct DisputedWorkloads(WorkloadSet);

@@ -1,8 +1,17 @@
 //! Decides whether this host may become the primary of a replicated workload, and carries out the takeover.
 //!
-//! A replica that lacks acknowledged writes must not become the primary (SAFE-13). A host may take over if
-//! the newest sync set names its incarnation, or if it names the host and all hosts that could have written a
-//! newer one are present. Otherwise an operator or the `max_loss` setting has to accept the loss.
+//! A replica that lacks acknowledged writes must not become the primary (SAFE-13). The *sync set* lists the
+//! replicas that have all of these writes. Each is identified by its *incarnation*, which is one membership
+//! of a host until it reboots or leaves. A host may take over in two cases:
+//!
+//! 1. The newest sync set that the host knows lists its current incarnation.
+//! 2. The newest sync set lists the host, possibly as an earlier incarnation, and every host that could have
+//!    written a newer sync set is present.
+//!
+//! Otherwise, the possible loss of writes has to be accepted by an operator, or by the `max_loss` setting.
+//! The hosts that may use `max_loss` are listed in the sync set as *successors*. Accepting a loss begins a
+//! new *generation* of the data, which supersedes all other replicas. See `witness/proto/PROTOCOL.md`,
+//! "Copies", for the full rules.
 
 use std::collections::BTreeSet;
 
@@ -18,15 +27,16 @@ use palisade_config::{PartKind, Workload};
 /// Why this host's replica may lack acknowledged writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MissingWritesReason {
-    /// There is no replica on this host, or it is being made.
+    /// This host has no replica, or its replica is still being built.
     NoReplica,
-    /// Each of two hosts has written without the other one, after a loss was accepted there.
+    /// Two hosts have accepted writes independently, so each has data that the other lacks.
     Diverged,
-    /// These hosts may have newer writes, and they do not answer, or have lost their disks.
+    /// These hosts may have newer writes, but are unreachable or have lost their disks.
     HostsUnavailable(Vec<HostId>),
     /// These members have newer writes.
     NewerOnMembers(Vec<HostId>),
-    /// The keepers on these members have not reported yet, so their disks may have a newer generation.
+    /// These members have not read their disks yet, which may hold a newer generation. (A *keeper* is the
+    /// process that manages a replica.)
     KeepersNotReported(Vec<HostId>),
 }
 
@@ -77,14 +87,14 @@ impl Engine {
                 newest = &notice.sync_set;
             }
         }
-        let basis_with_loss = |random: u64| TakeoverBasis {
-            generations: self.next_generations(id, random),
+        let basis_with_loss = |nonce: u64| TakeoverBasis {
+            generations: self.next_generations(id, nonce),
             newest: newest.clone(),
             complete: vec![self.me],
         };
 
-        if let Some(random) = replica.accepted_loss {
-            return Ok(basis_with_loss(random));
+        if let Some(nonce) = replica.accepted_loss {
+            return Ok(basis_with_loss(nonce));
         }
         if replica.is_declared_origin {
             return Err(MissingWritesReason::KeepersNotReported(self.hosts_without_report(id)));
@@ -103,15 +113,16 @@ impl Engine {
                 || (mutant::is_active(Mutant::CopyLivesAreOne) && sync_set.contains_host(member.host));
             is_current && is_listed
         };
-        // First case: the sync set names this incarnation, so no primary has gone on without it.
-        let is_named =
+        // First case: the sync set lists this incarnation. A primary would have needed this host's
+        // confirmation to remove it, so the replica is still in sync.
+        let is_in_sync_set =
             lists_as_complete(&replica.known_sync_set, self.me) && !self.has_expired_as_standby(id);
         let unreported_hosts: Vec<HostId> = notices
             .iter()
             .filter(|(_, notice)| notice.is_disk_unread)
             .map(|(member, _)| member.host)
             .collect();
-        if !is_named && !unreported_hosts.is_empty() && !mutant::is_active(Mutant::UnreadCopyIsAbsent) {
+        if !is_in_sync_set && !unreported_hosts.is_empty() && !mutant::is_active(Mutant::UnreadCopyIsAbsent) {
             return Err(MissingWritesReason::KeepersNotReported(unreported_hosts));
         }
 
@@ -125,42 +136,43 @@ impl Engine {
                 || mutant::is_active(Mutant::CopyColdAlone)
                 || notices.iter().any(|(member, notice)| member.host == host && has_disk(notice))
         };
-        // A successor may have taken over with a loss, whatever the configuration says now. Sync sets of
-        // heartbeat version 8 name no successors, so the hosts of the configuration count too.
+        // Any successor may have taken over with a loss, even if the configuration has changed since. Older
+        // agents (heartbeat version 8) do not list successors in the sync set, so the workload's configured
+        // hosts are treated as successors too.
         let configured_successors =
             hosts.iter().copied().filter(|_| max_loss > Duration(0) && newest.written_by.is_some());
-        let named_successors =
+        let listed_successors =
             newest.successors.iter().filter(|_| !mutant::is_active(Mutant::CopySuccessorForgotten));
         let successors = configured_successors
-            .chain(named_successors)
+            .chain(listed_successors)
             .filter(|_| !mutant::is_active(Mutant::CopyGivenUpStarts));
         let knows_newest = |host: HostId| {
             notices.iter().any(|(member, notice)| member.host == host && notice.sync_set == *newest)
         };
         let complete_hosts = || newest.complete_replicas.iter().map(|member| member.host);
         let uninformed_successors = successors.filter(|host| !knows_newest(*host));
-        let missing: BTreeSet<HostId> =
+        let missing_hosts: BTreeSet<HostId> =
             complete_hosts().chain(uninformed_successors).filter(|host| !is_present(*host)).collect();
         // SAFE-13: a replica without a stored sync set counts as absent, because this host may itself have
         // written a newer sync set before the replica was rebuilt.
         let has_sync_set = replica.advertised_state() != ReplicaState::Absent
             || mutant::is_active(Mutant::CopyOwnEmptyCounts);
-        let all_are_present = has_sync_set && newest.contains_host(self.me.host) && missing.is_empty();
+        let all_are_present = has_sync_set && newest.contains_host(self.me.host) && missing_hosts.is_empty();
 
-        if !is_named && !all_are_present && !mutant::is_active(Mutant::CopyAnyStarts) {
+        if !is_in_sync_set && !all_are_present && !mutant::is_active(Mutant::CopyAnyStarts) {
             let other_is_complete = complete_hosts().all(is_present)
                 || notices.iter().any(|(member, notice)| lists_as_complete(&notice.sync_set, *member));
             if !other_is_complete
                 && *newest == replica.known_sync_set
                 && self.allows_loss(replica, &notices, max_loss)
             {
-                return Ok(basis_with_loss(self.unique_number(claim)));
+                return Ok(basis_with_loss(self.derive_nonce(claim)));
             }
-            if missing.is_empty() {
+            if missing_hosts.is_empty() {
                 let other_hosts = complete_hosts().filter(|host| *host != self.me.host).collect();
                 return Err(MissingWritesReason::NewerOnMembers(other_hosts));
             }
-            return Err(MissingWritesReason::HostsUnavailable(missing.into_iter().collect()));
+            return Err(MissingWritesReason::HostsUnavailable(missing_hosts.into_iter().collect()));
         }
 
         let complete_members = notices.iter().filter(|(member, notice)| {
@@ -173,12 +185,18 @@ impl Engine {
         Ok(TakeoverBasis { generations: newest.generations.clone(), newest: newest.clone(), complete })
     }
 
-    /// Whether the DRBD replica of `on` should give way to another one (SAFE-13). A host that has rebooted
-    /// may have been restored from a snapshot, and DRBD has no log position that would show this. An
-    /// incarnation that is itself in sync is therefore preferred.
-    pub(in crate::engine) fn may_have_been_rolled_back(&self, workload: &Workload, on: Incarnation) -> bool {
+    /// Whether `candidate` should be avoided as the primary, because its DRBD disk may have been rolled back
+    /// (SAFE-13).
+    ///
+    /// A host that has rebooted may have been restored from a snapshot, and DRBD cannot detect that. So a
+    /// host that has stayed in sync without a reboot is preferred, if there is one.
+    pub(in crate::engine) fn may_have_been_rolled_back(
+        &self,
+        workload: &Workload,
+        candidate: Incarnation,
+    ) -> bool {
         workload.parts.iter().any(|part| matches!(part.kind, PartKind::Drbd(_)))
-            && !self.reports_replica_in_sync(on, workload.id)
+            && !self.reports_replica_in_sync(candidate, workload.id)
             && self.quorum.view().iter().any(|member| self.reports_replica_in_sync(*member, workload.id))
     }
 
@@ -207,9 +225,9 @@ impl Engine {
         else {
             return false;
         };
-        // SAFE-13: a host that was down may have been removed from the configuration meanwhile. The host can
-        // trust its configuration only if it belongs to the cluster in which the primary died, or if the
-        // primary's host is a member again.
+        // SAFE-13: if this host was down, its `max_loss` setting may be outdated. The setting is known to be
+        // current if this host belongs to the cluster that saw the primary die. It is also current if the
+        // primary's host has rejoined, because hosts join only with matching configurations.
         let has_current_configuration = |primary: Incarnation| {
             let mut others = self.electorate.living_voters().filter(|member| member.host != self.me.host);
             self.electorate.is_dead(primary)
@@ -223,21 +241,23 @@ impl Engine {
         let loss_window =
             Duration((primary_alive_until.0.saturating_add(lag.0)).saturating_sub(lag_reported_at.0));
         let own_lag_ms = lag.0.saturating_add(self.now.since(lag_reported_at).0);
-        // Two replicas that are equally far behind must not wait for each other.
+        // Another replica has to be ahead by a clear margin. Otherwise, two replicas with about the same lag
+        // could each defer to the other.
         let is_better =
             |lag: Duration| lag.0.saturating_add(self.cluster.timing.suspect_after.0) < own_lag_ms;
         let has_better_replica = notices
             .iter()
             .any(|(_, notice)| notice.state == ReplicaState::Usable && notice.max_lag.is_some_and(is_better));
         let is_within_limit = loss_window <= max_loss || mutant::is_active(Mutant::CopyLossUnlimited);
-        // SAFE-13: when the last primary returns, it waits only for the successors in its sync set.
+        // SAFE-13: only a successor may take over with a loss. A returning primary checks only its successors
+        // for newer writes, so it would miss a takeover by any other host.
         let is_successor = replica.known_sync_set.successors.contains(self.me.host);
         max_loss > Duration(0) && is_successor && is_primary_lost && is_within_limit && !has_better_replica
     }
 
-    /// Records the latest time at which another host may have been the primary without this incarnation's
-    /// knowledge.
-    pub(super) fn note_lost_replicas(&mut self) {
+    /// Updates the latest time at which another host may have been acting as the primary without this host's
+    /// knowledge. This is the time at which this host joined, or last saw a member with a replica die.
+    pub(super) fn update_unknown_primary_times(&mut self) {
         let ids: Vec<WorkloadId> = self.workloads.replicas.keys().copied().collect();
         for id in ids.into_iter().filter(|id| {
             self.cluster.workload(*id).is_some_and(|workload| workload.max_data_loss > Duration(0))
@@ -257,9 +277,11 @@ impl Engine {
         }
     }
 
-    /// Advances the takeover for a cleared claim, which every member has answered. Returns true once the
-    /// workload may start here: the new sync set is in force and stored, and the data program waits for every
-    /// replica that it names.
+    /// Advances the takeover, after all members have confirmed that they do not run the workload. `claim`
+    /// identifies this attempt to start it.
+    ///
+    /// Returns true once the workload may start. By then, the members have confirmed the new sync set, it is
+    /// stored on disk, and the replication is set to wait for every replica in it.
     pub(in crate::engine) fn try_take_over_data(&mut self, id: WorkloadId, claim: Seq) -> bool {
         // A replica that remains from an earlier configuration needs no takeover.
         if !self.cluster.workload(id).is_some_and(Workload::is_replicated) {
@@ -289,8 +311,8 @@ impl Engine {
             }
             complete.sort_unstable();
             let complete = complete.into_iter().take(MAX_REPLICAS).collect();
-            // The other hosts learn this sync set before it is on the disk, so it must not name a new
-            // successor.
+            // This sync set is announced before it is stored, so it must not add a successor. After a power
+            // failure, this host would not know that the new successor may have taken over.
             let successors =
                 if generations == newest.generations { newest.successors } else { first_successors(&newest) };
             let sync_set = SyncSet {

@@ -1,6 +1,10 @@
 //! Carries out the steps of `palisade replica restart` and `palisade replica reload`.
 //!
-//! Each step is safe by itself, so the command may be interrupted after any of them.
+//! These commands restart or reconfigure the servers of a replicated database one at a time. Before a standby
+//! restarts, the primary *releases* it: the primary removes the standby from the *sync set*, the list of the
+//! replicas that every write has to wait for.
+//!
+//! Each step is safe by itself, so a command may be interrupted after any of them.
 
 use palisade_proto::{Duration, HostId, WorkloadId};
 
@@ -9,13 +13,12 @@ use crate::engine::Engine;
 use crate::engine::workloads::WorkloadPhase;
 use palisade_config::{PartKind, Workload};
 
-/// How long a primary keeps a standby that is about to restart out of its sync set. The next order stops the
-/// standby within that time.
+/// How long a released standby is kept out of the sync set. The command stops the standby within this time.
 const RELEASE_PERIOD: Duration = Duration::secs(3);
 
 impl Engine {
     /// Runs an operator's task on the database server of the host `target`, or of this host if none is given.
-    pub(in crate::engine) fn replica_task_by_hand(
+    pub(in crate::engine) fn order_replica_task(
         &mut self,
         id: WorkloadId,
         target: Option<HostId>,
@@ -77,8 +80,8 @@ impl Engine {
         Ok(format!("workload {name} stops on {here}, and starts there again"))
     }
 
-    /// Lets this primary go on without a standby for a short time. The standby leaves the sync set by the
-    /// usual steps (SAFE-13).
+    /// Releases a standby for [`RELEASE_PERIOD`]. The primary then removes it from the sync set with the same
+    /// safeguards as a lagging standby (SAFE-13).
     fn release_standby(
         &mut self,
         workload: &Workload,
@@ -97,7 +100,7 @@ impl Engine {
         Ok(format!("for {RELEASE_PERIOD}, the replica of {name} on {host} does not count"))
     }
 
-    /// Whether this primary is to go on without the standby on `host`, which is about to restart.
+    /// Whether this primary has released the standby on `host` for a restart.
     pub(super) fn is_standby_released(&self, id: WorkloadId, host: HostId) -> bool {
         let released = self.workloads.replicas.get(&id).and_then(|replica| replica.released_standby);
         released.is_some_and(|(standby, until)| standby == host && self.now < until)

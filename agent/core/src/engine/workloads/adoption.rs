@@ -156,7 +156,8 @@ impl Engine {
         }
     }
 
-    /// SAFE-1: this host must not tell the others that the workload is stopped here before it has checked.
+    /// Polls a workload that has just become managed again. SAFE-1: this host must not tell the others that
+    /// the workload is stopped here before it has checked.
     fn poll_newly_managed_workload(&mut self, id: WorkloadId) {
         if self.workloads.is_held_locally(id) || self.runs_on_another_host(id) || !self.can_keep_adopted(id) {
             return;
@@ -209,8 +210,8 @@ impl Engine {
     /// Whether the workload may be running on a host that is still joining, so that no member may start it
     /// (SAFE-1).
     ///
-    /// That is possible if the host reports the workload as busy, or still considers it unmanaged. If the host
-    /// falls silent, its last heartbeat counts until the host has had enough time to kill the workload.
+    /// That is possible if the host reports the workload as busy, or still considers it unmanaged. If the
+    /// host falls silent, its last heartbeat counts until the host has had enough time to kill the workload.
     pub(super) fn may_run_on_joining_host(&self, id: WorkloadId) -> bool {
         if mutant::is_active(Mutant::JoiningHostIgnored) {
             return false;

@@ -1,11 +1,12 @@
 //! Handles virtual machines (*guests*) that arrive on this host by live migration.
 //!
 //! A host normally runs only the workloads that it has claimed, and kills any other. A guest that another
-//! agent or `virsh migrate` has sent here has no claim, but has to keep running, so this module takes it over.
+//! agent or `virsh migrate` has sent here has no claim, but has to keep running, so this module takes it
+//! over.
 //!
-//! A guest that has disappeared from one host may have arrived on another a moment ago. Before any host starts
-//! it again, every host that could have received it therefore polls libvirt. Until its poll returns, each
-//! host reports the guest as *busy* in its heartbeats, which prevents a start anywhere else (SAFE-1).
+//! A guest that has disappeared from one host may have arrived on another a moment ago. Before any host
+//! starts it again, every host that could have received it therefore polls libvirt. Until its poll returns,
+//! each host reports the guest as *busy* in its heartbeats, which prevents a start anywhere else (SAFE-1).
 
 use std::collections::BTreeSet;
 
@@ -50,8 +51,9 @@ impl Engine {
         })
     }
 
-    /// Whether this host takes the guest over if it finds it running. A guest that libvirt reports as migrated
-    /// is accepted even if this host is not one of its `hosts`, because the alternative is to kill it.
+    /// Whether this host takes the guest over if it finds it running. A guest that libvirt reports as
+    /// migrated is accepted even if this host is not one of its `hosts`, because the alternative is to kill
+    /// it.
     pub(super) fn accepts_migrated_guest(&self, id: WorkloadId) -> bool {
         self.may_arrive_by_migration(id) || self.has_guest_arrived(id)
     }
@@ -102,8 +104,8 @@ impl Engine {
         }
     }
 
-    /// Takes back the guest's last failure if it has only just been counted, because the guest has turned up
-    /// on another host.
+    /// Removes the guest's last failure from the count if it is very recent. The guest has turned up on
+    /// another host, so it had migrated rather than failed.
     fn discount_failure_caused_by_migration(&mut self, id: WorkloadId) {
         let Some(failures) = self.workloads.failures.get_mut(&id) else { return };
         if self.now >= failures.last_at.after(MAX_REAPPEARANCE_DELAY) {
@@ -158,8 +160,8 @@ impl Engine {
         self.has_unsent_changes |= previous_phase.is_none();
     }
 
-    /// Handles the result of a poll if it shows a guest that is arriving or has arrived. Returns `false` if it
-    /// does not, in which case the caller has to handle the result.
+    /// Handles the result of a poll if it shows a guest that is arriving or has arrived. Returns `false` if
+    /// it does not, in which case the caller has to handle the result.
     pub(super) fn apply_guest_arrival(&mut self, id: WorkloadId, observed: &WorkloadRunState) -> bool {
         if self.workloads.is_held_locally(id) || !self.accepts_migrated_guest(id) {
             return false;
@@ -189,7 +191,8 @@ impl Engine {
         true
     }
 
-    /// `was_arriving` says whether the previous poll showed a migration to this host in progress.
+    /// Decides what to do with a guest that a poll has found. `was_arriving` says whether the previous poll
+    /// showed a migration to this host in progress.
     fn classify_found_guest(
         &self,
         id: WorkloadId,
@@ -247,8 +250,8 @@ impl Engine {
     }
 
     /// Whether an administrator may start the stopped guest directly in libvirt. This is allowed if the guest
-    /// stays off after a shutdown. It is also allowed for a guest without an `xml` setting, because such a
-    /// guest is defined only on the host that has its newest definition.
+    /// stays off after a shutdown. A manual start is also allowed for a guest without an `xml` setting,
+    /// because such a guest is defined only on the host that has its newest definition.
     fn allows_start_in_libvirt(&self, id: WorkloadId) -> bool {
         let has_arrived = self.has_guest_arrived(id);
         self.cluster.workload(id).is_some_and(|workload| {
@@ -317,8 +320,8 @@ impl Engine {
 
     /// Whether this host has to postpone leaving the cluster, because another host may be sending it a guest.
     ///
-    /// SAFE-1: a host must not leave with a running guest. No new migration to a leaving host begins, so it is
-    /// enough to wait for [`MAX_RECEIVE_DELAY`], and then to kill whatever may have arrived unnoticed.
+    /// SAFE-1: a host must not leave with a running guest. No new migration to a leaving host begins, so it
+    /// is enough to wait for [`MAX_RECEIVE_DELAY`], and then to kill whatever may have arrived unnoticed.
     pub(in crate::engine) fn must_wait_for_arriving_guests(&mut self) -> bool {
         let guests = &mut self.workloads.guests;
         let deadline = *guests.awaits_arrivals_until.get_or_insert(self.now.after(MAX_RECEIVE_DELAY));

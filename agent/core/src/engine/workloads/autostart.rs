@@ -13,7 +13,8 @@ use crate::engine::Engine;
 use crate::record::AlarmCode;
 
 impl Engine {
-    /// `reason` names the setting that starts the workload, or is `None` if only the agent starts it.
+    /// Raises or clears the alarm about a workload that would start by itself. `reason` describes the setting
+    /// that starts the workload, or is `None` if only the agent starts it.
     pub(super) fn set_autostart_reason(&mut self, id: WorkloadId, reason: Option<String>) {
         if self.cluster.workload(id).is_none() {
             return;

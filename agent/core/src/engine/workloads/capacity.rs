@@ -96,7 +96,7 @@ impl Engine {
     }
 
     /// Whether `host` has room for `workload` in addition to the workloads for which `runs_there` is true.
-    pub(in crate::engine) fn has_room_beside(
+    pub(in crate::engine) fn has_room_for(
         &self,
         workload: &Workload,
         host: HostId,
@@ -149,7 +149,7 @@ impl Engine {
                 .hosts
                 .iter()
                 .filter_map(|host| assignments.iter().find(|(member, _)| member.host == *host))
-                .find(|(member, assigned)| self.can_run_beside(workload, member.host, assigned))
+                .find(|(member, assigned)| self.can_share_host(workload, member.host, assigned))
                 .map(|(member, _)| *member);
             match new_member.and_then(|member| assignments.get_mut(&member)) {
                 Some(assigned) => assigned.push(workload),
@@ -177,7 +177,7 @@ impl Engine {
     }
 
     /// Whether memory and anti-affinity allow `workload` to run on `host` together with `others`.
-    fn can_run_beside(&self, workload: &Workload, host: HostId, others: &[&Workload]) -> bool {
+    fn can_share_host(&self, workload: &Workload, host: HostId, others: &[&Workload]) -> bool {
         let has_conflict = workload.anti_affinity.is_some()
             && others.iter().any(|other| other.anti_affinity == workload.anti_affinity);
         !has_conflict && self.fits_configured_memory(workload, host, others.iter().copied())

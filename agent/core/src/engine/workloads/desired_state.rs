@@ -1,4 +1,5 @@
-//! Tracks which workloads are marked as stopped, and so must not run on any host until an operator starts them.
+//! Tracks which workloads are marked as stopped, and so must not run on any host until an operator starts
+//! them.
 //!
 //! This set is called the *desired state*. Every host can change it, and sends it in its heartbeats together
 //! with a version number. A host that receives a higher version replaces its own set with the received one.
@@ -26,7 +27,8 @@ impl Engine {
         self.set_desired_state(id, state, format!("operator {operator}"));
     }
 
-    /// `ordered_by` says who has made the change, for the journal.
+    /// Marks a workload as running or stopped in the whole cluster. `ordered_by` says who has made the
+    /// change, for the journal.
     pub(super) fn set_desired_state(&mut self, id: WorkloadId, state: DesiredRunState, ordered_by: String) {
         match state {
             // The version is raised even if the workload was not marked as stopped. A new version makes the
@@ -74,7 +76,7 @@ impl Engine {
         self.electorate.living_voters().all(has_same_configuration)
     }
 
-    /// Takes over the desired state in `heartbeat` if it is newer than this host's.
+    /// Adopts the desired state in `heartbeat` if it is newer than this host's.
     pub(in crate::engine) fn merge_desired_state(&mut self, heartbeat: &Heartbeat) {
         let received = heartbeat.desired_workloads;
         let current = self.workloads.desired_state;

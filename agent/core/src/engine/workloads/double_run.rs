@@ -1,9 +1,10 @@
 //! Detects and ends a *double run*, in which a workload runs on two hosts at once.
 //!
 //! The protocol prevents this unless its assumptions are violated, for example by a fence device that wrongly
-//! reports a host as off. Once the two hosts hear each other, both record a split-brain alarm, and one of them
-//! kills its instance. If that host has a replica of the workload's data, the replica is marked as *disputed*,
-//! so that its writes are kept until an operator has decided. See `witness/proto/PROTOCOL.md`, "Split brain".
+//! reports a host as off. Once the two hosts hear each other, both record a split-brain alarm, and one of
+//! them kills its instance. If that host has a replica of the workload's data, the replica is marked as
+//! *disputed*, so that its writes are kept until an operator has decided. See `witness/proto/PROTOCOL.md`,
+//! "Split brain".
 
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, Heartbeat, Incarnation, Seq, Time, WorkloadId};
@@ -36,7 +37,8 @@ impl Engine {
         });
     }
 
-    /// `killing_host` is the name of the host that kills its instance.
+    /// Records a split-brain alarm about a double run. `killing_host` is the name of the host that kills its
+    /// instance.
     pub(super) fn report_double_run(&mut self, id: WorkloadId, other: Incarnation, killing_host: &str) {
         let name = self.named_workload(id);
         let local_host = self.host_name(self.me.host);
@@ -114,7 +116,8 @@ impl Engine {
         }
     }
 
-    /// Returns another member that runs the workload, if it was heard recently and this host does not ignore it.
+    /// Returns another member that runs the workload, if it was heard recently and this host does not ignore
+    /// it.
     fn reachable_member_running(&self, id: WorkloadId) -> Option<Incarnation> {
         self.living_member_running(id).filter(|member| {
             self.recent_heartbeat_of(*member).is_some() && !self.excludes_unannounced_isolation(*member)

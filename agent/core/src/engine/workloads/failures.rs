@@ -113,8 +113,9 @@ impl Engine {
     pub(in crate::engine) fn run_failure_backoff(&mut self) {
         for (id, failures) in self.workloads.failures.clone() {
             let expires_at = failures.last_at.after(FAILURE_EXPIRY);
-            // A drained host hands a workload over as soon as this host accepts it. A service that works there
-            // should not be stopped for another attempt here until an operator has repaired the cause.
+            // The failures do not expire while the workload runs on a drained host. That host would hand it
+            // over at once, which would interrupt a working service for an attempt that is likely to fail
+            // again.
             if self.now >= expires_at && !self.runs_on_a_drained_host(id) {
                 self.clear_failures(id);
                 continue;
@@ -133,10 +134,12 @@ impl Engine {
         }
     }
 
-    /// Whether this host should offer to retry the workload. Also schedules a wakeup for the end of the backoff.
+    /// Whether this host should offer to retry the workload. Also schedules a wakeup for the end of the
+    /// backoff.
     ///
-    /// Several hosts can make this offer at the same time. None of them withdraws it because of the others'
-    /// offers, or all of them might. The coordinator chooses one, and the others withdraw when it is busy.
+    /// Several hosts can make this offer at the same time. A host does not withdraw its offer in response to
+    /// another offer, because all hosts might then withdraw together. Instead, the coordinator chooses one
+    /// host, and the others withdraw once that host has claimed the workload.
     fn may_retry_failed_workload(&mut self, id: WorkloadId) -> bool {
         let is_already_allowed = self.workloads.retry_allowed.contains(id);
         if self.workloads.local_phases.contains_key(&id) {
@@ -150,8 +153,8 @@ impl Engine {
         is_already_allowed || self.now >= retry_at
     }
 
-    /// Returns when this host retries a workload that has failed too often. Returns `None` if this host has no
-    /// quorum, or if another host can run the workload.
+    /// Returns when this host retries a workload that has failed too often. Returns `None` if this host has
+    /// no quorum, or if another host can run the workload.
     fn next_retry_at(&self, id: WorkloadId) -> Option<Time> {
         let failures = self.workloads.failures.get(&id).filter(|failures| failures.count >= MAX_FAILURES)?;
         let workload = self.cluster.workload(id)?;

@@ -44,7 +44,8 @@ pub(super) struct LocalGuests {
     /// The other hosts that became busy with a guest and have not run it since, because they are only polling
     /// it or are about to start it.
     pub(super) busy_without_running: BTreeSet<(HostId, WorkloadId)>,
-    /// The members that are busy with a guest and do not run it at present. Each may be sending the guest here.
+    /// The members that are busy with a guest and do not run it at present. Each may be sending the guest
+    /// here.
     pub(super) possible_senders: BTreeSet<(Incarnation, WorkloadId)>,
     /// Until when this host postpones leaving the cluster, in case one of those guests arrives.
     pub(super) awaits_arrivals_until: Option<Time>,
@@ -251,8 +252,8 @@ impl Engine {
             return reading.start_obstacle.as_ref();
         }
 
-        // A guest can start without its CD, but cannot migrate without it. So a missing CD is an obstacle only
-        // while the guest runs on another host, and has not lost its storage there.
+        // A guest can start without its CD, but cannot migrate without it. So a missing CD is an obstacle
+        // only while the guest runs on another host, and has not lost its storage there.
         let missing_medium = reading.missing_medium.as_ref()?;
         let heartbeat = self.current_heartbeat(self.other_host_running(id)?)?;
         let has_lost_storage =
@@ -287,8 +288,8 @@ impl Engine {
     /// Returns the memory that is left for guests on `host` if it runs `workloads`, or `None` if the host's
     /// memory is unknown. `guest_memory` returns the memory that a guest needs.
     ///
-    /// The host's `memory` setting overrides the `measured` value. Workloads that are not guests are subtracted
-    /// only from that setting, because the measurement already accounts for them.
+    /// The host's `memory` setting overrides the `measured` value. Workloads that are not guests are
+    /// subtracted only from that setting, because the measurement already accounts for them.
     pub(in crate::engine) fn guest_memory_left_on<'a>(
         &self,
         host: HostId,
@@ -332,7 +333,8 @@ impl Engine {
         }
     }
 
-    /// Whether starting the guest would need more than `memory_left`, the result of [`Self::guest_memory_left`].
+    /// Whether starting the guest would need more than `memory_left`, the result of
+    /// [`Self::guest_memory_left`].
     pub(super) fn lacks_memory(&self, workload: &Workload, memory_left: Option<u64>) -> bool {
         !self.has_reserved_memory(workload.id)
             && self.memory_of_guest(workload).zip(memory_left).is_some_and(|(needed, left)| needed > left)
@@ -389,7 +391,8 @@ impl Engine {
         self.alarms.raise(&mut self.actions, alarm, message);
     }
 
-    /// Describes why a guest on this host is paused, and how to resume it. Returns `None` if it is not paused.
+    /// Describes why a guest on this host is paused, and how to resume it. Returns `None` if it is not
+    /// paused.
     fn describe_guest_pause(&self, id: WorkloadId) -> Option<String> {
         if !self.workloads.is_running_locally(id) {
             return None;
@@ -433,7 +436,7 @@ impl Engine {
         };
 
         if self.disruptive_storage_fault(id).is_some() {
-            // The alarm about lost storage already names this guest.
+            // The alarm about lost storage already lists this guest.
             self.alarms.clear(&mut self.actions, alarm);
         } else {
             let message =
@@ -454,7 +457,7 @@ impl Engine {
         }
     }
 
-    /// Returns `None` if the workload is not a guest.
+    /// Returns the status of a guest, or `None` if the workload is not a guest.
     pub(in crate::engine) fn guest_status(&self, workload: &Workload) -> Option<GuestStatus> {
         if !workload.has_guest() {
             return None;

@@ -60,7 +60,8 @@ impl Engine {
         self.workloads.last_runs = LastRuns { quorum_since, hosts };
     }
 
-    /// A live migration can bring a guest to a host that has no quorum, so the argument above does not hold.
+    /// Whether the guest may have left this host by live migration. A migration can bring a guest to a host
+    /// without a quorum, so it is then unknown where the guest last ran.
     fn may_have_migrated_away(&self, id: WorkloadId) -> bool {
         let is_migrating = self.outgoing_migration(id).is_some();
         (is_migrating || self.is_outside_control(id)) && !mutant::is_active(Mutant::LastRunOutlivesMigration)
@@ -79,7 +80,8 @@ impl Engine {
         self.last_ran_on(id) == Some(self.me) && self.is_absent_and_idle(member, id)
     }
 
-    /// Whether a member is outside the view, and has neither a claim to the workload nor a replica of its data.
+    /// Whether a member is outside the view, and has neither a claim to the workload nor a replica of its
+    /// data.
     fn is_absent_and_idle(&self, member: Incarnation, id: WorkloadId) -> bool {
         // This host may already have answered the member's claim. The member would then start the workload as
         // soon as it has a quorum again.
@@ -104,7 +106,8 @@ impl Engine {
             return None;
         }
 
-        // Another host that has claimed the workload waits for the absent members, and blocks any other start.
+        // Another host that has claimed the workload waits for the absent members, and blocks any other
+        // start.
         let is_claimed_elsewhere = self
             .quorum
             .view()
@@ -122,8 +125,8 @@ impl Engine {
     }
 }
 
-/// Whether the phase shows that this host runs the workload with the consent of the other members. A kill does
-/// not show that, because the agent also kills workloads that it has never claimed.
+/// Whether the phase shows that this host runs the workload with the consent of the other members. A kill
+/// does not show that, because the agent also kills workloads that it has never claimed.
 fn runs_under_claim(phase: WorkloadPhase) -> bool {
     match phase {
         WorkloadPhase::Starting | WorkloadPhase::Running | WorkloadPhase::PartRestartPending(_) => true,

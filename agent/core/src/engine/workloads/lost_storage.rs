@@ -4,9 +4,9 @@
 //! run it. The remedy then depends on how the storage fails:
 //!
 //! - If the storage returns errors, the guest is killed, and starts on another host.
-//! - If the storage hangs, the kernel still holds the guest's last writes. These must not reach the disk after
-//!   the guest has started elsewhere (SAFE-1), and only powering off this host discards them. So this host
-//!   moves away the workloads that still work, and asks to be fenced (`fences/storage_loss.rs`).
+//! - If the storage hangs, the kernel still holds the guest's last writes. These must not reach the disk
+//!   after the guest has started elsewhere (SAFE-1), and only powering off this host discards them. So this
+//!   host moves away the workloads that still work, and asks to be fenced (`fences/storage_loss.rs`).
 
 use std::collections::BTreeMap;
 
@@ -82,8 +82,8 @@ impl Engine {
             .is_some_and(|last_seen_at| self.now < last_seen_at.after(GUEST_RECOVERY_TIME))
     }
 
-    /// Returns the guest's storage fault if it belongs in the host's alarm about lost storage. That is true for
-    /// every fault, except for a missing file on a storage on which no other guest has a fault.
+    /// Returns the guest's storage fault if it belongs in the host's alarm about lost storage. That is true
+    /// for every fault, except for a missing file on a storage on which no other guest has a fault.
     pub(super) fn shared_storage_fault(&self, id: WorkloadId) -> Option<&StorageFault> {
         let fault = self.reported_storage_fault(id)?;
         let is_other_guest_on_same_storage = |other: &WorkloadId| {
@@ -143,8 +143,8 @@ impl Engine {
         }
     }
 
-    /// Asks the other members to fence this host because the guest `id` hangs, unless a fence would do lasting
-    /// harm. Returns the reason if the fence cannot go ahead yet.
+    /// Asks the other members to fence this host because the guest `id` hangs, unless a fence would do
+    /// lasting harm. Returns the reason if the fence cannot go ahead yet.
     fn try_request_storage_fence(&mut self, id: WorkloadId) -> Result<(), String> {
         let local_obstacle = self.reason_to_spare_host(id);
         self.set_storage_fence_request(local_obstacle.is_none());
@@ -168,8 +168,8 @@ impl Engine {
             loss.last_seen_at = Some(now);
         }
         loss.began_at = if is_lost { loss.began_at.or(Some(now)) } else { None };
-        // A host that lacks only the guest's CD accepts the guest once it has heard of the loss. So the lack of
-        // a destination means nothing until the other hosts have had time to answer.
+        // A host that lacks only the guest's CD accepts the guest once it has heard of the loss. So the lack
+        // of a destination means nothing until the other hosts have had time to answer.
         let is_known_to_all = loss.began_at.is_some_and(|began_at| now >= began_at.after(round_trip));
         loss.was_shared = is_known_to_all && (loss.was_shared || !has_destination);
         loss.movable_since = if is_lost && has_destination { loss.movable_since.or(Some(now)) } else { None };
@@ -203,7 +203,8 @@ impl Engine {
             self.guest(id)?.pause.as_ref().map(|pause| &pause.cause),
             Some(GuestCondition::PausedByHand | GuestCondition::SelfSuspended | GuestCondition::SavedToFile)
         );
-        // A guest that is being stopped counts, because it can neither shut down nor migrate without its disks.
+        // A guest that is being stopped counts, because it can neither shut down nor migrate without its
+        // disks.
         let needs_disks =
             matches!(phase, WorkloadPhase::Running | WorkloadPhase::Stopping { is_kill: false, .. });
         if is_paused_on_purpose || !needs_disks {
@@ -225,8 +226,8 @@ impl Engine {
         };
         self.record_workload_state(workload.id, WorkloadState::Stopping, reason.to_string(), Some(reason));
         self.kill_workload(workload.id);
-        // The kill may get stuck on pending writes. Restarting the timer gives those writes the whole timeout to
-        // fail before this host is fenced.
+        // The kill may get stuck on pending writes. Restarting the timer gives those writes the whole timeout
+        // to fail before this host is fenced.
         self.guest_mut(workload.id).storage_loss.movable_since = None;
     }
 
@@ -251,8 +252,8 @@ impl Engine {
             || matches!(self.service_health(workload.id), Some(ServiceHealth::Unresponsive { .. }))
     }
 
-    /// Names something that still works on this host, and that no other host would restart after a fence. `id`
-    /// is the guest that needs the fence.
+    /// Returns a reason not to fence this host: a fence would end something that still works here, and that
+    /// no other host would restart. `id` is the guest that needs the fence.
     fn reason_to_spare_host(&self, id: WorkloadId) -> Option<String> {
         if let Some(name) = self.reported_storage_fault(id).and_then(|fault| fault.unprotected_guest.as_ref())
         {

@@ -43,7 +43,7 @@ impl Engine {
     /// Begins to move a running workload, together with the local workloads that have the same `affinity`.
     /// `may_restart` says whether a guest is restarted if its live migration fails. Returns the reply for the
     /// operator.
-    pub(in crate::engine) fn move_by_hand(
+    pub(in crate::engine) fn order_move(
         &mut self,
         id: WorkloadId,
         requested_host: Option<HostId>,
@@ -131,7 +131,8 @@ impl Engine {
         Err(RequestRefusedError::NoDestination { reason })
     }
 
-    /// A guest that migrates live does not start again, so it does not depend on the workloads in `start_after`.
+    /// Whether the workload may move to `member`. A guest that migrates live does not start again, so it does
+    /// not depend on the workloads in `start_after`.
     fn may_move_to(&self, workload: &Workload, member: Incarnation) -> bool {
         if workload.can_migrate() {
             self.may_take(workload, member)
@@ -218,15 +219,16 @@ impl Engine {
         (!has_destination && !self.is_any_host_busy(id)) || self.now >= deadline
     }
 
-    /// Returns the destination that this host or another member has requested for a workload that it is moving.
+    /// Returns the destination that this host or another member has requested for a workload that it is
+    /// moving.
     pub(super) fn move_destination(&self, id: WorkloadId) -> Option<Incarnation> {
         let own_request = self.workloads.moves.get(&id).and_then(|pending| self.requested_member(pending));
         if own_request.is_some() {
             return own_request;
         }
 
-        // A member that was the coordinator a moment ago may still list its old orders in `placements`. A real
-        // request can be told apart, because a host refuses the workloads that it is moving away.
+        // A member that was the coordinator a moment ago may still list its old orders in `placements`. A
+        // real request can be told apart, because a host refuses the workloads that it is moving away.
         self.quorum
             .view()
             .iter()
@@ -245,7 +247,7 @@ impl Engine {
 
     /// Returns the field `placements` for this host's heartbeats, which has three kinds of entries:
     ///
-    /// 1. Every host names itself for the workloads that it is busy with, but does not run. This is how
+    /// 1. Every host lists itself for the workloads that it is busy with, but does not run. This is how
     ///    [`palisade_proto::Heartbeat::is_running`] tells the two apart.
     /// 2. The coordinator adds the hosts that it has chosen for workloads.
     /// 3. Every other host adds the requested destinations of its moves.
@@ -280,8 +282,9 @@ impl Engine {
         placements.into_iter().take(MAX_PLACEMENTS).collect()
     }
 
-    /// A workload that is about to restart on this host still counts as running. Otherwise, the other hosts of a
-    /// guest would poll whether it has migrated to them, and would block the restart by being busy meanwhile.
+    /// Whether heartbeats report the workload as running. A workload that is about to restart on this host
+    /// still counts as running. Otherwise, the other hosts of a guest would poll whether it has migrated to
+    /// them, and would block the restart by being busy meanwhile.
     fn is_advertised_as_running(&self, id: WorkloadId, phase: WorkloadPhase) -> bool {
         phase == WorkloadPhase::Running
             || (matches!(phase, WorkloadPhase::PartRestartPending(_)) && self.is_restarting_in_place(id))

@@ -5,8 +5,8 @@
 //! MAC addresses of all hosts lets the driver tell such an answer from that of a machine outside the cluster.
 //!
 //! A cleared claim already proves that no other host runs the workload (SAFE-1). So an answer with another
-//! host's MAC address prevents the start only if that host reports a *conflicting address*, which means that it
-//! has the IP address although it does not run the workload.
+//! host's MAC address prevents the start only if that host reports a *conflicting address*, which means that
+//! it has the IP address although it does not run the workload.
 
 use std::collections::BTreeMap;
 
@@ -55,8 +55,8 @@ impl Engine {
 
     /// Returns the name and the last report of each other configured host, and whether that host is off.
     ///
-    /// SAFE-1: a host that is silent but may be on, such as an isolated one, is left out. That host may really
-    /// still have the address, so an answer from it has to count as a conflict.
+    /// SAFE-1: a host that is silent but may be on, such as an isolated one, is left out. That host may
+    /// really still have the address, so an answer from it has to count as a conflict.
     pub fn neighbours(&self) -> impl Iterator<Item = (&str, NeighbourInfo, bool)> {
         self.workloads.neighbours.others.iter().filter_map(|(host, info)| {
             let name = self.cluster.host(*host)?.name.as_str();
@@ -73,8 +73,8 @@ impl Engine {
         })
     }
 
-    /// Whether `host` is no longer a living member. A host that has left voluntarily does not count, because it
-    /// may still be on.
+    /// Whether `host` is no longer a living member. A host that has left voluntarily does not count, because
+    /// it may still be on.
     fn is_presumed_off(&self, host: HostId) -> bool {
         !self.has_left(host)
             && !self.electorate.incarnations_of(host).any(|member| self.electorate.is_living_voter(member))
@@ -89,9 +89,10 @@ impl Engine {
 
     /// Returns this host's report for the heartbeat `seq`, or an empty report if none is due.
     ///
-    /// A change of the conflicting addresses is sent at once, because another host may be about to take one of
-    /// them. Otherwise, the report is sent only occasionally. An older agent cannot parse a heartbeat with this
-    /// field, and so misses only a few heartbeats until this host notices it and stops sending the field.
+    /// A change of the conflicting addresses is sent at once, because another host may be about to take one
+    /// of them. Otherwise, the report is sent only occasionally. An older agent cannot parse a heartbeat with
+    /// this field, and so misses only a few heartbeats until this host notices it and stops sending the
+    /// field.
     pub(in crate::engine) fn advertised_neighbour_info(&self, seq: Seq) -> NeighbourInfo {
         let table = &self.workloads.neighbours;
         let has_just_changed = seq < table.own_change_seq.saturating_add(CHANGE_REPEATS);

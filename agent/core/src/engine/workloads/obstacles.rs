@@ -1,7 +1,7 @@
 //! Explains to operators why a workload cannot move to a host, or why it runs nowhere.
 //!
-//! This module only produces text. Its checks mirror those of [`Engine::may_place`], and each explanation names
-//! the first check that fails.
+//! This module only produces text. Its checks mirror those of [`Engine::may_place`], and each explanation
+//! describes the first check that fails.
 
 use palisade_proto::HostId;
 use palisade_proto::message::HealthClass;
@@ -110,8 +110,9 @@ impl Engine {
         )
     }
 
-    /// Unlike [`Self::describe_obstacle`], this does not mention drains and failed probes, because they do not
-    /// keep a host from running a workload that has nowhere else to go.
+    /// Explains why the workload cannot start on `host`. Unlike [`Self::describe_obstacle`], this does not
+    /// mention drains and failed probes, because they do not keep a host from running a workload that has
+    /// nowhere else to go.
     fn describe_placement_obstacle(&self, workload: &Workload, host: HostId) -> String {
         if let Some(site_restriction) = self.describe_site_pinning(workload, host) {
             return site_restriction;

@@ -2,7 +2,8 @@
 //!
 //! This can happen in two ways:
 //!
-//! - A running workload is removed from this host's configuration, while other members still have it in theirs.
+//! - A running workload is removed from this host's configuration, while other members still have it in
+//!   theirs.
 //! - A person migrates a virtual machine (a *guest*) away, possibly to a host outside the cluster.
 //!
 //! This host keeps reporting such a workload as *busy*, which prevents the other members from starting it. If
@@ -22,8 +23,8 @@ use crate::record::AlarmCode;
 use palisade_config::Workload;
 
 impl Engine {
-    /// Returns the workloads that this host reports as busy although it no longer manages them. Workloads that
-    /// have been marked as stopped instead are not included.
+    /// Returns the workloads that this host reports as busy although it no longer manages them. Workloads
+    /// that have been marked as stopped instead are not included.
     pub(in crate::engine) fn outside_control_workloads(
         &self,
     ) -> impl Iterator<Item = (WorkloadId, OutsideControlReason)> {
@@ -50,8 +51,8 @@ impl Engine {
     /// agent has begun itself are handled by the module `migration` instead.
     pub(super) fn hold_migrated_guest(&mut self, id: WorkloadId) {
         use WorkloadPhase::{PartRestartPending, Running, Stopping};
-        // A joining host also kills guests whose state it cannot read. libvirt may then report an old migration
-        // that is no longer relevant.
+        // A joining host also kills guests whose state it cannot read. libvirt may then report an old
+        // migration that is no longer relevant.
         let was_running_here = self.membership.presence() != MemberPresence::Joining
             && matches!(self.workloads.phase(id), Some(Running | PartRestartPending(_) | Stopping { .. }));
         if was_running_here && !self.has_begun_migration(id) && !mutant::is_active(Mutant::MigratedRestarts) {
@@ -68,7 +69,8 @@ impl Engine {
         })
     }
 
-    /// Marks all workloads outside its control as stopped, just before this host leaves the cluster.
+    /// Marks all workloads that are outside the agent's control as stopped, just before this host leaves the
+    /// cluster.
     pub(in crate::engine) fn stop_outside_workloads(&mut self) {
         if mutant::is_active(Mutant::OutsideLeftBehind) {
             self.workloads.outside_control.clear();
@@ -76,8 +78,8 @@ impl Engine {
         }
         let ids: Vec<WorkloadId> = self.workloads.outside_control.keys().copied().collect();
         for id in ids {
-            // With this reason, the final heartbeats list the workload as busy, so that the remaining members
-            // take over the alarm about it.
+            // `RemovedFromConfig` makes the final heartbeats list the workload as busy. The remaining members
+            // then raise the alarm about the workload in this host's place.
             self.workloads.outside_control.insert(id, OutsideControlReason::RemovedFromConfig);
             self.mark_uncontrolled_workload_stopped(id);
         }
@@ -85,8 +87,8 @@ impl Engine {
 
     /// Handles the final heartbeat of a member that leaves while it is still busy with some workloads.
     ///
-    /// That member has marked these workloads as stopped. This host marks them too, because the member's change
-    /// can be overwritten by a concurrent change of the desired state.
+    /// That member has marked these workloads as stopped. This host marks them too, because the member's
+    /// change can be overwritten by a concurrent change of the desired state.
     pub(in crate::engine) fn note_workloads_left_behind(&mut self, heartbeat: &Heartbeat) {
         if !self.electorate.is_living_voter(heartbeat.from) {
             return;
@@ -127,7 +129,8 @@ impl Engine {
         }
     }
 
-    /// Whether the workload needs no further protection, because the cluster manages it again or no longer has it.
+    /// Whether the workload needs no further protection, because the cluster manages it again or no longer
+    /// has it.
     fn is_outside_control_resolved(&self, id: WorkloadId, reason: OutsideControlReason) -> bool {
         let is_configured = self.cluster.workload(id).is_some();
         match reason {

@@ -1,8 +1,9 @@
 //! Reacts when other hosts cannot connect to a workload that passes its health checks on this host.
 //!
-//! A local check cannot detect faults such as a closed firewall port, so the other hosts (*peers*) also try to
-//! connect to the workload. If a peer that used to reach the workload no longer does, an alarm is raised. If the
-//! workload has just moved here, and the peer reached it on the previous host, the workload moves back instead.
+//! A local check cannot detect faults such as a closed firewall port, so the other hosts (*peers*) also try
+//! to connect to the workload. If a peer that used to reach the workload no longer does, an alarm is raised.
+//! If the workload has just moved here, and the peer reached it on the previous host, the workload moves back
+//! instead.
 //!
 //! In all other cases, the workload is neither restarted nor moved, because the fault may lie with the peer.
 
@@ -16,8 +17,8 @@ use crate::record::{AlarmCode, WorkloadChangeReason};
 use crate::status::{PeerCheckState, PeerCheckStatus, join_with_and};
 use palisade_config::Workload;
 
-/// A peer has to fail for this long before it counts. Switches and routers may need a few seconds to learn that
-/// an address has moved.
+/// A peer has to fail for this long before it counts. Switches and routers may need a few seconds to learn
+/// that an address has moved.
 const FAILURE_TOLERANCE: Duration = Duration::secs(10);
 
 /// Whether peers have been able to connect to a workload since it started on this host.
@@ -132,7 +133,7 @@ impl Engine {
         }
     }
 
-    /// Names the failed peers, and gives the error of the first one. Returns `None` if there are no failures.
+    /// Lists the failed peers, and gives the error of the first one. Returns `None` if there are no failures.
     fn describe_peer_failures(&self, failures: &[(HostId, &str)]) -> Option<String> {
         let (_, error) = failures.first()?;
         let peers: Vec<String> = failures.iter().map(|(peer, _)| self.host_name(*peer).to_owned()).collect();
@@ -146,8 +147,8 @@ impl Engine {
         workload: &Workload,
         results: &[(HostId, PeerCheckResult)],
     ) -> Option<Incarnation> {
-        // Stopping the workload would only cause an outage now. No host starts it without a quorum (SAFE-3), or
-        // before a lost host is fenced.
+        // Stopping the workload would only cause an outage now. No host starts it without a quorum (SAFE-3),
+        // or before a lost host is fenced.
         if !self.is_quorate(self.now)
             || self.is_network_disturbed()
             || !self.lost_hosts_that_could_run(workload.id).is_empty()
@@ -158,8 +159,8 @@ impl Engine {
         let is_reached_by_any = results.iter().any(|(_, result)| *result == PeerCheckResult::Reached);
         for (peer, result) in results {
             let PeerCheckResult::Lost { last_reached_on: Some(previous_host), .. } = result else { continue };
-            // The previous host has never connected to the workload over the network itself. If it fails while
-            // another peer succeeds, its own network is at fault.
+            // The previous host only ever checked the workload locally. So if it is unable to connect now
+            // while another peer can, its own network is at fault.
             let is_fault_of_previous_host = previous_host == peer && is_reached_by_any;
             if *previous_host == self.me.host || is_fault_of_previous_host {
                 continue;
@@ -186,7 +187,8 @@ impl Engine {
         self.stop_workload(id, WorkloadChangeReason::Evacuated { reason, drained: false });
     }
 
-    /// Returns `None` unless the workload runs here, and has a port to which other hosts could connect.
+    /// Returns the result of the peers' checks, or `None` unless the workload runs here and has a port to
+    /// which other hosts could connect.
     pub(in crate::engine) fn peer_check_status(&self, workload: &Workload) -> Option<PeerCheckStatus> {
         if !self.workloads.is_running_locally(workload.id)
             || self.is_unmanaged(workload.id)

@@ -9,7 +9,8 @@
 //!
 //! The coordinator takes the first of these candidates that is eligible:
 //!
-//! 1. The host on which the workload last ran, if no other host can start it without a fence (see `last_run`).
+//! 1. The host on which the workload last ran, if no other host can start it without a fence (see
+//!    `last_run`).
 //! 2. The host that the coordinator has already chosen, so that the choice is stable.
 //! 3. The host that an operator has requested for a move.
 //! 4. The best host according to [`PlacementRank`].
@@ -59,13 +60,13 @@ pub(super) fn priority_order(workload: &Workload) -> (Reverse<i32>, WorkloadId) 
 
 // Placing workloads.
 impl Engine {
-    /// If this host is the coordinator, chooses a host for each workload that needs one, and updates the alarms
-    /// about workloads that run nowhere.
+    /// If this host is the coordinator, chooses a host for each workload that needs one, and updates the
+    /// alarms about workloads that run nowhere.
     pub(in crate::engine) fn run_placement(&mut self) {
         self.track_last_runs();
         if !self.is_coordinator(self.now) {
             self.workloads.placements.clear();
-            if self.alarms.has_any() && self.defers_coordinator_alarms() {
+            if self.alarms.has_any() && self.should_clear_coordinator_alarms() {
                 for workload in &self.cluster.workloads {
                     self.alarms.clear(&mut self.actions, (workload.id, AlarmCode::RunsNowhere));
                 }
@@ -87,7 +88,8 @@ impl Engine {
         }
     }
 
-    /// `unfenced_hosts` are the lost members that cannot be proven dead, each with the reason.
+    /// Updates the placement of one workload, and its alarm. `unfenced_hosts` are the lost members that
+    /// cannot be proven dead, each with the reason.
     fn place_workload(&mut self, workload: &Workload, unfenced_hosts: &[(Incarnation, String)]) {
         let id = workload.id;
         let alarm = (id, AlarmCode::RunsNowhere);
@@ -185,8 +187,8 @@ impl Engine {
         runs_there: impl Fn(WorkloadId) -> bool,
     ) -> PlacementRank {
         let is_other_workload_there = |id| id != workload.id && runs_there(id);
-        // A guest that was migrated by hand to a host outside its `hosts` ignores `spread`, so that it returns
-        // to the first host in that list.
+        // A guest that was migrated by hand to a host outside its `hosts` ignores `spread`, so that it
+        // returns to the first host in that list.
         let is_outside_its_hosts = |other: &Incarnation| {
             !workload.hosts.contains(&other.host) && self.is_busy_with_workload(*other, workload.id)
         };
@@ -194,7 +196,7 @@ impl Engine {
             workload.prefers_free_memory && !self.quorum.view().iter().any(is_outside_its_hosts);
 
         let should_avoid = is_avoided || self.may_have_been_rolled_back(workload, member);
-        let lacks_room = !self.has_room_beside(workload, member.host, is_other_workload_there);
+        let lacks_room = !self.has_room_for(workload, member.host, is_other_workload_there);
         let is_not_last_primary = self.last_primary(workload.id) != Some(member.host);
         let health = self.health_for_placement(member);
         let free_memory = if should_spread { self.free_memory(member, is_other_workload_there) } else { 0 };
@@ -215,7 +217,8 @@ impl Engine {
         self.accepts_new_workloads(member) && self.could_run(workload, member)
     }
 
-    /// Whether the workload could run on `member`, ignoring drains, health and the workloads in `start_after`.
+    /// Whether the workload could run on `member`, ignoring drains, health and the workloads in
+    /// `start_after`.
     pub(in crate::engine) fn could_run(&self, workload: &Workload, member: Incarnation) -> bool {
         self.is_allowed_on(workload, member) && !self.refuses_workload(member, workload.id)
     }
@@ -277,8 +280,8 @@ impl Engine {
             .find(|id| !self.workloads.is_marked_stopped(*id) && !self.is_running_somewhere(*id))
     }
 
-    /// Returns the hosts that could take the workload over now, in the order of its `hosts`. The caller passes
-    /// `is_refused_here` because it has already worked out this host's refusals.
+    /// Returns the hosts that could take the workload over now, in the order of its `hosts`. The caller
+    /// passes `is_refused_here` because it has already worked out this host's refusals.
     pub(in crate::engine) fn move_candidates(
         &self,
         workload: &Workload,
@@ -320,8 +323,8 @@ impl Engine {
             || self.heartbeats_of_present_members(id).any(|heartbeat| heartbeat.busy_workloads.contains(id))
     }
 
-    /// Returns the last heartbeat of each other member that is in the view or is expected back shortly. Members
-    /// that are isolated from the workload are left out.
+    /// Returns the last heartbeat of each other member that is in the view or is expected back shortly.
+    /// Members that are isolated from the workload are left out.
     fn heartbeats_of_present_members(&self, id: WorkloadId) -> impl Iterator<Item = &Heartbeat> {
         let is_present = |member: Incarnation| {
             self.quorum.view().contains(&member)
@@ -403,8 +406,8 @@ impl Engine {
         Some(format!("workload {} runs nowhere yet: a host starts it", workload.name))
     }
 
-    /// Returns the text of the alarm if the workload cannot start because one of `unfenced_hosts` may still be
-    /// running it. A fence that is making normal progress causes no alarm.
+    /// Returns the text of the alarm if the workload cannot start because one of `unfenced_hosts` may still
+    /// be running it. A fence that is making normal progress causes no alarm.
     fn describe_wait_for_fence(
         &self,
         workload: &Workload,

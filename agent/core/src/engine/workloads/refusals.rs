@@ -90,7 +90,7 @@ impl Engine {
         checks.into_iter().filter(|(_, applies)| *applies).map(|(refusal, _)| refusal)
     }
 
-    /// A storage whose health is unknown counts as unhealthy.
+    /// Whether all storages that the workload requires are healthy. Unknown health counts as unhealthy.
     fn are_required_storages_healthy(&self, workload: &Workload) -> bool {
         workload.required_storages.iter().all(|name| {
             let index = self.cluster.storages.iter().position(|storage| storage.name == *name);
@@ -98,8 +98,8 @@ impl Engine {
         })
     }
 
-    /// Describes the software, file or memory that this host lacks to start the workload. `memory_left` is the
-    /// result of [`Self::guest_memory_left`].
+    /// Describes the software, file or memory that this host lacks to start the workload. `memory_left` is
+    /// the result of [`Self::guest_memory_left`].
     pub(in crate::engine) fn describe_missing_requirement(
         &self,
         workload: &Workload,

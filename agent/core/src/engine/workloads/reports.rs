@@ -2,10 +2,11 @@
 //!
 //! The *driver* is the part of the daemon that starts, stops and polls a workload. It reports the outcome of
 //! each action, and the state that it observes at each poll. Comparing that state with the expected phase
-//! reveals workloads that have failed, and workloads that were started without the agent and have to be killed.
+//! reveals workloads that have failed, and workloads that were started without the agent and have to be
+//! killed.
 //!
-//! This host releases a workload only when the driver has confirmed that nothing of it is running. Until then,
-//! the host reports the workload as busy, which keeps all other hosts from starting it.
+//! This host releases a workload only when the driver has confirmed that nothing of it is running. Until
+//! then, the host reports the workload as busy, which keeps all other hosts from starting it.
 
 use palisade_proto::message::MemberPresence;
 use palisade_proto::mutant::{self, Mutant};
@@ -68,7 +69,8 @@ impl Engine {
             WorkloadReport::KilledAfterFailedStop(error) => {
                 let detail =
                     format!("the agent killed the workload, because it could not be stopped: {error}");
-                // The status shows a failed stop for as long as a failure, but it does not count as one.
+                // A failed stop is shown in the status for the same time as other failures, but does not add
+                // to the failure count.
                 self.workloads.note_failure_time(id, self.now);
                 self.workloads.last_failures.insert(id, detail.clone());
                 self.apply_stopped(id, detail);
@@ -297,7 +299,8 @@ impl Engine {
         }
     }
 
-    /// SAFE-9: only the agent may start a workload, because only the agent checks that it runs nowhere else.
+    /// Kills a workload that the agent has not started. SAFE-9: only the agent may start a workload, because
+    /// only the agent checks that it runs nowhere else.
     fn kill_stray_workload(&mut self, id: WorkloadId) {
         let message = format!(
             "workload {} is killed on {}, because the agent did not start it. Look for an autostart setting or a timer that starts the workload",
@@ -315,8 +318,8 @@ impl Engine {
             self.kill_workload(id);
             return;
         }
-        // A link failure can remove an IP address and the quorum at the same time. The address cannot be added
-        // again without a quorum, and trying to would stop the remaining parts.
+        // A link failure can remove an IP address and the quorum at the same time. The address cannot be
+        // added again without a quorum, and trying to would stop the remaining parts.
         let is_waiting_for_quorum = !self.is_quorate(self.now) && self.expects_quorum_to_return();
         if !is_waiting_for_quorum {
             self.recover_broken_part(id, error);
@@ -324,8 +327,8 @@ impl Engine {
     }
 
     fn update_unknown_state_alarm(&mut self, id: WorkloadId, observed: &WorkloadRunState) {
-        // SAFE-1: a host that has not been able to check a workload blocks its start on all hosts. So that host
-        // raises the alarm even if it is not one of the workload's `hosts`.
+        // SAFE-1: a host that has not been able to check a workload blocks its start on all hosts. So that
+        // host raises the alarm even if it is not one of the workload's `hosts`.
         let is_relevant = self.workloads.phase(id) == Some(WorkloadPhase::NotCheckedYet)
             || self.cluster.workload(id).is_some_and(|workload| workload.hosts.contains(&self.me.host));
         let mut message = None;
@@ -342,8 +345,8 @@ impl Engine {
         self.alarms.set(&mut self.actions, (id, AlarmCode::WorkloadStateUnknown), message);
     }
 
-    /// Whether the driver cannot tell if the workload runs here. This host then refuses to start the workload,
-    /// because it may already be running, or may not be installed properly.
+    /// Whether the driver cannot tell if the workload runs here. This host then refuses to start the
+    /// workload, because it may already be running, or may not be installed properly.
     pub(in crate::engine) fn is_run_state_unknown(&self, id: WorkloadId) -> bool {
         self.alarms.is_active((id, AlarmCode::WorkloadStateUnknown))
     }

@@ -4,8 +4,8 @@
 //!
 //! - A workload that has passed its checks since it started is restarted *in place*, that is, on this host.
 //! - A workload that hangs repeatedly, or that has never passed its checks here, moves to another host.
-//! - If it has never passed its checks and no other host is left to try, the fault probably lies in the service
-//!   itself. The workload keeps running with an alarm, and is restarted at growing intervals.
+//! - If it has never passed its checks and no other host is left to try, the fault probably lies in the
+//!   service itself. The workload keeps running with an alarm, and is restarted at growing intervals.
 //!
 //! A host without a quorum applies no remedy, because it must not start anything (SAFE-3).
 
@@ -26,7 +26,7 @@ use palisade_config::Workload;
 
 /// The first delay before a service that has worked on no host is restarted. Each restart doubles the delay.
 const INITIAL_RETRY_DELAY: Duration = Duration::secs(600);
-/// How often the delay doubles. The longest delay is about 21 hours.
+/// The maximum number of times that the delay doubles. The longest delay is about 21 hours.
 const MAX_DOUBLINGS: u32 = 7;
 /// The first heartbeat version whose agents return a workload to a drained host.
 const RETURN_TO_DRAINED_VERSION: u8 = POWER_DEBT_VERSION;
@@ -110,7 +110,8 @@ impl Engine {
     }
 
     pub(super) fn apply_service_health(&mut self, id: WorkloadId, health: ServiceHealth) {
-        // In any other phase, the workload has been started or stopped since the check, so the result is outdated.
+        // In any other phase, the workload has been started or stopped since the check, so the result is
+        // outdated.
         let is_running = matches!(
             self.workloads.phase(id),
             Some(WorkloadPhase::Running | WorkloadPhase::PartRestartPending(_))
@@ -241,7 +242,8 @@ impl Engine {
         let earlier_failures = self.workloads.failure_count(workload.id);
 
         // A drained host refuses all workloads, so its heartbeat does not show whether it could take this one
-        // back. Therefore, this is tried only once: giving up raises the failure count to the maximum.
+        // back. So the return is attempted only once. The attempt raises the failure count to `MAX_FAILURES`,
+        // which rules out a second one.
         let can_return_to_drained_host = !has_answered
             && earlier_failures < MAX_FAILURES
             && self
@@ -257,8 +259,8 @@ impl Engine {
         }
     }
 
-    /// Whether `member` is a drained host that may have handed the workload over. Such a host takes a workload
-    /// back if no other host can run it.
+    /// Whether `member` is a drained host that may have handed the workload over. Such a host takes a
+    /// workload back if no other host can run it.
     pub(super) fn may_take_back(&self, workload: &Workload, member: Incarnation) -> bool {
         let has_all_data = || {
             self.replication_status(workload).is_none_or(|status| {
@@ -275,7 +277,8 @@ impl Engine {
             && !self.knows_older_agent(RETURN_TO_DRAINED_VERSION)
     }
 
-    /// SAFE-5: this only writes the intent to the journal. The restart begins when that record is on the disk.
+    /// Begins to restart a hung service in place. SAFE-5: this only writes the intent to the journal. The
+    /// restart begins when that record is on the disk.
     fn restart_hung_service(&mut self, hung: &HungService, safety_evidence: String) {
         self.count_failure(hung.id, &hung.error);
         let ticket = self.record_restart_intent(hung.id, hung.first_part_to_restart, safety_evidence);
@@ -322,8 +325,8 @@ impl Engine {
 impl Engine {
     /// Returns the evidence that a restart in place is safe, or `None` if the workload may not restart now.
     ///
-    /// SAFE-1: as for any start, no other host may be busy with the workload. Earlier failures of the workload
-    /// do not prevent the restart.
+    /// SAFE-1: as for any start, no other host may be busy with the workload. Earlier failures of the
+    /// workload do not prevent the restart.
     pub(in crate::engine) fn restart_clearance(&self, workload: &Workload) -> Option<String> {
         if mutant::is_active(Mutant::HungStartsAlone) {
             return Some(String::new());
@@ -337,8 +340,8 @@ impl Engine {
         self.clearance_for_held_claim(workload.id)
     }
 
-    /// Writes the intent to restart the parts from the index `first_part` on. SAFE-5: the parts are not touched
-    /// until the record with the returned ticket is on the disk.
+    /// Writes the intent to restart the parts from the index `first_part` on. SAFE-5: the parts are not
+    /// touched until the record with the returned ticket is on the disk.
     pub(in crate::engine) fn record_restart_intent(
         &mut self,
         id: WorkloadId,
@@ -353,8 +356,8 @@ impl Engine {
         ticket
     }
 
-    /// Carries out a restart in place whose intent has reached the disk, if it is still safe. Returns `false` if
-    /// no restart in place is pending for the workload.
+    /// Carries out a restart in place whose intent has reached the disk, if it is still safe. Returns `false`
+    /// if no restart in place is pending for the workload.
     pub(super) fn on_in_place_restart_durable(&mut self, id: WorkloadId) -> bool {
         let Some(first_part) = self.workloads.services.get(&id).and_then(|service| service.restart_from_part)
         else {
@@ -394,8 +397,8 @@ impl Engine {
         }
     }
 
-    /// Counts the failure of a workload that did not start, or that stopped by itself. After a failed restart in
-    /// place, this host gives the workload up at once if another host can take it.
+    /// Counts the failure of a workload that did not start, or that stopped by itself. After a failed restart
+    /// in place, this host gives the workload up at once if another host can take it.
     pub(super) fn count_unexpected_exit(&mut self, id: WorkloadId, error: &str) {
         let was_restarting = self.is_restarting_in_place(id);
         self.forget_service(id);

@@ -1,7 +1,8 @@
 //! Tells the drivers to start, stop and kill workloads, and records these steps in the journal.
 //!
 //! The functions here only carry out decisions that other modules have made. A workload that is being stopped
-//! or killed keeps its phase, and so cannot start on another host, until its driver reports that it has ended.
+//! or killed keeps its phase, and so cannot start on another host, until its driver reports that it has
+//! ended.
 
 use palisade_proto::WorkloadId;
 use palisade_proto::mutant::{self, Mutant};
@@ -12,7 +13,7 @@ use crate::engine::Engine;
 use crate::record::{self, WorkloadChangeReason, WorkloadState};
 
 impl Engine {
-    /// SAFE-5: call this only after the intent to start the workload has reached the disk.
+    /// Starts a workload. SAFE-5: call this only after the intent to start the workload has reached the disk.
     pub(super) fn start_workload(&mut self, id: WorkloadId) {
         self.start_with_action(id, WorkloadAction::Start);
     }

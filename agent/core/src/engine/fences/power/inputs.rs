@@ -74,8 +74,8 @@ impl Engine {
         self.fences.power.host_mut(victim.host).note_order_sent(order)
     }
 
-    /// An external fence agent is too slow to be read before an order, so its last test stands in for that
-    /// reading.
+    /// Whether `device` is an external fence agent that read `on` in its last test. Such an agent is too slow
+    /// to be read before an order, so the test result is used instead.
     fn has_fence_agent_tested_on(&self, device: DeviceId) -> bool {
         let is_fence_agent =
             self.fence_device_config(device).is_some_and(|config| config.kind.verifies_own_commands());
@@ -311,7 +311,8 @@ impl Engine {
             if new_confirmations & host_bit(host) != 0 {
                 self.apply_peer_off_confirmation(heartbeat, host);
             }
-            // A confirmation does not cover a debt that arose after it.
+            // A new debt means that the host was switched off again, so an earlier confirmation must not keep
+            // it off.
             if new_debts & host_bit(host) != 0 {
                 self.fences.power.clear_confirmed_off(host);
             }
@@ -338,7 +339,7 @@ impl Engine {
     /// Replaces the stored orders and debts of the sender of `heartbeat`.
     fn store_peer_power_report(&mut self, heartbeat: &Heartbeat) {
         let reported = heartbeat.pending_power_offs;
-        // The sender's own bit does not stand for an order.
+        // The sender sets its own bit to say that it may lose power itself, so that bit is not an order.
         let other_hosts_mask = !host_bit(heartbeat.from.host);
         let mut stored = PendingPowerOffs::from_orders(
             reported.expected_off_mask & other_hosts_mask,

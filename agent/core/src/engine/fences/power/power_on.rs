@@ -29,8 +29,9 @@ use crate::engine::fences::{FenceAuthority, placeholder_incarnation};
 use crate::record::{AlarmCode, WithheldReason, WithheldStep};
 use crate::status::ManualFenceState;
 
-/// A debt younger than this is safe to keep even if another member may have paid it: the host cannot have
-/// been powered on, booted and been switched off by a person in so short a time.
+/// The age up to which a rejoining host keeps a debt that another member may already have paid. The risk
+/// would be to power on a host that a person has switched off since. Within this time, the host cannot have
+/// booted and been shut down again.
 const RECENT_DEBT_MAX_AGE: Duration = Duration::secs(60);
 
 /// The transit time assumed for a heartbeat that shows signs of having been delayed.
@@ -156,7 +157,7 @@ impl Engine {
             && !may_spoil_another_fence
     }
 
-    /// Power devices on the same fencing level are switched together, one for each power supply.
+    /// Whether `host` has several power devices on one fencing level, which means one for each power supply.
     fn has_redundant_power_feeds(&self, host: HostId) -> bool {
         let mut seen_levels = BTreeSet::new();
         for (_, device) in self.reachable_fence_devices(host, FenceEffect::Power) {
@@ -167,8 +168,8 @@ impl Engine {
         false
     }
 
-    /// Counts the members that we are not connected with, except those that we have powered off. If they
-    /// could have quorum, the decision is theirs.
+    /// Whether the members that we cannot reach, not counting those that we have powered off, are enough for
+    /// a quorum.
     fn could_absent_members_have_quorum(&self) -> bool {
         let possibly_running = self.electorate.living_voters().filter(|member| {
             !self.quorum.view().contains(member) && !self.fences.power.is_power_on_owed(member.host)
@@ -189,7 +190,8 @@ impl Engine {
             && !is_known_down
     }
 
-    /// A failed power-on is retried indefinitely, unless the debt is in doubt.
+    /// Whether to stop retrying a failed power-on. We give up only if our power-off order may never have
+    /// arrived, and [`RETURN_TIMEOUT`] has passed.
     fn should_give_up_power_on(&self, host: HostId, due_at: Time) -> bool {
         let restore = self.fences.restores.get(&(host, FenceEffect::Power));
         let has_failed = restore.is_some_and(|restore| restore.last_error.is_some());
@@ -248,8 +250,8 @@ impl Engine {
         self.cold_start.forget_readings(host);
     }
 
-    /// A host that becomes a voter evidently has power. Its debt stays only if a power-off order can still
-    /// take effect.
+    /// Updates the power state of a host that has become a voter, and so evidently has power. The debt to
+    /// that host stays only if a power-off order can still take effect.
     pub(in crate::engine::fences) fn update_power_state_on_join(&mut self, host: HostId) {
         match self.fences.power.state(host) {
             HostPowerState::PowerOnDue(due_at)
@@ -265,9 +267,10 @@ impl Engine {
         }
     }
 
-    /// A BMC can execute a power-off order late or twice, and so switch off a host that we have just powered
-    /// on. Once that can no longer happen, this reads a silent host again, and renews the debt if the host is
-    /// off.
+    /// Checks that a host stays on after we have powered it on.
+    ///
+    /// A BMC can execute a power-off order late or twice. So once the last order has expired, this reads the
+    /// power of a host that is still silent, and renews the debt if the host is off.
     fn watch_powered_host(&mut self, host: HostId, powered_on_at: Time) {
         let Some(risk_ends_at) = self.fences.power.host_mut(host).late_power_off_until else {
             if !self.is_out_of_cluster(host) {
@@ -463,8 +466,8 @@ impl Engine {
             .collect()
     }
 
-    /// A coordinator can fail after it sends a power-off order and before it advertises it. We cannot know
-    /// whether that happened, so this checks whether any host was in a position to send one.
+    /// Whether another host was in a position to send a power-off order to `victim`. We cannot rely on
+    /// heartbeats to tell us of such an order, because its sender may have crashed before advertising it.
     fn may_be_fenced_by_another(&self, victim: Incarnation) -> bool {
         let left_view_at = self.quorum.outside_since(victim);
         // This process saw the victim neither join nor drop out, so it relies on what the previous process

@@ -61,9 +61,9 @@ impl QuorumGap {
 impl Engine {
     /// Whether this host has been without quorum for so long that other hosts may have had one.
     pub(in crate::engine) fn is_in_quorum_gap(&self) -> bool {
-        // When a majority drops a host that is still voting, it briefly has no quorum until the old votes
-        // have expired. That time is too short for other hosts to order the whole majority off, so it is
-        // tolerated.
+        // When a majority drops a host from its view, the majority briefly lacks quorum until the votes for
+        // the old view have expired. Other hosts cannot power off the whole majority in so short a time, so a
+        // majority gets a longer tolerance.
         let view_size = self.quorum.view().len();
         let voter_count = self.electorate.voters().len();
         let is_partial_majority = view_size < voter_count && view_size * 2 > voter_count;
@@ -136,11 +136,14 @@ impl Engine {
         }
     }
 
-    /// Stops relying on `restart_hold`, because this host is about to report that it hears another one. That
-    /// can put us back into the other host's view, which ends its hold. A fence would then need new votes, so
-    /// the votes that were given before this moment remain harmless.
+    /// Stops assuming that the peers will not fence this host during `restart_hold`.
+    ///
+    /// Call this before sending a heartbeat that reports a peer as heard. That heartbeat can bring this host
+    /// back into the peer's view, and the peer then ends the hold early. The peer would need new votes to
+    /// fence this host afterwards, so only the votes from now on matter.
     pub(in crate::engine) fn end_restart_hold(&mut self) {
-        // The voters' reports have to reach back to one lease before the start of the gap, which is then now.
+        // The gap is resolved by checking all votes from one lease before `gap.start`. A start of one lease
+        // from now therefore makes that check cover the votes from now on.
         let latest_start = self.now.after(self.timing().voter_lease());
         if let Some(gap) = &mut self.fences.power.quorum_gap
             && !mutant::is_active(Mutant::RestartHoldOutlastsReturn)
@@ -171,8 +174,8 @@ impl Engine {
         }
     }
 
-    /// A member that has left, or that has heard us after the gap, has reported all of its orders in
-    /// `heartbeat`.
+    /// Removes the sender from the unheard members if `heartbeat` is sure to list all of its orders. That is
+    /// the case if the sender has left, or has heard from us after the gap.
     pub(super) fn note_heartbeat_in_gap(&mut self, heartbeat: &Heartbeat) {
         let Some(gap) = &mut self.fences.power.quorum_gap else { return };
         let is_after_gap = gap.end.is_some_and(|(_, first_seq)| echoes_seq(heartbeat, self.me, first_seq));
@@ -218,8 +221,8 @@ impl Engine {
         self.quorum.view().iter().any(|member| !self.may_lose_power(*member))
     }
 
-    /// Whether the voters rule out another quorum for the part of the gap whose orders could still be
-    /// pending.
+    /// Whether the voters' reports show that no other quorum has existed recently enough for one of its
+    /// orders to be still pending.
     fn voters_rule_out_an_order(&self) -> bool {
         let Some(gap) = &self.fences.power.quorum_gap else { return false };
         let Some((_, first_seq_after_gap)) = gap.end else { return false };
@@ -277,7 +280,7 @@ impl Engine {
 
     /// Whether to ask the witness about its past votes, because its report could let a fence or a takeover
     /// proceed.
-    pub(in crate::engine) fn wants_witness_votes(&self) -> bool {
+    pub(in crate::engine) fn needs_witness_vote_history(&self) -> bool {
         let is_fence_held_back = self.gap_expires_at().is_some()
             && self.quorum.has_witness_vote()
             && !self.will_one_host_stay_on();

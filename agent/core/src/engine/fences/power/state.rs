@@ -5,9 +5,11 @@
 //! devices.
 //!
 //! ```text
-//! Untouched ── an order cuts the power ──► PowerOnDue ── the host has power ──► PoweredOn ── it joins ──► Untouched
-//!     │                                     ▲      ▲                                │
-//!     └─ the mains fail ─► AwaitsMains ─────┘      └──── a late order cuts it ──────┘
+//!            an order cuts                 the host has               it joins
+//! Untouched ─── the power ───► PowerOnDue ──── power ────► PoweredOn ──────────► Untouched
+//!     │                         ▲      ▲                       │
+//!     │ the mains fail          │      └─ a late order cuts it ┘
+//!     └───────► AwaitsMains ────┘
 //!
 //! any state ── `palisade confirm` ──► ConfirmedOff
 //! ```
@@ -143,8 +145,8 @@ impl HostPower {
         }
     }
 
-    /// If a device reads `on` while an order is pending, that order will cut the power, whatever the device
-    /// read before.
+    /// Notes that `device` has read `on`. A pending order to that device will then cut the power, even if an
+    /// earlier reading was `off`.
     pub(super) fn note_device_reads_on(&mut self, device: DeviceId, requested_at: Time, now: Time) {
         for order in &mut self.pending_power_offs {
             order.cuts_power |=
@@ -152,7 +154,7 @@ impl HostPower {
         }
     }
 
-    /// If the victim is heard while an order is pending, it has power, and that order will cut it.
+    /// Notes a heartbeat from `victim`. The victim evidently has power, so a pending order will cut it.
     pub(super) fn note_victim_heard(&mut self, victim: Incarnation, heard_at: Time) {
         for order in &mut self.pending_power_offs {
             order.cuts_power |=
