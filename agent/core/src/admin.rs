@@ -24,7 +24,8 @@ pub(crate) const MAX_DISARM_DURATION: Duration = Duration::secs(24 * 3600);
 pub(crate) const MAX_MAINTENANCE_DURATION: Duration = Duration::secs(31 * 24 * 3600);
 /// Two hosts' values for the same remaining duration can differ by this much because of message delays.
 const DELAY_TOLERANCE: Duration = Duration::secs(10);
-/// Clock drift adds a difference of up to the duration divided by this number.
+/// The tolerance for clock drift, as a divisor: two hosts' values for the same remaining duration can also
+/// differ by 1/64 of that duration.
 const DRIFT_TOLERANCE_DIVISOR: u64 = 64;
 
 /// This host's copy of the operators' settings. All times are on this host's boot clock.
@@ -78,14 +79,14 @@ impl AdminState {
         Some(state)
     }
 
-    /// Returns the rest of the planned duration, which is zero if it is overdue, or `None` if the workload is
-    /// managed.
+    /// Returns how much longer the workload is planned to stay unmanaged, or zero if that time has passed.
+    /// Returns `None` if the workload is managed.
     pub(crate) fn unmanaged_time_left(&self, id: WorkloadId, now: Time) -> Option<Duration> {
         self.unmanaged_until.get(&id).map(|until| time_left(*until, now))
     }
 
-    /// Returns the rest of the planned duration, which is zero if it is overdue, or `None` if the host is not
-    /// in maintenance.
+    /// Returns how much longer the host's maintenance is planned to last, or zero if it is overdue. Returns
+    /// `None` if the host is not in maintenance.
     pub(crate) fn maintenance_time_left(&self, host: HostId, now: Time) -> Option<Duration> {
         self.maintenance_until.get(&host).map(|until| time_left(*until, now))
     }

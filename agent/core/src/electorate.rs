@@ -96,8 +96,8 @@ impl Electorate {
         })
     }
 
-    /// Whether another host may still be counting a vote from `voter`. A vote lasts for `voter_lease`, so it
-    /// can outlive the voter by that long.
+    /// Whether another host may still be counting a vote from `voter`. A vote is valid for `voter_lease`, so
+    /// it may still count for that long after the voter has died.
     pub(crate) fn may_vote_still_count(&self, voter: Incarnation, voter_lease: Duration, now: Time) -> bool {
         let death = self.dead.iter().find(|death| death.incarnation == voter);
         let has_died_recently = death.is_some_and(|death| {
@@ -153,7 +153,7 @@ impl Electorate {
         self.voters.insert(incarnation)
     }
 
-    /// Records the death that `proof` shows. Returns `true` if the death was not known before.
+    /// Records the death of the target of `proof`. Returns `true` if the death was not known before.
     ///
     /// The incarnation remains a voter until [`Self::remove_expired_dead`] removes it. Set `was_fenced` if
     /// fencing is known to have powered the host off, even if `proof` is based on other evidence.
@@ -188,8 +188,8 @@ impl Electorate {
 
     /// Removes and returns the voters that have been known to be dead for at least `voter_lease`.
     ///
-    /// Removing a voter earlier would be unsafe, because another host may still be counting a vote that it
-    /// cast just before it died.
+    /// Removing a voter earlier would be unsafe, because another host may still be counting a vote that the
+    /// voter cast just before it died.
     pub(crate) fn remove_expired_dead(&mut self, voter_lease: Duration, now: Time) -> Vec<Incarnation> {
         let voter_lease = if mutant::is_active(Mutant::DeadLeaveAtOnce) { Duration(0) } else { voter_lease };
         let expired: Vec<Incarnation> = self
@@ -276,8 +276,8 @@ mod tests {
         Incarnation::new(HostId::new(host).unwrap(), [number; 8])
     }
 
-    /// Covers counterexample 1 in PROTOCOL.md: a dead voter is removed while another host still counts its
-    /// vote.
+    /// Covers counterexample 1 in `witness/proto/PROTOCOL.md`: a dead voter is removed while another host
+    /// still counts its vote.
     #[test]
     fn ce01_dead_voter_is_removed_only_after_its_votes_have_expired() {
         let mut electorate = Electorate::default();
@@ -295,9 +295,10 @@ mod tests {
         assert!(!electorate.is_voter(incarnation(1, 1)) && electorate.is_dead(incarnation(1, 1)));
     }
 
-    /// Covers counterexample 17 in PROTOCOL.md: a death is forgotten while the incarnation is still a voter.
+    /// Covers counterexample 17 in `witness/proto/PROTOCOL.md`: a death is forgotten while the incarnation is
+    /// still a voter.
     #[test]
-    fn ce17_deaths_of_voters_and_four_more_per_host_are_remembered() {
+    fn ce17_deaths_of_voters_are_kept_and_other_deaths_are_bounded() {
         let mut electorate = Electorate::default();
         for n in 1..=7 {
             electorate.add_voter(incarnation(1, n));

@@ -17,7 +17,8 @@ pub enum GuestReport {
     /// The result of the periodic check of the guest.
     #[serde(rename = "Read")]
     Reading(Box<GuestReading>),
-    /// The reason that libvirt gives for the guest's state. The state itself follows in the next report.
+    /// The reason that libvirt gives for the guest being running, paused or off. The next workload report
+    /// says which of these applies.
     Condition(GuestCondition),
     /// The progress of a live migration away from this host.
     Migrating {
@@ -90,7 +91,8 @@ pub enum StorageFaultImpact {
     /// The guest could not be started on this host. If it is already running here, its disks still work.
     #[serde(rename = "NoStart")]
     PreventsStart,
-    /// The running guest has lost a disk, but the other hosts cannot yet determine whether they can read it.
+    /// The running guest has lost a disk. The other hosts cannot yet determine whether that disk is readable
+    /// for them.
     #[serde(rename = "Stalls")]
     IoStalled,
     /// The running guest has lost a disk. Its pending writes are discarded when its process ends.
@@ -108,7 +110,8 @@ pub struct GuestStateLocation {
     pub domain: String,
     /// The folder that contains the state.
     pub folder: String,
-    /// An id that distinguishes this state from one that another host keeps at the same path on a local disk.
+    /// The id of this saved state. Two hosts may have different states at the same path on their local disks,
+    /// and the id tells them apart.
     #[serde(rename = "series")]
     pub series_id: String,
 }

@@ -66,7 +66,8 @@ pub fn apply_record(owed: &mut BTreeSet<HostId>, event: &Event, cluster: &Cluste
             remove_host(&member.host);
         }
     } else if let Event::Admitted(_) = event {
-        // Once this host has joined a cluster, the power-ons from before are no longer its own duty.
+        // This host has joined a cluster, so it is no longer responsible for the power-ons that it owed
+        // before.
         owed.clear();
     } else if let Event::OrderIntended(order) = event
         && order.owes_power_on

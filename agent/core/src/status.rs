@@ -92,7 +92,7 @@ pub struct Status {
     pub electorate: Vec<String>,
     /// The hosts that have no living incarnation, in the order in which this host learned of their deaths.
     pub dead: Vec<String>,
-    /// The host name of every other incarnation that is known to have ended. A host can appear several times,
+    /// The host names of the ended incarnations that `dead` does not cover. A host can appear several times,
     /// and may be running again.
     #[serde(default)]
     #[serde(rename = "former_lives")]
@@ -192,8 +192,9 @@ pub struct PowerDownStatus {
 impl Status {
     /// Returns how many more hosts could fail at once without the others losing their quorum.
     ///
-    /// Without a quorum, the result is the negated number of missing votes, and is at most -1. A witness counts
-    /// as long as it answers, because its vote is requested only after half of the hosts have been lost.
+    /// Without a quorum, the result is the negated number of missing votes, and is at most -1. The witness
+    /// counts as a vote if it has answered recently. Its actual vote cannot be used here, because hosts
+    /// request that vote only after half of them have been lost.
     #[must_use]
     pub fn quorum_margin(&self) -> i64 {
         let margin =
@@ -268,8 +269,8 @@ pub struct HostStatus {
     /// Whether an operator has drained the host, so that it should run no workloads.
     #[serde(default)]
     pub drained: bool,
-    /// The rest of the planned maintenance, which is zero if it is overdue. `None` if the host is not in
-    /// maintenance.
+    /// The time until the planned end of the host's maintenance, or zero if the maintenance is overdue.
+    /// `None` if the host is not in maintenance.
     #[serde(default)]
     #[serde(rename = "maintenance_ms")]
     pub maintenance_remaining_ms: Option<u64>,
@@ -302,8 +303,9 @@ pub struct HostStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "watchdog_ms")]
     pub watchdog_proof_in_ms: Option<u64>,
-    /// How long after becoming unreachable the host would count as off, according to its last heartbeat.
-    /// Absent unless its hardware watchdog is armed and may be relied on for fencing.
+    /// The time for which the host must be unreachable before its hardware watchdog is known to have reset
+    /// it, as announced in its last heartbeat. Absent unless the watchdog is armed and may be relied on for
+    /// fencing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watchdog_bound_ms: Option<u64>,
     /// The id of the host's last known incarnation.
@@ -325,8 +327,8 @@ pub struct HostStatus {
     /// alarms.
     #[serde(default)]
     pub needs_attention: bool,
-    /// The virtual machines on the host that belong to no workload. Only the host itself reports these, since
-    /// 0.5.0.
+    /// The virtual machines on the host that belong to no workload. Only the host itself reports these.
+    /// Absent before 0.5.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unprotected_guests: Option<UnprotectedGuestsReading>,
 }
@@ -342,8 +344,8 @@ impl HostStatus {
     /// running, even if it is not a member.
     #[must_use]
     pub fn is_heard(&self) -> bool {
-        // Every release sets this field for exactly these hosts. `heard_ago_ms` cannot be used instead,
-        // because the status does not include the heartbeat timeout.
+        // In every release, `same_configuration` is set if and only if the host is heard. `heard_ago_ms`
+        // cannot be used instead, because the status does not include the heartbeat timeout.
         self.same_configuration.is_some()
     }
 

@@ -19,7 +19,8 @@ use palisade_proto::{Duration, Incarnation, QuorumThreshold, Seq, Time};
 /// How many sent requests are remembered. This covers a whole lease at one request every 10 ms, with a margin.
 const MAX_SENT_REQUESTS: usize = 256;
 
-/// For how many lease periods after its last vote from the witness has expired a host remains the incumbent.
+/// How long a host remains the incumbent after its last vote from the witness has expired, in lease periods.
+/// See [`ViewSupport::is_incumbent`].
 const INCUMBENCY_LEASES: u64 = 3;
 
 /// The votes for this host's current view, and the requests that may still be answered with a vote.
@@ -28,12 +29,12 @@ pub(crate) struct ViewSupport {
     lease: Duration,
     /// The recent heartbeats, oldest first.
     #[serde(rename = "asks")]
-    requests: VecDeque<SentAsk>,
+    requests: VecDeque<SentRequest>,
     /// The expiry time of each host's latest vote.
     grants: BTreeMap<Incarnation, Time>,
     /// The recent requests to the witness, oldest first.
     #[serde(rename = "witness_asks")]
-    witness_requests: VecDeque<SentAsk>,
+    witness_requests: VecDeque<SentRequest>,
     /// The expiry time of the witness's vote for the current view.
     #[serde(rename = "witness_until")]
     witness_vote_until: Option<Time>,
@@ -44,7 +45,8 @@ pub(crate) struct ViewSupport {
 
 /// A request for a vote. The answer refers to it by its sequence number.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct SentAsk {
+#[serde(rename = "SentAsk")]
+struct SentRequest {
     seq: Seq,
     #[serde(rename = "sent")]
     sent_at: Time,
@@ -86,11 +88,11 @@ impl ViewSupport {
         Self::remember_request(&mut self.witness_requests, seq, sent_at);
     }
 
-    fn remember_request(requests: &mut VecDeque<SentAsk>, seq: Seq, sent_at: Time) {
+    fn remember_request(requests: &mut VecDeque<SentRequest>, seq: Seq, sent_at: Time) {
         if requests.len() == MAX_SENT_REQUESTS {
             requests.pop_front();
         }
-        requests.push_back(SentAsk { seq, sent_at });
+        requests.push_back(SentRequest { seq, sent_at });
     }
 
     /// Records a host's vote in answer to the heartbeat `seq`. The vote is ignored if that heartbeat is
@@ -119,14 +121,15 @@ impl ViewSupport {
         self.last_witness_vote_until = self.last_witness_vote_until.max(Some(expires_at));
     }
 
-    fn vote_expiry(requests: &VecDeque<SentAsk>, seq: Seq, lease: Duration) -> Option<Time> {
+    fn vote_expiry(requests: &VecDeque<SentRequest>, seq: Seq, lease: Duration) -> Option<Time> {
         requests.iter().find(|request| request.seq == seq).map(|request| request.sent_at.after(lease))
     }
 
     /// Handles a change of the view. `has_grown` says whether the new view contains all hosts of the old one.
     ///
-    /// If it does, all votes and unanswered requests carry over. Otherwise they become void for good, even if
-    /// the old view returns later, because the voters may have voted for another host in the meantime.
+    /// If the view has grown, all votes and unanswered requests carry over. Otherwise they become void for
+    /// good, even if the old view returns later, because the voters may have voted for another host in the
+    /// meantime.
     pub(crate) fn note_view_change(&mut self, has_grown: bool) {
         if !has_grown && !mutant::is_active(Mutant::ViewsReturnWithGrants) {
             self.void_all();
@@ -255,8 +258,8 @@ mod tests {
         assert_eq!(tally(&support, &[host(0)].into(), Time(200)).quorum_until, None);
     }
 
-    /// Covers counterexample 3 in PROTOCOL.md: the view changes and changes back, and a vote is counted
-    /// although the voter has since replaced it.
+    /// Covers counterexample 3 in `witness/proto/PROTOCOL.md`: the view changes and changes back, and a vote
+    /// is counted although the voter has since replaced it.
     #[test]
     fn ce03_votes_stay_void_when_an_earlier_view_returns() {
         let electorate: BTreeSet<Incarnation> = [host(0)].into();

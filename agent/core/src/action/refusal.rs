@@ -1,6 +1,8 @@
 //! The error that the engine returns when it refuses an operator's command.
 //!
 //! Each error has a message that tells the operator how to proceed, and a stable code for programs.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use palisade_proto::Duration;
 

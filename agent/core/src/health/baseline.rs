@@ -42,7 +42,8 @@ impl MetricBaseline {
         let anomaly = self.detect_anomaly(value);
 
         self.count = self.count.saturating_add(1);
-        // This is an arithmetic mean at first, and an exponential moving average once the minimum is reached.
+        // The first samples form an arithmetic mean. Once the weight has fallen to `MIN_SAMPLE_WEIGHT`, the
+        // mean becomes an exponential moving average.
         let weight = (1.0 / f64::from(self.count)).max(MIN_SAMPLE_WEIGHT);
         let difference = value - self.mean;
         self.mean += weight * difference;

@@ -114,14 +114,16 @@ impl WorkloadChecks {
         Some(health)
     }
 
-    /// Returns the oldest of the checks' latest successes, or `None` if a check has never succeeded.
+    /// Returns when the workload was last known to be healthy. Each check has a time of its last success, and
+    /// the result is the earliest of these times. Returns `None` if a check has never succeeded.
     #[must_use]
     pub fn last_healthy_at(&self) -> Option<Time> {
         self.checks.iter().map(|check| check.last_success_at).min()?
     }
 
-    /// Returns the worst result of any check. Among unresponsive checks, the one that restarts the earliest
-    /// part wins, because that restart includes all later parts.
+    /// Returns the worst result of any check. A workload consists of ordered parts, and restarting one part
+    /// also restarts all later ones. So if several checks are unresponsive, the check for the earliest part
+    /// wins.
     fn combined_health(&self) -> ServiceHealth {
         let rank = |health: &ServiceHealth| match health {
             ServiceHealth::Unresponsive { first_part_to_restart, .. } => (0, *first_part_to_restart),
@@ -168,8 +170,9 @@ impl CheckTracker {
         Duration(overrun_ms.max(late_start_ms))
     }
 
-    /// Exit status 1 is ambiguous: it is a warning from a Nagios plug-in, but a failure from most other
-    /// programs. Earlier releases treated it as an answer, so it is reported but never causes a restart.
+    /// Records that the check's program has exited with status 1. This is reported, but never causes a
+    /// restart. The status is ambiguous: it means a warning for a Nagios plug-in, and a failure for most
+    /// other programs. Earlier releases counted it as an answer from the service.
     fn handle_exit_status_1(&mut self, reason: &str, now: Time) {
         self.has_answered = true;
         self.consecutive_failures = 0;
@@ -202,8 +205,8 @@ impl CheckTracker {
         }
     }
 
-    /// libvirt reports the same error for a virtual machine that is still booting as for one that has no guest
-    /// agent, so only the elapsed time distinguishes them.
+    /// Whether this check queries a virtual machine that may still be booting. Only the elapsed time can
+    /// tell, because libvirt reports the same error for a booting machine as for one without a guest agent.
     fn may_guest_be_booting(&self, now: Time) -> bool {
         let boot_time = if self.was_started_by_agent { GUEST_BOOT_TIME } else { Duration(0) };
         matches!(self.probe.kind, ProbeKind::GuestAgent(_))

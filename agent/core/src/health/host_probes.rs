@@ -3,6 +3,8 @@
 //! A *probe* is a periodic test, and each run produces a *sample*. Consecutive samples determine the probe's
 //! *verdict*. Samples can also contain measurements, such as disk usage, which are checked for anomalies and
 //! for trends towards a limit.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::collections::BTreeMap;
 
@@ -117,7 +119,8 @@ impl HostProbes {
         if let ProbeSample::Capacity(capacity) = sample {
             self.add_capacity_sample(id, capacity, now);
         }
-        // The metrics of other probes expire when those probes run, because their intervals may be long.
+        // Leave the metrics of other probes alone. A probe with a long interval would otherwise lose its
+        // metrics between two of its runs.
         self.metrics.retain(|_, metric| {
             let is_from_other_probe = metric.source.is_some_and(|source| source != id);
             is_from_other_probe || now.since(metric.measured_at) <= METRIC_MAX_AGE
@@ -339,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn first_failure_failed_verdict_and_recovery_are_each_reported() {
+    fn each_change_of_a_probe_is_reported() {
         let mut probes = probes_with("");
         let gateway = ProbeId::from_name("gateway");
         let gateway_state = |probes: &HostProbes| {

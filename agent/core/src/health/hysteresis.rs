@@ -8,17 +8,19 @@ use super::ProbeVerdict;
 
 /// The current verdict of one probe, and its progress towards a different verdict.
 ///
-/// A sample with the grade `Unknown` interrupts a run of better or worse samples. Enough such samples in a
+/// A sample with the grade `Unknown` interrupts a streak of better or worse samples. Enough such samples in a
 /// row make the verdict `Unknown`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hysteresis {
     verdict: ProbeVerdict,
-    row: Row,
+    #[serde(rename = "row")]
+    streak: Streak,
 }
 
-/// The latest samples in a row that differ from the current verdict in the same direction.
+/// The most recent consecutive samples that differ from the current verdict in the same direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Row {
+#[serde(rename = "Row")]
+enum Streak {
     /// The latest sample agrees with the verdict.
     None,
     /// The samples are worse than the verdict. The least severe of them becomes the next verdict.
@@ -32,7 +34,7 @@ enum Row {
 
 impl Default for Hysteresis {
     fn default() -> Self {
-        Self { verdict: ProbeVerdict::Unknown, row: Row::None }
+        Self { verdict: ProbeVerdict::Unknown, streak: Streak::None }
     }
 }
 
@@ -48,40 +50,43 @@ impl Hysteresis {
     /// The verdict gets worse or becomes unknown after `failure_threshold` samples in a row, and gets better
     /// after `recovery_threshold` samples in a row.
     pub fn observe(&mut self, grade: ProbeVerdict, failure_threshold: u32, recovery_threshold: u32) -> bool {
-        self.row = match (self.verdict, grade) {
+        self.streak = match (self.verdict, grade) {
             (ProbeVerdict::Healthy, ProbeVerdict::Healthy)
             | (ProbeVerdict::Degraded, ProbeVerdict::Degraded)
             | (ProbeVerdict::Failed, ProbeVerdict::Failed)
-            | (ProbeVerdict::Unknown, ProbeVerdict::Unknown) => Row::None,
-            // Without a verdict, one working sample is enough. A failure still needs the full threshold.
+            | (ProbeVerdict::Unknown, ProbeVerdict::Unknown) => Streak::None,
+            // While the verdict is unknown, a single healthy or degraded sample decides it. Failed samples
+            // still have to reach `failure_threshold`.
             (ProbeVerdict::Unknown, ProbeVerdict::Healthy | ProbeVerdict::Degraded) => {
-                Row::Better { count: recovery_threshold, worst: grade }
+                Streak::Better { count: recovery_threshold, worst: grade }
             }
             (ProbeVerdict::Unknown, ProbeVerdict::Failed)
             | (ProbeVerdict::Healthy, ProbeVerdict::Degraded | ProbeVerdict::Failed)
-            | (ProbeVerdict::Degraded, ProbeVerdict::Failed) => self.row.with_worse_sample(grade),
+            | (ProbeVerdict::Degraded, ProbeVerdict::Failed) => self.streak.with_worse_sample(grade),
             (ProbeVerdict::Degraded, ProbeVerdict::Healthy)
             | (ProbeVerdict::Failed, ProbeVerdict::Healthy | ProbeVerdict::Degraded) => {
-                self.row.with_better_sample(grade)
+                self.streak.with_better_sample(grade)
             }
             (
                 ProbeVerdict::Healthy | ProbeVerdict::Degraded | ProbeVerdict::Failed,
                 ProbeVerdict::Unknown,
-            ) => self.row.with_unknown_sample(),
+            ) => self.streak.with_unknown_sample(),
         };
-        let new_verdict = match self.row {
-            Row::Worse { count, mildest } if count >= failure_threshold => mildest,
-            Row::Better { count, worst } if count >= recovery_threshold => worst,
-            Row::Inconclusive { count } if count >= failure_threshold => ProbeVerdict::Unknown,
-            Row::None | Row::Worse { .. } | Row::Better { .. } | Row::Inconclusive { .. } => return false,
+        let new_verdict = match self.streak {
+            Streak::Worse { count, mildest } if count >= failure_threshold => mildest,
+            Streak::Better { count, worst } if count >= recovery_threshold => worst,
+            Streak::Inconclusive { count } if count >= failure_threshold => ProbeVerdict::Unknown,
+            Streak::None | Streak::Worse { .. } | Streak::Better { .. } | Streak::Inconclusive { .. } => {
+                return false;
+            }
         };
         self.verdict = new_verdict;
-        self.row = Row::None;
+        self.streak = Streak::None;
         true
     }
 }
 
-impl Row {
+impl Streak {
     fn with_worse_sample(self, grade: ProbeVerdict) -> Self {
         match self {
             Self::Worse { count, mildest } => {

@@ -1,8 +1,9 @@
 //! Evaluates the health of this host and of the workloads that run on it.
 //!
 //! A *probe* is a periodic test, such as pinging the gateway. Each run of a probe produces a *sample*, which
-//! the probe's definition in `agent/config/src/probe` grades. This module combines consecutive grades into a
-//! stable *verdict*, and detects anomalies and trends in measured values.
+//! is graded as healthy, degraded or failed by the probe's definition in `agent/config/src/probe`. This
+//! module combines consecutive grades into a stable *verdict*, and detects anomalies and trends in measured
+//! values.
 //!
 //! The daemon runs the probes, and the engine decides how to react to the verdicts.
 

@@ -45,7 +45,8 @@ pub enum AlarmCode {
     StorageFailed,
     /// A host cannot be fenced.
     FenceFailed,
-    /// A failed probe requires this host to reboot, but there is a reason not to.
+    /// A failed probe requires this host to reboot, but the agent holds the reboot back, for example because
+    /// the other hosts would lose their quorum.
     SelfFenceWithheld,
     /// The new configuration was rejected, so this host is still using the previous one.
     ConfigurationRefused,

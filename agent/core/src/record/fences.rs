@@ -3,6 +3,8 @@
 //!
 //! A fence starts with [`FenceDecided`]. Each command to a fence device then produces an [`OrderIntended`]
 //! and an [`OrderAnswered`] record. An attempt ends with [`Dead`], [`Isolated`] or [`FenceFailed`].
+//!
+//! Tags such as SAFE-5 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use palisade_ladder::DeviceCommand;
 use serde::{Deserialize, Serialize};

@@ -64,7 +64,7 @@ pub struct AdminChange {
 pub struct UnmanagedEntry {
     /// The workload's name.
     pub workload: String,
-    /// The rest of the planned duration, or zero if that has been exceeded.
+    /// The time until the planned end, or zero if the planned end has passed.
     #[serde(rename = "left_ms")]
     pub remaining_ms: u64,
 }
@@ -74,7 +74,7 @@ pub struct UnmanagedEntry {
 pub struct MaintenanceEntry {
     /// The host's name.
     pub host: String,
-    /// The rest of the planned duration, or zero if that has been exceeded.
+    /// The time until the planned end, or zero if the planned end has passed.
     #[serde(rename = "left_ms")]
     pub remaining_ms: u64,
 }

@@ -2,6 +2,8 @@
 //!
 //! The *view* is the group of members that this host can reach, and that can all reach each other. A host has
 //! a quorum while enough members vote for its view. The *witness* is a tie-breaker on a third machine.
+//!
+//! Tags such as SAFE-3 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use core::fmt::Write as _;
 

@@ -95,18 +95,19 @@ pub struct DataLoss {
     /// A description of where the previous primary will keep its old data.
     #[serde(rename = "kept_in")]
     pub old_replica_location: String,
-    /// How long before this record the period of lost writes began. `None` if the replica's lag is unknown.
+    /// The start of the period whose writes are lost, in milliseconds before this record. `None` if the
+    /// replica's lag is unknown.
     #[serde(rename = "from_ago_ms")]
     pub loss_start_ago_ms: Option<u64>,
-    /// How long before this record the period of lost writes ended. No host has acknowledged a write since
-    /// then.
+    /// The end of the period whose writes are lost, in milliseconds before this record. No host has
+    /// acknowledged a write since then.
     #[serde(rename = "until_ago_ms")]
     pub loss_end_ago_ms: u64,
     /// Whether an operator has accepted the loss. Otherwise the loss is within the `max_loss` setting.
     #[serde(rename = "by_operator")]
     pub is_accepted_by_operator: bool,
     /// Whether the replica was in sync as far as the reachable hosts know. In that case, writes are lost only
-    /// if an unreachable host has continued without it.
+    /// if an unreachable host has continued to accept writes without this replica.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "may_be_none")]
     pub may_be_lossless: bool,

@@ -4,6 +4,8 @@
 //! records in order: the coordinator (the member that assigns workloads) chooses a host ([`Placed`]), that
 //! host announces the start to the others ([`Claimed`]), records its intent ([`StartIntended`]), and then
 //! reports each change of state ([`Workload`]).
+//!
+//! Tags such as SAFE-5 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use core::fmt;
 

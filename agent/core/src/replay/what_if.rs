@@ -135,7 +135,8 @@ struct EnginePair {
 }
 
 impl EnginePair {
-    /// Fires the timers of the what-if engine that are due before `until`, and that the recording lacks.
+    /// Fires the what-if engine's timers that are due before `until` and have no matching tick in the
+    /// recording.
     fn run_extra_ticks(&mut self, until: Time, decisions: &mut Vec<ComparedDecision>) {
         for _ in 0..MAX_EXTRA_TICKS {
             let wakeup = self.what_if.engine.next_wakeup();
@@ -301,8 +302,9 @@ impl SentMessages {
         }
     }
 
-    /// Translates the sequence number of a message in `original` to that of the last message that this engine
-    /// had sent by the same time.
+    /// Translates a sequence number of the original engine into one of this engine. Looks up when the
+    /// original engine sent the message `seq`, and returns the number of the last message that this engine
+    /// had sent by then.
     fn translate(&self, seq: Seq, original: &Self) -> Seq {
         // A message from before the recording has the same number in both engines.
         let Some(original_sent_at) = original.0.get(&seq) else { return seq };

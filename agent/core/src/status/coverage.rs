@@ -234,7 +234,7 @@ fn has_at_most_two_replicas(status: &Status, workload: &str) -> bool {
 /// Returns the cause and the reason why `workload` would not recover.
 ///
 /// Returns `None` if there is nothing to fix, because the configuration rules out a failover or the workload
-/// only waits for another one.
+/// is only waiting for a workload that it depends on.
 fn find_workload_gap(workload: &WorkloadForecast, reports: &[Status]) -> Option<(CoverageGapCause, String)> {
     let problem = workload.problem.as_ref()?;
     match &workload.fate {
@@ -250,7 +250,9 @@ fn find_workload_gap(workload: &WorkloadForecast, reports: &[Status]) -> Option<
     }
 }
 
-/// Handles a workload that no other host could take over. `obstacles` has one entry for each of these hosts.
+/// Returns the cause and the reason for a workload that no other host could take over, or `None` if the
+/// configuration intends this. `obstacles` has one entry for each other host that is configured for the
+/// workload.
 fn find_stranded_workload_gap(
     workload: &str,
     obstacles: &[(String, TakeoverObstacle)],
@@ -284,7 +286,7 @@ fn is_lack_of_capacity(obstacle: &TakeoverObstacle) -> bool {
     )
 }
 
-/// Returns what `host` itself reports that it lacks for `workload`.
+/// Returns the prerequisite of `workload` that is missing on `host`, according to that host's own report.
 fn missing_prerequisite<'a>(reports: &'a [Status], host: &str, workload: &str) -> Option<&'a str> {
     let report = reports.iter().find(|report| report.host == host)?;
     report.workload_named(workload)?.missing_prerequisite.as_deref()

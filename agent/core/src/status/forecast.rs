@@ -91,8 +91,9 @@ impl Forecast {
             && self.unprotected_objections().next().is_none()
     }
 
-    /// Whether an operator deliberately powers the hosts off, and could therefore move their virtual machines
-    /// first. A drain leaves them running, and a failure cannot be postponed.
+    /// Whether the departure stops the hosts' virtual machines at a time that an operator chooses, so that
+    /// the operator could move them first. A drain does not stop virtual machines, and a failure cannot be
+    /// postponed.
     fn stops_guests_by_choice(&self) -> bool {
         matches!(self.departure, DepartureKind::Leave | DepartureKind::Drill)
     }
@@ -136,8 +137,8 @@ impl QuorumForecast {
     }
 }
 
-/// Whether the survivors have enough votes, possibly with that of the witness, the tie-breaker on a third
-/// machine.
+/// Whether the survivors have enough votes, alone or together with the witness. The witness is a tie-breaker
+/// on a third machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VoteSufficiency {
@@ -176,7 +177,8 @@ pub struct FenceForecast {
     /// on.
     #[serde(rename = "watchdog_ms")]
     pub watchdog_bound_ms: Option<u64>,
-    /// Whether the host can be cut off from storage or the network, and that is enough for all workloads.
+    /// Whether the host can be cut off from storage or the network, and this isolation is enough to start all
+    /// of its workloads elsewhere.
     pub isolation_suffices: bool,
 }
 

@@ -152,8 +152,8 @@ pub struct DatabaseServerStatus {
     /// The errors in the server's configuration files.
     #[serde(rename = "file_errors")]
     pub config_file_errors: Vec<String>,
-    /// The settings that a restart would lower, among those that must not be lower on a standby than on its
-    /// primary.
+    /// The settings whose value would decrease at the next restart. Only includes settings that must be at
+    /// least as high on a standby as on its primary.
     #[serde(rename = "lowered")]
     pub lowered_settings: Vec<String>,
     /// The number of reloads and checkpoints that operators have requested and that have finished.
@@ -166,7 +166,8 @@ pub struct DatabaseServerStatus {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "seen_on")]
     pub wal_seen_by_host: BTreeMap<HostId, WalPosition>,
-    /// The server has not read its WAL to the end yet, so `wal_seen_by_host` may still grow.
+    /// Whether the server has yet to read its WAL to the end, in which case `wal_seen_by_host` may still
+    /// grow.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_reading_wal: bool,
     /// Whether this replica cannot connect to its primary, because clients occupy all connection slots there.
@@ -287,8 +288,8 @@ impl ReplicationStatus {
             if replica.host == peer_host {
                 *replica = ReplicaStatus {
                     state: std::mem::take(&mut replica.state),
-                    // The host refuses to take over until it has learned for itself that its replica is in
-                    // sync.
+                    // Both hosts must consider the replica in sync, because its own host refuses to take over
+                    // until it has learned that too.
                     is_in_sync: replica.is_in_sync && reported.is_in_sync,
                     out_of_sync_for_ms: replica.out_of_sync_for_ms,
                     // An agent of version 0.3 does not set `has_host_answered`, but does report an activity.
@@ -302,8 +303,8 @@ impl ReplicationStatus {
 
     /// Whether a generation newer than `previous` has begun.
     ///
-    /// This can become false again, because an agent that leaves the cluster forgets a generation that it has
-    /// not stored yet.
+    /// The result can change back to `false`, because an agent that leaves the cluster forgets a generation
+    /// that it has not stored yet.
     #[must_use]
     pub fn has_generation_after(&self, previous: Option<u64>) -> bool {
         self.data_generation > previous

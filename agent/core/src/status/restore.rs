@@ -2,6 +2,8 @@
 //!
 //! A restore is refused if another host may be running the workload, or if another replica could later take
 //! over with the old data and so undo the restore.
+//!
+//! A tag such as SAFE-13, or the test prefix `safe_13`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use super::{ReplicaRole, ReplicationStatus, WorkloadStatus};
 

@@ -30,13 +30,13 @@ pub struct StateAges {
     keep_alarms_until: Option<Time>,
 }
 
-/// The start of a condition, which is recorded if the condition is new.
+/// The start time to record for a condition that has not been seen before.
 #[derive(Clone, Copy)]
 enum Onset {
     /// The condition is known to have begun at this time.
     At(Time),
-    /// The condition is part of the cluster's state. If this host has only just joined, the start is unknown.
-    /// Otherwise the condition has begun now.
+    /// The condition has no start time of its own. A new condition is assumed to have begun now, unless this
+    /// host has only just joined the cluster. In that case the start is unknown.
     JustObserved,
 }
 
@@ -203,7 +203,7 @@ fn alarm_key(alarm: &AlarmStatus, message: Option<&String>) -> String {
 }
 
 /// Whether the alarm reflects an operator's cluster-wide setting. A host learns the current settings only
-/// when it joins, so it cannot date such an alarm without a quorum.
+/// when it joins, so without a quorum it cannot tell when such an alarm began.
 fn is_about_operator_setting(code: AlarmCode) -> bool {
     matches!(
         code,

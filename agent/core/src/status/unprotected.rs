@@ -52,7 +52,7 @@ impl HostUnprotectedGuests {
     }
 
     /// Returns a warning if the host runs unprotected guests that are not ignored, or cannot check for them.
-    /// If `departure` is given, the warning also says how it would affect these guests.
+    /// If `departure` is given, the warning also says how the departure would affect these guests.
     #[must_use]
     pub fn warning(&self, departure: Option<DepartureKind>) -> Option<String> {
         let host = &self.host;
@@ -62,9 +62,8 @@ impl HostUnprotectedGuests {
         self.describe_guests(false, departure).map(|description| format!("{description}. {REMEDY}"))
     }
 
-    /// Returns a remark about ignored guests, or about a missing report. A missing report is not a
-    /// [warning](Self::warning), because that would block the reboot that upgrades a host with an older
-    /// release.
+    /// Returns a remark about ignored guests, or about a missing report. Hosts with an older release send no
+    /// report. A [warning](Self::warning) about that would block their reboot, and with it their upgrade.
     #[must_use]
     pub fn note(&self, departure: DepartureKind) -> Option<String> {
         match self.guests {

@@ -72,13 +72,13 @@ fn never_ran_note(workloads: &[String], hosts: &[String]) -> String {
             "{name} has never run on {hosts}. To test its failover, run `palisade workload trial {name}`"
         );
     }
-    let mut named: Vec<String> = workloads.iter().take(MAX_NAMED_WORKLOADS).cloned().collect();
+    let mut listed_names: Vec<String> = workloads.iter().take(MAX_NAMED_WORKLOADS).cloned().collect();
     if workloads.len() > MAX_NAMED_WORKLOADS {
-        named.push(format!("{} more", workloads.len() - MAX_NAMED_WORKLOADS));
+        listed_names.push(format!("{} more", workloads.len() - MAX_NAMED_WORKLOADS));
     }
     format!(
         "{} have never run on {hosts}. To test a failover, run `palisade workload trial NAME`",
-        join_with_and(&named)
+        join_with_and(&listed_names)
     )
 }
 
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn note_names_only_hosts_that_report_never_having_run_the_workload() {
+    fn note_lists_only_hosts_that_report_no_earlier_run() {
         let mut status = report("a", &[("db", None), ("web", Some(1)), ("wiki", Some(1))]);
         assert_eq!(status.untested_notes(), [""; 0]);
         status.merge_test_results_from(&report("b", &[("db", None), ("web", Some(1)), ("wiki", None)]));

@@ -26,8 +26,8 @@ pub struct WorkloadStatus {
     pub home_site: Option<String>,
     /// Whether operators want the workload to run.
     pub desired: DesiredState,
-    /// How much longer an operator plans to keep the workload out of Palisade's control, which is zero if
-    /// that is overdue. Absent if the workload is managed.
+    /// The time until the workload is planned to return to Palisade's control, or zero if that time has
+    /// passed. Absent unless an operator has made the workload unmanaged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "unmanaged_ms")]
     pub unmanaged_remaining_ms: Option<u64>,
@@ -68,8 +68,8 @@ pub struct WorkloadStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "doubt")]
     pub start_warning: Option<String>,
-    /// The `start_warning` from before the reporting host started the workload. The start showed that the
-    /// workload itself provides what seemed to be missing.
+    /// The `start_warning` that the reporting host had before it started the workload. The start succeeded
+    /// anyway, so the same warning on another host is no cause for concern.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "doubt_before_start")]
     pub warning_before_start: Option<String>,
@@ -112,7 +112,7 @@ pub struct WorkloadStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<CheckStatus>,
     /// Whether other hosts can connect to the workload. Absent unless it runs on the reporting host and its
-    /// `check` names a port on its virtual IP.
+    /// `check` uses a port on its virtual IP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_check: Option<PeerCheckStatus>,
     /// For each host that has reported it, when the workload last ran successfully there, in milliseconds

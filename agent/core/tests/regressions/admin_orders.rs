@@ -1,5 +1,5 @@
-//! Tests the lasting orders of operators: draining a host, disarming fencing, and how these orders spread
-//! between hosts and survive a reboot.
+//! Tests the operators' orders that stay in effect until they are revoked or expire: draining a host,
+//! disarming fencing, and how these orders spread between hosts and survive a reboot.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. A *drained* host stays a member,
 //! but hands its workloads to other hosts. While fencing is *disarmed*, no host is fenced automatically.
@@ -21,8 +21,8 @@ use crate::common::{
 
 pub(crate) const HOUR: Duration = Duration::secs(3600);
 
-/// Returns host a as the coordinator of b and c, with workload 0 running. `change` edits its saved state
-/// first.
+/// Returns host a with workload 0 running, in a cluster with b and c. Host a is the coordinator, the member
+/// that fences hosts and places workloads. `change` edits its saved state before the engine starts.
 pub(crate) fn running_coordinator(change: impl Fn(&mut PersistedState)) -> Bench {
     let mut saved = admitted_state();
     let me =
@@ -148,7 +148,7 @@ fn a_workload_stays_on_a_drained_host_while_all_alternatives_are_drained() {
 }
 
 #[test]
-fn a_disarmed_cluster_fences_no_host_until_the_time_is_over() {
+fn no_host_is_fenced_until_the_disarm_period_ends() {
     let mut bench = running_coordinator(|_| ());
     bench.disarm(Duration::secs(10)).unwrap();
     assert!(bench.has_alarm("fencing is disarmed by an operator"));
@@ -164,7 +164,7 @@ fn a_disarmed_cluster_fences_no_host_until_the_time_is_over() {
     assert!(!bench.has_alarm("disarmed"));
 }
 
-/// The interrupted fence starts again when fencing is armed.
+/// Disarming cancels a fence that is in progress. The fence starts again when fencing is re-armed.
 #[test]
 fn disarming_interrupts_a_running_fence() {
     let mut bench = running_coordinator(|_| ());
@@ -223,7 +223,8 @@ fn orders_with_a_higher_version_are_adopted_and_passed_on() {
     );
 }
 
-/// After a reboot, the journal has the orders, but only a peer knows how long fencing stays disarmed.
+/// After a reboot, a host restores the orders from its journal (the audit log), but only a peer knows how
+/// long fencing stays disarmed.
 #[test]
 fn a_rebooted_host_learns_the_remaining_disarm_time_from_a_peer() {
     let restore_from_journal = |saved: &mut PersistedState| {
@@ -281,7 +282,8 @@ fn an_order_is_refused_if_it_lasts_too_long_or_cannot_reach_all_members() {
     assert_eq!(bench.disarm(HOUR), Err(RequestRefusedError::NotQuorate));
 }
 
-/// The operator gets the warning before giving the order. A harmless order has no warning.
+/// An operator can ask beforehand which protection against failures an order would remove. A harmless order
+/// produces no warning.
 #[test]
 fn an_order_warns_about_the_protection_that_it_removes() {
     let reason = "a new board".to_owned();
@@ -293,7 +295,7 @@ fn an_order_warns_about_the_protection_that_it_removes() {
         reason: reason.clone(),
         ordered_by: ordered_by.clone(),
     };
-    let maintain = |id| OrderRequest::SetMaintenance {
+    let maintenance = |id| OrderRequest::SetMaintenance {
         host: host(id),
         duration: Some(HOUR),
         reason: reason.clone(),
@@ -311,7 +313,7 @@ fn an_order_warns_about_the_protection_that_it_removes() {
     assert_eq!(losses(&bench, &drain(0)), "");
 
     // Three hosts without a witness can tolerate the loss of only one.
-    let warning = losses(&bench, &maintain(1));
+    let warning = losses(&bench, &maintenance(1));
     assert!(
         warning.starts_with(
             "until b is back, no other host may fail. If one of a, c does, no host has a quorum"
@@ -338,7 +340,7 @@ fn an_order_warns_about_the_protection_that_it_removes() {
         "draining a host that is already drained removes no protection"
     );
     assert!(
-        !losses(&bench, &maintain(0)).contains("w0"),
+        !losses(&bench, &maintenance(0)).contains("w0"),
         "b takes back a workload that no other host can run"
     );
     let order = ReceivedRemoteOrder {
@@ -354,10 +356,11 @@ fn an_order_warns_about_the_protection_that_it_removes() {
     let mut bench = running_coordinator(|_| ());
     bench.set_maintenance(HOST_B, Some(HOUR)).unwrap();
     let stops_warning = "workload w0 stops, and stays stopped until a is back, because no other host can run it: b is in maintenance. ";
-    assert!(losses(&bench, &maintain(0)).contains(stops_warning));
+    assert!(losses(&bench, &maintenance(0)).contains(stops_warning));
 }
 
-/// The last record has the orders, and the time that remained when it was written.
+/// The last `AdminChange` record in the journal (the audit log) contains all orders, each with the time that
+/// remained when the record was written.
 #[test]
 fn the_orders_are_restored_from_the_journal_after_a_reboot() {
     let mut bench = running_coordinator(|_| ());

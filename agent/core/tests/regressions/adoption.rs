@@ -1,8 +1,10 @@
 //! Tests workloads that an operator starts by hand while they are unmanaged.
 //!
 //! An *unmanaged* workload is neither restarted nor moved by the agents. If an operator starts it after a
-//! reboot, the agent on that host *adopts* it instead of killing it. The workload must run exactly once when
-//! it is managed again.
+//! reboot, the agent on that host *adopts* the running workload: the agent takes it over instead of killing
+//! it. The workload must run exactly once when it is managed again.
+//!
+//! A test prefix such as `safe_1` refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{OrderRequest, ReplicaReport, WorkloadRunState};
 use palisade_core::record::AlarmCode;
@@ -27,7 +29,7 @@ fn set_unmanaged(world: &mut World, duration: Option<Duration>) {
 }
 
 fn unmanage(world: &mut World) {
-    // Host b has to learn first that the workload runs.
+    // Give host b, which receives the order, time to learn that the workload is running.
     world.run(500);
     set_unmanaged(world, Some(Duration::secs(3_600)));
     world.run(500);
@@ -41,8 +43,8 @@ fn is_member(world: &World, host: u8) -> bool {
     world.query(host, |engine, _| engine.admitted())
 }
 
-/// Returns a cluster in which host a has rebooted while its workload was unmanaged. Host a knows of that
-/// order, but is not a member yet.
+/// Returns a cluster in which host a has rebooted while its workload was unmanaged. Host a has learned that
+/// the workload is unmanaged, but is not a member yet.
 fn joining_after_reboot() -> World {
     let mut world = World::settled(3, 1);
     unmanage(&mut world);
@@ -116,7 +118,7 @@ pub(crate) fn safe_1_a_workload_that_is_managed_again_before_the_next_poll_runs_
 }
 
 #[test]
-fn a_workload_that_no_operator_has_started_starts_when_it_is_managed_again() {
+fn a_stopped_workload_starts_when_it_is_managed_again() {
     let mut world = member_after_reboot();
     manage(&mut world);
     world.run_until(2_000, "the workload runs", World::each_runs_once);
@@ -131,8 +133,9 @@ fn safe_1_if_two_hosts_adopt_a_workload_at_once_one_of_them_kills_it() {
     assert_stays_on(&mut world, HOST_B);
 }
 
+/// The workload keeps running while the agent restarts, and when the host is admitted to the cluster.
 #[test]
-fn a_joining_host_keeps_the_workload_through_an_agent_restart_and_its_admission() {
+fn a_joining_host_keeps_an_adopted_workload() {
     let mut world = joining_after_reboot();
     start_and_poll(&mut world, HOST_A);
     world.restart_agent(HOST_A);
@@ -178,7 +181,8 @@ pub(crate) fn safe_1_a_joining_host_kills_a_workload_that_the_members_may_start(
 pub(crate) fn safe_1_a_start_waits_for_a_joining_host_that_may_run_the_workload() {
     for is_polled in [true, false] {
         let mut world = started_on_joining_host(is_polled);
-        // To the members, this crash is the same as a host that is cut off and has yet to kill the workload.
+        // The members cannot tell this crash from a network failure, after which a would still be running the
+        // workload.
         world.panic(HOST_A);
         manage(&mut world);
         world.run(5_000);

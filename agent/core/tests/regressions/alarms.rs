@@ -253,7 +253,8 @@ fn alarms_about_a_lost_host_end_when_it_is_back() {
     bench.run_with_peers(100, &[b, c]);
     assert_eq!(bench.status().alarms, [""; 0]);
 
-    // Devices are tested only every few minutes, so an alarm from a test has to end when its member leaves.
+    // Devices are tested only every few minutes, so an alarm from such a test must be cleared as soon as the
+    // device's host leaves the cluster.
     bench.engine.handle_fence_path_test(bmc_c, verified_path(DeviceReading::Off), Time(bench.now));
     assert!(bench.has_alarm("fence device bmc-c reports c as off, but c is running"));
 
@@ -307,7 +308,8 @@ fn a_host_that_hears_all_others_reports_why_it_cannot_join() {
     }
 }
 
-/// Host b is running, but has not agreed on the host that forms the cluster. Only c is silent.
+/// The cluster is being formed (a cold start). Host b sends heartbeats, but has not yet agreed to take part.
+/// The alarm must mention only c, which is silent.
 #[test]
 fn a_cold_start_does_not_ask_the_operator_to_start_a_host_that_is_heard() {
     let mut bench = Bench::new(3, "", &[]);
@@ -333,7 +335,7 @@ fn a_host_without_a_quorum_names_the_silent_hosts_that_may_run_a_workload() {
     assert!(status.workloads[0].awaits_fencing_of.is_empty());
 }
 
-/// A process that hung in the kernel may still end later.
+/// A process that is stuck in the kernel may still exit later.
 #[test]
 fn the_alarm_about_an_unkillable_workload_ends_when_the_workload_stops() {
     let [b, c] = peers();
@@ -364,7 +366,8 @@ fn the_alarm_about_the_witness_ends_when_the_witness_is_removed_from_the_configu
     assert_eq!(bench.status().alarms, [""; 0]);
 }
 
-/// A cold start asks the witness only if half of the hosts are missing, so there may be no request to answer.
+/// While a cluster is being formed, the witness (the tie-breaker on a third machine) is asked only if half of
+/// the hosts are missing. The lack of an answer therefore does not mean that the witness is down.
 #[test]
 fn a_witness_that_was_never_asked_is_not_reported_as_silent() {
     let b = incarnation(HOST_B, 1);
@@ -410,8 +413,8 @@ fn a_host_announces_that_it_has_alarms() {
     assert_eq!(attention, [true, true, false]);
 }
 
-/// The ages survive a restart of the agent. A host that has joined since then knows only the age of the
-/// outage.
+/// The ages survive a restart of the agent. A host that joins later knows only the age of the outage, which
+/// it derives from the last heartbeat of the lost host.
 #[test]
 fn the_status_shows_the_age_of_alarms_drains_and_outages() {
     let [b, c] = peers();

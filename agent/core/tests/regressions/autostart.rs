@@ -2,6 +2,8 @@
 //!
 //! After a reboot, such a workload could run on two hosts at once. So the affected host refuses this
 //! workload, but still runs all others.
+//!
+//! A test prefix such as `safe_9` refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::record::AlarmCode;
@@ -58,8 +60,8 @@ fn safe_9_a_host_with_an_autostart_joins_but_is_not_safe_to_reboot() {
     );
 }
 
-/// A new agent process normally adopts a running workload. But the boot may have started this one while it
-/// also runs on another host.
+/// A restarted agent normally takes over (adopts) a workload that it finds running. A workload with an
+/// autostart is killed instead, because it may have been started at boot while it also runs on another host.
 #[test]
 fn safe_9_a_workload_that_may_have_started_by_itself_is_never_adopted() {
     let mut bench = Bench::new(3, "", &peers());

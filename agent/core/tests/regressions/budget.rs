@@ -6,6 +6,8 @@
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. An *incarnation* is one
 //! membership of a host, which lasts until the host reboots or leaves.
+//!
+//! A tag such as SAFE-8, or the test prefix `safe_8`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use std::sync::Arc;
 
@@ -19,8 +21,8 @@ use palisade_proto::{HostId, Incarnation, Time};
 
 use crate::common::{Bench, HOST_B, HOST_C, HOST_D, HOST_E, incarnation, peers, successful_fence_responses};
 
-/// Heartbeats say which hosts were fenced (SAFE-8). Otherwise a host that returns from a fence and becomes
-/// the coordinator would start with an unused budget.
+/// Heartbeats list the hosts that were fenced (SAFE-8). Otherwise a host that returns from a fence and
+/// becomes the coordinator would start with an unused budget.
 #[test]
 fn a_joining_host_counts_the_fences_that_its_peers_report() {
     let b = incarnation(HOST_B, 1);
@@ -74,7 +76,7 @@ fn a_fence_counts_although_it_is_reported_after_its_target_has_returned() {
     assert!(announces_fence(&bench));
 }
 
-/// A joining host must not be charged for fences whose budget window is over.
+/// Fences that are older than the budget window must not count against the budget of a host that joins.
 #[test]
 fn a_fence_is_no_longer_announced_after_the_budget_window() {
     let [b, c] = peers();
@@ -128,7 +130,7 @@ fn the_age_of_a_fence_is_passed_from_host_to_host() {
     receive_fence_ages(&mut bench, &[590], 6);
     assert!(announced_ages(&mut bench, 6).iter().all(|age| (590..=593).contains(age)));
 
-    // A lower age is ignored, because its sender has only learned of the fence later.
+    // A lower age is ignored, because it only means that the sender learned of the fence later.
     receive_fence_ages(&mut bench, &[3], 6);
     assert!(announced_ages(&mut bench, 6).iter().all(|age| (590..=597).contains(age)));
     assert_eq!(
@@ -165,7 +167,7 @@ fn an_operator_can_fence_a_host_although_the_budget_is_spent() {
         [incarnation(HOST_B, 1), incarnation(HOST_C, 1), incarnation(HOST_D, 1), incarnation(HOST_E, 1)];
     let mut bench = Bench::new(5, "[fencing]\nbudget = 1\n", &members);
 
-    // The workload would not wait if it ran on this host.
+    // Keep the workload from starting on host a, so that it has to wait for the fence.
     bench.report(WorkloadReport::PartNotInstalled(Some("the program is missing".to_owned())));
     bench.run_with_peers(2_500, &members);
     bench.run_with_peers(1_500, &members[..2]);
@@ -195,7 +197,8 @@ fn an_operator_can_fence_a_host_although_the_budget_is_spent() {
     assert!(matches!(repeated, Err(RequestRefusedError::FenceUnderWay)), "{repeated:?}");
 }
 
-/// An acknowledged power-off counts in the budget, whatever proves the death in the end.
+/// A power-off that the BMC has acknowledged counts against the budget, even if the host is proven dead by
+/// other evidence. Here, that evidence is a heartbeat from after its reboot.
 #[test]
 fn an_acknowledged_power_off_counts_although_another_proof_came_first() {
     let b = incarnation(HOST_B, 1);
@@ -218,8 +221,9 @@ fn an_acknowledged_power_off_counts_although_another_proof_came_first() {
     assert_eq!(counted, [c]);
 }
 
-/// The agent crashes right after it has sent the power-off. To the next agent process, the host might as well
-/// have been switched off by a person.
+/// The agent crashes right after it has sent the power-off. The fence must be in the saved state by then.
+/// Otherwise the next agent process would assume that a person had switched the host off, and would not count
+/// it.
 #[test]
 pub(crate) fn safe_8_a_fence_counts_although_its_agent_has_crashed() {
     let [b, c] = peers();
@@ -285,7 +289,7 @@ fn fences_are_forgotten_when_their_window_is_over() {
 /// The budget belongs to the host, so a coordinator that leaves and joins again within one boot must remember
 /// its fences (SAFE-8). The simulation found this with seeds 52674, 73709 and 126928.
 #[test]
-fn a_leave_does_not_forget_the_fences_of_this_boot() {
+fn a_host_that_leaves_and_rejoins_remembers_its_fences() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.run_with_peers(2_500, &[b, c]);
@@ -390,7 +394,7 @@ fn a_quarantine_does_not_end_by_itself() {
 }
 
 #[test]
-fn a_quarantine_survives_a_leave_of_the_host_that_imposed_it() {
+fn a_quarantine_persists_when_the_coordinator_leaves_and_rejoins() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "[fencing]\nquarantine_after = 2\n", &[b, c]);
     fence_c_repeatedly(&mut bench, b, 2);

@@ -5,6 +5,11 @@
 //! off needs the *consent* of the witness, the tie-breaker on a third machine.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts.
+//!
+//! A prefix such as `ce27` gives the number of a counterexample in `witness/proto/PROTOCOL.md`. A *reading*
+//! is a BMC's answer to a query of the power state.
+//!
+//! Tags such as SAFE-9 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{DeviceOrder, WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::persisted::StateFileContent;
@@ -60,10 +65,11 @@ fn consent_requests(bench: &Bench) -> Vec<WitnessRequest> {
         .collect()
 }
 
-/// One of two hosts was removed from the configuration. If there is a witness, the remaining host needs its
-/// consent, because the witness would know if the removed host had come back with its old configuration.
+/// One of two hosts was removed from the configuration. If there is a witness, the remaining host needs the
+/// witness's consent, because the removed host may be running a cluster of its own with the old
+/// configuration, and only the witness would know that.
 #[test]
-fn a_single_host_forms_a_cluster_and_needs_consent_only_if_there_is_a_witness() {
+fn a_single_host_needs_consent_only_if_a_witness_is_configured() {
     let single_host = |extra_config| {
         Bench::start(cluster_with_workloads(1, extra_config, &[]), StateFileContent::Absent, START_MS)
     };
@@ -82,7 +88,7 @@ fn a_single_host_forms_a_cluster_and_needs_consent_only_if_there_is_a_witness() 
     assert!(bench.witness_requests.iter().any(|request| request.kind == WitnessRequestKind::Beacon));
 }
 
-/// The consent must last until the locked host has confirmed its lock.
+/// The witness's consent must remain valid while the decider waits for b to confirm its lock.
 #[test]
 fn two_of_five_hosts_form_the_cluster_when_the_others_are_confirmed_off() {
     let b = incarnation(HOST_B, 1);
@@ -95,7 +101,8 @@ fn two_of_five_hosts_form_the_cluster_when_the_others_are_confirmed_off() {
     assert!(bench.engine.admitted());
 }
 
-/// A confirmation applies only to the current silence. A host that is heard afterwards is evidently running.
+/// An operator confirms that c is off. If a heartbeat from c arrives afterwards, c is evidently running, and
+/// the confirmation no longer counts.
 #[test]
 fn a_heartbeat_cancels_an_operators_confirmation() {
     let [b, c] = peers();
@@ -112,10 +119,11 @@ fn a_heartbeat_cancels_an_operators_confirmation() {
     }
 }
 
-/// A confirmation on another host than the decider would have no effect, so it is refused. The alarm that
-/// asks for one ends when the missing host is heard.
+/// Only the decider can act on an operator's confirmation that a host is off, so the other hosts refuse it.
+/// The decider raises an alarm that asks for the confirmation, and clears the alarm when the missing host
+/// sends a heartbeat.
 #[test]
-fn only_the_decider_accepts_a_confirmation_and_its_alarm_ends_when_the_host_is_heard() {
+fn only_the_decider_accepts_a_confirmation() {
     let a = incarnation(HOST_A, 1);
     let b = incarnation(HOST_B, 1);
     let c = incarnation(HOST_C, 1);
@@ -233,7 +241,8 @@ fn ce27_a_confirmation_without_a_quorum_waits_for_the_witness() {
     }
 }
 
-/// Consent only permits a fence during the cold start, so a member has no use for it.
+/// A host needs the witness's consent only to power off a silent host during the cold start. Once the cluster
+/// has formed, the host must stop asking.
 #[test]
 fn requests_for_consent_end_with_the_cold_start() {
     let mut bench = Bench::new(2, &short_wait_config(), &[]);
@@ -247,14 +256,14 @@ fn requests_for_consent_end_with_the_cold_start() {
     assert_eq!(consent_requests(&bench), []);
 }
 
-/// The witness consents for the hosts that were present at the request. If one of them drops out, the decider
-/// has to ask again.
+/// The witness's consent applies to the set of hosts that took part when it was requested. If one of these
+/// hosts drops out, the decider has to ask again.
 #[test]
 fn consent_lapses_when_a_participant_drops_out() {
     let [b, c] = peers();
 
     // Without c, 2 of 4 hosts are still enough to ask again. Without b, 1 of 3 is too few.
-    for (hosts, present, leaver) in [(4, vec![b, c], c), (3, vec![b], b)] {
+    for (hosts, present, departing_host) in [(4, vec![b, c], c), (3, vec![b], b)] {
         for (leaves, expected_offs) in [(false, 1), (true, 0)] {
             let mut bench = Bench::new(hosts, &short_wait_config(), &[]);
             bench.disk_hangs = true;
@@ -264,7 +273,7 @@ fn consent_lapses_when_a_participant_drops_out() {
             assert_eq!(bench.pending_records.len(), 1, "a power-off order waits until its intent is on disk");
             bench.advance(250);
             if leaves {
-                let mut heartbeat = joining_heartbeat(&bench, leaver, None);
+                let mut heartbeat = joining_heartbeat(&bench, departing_host, None);
                 heartbeat.seq += 1;
                 bench.receive(heartbeat);
             }
@@ -336,8 +345,8 @@ fn assert_only_the_later_reading_counts(bench: &mut Bench, before: &DeviceOrder,
     assert!(bench.engine.admitted() && bench.hosts_ordered_off() == [HOST_C]);
 }
 
-/// After a reload, the number of a device may refer to another device. So earlier requests neither count nor
-/// are waited for.
+/// After a configuration reload, a device index may refer to a different device. The engine therefore ignores
+/// the answers to earlier queries, and sends new queries without waiting for them.
 #[test]
 fn a_reload_discards_pending_readings() {
     let b = incarnation(HOST_B, 1);
@@ -394,10 +403,11 @@ fn reload(bench: &mut Bench, workloads: &[u8]) {
     bench.process_actions();
 }
 
-/// A host that is not admitted must kill its running workloads before its first heartbeat (SAFE-9). So it
-/// waits for the state of an added workload, but not for that of a removed one, which is never reported.
+/// A joining host must kill its running workloads before it sends its first heartbeat (SAFE-9), so it first
+/// needs to know the state of each workload. After a reload, the host must also wait for the state of added
+/// workloads. A removed workload is never reported, so the host must stop waiting for it.
 #[test]
-fn after_a_reload_a_joining_host_waits_for_the_state_of_added_workloads_only() {
+fn a_reload_updates_the_workloads_that_a_joining_host_waits_for() {
     let mut bench = joining_host(&[0]);
     reload(&mut bench, &[1]);
     bench.advance(1_000);
@@ -437,8 +447,8 @@ fn a_pending_reading_causes_no_busy_loop() {
     assert!(bench.ticks - before <= 150, "{} ticks in 5 s", bench.ticks - before);
 }
 
-/// A cloned machine and its original both send heartbeats. The alarm must not be raised and cleared for each
-/// one.
+/// A cloned machine and its original both send heartbeats. The alarm must not be raised and cleared again
+/// with every heartbeat.
 #[test]
 fn a_cloned_host_raises_one_alarm_until_it_is_gone() {
     let [b, c] = peers();

@@ -6,6 +6,10 @@
 //! The engine under test runs on host a, and the test plays the other hosts. An *incarnation* is one
 //! membership of a host, which lasts until the host reboots or leaves. In a *cold start*, hosts form a new
 //! cluster. Each of them takes a *lock*, which is a promise to follow one deciding host.
+//!
+//! The *electorate* is the set of voting members. A vote is valid for a limited time, and is also called a
+//! *lease*. Each heartbeat *echoes* the sequence number of the last heartbeat received from each peer, which
+//! shows how recent it is. A *claim* is a host's announcement that it is about to start a workload.
 
 #![allow(
     clippy::unwrap_used,
@@ -310,8 +314,10 @@ fn only_the_coordinators_placements_count() {
     );
 }
 
+/// A restarted agent does not vote during its *silent period*, so the other host needs the vote of the
+/// witness, the tie-breaker on a third machine.
 #[test]
-fn ce14_a_silent_member_makes_the_other_ask_the_witness() {
+fn ce14_the_witness_is_asked_while_the_only_peer_cannot_vote() {
     let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, WITNESS, &[b]);
     bench.run_with_peers(2_000, &[b]);
@@ -337,7 +343,7 @@ fn ce14_a_silent_member_makes_the_other_ask_the_witness() {
 }
 
 #[test]
-fn ce15_a_leave_ends_only_that_incarnation_and_its_votes() {
+fn ce15_leaving_ends_only_the_current_incarnation_and_its_votes() {
     let old = incarnation(HOST_B, 1);
     let new = incarnation(HOST_B, 2);
     let c = incarnation(HOST_C, 1);
@@ -370,8 +376,10 @@ fn ce15_a_leave_ends_only_that_incarnation_and_its_votes() {
     assert_eq!(bench.engine.granted_leases().count(), 0);
 }
 
+/// A host that announces a restart of its agent loses its lease. The fence is delayed until the agent
+/// returns, or until `restart_hold` has elapsed.
 #[test]
-fn ce16_an_announced_restart_drops_the_lease_and_delays_the_fence_until_return_or_timeout() {
+fn ce16_an_announced_restart_delays_the_fence() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.run_with_peers(2_500, &[b, c]);
@@ -402,7 +410,7 @@ fn ce16_an_announced_restart_drops_the_lease_and_delays_the_fence_until_return_o
 }
 
 #[test]
-fn another_machine_with_the_id_of_a_host_raises_an_alarm_and_proves_nothing() {
+fn a_cloned_host_raises_an_alarm_and_does_not_replace_the_original() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.run_with_peers(2_000, &[b, c]);

@@ -4,7 +4,7 @@
 //! keeps its workloads for longer. The tests also cover the orders with which operators announce such work.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. The *watchdog bound* is the time
-//! within which a host promises to be reset by its watchdog. A prefix such as `ceNN` gives the number of a
+//! within which a host promises to be reset by its watchdog. A prefix such as `ce62` gives the number of a
 //! counterexample in `witness/proto/PROTOCOL.md`.
 
 use palisade_core::action::{
@@ -56,8 +56,9 @@ fn try_order(bench: &mut Bench, request: impl FnOnce(String, String) -> OrderReq
     outcome.is_ok()
 }
 
+/// Apart from the changes of reachability and quorum, the incident produces a single audit log record.
 #[test]
-fn ce62_a_host_that_returns_within_the_delay_causes_one_record_and_no_failover() {
+fn ce62_a_host_that_returns_within_the_delay_is_not_fenced() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, FENCE_DELAY, &peers());
     let runs_on_b = |heartbeat: &mut Heartbeat| {
@@ -132,12 +133,14 @@ pub(crate) fn ce64_a_check_has_time_to_recover_from_a_disturbance() {
     assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Restart { first_part: 0 })]);
 }
 
+/// A reload adds `fence_delay`, which lets the host keep feeding its watchdog after it has lost its quorum. A
+/// member that still relied on the old, shorter bound would restart the workload too early.
 #[test]
-pub(crate) fn ce65_the_watchdog_is_fed_for_longer_only_if_all_members_know_the_longer_bound() {
+pub(crate) fn ce65_a_longer_watchdog_bound_applies_only_once_all_members_know_it() {
     for (all_members_know, expected_fed_ms) in [(true, 58_000..61_100), (false, 0..1_100)] {
         let mut bench = with_running_workload(WATCHDOG);
-        let delayed = test_cluster(3, &format!("{FENCE_DELAY}{WATCHDOG}"));
-        bench.engine.handle_reload(delayed, Time(bench.now)).unwrap();
+        let cluster_with_delay = test_cluster(3, &format!("{FENCE_DELAY}{WATCHDOG}"));
+        bench.engine.handle_reload(cluster_with_delay, Time(bench.now)).unwrap();
         run_for(&mut bench, 3_000, &peers()[..if all_members_know { 2 } else { 1 }]);
         assert_eq!(bench.last_heartbeat().watchdog_bound, Duration::ms(32_300 + 60_600));
         let lost_at = bench.now;
@@ -159,32 +162,34 @@ pub(crate) fn ce65_the_watchdog_is_fed_for_longer_only_if_all_members_know_the_l
 pub(crate) fn ce65_a_watchdog_bound_from_before_the_agent_started_proves_nothing() {
     let [b, c] = peers();
     for is_delayed in [false, true] {
-        let before = with_running_workload(WATCHDOG);
-        let mut old = before.heartbeat_from(c, 1, &[b]);
+        let previous = with_running_workload(WATCHDOG);
+        let mut heartbeat_of_c = previous.heartbeat_from(c, 1, &[b]);
         let mut bench = Bench::start(
-            before.cluster.clone(),
-            StateFileContent::Found(Box::new(before.saved)),
-            before.now + 100,
+            previous.cluster.clone(),
+            StateFileContent::Found(Box::new(previous.saved)),
+            previous.now + 100,
         );
         bench.advance(1_500);
-        old.watchdog_bound = Duration::secs(20);
+        heartbeat_of_c.watchdog_bound = Duration::secs(20);
         if !is_delayed {
-            old.echoes = bench.heartbeat_from(c, 1, &[]).echoes;
+            heartbeat_of_c.echoes = bench.heartbeat_from(c, 1, &[]).echoes;
         }
-        bench.receive(old);
+        bench.receive(heartbeat_of_c);
         bench.run_with_view(200, &[b], &[b, c]);
         bench.run_with_peers(25_000, &[b]);
         assert_eq!(bench.is_dead(c), !is_delayed);
     }
 }
 
+/// When fencing is disarmed, the host first withdraws its watchdog bound. The watchdog is stopped only after
+/// every member has received that heartbeat.
 #[test]
-fn ce66_a_watchdog_is_stopped_only_after_all_members_know_that_its_bound_is_withdrawn() {
+fn ce66_disarming_stops_the_watchdog_only_once_all_members_know() {
     let mut bench = with_running_workload(WATCHDOG);
     let is_stopped = |bench: &Bench| {
         last_action_time(bench, |action| matches!(action, EngineAction::DisarmWatchdog)).is_some()
     };
-    let awaited = |bench: &Bench| bench.engine.status(Time(bench.now)).disarm_unacknowledged_by;
+    let unacknowledged_by = |bench: &Bench| bench.engine.status(Time(bench.now)).disarm_unacknowledged_by;
     assert!(try_order(&mut bench, |reason, ordered_by| OrderRequest::SetDisarm {
         disarm_for: Duration::secs(100),
         reason,
@@ -194,13 +199,13 @@ fn ce66_a_watchdog_is_stopped_only_after_all_members_know_that_its_bound_is_with
     assert!(
         bench.last_heartbeat().watchdog_bound.0 == 0
             && !is_stopped(&bench)
-            && awaited(&bench) == ["a", "b", "c"]
+            && unacknowledged_by(&bench) == ["a", "b", "c"]
     );
     run_for(&mut bench, 500, &peers());
     assert!(
         is_stopped(&bench)
             && bench.last_heartbeat().admin_orders.is_disarm_acknowledged
-            && awaited(&bench) == ["b", "c"]
+            && unacknowledged_by(&bench) == ["b", "c"]
     );
     run_for(&mut bench, 90_000, &[]);
     bench.actions.clear();
@@ -235,7 +240,7 @@ pub(crate) fn ce67_a_host_leaves_instead_of_being_reset_once_its_disks_are_flush
 
 #[test]
 pub(crate) fn ce68_a_confirmation_that_the_witness_has_refuted_never_counts() {
-    for (refused_for_ms, counts) in [(15_000, true), (25_000, false)] {
+    for (refused_for_ms, is_accepted) in [(15_000, true), (25_000, false)] {
         let b = incarnation(HOST_B, 1);
         let mut bench = Bench::new(3, &format!("{FENCE_DELAY}{WITNESS}"), &peers());
         run_for(&mut bench, 3_000, &peers());
@@ -263,7 +268,7 @@ pub(crate) fn ce68_a_confirmation_that_the_witness_has_refuted_never_counts() {
                 bench.answer_order(order, DeviceResponse::Reading(DeviceReading::On));
             }
         }
-        assert_eq!(bench.is_dead(b), counts);
+        assert_eq!(bench.is_dead(b), is_accepted);
     }
 }
 

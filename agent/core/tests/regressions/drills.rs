@@ -4,6 +4,8 @@
 //! Automatic fences are limited by a budget, and a host that is fenced too often is quarantined. The fence in
 //! a drill is exempt from both limits. The engine under test runs on host a, and the test plays the other
 //! hosts. An *incarnation* is one membership of a host, which lasts until the host reboots or leaves.
+//!
+//! A test prefix such as `safe_8` refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{OrderRequest, RequestRefusedError, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::StateFileContent;
@@ -51,7 +53,7 @@ fn is_fenced_after_loss(bench: &mut Bench, number: u8) -> bool {
     bench.hosts_ordered_off().len() > before
 }
 
-/// The budget of three hosts is one fence, and a second fence would lead to a quarantine.
+/// With three hosts, the budget allows one fence. A second fence that counted would also put c in quarantine.
 #[test]
 pub(crate) fn safe_8_a_drill_counts_neither_in_the_budget_nor_towards_a_quarantine() {
     let [b, c] = peers();
@@ -73,7 +75,7 @@ pub(crate) fn safe_8_a_drill_counts_neither_in_the_budget_nor_towards_a_quaranti
 }
 
 #[test]
-fn safe_8_an_exemption_ends_by_itself_and_outlives_a_restart_until_then() {
+fn safe_8_an_exemption_survives_a_restart_and_then_expires() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.run_with_peers(2_500, &[b, c]);
@@ -94,8 +96,9 @@ fn safe_8_an_exemption_ends_by_itself_and_outlives_a_restart_until_then() {
     assert_eq!(bench.saved.fence_times.len(), 1);
 }
 
+/// Also checks that the forecast, which a drill requests beforehand, has no side effects.
 #[test]
-fn only_a_running_workload_can_be_killed_and_a_forecast_changes_nothing() {
+fn a_drill_can_kill_only_a_running_workload() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     let kill = || OrderRequest::Kill {

@@ -1,7 +1,7 @@
 //! Tests to which host an operator's order is forwarded.
 //!
 //! Some orders need a quorum, or have to be carried out by the coordinator (the member that fences). The
-//! engine under test runs on host c. `None` means that c handles the order itself.
+//! engine under test runs on host c. An expected host of `None` means that c handles the order itself.
 
 use palisade_core::action::OrderRequest;
 use palisade_core::persisted::{PersistedState, StateFileContent};
@@ -25,7 +25,7 @@ fn an_order_goes_to_the_host_that_can_carry_it_out() {
         let (reason, ordered_by) = reason_and_operator();
         OrderRequest::Fence { host: id(host), reason, ordered_by }
     };
-    let maintain = |duration| {
+    let maintenance = |duration| {
         let (reason, ordered_by) = reason_and_operator();
         OrderRequest::SetMaintenance { host: id(2), duration, reason, ordered_by }
     };
@@ -52,7 +52,7 @@ fn an_order_goes_to_the_host_that_can_carry_it_out() {
         // These orders stay on c, where the operator can follow their progress.
         (fence(2), None),
         (fence(0), None),
-        (maintain(Some(Duration::secs(60))), None),
+        (maintenance(Some(Duration::secs(60))), None),
     ] {
         assert_eq!(executing_host(&bench, request.clone()), host, "with a quorum: {request:?}");
     }
@@ -70,8 +70,8 @@ fn an_order_goes_to_the_host_that_can_carry_it_out() {
         (stop(), Some(0)),
         (unfence(2), Some(0)),
         (fence(0), Some(1)),
-        (maintain(Some(Duration::secs(60))), Some(0)),
-        (maintain(None), None),
+        (maintenance(Some(Duration::secs(60))), Some(0)),
+        (maintenance(None), None),
     ] {
         assert_eq!(executing_host(&bench, request.clone()), host, "without a quorum: {request:?}");
     }

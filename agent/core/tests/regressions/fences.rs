@@ -3,6 +3,8 @@
 //! The *coordinator* fences the members that drop out of its *view*, the set of members that can all reach
 //! each other. A fence first reads the power state, and then records its intent before it sends the order.
 //! The engine under test runs on host a, and the test plays the other hosts.
+//!
+//! A tag such as SAFE-2, or the test prefix `safe_2`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{OrderRequest, RequestRefusedError, VerifiedStatement};
 use palisade_core::record::{self, Event, WithheldReason};
@@ -46,8 +48,8 @@ fn safe_2_a_pending_power_off_is_valid_only_as_long_as_the_quorum() {
     );
 }
 
-/// An intent that reaches the disk after its order's deadline must be ignored, and must not disturb the order
-/// that is pending by then.
+/// The record of a power-off's intent reaches the disk only after that order has expired. The engine must not
+/// send the expired order, and must keep waiting for the answer to its newer query.
 #[test]
 fn a_late_intent_does_not_affect_the_pending_order() {
     let [b, c] = peers();
@@ -78,9 +80,9 @@ fn a_late_intent_does_not_affect_the_pending_order() {
     assert_eq!(bench.hosts_ordered_off(), [HOST_C], "the answer to the pending request is accepted");
 }
 
-/// Agents that restart together, as in an upgrade, miss each other's `AgentRestarting`. So a new agent
-/// process treats a member that has never been in its view as restarting, and waits `restart_hold` before it
-/// fences that member. The state exploration found this.
+/// Agents that restart together, as in an upgrade, miss each other's announcement of the restart. A new agent
+/// process therefore assumes that a member that has never been in its view is restarting, and waits for
+/// `restart_hold` before it fences that member.
 #[test]
 pub(crate) fn a_member_that_may_be_restarting_is_not_fenced() {
     let [b, c] = peers();
@@ -111,8 +113,8 @@ pub(crate) fn a_member_that_may_be_restarting_is_not_fenced() {
     assert!(bench.power_read_count(HOST_C) > 0);
 }
 
-/// If the configuration names operators, only a confirmation that one of them has signed is a proof (SAFE-7).
-/// The statement is recorded in either case.
+/// If the configuration lists operators, a confirmation that a host is off counts only if one of them has
+/// signed it (SAFE-7). The confirmation is recorded whether or not it counts.
 #[test]
 fn an_unsigned_confirmation_counts_only_if_no_operator_is_configured() {
     const ANNA: &str = "[[operator]]\nname = \"anna\"\nkey = \"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIEbhDzOQfy0ZC42T0lRFxLcYUPqhEwjSQxMf9JperkpT\"\n";
@@ -224,11 +226,11 @@ fn a_host_that_was_cut_off_does_not_fence_its_peer_at_once() {
                 }
             }
         }
-        let suspect = bench.cluster.timing.suspect_after.0;
+        let suspect_after_ms = bench.cluster.timing.suspect_after.0;
         if cut_off {
-            assert!((20_000 + suspect..21_000 + suspect).contains(&lost_for), "{lost_for}");
+            assert!((20_000 + suspect_after_ms..21_000 + suspect_after_ms).contains(&lost_for), "{lost_for}");
         } else {
-            assert!(lost_for < 2 * suspect, "{lost_for}");
+            assert!(lost_for < 2 * suspect_after_ms, "{lost_for}");
         }
     }
 }
@@ -291,12 +293,12 @@ fn a_host_that_a_restarted_agent_has_yet_to_hear_is_not_fenced() {
         for elapsed_ms in (0..3_000).step_by(50) {
             bench.advance(50);
             for member in members {
-                let b_is_new = elapsed_ms < new_for_ms;
+                let has_b_just_restarted = elapsed_ms < new_for_ms;
                 let seq = bench.peer_seq() + 2;
                 let mut heartbeat = bench.heartbeat_from(member, seq, &members);
                 heartbeat.grants = [bench.peer_vote()].into_iter().collect();
-                heartbeat.in_silent_period = b_is_new && member == b;
-                if b_is_new && (member == b || member == e) {
+                heartbeat.in_silent_period = has_b_just_restarted && member == b;
+                if has_b_just_restarted && (member == b || member == e) {
                     let unheard = if member == b { e } else { b };
                     heartbeat.recently_heard =
                         heartbeat.recently_heard.iter().filter(|heard| *heard != unheard).collect();

@@ -1,11 +1,13 @@
 //! Tests isolation by firewall: every other host blocks the traffic of a lost host with rules of its own.
 //!
 //! The coordinator orders the *block*, and each member applies it, reads it back and announces the result.
-//! Only the reports of all members together prove that the lost host is isolated. The block is a fence device
-//! that reports `off` while it is in place.
+//! Only the reports of all members together prove that the lost host is isolated. The engine treats the
+//! firewall as a fence device, which reports `off` while the block is in place.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. An *incarnation* is one
 //! membership of a host, which lasts until the host reboots or leaves.
+//!
+//! A tag such as SAFE-4, or the test prefix `safe_4`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use std::sync::Arc;
 
@@ -22,8 +24,8 @@ use crate::common::{
 
 const FIREWALL: DeviceId = DeviceId(3);
 
-/// Returns a cluster of hosts a, b and c, in which c is blocked by firewall while its BMC is tried. Workload
-/// w0 reaches its data only over the network, so it accepts that proof.
+/// Returns a cluster of hosts a, b and c, in which a fence of c uses the firewalls and its BMC in parallel.
+/// Workload w0 reaches its data only over the network, so it may start elsewhere once c is blocked.
 fn firewall_cluster() -> Arc<Cluster> {
     parse_cluster(&firewall_config())
 }
@@ -101,9 +103,10 @@ impl Bench {
     }
 }
 
-/// A member's report counts only if the member has sent it after it learned of the order (SAFE-4).
+/// A member's report of a block counts only if the member had already received the coordinator's order when
+/// it sent the report (SAFE-4).
 #[test]
-fn safe_4_a_block_is_a_proof_only_once_every_member_has_verified_it_after_the_order() {
+fn safe_4_a_block_counts_only_once_every_member_has_verified_it() {
     let c = incarnation(HOST_C, 1);
     let mut bench = after_losing_c();
     assert!(
@@ -198,8 +201,8 @@ fn a_block_that_disappears_is_restored_while_its_target_is_alive() {
             .all(|order| order.device != FIREWALL || order.command != DeviceCommand::On)
     );
 
-    // Host c returns as a new incarnation, so the old one is dead. The new one is not counted until every
-    // member has removed its block.
+    // Host c returns as a new incarnation, so the old one is dead. The new one does not become a voter until
+    // every member has removed its block.
     let new_c = incarnation(HOST_C, 2);
     let run_with_joining_c = |bench: &mut Bench, blocked: &[Incarnation]| {
         for _ in 0..300 {
@@ -213,10 +216,10 @@ fn a_block_that_disappears_is_restored_while_its_target_is_alive() {
             bench.receive(heartbeat);
         }
     };
-    let is_counted = |bench: &Bench| bench.engine.voters().contains(&new_c);
+    let is_voter = |bench: &Bench| bench.engine.voters().contains(&new_c);
     run_with_joining_c(&mut bench, &[c]);
     assert!(bench.is_dead(c) || !bench.engine.voters().contains(&c));
-    assert!(!is_counted(&bench), "this host does not count c while b still blocks it");
+    assert!(!is_voter(&bench), "this host does not count c while b still blocks it");
     bench.complete_firewall_order(DeviceCommand::Read, DeviceReading::Off);
 }
 
@@ -277,7 +280,8 @@ fn a_joining_host_follows_only_the_blocks_of_the_coordinator() {
     receive_from_b(&mut bench, true, &[c], &[b, c]);
     assert!(bench.last_heartbeat().verified_firewall_blocks.contains(c) && !bench.engine.admitted());
 
-    // The block stays if the coordinator is lost, has no quorum, or omits the block while it still counts c.
+    // The block stays if the coordinator is lost, has no quorum, or omits the block while c is still one of
+    // its voters.
     bench.advance(5_000);
     receive_from_b(&mut bench, false, &[], &[b]);
     receive_from_b(&mut bench, true, &[], &[b, c]);
@@ -325,8 +329,8 @@ fn safe_4_the_block_of_a_peer_with_another_configuration_does_not_count() {
     assert!(bench.last_heartbeat().isolated.contains(c));
 }
 
-/// A block outlasts its fence. So a blocked host that is back in the view has to join as a new incarnation,
-/// which is not blocked.
+/// A block stays in place for as long as its target incarnation exists. So if a blocked host becomes
+/// reachable again, it must rejoin as a new incarnation, which the block does not apply to.
 #[test]
 fn a_blocked_member_starts_a_new_incarnation() {
     let [b, c] = peers();

@@ -87,7 +87,7 @@ fn a_drained_host_takes_a_workload_that_no_other_host_can_run() {
         "w0 stays on a, because no other host can run it: b is drained",
     );
 
-    let maintain = OrderRequest::SetMaintenance {
+    let maintenance = OrderRequest::SetMaintenance {
         host: host(0),
         duration: Some(Duration::secs(60)),
         reason: reason(),
@@ -95,18 +95,20 @@ fn a_drained_host_takes_a_workload_that_no_other_host_can_run() {
     };
     let reports: Vec<Status> = (0..4).map(|host| world.status(host)).collect();
     assert_eq!(
-        world.query(HOST_C, |engine, now| engine.protection_losses(&maintain, Some(&reports), now)),
+        world.query(HOST_C, |engine, now| engine.protection_losses(&maintenance, Some(&reports), now)),
         [""; 0]
     );
 
     // An agent of version 0.3 does not report whether its drain is its only reason to refuse the workload.
-    let mut older = reports;
-    older[1].workloads[0].refusals = None;
+    let mut reports_with_older_agent = reports;
+    reports_with_older_agent[1].workloads[0].refusals = None;
     assert_objection(
-        &world.query(HOST_C, |engine, now| engine.forecast(&[host(0)], DepartureKind::Leave, &older, now)),
+        &world.query(HOST_C, |engine, now| {
+            engine.forecast(&[host(0)], DepartureKind::Leave, &reports_with_older_agent, now)
+        }),
         "b cannot run it now",
     );
-    world.submit(HOST_C, maintain);
+    world.submit(HOST_C, maintenance);
     world.run(12_000);
     assert_eq!(world.status(HOST_C).workloads[0].running_host(), Some("b"));
 }
@@ -136,10 +138,10 @@ fn the_witness_must_answer_each_remaining_host() {
     }
 }
 
-/// From the moment that the other host loses its power until it is proven off, the survivor of a pair depends
-/// on the witness.
+/// In a cluster of two hosts, the fencing host needs the witness's vote between the power-off and the proof
+/// that its peer is off. The operator is warned if the witness does not answer.
 #[test]
-fn a_fence_warns_if_the_quorum_is_lost_until_its_proof() {
+fn a_manual_fence_warns_about_a_temporary_loss_of_quorum() {
     let world = settled_world(&(world_config(2, 1) + WITNESS), 2);
     let fence = OrderRequest::Fence { host: host(1), reason: "x".to_owned(), ordered_by: "root".to_owned() };
     for (answered_ms, warns) in [(100, false), (60_000, true)] {
@@ -200,7 +202,7 @@ fn the_host_that_would_fence_must_reach_a_device() {
 }
 
 #[test]
-fn placement_counts_memory_and_the_order_of_starts() {
+fn the_forecast_considers_memory_and_start_dependencies() {
     let text = world_config(3, 0).replace("links = ", "memory = \"4GiB\"\nlinks = ");
     let workload = |id: u8, hosts: &str, settings: &str| {
         format!(
@@ -242,8 +244,10 @@ fn placement_counts_memory_and_the_order_of_starts() {
     );
 }
 
+/// A warning is known to be harmless if the workload's current host had the same warning, and started the
+/// workload anyway.
 #[test]
-fn a_start_warning_is_an_objection_unless_the_workload_has_started_despite_the_same_warning() {
+fn a_start_warning_is_an_objection_unless_known_to_be_harmless() {
     let world = settled_world(&four_hosts(), 4);
     let warns_on_b: ReportEdit =
         |reports| reports[1].workloads[0].start_warning = Some("no interface".to_owned());
@@ -268,8 +272,9 @@ fn no_reboot_is_safe_while_a_workload_does_not_answer() {
     );
 }
 
+/// The *margin* is the number of further hosts that could fail without ending the quorum.
 #[test]
-fn a_reboot_needs_a_margin_only_while_a_host_is_missing() {
+fn losing_the_quorum_margin_blocks_a_reboot_only_if_a_host_is_missing() {
     let mut world = settled_world(&world_config(3, 1), 3);
     let with_all_hosts = agreed_forecast(&world, &[1], DepartureKind::Leave, |_| {});
     assert!(
@@ -302,7 +307,7 @@ fn a_reboot_needs_a_margin_only_while_a_host_is_missing() {
 }
 
 #[test]
-fn storage_fencing_covers_an_address_only_if_the_owner_accepts_it() {
+fn storage_fencing_suffices_for_a_virtual_ip_only_if_configured() {
     for (proofs, suffices) in [("", false), ("proofs = [\"storage_revoked\"]", true)] {
         let tables = format!(
             "[[storage]]\nname = \"lun\"\npath = \"/lun\"\n\

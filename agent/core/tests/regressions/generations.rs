@@ -1,10 +1,13 @@
-//! Tests that older data never undoes a setup, a restore or an accepted loss.
+//! Tests that an outdated replica never undoes the setup of replication, a restore, or an operator's decision
+//! to accept the loss of data.
 //!
 //! Each of these replaces the data of a workload, and so begins a new *generation*. A replica of an older
-//! generation must not take over. The *sync set* names the generation, and lists the replicas that have every
-//! acknowledged write. The *keeper* is the process that manages a replica.
+//! generation must not take over. The *sync set* identifies the generation, and lists the replicas that have
+//! every acknowledged write. The *keeper* is the process that manages a replica.
 //!
 //! [`Shop`] runs the engine of host a, which shares the database `shop` with b.
+//!
+//! A test prefix such as `safe_13` refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{OrderRequest, ReplicaReport, RequestRefusedError};
 use palisade_core::record::{AlarmCode, ReplicaChange};
@@ -67,7 +70,7 @@ fn safe_13_a_restore_is_stored_once_the_standby_knows_that_it_is_superseded() {
     assert_eq!(replication.replicas[0].data_generation, replication.data_generation);
     assert_eq!(shop.replica_changes().last(), Some(&(ReplicaChange::NewGeneration, "a".to_owned())));
 
-    // A rollback brings the previous file back together with the previous data.
+    // Rolling back the disk restores the previous sync set together with the previous data.
     shop.report(ReplicaReport::FoundOnDisk { state: ReplicaState::Usable, sync_set: before });
     shop.run_with_standby(200);
     assert_eq!(shop.replication().replicas[0].data_generation, replication.data_generation);
@@ -101,17 +104,17 @@ pub(crate) fn safe_13_a_replica_of_an_older_generation_does_not_take_over() {
         Some(&notice(sync_set(&[], 0, host_b(), &[a, host_b()]), ReplicaState::Usable, true)),
     );
 
-    // Host b wrote the newer generation before its last reboot, so a does not adopt it while b is busy with
-    // the workload.
+    // Host b announces a newer generation, which it wrote before its last reboot. Host a does not adopt that
+    // sync set while b may still be running the workload.
     let newer = sync_set(&[FIRST_GENERATION], 0, incarnation(HOST_B, 0), &[incarnation(HOST_B, 0)]);
-    let mut stopping = notice(newer, ReplicaState::Usable, true);
-    shop.run_with_peers(500, Some(&stopping));
+    let mut notice_of_b = notice(newer, ReplicaState::Usable, true);
+    shop.run_with_peers(500, Some(&notice_of_b));
     assert!(
         shop.bench.last_heartbeat().refused_workloads.contains(SHOP),
         "a must refuse the workload, or it would start as soon as b has stopped"
     );
-    stopping.is_in_force = false;
-    shop.run_with_peers(5_000, Some(&stopping));
+    notice_of_b.is_in_force = false;
+    shop.run_with_peers(5_000, Some(&notice_of_b));
     assert!(!shop.is_primary());
 
     // Host a still remembers the newer generation when b is gone.

@@ -1,10 +1,12 @@
-//! Tests how hosts join a cluster: whom the members count as a voter, and which heartbeats a joining host
-//! trusts.
+//! Tests how hosts join a cluster: which hosts the members count as voters, and which heartbeats a joining
+//! host trusts.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. An *incarnation* is one
 //! membership of a host, which lasts until the host reboots or leaves. A *lineage* identifies a cluster by
 //! the cold start that formed it. During a cold start, a host takes a *lock*, which is a promise to follow
 //! one deciding host.
+//!
+//! A prefix such as `ce26` gives the number of a counterexample in `witness/proto/PROTOCOL.md`.
 
 use palisade_core::persisted::{PersistedState, StateFileContent};
 use palisade_core::record::Event;
@@ -49,27 +51,28 @@ fn a_locked_host_is_not_admitted_into_a_lineage_it_was_joining() {
     assert!(!bench.engine.admitted() && bench.engine.cold_start_lock() == lock);
 }
 
-/// A host that one cluster already counts may switch to another only if the other's member has heard it
-/// recently. A delayed heartbeat of a cluster that no longer exists must not be enough.
+/// A joining host that is already a voter in one cluster may switch to another cluster only on a heartbeat
+/// that echoes one of its own recent heartbeats. A delayed heartbeat from a cluster that no longer exists
+/// must not be enough.
 ///
-/// The state exploration found this: the cold start of a counts c, and c knows that only from a. Host a then
-/// reboots, which ends the lock of c. A heartbeat that b sent before the cold start arrives late, and admits
-/// c to the old cluster, while b is a member of the new one.
+/// Without this rule, the following could happen. Host a forms a new cluster with b and c as voters, and then
+/// reboots, which releases the lock of c. A heartbeat that b sent in the old cluster now arrives late, and
+/// admits c to the old cluster, while b is a member of the new one.
 #[test]
-fn a_counted_newcomer_turns_to_another_lineage_only_on_a_fresh_word() {
+fn a_joining_host_switches_lineage_only_on_a_fresh_heartbeat() {
     let [b, c] = peers();
     let me = Bench::new(3, "", &[]).me();
-    let dead = ColdStartId { decider: b, epoch: 7 };
-    let newer = ColdStartId { decider: c, epoch: 9 };
+    let old_lineage = ColdStartId { decider: b, epoch: 7 };
+    let new_lineage = ColdStartId { decider: c, epoch: 9 };
     let mut saved = PersistedState::new(0);
-    saved.cold_start_id = Some(newer);
+    saved.cold_start_id = Some(new_lineage);
     saved.electorate = vec![me, incarnation(HOST_B, 2), c];
     let mut bench = Bench::start(test_cluster(3, ""), StateFileContent::Found(Box::new(saved)), START_MS);
     bench.advance(400);
     let first_seq = bench.sent_heartbeats.first().unwrap().seq;
     let old_cluster_heartbeat = |bench: &Bench, echoed: Option<u64>| {
         let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq(), &[b]);
-        heartbeat.lineage = Some(dead);
+        heartbeat.lineage = Some(old_lineage);
         heartbeat.electorate = [b, me].into_iter().collect();
         heartbeat.echoes = echoed.map(|seq| HeartbeatEcho { sender: me, seq }).into_iter().collect();
         heartbeat
@@ -84,12 +87,12 @@ fn a_counted_newcomer_turns_to_another_lineage_only_on_a_fresh_word() {
         bench.advance(50);
         bench.receive(old_cluster_heartbeat(&bench, echoed));
         bench.advance(50);
-        assert_eq!((bench.engine.cold_start_id(), bench.engine.admitted()), (Some(newer), false));
+        assert_eq!((bench.engine.cold_start_id(), bench.engine.admitted()), (Some(new_lineage), false));
     }
     let answer = old_cluster_heartbeat(&bench, Some(bench.last_seq()));
     bench.receive(answer);
     bench.advance(50);
-    assert_eq!((bench.engine.cold_start_id(), bench.engine.admitted()), (Some(dead), true));
+    assert_eq!((bench.engine.cold_start_id(), bench.engine.admitted()), (Some(old_lineage), true));
 }
 
 /// Host d dies just before this host is admitted. Host b knows that, but c still counts the vote of d. If
@@ -170,8 +173,8 @@ fn the_join_timeout_begins_when_a_host_is_counted() {
     );
 }
 
-/// A host has only one living incarnation, so a fresh heartbeat proves all others dead. That includes one
-/// that a peer reports as a voter only after its successor was first heard.
+/// A host has only one living incarnation, so a fresh heartbeat proves all others dead. This must also hold
+/// for an old incarnation that this host learns of only after it has first heard the new one.
 #[test]
 fn each_fresh_heartbeat_proves_the_other_incarnations_of_its_host_dead() {
     let b = incarnation(HOST_B, 1);
@@ -201,8 +204,8 @@ fn each_fresh_heartbeat_proves_the_other_incarnations_of_its_host_dead() {
     assert!(bench.is_dead(old) && !bench.is_dead(new));
 }
 
-/// A host that is locked on another cold start cannot join. If it were counted, it would be fenced at the end
-/// of its `join_timeout`.
+/// A host that is locked on another cold start cannot join. If the members counted it as a voter, it would be
+/// fenced at the end of its `join_timeout`.
 #[test]
 fn a_host_that_is_bound_by_a_lock_is_not_counted() {
     let b = incarnation(HOST_B, 1);

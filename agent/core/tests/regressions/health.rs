@@ -5,6 +5,8 @@
 //! half of the hosts fail the same probe, because the cause is then probably shared (SAFE-8).
 //!
 //! The engine under test runs on host a, and the test plays the other hosts.
+//!
+//! A tag such as SAFE-8, or the test prefix `safe_8`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use std::sync::Arc;
 
@@ -20,8 +22,8 @@ use crate::common::{
     Bench, HOST_B, HOST_C, START_MS, admitted_state, config_text, incarnation, parse_cluster, peers,
 };
 
-/// How long a host waits after a failed verdict before it acts. This is the time in which it either hears
-/// from a peer or loses that peer.
+/// How long a host waits after a failed verdict before it acts. Within this time, each peer either reports
+/// its own probe results or is declared unreachable.
 pub(crate) const HOLD_MS: u64 = 1_020;
 
 /// Returns a cluster of hosts a, b and c with four probes: `gate` drains the host, `core` reboots it, `rack`
@@ -42,7 +44,7 @@ pub(crate) fn config_with_probes(extra_config: &str) -> String {
     config_text(3, &format!("{extra_config}{probes}"), &[0])
 }
 
-/// Returns host a as a healthy member beside b and c, with workload 0 running.
+/// Returns host a as a healthy member of a cluster with b and c, with workload 0 running.
 pub(crate) fn healthy_member(extra_config: &str) -> Bench {
     healthy_member_of(cluster_with_probes(extra_config), |_| ())
 }
@@ -212,7 +214,7 @@ fn safe_8_probes_with_the_same_cause_count_as_one() {
     }
 }
 
-/// The verdict stays `Failed` for a few more samples, but the last sample has passed.
+/// The probe's last sample has succeeded, although its verdict stays `Failed` for a few more samples.
 #[test]
 fn a_probe_that_is_recovering_moves_nothing() {
     let mut bench = healthy_member("");
@@ -228,7 +230,8 @@ fn a_probe_that_is_recovering_moves_nothing() {
     );
 }
 
-/// Otherwise a failing peer would take this host for healthy, and conclude that the fault is its own.
+/// If a host without results announced its probes as healthy, a peer whose probe fails would wrongly conclude
+/// that the fault is local to that peer.
 #[test]
 fn a_host_announces_its_probes_as_failed_until_it_has_results() {
     let [b, c] = peers();
@@ -271,8 +274,8 @@ fn a_workload_is_not_handed_over_against_its_anti_affinity() {
 /// explain the cause.
 #[test]
 fn the_failed_probes_of_a_leaving_host_are_recorded() {
-    // A host that has just started names all probes without a result, so the probes of a healthy host are
-    // ignored.
+    // A host that has just started lists every probe that has no result yet as failed. The list is therefore
+    // ignored if the host reports itself as healthy.
     for (health, evidence) in [
         (
             HealthClass::Degraded,
@@ -321,7 +324,7 @@ fn a_host_refuses_workloads_while_a_failing_probe_has_no_verdict() {
 }
 
 #[test]
-fn a_workload_that_no_other_host_can_run_stays() {
+fn a_workload_stays_on_a_failed_host_if_no_other_host_can_run_it() {
     for case in ["failed", "refuses"] {
         for probe in ["gate", "core"] {
             let mut bench = healthy_member("");
@@ -474,7 +477,7 @@ fn a_probe_that_only_reports_raises_an_alarm_and_moves_nothing() {
     );
     assert_eq!(bench.count_events(|event| matches!(event, Event::Probe { .. })), 1);
 
-    // The alarm follows a new reason, although the verdict is the same.
+    // The alarm's message is updated when the reason changes, even if the verdict stays the same.
     let verdict = ProbeVerdict::Failed;
     let reason = "no route".to_owned();
     let unhealthy = UnhealthyProbe {
@@ -500,8 +503,8 @@ fn a_failed_backup_raises_an_alarm_and_leaves_the_host_healthy() {
     assert_eq!(bench.last_heartbeat().health, HealthClass::Healthy);
 }
 
-/// The agent misses its wake-up by a wide margin. That lowers the health of its host, and has no other
-/// effect.
+/// The agent wakes up much later than it asked to. The host is reported as degraded, and nothing else
+/// changes.
 #[test]
 fn a_host_whose_agent_was_stalled_is_degraded_for_a_while() {
     let mut bench = healthy_member("");
@@ -526,8 +529,9 @@ fn a_reload_forgets_removed_probes() {
         ("rack", ProbeVerdict::Failed, ProbeVerdict::Failed),
         ("gate", ProbeVerdict::Degraded, ProbeVerdict::Degraded),
     ]);
-    let without = parse_cluster(&config_text(3, "[[storage]]\nname = \"other\"\npath = \"/x\"\n", &[0]));
-    bench.engine.handle_reload(without, Time(bench.now)).unwrap();
+    let cluster_without_probes =
+        parse_cluster(&config_text(3, "[[storage]]\nname = \"other\"\npath = \"/x\"\n", &[0]));
+    bench.engine.handle_reload(cluster_without_probes, Time(bench.now)).unwrap();
     bench.process_actions();
     bench.run_with_failures_on_b(200, &[]);
     assert_eq!(bench.engine.status(Time(bench.now)).unhealthy_probes, []);

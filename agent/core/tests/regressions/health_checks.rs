@@ -3,6 +3,8 @@
 //! The workload is first restarted in place, and moves to another host if that does not help. If no other
 //! host can take it, it stays, and is restarted at growing intervals. The engine under test runs on host a,
 //! and the test plays the other hosts.
+//!
+//! A tag such as SAFE-3, or the test prefix `safe_3`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{OrderRequest, ServiceHealth, WorkloadAction, WorkloadReport};
 use palisade_core::record::{self, Event, WorkloadChangeReason, WorkloadState};
@@ -130,7 +132,8 @@ fn a_service_moves_after_one_failed_restart_in_place() {
     }
 }
 
-/// Another move would only interrupt the service once more.
+/// The service has failed its check on every host. Moving it again would only cause another interruption, so
+/// it is restarted in place.
 #[test]
 fn a_service_that_answers_on_no_host_stays_and_is_tried_again() {
     let mut bench = with_healthy_workload();
@@ -162,7 +165,8 @@ fn a_service_that_answers_on_no_host_stays_and_is_tried_again() {
     }
 }
 
-/// The other hosts are drained, and one of them has handed the workload to this host.
+/// An operator has drained the other hosts, so the workload has moved to host a, where it never answers. A
+/// drained host is a better choice than a host on which the workload does not work.
 #[test]
 fn a_service_that_has_never_answered_goes_back_to_a_drained_host() {
     let mut bench = with_healthy_workload();

@@ -6,6 +6,8 @@
 //! of their *level*, unless `race` starts them at once.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts.
+//!
+//! A tag such as SAFE-4, or the test prefix `safe_4`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use std::sync::Arc;
 
@@ -131,8 +133,10 @@ impl Bench {
     }
 }
 
+/// Follows an isolation from start to end. Only the workloads whose storage is completely blocked start
+/// elsewhere, and the host gets its storage back when it rejoins.
 #[test]
-fn storage_is_blocked_if_the_bmc_fails_and_only_workloads_on_that_storage_start() {
+fn a_host_is_isolated_from_storage_if_its_bmc_fails() {
     let [b, c] = peers();
     let mut bench = after_losing_c("level = 2");
     assert_eq!(bench.last_order(SAN), None, "the ladder begins with its first level");
@@ -192,21 +196,21 @@ fn storage_is_blocked_if_the_bmc_fails_and_only_workloads_on_that_storage_start(
         }
     };
     let mut answered = bench.device_orders.len();
-    let mut reads_open = false;
+    let mut is_access_confirmed = false;
     for _ in 0..1_200 {
         run_with_joining_c(&mut bench, 50);
         assert!(
-            reads_open || !bench.engine.voters().contains(&new_c),
+            is_access_confirmed || !bench.engine.voters().contains(&new_c),
             "c is not counted before its storage paths are confirmed open"
         );
         while let Some(order) = bench.device_orders.get(answered).copied() {
             answered += 1;
             if order.device == SAN {
-                let is_power_on = order.command == DeviceCommand::On;
-                reads_open |= !is_power_on;
+                let is_unblock_order = order.command == DeviceCommand::On;
+                is_access_confirmed |= !is_unblock_order;
                 bench.answer_order(
                     &order,
-                    if is_power_on {
+                    if is_unblock_order {
                         DeviceResponse::Acknowledged
                     } else {
                         DeviceResponse::Reading(DeviceReading::On)
@@ -250,10 +254,10 @@ fn safe_4_no_workload_starts_while_the_storage_reads_accessible() {
     assert!(!bench.announces_isolated(c) && bench.workload_actions.is_empty());
 }
 
-/// A host that learns of its own isolation kills its workloads, and has to join again. The isolation of
-/// another host is believed only if the sender has the same configuration.
+/// A host that learns of its own isolation kills its workloads, and has to join again. A report that another
+/// host is isolated is accepted only if its sender has the same configuration.
 #[test]
-fn an_isolated_host_kills_its_workloads_and_others_need_the_same_configuration_to_believe_it() {
+fn a_host_acts_on_an_isolation_that_a_peer_reports() {
     let [b, c] = peers();
     for same_digest in [false, true] {
         let mut bench = Bench::new(3, "", &[b, c]);
@@ -370,7 +374,8 @@ fn alarms_about_an_incarnation_end_when_it_is_dead() {
     assert!(alarms.is_empty(), "{alarms:?}");
 }
 
-/// Reading one port twice says nothing about a second fabric (SAFE-4).
+/// Two devices with the same `plug` control the same switch port. Blocking that port twice would leave the
+/// second storage accessible (SAFE-4).
 #[test]
 fn two_devices_with_the_same_plug_are_rejected() {
     let duplicate = "level = 2\n[[device]]\nname = \"san2-c\"\nkind = \"agent\"\nfences = \"c\"\nagent = \"fence_san\"\n\
@@ -390,7 +395,7 @@ fn an_isolation_is_still_announced_after_a_restart_or_a_reload() {
         bench.complete_san_order(DeviceCommand::Off, DeviceReading::Off);
         bench.run_with_dead_bmc(1_500, &[b]);
         assert!(bench.announces_isolated(c) && bench.saved.isolated == [c]);
-        let mut after = if reload {
+        let mut coordinator = if reload {
             let other = san_cluster("level = 3\nrace = true");
             bench.cluster = Arc::clone(&other);
             bench.engine.handle_reload(other, Time(bench.now)).unwrap();
@@ -407,17 +412,17 @@ fn an_isolation_is_still_announced_after_a_restart_or_a_reload() {
             restarted
         };
         // Host c resumes, and the storage fence answers all new orders.
-        let first_new = after.sent_heartbeats.len();
-        let mut answered = after.device_orders.len();
+        let first_new = coordinator.sent_heartbeats.len();
+        let mut answered = coordinator.device_orders.len();
         for _ in 0..200 {
-            after.run_with_busy_c(50, b, c);
-            while let Some(order) = after.device_orders.get(answered).copied() {
+            coordinator.run_with_busy_c(50, b, c);
+            while let Some(order) = coordinator.device_orders.get(answered).copied() {
                 answered += 1;
                 if order.device == SAN {
-                    let is_power_off = order.command == DeviceCommand::Off;
-                    after.answer_order(
+                    let is_block_order = order.command == DeviceCommand::Off;
+                    coordinator.answer_order(
                         &order,
-                        if is_power_off {
+                        if is_block_order {
                             DeviceResponse::Acknowledged
                         } else {
                             DeviceResponse::Reading(DeviceReading::Off)
@@ -427,10 +432,10 @@ fn an_isolation_is_still_announced_after_a_restart_or_a_reload() {
             }
         }
         assert!(
-            after.sent_heartbeats[first_new..].iter().any(|heartbeat| heartbeat.isolated.contains(c)),
+            coordinator.sent_heartbeats[first_new..].iter().any(|heartbeat| heartbeat.isolated.contains(c)),
             "reload: {reload}"
         );
-        assert!(!after.engine.view().contains(&c), "an isolated incarnation stays out of the view");
+        assert!(!coordinator.engine.view().contains(&c), "an isolated incarnation stays out of the view");
     }
 }
 
@@ -455,10 +460,10 @@ fn a_host_that_was_isolated_before_a_reload_causes_no_split_brain() {
     }
 }
 
-/// Host a runs w0, and b reports it too. If b echoes the heartbeats of a, but does not list a as heard, then
-/// b must have isolated a.
+/// Hosts a and b both report that they run w0. If b acknowledges the heartbeats of a, but does not list a
+/// among the hosts that it hears, then b must have isolated a. Host a must then kill its instance.
 #[test]
-fn a_host_kills_its_workload_if_the_other_host_that_runs_it_ignores_its_heartbeats() {
+fn a_host_that_infers_its_own_isolation_kills_a_duplicate_workload() {
     let [b, c] = peers();
     let san_tables = "[[storage]]\nname = \"lun\"\npath = \"/lun\"\n[[device]]\nname = \"san-a\"\nkind = \"agent\"\nfences = \"a\"\n\
                agent = \"fence_san\"\noptions = { plug = 3 }\nproof = \"storage_revoked\"\nstorage = [\"lun\"]\nlevel = 2\n\
@@ -468,7 +473,7 @@ fn a_host_kills_its_workload_if_the_other_host_that_runs_it_ignores_its_heartbea
     let start = |saved| {
         Bench::start_unpolled(Arc::clone(&cluster), StateFileContent::Found(Box::new(saved)), START_MS)
     };
-    for receives in [true, false] {
+    for b_receives_heartbeats in [true, false] {
         let electorate = vec![start(PersistedState::new(0)).me(), b, c];
         let cold_start_id = Some(past_cold_start(5));
         let claims = vec![WorkloadId(0)];
@@ -493,14 +498,14 @@ fn a_host_kills_its_workload_if_the_other_host_that_runs_it_ignores_its_heartbea
                 report_workload_running(heartbeat);
                 heartbeat.recently_heard = [c].into_iter().collect();
                 heartbeat.view = [b, c].into_iter().collect();
-                if !receives {
+                if !b_receives_heartbeats {
                     for echo in &mut heartbeat.echoes {
                         echo.seq = 1;
                     }
                 }
             }
         });
-        assert_eq!(alarms_and_kill(&bench), (1, receives));
+        assert_eq!(alarms_and_kill(&bench), (1, b_receives_heartbeats));
     }
 }
 

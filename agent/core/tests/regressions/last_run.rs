@@ -1,8 +1,11 @@
 //! Tests when a workload may start although a lost host cannot be fenced.
 //!
-//! A start normally waits until every lost host is proven off. The exception is a workload that ran on a
-//! reachable host all the time since the loss: the lost host cannot have started it, so it may start again
-//! where it last ran. The engine under test runs on host a, and the test plays the other hosts.
+//! A start normally waits until every lost host is proven off. The exception is a workload that was running
+//! on a reachable host when the other host was lost. The lost host cannot have started such a workload, so
+//! the workload may start again on the host where it last ran. The engine under test runs on host a, and the
+//! test plays the other hosts.
+//!
+//! A test prefix such as `safe_1` refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{OrderRequest, WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::guest::{GuestCondition, GuestReport};
@@ -15,7 +18,7 @@ use crate::common::{Bench, HOST_B, HOST_C, incarnation};
 use crate::pending_power_offs::run_with_bmcs;
 
 const WORKLOAD: WorkloadId = WorkloadId(0);
-/// A time in which a lost host drops out of the cluster's view, and its fence fails.
+/// Long enough for the cluster to declare a silent host unreachable, and for its fence to fail.
 const LOSS_MS: u64 = 30_000;
 
 fn host_b() -> Incarnation {
@@ -112,6 +115,8 @@ pub(crate) fn safe_1_a_workload_waits_for_a_lost_host_that_has_claimed_it() {
     assert!(!has_started(&bench, WORKLOAD));
 }
 
+/// A *stray* is a running instance that the agent did not start. Such an instance does not show that the lost
+/// host is idle.
 #[test]
 pub(crate) fn safe_1_a_workload_that_was_killed_as_a_stray_waits_for_the_lost_host() {
     let mut bench = running_on_a();
@@ -137,7 +142,7 @@ pub(crate) fn safe_1_a_guest_that_was_migrated_away_waits_for_the_lost_host() {
     run_without_fencing(&mut bench, LOSS_MS, &[host_c()]);
     bench.workload_actions.clear();
 
-    // The agent on b is gone, but its libvirt still takes the guest.
+    // The agent on b is gone, but libvirt on b still accepts the migration of the virtual machine.
     report(&mut bench, VM, WorkloadReport::Guest(GuestReport::Condition(GuestCondition::MigratedAway)));
     report(&mut bench, VM, WorkloadReport::StateObserved(WorkloadRunState::Stopped));
     run_without_fencing(&mut bench, 20_000, &[host_c()]);

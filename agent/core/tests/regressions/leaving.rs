@@ -5,6 +5,8 @@
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. An *incarnation* is one
 //! membership of a host, which lasts until the host reboots or leaves.
+//!
+//! Tags such as SAFE-9 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{EngineAction, ExitKind, WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::persisted::StateFileContent;
@@ -71,8 +73,8 @@ fn a_restart_is_announced_at_most_three_times_and_nothing_else_is_sent() {
     assert!(is_exit_last_action(&bench));
 }
 
-/// A process cannot exit while its disk hangs. If it announced its restart before that, it would not return
-/// in time, and its host would be fenced.
+/// The agent process cannot exit while its disk hangs. If the agent announced its restart anyway, it would
+/// not return in time, and its host would be fenced.
 #[test]
 fn an_agent_stays_a_member_while_its_restart_waits_for_the_disk() {
     let [b, c] = peers();
@@ -126,7 +128,7 @@ fn heartbeat_declaring_a_dead(bench: &Bench) -> Heartbeat {
     heartbeat
 }
 
-/// This applies at once, and not only after the host has killed its workloads.
+/// The host stops as soon as a peer reports it dead, without waiting until its workloads have been killed.
 #[test]
 fn a_host_that_is_declared_dead_stops_sending_voting_and_fencing() {
     let [b, c] = peers();
@@ -156,7 +158,7 @@ fn a_host_that_is_declared_dead_stops_sending_voting_and_fencing() {
     assert!(bench.saved.has_left && bench.exits() == [ExitKind::NewIncarnation]);
 }
 
-/// A dead incarnation is never admitted, so the host would otherwise wait for ever.
+/// A dead incarnation is never admitted, so without a new incarnation the host would wait forever.
 #[test]
 fn a_joining_host_that_is_declared_dead_starts_a_new_incarnation() {
     let mut bench = Bench::new(3, "", &[]);
@@ -168,7 +170,8 @@ fn a_joining_host_that_is_declared_dead_starts_a_new_incarnation() {
     assert!(bench.saved.has_left && bench.exits() == [ExitKind::NewIncarnation]);
 }
 
-/// The poll may have begun before the workload started. So only the driver's report of the stop completes it.
+/// A poll that finds the workload stopped may have begun before the workload started. A stop is therefore
+/// complete only when the driver reports the result of the stop itself.
 #[test]
 fn a_poll_does_not_complete_a_stop() {
     let [b, c] = peers();
@@ -182,7 +185,8 @@ fn a_poll_does_not_complete_a_stop() {
     bench.run_with_peers(500, &[b, c]);
     assert!(!bench.saved.has_left && bench.last_heartbeat().busy_workloads.contains(WorkloadId(0)));
 
-    // A failed stop becomes a kill. Only after the kill has failed too does a poll that finds nothing count.
+    // A failed stop becomes a kill. A poll that finds the workload stopped counts only after the kill has
+    // failed too.
     bench.report(WorkloadReport::StopFailed("it hangs".to_owned()));
     assert_eq!(bench.workload_actions.last(), Some(&(WorkloadId(0), WorkloadAction::Kill)));
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::Stopped));
@@ -192,9 +196,9 @@ fn a_poll_does_not_complete_a_stop() {
     assert!(bench.saved.has_left);
 }
 
-/// A joining host announces the restart of its agent with a heartbeat in which it hears no host. The members
-/// then do not count it, or wait for it if they already do. The state exploration found that it was otherwise
-/// fenced during the restart.
+/// A joining host announces the restart of its agent by sending a heartbeat with an empty list of heard
+/// hosts. The members then postpone making it a voter. If it is already a voter, they give it time to return
+/// instead of fencing it.
 #[test]
 fn a_restart_before_the_admission_causes_no_fence() {
     let [b, c] = peers();
@@ -216,14 +220,14 @@ fn a_restart_before_the_admission_causes_no_fence() {
         bench.receive(heartbeat);
     };
 
-    // The agent restarts before c is counted.
+    // The agent restarts before c has become a voter.
     let mut bench = Bench::new(3, "", &[b]);
     run_with_joining_c(&mut bench, 9_000);
     announce_restart(&mut bench);
     bench.run_with_peers(2_500, &[b]);
     assert_eq!((bench.engine.voters().len(), bench.power_read_count(HOST_C)), (2, 0));
 
-    // The agent restarts after c is counted, and c is given time to return.
+    // The agent restarts after c has become a voter, and c is given time to return.
     let mut bench = Bench::new(3, "", &[b]);
     run_with_joining_c(&mut bench, 12_000);
     assert!(bench.engine.voters().contains(&c));
@@ -256,8 +260,8 @@ fn a_restarting_host_is_not_announced_as_heard() {
     assert!(announces_c_as_heard(&bench));
 }
 
-/// A leaving host would not be there to read the result of its order (SAFE-2). The simulation found this with
-/// seed 186425.
+/// A host that is leaving could not verify the result of a power-off, so it must not send one (SAFE-2). The
+/// simulation found this with seed 186425.
 #[test]
 fn a_leaving_host_does_not_send_a_power_off_that_waited_for_the_disk() {
     let [b, c] = peers();

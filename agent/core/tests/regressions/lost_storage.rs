@@ -5,6 +5,8 @@
 //! its other workloads away, and *withdraws*: it falls silent, so that the coordinator fences it.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts.
+//!
+//! A test prefix such as `safe_1` refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{EngineAction, ServiceHealth, WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::guest::{GuestReading, GuestReport, StorageFault, StorageFaultImpact};
@@ -222,8 +224,9 @@ fn storage_timeout_sets_the_time_until_the_kill() {
     }
 }
 
+/// The host first stops its other workloads, so that they can start elsewhere.
 #[test]
-fn safe_1_a_host_whose_storage_hangs_moves_the_rest_and_withdraws_once_all_members_agree() {
+fn safe_1_a_host_with_hung_storage_withdraws_once_all_members_consent() {
     let mut host = GuestHost { notices: [Some(CONSENTS_TO_A), Some(NO_LOSS)], ..GuestHost::new() };
     host.report_reading(ERP, storage_lost(StorageFaultImpact::IoHangs));
     assert_eq!((host.run_for_secs(179), host.notice()), (vec![], STRANDED));
@@ -237,7 +240,8 @@ fn safe_1_a_host_whose_storage_hangs_moves_the_rest_and_withdraws_once_all_membe
     host.report(MAIL, WorkloadReport::Stopped);
     assert!(host.has_withdrawn());
 
-    // The host stays silent and keeps its claim to the guest. Only an order makes it reboot.
+    // The host stays silent, and its last heartbeat still lists the guest, so no other host starts it. The
+    // host reboots only when a member orders that.
     let sent = host.bench.sent_heartbeats.len();
     host.report(ERP, WorkloadReport::StopFailed("writes are left".to_owned()));
     host.run_for_secs(30);
@@ -275,7 +279,7 @@ fn safe_8_a_member_consents_to_one_fence_that_the_cluster_can_afford() {
 }
 
 #[test]
-fn the_coordinator_fences_a_withdrawn_host_and_orders_a_reboot_only_if_the_devices_fail() {
+fn a_withdrawn_host_is_ordered_to_reboot_only_if_fencing_fails() {
     let mut host = GuestHost { notices: [Some(NO_LOSS), Some(REQUESTS_FENCE)], ..GuestHost::new() };
     host.run_for_secs(1);
     host.notices[1] = None;
@@ -314,7 +318,7 @@ fn a_host_is_not_fenced_if_a_working_guest_cannot_move_or_a_member_is_too_old() 
 }
 
 #[test]
-fn a_guest_that_cannot_move_and_hangs_too_does_not_prevent_the_fence() {
+fn a_hung_guest_that_cannot_move_does_not_prevent_the_fence() {
     let mut host = GuestHost { refused_by_peers: vec![MAIL], ..GuestHost::with_consent() };
     for id in [ERP, MAIL] {
         host.report_reading(id, storage_lost(StorageFaultImpact::IoHangs));

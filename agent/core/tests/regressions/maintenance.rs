@@ -3,6 +3,8 @@
 //! Such a host runs no workloads and has no vote. The members neither fence it nor power it on, and do not
 //! admit it until the maintenance ends. The engine under test runs on host a, and the test plays the other
 //! hosts. An *incarnation* is one membership of a host, which lasts until the host reboots or leaves.
+//!
+//! Tags such as SAFE-9 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{
     ExitKind, OrderRequest, RequestRefusedError, WorkloadAction, WorkloadReport, WorkloadRunState,
@@ -47,7 +49,7 @@ fn maintenance_orders(host: u8, remaining: Duration) -> AdminOrders {
 /// Unlike a host that is shut down, a host in maintenance keeps its agent running, and repeats in every
 /// heartbeat that it has left.
 #[test]
-fn a_host_in_maintenance_leaves_and_announces_that_until_the_maintenance_ends() {
+fn a_host_in_maintenance_keeps_announcing_that_it_has_left() {
     let mut bench = running_coordinator(|_| ());
     bench.set_maintenance(HOST_A, Some(HOUR)).unwrap();
     bench.settle_admin_orders();
@@ -93,7 +95,7 @@ fn a_host_in_maintenance_leaves_and_announces_that_until_the_maintenance_ends() 
     );
 }
 
-/// The host knows of its maintenance from the journal.
+/// After a reboot, the host learns from its journal (the audit log) that it is in maintenance.
 #[test]
 fn a_host_that_boots_in_maintenance_kills_its_workloads_and_does_not_join() {
     let mut saved = PersistedState::new(0);
@@ -146,7 +148,8 @@ fn an_agent_in_maintenance_exits_on_a_stop_or_a_restart() {
     }
 }
 
-/// The members leave the host's power alone, and refuse it even if it does not know of its maintenance.
+/// The members never switch the host's power. They refuse to admit the host even if it has forgotten that it
+/// is in maintenance.
 #[test]
 fn a_host_in_maintenance_is_neither_fenced_nor_admitted() {
     let mut bench = running_coordinator(|_| ());
@@ -282,7 +285,7 @@ fn maintenance_needs_a_remaining_host_and_agents_that_support_it() {
     );
     assert_eq!(bench.set_maintenance(HOST_B, Some(HOUR)), Err(RequestRefusedError::OlderAgentsPresent));
 
-    // All other orders are refused too, because they could not be passed on.
+    // All other orders are refused too, because they could not be sent to the older agents.
     assert_eq!(bench.drain_host(HOST_C, true), Err(RequestRefusedError::OlderAgentsPresent));
     assert_eq!(bench.disarm(HOUR), Err(RequestRefusedError::OlderAgentsPresent));
     assert_eq!(bench.set_maintenance(HOST_B, None), Err(RequestRefusedError::OlderAgentsPresent));

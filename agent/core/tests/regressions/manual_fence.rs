@@ -1,7 +1,7 @@
 //! Tests the progress that the status shows for an operator's `palisade fence` and `palisade unfence`.
 //!
-//! Both commands wait for this state, so it must say `Off` or `On` only after the BMC has reported that. The
-//! engine under test runs on host a, and the test plays the other hosts.
+//! Both commands wait for the state in the status, so that state must become `Off` or `On` only after the BMC
+//! has reported that. The engine under test runs on host a, and the test plays the other hosts.
 
 use palisade_core::action::OrderRequest;
 use palisade_core::status::ManualFenceState;

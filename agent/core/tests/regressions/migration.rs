@@ -4,6 +4,8 @@
 //! agent *adopts* a guest by taking it under its management without a restart. A host is *busy* with a guest
 //! while the guest may be running there. The engine under test runs on host a, and the test plays the other
 //! hosts.
+//!
+//! A test prefix such as `safe_1` refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{OrderRequest, WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::guest::{GuestCondition, GuestReport};
@@ -71,8 +73,9 @@ fn with_guest_on_b() -> Bench {
     bench
 }
 
+/// The guest has shut itself down, and is configured to stay off. An administrator then starts it.
 #[test]
-fn a_guest_that_stays_off_is_adopted_in_each_phase_of_a_start_by_hand() {
+fn a_manually_started_guest_is_adopted_whether_paused_or_running() {
     for state in [WorkloadRunState::Paused, WorkloadRunState::Running] {
         let guest = GUEST.replace("xml = \"/srv/vm.xml\", migrate = true", "on_shutdown = \"stay_off\"");
         let mut bench = Bench::new(3, &guest, &peers());
@@ -92,8 +95,10 @@ fn a_guest_that_stays_off_is_adopted_in_each_phase_of_a_start_by_hand() {
     }
 }
 
+/// An operator has stopped the guest. When it is started by hand, the first report shows it as paused and
+/// arriving, just as during an incoming migration.
 #[test]
-fn a_stopped_guest_is_adopted_after_a_start_by_hand_that_began_like_a_migration() {
+fn a_manual_start_that_looks_like_a_migration_is_adopted() {
     let guest = GUEST.replace("xml = \"/srv/vm.xml\", ", "");
     let mut bench = Bench::new(3, &guest, &peers());
     let report = |bench: &mut Bench, report| {
@@ -224,9 +229,10 @@ pub(crate) fn safe_1_a_guest_whose_migration_failed_is_killed_if_the_other_host_
     }
 }
 
-/// Host b polls the guest as soon as host a announces the migration.
+/// Host b polls the guest as soon as host a announces the migration, and the migration waits for that poll.
+/// Afterwards, a remains busy with the guest until b reports it, so that no host starts it in between.
 #[test]
-fn safe_1_a_host_keeps_its_claim_to_a_migrated_guest_until_the_destination_reports_it() {
+fn safe_1_the_source_stays_busy_until_the_destination_reports_the_guest() {
     let mut bench = with_guest_on_b();
     run_with_idle_peers(&mut bench, 300);
     report_state(&mut bench, WorkloadRunState::Running);

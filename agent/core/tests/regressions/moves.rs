@@ -19,8 +19,8 @@ use crate::common::{
 
 const WORKLOAD: WorkloadId = WorkloadId(0);
 
-/// Returns a cluster of three hosts with these settings. Each `COMMAND` in `workloads` is replaced by a table
-/// of commands.
+/// Returns a cluster of three hosts with these settings. Each placeholder `COMMAND` in `workloads` is
+/// replaced by a `[workload.command]` table.
 fn cluster_from_template(host_settings: &str, workloads: &str) -> Arc<Cluster> {
     let command = |number: usize| {
         format!("[workload.command]\nstart = [\"/s\", \"{number}\"]\nstop = [\"/s\"]\nstatus = [\"/s\"]\n")
@@ -179,7 +179,7 @@ fn a_degraded_host_is_preferred_to_one_that_is_about_to_fail() {
 }
 
 #[test]
-fn the_coordinator_follows_a_placement_request_only_if_its_sender_refuses_the_workload() {
+fn a_placement_request_counts_only_if_its_sender_refuses_the_workload() {
     for refuses in [true, false] {
         let mut bench = coordinator_with_peers(&unrestricted_cluster(), &[], busy_on(1));
         assert!(bench.placement_targets().is_empty());
@@ -307,8 +307,9 @@ fn placement_prefers_a_host_with_enough_free_memory() {
     }
 }
 
-/// The status lists the workloads for which no other host would have enough memory if this host failed. They
-/// are assigned by priority, on top of what already runs on each host.
+/// The status lists the workloads for which no other host would have enough memory if this host failed. The
+/// calculation assigns the workloads in order of priority, in addition to those that already run on each
+/// host.
 #[test]
 fn the_status_lists_the_workloads_that_would_not_fit_elsewhere() {
     let claims = [WORKLOAD, WorkloadId(1), WorkloadId(3)];

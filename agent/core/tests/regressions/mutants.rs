@@ -1,8 +1,8 @@
 //! Checks that the regression tests notice when a rule of the engine is broken.
 //!
 //! A *mutant* is a switch in debug builds that disables one rule. This file covers the mutants that neither
-//! the simulation nor the state exploration detects. Each is mapped to a test, which must pass with the rule
-//! and fail without it.
+//! the randomised simulation nor the exhaustive state exploration in `tests/simulation` detects. Each mutant
+//! is mapped to a test, which must pass normally and fail while the mutant is active.
 
 #![allow(clippy::disallowed_methods, reason = "these tests enable mutants on purpose")]
 
@@ -16,14 +16,14 @@ use crate::{
 
 #[test]
 fn a_broken_rule_fails_its_test() {
-    // A mutant affects the whole process, and `cargo test` runs other tests in the same one. So this test
-    // runs itself again in a process of its own.
-    const IS_ALONE_VARIABLE: &str = "PALISADE_TEST_IS_ALONE";
-    if std::env::var_os(IS_ALONE_VARIABLE).is_none() {
+    // A mutant affects the whole process, and `cargo test` runs other tests in the same process. This test
+    // therefore re-runs itself in a separate process.
+    const CHILD_PROCESS_ENV_VAR: &str = "PALISADE_TEST_IS_ALONE";
+    if std::env::var_os(CHILD_PROCESS_ENV_VAR).is_none() {
         let mut command = std::process::Command::new(std::env::current_exe().unwrap());
         let result = command
             .args(["--exact", "mutants::a_broken_rule_fails_its_test"])
-            .env(IS_ALONE_VARIABLE, "yes")
+            .env(CHILD_PROCESS_ENV_VAR, "yes")
             .output()
             .unwrap();
         let output = String::from_utf8_lossy(&result.stdout);
@@ -36,7 +36,7 @@ fn a_broken_rule_fails_its_test() {
             Mutant::DelayForOff => disturbances::ce63_the_delay_does_not_apply_to_a_host_that_is_off,
             Mutant::RemediesAtOnce => disturbances::ce64_a_check_has_time_to_recover_from_a_disturbance,
             Mutant::WatchdogBoundWithoutPatience | Mutant::WatchdogChangesUnheard => {
-                disturbances::ce65_the_watchdog_is_fed_for_longer_only_if_all_members_know_the_longer_bound
+                disturbances::ce65_a_longer_watchdog_bound_applies_only_once_all_members_know_it
             }
             Mutant::WatchdogOldBoundCounts => {
                 disturbances::ce65_a_watchdog_bound_from_before_the_agent_started_proves_nothing
@@ -114,18 +114,18 @@ fn a_broken_rule_fails_its_test() {
             Mutant::CopyNewcomerTakes => replicas::safe_13_a_joining_host_adopts_no_sync_set,
             Mutant::CopyRemadeWhileNamed => replicas::safe_13_a_replica_in_the_sync_set_is_not_rebuilt,
             Mutant::SiteChangesLive | Mutant::SiteChangeUnwritten => {
-                sites::rule_3_the_former_sites_still_count_until_all_members_have_the_new_ones
+                sites::rule_3_the_old_site_layout_applies_until_all_members_have_reloaded
             }
             Mutant::SiteChangeOldWord => sites::rule_3_a_heartbeat_from_before_the_change_shows_no_agreement,
             Mutant::SiteDataIgnored => {
-                sites::rule_4_all_hosts_agree_that_the_site_with_the_only_complete_replica_survives
+                sites::rule_4_the_site_with_the_only_in_sync_replica_survives_a_partition
             }
             Mutant::SiteNeighbourUnasked => {
-                sites::rule_12_a_cold_start_reads_a_bmc_at_the_other_site_through_a_host_there
+                sites::rule_12_a_bmc_at_the_other_site_is_read_through_a_host_there
             }
             Mutant::PowerDownTakesWork => power_down::workloads_move_only_to_hosts_that_stay_on,
             Mutant::PowerDownUnordered | Mutant::PowerDownUnlimited | Mutant::PowerDownLasts => {
-                power_down::workloads_stop_in_order_within_the_deadline_and_return_if_the_hosts_stay_on
+                power_down::workloads_stop_in_reverse_order_within_the_deadline
             }
             Mutant::PowerDownLosesWrites => {
                 power_down::an_asynchronous_replica_receives_all_writes_before_the_shutdown
@@ -144,10 +144,10 @@ fn a_broken_rule_fails_its_test() {
                 voters::ce70_a_witness_that_has_voted_for_no_other_host_ends_the_wait
             }
             Mutant::VotersOfAnotherElectorate => {
-                voters::ce70_the_voters_of_a_smaller_electorate_rule_nothing_out
+                voters::ce70_the_wait_continues_if_a_voter_has_left_since_the_gap
             }
             Mutant::WatchdogBoundUnwritten => {
-                restarts::ce72_a_restarted_agent_waits_anew_for_the_watchdog_of_a_lost_host
+                restarts::ce72_a_restarted_agent_restarts_the_wait_for_a_peers_watchdog
             }
             Mutant::BootDatesFences => restarts::ce72_a_fence_from_before_the_boot_keeps_its_age,
             Mutant::DeadRunsUntold => {
@@ -184,9 +184,7 @@ fn a_broken_rule_fails_its_test() {
             Mutant::ColdOffAtOnce => {
                 pending_power_offs::ce58_a_cold_start_waits_after_the_consent_before_it_powers_a_host_off
             }
-            Mutant::TwiceGoesOn => {
-                split_brain::ce59_of_two_members_that_run_one_workload_the_one_with_the_higher_id_kills_it
-            }
+            Mutant::TwiceGoesOn => split_brain::ce59_the_member_with_the_higher_id_kills_a_duplicate_workload,
             Mutant::TwiceOverwrites => {
                 replica_takeover::safe_13_a_replica_follows_no_primary_after_a_split_brain
             }
@@ -209,7 +207,7 @@ fn a_broken_rule_fails_its_test() {
             }
             Mutant::OneOffIsEnough => without_quorum::ce76_nothing_is_ordered_while_one_silent_host_has_power,
             Mutant::IsolatedSurvivorGoesOn => {
-                without_quorum::ce76_a_host_that_may_have_been_isolated_joins_anew
+                without_quorum::ce76_a_host_that_may_have_been_isolated_must_rejoin
             }
             Mutant::SurvivorLeavesVote => {
                 without_quorum::ce77_the_only_member_asks_for_the_vote_of_the_witness_but_does_not_need_it

@@ -1,7 +1,11 @@
-//! Tests how hosts share their MAC addresses, by which an agent recognises who answers for a virtual IP.
+//! Tests how hosts share their MAC addresses, which an agent uses to identify the host that answers for a
+//! virtual IP.
 //!
-//! Each host announces its MAC addresses, and the workloads whose address it has configured without running
-//! them. The engine under test runs on host a, and the test plays the other hosts.
+//! Each host announces its MAC addresses, and its *conflicting addresses*: the virtual IPs that are
+//! configured on the host although it does not run their workloads. The engine under test runs on host a, and
+//! the test plays the other hosts.
+//!
+//! Tags such as SAFE-1 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{WorkloadReport, WorkloadRunState};
 use palisade_core::persisted::StateFileContent;
@@ -60,7 +64,7 @@ pub(crate) fn the_mac_addresses_of_a_dead_host_are_remembered() {
     );
 }
 
-/// The agent no longer runs, but the host does.
+/// The agent on b has exited, but the host is still running and may still answer for the address.
 #[test]
 fn a_host_that_has_left_keeps_its_conflicting_addresses() {
     let b = incarnation(HOST_B, 1);

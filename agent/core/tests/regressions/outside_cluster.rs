@@ -4,7 +4,7 @@
 //! guest (a virtual machine) to an unknown host. No member may start such a workload a second time, so its
 //! last host keeps reporting itself as *busy* with it.
 //!
-//! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ceNN` gives
+//! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ce60` gives
 //! the number of a counterexample in `witness/proto/PROTOCOL.md`.
 
 use palisade_core::action::{WorkloadAction, WorkloadReport, WorkloadRunState};
@@ -39,7 +39,7 @@ fn with_running_guest() -> Bench {
 
 #[test]
 pub(crate) fn ce60_a_removed_workload_stays_claimed_until_no_member_has_it() {
-    for others_follow in [true, false] {
+    for others_remove_it_too in [true, false] {
         let bench = with_running_guest();
         let old_digest = bench.cluster.digest();
         let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
@@ -47,7 +47,7 @@ pub(crate) fn ce60_a_removed_workload_stays_claimed_until_no_member_has_it() {
         let keep_old_config = |heartbeat: &mut Heartbeat| heartbeat.config_digest = old_digest;
         run_with_bmcs(&mut bench, 3_000, &peers(), DeviceReading::On, keep_old_config);
         assert!(bench.last_heartbeat().busy_workloads.contains(VM));
-        if others_follow {
+        if others_remove_it_too {
             run_with_bmcs(&mut bench, 500, &peers(), DeviceReading::On, |_| ());
         }
         bench.engine.handle_leave("stopped", Time(bench.now));
@@ -62,7 +62,7 @@ pub(crate) fn ce60_a_removed_workload_stays_claimed_until_no_member_has_it() {
                 last_heartbeat.busy_workloads.contains(VM),
                 last_heartbeat.desired_workloads.stopped.contains(VM)
             ),
-            (!others_follow, !others_follow)
+            (!others_remove_it_too, !others_remove_it_too)
         );
     }
 }
@@ -112,10 +112,10 @@ pub(crate) fn ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_bac
     );
 }
 
-/// Otherwise this host would keep reporting the guest, and the other host would kill the only instance as a
-/// duplicate.
+/// The guest was migrated to host a, which is not in its `hosts` setting, and then on to b. Without a poll, a
+/// would keep reporting the guest, and b would kill the only instance as a duplicate.
 #[test]
-fn a_host_that_is_not_listed_for_a_guest_polls_it_when_another_host_reports_it() {
+fn an_unlisted_host_polls_a_guest_that_another_host_reports() {
     let mut bench = Bench::new(3, &GUEST.replace("\"a\", ", ""), &peers());
     run_with_bmcs(&mut bench, 2_500, &peers(), DeviceReading::On, |_| ());
     report_guest(&mut bench, WorkloadReport::Guest(GuestReport::Condition(GuestCondition::Arrived)));
@@ -131,7 +131,8 @@ fn a_host_that_is_not_listed_for_a_guest_polls_it_when_another_host_reports_it()
     assert_eq!(bench.workload_actions, [(VM, WorkloadAction::PollState)]);
 }
 
-/// After a power failure, libvirt is slow to answer, and its log ends with the last migration.
+/// After a power failure, libvirt is slow to answer, and the last entry in its log is an old migration. That
+/// entry must not be mistaken for a migration that has just happened.
 #[test]
 fn a_migration_before_the_boot_does_not_keep_a_guest_stopped() {
     let mut bench =
@@ -147,7 +148,8 @@ fn a_migration_before_the_boot_does_not_keep_a_guest_stopped() {
     assert!(!bench.last_heartbeat().busy_workloads.contains(VM));
 }
 
-/// Without the kill, the host would wait for ever for the other host to release the guest.
+/// The leaving host finds that b already runs the guest, and kills its own instance. Otherwise it would wait
+/// forever for b to become free for a migration.
 #[test]
 fn a_host_leaves_although_a_person_has_just_migrated_its_guest() {
     let mut bench = Bench::new(3, &GUEST.replace("\"vm\" }", "\"vm\", migrate = true }"), &peers());
@@ -162,9 +164,11 @@ fn a_host_leaves_although_a_person_has_just_migrated_its_guest() {
     assert!(bench.workload_actions.contains(&(VM, WorkloadAction::Kill)), "{:?}", bench.workload_actions);
 }
 
+/// While the host stops the guest in order to leave, it finds that the guest has been migrated away. Unless a
+/// member reports the guest, the host announces it as busy and stopped, so that no member starts it.
 #[test]
-fn ce61_a_stop_that_finds_the_guest_migrated_leaves_it_marked_unless_a_member_runs_it() {
-    for is_found in [false, true] {
+fn ce61_a_leaving_host_stays_busy_with_a_guest_that_is_missing() {
+    for runs_on_b in [false, true] {
         let mut bench = with_running_guest();
         bench.engine.handle_leave("stopped", Time(bench.now));
         bench.process_actions();
@@ -173,7 +177,7 @@ fn ce61_a_stop_that_finds_the_guest_migrated_leaves_it_marked_unless_a_member_ru
         bench.report(WorkloadReport::Stopped);
         run_with_bmcs(&mut bench, 5_000, &peers(), DeviceReading::On, |_| ());
         run_with_bmcs(&mut bench, 11_000, &peers(), DeviceReading::On, |heartbeat| {
-            if is_found && heartbeat.from == peers()[0] {
+            if runs_on_b && heartbeat.from == peers()[0] {
                 heartbeat.busy_workloads.insert(VM);
             }
         });
@@ -184,7 +188,7 @@ fn ce61_a_stop_that_finds_the_guest_migrated_leaves_it_marked_unless_a_member_ru
                 last_heartbeat.busy_workloads.contains(VM),
                 last_heartbeat.desired_workloads.stopped.contains(VM)
             ),
-            (MemberPresence::Left, !is_found, !is_found)
+            (MemberPresence::Left, !runs_on_b, !runs_on_b)
         );
     }
 }

@@ -4,8 +4,10 @@
 //! announced in heartbeats so that other members can take them over. A host that a person has switched off is
 //! owed nothing, because that person may be working on it.
 //!
-//! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ceNN` gives
+//! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ce69` gives
 //! the number of a counterexample in `witness/proto/PROTOCOL.md`.
+//!
+//! Tags such as SAFE-2 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +50,8 @@ fn debts_in_journal(bench: &Bench) -> Vec<u8> {
     owed.into_iter().map(HostId::number).collect()
 }
 
-/// The BMC does not answer while it switches, so the host's own announcement is the first proof.
+/// The BMC does not answer while it switches the power off. Host c is therefore proven dead by its own
+/// announcement that it has left, and not by the fence.
 #[test]
 pub(crate) fn ce69_a_host_that_leaves_before_it_goes_off_is_powered_on() {
     let (mut bench, b, c) = after_ordering_c_off();
@@ -71,8 +74,8 @@ pub(crate) fn ce69_a_host_that_leaves_before_it_goes_off_is_powered_on() {
     assert_eq!((bench.hosts_ordered_on(), debts_in_journal(&bench)), (vec![2], vec![]));
 }
 
-/// The BMC reports `off` before the order, but a heartbeat of the host arrives afterwards. Only a current
-/// heartbeat shows that the reading was wrong.
+/// The BMC reports `off` before the order, but a heartbeat of the host arrives afterwards. A recent heartbeat
+/// shows that the reading was wrong and the order has cut the power. A delayed heartbeat does not.
 #[test]
 fn a_host_that_answers_after_a_reading_of_off_is_powered_on() {
     let [b, c] = peers();
@@ -132,7 +135,7 @@ fn a_host_that_is_confirmed_off_right_after_its_fence_stays_off() {
 }
 
 #[test]
-fn an_order_that_takes_effect_again_after_the_power_is_back_is_undone_once() {
+fn a_host_is_powered_on_again_if_the_power_off_takes_effect_twice() {
     let (mut bench, b, _) = powered_on_again();
     let end = bench.now + 35_000;
     while bench.hosts_ordered_on() == [HOST_C] && bench.now < end {
@@ -177,7 +180,7 @@ pub(crate) fn ce69_the_other_members_take_over_the_debts_of_a_dead_member() {
 
 #[test]
 fn only_an_operators_confirmation_on_another_member_cancels_a_debt() {
-    for (confirmed_off_mask, wire_version, expected_ons) in
+    for (confirmed_off_mask, wire_version, expected_power_ons) in
         [(0, HEARTBEAT_VERSION, 1), (0b100, HEARTBEAT_VERSION, 0), (0, 12, 0)]
     {
         let (mut bench, b, c) = after_ordering_c_off();
@@ -188,7 +191,7 @@ fn only_an_operators_confirmation_on_another_member_cancels_a_debt() {
         });
         assert_eq!(
             bench.hosts_ordered_on().len(),
-            expected_ons,
+            expected_power_ons,
             "{confirmed_off_mask} in version {wire_version}"
         );
     }
@@ -220,7 +223,7 @@ pub(crate) fn ce71_the_readings_after_an_order_need_no_quorum() {
     assert_eq!((bench.hosts_ordered_off(), bench.hosts_ordered_on()), (vec![1], vec![1]));
 }
 
-/// Only readings continue without a quorum (SAFE-2).
+/// Without a quorum, the engine keeps querying the power state, but does not repeat the power-off (SAFE-2).
 #[test]
 fn no_second_order_is_sent_without_a_quorum() {
     let b = incarnation(HOST_B, 1);
@@ -232,8 +235,8 @@ fn no_second_order_is_sent_without_a_quorum() {
     assert_eq!(bench.hosts_ordered_off(), [HOST_B]);
 }
 
-/// The agent restarts before it has its proof, and has no quorum for another power-off. A power-on needs none
-/// (SAFE-2).
+/// The agent restarts before it has verified the power-off, and has no quorum afterwards. Only a power-off
+/// needs a quorum, so the agent still powers b on (SAFE-2).
 #[test]
 fn a_host_is_powered_on_again_without_a_quorum() {
     let b = incarnation(HOST_B, 1);
@@ -307,9 +310,9 @@ fn the_fence_of_a_host_that_has_left_does_not_power_it_on_if_it_was_off() {
     );
 }
 
-/// The host has left, and its BMC no longer answers.
+/// Host c has left, and its BMC no longer answers. An operator then confirms that c is off.
 #[test]
-fn a_confirmation_here_or_elsewhere_ends_the_debt_to_a_dead_host() {
+fn a_confirmation_on_any_member_cancels_the_debt_to_a_dead_host() {
     for is_here in [true, false] {
         let (mut bench, b, c) = after_ordering_c_off();
         receive_leave(&mut bench, c, |_| ());
@@ -360,7 +363,8 @@ fn a_debt_for_an_order_that_may_never_have_arrived_ends_with_an_alarm() {
     assert!(bench.has_alarm("c stays off") && debts_in_journal(&bench).is_empty());
 }
 
-/// The other three hosts may have confirmed that b is off (SAFE-2).
+/// An operator may have told the other three hosts that b is off, in which case b must stay off. Host a is
+/// cut off from them, and cannot know that (SAFE-2).
 #[test]
 fn a_host_that_is_cut_off_from_a_majority_powers_no_host_on() {
     let [b, c, d, e] = [1, 2, 3, 4].map(|host| incarnation(host, 1));

@@ -2,6 +2,8 @@
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. An *incarnation* is one
 //! membership of a host, which lasts until the host reboots or leaves.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use palisade_proto::Time;
 
@@ -9,7 +11,7 @@ use crate::common::{Bench, HOST_B, HOST_C, incarnation, peers};
 
 /// An attacker who replays the heartbeats of a dead incarnation must not affect its successor (SAFE-7).
 #[test]
-fn a_replayed_heartbeat_of_a_dead_incarnation_does_not_cost_its_successor_a_vote() {
+fn replayed_heartbeats_do_not_cost_the_current_incarnation_a_vote() {
     let dead = incarnation(HOST_B, 9);
     let b = incarnation(HOST_B, 1);
     let c = incarnation(HOST_C, 1);

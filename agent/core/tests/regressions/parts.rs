@@ -3,6 +3,8 @@
 //!
 //! The stopped part is started again on the same host, under the same rules as any other start. The engine
 //! under test runs on host a, and the test plays the other hosts.
+//!
+//! A tag such as SAFE-5, or the test prefix `safe_5`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{OrderRequest, WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::record::{self, Event, WorkloadState};
@@ -64,11 +66,11 @@ fn a_stopped_part_restarts_in_place() {
             bench.engine.status(Time(bench.now)).workloads.remove(0).starting_part,
             Some(part.clone())
         );
-        let names_part = |event: &Event| {
+        let mentions_part = |event: &Event| {
             matches!(event, Event::Workload(record::Workload { detail, .. })
                 if *detail == part)
         };
-        assert_eq!(bench.count_events(names_part), failure);
+        assert_eq!(bench.count_events(mentions_part), failure);
         bench.report(WorkloadReport::Started);
         run_for(&mut bench, 500);
         assert!(bench.last_heartbeat().is_running(WORKLOAD) && bench.workload_actions.len() == 1 + failure);
@@ -103,9 +105,10 @@ fn a_stopped_part_restarts_in_place() {
     assert_eq!(bench.engine.status(Time(bench.now)).workloads.remove(0).last_failure, None);
 }
 
-/// A start waits until its intent is on the disk (SAFE-5), and needs a quorum (SAFE-3).
+/// A start waits until its intent has been written to the journal, the host's audit log (SAFE-5), and needs a
+/// quorum (SAFE-3).
 #[test]
-fn safe_5_a_part_waits_for_the_disk_and_starts_only_where_a_start_is_allowed() {
+fn safe_5_a_part_restarts_only_with_a_durable_intent_and_a_quorum() {
     let fail_journal = |bench: &mut Bench| {
         bench.engine.handle_journal_state(Some("no space".to_owned()), Time(bench.now));
         bench.process_actions();
@@ -148,7 +151,8 @@ fn safe_5_a_part_waits_for_the_disk_and_starts_only_where_a_start_is_allowed() {
     );
 }
 
-/// The driver keeps trying to stop the remaining parts.
+/// After a failed start, the driver reports an unknown state while it keeps trying to stop the remaining
+/// parts.
 #[test]
 fn a_failed_start_that_cannot_be_cleaned_up_has_an_unknown_state() {
     let mut bench = with_running_workload();

@@ -64,7 +64,7 @@ fn never_reached() -> PeerCheckResult {
 }
 
 #[test]
-fn a_workload_goes_back_only_if_the_same_peer_reached_it_on_the_previous_host() {
+fn a_workload_moves_back_only_if_it_was_reachable_on_its_previous_host() {
     for (case, results, others_refuse, goes_back, has_alarm) in [
         ("another network", [never_reached(), never_reached()], false, false, false),
         ("closed here", [PeerCheckResult::Reached, lost(Some(0))], false, false, true),
@@ -102,9 +102,10 @@ fn a_workload_goes_back_to_the_drained_host_that_it_came_from() {
     assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Stop)]);
 }
 
-/// After a failover, the previous host may return at any time. That is no reason to interrupt the workload.
+/// After a failover, the previous host may return at any time, which is no reason to interrupt the workload.
+/// The alarm ends when the peer can connect again.
 #[test]
-fn an_alarm_never_turns_into_a_move_and_ends_when_the_peer_connects() {
+fn a_workload_does_not_move_back_once_the_alarm_is_raised() {
     let mut bench = with_healthy_workload();
     run_with_results(&mut bench, 11, &[never_reached(), lost(Some(1))], true);
     run_with_results(&mut bench, 20, &[never_reached(), lost(Some(1))], false);

@@ -4,7 +4,7 @@
 //! hosts could power each other off. So pending orders are announced in heartbeats, and a host that may have
 //! missed such an announcement waits before it fences.
 //!
-//! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ceNN` gives
+//! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ce57` gives
 //! the number of a counterexample in `witness/proto/PROTOCOL.md`.
 
 use palisade_core::action::{ExitKind, WorkloadAction, WorkloadReport};
@@ -160,7 +160,8 @@ fn run_alone(bench: &mut Bench, ms: u64, verdict: WitnessVerdict, reading: Devic
     }
 }
 
-/// While a had no quorum, b may have had one, and may have ordered the power-off of a.
+/// While host a had no quorum, b may have had a quorum and ordered a BMC to power a off. If a fenced b right
+/// away, both hosts could end up off.
 #[test]
 pub(crate) fn ce58_after_a_quorum_gap_a_host_waits_before_it_fences() {
     let b = incarnation(HOST_B, 1);
@@ -188,6 +189,8 @@ fn booted_host() -> Bench {
     )
 }
 
+/// In a cold start, hosts form a new cluster. A silent host counts as off only after its BMC has reported
+/// `off` twice, the witness (the tie-breaker on a third machine) has agreed, and a power-off has been sent.
 #[test]
 pub(crate) fn ce56_a_cold_start_needs_two_readings_the_witness_and_an_order() {
     let mut bench = booted_host();

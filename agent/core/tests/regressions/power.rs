@@ -26,9 +26,9 @@ use crate::common::{
 };
 use crate::pending_power_offs::run_with_bmcs;
 
-/// The target reboots while its power-off is pending, so the order may hit the new incarnation. The fence is
-/// over by then, but the host that sent the order still powers the target on, even if the target has left
-/// since.
+/// The target reboots while its power-off is pending, so the order may hit the new incarnation. The reboot
+/// ends the fence. The host that sent the order must still power the target on, even if the new incarnation
+/// has left the cluster.
 #[test]
 fn a_host_that_reboots_during_its_fence_is_powered_on_again() {
     for presence in [MemberPresence::Joining, MemberPresence::Left] {
@@ -62,7 +62,7 @@ fn a_host_that_reboots_during_its_fence_is_powered_on_again() {
     }
 }
 
-/// A person may be working on the open machine.
+/// An operator who confirms that a host is off may be working inside the machine.
 #[test]
 fn a_host_that_is_confirmed_off_is_not_powered_on() {
     let [b, c] = peers();
@@ -170,9 +170,9 @@ fn complete_fence(bench: &mut Bench, host: u8, first_reading: DeviceReading) {
 /// `after_off = "on"` only undoes what a fence has done. A host that was off before any order was switched
 /// off by a person, who may be working on it.
 #[test]
-fn a_host_that_was_off_before_its_fence_stays_off_until_an_operator_unfences_it() {
+fn a_host_that_was_already_off_stays_off_until_it_is_unfenced() {
     let [b, c] = peers();
-    for (after_off, first_reading, expected_ons, has_alarm) in [
+    for (after_off, first_reading, expected_powered_on, has_alarm) in [
         ("on", DeviceReading::On, vec![2], false),
         ("on", DeviceReading::Unknown, vec![2], false),
         ("on", DeviceReading::Off, vec![], true),
@@ -189,7 +189,7 @@ fn a_host_that_was_off_before_its_fence_stays_off_until_an_operator_unfences_it(
         bench.run_with_peers(60_000, &[b]);
         let mut powered_on = bench.hosts_ordered_on();
         powered_on.dedup();
-        assert_eq!(powered_on, expected_ons, "{after_off} {first_reading:?}");
+        assert_eq!(powered_on, expected_powered_on, "{after_off} {first_reading:?}");
         let remedy = "`palisade unfence c`";
         assert_eq!(bench.has_alarm(remedy), has_alarm);
         let withheld = bench.count_events(|event| {
@@ -247,8 +247,8 @@ fn a_host_that_a_lost_coordinator_may_have_fenced_is_powered_on() {
     assert!(bench.has_alarm("`palisade unfence a`"));
 }
 
-/// A host that a UPS has shut down has left like any other. An operator can power it on, unless it is in
-/// maintenance.
+/// A host that was shut down by its UPS has left the cluster in the normal way. An operator can power it on,
+/// unless it is in maintenance.
 #[test]
 fn an_operator_powers_on_a_host_that_has_left() {
     let [b, c] = peers();
@@ -310,7 +310,7 @@ fn report_device_test(bench: &mut Bench, reading: DeviceReading) {
 #[test]
 pub(crate) fn hosts_that_shut_down_on_battery_are_powered_on_if_configured() {
     let [b, c] = peers();
-    for (setting, on_battery, expected_ons) in
+    for (setting, on_battery, expected_powered_on) in
         [("on", true, vec![2]), ("on", false, vec![]), ("off", true, vec![]), ("maintenance", true, vec![])]
     {
         let fencing = if setting == "off" { "off" } else { "on" };
@@ -351,14 +351,14 @@ pub(crate) fn hosts_that_shut_down_on_battery_are_powered_on_if_configured() {
         }
         report_ups(&mut bench, "");
         bench.run_with_edited_peers(1_000, &[b], |_| ());
-        assert_eq!(bench.hosts_ordered_on(), expected_ons, "{setting} {on_battery}");
+        assert_eq!(bench.hosts_ordered_on(), expected_powered_on, "{setting} {on_battery}");
     }
 }
 
 /// A UPS has shut down all hosts, and one comes up first. No host remembers why the others are off.
 #[test]
 fn the_first_host_after_a_power_failure_powers_on_the_others_if_configured() {
-    for (setting, expected_ons) in [("on", vec![1, 2]), ("off", vec![])] {
+    for (setting, expected_powered_on) in [("on", vec![1, 2]), ("off", vec![])] {
         let extra_config = format!("[fencing]\nafter_power_failure = \"{setting}\"\n");
         let mut bench = Bench::new(3, &extra_config, &[]);
         for _ in 0..200 {
@@ -371,7 +371,7 @@ fn the_first_host_after_a_power_failure_powers_on_the_others_if_configured() {
         let mut powered_on = bench.hosts_ordered_on();
         powered_on.sort_unstable();
         powered_on.dedup();
-        assert_eq!(powered_on, expected_ons, "{setting}");
+        assert_eq!(powered_on, expected_powered_on, "{setting}");
         // An operator can power a host on with either setting.
         let request = OrderRequest::Unfence {
             host: incarnation(HOST_B, 1).host,

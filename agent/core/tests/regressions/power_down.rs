@@ -45,10 +45,10 @@ pub(crate) fn workloads_move_only_to_hosts_that_stay_on() {
     assert_eq!((world.runs_on(0), world.status(HOST_A).power_down), (Some(0), None));
 }
 
-/// The application w1 on b starts after the database w0 on a, and ignores its stop. Workload w2 depends on
-/// neither.
+/// The application w1 on b depends on the database w0 on a, and ignores the request to stop. Workload w2
+/// depends on neither. If the hosts are not shut down after all, the workloads start again.
 #[test]
-pub(crate) fn workloads_stop_in_order_within_the_deadline_and_return_if_the_hosts_stay_on() {
+pub(crate) fn workloads_stop_in_reverse_order_within_the_deadline() {
     let text = world_config(2, 3).replace(
         "name = \"w1\"\nhosts = [\"a\", \"b\"]",
         "name = \"w1\"\nhosts = [\"b\", \"a\"]\nstart_after = [\"w0\"]",

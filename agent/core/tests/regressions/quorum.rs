@@ -1,9 +1,11 @@
 //! Tests the quorum, and the hardware watchdog that resets a host that has lost it.
 //!
 //! A host with an armed watchdog announces a *bound*: if the host stays silent for that long, it has been
-//! reset, and counts as dead. A host without a quorum kills its workloads after the time `grace`. The *view*
-//! of a host is the set of members that it can reach. The engine under test runs on host a, and the test
-//! plays the other hosts.
+//! reset, and counts as dead. A host without a quorum kills its workloads when the grace period (the `grace`
+//! setting) has elapsed. The *view* of a host is the set of members that it can reach. The engine under test
+//! runs on host a, and the test plays the other hosts.
+//!
+//! A tag such as SAFE-4, or the test prefix `safe_4`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{EngineAction, WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::persisted::StateFileContent;
@@ -17,8 +19,8 @@ use crate::split_brain::report_workload_running;
 
 const BOUND: Duration = Duration::secs(32);
 
-fn count_actions(bench: &Bench, wanted: fn(&EngineAction) -> bool) -> usize {
-    bench.actions.iter().filter(|(_, action)| wanted(action)).count()
+fn count_actions(bench: &Bench, predicate: fn(&EngineAction) -> bool) -> usize {
+    bench.actions.iter().filter(|(_, action)| predicate(action)).count()
 }
 
 fn arm_count(bench: &Bench) -> usize {
@@ -65,14 +67,14 @@ pub(crate) fn the_short_bound_is_announced_only_for_a_shortened_watchdog() {
     let mut bench = Bench::new(3, WATCHDOG, &[b, c]);
     bench.run_with_peers(2_500, &[b, c]);
     bench.engine.handle_watchdog_armed(Ok(()), Time(bench.now));
-    let after_5_s = |bench: &mut Bench| {
+    let bound_and_feeds_after_5_s = |bench: &mut Bench| {
         let before = feed_count(bench);
         bench.run_with_peers(5_000, &[b, c]);
         (bench.last_heartbeat().watchdog_bound.0, feed_count(bench) - before)
     };
-    assert!(matches!(after_5_s(&mut bench), (32_300, 2 | 3)));
+    assert!(matches!(bound_and_feeds_after_5_s(&mut bench), (32_300, 2 | 3)));
     bench.engine.handle_watchdog_shortened(Duration::secs(3), Time(bench.now));
-    assert!(matches!(after_5_s(&mut bench), (15_837, 25 | 26)));
+    assert!(matches!(bound_and_feeds_after_5_s(&mut bench), (15_837, 25 | 26)));
 }
 
 /// A host that sends heartbeats has evidently not been reset, even if it is outside the view.
@@ -175,10 +177,10 @@ fn a_failed_watchdog_is_armed_again_after_a_pause() {
     assert_eq!(arm_count(&bench), before + 1);
 }
 
-/// The device may be running although its last feed has failed. If the leave did not stop it, the host would
-/// be reset.
+/// The watchdog may still be running although the last attempt to feed it has failed. Unless the leaving host
+/// stops the watchdog, the host will be reset.
 #[test]
-fn a_leave_stops_a_watchdog_whose_feed_has_failed() {
+fn a_leaving_host_stops_a_watchdog_whose_feed_has_failed() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, WATCHDOG, &[b, c]);
     bench.run_with_peers(2_500, &[b, c]);
@@ -215,10 +217,11 @@ fn announces_no_bound(bench: &Bench) -> bool {
     bench.sent_heartbeats.iter().all(|heartbeat| heartbeat.watchdog_bound == Duration::ms(0))
 }
 
-/// Without feeding, the watchdog would reset a healthy host. But if it were stopped without a quorum, or
-/// while a peer still relies on its bound, the proof `WatchdogExpired` would be wrong.
+/// The watchdog has been removed from the configuration, and must be stopped so that it does not reset a
+/// healthy host. The host must first have a quorum, and withdraw its bound from all members. Otherwise a peer
+/// could wrongly conclude that the watchdog has reset the host.
 #[test]
-fn a_watchdog_that_is_no_longer_configured_is_stopped_only_after_all_members_know() {
+fn a_removed_watchdog_is_stopped_only_once_all_members_know() {
     let [b, c] = peers();
     let before = with_armed_watchdog();
     let saved = StateFileContent::Found(Box::new(before.saved.clone()));
@@ -251,10 +254,11 @@ fn a_reload_adds_a_watchdog() {
     assert_eq!(bench.last_heartbeat().watchdog_bound.0, 32_300);
 }
 
-/// Otherwise c would count this host as dead after 15.8 s, while the device has a timeout of a minute
+/// The host withdraws its bound, and waits until all members have seen that, before it lengthens the timeout
+/// to a minute. Otherwise c could still rely on the old bound, and count the host as dead after 15.8 s
 /// (SAFE-4).
 #[test]
-fn safe_4_a_watchdog_gets_new_settings_only_after_all_members_know_that_its_bound_is_withdrawn() {
+fn safe_4_watchdog_settings_change_only_once_all_members_know() {
     let [b, c] = peers();
     for restarts in [false, true] {
         let mut bench = with_armed_watchdog();
@@ -276,7 +280,7 @@ fn safe_4_a_watchdog_gets_new_settings_only_after_all_members_know_that_its_boun
 }
 
 #[test]
-fn a_member_follows_the_configuration_of_a_peer_only_if_just_the_watchdog_differs() {
+fn a_watchdog_change_on_a_peer_is_detected_if_nothing_else_differs() {
     let [b, c] = peers();
     let delay = "[timing]\nfence_delay = \"10s\"\n";
     let with_watchdog = test_cluster(3, &format!("{delay}{WATCHDOG}"));
@@ -287,12 +291,12 @@ fn a_member_follows_the_configuration_of_a_peer_only_if_just_the_watchdog_differ
         !bench.engine.is_watchdog_change_under_way(&with_watchdog),
         "no other host has the new watchdog settings"
     );
-    for (config, follows) in [(with_watchdog, true), (with_other_changes, false)] {
+    for (config, is_detected) in [(with_watchdog, true), (with_other_changes, false)] {
         bench.advance(50);
         let mut heartbeat = bench.heartbeat_from(c, bench.peer_seq(), &[b, c]);
         heartbeat.config_digest = config.digest();
         bench.receive(heartbeat);
-        assert_eq!(bench.engine.is_watchdog_change_under_way(&config), follows);
+        assert_eq!(bench.engine.is_watchdog_change_under_way(&config), is_detected);
     }
 }
 
@@ -376,7 +380,7 @@ fn a_vote_request_for_a_new_view_is_answered_at_once() {
     assert_eq!(last_grant(&bench), Some(seq + 1));
 }
 
-/// A switch is down for longer than the timeout of the watchdog.
+/// A network switch is down for longer than the timeout of the watchdog.
 #[test]
 pub(crate) fn a_host_that_runs_nothing_leaves_before_its_watchdog_resets_it() {
     for runs_workload in [false, true] {

@@ -4,8 +4,10 @@
 //! BMC that has been silent may be behind the same restarting switch as its host, so the host gets more time
 //! to return.
 //!
-//! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ceNN` gives
+//! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ce75` gives
 //! the number of a counterexample in `witness/proto/PROTOCOL.md`.
+//!
+//! Tags such as SAFE-4 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::OrderRequest;
 use palisade_core::persisted::StateFileContent;
@@ -50,7 +52,7 @@ fn no_answer() -> DeviceError {
     DeviceError::NoAnswer { waited_ms: 2_000 }
 }
 
-/// The reading `off` is a proof only once it has lasted (SAFE-4).
+/// A reading of `off` proves that the host is off only once it has lasted for `min_off_time` (SAFE-4).
 #[test]
 pub(crate) fn ce75_an_outlet_stays_off_for_min_off_time_before_the_proof_and_the_power_on() {
     let [b, c] = peers();
@@ -91,7 +93,8 @@ fn a_cold_start_also_waits_for_the_min_off_time() {
     };
     assert!(time_until_admitted("0s") < 6_000);
 
-    // The devices do not answer that they were already off, so `min_off_time` begins again with the order.
+    // The devices acknowledge the power-off instead of replying that they are already off. The engine must
+    // assume that the order has cut the power, so `min_off_time` starts again.
     assert!((22_000..30_000).contains(&time_until_admitted("10s")));
 }
 
@@ -163,10 +166,10 @@ fn a_confirmed_host_is_shown_as_off_until_it_is_powered_on() {
     assert!(bench.engine.status(Time(bench.now)).host_named("c").unwrap().is_rebooting);
 }
 
-/// The outlet may have been on again between two readings, so that only the order has switched it off
-/// (SAFE-4).
+/// The outlet may have been switched on between two readings of `off`, in which case the power-off order is
+/// what cuts the power. So `min_off_time` counts from the order (SAFE-4).
 #[test]
-fn an_order_restarts_the_min_off_time_unless_it_finds_the_outlet_off() {
+fn an_acknowledged_power_off_restarts_the_min_off_time() {
     let [b, c] = peers();
     for members in [vec![b], vec![]] {
         let mut bench = with_outlets("5s", true);

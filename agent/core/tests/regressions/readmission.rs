@@ -79,17 +79,17 @@ fn a_host_is_not_admitted_until_an_unanswered_unblock_order_has_expired() {
     let mut bench = only_member("c");
     let mut first_unblock_at = None;
     let mut order_count = 0;
-    let mut counted_at = None;
+    let mut became_voter_at = None;
     run_with_joining_hosts(&mut bench, 120_000, &[c], |bench, order| {
         order_count += 1;
         if order.command == DeviceCommand::On {
             first_unblock_at = first_unblock_at.or(Some(bench.now));
         }
         if order_count > 2 {
-            let is_power_on = order.command == DeviceCommand::On;
+            let is_unblock_order = order.command == DeviceCommand::On;
             bench.answer_order(
                 &order,
-                if is_power_on {
+                if is_unblock_order {
                     DeviceResponse::Acknowledged
                 } else {
                     DeviceResponse::Reading(DeviceReading::On)
@@ -97,16 +97,16 @@ fn a_host_is_not_admitted_until_an_unanswered_unblock_order_has_expired() {
             );
         }
         if bench.engine.voters().contains(&c) {
-            counted_at = counted_at.or(Some(bench.now));
+            became_voter_at = became_voter_at.or(Some(bench.now));
         }
     });
     run_with_joining_hosts(&mut bench, 100, &[c], |_, _| {});
     assert!(bench.engine.voters().contains(&c));
     let first_unblock_at = first_unblock_at.unwrap();
-    let counted_at = counted_at.unwrap_or(bench.now);
+    let became_voter_at = became_voter_at.unwrap_or(bench.now);
 
-    // The order has a deadline of 9 s, and may take effect up to three more deadlines later.
-    assert!(counted_at >= first_unblock_at + 36_000, "{} ms", counted_at - first_unblock_at);
+    // The order times out after 9 s, but may still take effect for three times as long after that.
+    assert!(became_voter_at >= first_unblock_at + 36_000, "{} ms", became_voter_at - first_unblock_at);
 }
 
 /// The storage is unblocked once the isolated incarnation is dead, even if the quorum is lost at that moment.

@@ -3,6 +3,8 @@
 //! No change may let a workload run on two hosts. A host is *busy* with a workload while that workload may be
 //! running there, and no other host starts it meanwhile. The engine under test runs on host a, and the test
 //! plays the other hosts.
+//!
+//! A tag such as SAFE-1, or the test prefix `safe_1`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use std::sync::Arc;
 
@@ -18,7 +20,7 @@ use crate::common::{
     Bench, HOST_B, HOST_C, START_MS, admitted_state, config_text, incarnation, parse_cluster, peers,
 };
 
-/// If the definition changed, the old program would keep running unnoticed beside the new one (SAFE-1).
+/// If the definition changed, the old program would keep running unnoticed alongside the new one (SAFE-1).
 #[test]
 fn a_reload_cannot_redefine_a_running_workload() {
     let [b, c] = peers();
@@ -31,8 +33,8 @@ fn a_reload_cannot_redefine_a_running_workload() {
     assert!(refused.contains("palisade workload stop"), "{refused}");
 }
 
-/// Host b has refused to change workload 0 while it runs there. The same program would now also start here,
-/// as workload 1 (SAFE-1).
+/// The new configuration moves the start command of workload 0 to workload 1, while b still runs workload 0.
+/// If host a accepted that, it could start the same program a second time (SAFE-1).
 #[test]
 fn safe_1_a_reload_cannot_reassign_a_part_that_runs_on_another_host() {
     let [b, c] = peers();
@@ -45,7 +47,8 @@ fn safe_1_a_reload_cannot_reassign_a_part_that_runs_on_another_host() {
     let refused = bench.engine.handle_reload(Arc::clone(&new), Time(bench.now)).unwrap_err();
     assert!(refused.contains("but b runs the old workload: first run `palisade workload stop`"), "{refused}");
 
-    // Host b now only polls the workload, as each host does after such a change, so the reload is accepted.
+    // Host b now reports that it is busy with the workload but not running it. Every host does that while it
+    // polls a changed workload, so the reload is accepted.
     bench.advance(50);
     heartbeat.seq = bench.peer_seq();
     heartbeat.placements = [Placement { workload: WorkloadId(0), target: b }].into_iter().collect();
@@ -202,7 +205,8 @@ fn a_host_is_busy_with_an_added_workload_until_it_has_polled_it() {
     assert!(bench.has_alarm("because the agent did not start it"));
 }
 
-/// Otherwise only a restart of the agent could clear these alarms.
+/// A removed host is never tested again, so the reload has to clear its alarms. Otherwise they would stay
+/// until the agent restarts.
 #[test]
 fn alarms_about_a_host_end_when_it_is_removed_from_the_configuration() {
     let [b, c] = peers();

@@ -63,7 +63,7 @@ impl Recording {
         self.bench.process_actions();
     }
 
-    /// Advances the clock. The disk takes 3 ms for a record.
+    /// Advances the clock. Writing a record to the audit log takes 3 ms.
     fn advance(&mut self, ms: u64) {
         let end = self.bench.now + ms;
         loop {
@@ -207,7 +207,7 @@ fn a_replay_reports_the_first_input_with_a_different_outcome() {
 
 /// Each release may have different alarms, with different messages.
 #[test]
-fn different_alarms_are_no_divergence_in_a_recording_of_an_earlier_release() {
+fn alarms_are_not_compared_in_a_recording_of_an_earlier_release() {
     let recording = record_brief_silence("");
     for records_only in [false, true] {
         let mut steps = recording.steps.clone();
@@ -231,8 +231,8 @@ fn with_a_shorter_suspect_time_the_fence_comes_earlier() {
     let recorded_at = recorded_time(&decisions, is_fence).unwrap();
     let what_if_at = what_if_time(&decisions, is_fence).unwrap();
 
-    // The gain is at most 380 ms, because the vote for the new view arrives only with the next recorded
-    // heartbeat.
+    // The setting is 380 ms shorter. The fence may gain less than that, because it needs a new vote, which
+    // only arrives with the next recorded heartbeat.
     assert!((180..=380).contains(&(recorded_at - what_if_at)), "{recorded_at} and {what_if_at}");
 
     // That is early enough for the power-off to be ordered before the host is back.
@@ -281,7 +281,7 @@ fn an_invalid_override_is_refused_with_a_hint() {
     assert!(!error.contradictions().is_empty(), "{error}");
 }
 
-/// Returns at least one input of each variant. Add a new variant here, and at the end of the enum.
+/// Returns sample inputs. When you add a variant to the end of `EngineInput`, add a sample of it here.
 fn every_input() -> Vec<EngineInput> {
     let recording = {
         let mut recording = Recording::begin("");

@@ -1,8 +1,10 @@
 //! Tests the status and the alarms about replicas, and the orders with which an operator repairs them.
 //!
 //! [`Shop`] runs the engine of host a, which shares the database `shop` with b. The *sync set* lists the
-//! replicas that have every acknowledged write. Hosts announce the one that they know in a *notice* in their
-//! heartbeats.
+//! replicas that have every acknowledged write. Each host announces the latest sync set that it knows in a
+//! *notice* in its heartbeats.
+//!
+//! A test prefix such as `safe_13` refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{OrderRequest, ReplicaReport};
 use palisade_core::record::{AlarmCode, ReplicaChange};
@@ -13,12 +15,13 @@ use palisade_proto::{Duration, Incarnation, Time};
 use crate::common::{HOST_A, HOST_B, incarnation};
 use crate::shop::{SHOP, Shop, WORKLOAD, host_b, initial_sync_set, notice, sync_set};
 
+/// While the workload waits, the status and an alarm say which host has the newer data.
 #[test]
-fn safe_13_a_host_reports_which_replica_it_waits_for_until_an_operator_accepts_the_loss() {
+fn safe_13_an_outdated_replica_waits_until_an_operator_accepts_the_loss() {
     let mut shop = Shop::new(SyncSet::default());
     let a = shop.bench.me();
-    let primary_notice = |version, complete: &[Incarnation]| {
-        notice(sync_set(&[], version, host_b(), complete), ReplicaState::Usable, true)
+    let primary_notice = |version, in_sync: &[Incarnation]| {
+        notice(sync_set(&[], version, host_b(), in_sync), ReplicaState::Usable, true)
     };
     shop.run_with_peers(2_500, Some(&primary_notice(0, &[a, host_b()])));
     let replication = shop.replication();
@@ -126,8 +129,8 @@ fn writes_that_wait_for_a_lost_standby_raise_an_alarm_until_it_is_confirmed_off(
 fn an_operator_rebuilds_a_standby_on_the_standbys_host() {
     let mut shop = Shop::new(SyncSet::default());
     let a = shop.bench.me();
-    let primary_notice = |version, complete: &[Incarnation]| {
-        notice(sync_set(&[], version, host_b(), complete), ReplicaState::Usable, true)
+    let primary_notice = |version, in_sync: &[Incarnation]| {
+        notice(sync_set(&[], version, host_b(), in_sync), ReplicaState::Usable, true)
     };
     shop.run_with_peers(2_500, Some(&primary_notice(0, &[a, host_b()])));
     let reason = "no room".to_owned();
@@ -178,10 +181,10 @@ fn after_two_accepted_losses_an_operator_chooses_the_data() {
     assert_eq!(shop.alarm(AlarmCode::ReplicasDiverged), None);
 }
 
-/// Host b was removed from the workload's `hosts` while it had the only complete replica, so starting b would
+/// Host b was removed from the workload's `hosts` while it had the only in-sync replica, so starting b would
 /// not help. The simulation found this with seed 173334.
 #[test]
-fn a_host_without_a_usable_replica_asks_for_the_removed_host_to_be_added_again() {
+fn the_status_advises_adding_back_a_removed_host_that_has_the_data() {
     let only_b = sync_set(&[], 1, incarnation(HOST_B, 8), &[incarnation(HOST_B, 8)]);
     for (hosts, remedy) in [("\"b\"", "Start b"), ("\"c\"", "Add b there again")] {
         let mut shop = Shop::with_workload(&WORKLOAD.replace("\"b\"", hosts), only_b.clone());
@@ -195,7 +198,7 @@ fn a_host_without_a_usable_replica_asks_for_the_removed_host_to_be_added_again()
     }
 }
 
-/// The only complete replica turns out to have been rolled back. The replica on b is not in the sync set, so
+/// The only in-sync replica turns out to have been rolled back. The replica on b is not in the sync set, so
 /// it does not start by itself.
 #[test]
 fn a_host_whose_replica_is_unusable_reports_where_to_accept_the_loss() {

@@ -1,11 +1,13 @@
 //! Tests when a host may take over a workload with its replica after a failure or a split brain.
 //!
-//! The *sync set* lists the replicas that have every acknowledged write. A replica outside of it starts only
-//! if an operator accepts the loss, or if its host is a *successor*, which may lose writes up to `max_loss`.
-//! Hosts announce the sync set that they know in a *notice* in their heartbeats.
+//! The *sync set* lists the replicas that have every acknowledged write. Any other replica starts only if an
+//! operator accepts the loss, or if its host is a *successor*, which may lose writes up to `max_loss`. Hosts
+//! announce the sync set that they know in a *notice* in their heartbeats.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. Hosts a and b have a replica,
 //! and c has none.
+//!
+//! A test prefix such as `safe_13` refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use std::sync::Arc;
 
@@ -35,9 +37,9 @@ pub(crate) fn safe_13_a_restarted_agent_remembers_that_its_replica_is_out_of_syn
     let b = incarnation(HOST_B, 1);
     let before = sync_set(3, 0, b, &[me, b]);
     report_found_on_disk(&mut bench, &before);
-    let without = sync_set(3, 1, b, &[b]);
-    run_with_b_as_primary(&mut bench, 1000, &without);
-    assert_eq!(announced_sync_set(&bench), without);
+    let without_a = sync_set(3, 1, b, &[b]);
+    run_with_b_as_primary(&mut bench, 1000, &without_a);
+    assert_eq!(announced_sync_set(&bench), without_a);
     assert_eq!(store_count(&bench), 0, "only a primary stores the sync set beside its replica");
 
     let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
@@ -132,7 +134,8 @@ pub(crate) fn safe_13_a_successor_takes_over_only_within_max_loss() {
     }
 }
 
-/// Host b may have continued for weeks, with a configuration that does not name this host as a successor.
+/// Host b may have kept running the workload for weeks, with a configuration that does not list this host as
+/// a successor.
 #[test]
 pub(crate) fn safe_13_a_host_that_has_booted_alone_accepts_no_loss() {
     let shop = "[[workload]]\nid = 0\nname = \"shop\"\nhosts = [\"a\", \"b\"]\npostgres = \"15/main\"\nmax_loss = \"1min\"\n";
@@ -259,8 +262,8 @@ pub(crate) fn safe_13_a_replica_follows_no_primary_after_a_split_brain() {
     assert!(bench.has_alarm("Choose the data to keep"));
 }
 
-/// This host continued alone after an operator accepted a loss, and has rebooted since. Host b has run the
-/// workload all the time.
+/// This host ran the workload alone after an operator accepted a loss, and has rebooted since. Host b has run
+/// the workload all the time.
 #[test]
 fn safe_13_the_sync_sets_reveal_a_split_brain_that_a_reboot_has_ended() {
     let mut bench = member_with_database("");
@@ -286,14 +289,16 @@ fn safe_13_the_sync_sets_reveal_a_split_brain_that_a_reboot_has_ended() {
     );
 }
 
+/// Host a has rebooted since the sync set was written. The workload is placed on a only if b has rebooted
+/// too.
 #[test]
-fn safe_13_a_rebooted_host_is_preferred_for_a_drbd_disk_only_if_the_other_host_has_rebooted_too() {
-    for (counted_b, expected) in [(incarnation(HOST_B, 1), "b"), (incarnation(HOST_B, 9), "a")] {
+fn safe_13_a_drbd_workload_prefers_the_host_that_has_not_rebooted() {
+    for (b_in_sync_set, expected) in [(incarnation(HOST_B, 1), "b"), (incarnation(HOST_B, 9), "a")] {
         let mut bench = with_replicated_parts(
             r#"parts = [{ drbd = "shop" }, { systemd = { unit = "shop.service" } }]"#,
             true,
         );
-        let both = sync_set(3, 7, incarnation(HOST_A, 9), &[incarnation(HOST_A, 9), counted_b]);
+        let both = sync_set(3, 7, incarnation(HOST_A, 9), &[incarnation(HOST_A, 9), b_in_sync_set]);
         report_found_on_disk(&mut bench, &both);
         run_with_b_idle(&mut bench, 3000, &both);
         let first = bench.actions.iter().find_map(|(_, action)| {
@@ -331,9 +336,10 @@ fn the_status_shows_the_takeover_delay_while_the_agent_of_the_primary_restarts()
     assert_eq!(wait_ms(&bench), Some(bench.cluster.timing.restart_hold.0 - 500));
 }
 
-/// A restore may have replaced the data on that host, and the load of the restore may be why it is degraded.
+/// A restore may have replaced the data on the last primary, so the database must start there. The host may
+/// be degraded only because of the load of that restore.
 #[test]
-fn a_stopped_database_starts_on_its_last_primary_although_that_is_degraded() {
+fn a_stopped_database_starts_on_its_last_primary_even_if_degraded() {
     let mut bench = member_with_database("");
     let b = incarnation(HOST_B, 1);
     let c = incarnation(HOST_C, 1);

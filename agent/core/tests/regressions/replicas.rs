@@ -1,12 +1,16 @@
-//! Tests which replica of a workload's data may start (SAFE-13), in histories that the simulation rarely
-//! finds.
+//! Tests which replica of a workload's data may start (SAFE-13), in sequences of events that the randomised
+//! simulation rarely produces.
 //!
-//! The *sync set* lists the replicas that have every acknowledged write. Its term grows with each takeover,
-//! and its version with each other change. Hosts announce the sync set that they know in a *notice* in their
-//! heartbeats. A *successor* is a host that may take over although it lacks the last writes.
+//! The *sync set* lists the replicas that have every acknowledged write. The sync set has a term, which
+//! increases with each takeover, and a version, which increases with every other change. A sync set is *in
+//! force* once its primary has stored it, and the other hosts with a replica have confirmed it. Hosts
+//! announce the sync set that they know in a *notice* in their heartbeats. A *successor* is a host that may
+//! take over although it lacks the last writes.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. Hosts a and b have a replica,
 //! and c has none.
+//!
+//! A tag such as SAFE-13, or the test prefix `safe_13`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use std::sync::Arc;
 
@@ -55,9 +59,9 @@ pub(crate) fn with_replicated_parts(parts: &str, admitted: bool) -> Bench {
     Bench::start(cluster, StateFileContent::Found(Box::new(saved)), START_MS)
 }
 
-pub(crate) fn sync_set(term: u64, version: u64, writer: Incarnation, complete: &[Incarnation]) -> SyncSet {
-    let complete = complete.iter().copied().collect();
-    SyncSet { term, version, written_by: Some(writer), complete_replicas: complete, ..SyncSet::default() }
+pub(crate) fn sync_set(term: u64, version: u64, writer: Incarnation, in_sync: &[Incarnation]) -> SyncSet {
+    let in_sync = in_sync.iter().copied().collect();
+    SyncSet { term, version, written_by: Some(writer), complete_replicas: in_sync, ..SyncSet::default() }
 }
 
 pub(crate) fn report_replica(bench: &mut Bench, report: ReplicaReport) {
@@ -103,8 +107,8 @@ pub(crate) fn run_with_notice(
                 && from == incarnation(HOST_B, 1)
             {
                 heartbeat.replica_notices = [notice.clone()].into_iter().collect();
-                // After an accepted loss of its own, b may lack writes of host a, and so refuses the
-                // workload.
+                // A generation in the sync set means that an operator has accepted a loss of data on b. Host
+                // b may then lack writes from host a, so it refuses the workload.
                 if !notice.sync_set.generations.is_empty() {
                     heartbeat.refused_workloads.insert(SHOP);
                 }
@@ -152,10 +156,10 @@ pub(crate) fn announced_sync_set(bench: &Bench) -> SyncSet {
         .clone()
 }
 
-pub(crate) fn count_replica_orders(bench: &Bench, is_wanted: fn(&ReplicaOrder) -> bool) -> usize {
+pub(crate) fn count_replica_orders(bench: &Bench, predicate: fn(&ReplicaOrder) -> bool) -> usize {
     let is_match = |(_, action): &&(u64, EngineAction)| {
         matches!(action, EngineAction::Replica { order, .. }
-            if is_wanted(order))
+            if predicate(order))
     };
     bench.actions.iter().filter(is_match).count()
 }
@@ -169,8 +173,9 @@ pub(crate) fn has_started(bench: &Bench) -> bool {
     bench.workload_actions.contains(&(SHOP, WorkloadAction::Start))
 }
 
-/// If the sync set were stored earlier and all hosts lost their power, this host could return alone although
-/// b has continued in the meantime. A new term would supersede all changes that b made in the old one.
+/// Host a must not store the sync set of its takeover before b has confirmed it. Otherwise b could keep
+/// writing under the old term, unaware of the takeover. After a power failure, the higher term on the disk of
+/// a would then win, and those writes would be lost.
 #[test]
 pub(crate) fn safe_13_a_takeover_is_stored_only_once_the_other_replica_knows_of_it() {
     let mut bench = member_with_database("");
@@ -185,8 +190,8 @@ pub(crate) fn safe_13_a_takeover_is_stored_only_once_the_other_replica_knows_of_
     assert_eq!(store_count(&bench), 1);
 }
 
-/// A heartbeat has room for only some of the notices, so b sends them in turns. Since its last notice, b may
-/// have continued without this host.
+/// A heartbeat has room for only some of the notices, so b rotates through them. Since its last notice about
+/// this workload, b may have removed host a from the sync set.
 #[test]
 pub(crate) fn safe_13_an_outdated_notice_allows_no_takeover() {
     let mut bench = member_with_database("");
@@ -226,8 +231,9 @@ pub(crate) fn safe_13_an_outdated_notice_allows_no_takeover() {
     assert_eq!((proposed.written_by, store_count(&bench)), (Some(bench.me()), 0));
 }
 
-/// Host b continues alone as soon as this host repeats its sync set. By then, it must be impossible for the
-/// guest to migrate here.
+/// The replica on host a is *open*: it has been made writable for a virtual machine that is about to migrate
+/// here. Host b then removes a from the sync set, and stops replicating to it once a has confirmed that. Host
+/// a must close its replica before it confirms, so that the virtual machine cannot arrive on outdated data.
 #[test]
 pub(crate) fn safe_13_an_open_replica_is_closed_before_it_leaves_the_sync_set() {
     let parts = r#"parts = [{ drbd = "shop" }, { libvirt = { domain = "shop", migrate = true, state = "/dev/drbd100" } }]"#;
@@ -265,8 +271,8 @@ pub(crate) fn safe_13_an_open_replica_is_closed_before_it_leaves_the_sync_set() 
     assert_eq!(bench.workload_actions.last(), Some(&(SHOP, WorkloadAction::Kill)));
 }
 
-/// The order of the steps protects against a power failure between any two of them: all acknowledged writes
-/// are always on a disk that may start.
+/// The power may fail between any two steps. Their order must ensure that every replica that is allowed to
+/// start afterwards has all acknowledged writes.
 #[test]
 pub(crate) fn safe_13_a_primary_removes_a_replica_and_adds_it_again_in_a_safe_order() {
     let mut bench = member_with_database("");
@@ -350,8 +356,9 @@ pub(crate) fn last_wait_order(bench: &Bench) -> (Vec<HostId>, u64) {
     last.expect("the keeper was told which replicas to wait for")
 }
 
-/// Host c is removed from the workload's `hosts`, and the primary's agent restarts. If c is cut off, it can
-/// still take over under the sync set that it knows.
+/// Host c has been removed from the workload's `hosts`, and the primary's agent restarts. While c is
+/// unreachable, it still considers itself a successor, and could take over. So the primary stores a sync set
+/// without c only after it has heard from c.
 #[test]
 pub(crate) fn safe_13_a_successor_is_removed_only_when_it_is_heard() {
     let before = member_with_database("max_loss = \"1min\"\n");
@@ -414,7 +421,7 @@ pub(crate) fn safe_13_a_joining_host_adopts_no_sync_set() {
     assert_eq!(announced_sync_set(&bench), old);
 }
 
-/// If the primary died during the rebuild, the last complete replica would be gone.
+/// If the primary died during the rebuild, the last in-sync replica would be gone.
 #[test]
 pub(crate) fn safe_13_a_replica_in_the_sync_set_is_not_rebuilt() {
     let mut bench = member_with_database("");
@@ -437,10 +444,10 @@ pub(crate) fn safe_13_a_replica_in_the_sync_set_is_not_rebuilt() {
 #[test]
 fn heartbeats_stay_readable_for_the_previous_release() {
     let b = incarnation(HOST_B, 1);
-    let mut plain = Bench::new(2, "", &[b]);
-    plain.run_with_peers(2000, &[b]);
+    let mut without_replicas = Bench::new(2, "", &[b]);
+    without_replicas.run_with_peers(2000, &[b]);
     let mut bytes = [0; 1400];
-    for heartbeat in &plain.sent_heartbeats {
+    for heartbeat in &without_replicas.sent_heartbeats {
         assert_eq!((heartbeat.max_wire_version, heartbeat.replica_notices.len()), (HEARTBEAT_VERSION, 0));
         let length = encode_heartbeat(heartbeat, &mut bytes).unwrap();
         assert!(length > 0 && bytes[0] <= MACS_VERSION);

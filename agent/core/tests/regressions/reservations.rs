@@ -6,6 +6,8 @@
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. An *incarnation* is one
 //! membership of a host, which lasts until the host reboots or leaves.
+//!
+//! A tag such as SAFE-1, or the test prefix `safe_1`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use std::sync::Arc;
 
@@ -48,7 +50,8 @@ fn cluster_with_reservations() -> Arc<Cluster> {
 /// The device that registers and removes the key of host a.
 const OWN_KEY: DeviceId = DeviceId(4);
 
-/// A host registers its key only before it is admitted. If it did so later, it could undo its own isolation.
+/// A host registers its key only before it is admitted. If the host registered later, it could undo its own
+/// isolation.
 #[test]
 fn a_host_registers_its_key_before_it_is_admitted_and_never_again() {
     let [b, c] = peers();
@@ -138,7 +141,7 @@ fn a_key_is_removed_only_from_a_host_that_has_announced_its_admission() {
     assert_eq!(restarted.last_order(SAN), None);
 }
 
-/// Returns host a as a member beside b and c, in a cluster with reservations.
+/// Returns host a as a member of a cluster with b and c that uses reservations.
 fn member_with_reservations() -> Bench {
     let [b, c] = peers();
     let mut saved = admitted_state();
@@ -168,8 +171,9 @@ fn not_reserved() -> DeviceError {
     DeviceError::NotReserved { detail: "the disk is not reserved".to_owned() }
 }
 
+/// The device's acknowledgement does not clear the alarm. Only a successful test of the device does.
 #[test]
-fn a_member_restores_a_lost_reservation_and_only_a_test_ends_the_alarm() {
+fn a_member_restores_a_lost_reservation() {
     let [b, c] = peers();
     let mut bench = member_with_reservations();
     assert_eq!(fail_own_device_test(&mut bench, DeviceError::NoAnswer { waited_ms: 1 }), 0);

@@ -1,7 +1,7 @@
 //! Tests that the restart of an agent or a host loses nothing that a fence or a quorum depends on.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. The *view* of a host is the set
-//! of members that it can reach. A prefix such as `ceNN` gives the number of a counterexample in
+//! of members that it can reach. A prefix such as `ce72` gives the number of a counterexample in
 //! `witness/proto/PROTOCOL.md`.
 
 use palisade_core::persisted::StateFileContent;
@@ -21,7 +21,7 @@ fn restarted(bench: &Bench) -> Bench {
 
 /// The BMC of c is lost together with its host, so only the watchdog can prove that c is dead.
 #[test]
-pub(crate) fn ce72_a_restarted_agent_waits_anew_for_the_watchdog_of_a_lost_host() {
+pub(crate) fn ce72_a_restarted_agent_restarts_the_wait_for_a_peers_watchdog() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, WATCHDOG, &[b, c]);
     run_with_bmcs(&mut bench, 2_500, &[b, c], DeviceReading::On, |heartbeat| {
@@ -39,13 +39,13 @@ pub(crate) fn ce72_a_restarted_agent_waits_anew_for_the_watchdog_of_a_lost_host(
 pub(crate) fn ce72_a_fence_from_before_the_boot_keeps_its_age() {
     let b = incarnation(HOST_B, 1);
     let c = incarnation(HOST_C, 1);
-    let old = incarnation(HOST_C, 7);
+    let fenced_incarnation = incarnation(HOST_C, 7);
 
-    // This host has booted 1,000 s ago, so the reported fence happened before its boot.
-    let mut bench = Bench::new(3, "[fencing]\nbudget_window = \"1h\"\n", &[b, c, old]);
+    // This host booted 1,000 s ago, so the reported fence happened before its boot.
+    let mut bench = Bench::new(3, "[fencing]\nbudget_window = \"1h\"\n", &[b, c, fenced_incarnation]);
     let report_old_fence = |heartbeat: &mut Heartbeat| {
-        heartbeat.dead = [old].into_iter().collect();
-        heartbeat.fenced = [old].into_iter().collect();
+        heartbeat.dead = [fenced_incarnation].into_iter().collect();
+        heartbeat.fenced = [fenced_incarnation].into_iter().collect();
         heartbeat.fenced_secs_ago = [3_590].into_iter().collect();
     };
     run_with_bmcs(&mut bench, 500, &[b], DeviceReading::On, report_old_fence);
@@ -57,8 +57,8 @@ pub(crate) fn ce72_a_fence_from_before_the_boot_keeps_its_age() {
     assert!(bench.hosts_ordered_off() == [HOST_C] && bench.now < START_MS + 15_000);
 }
 
-/// Host c notices the crash of b first, so the view of a is {a, b} for a moment. If a voted for b then, it
-/// could not vote for its own next view until that lease has expired.
+/// Host b crashes, and c notices that first. For a moment, the view of host a consists of a and b. If a then
+/// granted the old vote request from b, it could not vote for its own next view until that vote had expired.
 #[test]
 fn ce74_a_crashed_host_gets_no_late_vote() {
     let [b, c] = peers();

@@ -6,6 +6,8 @@
 //! the workloads. A probe gets its *verdict* after several samples in a row.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts.
+//!
+//! A tag such as SAFE-8, or the test prefix `safe_8`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::health::ProbeVerdict;
@@ -33,7 +35,7 @@ fn a_host_fences_itself_after_the_peers_have_had_time_to_report() {
     assert_eq!(bench.sent_heartbeats.len(), sent_count);
 }
 
-/// A peer may lack the probe, have no room to name it in its heartbeat, or be too old to report it. In each
+/// A peer may lack the probe, have no room to list it in its heartbeat, or be too old to report it. In each
 /// case the probe may be failing there too (SAFE-8).
 #[test]
 fn safe_8_a_peer_that_cannot_report_a_probe_does_not_count_as_healthy() {
@@ -51,8 +53,9 @@ fn safe_8_a_peer_that_cannot_report_a_probe_does_not_count_as_healthy() {
     }
 }
 
-/// A probe without a verdict is sampled faster than usual. So the host waits until its peers have had time
-/// for as many samples (SAFE-8).
+/// A probe that has no verdict yet is sampled more often than usual, so it can fail on this host before the
+/// peers notice the same fault. The host therefore waits until its peers have had time to take the same
+/// number of samples (SAFE-8).
 #[test]
 fn safe_8_an_early_verdict_waits_for_the_samples_of_the_peers() {
     let mut bench = healthy_member("");
@@ -77,7 +80,8 @@ fn safe_5_a_host_fences_itself_although_its_journal_is_lost() {
     assert!(bench.has_rebooted());
 }
 
-/// A host that reboots itself counts as a fence (SAFE-8). The budget of three hosts is one fence.
+/// A self-fence counts against the fence budget, the limit on fences within a period (SAFE-8). With three
+/// hosts, the budget allows one fence.
 #[test]
 fn safe_8_a_host_fences_itself_only_within_the_budget() {
     let window = "[fencing]\nbudget_window = \"60s\"\n";
@@ -96,8 +100,8 @@ fn safe_8_a_host_fences_itself_only_within_the_budget() {
     assert!(bench.has_rebooted(), "the budget is available again");
 }
 
-/// A reboot would stop that workload for nothing. So the host hands over the workloads that can move, and
-/// keeps the rest.
+/// A reboot would stop a workload that no other host can run. So the host hands over the workloads that can
+/// move, and keeps the rest.
 #[test]
 fn a_host_does_not_fence_itself_while_it_runs_a_workload_that_cannot_move() {
     let only_here = "[[workload]]\nid = 1\nname = \"w1\"\nhosts = [\"a\"]\n[workload.command]\n\
@@ -136,7 +140,8 @@ fn a_host_that_the_others_need_for_their_quorum_does_not_fence_itself() {
     assert!(bench.has_alarm("a should reboot, but the other hosts would lose their quorum"));
 }
 
-/// A process that survives a kill may write again, so only a reboot makes the move safe.
+/// A process that survives a kill may write again, so the workload can safely start elsewhere only after a
+/// reboot.
 #[test]
 fn a_host_that_cannot_stop_a_workload_for_a_move_fences_itself() {
     let mut bench = healthy_member("");

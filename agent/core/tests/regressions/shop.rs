@@ -2,7 +2,7 @@
 //!
 //! Host b has the other replica, and c has none. The fixture plays both peers, and the *keeper*, which is the
 //! process that manages the replica on a. The *sync set* lists the replicas that have every acknowledged
-//! write. Hosts announce the one that they know in a *notice* in their heartbeats.
+//! write. Each host announces the latest sync set that it knows in a *notice* in its heartbeats.
 
 use palisade_core::action::{
     EngineAction, OrderRequest, ReplicaOrder, ReplicaReport, RequestRefusedError, WorkloadAction,
@@ -35,16 +35,16 @@ pub(crate) fn sync_set(
     generations: &[u64],
     version: u64,
     writer: Incarnation,
-    complete: &[Incarnation],
+    in_sync: &[Incarnation],
 ) -> SyncSet {
     let generations = generations.iter().copied().collect();
-    let complete = complete.iter().copied().collect();
+    let in_sync = in_sync.iter().copied().collect();
     SyncSet {
         generations,
         term: 2,
         version,
         written_by: Some(writer),
-        complete_replicas: complete,
+        complete_replicas: in_sync,
         ..SyncSet::default()
     }
 }
@@ -65,7 +65,7 @@ pub(crate) struct Script {
 }
 
 impl Shop {
-    /// Returns host a with a usable replica, beside which this sync set is stored.
+    /// Returns host a with a usable replica, and with this sync set stored on its disk.
     pub(crate) fn new(sync_set: SyncSet) -> Self {
         Self::with_workload(WORKLOAD, sync_set)
     }
@@ -104,8 +104,8 @@ impl Shop {
         self.bench.process_actions();
     }
 
-    /// Advances the clock while c sends heartbeats, and b too if it has a notice. Host b runs the workload if
-    /// that notice is in force. The keeper on a carries out all orders.
+    /// Advances the clock while c sends heartbeats, and b too if it has a notice. Host b reports that it runs
+    /// the workload if the notice has `is_in_force` set. The keeper on a carries out all orders.
     pub(crate) fn run_with_peers(&mut self, ms: u64, notice_of_b: Option<&ReplicaNotice>) {
         let members: &[Incarnation] = if notice_of_b.is_some() { &[host_b(), host_c()] } else { &[host_c()] };
         for _ in 0..ms / 50 {

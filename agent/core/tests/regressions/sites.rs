@@ -1,7 +1,8 @@
 //! Tests those rules for clusters at two sites that the simulation rarely or never exercises.
 //!
-//! A quorum needs two of three places: the two sites, and the witness at a third one. A prefix such as
-//! `rule_3` gives the number of the rule in the section "Sites" of `witness/proto/PROTOCOL.md`.
+//! There are three locations: the two sites, and the witness, a tie-breaker at a third site. A quorum needs
+//! two of them. A prefix such as `rule_3` gives the number of the rule in the section "Sites" of
+//! `witness/proto/PROTOCOL.md`.
 
 use palisade_config::Cluster;
 use palisade_core::record::AlarmCode;
@@ -37,10 +38,10 @@ fn uneven_sites() -> String {
         + WITNESS
 }
 
-/// Without sites, a and b have a quorum. With sites, c and the witness have one. Both must not count at the
-/// same time.
+/// A reload removes the sites from the configuration. Under the new rule, a and b form a quorum, and under
+/// the old rule, c and the witness do. The old rule must therefore apply until all members have reloaded.
 #[test]
-pub(crate) fn rule_3_the_former_sites_still_count_until_all_members_have_the_new_ones() {
+pub(crate) fn rule_3_the_old_site_layout_applies_until_all_members_have_reloaded() {
     for (reloaded, is_quorate) in [(&[0, 1][..], false), (&[0, 1, 2], true)] {
         let mut world = World::new(&uneven_sites(), 3);
         world.run_until(20_000, "all quorate", World::all_quorate);
@@ -88,7 +89,7 @@ pub(crate) fn with_database(settings: &str) -> World {
 }
 
 #[test]
-pub(crate) fn rule_4_all_hosts_agree_that_the_site_with_the_only_complete_replica_survives() {
+pub(crate) fn rule_4_the_site_with_the_only_in_sync_replica_survives_a_partition() {
     for (settings, expected) in
         [("", [true, false]), ("replication = \"async\"\nmax_loss = \"1min\"\n", [false, true])]
     {
@@ -102,7 +103,7 @@ pub(crate) fn rule_4_all_hosts_agree_that_the_site_with_the_only_complete_replic
 }
 
 #[test]
-pub(crate) fn rule_12_a_cold_start_reads_a_bmc_at_the_other_site_through_a_host_there() {
+pub(crate) fn rule_12_a_bmc_at_the_other_site_is_read_through_a_host_there() {
     let mut world = World::new(&(two_sites() + "after_power_failure = \"on\"\n"), 3);
     world.run_until(30_000, "all quorate", World::all_quorate);
     world.run(2_000);

@@ -2,7 +2,7 @@
 //!
 //! Both sides raise an alarm, and a fixed rule decides which of them kills the workload. The sides may be
 //! members of one cluster, or two clusters. A *lineage* identifies a cluster by the cold start that formed
-//! it. A prefix such as `ceNN` gives the number of a counterexample in `witness/proto/PROTOCOL.md`.
+//! it. A prefix such as `ce59` gives the number of a counterexample in `witness/proto/PROTOCOL.md`.
 
 use palisade_core::action::{WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::persisted::{PersistedState, StateFileContent};
@@ -18,7 +18,7 @@ use crate::pending_power_offs::run_with_bmcs;
 
 const DB: WorkloadId = WorkloadId(0);
 
-/// Returns this host as a member beside `others`, with the workload running.
+/// Returns `host` as a member of a cluster with `others`, with the workload running.
 fn running_member(host: u8, others: &[Incarnation]) -> Bench {
     let start = |saved| {
         Bench::start_on_host(host, test_cluster(3, ""), StateFileContent::Found(Box::new(saved)), START_MS)
@@ -49,8 +49,9 @@ pub(crate) fn alarms_and_kill(bench: &Bench) -> (usize, bool) {
     (alarms, bench.workload_actions.contains(&(DB, WorkloadAction::Kill)))
 }
 
+/// If both clusters have the same size, the cluster with the higher lineage gives way.
 #[test]
-fn ce59_the_smaller_of_two_clusters_gives_way_and_the_higher_lineage_on_a_tie() {
+fn ce59_the_smaller_of_two_clusters_kills_its_instance() {
     let [b, c] = peers();
     for (ours, theirs, epoch, wire_version, gives_way) in [
         (vec![c], vec![b], 1, HEARTBEAT_VERSION, false),
@@ -74,7 +75,7 @@ fn ce59_the_smaller_of_two_clusters_gives_way_and_the_higher_lineage_on_a_tie() 
 }
 
 #[test]
-pub(crate) fn ce59_of_two_members_that_run_one_workload_the_one_with_the_higher_id_kills_it() {
+pub(crate) fn ce59_the_member_with_the_higher_id_kills_a_duplicate_workload() {
     for (host, other) in [(0, incarnation(HOST_B, 1)), (1, incarnation(HOST_A, 1))] {
         let members = [other, incarnation(HOST_C, 1)];
         let mut bench = running_member(host, &members);
@@ -87,8 +88,8 @@ pub(crate) fn ce59_of_two_members_that_run_one_workload_the_one_with_the_higher_
     }
 }
 
-/// The first heartbeat that a frozen host reads after it resumes is older than the start of its workload
-/// elsewhere.
+/// A host that resumes after a freeze first learns that it has been declared dead, and only later that its
+/// workload runs elsewhere. The first of these messages must be enough to raise the alarm.
 #[test]
 pub(crate) fn ce73_a_host_that_is_declared_dead_while_it_runs_a_workload_raises_the_alarm() {
     let members = peers();

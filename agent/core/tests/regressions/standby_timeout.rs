@@ -1,7 +1,9 @@
 //! Tests `standby_timeout`, which lets a primary continue without a standby that stays silent.
 //!
-//! This is safe only if the standby has promised not to take over after that time without a quorum. [`Shop`]
-//! runs the engine of host a, which shares the database `shop` with b.
+//! This is safe only if the standby has promised that it will not take over once it has been without a quorum
+//! for that long. [`Shop`] runs the engine of host a, which shares the database `shop` with b.
+//!
+//! A test prefix such as `safe_13` refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::ReplicaReport;
 use palisade_core::record::{AlarmCode, ReplicaChange};
@@ -51,7 +53,7 @@ fn safe_13_the_timeout_restarts_after_the_primary_has_lost_its_quorum() {
 }
 
 #[test]
-fn safe_13_a_standby_that_has_timed_out_takes_over_only_after_it_has_heard_the_primary_again() {
+fn safe_13_a_timed_out_standby_must_hear_the_primary_before_a_takeover() {
     for (silence_ms, hears_primary, takes_over) in
         [(5_000, false, true), (11_000, false, false), (11_000, true, true)]
     {

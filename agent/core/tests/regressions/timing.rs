@@ -3,6 +3,8 @@
 //! With a setting just inside a limit, a healthy host keeps its workload. With one beyond the limit, the host
 //! kills it, and the configuration reports a *hazard*: a setting that is known to be unsafe. The engine under
 //! test runs on host a, and the test plays the other hosts.
+//!
+//! A tag such as SAFE-10, or the test prefix `safe_10`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{EngineAction, WorkloadAction, WorkloadReport};
 use palisade_proto::message::{MemberPresence, VoteGrant};
@@ -11,7 +13,8 @@ use palisade_proto::{Incarnation, Time, WorkloadId};
 use crate::common::{Bench, HOST_B, WITNESS, incarnation, test_cluster};
 
 /// Returns whether host a kills its workload after it has lost b, if the witness takes `round_trip` ms to
-/// answer. Host b ran more workloads, so a waits before it asks the witness.
+/// answer. The witness is the tie-breaker on a third machine. Host b ran more workloads, so a gives b a head
+/// start before it asks the witness.
 fn survivor_kills_workload(timing: &str, round_trip: u64) -> bool {
     let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, &format!("[timing]\n{timing}\n{WITNESS}"), &[b]);
@@ -23,10 +26,10 @@ fn survivor_kills_workload(timing: &str, round_trip: u64) -> bool {
     while bench.last_seq() == before {
         bench.advance(1);
     }
-    let requested_seq = bench.last_seq();
+    let vote_request_seq = bench.last_seq();
     bench.advance(bench.cluster.timing.heartbeat_interval.0 - 1);
     let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq(), &[b]);
-    heartbeat.grants = [VoteGrant { grantee: bench.me(), seq: requested_seq }].into_iter().collect();
+    heartbeat.grants = [VoteGrant { grantee: bench.me(), seq: vote_request_seq }].into_iter().collect();
     heartbeat.busy_workloads = [WorkloadId(1), WorkloadId(2)].into_iter().collect();
     bench.receive(heartbeat);
     let mut answered = bench.actions.len();

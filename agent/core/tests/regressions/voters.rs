@@ -1,10 +1,11 @@
 //! Tests how soon a host may fence again after a time without a quorum.
 //!
-//! During such a gap, another host may have had a quorum, and ordered the power-off of this one. So this host
-//! normally waits until that order would have taken effect. The wait ends early if the voters, including the
-//! witness, report that they have not voted for a group without this host.
+//! During such a *gap*, another host may have had a quorum, and ordered a BMC to power this host off. So this
+//! host normally waits until that order would have taken effect. The wait ends early if the voters, including
+//! the witness (the tie-breaker on a third machine), report that they have not voted for a group without this
+//! host.
 //!
-//! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ceNN` gives
+//! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ce70` gives
 //! the number of a counterexample in `witness/proto/PROTOCOL.md`.
 
 use palisade_core::action::ExitKind;
@@ -65,6 +66,8 @@ pub(crate) fn ce70_a_witness_that_has_voted_for_no_other_host_ends_the_wait() {
     }
 }
 
+/// A long gap suggests that a network switch is restarting, and normally extends `fence_delay`. The extension
+/// must not apply if the witness merely answered late.
 #[test]
 fn a_late_witness_is_not_mistaken_for_the_restart_of_a_switch() {
     let mut bench = after_quorum_gap("[timing]\nfence_delay = \"10s\"\n");
@@ -87,8 +90,10 @@ fn a_peer_that_has_voted_for_no_other_host_ends_the_wait() {
     }
 }
 
+/// The vote history says for how long a host has not voted for a group that excludes a member. A host
+/// announces it only if all hosts that it can reach have been without a quorum.
 #[test]
-fn a_host_announces_its_vote_history_only_while_its_whole_view_has_had_a_gap() {
+fn the_vote_history_is_announced_only_after_a_shared_gap() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     run_with_bmcs(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
@@ -104,9 +109,10 @@ fn a_host_announces_its_vote_history_only_while_its_whole_view_has_had_a_gap() {
     );
 }
 
-/// Hosts b and c may have had a quorum without the witness, and c has left since.
+/// During the gap, b and c may have had a quorum without the witness. Host c has left since, so the reports
+/// of the remaining voters do not rule out a power-off, and the wait continues.
 #[test]
-pub(crate) fn ce70_the_voters_of_a_smaller_electorate_rule_nothing_out() {
+pub(crate) fn ce70_the_wait_continues_if_a_voter_has_left_since_the_gap() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, WITNESS, &[b, c]);
     run_with_bmcs(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
@@ -145,6 +151,8 @@ fn is_fenced_after_restart(echoes_restart: bool, is_heard_afterwards: bool, vote
     bench.hosts_ordered_off() == [HOST_B]
 }
 
+/// A peer that has acknowledged the restart of this agent sends no power-off for `restart_hold`. So if the
+/// peer's quorum has ended within that time, this host may fence without waiting.
 #[test]
 pub(crate) fn ce79_a_member_that_has_heard_a_restart_sends_no_order_during_restart_hold() {
     assert!(is_fenced_after_restart(true, false, 100));

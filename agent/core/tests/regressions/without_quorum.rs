@@ -1,10 +1,13 @@
 //! Tests what a host does after it has lost its quorum, and how the last member keeps one.
 //!
 //! If the BMCs of all silent hosts report `off`, the remaining host may confirm that with a power-off order,
-//! and continue alone. Otherwise it may have to kill its workloads after the time `grace`.
+//! and continue alone. Otherwise it may have to kill its workloads when the grace period (the `grace`
+//! setting) has elapsed.
 //!
-//! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ceNN` gives
+//! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ce76` gives
 //! the number of a counterexample in `witness/proto/PROTOCOL.md`.
+//!
+//! Tags such as SAFE-2 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use palisade_core::action::{OrderRequest, WorkloadAction, WorkloadReport};
 use palisade_core::persisted::StateFileContent;
@@ -19,7 +22,7 @@ use crate::pending_power_offs::run_with_bmcs;
 const FENCE_DELAY: &str = "[timing]\nfence_delay = \"10s\"\n";
 const SWITCH_OF_A: &str = "[[device]]\nname = \"net-a\"\nkind = \"agent\"\nfences = \"a\"\nagent = \"fence_net\"\nproof = \"network_cut\"\nlevel = 2\n";
 
-/// Returns host a as a member beside `members`, with a running workload.
+/// Returns host a as a member of a cluster with `members`, with a running workload.
 fn with_running_workload(tables: &str, members: &[Incarnation]) -> Bench {
     let mut bench = Bench::new(u8::try_from(members.len() + 1).unwrap(), tables, members);
     run_with_bmcs(&mut bench, 3_000, members, DeviceReading::On, |_| ());
@@ -103,9 +106,10 @@ fn a_witness_that_hears_a_running_cluster_forbids_the_confirmation() {
     assert!(bench.is_dead(b) && bench.is_dead(c));
 }
 
+/// Before they lost their power, the other hosts may have used `net-a` to cut host a off from the network.
 #[test]
-pub(crate) fn ce76_a_host_that_may_have_been_isolated_joins_anew() {
-    // A single other host never had a quorum, so it cannot have isolated this one.
+pub(crate) fn ce76_a_host_that_may_have_been_isolated_must_rejoin() {
+    // In a cluster of two, the other host has no quorum by itself, so it cannot have isolated host a.
     for (members, must_rejoin) in [(vec![incarnation(HOST_B, 1)], false), (peers().to_vec(), true)] {
         let mut bench = with_running_workload(&format!("{FENCE_DELAY}{SWITCH_OF_A}"), &members);
         run_with_bmcs(&mut bench, 8_000, &[], DeviceReading::Off, |_| ());
@@ -116,6 +120,8 @@ pub(crate) fn ce76_a_host_that_may_have_been_isolated_joins_anew() {
     }
 }
 
+/// The last member keeps holding the witness's vote, so that a host that was wrongly confirmed off cannot
+/// obtain it.
 #[test]
 pub(crate) fn ce77_the_only_member_asks_for_the_vote_of_the_witness_but_does_not_need_it() {
     let mut bench = with_running_workload(WITNESS, &[incarnation(HOST_B, 1)]);

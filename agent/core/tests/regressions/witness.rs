@@ -31,7 +31,7 @@ fn view_changed_at(bench: &Bench) -> u64 {
     changes.next_back().expect("the view has changed at least once")
 }
 
-/// The request must not also wait for the next periodic heartbeat.
+/// The request is sent when the wait ends, and is not postponed until the next periodic heartbeat.
 #[test]
 fn the_witness_is_asked_as_soon_as_the_wait_ends() {
     let b = incarnation(HOST_B, 1);
@@ -51,8 +51,8 @@ fn the_witness_is_asked_as_soon_as_the_wait_ends() {
     assert_eq!(first_vote_request_after(&bench, changed_at), Some(changed_at + 400));
 }
 
-/// A host that must not be armed cannot run workloads. The host ranks itself by the health that it announces,
-/// so both halves agree on which of them waits.
+/// A host that is unfit to run workloads announces its health as `Failed`. Both halves compare the announced
+/// health, so they agree on which half has to wait.
 #[test]
 fn a_host_that_cannot_run_workloads_waits_before_it_asks() {
     let b = incarnation(HOST_B, 1);

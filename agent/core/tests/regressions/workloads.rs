@@ -3,6 +3,8 @@
 //! Before a start, a host announces a *claim*, and waits until every other member has confirmed that the
 //! workload does not run there. A host is *busy* with a workload from its claim until the workload has
 //! stopped. The engine under test runs on host a, and the test plays the other hosts.
+//!
+//! A tag such as SAFE-1, or the test prefix `safe_1`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use std::sync::Arc;
 
@@ -22,8 +24,8 @@ const STORAGE: &str = "[[storage]]\nname = \"images\"\npath = \"/srv/images\"\n\
     [[workload]]\nid = 1\nname = \"stored\"\nhosts = [\"a\", \"b\"]\nstorage = [\"images\"]\n\
     [workload.command]\nstart = [\"/s\"]\nstop = [\"/s\"]\nstatus = [\"/s\"]\n";
 
-/// Returns host a after it has claimed its workloads. The starts still wait for c, which echoes only an old
-/// heartbeat.
+/// Returns host a after it has claimed its workloads. The starts still wait for c, which has acknowledged
+/// only a heartbeat from before the claim.
 fn with_pending_claim(extra_config: &str) -> Bench {
     let [b, c] = peers();
     let mut bench = Bench::new(3, extra_config, &[b, c]);
@@ -86,7 +88,8 @@ fn a_claim_is_withdrawn_if_the_workload_can_no_longer_start_here() {
     }
 }
 
-/// The intent to start the workload never reaches the disk.
+/// A start waits until its intent has been written to the audit log. Here, the disk hangs, so the write never
+/// completes in time.
 #[test]
 fn a_claim_is_withdrawn_if_its_start_waits_for_a_dead_disk() {
     let [b, c] = peers();
@@ -104,10 +107,10 @@ fn a_claim_is_withdrawn_if_its_start_waits_for_a_dead_disk() {
     assert_eq!(bench.workload_actions, []);
 }
 
-/// After three failures, the host refuses the workload, but may try it again later. A workload that dies
-/// right after its start fails just like one that does not start.
+/// The host refuses the workload until the failures expire, or until an operator starts it. A workload that
+/// dies right after its start counts as a failure, just like one that does not start.
 #[test]
-fn three_failures_block_a_workload_until_they_expire_or_an_operator_starts_it() {
+fn a_host_refuses_a_workload_after_three_failures() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.run_with_peers(2_000, &[b, c]);
@@ -211,7 +214,8 @@ fn a_workload_starts_once_its_dependencies_run() {
     assert_eq!(bench.workload_actions, [(late, WorkloadAction::Start)]);
 }
 
-/// The workload may already be running here. The alarm names the program that is missing.
+/// The status program cannot be run, so the workload may already be running on this host. The alarm names
+/// that program.
 #[test]
 fn a_workload_with_an_unknown_state_is_not_started_here() {
     let [b, c] = peers();

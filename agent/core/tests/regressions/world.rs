@@ -45,7 +45,7 @@ pub(crate) struct World {
     pub(crate) hosts: BTreeMap<u8, Host>,
     powered_on: BTreeSet<u8>,
     pub(crate) boot_counts: BTreeMap<u8, u8>,
-    /// The heartbeats on the network, each with its time of arrival and its receiver.
+    /// The heartbeats in transit, each with its time of arrival and its receiver.
     in_flight: Vec<(u64, u8, Arc<Heartbeat>)>,
     /// The recorded events, each with its time and its host.
     log: Vec<(u64, u8, Event)>,
@@ -423,7 +423,7 @@ impl World {
         self.cluster.workloads.iter().all(|workload| runs(workload.id) == 1)
     }
 
-    /// Returns the events of all hosts as text, one on each line.
+    /// Returns the events of all hosts as text, one per line.
     pub(crate) fn event_log(&self) -> String {
         self.log.iter().fold(String::new(), |mut log, (time, host, event)| {
             let _ = writeln!(log, "{:>8} {} {event}", time - START_MS, char::from(b'a' + host));
