@@ -47,16 +47,16 @@ pub(crate) struct BusError {
 impl BusError {
     /// Whether systemd knows no such unit.
     pub(crate) fn is_no_such_unit_error(&self) -> bool {
-        self.is_named("NoSuchUnit")
+        self.has_error_name("NoSuchUnit")
     }
 
     /// Whether a unit with this name already exists.
     pub(crate) fn is_unit_exists_error(&self) -> bool {
-        self.is_named("UnitExists")
+        self.has_error_name("UnitExists")
     }
 
     /// Whether the last component of the D-Bus error name is `short_name`.
-    fn is_named(&self, short_name: &str) -> bool {
+    fn has_error_name(&self, short_name: &str) -> bool {
         let has_short_name = |name: &str| name.rsplit('.').next() == Some(short_name);
         if let zbus::Error::MethodError(name, _, _) = &self.source {
             return has_short_name(name.as_str());
@@ -265,7 +265,8 @@ impl SystemdManager {
     }
 
     /// Whether systemd has already queued a stop of this unit, as it does for every unit during a shutdown.
-    /// The agent must not wait for such a stop, because it may be ordered after the agent's own.
+    /// The agent must not wait for such a stop, because systemd may run it only after the agent itself has
+    /// stopped.
     pub(crate) async fn has_queued_stop(&self, unit: &str) -> Result<bool, BusError> {
         let path = self.load_unit(unit).await?;
         Ok(self.queued_job(&path).await? == Some(SystemdJobType::Stop))
@@ -336,7 +337,7 @@ impl SystemdManager {
             Ok(Some(SystemdJobType::Start | SystemdJobType::Restart)) => {
                 Ok((ActiveState::Activating, cgroup))
             }
-            Err(error) if !error.is_named("UnknownObject") => Err(error),
+            Err(error) if !error.has_error_name("UnknownObject") => Err(error),
             // The job may just have ended.
             Ok(_) | Err(_) => self.state(unit).await,
         }
@@ -390,9 +391,9 @@ impl SystemdManager {
         let signals = MessageStream::for_match_rule(rule, &self.0, None)
             .await
             .map_err(error_context("AddMatch", unit))?;
-        // systemd allows one subscription per connection, and an existing one serves just as well.
+        // systemd allows one subscription per connection, so an existing subscription is not an error.
         match self.call_manager("Subscribe", unit, &()).await {
-            Err(error) if !error.is_named("AlreadySubscribed") => Err(error),
+            Err(error) if !error.has_error_name("AlreadySubscribed") => Err(error),
             Ok(_) | Err(_) => Ok(signals),
         }
     }
@@ -414,7 +415,7 @@ impl SystemdManager {
                     reply.body().deserialize().map_err(error_context("GetUnitFileState", unit))?;
                 Ok(Some(state.as_str().into()))
             }
-            Err(error) if error.is_no_such_unit_error() || error.is_named("FileNotFound") => Ok(None),
+            Err(error) if error.is_no_such_unit_error() || error.has_error_name("FileNotFound") => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -437,7 +438,7 @@ impl SystemdManager {
             match self.property::<Vec<String>>(unit, &path, UNIT_INTERFACE, property).await {
                 Ok(units) => dependents.extend(units),
                 // Some of these properties do not exist before systemd 249.
-                Err(error) if error.is_named("UnknownProperty") => {}
+                Err(error) if error.has_error_name("UnknownProperty") => {}
                 Err(error) => return Err(error),
             }
         }
@@ -508,7 +509,7 @@ impl SystemdManager {
                 match self.property::<String>(unit, &job, JOB_INTERFACE, "State").await {
                     // The job is gone, and its signal was missed. Unless the service reports a failure,
                     // assume success. The caller checks the unit's state anyway.
-                    Err(error) if error.is_named("UnknownObject") => {
+                    Err(error) if error.has_error_name("UnknownObject") => {
                         return Ok(self.failure_reason(unit).await.unwrap_or(SystemdJobResult::Done));
                     }
                     Ok(_) | Err(_) => continue,

@@ -143,7 +143,7 @@ pub(crate) struct Counters {
     pub(crate) spool_bytes: Gauge,
     /// Bytes of events that are kept in memory because the disk cannot be written.
     pub(crate) spool_memory_bytes: Gauge,
-    /// Events that the spool has lost. Each loss is reported to the broker as a gap.
+    /// Events that the spool has lost. Each loss is reported to the broker.
     pub(crate) spool_lost_events: Gauge,
     /// Whether writes to the spool are failing.
     pub(crate) spool_failing: Gauge,
@@ -458,7 +458,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drop_reasons_are_counted_separately_and_all_metric_types_are_formatted() {
+    fn metrics_are_counted_and_formatted() {
         let counters = Counters::default();
         for (index, reason) in PacketDropReason::ALL.into_iter().enumerate() {
             for _ in 0..=index {

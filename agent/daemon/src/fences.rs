@@ -75,7 +75,8 @@ pub(crate) enum FenceWork {
     },
     /// Abort an order whose result is no longer needed.
     Cancel(DeviceOrderId),
-    /// Set whether to keep sessions warm. The host that coordinates fencing does so, as does its deputy.
+    /// Set whether to keep sessions warm. The host that coordinates fencing does so, as does the host that
+    /// would replace it.
     KeepSessionsWarm(bool),
     /// Switch to the devices of a new configuration.
     Reload(Vec<LoadedDevice>),
@@ -455,8 +456,9 @@ impl FenceDeviceRunner {
                 // A reload has removed the device while the order was queued.
                 None => Err(DeviceError::Cancelled),
             };
-            // A driver consults the send deadline before it sends a power-off. If it never did, the failure
-            // came earlier, for example at the login, and the command cannot take effect later.
+            // A driver checks the send deadline just before it sends a power-off command. If the deadline was
+            // never checked, the driver failed earlier, for example at the login. The command was then not
+            // sent, and cannot take effect later.
             if let Err(failure) = &result
                 && may_have_acted(failure)
                 && send_deadline.is_some_and(|send_deadline| !send_deadline.was_used())

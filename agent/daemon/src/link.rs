@@ -34,8 +34,8 @@ use socket::LinkSocket;
 /// SAFE-12: the limit for datagrams that are read in one poll, so that a flood cannot starve the agent's main
 /// loop.
 const MAX_DATAGRAMS_PER_POLL: usize = 64;
-/// The number of incarnations whose keys are cached. With two for each host, a reboot does not evict one that
-/// is in use.
+/// The number of incarnations whose keys are cached. There is room for two per host, so the key of a rebooted
+/// host does not evict a key that is still in use.
 const CACHED_INCARNATIONS: usize = 2 * MAX_HOSTS;
 /// A peer counts as silent on a link after this long. If another link still works, that raises an alarm.
 const LINK_SILENCE_ALARM_DELAY: Duration = Duration::from_secs(5);
@@ -53,7 +53,7 @@ pub(crate) struct HeartbeatLinks {
     opener: Box<Opener<CACHED_INCARNATIONS>>,
     replay_filter: ReplayFilter,
     counters: Arc<Counters>,
-    /// The extra byte reveals a datagram that is too long.
+    /// The receive buffer. The extra byte makes it possible to detect a datagram that is too long.
     datagram_buffer: Box<[u8; MAX_DATAGRAM + 1]>,
     message_buffer: Box<[u8; MAX_DATAGRAM]>,
     next_socket: usize,
@@ -131,8 +131,9 @@ impl HeartbeatLinks {
         }
         let mut old_peers = std::mem::take(&mut self.peers);
         for host in cluster.hosts.iter().filter(|host| host.id != self.me.host) {
-            // The engine remembers the last report. So this is kept even if the peer's addresses change, and
-            // a later report can then clear the alarm.
+            // The engine keeps its alarm about silent links until it gets a different report. So the last
+            // report is carried over even if the peer's addresses change. Otherwise the alarm would never be
+            // cleared.
             let reported_silent_links = old_peers
                 .iter()
                 .find(|peer| peer.host == host.id)

@@ -228,7 +228,7 @@ mod tests {
         assert_eq!(writes.recv_timeout(TEST_TIMEOUT).unwrap(), b"<4> WARN ALARM: it is late\n");
         log.write(Level::ERROR, b"palisade: line 3\n  | here\n");
         assert_eq!(writes.recv_timeout(TEST_TIMEOUT).unwrap(), b"<3>palisade: line 3\n<3>  | here\n");
-        // The variable is ignored if it refers to another stream than stderr.
+        // The variable is ignored if it refers to a stream other than stderr.
         assert!(!is_journald_stream(Some("0:0".to_owned())) && !is_journald_stream(None));
     }
 }

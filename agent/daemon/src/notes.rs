@@ -1,9 +1,9 @@
 //! Stores *notes* on this host's disk, one file for each.
 //!
 //! A note is a small, versioned JSON document that the service `palisade-jobs` replicates to all hosts, such
-//! as the report of a *drill* (a rehearsed failure). Its *head* has its name, its version and a summary. This
-//! store only decides whether a version replaces the stored one, and does not interpret the content. All
-//! operations block on the disk.
+//! as the report of a *drill* (a rehearsed failure). The *head* of a note consists of its name, its version
+//! and a summary. This store only decides whether a version replaces the stored one, and does not interpret
+//! the content. All operations block on the disk.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};

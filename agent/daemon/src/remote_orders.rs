@@ -79,23 +79,26 @@ impl RemoteOrderReceiver {
     async fn check(&self, message: &[u8]) -> Option<CheckedOrder> {
         match verify_order(message, &self.cluster, &self.host, SystemTime::now()) {
             OrderVerdict::ForOtherHost => None,
-            OrderVerdict::Verified(VerifiedOrder { order, action, signer, signed_text }) => {
+            OrderVerdict::Verified(VerifiedOrder { order, action, ordered_by, signed_text }) => {
                 let marked = mark_used(self.used_orders.clone(), order.clone()).await;
                 // SAFE-7: the order may have expired while the write was waiting for the disk.
                 let accepted = marked.and_then(|()| check_not_expired(&order, SystemTime::now()));
-                let audit =
-                    AuditDetails { signer, description: order.describe(), signed_text: Some(signed_text) };
+                let audit = AuditDetails {
+                    ordered_by,
+                    description: order.describe(),
+                    signed_text: Some(signed_text),
+                };
                 Some(CheckedOrder { action: accepted.map(|()| action), nonce: Some(order.nonce), audit })
             }
-            OrderVerdict::Refused { error, order, signer, signed_text } => {
+            OrderVerdict::Refused { error, order, ordered_by, signed_text } => {
                 // SAFE-7: text that no operator has signed must not reach the audit log, not even as a
                 // description of the refused order.
                 let description = match &order {
-                    Some(order) if signer.is_some() => order.describe(),
+                    Some(order) if ordered_by.is_some() => order.describe(),
                     Some(_) | None => "a command without an operator's signature".to_owned(),
                 };
-                let signer = signer.unwrap_or_else(|| "unknown".to_owned());
-                let audit = AuditDetails { signer, description, signed_text };
+                let ordered_by = ordered_by.unwrap_or_else(|| "unknown".to_owned());
+                let audit = AuditDetails { ordered_by, description, signed_text };
                 Some(CheckedOrder { action: Err(error), nonce: order.map(|order| order.nonce), audit })
             }
         }
@@ -111,26 +114,27 @@ impl RemoteOrderReceiver {
         received_at: Time,
     ) -> Result<String, String> {
         let (reply, answer) = oneshot::channel();
-        let AuditDetails { signer, description, signed_text } = audit;
-        let is_valid = action.is_ok();
+        let AuditDetails { ordered_by, description, signed_text } = audit;
+        let passed_verification = action.is_ok();
         if let Ok(action) = &action
             && action.kind.is_for_jobs()
         {
             let response =
-                crate::api::jobs::execute_order(action.clone(), signer, signed_text, &self.requests).await;
-            self.count_response(&response, is_valid);
+                crate::api::jobs::execute_order(action.clone(), ordered_by, signed_text, &self.requests)
+                    .await;
+            self.count_response(&response, passed_verification);
             return into_result(response);
         }
         let request = ApiRequest::RemoteOrder(ReceivedRemoteOrder {
             action,
-            signer,
+            ordered_by,
             description,
             signed_text,
             received_at,
             reply,
         });
         if self.requests.try_send(request).is_err() {
-            if is_valid {
+            if passed_verification {
                 self.counters.count_refused_order(OrderRefusalKind::Busy);
             }
             return Err("the agent is busy or stopping. Make a new command and send it".to_owned());
@@ -144,15 +148,16 @@ impl RemoteOrderReceiver {
                 );
             }
         };
-        self.count_response(&response, is_valid);
+        self.count_response(&response, passed_verification);
         into_result(response)
     }
 
-    /// `is_valid` is false for an order that failed verification, and was therefore already counted.
-    fn count_response(&self, response: &OrderResponse, is_valid: bool) {
+    /// Updates the counters of accepted and refused orders. An order that has failed verification has already
+    /// been counted, and is skipped.
+    fn count_response(&self, response: &OrderResponse, passed_verification: bool) {
         if matches!(response, OrderResponse::Accepted { .. }) {
             self.counters.remote_orders_accepted.increment();
-        } else if is_valid {
+        } else if passed_verification {
             self.counters.count_refused_order(OrderRefusalKind::RefusedByEngine);
         }
     }
@@ -179,7 +184,8 @@ struct CheckedOrder {
 
 /// The facts about an order that are written to the audit log.
 struct AuditDetails {
-    signer: String,
+    /// A label with the names of the operators who have signed the order, or `unknown`.
+    ordered_by: String,
     description: String,
     /// The whole message with its signatures, if it was signed by an operator.
     signed_text: Option<String>,

@@ -3,7 +3,8 @@
 //! The *engine* ([`palisade_core::Engine`]) is a state machine that makes all decisions and does no I/O. The
 //! *run loop* waits for one input, passes it to the engine, and executes the resulting actions in order. A
 //! late heartbeat can get this host powered off by the other hosts, so the loop has a real-time thread and
-//! never blocks. Slow work runs on the I/O thread ([`io_thread`]) or on the thread of the journal.
+//! never blocks. Slow work runs on the I/O thread ([`io_thread`]) or on the thread that writes the journal
+//! (the audit log).
 //!
 //! An *incarnation* is one membership of this host in the cluster. It survives a restart of the agent, and
 //! ends when the host reboots or leaves the cluster.
@@ -88,14 +89,14 @@ const EXIT_CONFIG: u8 = 2;
 const EXIT_RESTART: u8 = 75;
 /// How long a stopping agent waits for its last records to be written and its broker sessions to close.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a stopping agent waits for running plan steps to end. This has to be short, because systemd kills
-/// the agent 5 s after the last iteration of the run loop.
+/// How long a stopping agent waits for the running steps of plans (runbooks) to end. This has to be short,
+/// because systemd kills the agent 5 s after the last iteration of the run loop.
 const PLAN_STEPS_TIMEOUT: Duration = Duration::from_secs(2);
 const LOG_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// SAFE-12: after this many heartbeats in a row, the other inputs are served first, so that a flood of
 /// heartbeats cannot starve them.
 const MAX_HEARTBEAT_STREAK: u32 = 32;
-/// A deadline that has always expired, for a host without a quorum.
+/// The quorum deadline of a host that has no quorum. This time is always in the past.
 const NO_QUORUM_DEADLINE_US: u64 = 0;
 
 /// Runs the agent until it leaves the cluster, restarts or fails.
@@ -181,7 +182,7 @@ fn start_and_run(config_path: &Path, watchdog_fd: Option<OwnedFd>) -> Result<Exi
         config_path: config_path.to_owned(),
         cluster: setup.cluster.clone(),
         me,
-        is_first_of_boot: saved_state.incarnation_number == 0,
+        is_first_since_boot: saved_state.incarnation_number == 0,
         devices: setup.devices,
         run_dir: Path::new(RUN_DIR),
         quorum_deadline: quorum_deadline.clone(),
@@ -198,7 +199,7 @@ fn start_and_run(config_path: &Path, watchdog_fd: Option<OwnedFd>) -> Result<Exi
         io_thread::spawn(io_runtime, io_args).map_err(StartError::other)?;
 
     // The priority is raised after the other threads have started, so that none of them inherits it.
-    let missing_privileges = enable_realtime();
+    let missing_privilege_alarms = enable_realtime();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -243,8 +244,8 @@ fn start_and_run(config_path: &Path, watchdog_fd: Option<OwnedFd>) -> Result<Exi
             quorum_deadline,
             addresses,
             heartbeat_streak: 0,
-            are_sessions_warm: false,
-            is_leaving: false,
+            keeps_device_sessions_open: false,
+            is_exit_requested: false,
             reload_cause: None,
             accepted_config,
             config_watch,
@@ -253,7 +254,7 @@ fn start_and_run(config_path: &Path, watchdog_fd: Option<OwnedFd>) -> Result<Exi
             witness_fingerprint: None,
             state_published_us: 0,
             alarms_checked_us: 0,
-            has_reported_alarms: false,
+            has_reported_daemon_alarms: false,
             state_ages,
             state_ages_checked_us: 0,
             announced_status: None,
@@ -261,9 +262,9 @@ fn start_and_run(config_path: &Path, watchdog_fd: Option<OwnedFd>) -> Result<Exi
             latched_alarms: LatchedAlarms::open(),
             last_healthy_at: BTreeMap::new(),
             killed_at: BTreeMap::new(),
-            missing_privileges,
-            uninstalled_workloads: Vec::new(),
-            start_doubts: BTreeMap::new(),
+            missing_privilege_alarms,
+            not_installed_alarms: Vec::new(),
+            start_warnings: BTreeMap::new(),
             last_forecast: None,
             replica_details: BTreeMap::new(),
             is_replica_behind: false,
@@ -280,7 +281,8 @@ fn start_and_run(config_path: &Path, watchdog_fd: Option<OwnedFd>) -> Result<Exi
     })
 }
 
-/// Gives the calling thread real-time behaviour. Logs and returns a message for each missing privilege.
+/// Locks the agent's memory and gives the calling thread a real-time priority. Logs and returns a message for
+/// each missing privilege.
 fn enable_realtime() -> Vec<String> {
     let messages: Vec<String> = realtime::apply().iter().map(ToString::to_string).collect();
     for message in &messages {
@@ -313,7 +315,9 @@ struct Agent {
     /// Inputs that the loop has produced itself, such as the failure of an action. These are handled before
     /// any external input.
     queued_inputs: VecDeque<LoopInput>,
+    /// The deadlines after which pending power commands must no longer be sent to the fence devices.
     power_orders: PowerOrderDeadlines,
+    /// Delays the announcement that this host has left until its runbook steps have been killed.
     plan_steps: PlanStepGate,
     /// The time until which this host has a quorum, for use by the I/O thread. The deadline expires unless
     /// the loop renews it.
@@ -323,9 +327,9 @@ struct Agent {
     /// The number of heartbeats that have been handled since the last input of another kind.
     heartbeat_streak: u32,
     /// Whether the drivers of the fence devices have been asked to keep their sessions open.
-    are_sessions_warm: bool,
+    keeps_device_sessions_open: bool,
     /// Whether a signal has asked the agent to stop or restart.
-    is_leaving: bool,
+    is_exit_requested: bool,
     /// The cause of the configuration reload that is in progress, if any.
     reload_cause: Option<reload::ReloadCause>,
     accepted_config: AcceptedConfig,
@@ -338,26 +342,29 @@ struct Agent {
     witness_fingerprint: Option<[u8; 32]>,
     /// When the status was last sent to the telemetry broker.
     state_published_us: u64,
-    /// When the daemon last checked its own alarms.
+    /// When the *daemon alarms* were last checked. These concern problems that the engine cannot see, such as
+    /// a socket that cannot be bound.
     alarms_checked_us: u64,
-    /// Whether the last report to the engine said that the daemon has alarms of its own.
-    has_reported_alarms: bool,
+    /// Whether the last report to the engine said that there are daemon alarms.
+    has_reported_daemon_alarms: bool,
+    /// When each current alarm or outage began.
     state_ages: StateAgesFile,
     state_ages_checked_us: u64,
     /// The status at the time when other programs were last notified of a change.
     announced_status: Option<palisade_client::Status>,
     incident_timing: IncidentTimingTracker,
+    /// The alarms that stay active after their cause has ended, such as the one about lost writes.
     latched_alarms: LatchedAlarms,
     /// When each failing workload was last healthy. The time is added to the record of its failure.
     last_healthy_at: BTreeMap<WorkloadId, Time>,
     /// When each workload last had to be killed because it did not stop.
     killed_at: BTreeMap<WorkloadId, Time>,
     /// An alarm message for each privilege that this process lacks.
-    missing_privileges: Vec<String>,
+    missing_privilege_alarms: Vec<String>,
     /// An alarm message for each workload that may run on this host but is not installed.
-    uninstalled_workloads: Vec<String>,
-    /// The reasons why each workload might fail to start on this host.
-    start_doubts: BTreeMap<WorkloadId, StartDoubts>,
+    not_installed_alarms: Vec<String>,
+    /// For each workload, the warnings in `palisade status` that it might fail to start on this host.
+    start_warnings: BTreeMap<WorkloadId, StartDoubts>,
     last_forecast: Option<forecast::LastForecast>,
     /// The latest report about each local replica, and when it arrived.
     replica_details: BTreeMap<WorkloadId, (ReplicaDetails, Time)>,

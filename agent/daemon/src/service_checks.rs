@@ -26,7 +26,7 @@ pub(crate) struct ServiceCheckResult {
     pub(crate) workload: WorkloadId,
     /// Identifies the set of tasks that has produced the result, so that a result from before a restart is
     /// ignored.
-    generation: u64,
+    task_set_id: u64,
     sample: CheckSample,
 }
 
@@ -38,12 +38,12 @@ pub(crate) struct ServiceChecks {
     hang_guards: BTreeMap<(WorkloadId, usize), HangGuard>,
     result_sender: mpsc::Sender<ServiceCheckResult>,
     result_receiver: mpsc::Receiver<ServiceCheckResult>,
-    last_generation: u64,
+    last_task_set_id: u64,
     suspended: WorkloadSet,
 }
 
 struct RunningChecks {
-    generation: u64,
+    task_set_id: u64,
     checks: WorkloadChecks,
     /// Dropping this aborts the tasks. A program that a check has started runs on until it exits or times
     /// out.
@@ -58,7 +58,7 @@ impl ServiceChecks {
             hang_guards: BTreeMap::new(),
             result_sender,
             result_receiver,
-            last_generation: 0,
+            last_task_set_id: 0,
             suspended: WorkloadSet::EMPTY,
         }
     }
@@ -70,7 +70,8 @@ impl ServiceChecks {
         self.suspended = ids;
     }
 
-    /// Whether the workload's checks are suspended, because an operator has made it unmanaged.
+    /// Whether the workload's checks are suspended, because an operator has told the agent to stop managing
+    /// it.
     pub(crate) fn is_suspended(&self, id: WorkloadId) -> bool {
         self.suspended.contains(id)
     }
@@ -90,8 +91,8 @@ impl ServiceChecks {
         {
             return;
         }
-        self.last_generation += 1;
-        let generation = self.last_generation;
+        self.last_task_set_id += 1;
+        let task_set_id = self.last_task_set_id;
         let checks = WorkloadChecks::new(workload, just_started, SharedHealth::now());
         let mut tasks = JoinSet::new();
         for (check_index, WorkloadCheck { probe, first_part_to_restart, .. }) in workload.checks().enumerate()
@@ -101,14 +102,14 @@ impl ServiceChecks {
             let context = ProbeContext::for_workload(guard, workload.addresses().collect(), guest);
             tasks.spawn_local(run_check_loop(
                 id,
-                generation,
+                task_set_id,
                 check_index,
                 probe.clone(),
                 context,
                 self.result_sender.clone(),
             ));
         }
-        self.running.insert(id, RunningChecks { generation, checks, _tasks: tasks });
+        self.running.insert(id, RunningChecks { task_set_id, checks, _tasks: tasks });
     }
 
     /// Stops the checks of a workload that no longer runs on this host, or is being started, stopped or
@@ -145,7 +146,7 @@ impl ServiceChecks {
         let running = self
             .running
             .get_mut(&check_result.workload)
-            .filter(|running| running.generation == check_result.generation)?;
+            .filter(|running| running.task_set_id == check_result.task_set_id)?;
         running.checks.add_sample(&check_result.sample)
     }
 }
@@ -153,7 +154,7 @@ impl ServiceChecks {
 /// Runs one check periodically, until the task is aborted.
 async fn run_check_loop(
     id: WorkloadId,
-    generation: u64,
+    task_set_id: u64,
     check_index: usize,
     probe: Probe,
     mut context: ProbeContext,
@@ -172,7 +173,7 @@ async fn run_check_loop(
         consecutive_failures =
             if verdict == ProbeVerdict::Failed { consecutive_failures.saturating_add(1) } else { 0 };
         let sample = CheckSample { check_index, started_at, ended_at: SharedHealth::now(), sample };
-        if result_sender.send(ServiceCheckResult { workload: id, generation, sample }).await.is_err() {
+        if result_sender.send(ServiceCheckResult { workload: id, task_set_id, sample }).await.is_err() {
             return;
         }
         next_run_at = start

@@ -4,9 +4,8 @@
 //! The file consists of a magic line, the boot ID, a SHA-256 checksum and the content, which this module does
 //! not interpret.
 //!
-//! A missing file and an unreadable one are strictly kept apart. An agent that has lost its state may have
-//! made promises to other hosts that it no longer knows, so it has to reboot the host instead of starting
-//! afresh.
+//! An unreadable file is never treated as a missing one. An agent that has lost its state may have made
+//! promises to other hosts that it no longer knows, so it has to reboot the host instead of starting afresh.
 
 use std::fmt;
 use std::fs::File;
@@ -129,8 +128,8 @@ impl StateFile {
     }
 }
 
-/// The checksum covers the boot ID too. Otherwise, a damaged ID would make the state look like that of an
-/// earlier boot, and so like no state at all.
+/// Returns the checksum of the boot ID and the content. If the ID were not included, a damaged ID would make
+/// the state look like that of an earlier boot, and so like no state at all.
 fn checksum(boot_id: &[u8], content: &[u8]) -> digest::Digest {
     let mut context = digest::Context::new(&digest::SHA256);
     context.update(boot_id);

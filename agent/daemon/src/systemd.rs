@@ -129,7 +129,8 @@ impl PassedFds {
     /// Takes ownership of the passed descriptors.
     ///
     /// # Safety
-    /// This must be called at most once per process, before anything else opens or owns a descriptor from 3 upwards.
+    /// This must be called at most once per process, before anything else opens or owns a descriptor from 3
+    /// upwards.
     pub(crate) unsafe fn take() -> io::Result<Self> {
         let passed = sd_notify::listen_fds_with_names()?;
         // SAFETY: systemd has opened these for this process, as `LISTEN_PID` confirms. The caller guarantees
@@ -141,15 +142,15 @@ impl PassedFds {
     /// Takes the first descriptor with this name, and closes any others. systemd can hold two for the same
     /// open device if the agent has crashed between storing one and removing the other.
     pub(crate) fn take_by_name(&mut self, name: &str) -> Option<OwnedFd> {
-        let (named, rest) =
+        let (matching, rest) =
             std::mem::take(&mut self.0).into_iter().partition::<Vec<_>, _>(|(fd_name, _)| fd_name == name);
         self.0 = rest;
-        named.into_iter().next().map(|(_, fd)| fd)
+        matching.into_iter().next().map(|(_, fd)| fd)
     }
 }
 
 /// Whether systemd started this process as a service.
-pub(crate) fn runs_us() -> bool {
+pub(crate) fn is_running_as_service() -> bool {
     std::env::var_os("INVOCATION_ID").is_some() && std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
@@ -157,7 +158,7 @@ pub(crate) fn runs_us() -> bool {
 /// timely answer, this assumes a stop. That is always safe, and only causes the workloads to be moved
 /// needlessly.
 pub(crate) async fn query_stop_kind() -> StopKind {
-    if !runs_us() {
+    if !is_running_as_service() {
         return StopKind::Stop;
     }
     match tokio::time::timeout(STOP_QUERY_TIMEOUT, queued_job_of_own_unit()).await {
@@ -239,9 +240,10 @@ mod tests {
         String::from_utf8(output.stdout).unwrap()
     }
 
+    /// The service must report readiness, keep its stored descriptor, and distinguish a restart from a stop.
     #[test]
     #[ignore = "needs systemd as PID 1"]
-    fn on_systemd_a_service_is_ready_keeps_its_descriptor_and_tells_a_restart_from_a_stop() {
+    fn on_systemd_a_service_starts_restarts_and_stops() {
         let program = std::env::current_exe().unwrap();
         let arguments = "--ignored --exact --nocapture systemd::tests::on_systemd_service_process";
         let text = format!(

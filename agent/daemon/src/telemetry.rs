@@ -262,7 +262,8 @@ impl SessionHandler for TelemetryHandler {
             TelemetryMessage::SpooledEvent(_, session_id) if self.spool_session_id != Some(session_id) => {}
             TelemetryMessage::SpooledEvent(OutgoingMessage { number, payload }, _) => {
                 if !self.try_publish(Topic::Event, payload, Some(number), client) {
-                    // Later events must not overtake this one, so make the spool start again from it.
+                    // Later events must not overtake this one, so make the spool resend all unacknowledged
+                    // events.
                     self.begin_spool_session();
                 }
             }

@@ -1,11 +1,12 @@
 //! Controls the hardware watchdog, a timer that resets the host unless it is *fed* regularly.
 //!
 //! A host that loses quorum stops feeding its watchdog, so the other hosts know when it must have been reset,
-//! and can then take over its workloads. The engine decides when to arm, feed and disarm the device. This
-//! module only carries out those decisions, and refuses a device that it could not stop again.
+//! and can then take over its workloads. The engine (the agent's decision logic) decides when to arm, feed
+//! and disarm the device. This module only carries out those decisions, and refuses a device that it could
+//! not stop again.
 //!
 //! Two properties of the kernel's API shape the code. Opening a device starts it, so as much as possible is
-//! checked in sysfs beforehand. Setting the time-out also feeds the device, so the settings of a device that
+//! checked in sysfs beforehand. Setting the timeout also feeds the device, so the settings of a device that
 //! is inherited from an earlier agent process are only read until this host is known to have quorum.
 
 pub(crate) mod deadline;
@@ -57,13 +58,13 @@ pub enum WatchdogError {
         /// The device.
         device: PathBuf,
     },
-    /// The driver's time-out differs from the configured one.
+    /// The driver's timeout differs from the configured one.
     TimeoutDiffers {
         /// The device.
         device: PathBuf,
-        /// The configured time-out, in seconds.
+        /// The configured timeout, in seconds.
         wanted_s: u32,
-        /// The time-out that the driver reports, in seconds.
+        /// The timeout that the driver reports, in seconds.
         found_s: u32,
     },
     /// The driver has a pretimeout that cannot be disabled, so it may stop the host early. For example,
@@ -71,7 +72,7 @@ pub enum WatchdogError {
     HasPretimeout {
         /// The device.
         device: PathBuf,
-        /// How many seconds before the time-out the driver acts.
+        /// How many seconds before the timeout the driver acts.
         pretimeout_s: u32,
     },
     /// The configuration relies on this watchdog to prove that the host is down, but it may fail to reset the
@@ -148,19 +149,20 @@ impl std::error::Error for WatchdogError {
 pub trait WatchdogDevice {
     /// Returns the driver's `WDIOF_*` capability flags.
     fn options(&self) -> io::Result<u32>;
-    /// Returns the time-out in seconds.
+    /// Returns the timeout in seconds.
     fn timeout_s(&self) -> io::Result<u32>;
-    /// Sets the time-out, which also feeds the device. Returns the value that the driver actually uses.
+    /// Sets the timeout, which also feeds the device. Returns the value that the driver actually uses.
     fn set_timeout_s(&self, seconds: u32) -> io::Result<u32>;
-    /// Returns how many seconds before the time-out the driver acts, or 0 if it has no pretimeout.
+    /// Returns how many seconds before the timeout the driver acts, or 0 if it has no pretimeout.
     fn pretimeout_s(&self) -> io::Result<u32>;
     /// Disables the pretimeout. This may also feed the device.
     fn clear_pretimeout(&self) -> io::Result<()>;
     /// Feeds the device.
     ///
-    /// SAFE-4: this must also cancel an earlier `V`, which a write does but `WDIOC_KEEPALIVE` does not. The
-    /// kernel remembers a `V` from before the device was disabled, and would otherwise stop the device when a
-    /// later agent is killed (see `watchdog_write` and `watchdog_release` in the kernel).
+    /// SAFE-4: this must also cancel an earlier write of the magic character `V`, which lets a close stop the
+    /// timer. Any write cancels it, but `WDIOC_KEEPALIVE` does not. The kernel remembers a `V` from before
+    /// the device was disabled, and would otherwise stop the device when a later agent is killed (see
+    /// `watchdog_write` and `watchdog_release` in the kernel).
     fn keep_alive(&self) -> io::Result<()>;
     /// Stops the timer immediately.
     fn disable(&self) -> io::Result<()>;
@@ -176,7 +178,7 @@ pub struct OpenWatchdog<D = KernelWatchdog> {
 }
 
 impl OpenWatchdog {
-    /// Opens and starts the device, and sets its time-out, rounded down to whole seconds.
+    /// Opens and starts the device, and sets its timeout, rounded down to whole seconds.
     ///
     /// This feeds the device, so the agent may call it only when it joins the cluster, or directly after it
     /// has checked its quorum. It must then store the descriptor with systemd immediately.
@@ -184,7 +186,7 @@ impl OpenWatchdog {
         OpenWatchdog::arm(Self::start(path)?.device, path, timeout)
     }
 
-    /// Opens the device, which starts it with its previous time-out.
+    /// Opens the device, which starts it with its previous timeout.
     pub(crate) fn start(path: &Path) -> Result<Self, WatchdogError> {
         check_before_opening(path, &sysfs_path(path))?;
         let mut options = OpenOptions::new();
@@ -231,14 +233,14 @@ impl<D: WatchdogDevice> OpenWatchdog<D> {
 
     /// Configures and feeds a device that has just been opened. The device keeps running after an error.
     pub(crate) fn set_up(&self, timeout: Duration) -> Result<(), WatchdogError> {
-        // Setting the time-out counts as an extra feed, so skip it if the settings are already correct.
+        // Setting the timeout counts as an extra feed, so skip it if the settings are already correct.
         if self.check_settings(timeout).is_err() {
             self.set_timeout(timeout)?;
         }
         self.feed()
     }
 
-    /// Sets the time-out, which feeds once, and checks that the device can be relied on.
+    /// Sets the timeout, which feeds once, and checks that the device can be relied on.
     pub(crate) fn set_timeout(&self, timeout: Duration) -> Result<(), WatchdogError> {
         self.check_options()?;
         let wanted_s = whole_seconds(timeout);
@@ -257,8 +259,8 @@ impl<D: WatchdogDevice> OpenWatchdog<D> {
         Ok(())
     }
 
-    /// Returns the watchdog even if its settings are wrong, because it is running and no other process can
-    /// feed it.
+    /// Wraps a running device, and checks its settings. The watchdog is returned even if they are wrong,
+    /// because it is running and no other process can feed it.
     fn take_over(device: D, path: &Path, timeout: Duration) -> (Self, Result<(), WatchdogError>) {
         let watchdog = Self { device, path: path.to_owned() };
         let settings_check = watchdog.check_settings(timeout);
@@ -267,17 +269,17 @@ impl<D: WatchdogDevice> OpenWatchdog<D> {
 
     fn check_settings(&self, timeout: Duration) -> Result<(), WatchdogError> {
         self.check_options()?;
-        // Only read the time-out. Setting it would feed the device, possibly on a host without quorum.
+        // Only read the timeout. Setting it would feed the device, possibly on a host without quorum.
         let found_s =
             self.device.timeout_s().map_err(self.operation_error("cannot read the watchdog's time-out"))?;
         self.check_timeout(whole_seconds(timeout), found_s)?;
         self.check_pretimeout()
     }
 
-    /// Feeds a running device whose settings are wrong, and then sets its time-out. Call this only directly
+    /// Feeds a running device whose settings are wrong, and then sets its timeout. Call this only directly
     /// after checking that the host has quorum.
     ///
-    /// The device is fed first, so that a driver that rejects the time-out does not reset a healthy host.
+    /// The device is fed first, so that a driver that rejects the timeout does not reset a healthy host.
     pub(crate) fn rearm(&self, timeout: Duration) -> Result<(), WatchdogError> {
         self.feed()?;
         self.set_timeout(timeout)
@@ -319,7 +321,7 @@ impl<D: WatchdogDevice> OpenWatchdog<D> {
     /// so that the caller can try again.
     pub fn disarm(mut self) -> Result<(), (Self, WatchdogError)> {
         // A magic close takes effect only when the last descriptor is closed, and a busy systemd may hold its
-        // copy for longer than the time-out. So the device is disabled explicitly, and the magic close is the
+        // copy for longer than the timeout. So the device is disabled explicitly, and the magic close is the
         // fallback for drivers that do not support that.
         let stopped = self.device.write(b"V").and_then(|()| match self.device.disable() {
             Err(error) if is_unsupported(&error) => Ok(()),
@@ -379,7 +381,8 @@ impl KernelWatchdog {
         ioctl: unsafe fn(libc::c_int, *mut libc::c_int) -> nix::Result<libc::c_int>,
     ) -> io::Result<u32> {
         let mut value = libc::c_int::try_from(value).map_err(io::Error::other)?;
-        // SAFETY: the descriptor is open, and each of these ioctls reads or writes the one integer behind the pointer.
+        // SAFETY: the descriptor is open, and each of these ioctls reads or writes the one integer behind the
+        // pointer.
         unsafe { ioctl(self.0.as_raw_fd(), &raw mut value) }?;
         u32::try_from(value).map_err(io::Error::other)
     }

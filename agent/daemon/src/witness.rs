@@ -1,8 +1,9 @@
 //! The connection to the *witness*, a service on a third machine whose vote breaks a tie between hosts.
 //!
 //! The agent reaches the witness through an MQTT broker, in a session that is separate from telemetry. This
-//! module encrypts the engine's requests, authenticates the answers, and measures the round-trip time. Only
-//! the engine interprets the answers. SAFE-11: a missing answer is never evidence that a host is dead.
+//! module encrypts the requests of the engine (the agent's decision logic), authenticates the answers, and
+//! measures the round-trip time. Only the engine interprets the answers. SAFE-11: a missing answer is never
+//! evidence that a host is dead.
 //!
 //! The session also carries the announcements of hosts that have left the cluster (see [`leave_relay`]).
 
@@ -28,20 +29,20 @@ use leave_relay::{InvalidAnnouncement, LeaveRelay};
 
 /// The maximum number of requests that wait to be sent. With a longer queue, the answers would be too late to
 /// be useful.
-pub(crate) const QUEUED_REQUESTS_MAX: usize = 4;
+pub(crate) const MAX_QUEUED_REQUESTS: usize = 4;
 /// The capacity of the queue to the run loop. The queue must have room for the leave announcements of all
 /// hosts of a site.
-pub(crate) const QUEUED_ANSWERS_MAX: usize = 32;
+pub(crate) const MAX_QUEUED_ANSWERS: usize = 32;
 /// The number of unanswered requests that are remembered for measuring the round-trip time.
-const UNANSWERED_REQUESTS_MAX: usize = 16;
+const MAX_UNANSWERED_REQUESTS: usize = 16;
 /// The capacity of the MQTT client's outgoing queue.
 const MQTT_QUEUE_CAPACITY: usize = 8;
 /// The MQTT keep-alive interval. An unresponsive broker is detected after twice this time.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
-/// The witness uses a new session key after each restart. The keys of its current and its previous run are
-/// cached.
-const CACHED_INCARNATIONS: usize = 2;
-/// Each new round-trip time has a weight of one in this many in the moving average.
+/// The number of cached session keys. The witness uses a new key after each restart. The keys of its current
+/// and its previous run are cached.
+const CACHED_SESSION_KEYS: usize = 2;
+/// The moving average gives each new round-trip time a weight of `1 / ROUND_TRIP_SMOOTHING`.
 const ROUND_TRIP_SMOOTHING: u64 = 8;
 /// The value of `round_trip_us` before the first answer. The field is atomic, so it cannot be an `Option`.
 const NOT_MEASURED: u64 = 0;
@@ -52,7 +53,7 @@ pub(crate) struct WitnessConnectionState {
     session: SessionStatus,
     /// The moving average of the round-trip time in microseconds, or [`NOT_MEASURED`].
     round_trip_us: AtomicU64,
-    /// Whether the broker has failed the test that it forwards leave announcements.
+    /// Whether a test message has shown that the broker does not forward leave announcements.
     drops_leave_announcements: AtomicBool,
 }
 
@@ -155,7 +156,7 @@ pub(crate) async fn run(
             me.id,
         )?,
         opener: Opener::new(access.witness_keyring, MessageKind::WitnessAnswer),
-        pending_requests: VecDeque::with_capacity(UNANSWERED_REQUESTS_MAX),
+        pending_requests: VecDeque::with_capacity(MAX_UNANSWERED_REQUESTS),
         leave_relay: access
             .cluster_keyring
             .map(|keyring| LeaveRelay::new(&cluster.name, me, keyring))
@@ -173,7 +174,7 @@ struct WitnessClient {
     request_topic: String,
     answer_topic: String,
     sealer: Sealer,
-    opener: Opener<CACHED_INCARNATIONS>,
+    opener: Opener<CACHED_SESSION_KEYS>,
     /// The sequence number and the send time of each unanswered request, oldest first.
     pending_requests: VecDeque<(Seq, Instant)>,
     leave_relay: Option<LeaveRelay>,
@@ -214,7 +215,7 @@ impl WitnessClient {
             return;
         }
         self.counters.witness_requests.increment();
-        if self.pending_requests.len() == UNANSWERED_REQUESTS_MAX {
+        if self.pending_requests.len() == MAX_UNANSWERED_REQUESTS {
             self.pending_requests.pop_front();
         }
         self.pending_requests.push_back((request.seq, Instant::now()));

@@ -25,14 +25,15 @@ use super::peers::{PeerClient, PeerRequest};
 use super::state::{ApiState, ask_run_loop, read_full_status, read_status};
 use super::{ApiCaller, ApiRequest, ForecastQuery};
 
-/// A member that has not answered within this time counts as unknown. This has to be shorter than the 7 s for
-/// which a host waits when it forwards a request.
+/// A member that has not answered within this time counts as unknown. The forecast may have been requested
+/// through another host, which waits 7 s for the answer, so this timeout has to be shorter.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for a host that is not a member, and so is often off. Such a host is asked after the members,
 /// within the remainder of those 7 s.
 const NON_MEMBER_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Predicts what happens if a host or a site goes away. A client of version 0.3 does not send `requested_departure`.
+/// Predicts what happens if a host or a site goes away. A client of version 0.3 does not send
+/// `requested_departure`.
 pub(super) async fn forecast_departure(
     host: Option<String>,
     site: Option<String>,
@@ -143,12 +144,13 @@ pub(super) async fn renew_forecast(
     ask_run_loop(state, request, answer).await
 }
 
-/// Like [`fetch_statuses`], but asks one member at a time. All hosts poll after the same change, and must not
-/// use up the connections that an operator's command needs.
+/// Like [`fetch_statuses`], but asks one member at a time. A change in the cluster makes all hosts poll at
+/// once, and concurrent requests could then use up the connections that an operator's command needs.
 pub(super) async fn fetch_statuses_sequentially(state: &ApiState) -> Result<Vec<Status>, ApiError> {
     let own_status = read_status(state).await?;
     let mut other_hosts = other_members(&own_status);
-    // Each host starts with its successor by name, which spreads the requests over the members.
+    // Each host starts with the host that follows it alphabetically, which spreads the requests over the
+    // members.
     other_hosts.sort_by_key(|host| (*host < own_status.host, host.clone()));
     let mut statuses = vec![own_status];
     for host in other_hosts {
@@ -193,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_order_warns_of_the_unprotected_guests_of_the_hosts_that_it_takes_away() {
+    fn warnings_list_only_the_departing_hosts() {
         let status_with_guest = |(name, site, is_ignored): (&str, &str, bool)| {
             let guests = vec![UnprotectedGuest { name: "new".to_owned(), is_ignored }];
             let host_status = HostStatus {
@@ -211,8 +213,8 @@ mod tests {
             (OrderKind::Drain, "x", "x"),
             (OrderKind::MaintenanceOn, "c", ""),
         ] {
-            let losses = unprotected_guest_warnings(kind, name, &statuses);
-            let hosts: String = losses.iter().filter_map(|loss| loss.split(' ').next()).collect();
+            let warnings = unprotected_guest_warnings(kind, name, &statuses);
+            let hosts: String = warnings.iter().filter_map(|loss| loss.split(' ').next()).collect();
             assert_eq!(hosts, expected, "{kind:?}");
         }
     }

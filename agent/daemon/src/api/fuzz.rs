@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 
 use super::*;
 
-/// The size limit for a response in these runs. The longest are a status of three hosts, and the metrics.
+/// The size limit for a response. The longest responses are a status of three hosts, and the metrics.
 const MAX_RESPONSE_BYTES: usize = 32 * 1024;
 /// Enough padding to exceed the limits for the head and the body of a request together.
 const PADDING_BYTES: usize = 16 * 1024;

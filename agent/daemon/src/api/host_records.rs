@@ -1,7 +1,7 @@
 //! Reads the records about one host from the *journal*, which is this host's audit log.
 //!
-//! `palisade why` uses these records to explain an incident. Besides those that name the host, they include
-//! the records of what followed from its failure. This module only reads files.
+//! `palisade why` uses these records to explain an incident. The selection includes the records that mention
+//! the host, and the records about the consequences of its failure. This module only reads files.
 
 use std::collections::VecDeque;
 use std::io;
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn the_excerpt_has_the_records_that_name_the_host_and_those_that_follow_its_failure() {
+    fn the_excerpt_covers_a_host_and_the_aftermath_of_its_failure() {
         let to_json = |event: &Event| serde_json::to_value(event).unwrap();
         let dir = write_journal(&[
             json!({ "kind": "before", "text": "nothing to do with it" }),

@@ -27,7 +27,8 @@ const TIMEOUT: Duration = Duration::from_secs(9);
 /// SAFE-12: the size limit for an answer.
 const MAX_ANSWER_BYTES: u64 = 1 << 20;
 
-/// Has `palisade-jobs` execute the order, and records the outcome. For a signed order, `statement` is its text.
+/// Has `palisade-jobs` execute the order, and records the outcome. For a signed order, `statement` is its
+/// text.
 pub(crate) async fn execute_order(
     order: UnresolvedOrder,
     ordered_by: String,

@@ -44,8 +44,8 @@ pub(super) async fn history(query: Query, state: &ApiState) -> Result<ApiRespons
     run_scan(&state.history_scans, state, Box::new(scan)).await
 }
 
-/// A trait object, so that the code that starts the thread is compiled only once. The agent's whole program
-/// is locked in memory.
+/// A scan of the journal's directory. This is a trait object, so that [`run_scan`] is compiled only once.
+/// Code size matters, because the agent's binary is locked in memory.
 type JournalScan = Box<dyn FnOnce(&Path) -> io::Result<ApiResponse> + Send>;
 
 /// Runs `scan` on a blocking thread, if one of `permits` is free.

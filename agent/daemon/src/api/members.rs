@@ -19,7 +19,8 @@ use super::state::ApiState;
 /// The pause between two polls after a change, in a cluster of up to [`MEMBERS_PER_STEP`] members. The pause
 /// doubles for as long as nothing changes.
 const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
-/// Every member polls all others, so the pause grows by [`SHORTEST_PAUSE`] for each further group of this size.
+/// The pause grows by [`SHORTEST_PAUSE`] each time the cluster grows by this many members, because every
+/// member polls all the others.
 const MEMBERS_PER_STEP: usize = 4;
 /// The longest pause, as a multiple of the shortest.
 const MAX_BACKOFF_FACTOR: u32 = 10;

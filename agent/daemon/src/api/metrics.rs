@@ -362,7 +362,8 @@ fn problem_kind(problem: &Problem) -> &'static str {
     }
 }
 
-/// A drill is a rehearsal of a failure. Its report is one of the documents in `status.notes`.
+/// Writes the metrics of the last drill, which is a rehearsed failure. A drill's report is one of the
+/// documents in `status.notes`.
 fn write_last_drill(text: &mut PrometheusText, status: &Status) {
     let drill = status
         .notes

@@ -55,7 +55,8 @@ pub(crate) use restores::follow_restores;
 pub(crate) use server::{bind, bind_and_serve_monitoring, serve};
 pub(crate) use state::ApiState;
 
-/// SAFE-12: the limit for requests that are waiting for the run loop. Further requests are answered with "busy".
+/// SAFE-12: the limit for requests that are waiting for the run loop. Further requests are answered with
+/// "busy".
 pub(crate) const MAX_QUEUED_REQUESTS: usize = 16;
 
 /// The scenario for which a forecast is requested.
@@ -74,7 +75,7 @@ pub(crate) enum ApiRequest {
     Status { reply: oneshot::Sender<Status> },
     /// Execute an order from the local API.
     Order(OperatorOrder),
-    /// Describe the data or the redundancy that an order would cost, without executing it.
+    /// Describe the data or the redundancy that an order would cause to be lost, without executing it.
     PreviewLosses {
         order: UnresolvedOrder,
         /// The status of each member that has answered. Empty unless the order takes hosts out of service.
@@ -136,8 +137,8 @@ pub(crate) struct OperatorOrder {
 pub(crate) struct ReceivedRemoteOrder {
     /// The order, or the reason why it is refused.
     pub(crate) action: Result<UnresolvedOrder, String>,
-    /// The operators who have signed the order.
-    pub(crate) signer: String,
+    /// The label that attributes the order in the audit log, such as `anna (signed order)`.
+    pub(crate) ordered_by: String,
     /// A description of the order for the audit log.
     pub(crate) description: String,
     /// The exact text with its signatures. `None` unless an operator has signed it.

@@ -22,7 +22,8 @@ pub(super) async fn liveness(state: &ApiState) -> Result<ApiResponse, ApiError> 
     Ok(text_response(StatusCode::OK, "ok\n"))
 }
 
-/// Responds with 200 if this host is a fully working member of the cluster, and otherwise with 503 and the reasons.
+/// Responds with 200 if this host is a fully working member of the cluster, and otherwise with 503 and the
+/// reasons.
 pub(super) fn readiness(status: &Status) -> ApiResponse {
     let mut reasons = Vec::new();
     if !status.admitted {
@@ -76,7 +77,7 @@ pub(super) async fn global_metrics(state: &ApiState) -> Result<ApiResponse, ApiE
     Ok(json_response(StatusCode::OK, &GlobalMetrics::from_status(&status, &state.counters)))
 }
 
-/// The content type is that of the Prometheus text format.
+/// Builds a response with the content type of the Prometheus text format.
 fn text_response(status: StatusCode, body: &str) -> ApiResponse {
     build_response(status, "text/plain; version=0.0.4", body.as_bytes().to_vec())
 }

@@ -1,9 +1,10 @@
 //! Prepares an operator's order to move a workload to a host on which it has failed too often.
 //!
-//! Such a host refuses the workload. Its heartbeats do not say why, so the move would be rejected. This
-//! module asks the target host for its reasons. If earlier failures are the only reason, it clears them, as
-//! `palisade workload start` does, and waits until the target accepts the workload. The move is then checked
-//! like any other, so a workload is never stopped for a host that still refuses it.
+//! Such a host announces in its heartbeats that it refuses the workload, so the move would be rejected. The
+//! heartbeats do not give a reason. This module therefore asks the target host. If earlier failures are the
+//! only reason, it clears them, as `palisade workload start` does, and waits until the target accepts the
+//! workload. The move is then checked like any other, so a workload is never stopped for a host that still
+//! refuses it.
 
 use std::time::Duration;
 
@@ -20,8 +21,9 @@ use super::http::ApiError;
 use super::state::{ApiState, ask_run_loop, read_status};
 use super::{ApiCaller, ApiRequest, OperatorOrder, OrderResponse, PowerCheck, forecast};
 
-/// The timeout for fetching the targets' statuses, and again for waiting for their next heartbeats. Both
-/// together still leave time to execute the move before it expires.
+/// The timeout for each of two steps: fetching the statuses of the target hosts, and waiting until one of
+/// them accepts the workload. Both steps together must leave time to execute the move before the order
+/// expires.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 const _: () = assert!(2 * STEP_TIMEOUT.as_millis() < crate::order_deadline::ANSWER_TIMEOUT.as_millis());
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -75,7 +75,7 @@ pub(crate) async fn load(state: Arc<ApiState>) {
     }
 }
 
-/// The name is used as a file name, so only harmless characters are allowed.
+/// Whether `name` is safe to use as a file name.
 fn is_valid_note_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     (1..=MAX_NAME_LENGTH).contains(&name.len()) && name.bytes().all(is_allowed)

@@ -16,7 +16,8 @@ use super::http::ApiError;
 use super::orders::{OrderMode, OrderRoute};
 use super::state::{ApiState, DiskArea, READ_TIMEOUT};
 
-/// Checks the tokens in `secrets`. On success, returns `caller` with the rights of root and the names of the operators.
+/// Checks the tokens in `secrets`. On success, returns `caller` with the rights of root and the names of the
+/// operators.
 pub(super) async fn authorize_by_tokens(
     secrets: Vec<String>,
     route: &OrderRoute,

@@ -1,8 +1,9 @@
-//! The routes for *orders*, which are operators' commands such as "fence host b", and for reloading the configuration.
+//! The routes for *orders*, which are operators' commands such as "fence host b", and for reloading the
+//! configuration.
 //!
 //! An order is authorised and validated here. Depending on its kind, it is then executed by the service
 //! `palisade-jobs`, by the agent on another host, or by the *run loop*, which is this agent's main loop. A
-//! client can also ask what an order would cost without giving it.
+//! client can also ask what data or redundancy an order would cause to be lost, without executing it.
 
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum OrderMode {
     Execute,
-    /// Only describe the data or the redundancy that the order would cost.
+    /// Only describe the data or the redundancy that would be lost.
     PreviewLosses,
 }
 
@@ -60,7 +61,8 @@ pub(super) async fn handle_order(
     if let Ok(body) = &mut body
         && !body.tokens.is_empty()
     {
-        // The tokens are removed from the body, because they are valid only on this host and must not be forwarded.
+        // The tokens are removed from the body, because they are valid only on this host and must not be
+        // forwarded.
         let tokens = std::mem::take(&mut body.tokens);
         caller = operators::authorize_by_tokens(tokens, &route, body.restore_point.as_ref(), caller, state)
             .await?;
@@ -235,7 +237,8 @@ async fn check_power(
     if !options.even_if_powered_on {
         hosts.extend_from_slice(&options.hosts_confirmed_next);
     }
-    // If the order was forwarded, the first host has already waited.
+    // An outlet that reports `off` is read again after a delay, in case it was switched only a moment ago. If
+    // the order was forwarded, the forwarding host has already done that.
     let outlet_check =
         if caller.forwarded_by.is_none() { OutletCheck::WaitAndReread } else { OutletCheck::ReadOnce };
     let readings = power::read_devices(&hosts, timeout, outlet_check, state).await?;

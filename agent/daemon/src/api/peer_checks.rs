@@ -37,7 +37,7 @@ pub(super) const MAX_REQUEST_BYTES: usize = 32 * 1024;
 const INTERVAL: Duration = Duration::from_secs(15);
 /// The pause while a failure has not been confirmed yet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// This allows for one lost SYN, which Linux repeats after a second.
+/// The timeout for connecting to a port. This allows for one lost SYN, which Linux repeats after a second.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A peer that has not answered within this time is left out of the round.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -73,12 +73,13 @@ pub(crate) async fn run_peer_checks(
 /// The outcome of a round of checks.
 enum Round {
     Settled,
-    /// A peer has lost its connection to a workload, but there is no alarm yet. The next round follows soon,
-    /// to confirm the failure.
+    /// A peer can no longer reach a workload, but there is no alarm yet. The next round follows soon, to
+    /// confirm the failure.
     Unsettled,
 }
 
-/// Runs one round of checks, and reports the results. Returns `None` if the agent is busy, or is still starting.
+/// Runs one round of checks, and reports the results. Returns `None` if the agent is busy, or is still
+/// starting.
 async fn run_round(state: &ApiState, reports: &mpsc::Sender<ExecutorReport>) -> Option<Round> {
     let cluster = state.peers.config()?.cluster.clone();
     let mut status = read_status(state).await.ok()?;

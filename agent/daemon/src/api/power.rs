@@ -17,7 +17,8 @@ use super::state::{ApiState, read_status};
 use crate::fences::remote_reading;
 use crate::order_deadline::ANSWER_TIMEOUT;
 
-/// How long the host that carries out a confirmation waits for the devices. This is the default `deadline` of a BMC.
+/// How long the host that carries out a confirmation waits for the devices. This is the default `deadline` of
+/// a BMC.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a host waits for the devices before it forwards a confirmation. This is shorter, because the
 /// other host reads them again while the operator's connection is still open.
@@ -25,8 +26,8 @@ pub(super) const READ_TIMEOUT_BEFORE_FORWARDING: Duration = Duration::from_secs(
 // A silent device must not make a forwarded confirmation too old to be carried out.
 const _: () = assert!(READ_TIMEOUT.as_millis() < ANSWER_TIMEOUT.as_millis());
 
-/// The limit for waiting out the `min_off_time` of an outlet. A longer wait would not fit into the lifetime
-/// of the operator's connection.
+/// The longest wait before a PDU outlet is read again, even if its `min_off_time` is longer. A longer wait
+/// would not fit into the lifetime of the operator's connection.
 const MAX_OUTLET_WAIT: Duration = Duration::from_secs(5);
 const REREAD_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -71,7 +72,8 @@ pub(crate) struct PowerCheck {
 }
 
 impl PowerCheck {
-    /// Returns the first device that reports `on`. One is enough, because a host keeps running on one of its two feeds.
+    /// Returns the first device that reports `on`. A single such device is enough, because a host with two
+    /// power supplies keeps running on either.
     pub(crate) fn first_on(&self) -> Option<&PowerReading> {
         self.readings.iter().find(|reading| reading.power == DeviceReading::On)
     }
@@ -97,7 +99,8 @@ impl PowerCheck {
     }
 }
 
-/// Reads all power devices of the named hosts concurrently, and waits at most `timeout` for the first answer of each.
+/// Reads all power devices of the named hosts concurrently, and waits at most `timeout` for the first answer
+/// of each.
 pub(super) async fn read_devices(
     host_names: &[String],
     timeout: Duration,

@@ -1,4 +1,5 @@
-//! Keeps this host from starting a workload whose files have just been restored from a backup on another host.
+//! Keeps this host from starting a workload whose files have just been restored from a backup on another
+//! host.
 //!
 //! The first start after a restore has to happen on the host that has the restored files. A restore is
 //! announced in a *note*, a small document that every member stores. This task watches the notes, and tells
@@ -15,7 +16,8 @@ use tokio::sync::{mpsc, watch};
 use super::state::{ApiState, read_status};
 use crate::workload::ExecutorMessage;
 
-/// While a restored workload waits for its start, the status is polled, because its host may be drained or lost.
+/// While a restored workload waits for its start, the status is polled, because its host may be drained or
+/// lost.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs until the agent exits.

@@ -1,4 +1,5 @@
-//! Checks the method and the origin of each request to the local API, and passes it to the handler for its path.
+//! Checks the method and the origin of each request to the local API, and passes it to the handler for its
+//! path.
 //!
 //! A request can come from a local process, from the agent on another host, or from the monitoring port. The
 //! last two may use only some of the routes. With the parameter `at=HOST`, a local process can have a request
@@ -61,7 +62,8 @@ pub(super) async fn respond<B>(request: Request<B>, caller: ApiCaller, state: &A
 where
     B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
 {
-    // The body is boxed so that the handlers are compiled only once. The agent's whole program is locked in memory.
+    // The body is boxed so that the handlers are compiled only once. Code size matters, because the agent's
+    // binary is locked in memory.
     let request = request.map(|body| body.map_err(io::Error::other).boxed_unsync());
     match route(request, caller, state).await {
         Ok(response) => response,
@@ -95,7 +97,8 @@ async fn route(
     let forward_to = query.as_ref().ok().and_then(|query| forwarding_target(query, &caller, state));
 
     if let Some((kind, mode)) = parse_order_path(&path) {
-        // For all other orders, the agent chooses the executing host itself.
+        // The caller may choose the executing host only for the orders that exempt a drill's target from the
+        // limit on fences. For all other orders, the agent chooses.
         let caller_chooses_host = [OrderKind::Exempt, OrderKind::EndExempt].contains(&kind);
         let Query { even_if_on, names, .. } = query.unwrap_or_default();
         let route = OrderRoute {
@@ -129,7 +132,8 @@ async fn route(
     route_read(&path, query, &caller, state).await
 }
 
-/// Checks that `path` exists, that it accepts `method`, and that it is open to the host of `caller`.
+/// Checks that `path` exists, that it accepts `method`, and that other hosts may use it if the request was
+/// forwarded.
 fn check_access(path: &str, method: &Method, caller: &ApiCaller) -> Result<(), ApiError> {
     let Some(allowed) = allowed_method(path, method) else {
         return Err(ApiError::new(StatusCode::NOT_FOUND, format!("the agent's API has no path {path}")));
@@ -187,7 +191,8 @@ fn forwarding_target(query: &Query, caller: &ApiCaller, state: &ApiState) -> Opt
     Some(host.clone())
 }
 
-/// Handles the POST requests of root whose body is either forwarded unchanged or processed here.
+/// Handles a POST request from root that accepts a health finding, stores a note or pushes a configuration.
+/// If `forward_to` is set, the body is forwarded to that host unchanged.
 async fn route_upload(
     request: Request<AnyBody>,
     path: String,

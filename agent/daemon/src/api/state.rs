@@ -29,7 +29,8 @@ pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// The limit for concurrent scans of the audit log, for each purpose. A hung disk must not use up the
 /// blocking threads, which reloads and DNS lookups also need.
 const MAX_JOURNAL_SCANS: usize = 1;
-/// The limit for concurrent short operations on each [`DiskArea`], so that a hung disk ties up only one thread.
+/// The limit for concurrent short operations on each [`DiskArea`], so that a hung disk ties up only one
+/// thread.
 const MAX_DISK_OPERATIONS: usize = 1;
 
 /// The state that all connections share.
@@ -50,7 +51,8 @@ pub(crate) struct ApiState {
     pub(super) waiting_orders: Mutex<HeldOrderStore>,
     /// Limits the scans of the audit log for `palisade why`.
     pub(super) incident_scans: Arc<Semaphore>,
-    /// Limits the scans for the web UI's history. These are separate so that they cannot block `palisade why`.
+    /// Limits the scans for the web UI's history. These are separate so that they cannot block `palisade
+    /// why`.
     pub(super) history_scans: Arc<Semaphore>,
     settings_disk: Arc<Semaphore>,
     state_disk: Arc<Semaphore>,
@@ -164,7 +166,8 @@ pub(super) async fn read_full_status(state: &ApiState) -> Result<Status, ApiErro
     Ok(status)
 }
 
-/// Sends `request` to the run loop, and waits on `answer`, which is the other end of the request's reply channel.
+/// Sends `request` to the run loop, and waits on `answer`, which is the other end of the request's reply
+/// channel.
 pub(super) async fn ask_run_loop<T>(
     state: &ApiState,
     request: ApiRequest,
@@ -173,7 +176,7 @@ pub(super) async fn ask_run_loop<T>(
     ask_run_loop_within(ANSWER_TIMEOUT, state, request, answer).await
 }
 
-/// Like [`ask_run_loop`], with another timeout.
+/// Like [`ask_run_loop`], with a custom timeout.
 pub(super) async fn ask_run_loop_within<T>(
     timeout: Duration,
     state: &ApiState,

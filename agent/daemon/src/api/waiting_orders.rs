@@ -1,8 +1,9 @@
 //! The route for *orders* (operators' commands) that need two operators, and are waiting for the second one.
 //!
 //! A waiting order is stored on the host where the first operator gave it. The second operator can approve it
-//! from any host. That second host executes the order, because a request may be forwarded only once, and the
-//! order itself may still have to go to a third host.
+//! from any host. The host on which the approval is given also executes the order. Passing the order to the
+//! storing host would not work, because a request may be forwarded only once, and the order may have to be
+//! forwarded to a third host.
 
 use std::time::SystemTime;
 
@@ -80,7 +81,8 @@ pub(super) async fn handle_change(
     let tokens = operators::read_tokens(state).await?;
     let now = SystemTime::now();
     let token = tokens.authenticate(&secret, now).map_err(|error| ApiError::forbidden(error.to_string()))?;
-    // Hosts that run the previous release know no higher role, and no waiting order needs one.
+    // The role is capped, because it may be sent to a host whose earlier release does not know the higher
+    // roles. No waiting order needs a higher role.
     let role = token.role.min(TokenRole::Operate);
     let storing_host = storing_host.as_deref();
     let held_order = match action {

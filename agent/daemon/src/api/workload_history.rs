@@ -1,8 +1,8 @@
 //! Remembers when this host last ran each workload, and when it last reached each workload over the network.
 //!
-//! The first lets `palisade status` point out a host on which a workload has never been tried. The second
-//! tells a port that has become unreachable from one that never was reachable from here. The history is saved
-//! on the disk. If it is lost, an alarm may be missed, but no workload is affected.
+//! The run times let `palisade status` point out a host on which a workload has never run. The connection
+//! times distinguish a port that has become unreachable from a port that this host could never reach. The
+//! history is saved on the disk. If it is lost, an alarm may be missed, but no workload is affected.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,33 +21,39 @@ use serde::{Deserialize, Serialize};
 use super::state::{ApiState, DiskArea};
 
 const PATH: &str = "/var/lib/palisade/workload-history.json";
-/// The file is synced, which is slow on a busy disk.
+/// The timeout for reading or saving the file. The file is synced, which is slow on a busy disk.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
-/// If only the timestamps have changed, the file is saved this rarely, to spare flash memory.
+/// If only the timestamps have changed, the file is saved at most once in this interval, to spare flash
+/// memory.
 const SAVE_INTERVAL_MS: u64 = 3600 * 1000;
-/// A connection counts as recent for this long. This covers a move of the workload with a slow stop and a slow start.
-const RECENT_REACH_MS: u64 = 10 * 60 * 1000;
+/// A connection counts as recent for this long. This covers a move of the workload with a slow stop and a
+/// slow start.
+const RECENT_CONNECTION_MS: u64 = 10 * 60 * 1000;
 /// After this long without a connection, the port counts as closed on purpose.
-const REACH_MEMORY_MS: u64 = 7 * 24 * 3600 * 1000;
+const CONNECTION_RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
 
 /// The content of the file. All times are Unix timestamps in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct History {
     /// When each workload last ran on this host, by its name.
     last_runs: BTreeMap<String, u64>,
-    reaches: BTreeMap<SocketAddr, LastReach>,
+    #[serde(rename = "reaches")]
+    last_connections: BTreeMap<SocketAddr, LastConnection>,
 }
 
 /// The last time that a port was reached from outside its host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct LastReach {
+struct LastConnection {
     /// The host that ran the workload.
-    on: String,
+    #[serde(rename = "on")]
+    workload_host: String,
     time_ms: u64,
     /// Whether a later attempt has failed while the workload still ran there.
     has_failed_since: bool,
-    /// False if this host has never connected itself, and has only seen other hosts connect while it ran the workload.
-    has_connected: bool,
+    /// False if this host has never connected itself, and has only seen other hosts connect while it ran the
+    /// workload.
+    #[serde(rename = "has_connected")]
+    has_this_host_connected: bool,
 }
 
 /// What the history says about a port to which this host cannot connect now.
@@ -77,23 +83,23 @@ impl History {
         reached_by: ReachedBy,
         now_ms: u64,
     ) {
-        let has_connected = reached_by == ReachedBy::ThisHost
-            || self.reaches.get(&port).is_some_and(|last| last.has_connected);
-        self.reaches.insert(
+        let has_this_host_connected = reached_by == ReachedBy::ThisHost
+            || self.last_connections.get(&port).is_some_and(|last| last.has_this_host_connected);
+        self.last_connections.insert(
             port,
-            LastReach {
-                on: workload_host.to_owned(),
+            LastConnection {
+                workload_host: workload_host.to_owned(),
                 time_ms: now_ms,
                 has_failed_since: false,
-                has_connected,
+                has_this_host_connected,
             },
         );
     }
 
     /// Records that the port could not be reached while the workload ran on `workload_host`.
     pub(super) fn record_failure(&mut self, port: SocketAddr, workload_host: &str) {
-        if let Some(last) = self.reaches.get_mut(&port)
-            && last.on == workload_host
+        if let Some(last) = self.last_connections.get_mut(&port)
+            && last.workload_host == workload_host
         {
             last.has_failed_since = true;
         }
@@ -110,14 +116,14 @@ impl History {
         is_on_link: bool,
         now_ms: u64,
     ) -> PastReachability {
-        let Some(last) = self.reaches.get(&port) else { return PastReachability::NeverReached };
+        let Some(last) = self.last_connections.get(&port) else { return PastReachability::NeverReached };
         let age_ms = now_ms.saturating_sub(last.time_ms);
-        if age_ms > REACH_MEMORY_MS || !(last.has_connected || is_on_link) {
+        if age_ms > CONNECTION_RETENTION_MS || !(last.has_this_host_connected || is_on_link) {
             PastReachability::NeverReached
-        } else if age_ms > RECENT_REACH_MS || last.has_failed_since {
+        } else if age_ms > RECENT_CONNECTION_MS || last.has_failed_since {
             PastReachability::Reached
         } else {
-            PastReachability::RecentlyReachedOn(last.on.clone())
+            PastReachability::RecentlyReachedOn(last.workload_host.clone())
         }
     }
 
@@ -125,20 +131,20 @@ impl History {
     /// starts without a history.
     fn forget_removed(&mut self, cluster: &Cluster) {
         self.last_runs.retain(|name, _| cluster.workload_named(name).is_some());
-        self.reaches.retain(|port, _| is_virtual_ip(cluster, *port));
+        self.last_connections.retain(|port, _| is_virtual_ip(cluster, *port));
     }
 
     /// Whether the two histories differ in more than their timestamps.
     fn differs_beyond_times(&self, saved: &Self) -> bool {
-        let reaches_without_times = |history: &Self| -> Vec<_> {
+        let connections_without_times = |history: &Self| -> Vec<_> {
             history
-                .reaches
+                .last_connections
                 .iter()
-                .map(|(port, last)| (*port, LastReach { time_ms: 0, ..last.clone() }))
+                .map(|(port, last)| (*port, LastConnection { time_ms: 0, ..last.clone() }))
                 .collect()
         };
         !self.last_runs.keys().eq(saved.last_runs.keys())
-            || reaches_without_times(self) != reaches_without_times(saved)
+            || connections_without_times(self) != connections_without_times(saved)
     }
 }
 
@@ -242,9 +248,9 @@ mod tests {
         assert_eq!(history.past_reachability(PORT, true, 0), PastReachability::NeverReached);
         history.record_reached(PORT, "a", ReachedBy::ThisHost, 0);
         for (now_ms, expected) in [
-            (RECENT_REACH_MS, recently_reached_on_a()),
-            (RECENT_REACH_MS + 1, PastReachability::Reached),
-            (REACH_MEMORY_MS + 1, PastReachability::NeverReached),
+            (RECENT_CONNECTION_MS, recently_reached_on_a()),
+            (RECENT_CONNECTION_MS + 1, PastReachability::Reached),
+            (CONNECTION_RETENTION_MS + 1, PastReachability::NeverReached),
         ] {
             assert_eq!(history.past_reachability(PORT, false, now_ms), expected);
         }
@@ -261,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_by_a_peer_counts_only_if_this_host_is_on_link_or_has_connected_before() {
+    fn a_peers_connection_counts_only_if_this_host_could_reach_the_port() {
         let mut history = History::default();
         history.record_reached(PORT, "a", ReachedBy::Peer, 0);
         assert_eq!(history.past_reachability(PORT, true, 1), recently_reached_on_a());

@@ -87,7 +87,7 @@ fn each_order_is_answered_exactly_once_unless_cancelled() {
 }
 
 #[test]
-fn safe_4_a_reload_applies_a_changed_refusal_to_an_otherwise_unchanged_device() {
+fn safe_4_a_reload_updates_whether_a_device_is_refused() {
     run_async(async {
         let dir = TempDir::new();
         let bmc = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -146,8 +146,10 @@ fn an_order_is_not_sent_if_the_login_gets_no_answer() {
     });
 }
 
+/// A periodic check of a device must report its failure. Only the devices of other hosts are checked often
+/// enough to keep their sessions logged in ("warm").
 #[test]
-fn a_failed_path_check_is_reported_and_only_other_hosts_devices_are_kept_warm() {
+fn path_checks_are_reported_and_scheduled() {
     run_async(async {
         let dir = TempDir::new();
         let bmc = UdpSocket::bind("127.0.0.1:0").unwrap();

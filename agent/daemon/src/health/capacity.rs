@@ -80,8 +80,8 @@ fn disk_usage_permille(disk: &Path) -> Option<u32> {
     permille(used, used + stats.blocks_available())
 }
 
-/// Returns `None` if `whole` is zero. The arguments are generic because block counts are `u32` on 32-bit
-/// machines.
+/// Returns `part / whole` in thousandths, or `None` if `whole` is zero. The arguments are generic because
+/// block counts are `u32` on 32-bit machines.
 fn permille(part: impl Into<u64>, whole: impl Into<u64>) -> Option<u32> {
     let share = (u128::from(part.into()) * 1000).checked_div(u128::from(whole.into()))?;
     u32::try_from(share).ok()
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cache_of_zfs_counts_as_free_down_to_its_minimum() {
+    fn the_reclaimable_zfs_cache_counts_as_free_memory() {
         for (arc_stats, used) in [
             ("", 980),
             ("name type data\nc_min 4 30\nc_max 4 900\nsize 4 830\nl2_size 4 5000\n", 180),

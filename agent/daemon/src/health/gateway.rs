@@ -31,7 +31,8 @@ impl ProbeDriver for probe::Gateway {
             Ok(exit) => exit,
             Err(sample) => return sample,
         };
-        // The `ping` of iputils exits with 0 after a reply, with 1 if there was none, and with 2 on other errors.
+        // The `ping` of iputils exits with 0 after a reply, with 1 if there was none, and with 2 on other
+        // errors.
         match exit.status.code() {
             Some(0) => ProbeSample::Answered { took_us },
             Some(1) => ProbeSample::Refused(format!("{address}: no answer to ping")),

@@ -2,7 +2,7 @@
 //!
 //! A dead NFS server or a failed storage path can block a system call indefinitely. Such calls therefore run
 //! on a separate thread or in a child process, and a [`HangGuard`] allows only one of them at a time for each
-//! checked resource. While that one hangs, later checks report the hang instead of piling up.
+//! checked resource. While a check hangs, later checks report the hang instead of piling up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -51,10 +51,10 @@ fn sample_job(job: &str, host: &str) -> ProbeSample {
 }
 
 /// Appends the command that retries a failed backup job, because the scheduler itself retries only after a
-/// pause. A message that already names a command is left unchanged.
+/// pause. A message that already suggests a command is left unchanged.
 fn with_retry_hint(failure: String, job: &str, host: &str) -> String {
-    let names_command = failure.contains('`');
-    if names_command {
+    let mentions_command = failure.contains('`');
+    if mentions_command {
         return failure;
     }
     let backup_name = |task: BackupTask| job.strip_prefix(&task.job_name(""));
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_job_of_a_backup_names_one_command() {
+    fn a_failed_backup_job_suggests_exactly_one_command() {
         for (job, failure, added) in [
             ("prove-erp", "interrupted", ". To try again now, run `palisade backup test erp` on a"),
             ("backup-erp", "run `palisade backup run erp --init`", ""),

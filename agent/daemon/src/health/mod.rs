@@ -1,4 +1,4 @@
-//! Runs this host's health probes, and reports their results to the engine.
+//! Runs this host's health probes, and reports their results to the engine (the agent's decision logic).
 //!
 //! A *probe* is a configured test, such as a ping or a write to a storage, and a *sample* is the result of
 //! one run of it. Each probe has a task that takes samples. [`HostProbes`] grades them, and the engine is
@@ -62,7 +62,7 @@ pub(crate) use sampler::ProbeContext;
 /// The capacity of the queue of reloaded configurations. Reloads happen one at a time, so a few are enough.
 pub(crate) const MAX_QUEUED_RELOADS: usize = 4;
 /// The capacity of the queue to the agent's run loop, which has room for a few results of each probe.
-pub(crate) const MAX_QUEUED_FINDINGS: usize = 4 * MAX_QUEUED_SAMPLES;
+pub(crate) const MAX_QUEUED_ENGINE_INPUTS: usize = 4 * MAX_QUEUED_SAMPLES;
 /// The capacity of the queue of ungraded samples. Each probe takes only one sample at a time.
 const MAX_QUEUED_SAMPLES: usize = 64;
 /// The longest interval between the samples of a probe that has no verdict yet.
@@ -267,7 +267,7 @@ impl PlacementHealth {
     }
 
     fn engine_inputs(self) -> [EngineInput; 2] {
-        // The number in `Health` is nonzero only in recordings of earlier releases.
+        // The second field of `Health` is unused. It remains so that old recordings can be replayed.
         [EngineInput::Health(self.class, 0), EngineInput::AboutToFail(self.is_about_to_fail)]
     }
 }

@@ -25,10 +25,11 @@ const STATE_DIR: &str = "/var/lib/palisade";
 pub(crate) struct StorageMount {
     name: String,
     path: PathBuf,
-    /// Whether any workload uses the storage. If none does, the agent cannot tell who has created a mount,
-    /// and does not remember it.
-    is_needed: bool,
-    /// The workloads that might mount the storage in a way that cluster.toml does not show, such as by a script.
+    /// Whether any workload uses the storage. If none does, the agent cannot tell whether the host or a
+    /// workload has created a mount, so it does not remember mounts.
+    is_used_by_workload: bool,
+    /// The workloads that might mount the storage in a way that cluster.toml does not show, such as by a
+    /// script.
     possible_mounters: Vec<String>,
     /// The directories at or above the path on which a part of a workload mounts a file system.
     mounted_by_parts: Vec<PathBuf>,
@@ -81,7 +82,7 @@ impl StorageMount {
         Some(Self {
             name: name.to_owned(),
             path,
-            is_needed: !users.is_empty(),
+            is_used_by_workload: !users.is_empty(),
             possible_mounters,
             mounted_by_parts,
         })
@@ -89,10 +90,13 @@ impl StorageMount {
 
     /// Compares the mounts of this host with the required ones. This blocks if the storage hangs.
     pub(crate) fn read(&self) -> Result<MountState, String> {
-        // This access triggers an automount. If the path cannot be resolved, the probe's write fails and reports the reason.
-        let inside = self.path.join(".");
-        let resolved =
-            inside.metadata().and_then(|_| inside.canonicalize()).unwrap_or_else(|_| self.path.clone());
+        // This access triggers an automount. If the path cannot be resolved, the probe's write fails and
+        // reports the reason.
+        let path_inside_mount = self.path.join(".");
+        let resolved = path_inside_mount
+            .metadata()
+            .and_then(|_| path_inside_mount.canonicalize())
+            .unwrap_or_else(|_| self.path.clone());
         let mounted: Vec<PathBuf> = host::mounts()?.into_iter().map(|mount| mount.mount_point).collect();
         let configured = ConfiguredMounts::read(&self.path, &resolved)?;
         let history = MountHistory::read(&self.history_file(), &self.path)?;
@@ -152,7 +156,7 @@ impl StorageMount {
                 point.display()
             ));
         }
-        if !self.is_needed {
+        if !self.is_used_by_workload {
             return MountState::Present;
         }
         if let Some(history) = history.filter(|history| is_missing(&history.host_mount)) {

@@ -23,12 +23,12 @@ use crate::identity::machine_uuid;
 
 const ACCEPTED_FINDINGS_PATH: &str = "/var/lib/palisade/accepted-findings.json";
 const HOST_PARTS_PATH: &str = "/var/lib/palisade/host-parts.json";
-/// The longest time for which moving workloads back to this host waits for the BMC's event log to be read.
+/// Failback (moving workloads back to this host) waits at most this long for the BMC's event log to be read.
 /// This is enough for a second attempt to reach a BMC over the network.
 const EVENT_LOG_WAIT: Duration = Duration::secs(6 * 60);
 /// Some BMCs log every login, so the read position in their event log changes constantly. To spare the disk,
 /// an agent stores this many position changes immediately, and then at most one in each
-/// [`POSITION_WRITE_INTERVAL`]. A stale position only causes harmless entries to be read twice.
+/// [`POSITION_WRITE_INTERVAL`]. A stale position only causes some harmless log entries to be read again.
 const MAX_IMMEDIATE_POSITION_WRITES: u32 = 8;
 const POSITION_WRITE_INTERVAL: Duration = Duration::secs(6 * 3600);
 

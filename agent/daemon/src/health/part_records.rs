@@ -88,8 +88,8 @@ fn condition_key(parts: &[PartReport], id: &str) -> String {
         parts.iter().filter(|report| report.reading.id == id && report.has_active_finding())
     {
         condition += reading.state.name();
-        // The key of a logged warning is left out, because a worn memory module can log a new corrected error
-        // in every round of checks.
+        // The finding key of a warning from an event log is left out, because a worn memory module can log a
+        // new corrected error in every round of checks.
         if reading.tracking != PartTracking::LogEntry || reading.state != PartHealth::Warning {
             condition += &reading.finding_key;
         }

@@ -35,7 +35,8 @@ const FIRST_ROUND_DELAY: Duration = Duration::from_secs(2);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// SAFE-12: the size limit for one line of the program's output.
 const MAX_RESULT_BYTES: u64 = 1 << 20;
-/// SAFE-12: the limit on concurrent rounds. Each check and each file system can keep at most one hanging.
+/// SAFE-12: the limit on concurrent rounds. A round stays alive while one of its checks hangs, but each check
+/// and each file system can block at most one round.
 const MAX_RUNNING_ROUNDS: usize = 160;
 
 /// Starts a round whenever a check is due, until `clusters` closes.

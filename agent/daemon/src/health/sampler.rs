@@ -31,7 +31,7 @@ const MAX_OUTPUT_CHARS: usize = 200;
 
 /// The measurement of one kind of probe.
 pub(super) trait ProbeDriver {
-    /// Takes one sample. An implementation must return soon after `timeout` at the latest.
+    /// Takes one sample. An implementation must not run much longer than `timeout`.
     async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample;
 }
 
@@ -421,7 +421,7 @@ mod tests {
     }
 
     /// Checks that the clock probe follows the kernel's synchronisation status. The test changes this status
-    /// for the whole machine, so it runs only in a VM.
+    /// for the whole machine, so it runs only in a VM guest. The test lab selects it by this name.
     #[test]
     #[ignore = "needs a machine of its own: cargo lab guests clock"]
     fn of_a_guest() {

@@ -31,7 +31,8 @@ impl ProbeDriver for probe::Storage {
     }
 }
 
-/// Fails if a required mount is missing, so that nothing is written to the empty mount point. Remembers a new mount.
+/// Fails if a required mount is missing, so that nothing is written to the empty mount point. Remembers a new
+/// mount.
 async fn check_mount(
     mount: StorageMount,
     context: &ProbeContext,

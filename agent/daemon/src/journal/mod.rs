@@ -36,7 +36,8 @@ pub(crate) const MAX_FILE_BYTES: u64 = 16 * 1024 * 1024;
 /// The size limit for all files together. The oldest file is deleted when a new one would exceed it.
 pub(crate) const MAX_TOTAL_BYTES: u64 = 256 * 1024 * 1024;
 /// The disk counts as stalled if a record is not durable after this time. The time is shorter than the
-/// default of the setting `grace`, but long enough for a disk to spin up or to flush a full cache.
+/// default `grace` (how long a host may lack a quorum before it kills its workloads), but long enough for a
+/// disk to spin up or to flush a full cache.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which an idle journal tests its disk, so that a failure is detected before a fence depends
 /// on the disk.
@@ -57,8 +58,8 @@ pub struct JournalWriterOptions {
     pub(crate) max_total_bytes: u64,
     /// See [`STALL_TIMEOUT`].
     pub(crate) stall_timeout: Duration,
-    /// See [`DISK_TEST_INTERVAL`]. This is also the time limit for a test, because a slow disk does no harm while
-    /// no record is waiting.
+    /// See [`DISK_TEST_INTERVAL`]. This is also the time limit for a test, because a slow disk does no harm
+    /// while no record is waiting.
     pub(crate) disk_test_interval: Duration,
 }
 
@@ -157,7 +158,7 @@ struct JournalWriterState {
     completed_records: AtomicU64,
     /// The total size of the events that are queued and not yet durable.
     queued_bytes: AtomicUsize,
-    /// The number of dropped records that the journal does not mention yet.
+    /// The number of dropped records that has not been written to the journal yet.
     lost_records: AtomicU64,
     /// The time by which the running disk test must finish, in milliseconds of `CLOCK_BOOTTIME`, or
     /// [`NO_DISK_TEST`].

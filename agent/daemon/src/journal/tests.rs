@@ -412,7 +412,7 @@ fn safe_12_the_queue_is_bounded_in_bytes() {
 }
 
 #[test]
-fn safe_5_a_record_is_confirmed_only_after_its_sync_and_rewritten_after_a_failure() {
+fn safe_5_a_record_is_confirmed_only_after_a_successful_sync() {
     let dir = TempDir::new();
     let faults = Faults::default();
     let (mut journal, mut confirmations) = Journal::with_storage(options(dir.path()), faults.disk()).unwrap();
@@ -455,7 +455,7 @@ fn many_records_share_a_sync() {
 fn an_oversized_event_is_rejected_and_an_unusable_directory_is_reported() {
     let dir = TempDir::new();
     fs::write(dir.path().join("file"), "").unwrap();
-    let (mut journal, _answers) = Journal::open(options(&dir.path().join("file/journal"))).unwrap();
+    let (mut journal, _confirmations) = Journal::open(options(&dir.path().join("file/journal"))).unwrap();
     wait_until(
         || matches!(journal.health(), JournalHealth::Failing { error } if error.contains("file/journal")),
     );

@@ -42,7 +42,7 @@ enum InternalRecord {
 struct EncodedLine {
     line_number: u64,
     bytes: Vec<u8>,
-    /// `None` for an [`InternalRecord`] record, which does not come from the queue.
+    /// `None` for an [`InternalRecord`], which does not come from the queue.
     confirmation: Option<PendingConfirmation>,
 }
 

@@ -12,7 +12,7 @@ pub(super) const MAGIC: &[u8] = b"palisade recording 1\n";
 
 /// The version of the serialised form of the engine, its inputs and its actions.
 ///
-/// A release that changes any of these raises this number once, lists the changed structs in
+/// A release that changes any of these increments this number once, lists the changed structs in
 /// `old_layouts.rs`, and adds a segment of the new layout to `golden/`. The test of the golden segments
 /// explains how.
 pub const LAYOUT_VERSION: u32 = 30;

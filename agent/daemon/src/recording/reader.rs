@@ -207,12 +207,12 @@ impl SegmentReader {
         if self.head.layout_version < old_layouts::POWER_STATES_LAYOUT {
             engine = engine.with_saved_power_states();
         }
-        Ok(engine.with_cluster(self.as_recorded(config.clone()).cluster().clone()))
+        Ok(engine.with_cluster(self.with_implicit_probes(config.clone()).cluster().clone()))
     }
 
-    /// Adds the probes that were implicit in the release that made the recording, because its steps refer to
-    /// them.
-    fn as_recorded(&self, config: ConfigWithText) -> ConfigWithText {
+    /// Adds the health probes that earlier releases ran without their being configured, because the steps
+    /// that those releases recorded refer to them.
+    fn with_implicit_probes(&self, config: ConfigWithText) -> ConfigWithText {
         const FIRST_LAYOUT_WITHOUT_IMPLICIT_PROBES: u32 = 29;
         if self.head.layout_version < FIRST_LAYOUT_WITHOUT_IMPLICIT_PROBES {
             config.with_legacy_probes()
@@ -249,7 +249,7 @@ impl SegmentReader {
         let events: Result<Vec<Event>, _> = events.iter().map(|event| serde_json::from_str(event)).collect();
         let outcome = StepOutcome { digest, events: events.map_err(|_| damaged)? };
         if let EngineInput::ConfigReloaded(config) = &mut input {
-            *config = self.as_recorded(config.clone());
+            *config = self.with_implicit_probes(config.clone());
         }
         if let EngineInput::Heartbeat(heartbeat) = &input {
             self.last_heartbeats.insert(heartbeat.from.host.number(), bytes);

@@ -31,7 +31,8 @@ pub fn redact_segment(bytes: Vec<u8>) -> Option<Vec<u8>> {
         let blanked = RedactedConfig::parse(config.text())?.blanked_text();
         let blanked_cluster = Cluster::parse(&blanked, "").ok()?;
         // A replay takes the digest of the first configuration from the snapshot, but computes the digest of
-        // a reloaded one from its text.
+        // a reloaded configuration from its text. Blanking must not change that digest, or the replay would
+        // diverge.
         let is_reloaded = index > 0;
         if is_reloaded && blanked_cluster.digest() != config.cluster().digest() {
             return None;

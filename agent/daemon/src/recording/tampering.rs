@@ -32,7 +32,8 @@ pub fn with_wrong_digest(bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Returns a copy of the segment `bytes` whose head names `version` as the program that recorded it.
+/// Returns a copy of the segment `bytes` whose head claims that it was recorded by the given `version` of the
+/// program.
 pub fn with_program_version(bytes: &[u8], version: &str) -> Vec<u8> {
     let frames = &bytes[MAGIC.len()..];
     let ParsedFrame::Frame(body, length) = frame::parse(frames) else { panic!("the segment has no head") };

@@ -1,5 +1,6 @@
 //! Tests of the recording: on real files, on disks that are full or hang, with truncated and corrupted
-//! segments, and with a stored ("golden") segment of every layout so far.
+//! segments, and with a stored ("golden") segment of every layout so far. A *segment* is one file of a
+//! recording, and a *layout* is one version of its format.
 
 use std::fs::{self, File};
 use std::io;
@@ -111,12 +112,12 @@ fn golden_segments_replay_unless_their_layout_is_unsupported() {
         // The engine's rules may have changed since an earlier layout. A replay then reproduces the decisions
         // up to the first difference, and lists the recorded ones from there on.
         let steps: Vec<_> = SegmentReader::open(&path).unwrap().collect();
-        let repeated = replayed
+        let reproduced_count = replayed
             .divergence
             .as_ref()
             .map_or(replayed.input_count, |divergence| divergence.input_number - 1);
-        let not_repeated = &steps[usize::try_from(repeated).unwrap()..];
-        let recorded: Vec<_> = not_repeated.iter().flat_map(RecordedStep::recorded_decisions).collect();
+        let unreproduced_steps = &steps[usize::try_from(reproduced_count).unwrap()..];
+        let recorded: Vec<_> = unreproduced_steps.iter().flat_map(RecordedStep::recorded_decisions).collect();
         let remaining =
             replayed.divergence.map(|divergence| divergence.remaining_decisions).unwrap_or_default();
         assert_eq!(remaining, recorded, "layout {layout}");
@@ -377,8 +378,8 @@ fn measure_the_cost_of_recording_a_step() {
     let path = &segments(dir.path())[0];
     let mut segment = SegmentReader::open(path).unwrap();
     let config = segment.config().clone();
-    let cold = segment.restore_engine(&config).unwrap();
-    let warm = segment.restore_engine(&config).unwrap();
+    let warm_up_engine = segment.restore_engine(&config).unwrap();
+    let unrecorded_engine = segment.restore_engine(&config).unwrap();
     let engine_to_record = segment.restore_engine(&config).unwrap();
     let steps: Vec<_> = segment.by_ref().collect();
     let ns_per_step = |since: std::time::Instant| since.elapsed().as_nanos() / steps.len() as u128;
@@ -391,8 +392,8 @@ fn measure_the_cost_of_recording_a_step() {
         ns_per_step(started_at)
     };
     // The first run only warms up the caches.
-    let _ = run(cold, steps.clone());
-    let unrecorded_ns = run(warm, steps.clone());
+    let _ = run(warm_up_engine, steps.clone());
+    let unrecorded_ns = run(unrecorded_engine, steps.clone());
     let mut recorded = RecordedEngine::new(engine_to_record, config, recorder(dir.path()));
     let steps_to_record = steps.clone();
     let started_at = std::time::Instant::now();
@@ -412,7 +413,8 @@ fn measure_the_cost_of_recording_a_step() {
 
 /// The first release recorded the reasons for its decisions as sentences, where the engine now uses codes.
 /// The codes that are parsed from these sentences must match what the current engine decides for the same
-/// inputs. After the first rule that has changed, the replay lists the recorded decisions instead.
+/// inputs. If a rule of the engine has changed since, the replay diverges there, and the remaining decisions
+/// are taken from the recording.
 #[test]
 fn sentences_recorded_by_the_first_release_map_to_the_current_codes() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/recording/golden/layout-15.seg");

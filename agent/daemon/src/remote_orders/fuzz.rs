@@ -58,10 +58,10 @@ pub fn remote_order(bytes: &[u8]) {
                 text == SIGNED_TEXT && verified.signed_text == message && verified.action.validate().is_ok()
             );
         }
-        OrderVerdict::Refused { error, signer, signed_text, .. } => {
+        OrderVerdict::Refused { error, ordered_by, signed_text, .. } => {
             assert_printable(&error);
             // The text of a message is kept only if an operator has signed it.
-            assert!(signed_text.is_none() || (signer.is_some() && text == SIGNED_TEXT), "{error}");
+            assert!(signed_text.is_none() || (ordered_by.is_some() && text == SIGNED_TEXT), "{error}");
         }
     }
 }

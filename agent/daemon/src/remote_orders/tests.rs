@@ -79,14 +79,14 @@ fn an_order_round_trips_and_any_deviation_from_its_format_is_rejected() {
     assert_eq!(example_order().text(), ORDER_TEXT);
     assert_eq!(SignableOrder::parse(ORDER_TEXT), Ok(example_order()));
     assert_eq!(example_order().describe(), "fence h1 (its BMC burnt)");
-    let long = SignableOrder {
+    let disarm_order = SignableOrder {
         kind: OrderKind::Disarm,
         subject: String::new(),
         duration_ms: 5_400_000,
         ..example_order()
     };
-    assert_eq!(SignableOrder::parse(&long.text()), Ok(long.clone()));
-    assert_eq!(long.describe(), "disarm for 1h 30m (its BMC burnt)");
+    assert_eq!(SignableOrder::parse(&disarm_order.text()), Ok(disarm_order.clone()));
+    assert_eq!(disarm_order.describe(), "disarm for 1h 30m (its BMC burnt)");
     for (from, to, line) in [
         ("version 1", "version 2", 1),
         ("cluster: edge-7\n", "", 2),
@@ -129,7 +129,7 @@ fn choosing_a_restore_point_needs_as_many_signatures_as_running_the_plan() {
         RemoteOrderError::InvalidSignature(_)
     ));
     let fence = fixture.signed(&ORDER_TEXT.replace("plan-next", "fence"), &["anna", "bert"]);
-    assert!(matches!(fixture.refusal(&fence, now), RemoteOrderError::Incomplete(_)));
+    assert!(matches!(fixture.refusal(&fence, now), RemoteOrderError::InvalidContent(_)));
     for (from, to, line) in [("version 2", "version 1", 1), ("2026-11-01T06:30:00Z", "10 min ago", 11)] {
         assert_eq!(SignableOrder::parse(&ORDER_TEXT.replace(from, to)), Err(line));
     }
@@ -156,7 +156,7 @@ fn a_fresh_signed_order_for_this_host_is_accepted() {
     let fixture = Fixture::new("");
     let message = fixture.signed(ORDER_TEXT, &["anna"]);
     for now in ["06:59:00", "07:00:00", "07:05:00"] {
-        let OrderVerdict::Verified(VerifiedOrder { action, signer, signed_text, .. }) =
+        let OrderVerdict::Verified(VerifiedOrder { action, ordered_by, signed_text, .. }) =
             fixture.verify(&message, now)
         else {
             panic!("{now}")
@@ -174,10 +174,10 @@ fn a_fresh_signed_order_for_this_host_is_accepted() {
                 reason: "its BMC burnt".to_owned()
             }
         );
-        assert_eq!((signer.as_str(), signed_text.as_str()), ("anna (signed order)", message.as_str()));
+        assert_eq!((ordered_by.as_str(), signed_text.as_str()), ("anna (signed order)", message.as_str()));
     }
-    let elsewhere = fixture.signed(&ORDER_TEXT.replacen("to: h0", "to: h1", 1), &["anna"]);
-    assert_eq!(fixture.verify(&elsewhere, "07:01:00"), OrderVerdict::ForOtherHost);
+    let for_other_host = fixture.signed(&ORDER_TEXT.replacen("to: h0", "to: h1", 1), &["anna"]);
+    assert_eq!(fixture.verify(&for_other_host, "07:01:00"), OrderVerdict::ForOtherHost);
     assert_eq!(split_signatures(&message).1.len(), 1);
 }
 
@@ -224,7 +224,7 @@ fn invalid_orders_are_refused_with_a_specific_error() {
         RemoteOrderError::OtherCluster { cluster: "edge-8".to_owned() }
     );
     let no_subject = fixture.signed(&ORDER_TEXT.replacen("about: h1", "about: -", 1), &["anna"]);
-    assert!(matches!(fixture.refusal(&no_subject, now), RemoteOrderError::Incomplete(_)));
+    assert!(matches!(fixture.refusal(&no_subject, now), RemoteOrderError::InvalidContent(_)));
     let too_long = fixture.signed(&ORDER_TEXT.replacen("07:05:00", "07:11:00", 1), &["anna"]);
     assert_eq!(fixture.refusal(&too_long, now), RemoteOrderError::ValidityTooLong);
     let expires_before_creation = fixture.signed(&ORDER_TEXT.replacen("07:05:00", "06:59:00", 1), &["anna"]);
@@ -239,19 +239,19 @@ fn invalid_orders_are_refused_with_a_specific_error() {
         let refusal = fixture.refusal(&valid, now).to_string();
         assert!(refusal.contains(expected), "{now}: {refusal}");
     }
-    let OrderVerdict::Refused { signer, signed_text, .. } = fixture.verify(&valid, "08:01:00") else {
+    let OrderVerdict::Refused { ordered_by, signed_text, .. } = fixture.verify(&valid, "08:01:00") else {
         panic!()
     };
     assert_eq!(
-        (signer.as_deref(), signed_text),
+        (ordered_by.as_deref(), signed_text),
         (Some("anna (signed order)"), Some(valid.clone())),
         "the full text of an operator's refused order must be kept"
     );
-    let OrderVerdict::Refused { signer, signed_text, order, .. } = fixture.verify(&stranger, now) else {
+    let OrderVerdict::Refused { ordered_by, signed_text, order, .. } = fixture.verify(&stranger, now) else {
         panic!()
     };
     assert!(
-        signer.is_none() && signed_text.is_none() && order.is_some(),
+        ordered_by.is_none() && signed_text.is_none() && order.is_some(),
         "the signer and the text of an unauthenticated order must not be kept"
     );
 }
@@ -273,7 +273,7 @@ fn two_signatures_must_come_from_different_operators() {
     else {
         panic!()
     };
-    assert_eq!(both.signer, "anna and bert (signed order)");
+    assert_eq!(both.ordered_by, "anna and bert (signed order)");
     let drain = ORDER_TEXT.replacen("order: fence", "order: drain", 1);
     assert!(
         matches!(fixture.verify(&fixture.signed(&drain, &["bert"]), now), OrderVerdict::Verified(_)),
@@ -295,7 +295,7 @@ fn numbered_order(nonce: u32, created_at: &str) -> SignableOrder {
     }
 }
 
-/// SAFE-7: this holds across a restart of the agent, and even if the host's clock jumps.
+/// SAFE-7: a replay is detected even after a restart of the agent, or after a jump of the host's clock.
 #[test]
 fn an_order_can_be_used_only_once() {
     let dir = TempDir::new();
@@ -328,8 +328,8 @@ fn an_order_can_be_used_only_once() {
 fn an_order_that_cannot_be_recorded_as_used_is_refused() {
     let dir = TempDir::new();
     let now = time_of_day("07:01:00");
-    let mut nowhere = UsedOrders::new(path(&dir, "gone/orders"));
-    let error = nowhere.mark_used(&numbered_order(1, "07:00:00"), now).unwrap_err().to_string();
+    let mut in_missing_dir = UsedOrders::new(path(&dir, "gone/orders"));
+    let error = in_missing_dir.mark_used(&numbered_order(1, "07:00:00"), now).unwrap_err().to_string();
     assert!(error.contains("could not be recorded as used") && error.contains("gone/orders"), "{error}");
     let torn = path(&dir, "torn");
     std::fs::write(torn, "{\"newest_ms\":1,").unwrap();
@@ -347,7 +347,7 @@ fn an_order_that_cannot_be_recorded_as_used_is_refused() {
 /// An order as the fake run loop has received it.
 struct SubmittedOrder {
     action: Result<UnresolvedOrder, String>,
-    signer: String,
+    ordered_by: String,
     description: String,
     received_at: Time,
 }
@@ -379,7 +379,7 @@ fn receive(
         let run_loop = async {
             while let Some(ApiRequest::RemoteOrder(ReceivedRemoteOrder {
                 action,
-                signer,
+                ordered_by,
                 description,
                 received_at,
                 reply,
@@ -390,7 +390,7 @@ fn receive(
                     Ok(_) => OrderResponse::Accepted { message: "the fence of h1 has begun".to_owned() },
                     Err(reason) => OrderResponse::refused(reason.clone()),
                 };
-                submit.send(SubmittedOrder { action, signer, description, received_at }).unwrap();
+                submit.send(SubmittedOrder { action, ordered_by, description, received_at }).unwrap();
                 reply.send(outcome).unwrap();
             }
         };
@@ -418,13 +418,13 @@ fn an_order_is_carried_out_once_and_each_refusal_gives_its_reason() {
     let (mut submitted, answers, counters) =
         receive(&fixture, vec![message.clone(), message, expired, fresh_order_text()]);
     let accepted_order = submitted.try_recv().unwrap();
-    assert!(accepted_order.action.is_ok() && accepted_order.signer == "anna (signed order)");
+    assert!(accepted_order.action.is_ok() && accepted_order.ordered_by == "anna (signed order)");
     for (reason, expected_signer, expected_description) in [
         ("this command was accepted before", "anna (signed order)", "fence h1 (its BMC burnt)"),
         ("expired at", "bert (signed order)", "fence h1 (its BMC burnt)"),
         ("the command is not signed", "unknown", "a command without an operator's signature"),
     ] {
-        let SubmittedOrder { action, signer, description, .. } = submitted.try_recv().unwrap();
+        let SubmittedOrder { action, ordered_by: signer, description, .. } = submitted.try_recv().unwrap();
         let refused = action.unwrap_err();
         assert!(
             refused.contains(reason) && signer == expected_signer && description == expected_description,
@@ -448,7 +448,7 @@ fn an_order_is_carried_out_once_and_each_refusal_gives_its_reason() {
 /// SAFE-12: a client of the broker cannot fill the audit log, but all its messages are counted.
 #[test]
 #[ignore = "needs openssh-client"]
-fn a_flood_of_invalid_orders_is_counted_in_full_but_reported_only_up_to_the_limit() {
+fn reports_of_invalid_orders_are_rate_limited() {
     let fixture = Fixture::new("");
     let (mut submitted, answers, counters) = receive(&fixture, vec![fresh_order_text(); 200]);
     let mut reported = 0;
@@ -468,8 +468,9 @@ fn reporting_resumes_after_a_pause_with_the_number_of_suppressed_refusals() {
     assert_eq!(refusals.try_report(start + Duration::from_secs(11)), Some(3));
 }
 
-/// SAFE-7: the order is checked again after the write. Its time of arrival is taken before the write, so that
-/// the run loop can apply its own deadline.
+/// SAFE-7: the expiry is checked again after the order has been recorded as used on the disk. The time of
+/// arrival must be from before that write, so that the agent's main loop can reject an order that has waited
+/// too long.
 #[test]
 #[ignore = "needs openssh-client"]
 fn an_order_that_expires_while_waiting_for_the_disk_is_refused() {
@@ -490,7 +491,7 @@ fn an_order_that_expires_while_waiting_for_the_disk_is_refused() {
         unblocked_at
     });
     let (mut submitted, answers, counters) = receive(&fixture, vec![message]);
-    let SubmittedOrder { action, signer, received_at, .. } = submitted.try_recv().unwrap();
+    let SubmittedOrder { action, ordered_by: signer, received_at, .. } = submitted.try_recv().unwrap();
     let reason = action.unwrap_err();
     assert!(
         reason.contains("the command expired at") && signer == "anna (signed order)",

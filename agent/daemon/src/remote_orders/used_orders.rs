@@ -3,8 +3,9 @@
 //! Each order has a random nonce. Before an order is carried out, its nonce is written and synced to a file
 //! in `/var/lib/palisade`, so the order cannot be used twice, even after a crash or a reboot.
 //!
-//! Old nonces are not removed according to this host's clock, which may be wrong. A nonce is removed only
-//! when its order had expired well before the signed creation time of a newer order.
+//! This host's clock may be wrong, so it does not decide when a nonce is removed. Instead, each new order
+//! serves as a signed timestamp: nonces are removed if their orders expired well before the new order was
+//! created.
 
 use std::fs;
 use std::io;
@@ -29,7 +30,8 @@ const MAX_STORED_ORDERS: usize = 256;
 struct UsedOrdersFile {
     /// The creation time of the newest used order, in Unix milliseconds.
     newest_ms: u64,
-    taken: Vec<UsedOrder>,
+    #[serde(rename = "taken")]
+    orders: Vec<UsedOrder>,
 }
 
 /// A used order.
@@ -96,25 +98,25 @@ impl UsedOrdersFile {
             let newest = from_unix_ms(self.newest_ms);
             return Err(RemoteOrderError::ClockWentBack { newest_order_at: newest, now });
         }
-        if self.taken.iter().any(|entry| entry.nonce == order.nonce) {
+        if self.orders.iter().any(|entry| entry.nonce == order.nonce) {
             return Err(RemoteOrderError::Replayed);
         }
         let newest_ms = self.newest_ms.max(created_ms);
         // A removed order cannot be replayed: for it to look unexpired, the clock would have to be so far
         // behind `newest_ms` that the first check above fails.
-        let mut taken: Vec<UsedOrder> = self
-            .taken
+        let mut orders: Vec<UsedOrder> = self
+            .orders
             .iter()
             .filter(|entry| entry.expires_ms.saturating_add(max_skew_ms) >= newest_ms)
             .cloned()
             .collect();
-        if taken.len() >= MAX_STORED_ORDERS {
+        if orders.len() >= MAX_STORED_ORDERS {
             return Err(RemoteOrderError::NotRecorded(format!(
                 "the limit of {MAX_STORED_ORDERS} commands within ten minutes is reached. Wait ten minutes, then make a new command"
             )));
         }
-        taken.push(UsedOrder { nonce: order.nonce.clone(), expires_ms: unix_ms(order.expires_at) });
-        Ok(Self { newest_ms, taken })
+        orders.push(UsedOrder { nonce: order.nonce.clone(), expires_ms: unix_ms(order.expires_at) });
+        Ok(Self { newest_ms, orders })
     }
 }
 

@@ -2,8 +2,8 @@
 //! this host.
 //!
 //! This module checks the format, the signatures, the validity period and the number of signers. It does no
-//! I/O. [`super::used_orders`] rejects an order that was already used, and the engine decides whether the
-//! order can be carried out.
+//! I/O. [`super::used_orders`] rejects an order that was already used, and the engine (the agent's decision
+//! logic) decides whether the order can be carried out.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -36,8 +36,8 @@ pub(super) enum OrderVerdict {
         error: RemoteOrderError,
         /// The parsed order, if the message could be parsed.
         order: Option<SignableOrder>,
-        /// The names of the signers, if all signatures are valid.
-        signer: Option<String>,
+        /// The label for the audit log, as in [`VerifiedOrder::ordered_by`], if all signatures are valid.
+        ordered_by: Option<String>,
         /// The whole message, if all signatures are valid.
         signed_text: Option<String>,
     },
@@ -47,9 +47,10 @@ pub(super) enum OrderVerdict {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct VerifiedOrder {
     pub(super) order: SignableOrder,
+    /// The action that `order` requests. Host and workload names in it have not been looked up yet.
     pub(super) action: UnresolvedOrder,
-    /// The names of the signers, for the audit log.
-    pub(super) signer: String,
+    /// The label that attributes the order in the audit log, such as `anna and bert (signed order)`.
+    pub(super) ordered_by: String,
     /// The whole message, including the signatures.
     pub(super) signed_text: String,
 }
@@ -62,8 +63,9 @@ pub(crate) enum RemoteOrderError {
         /// The number of the first missing or invalid line, starting at 1, or [`WHOLE_MESSAGE`].
         line: usize,
     },
-    /// The order has missing or superfluous arguments, or too many signatures.
-    Incomplete(String),
+    /// The message can be parsed, but has missing or superfluous arguments, or too many signatures. The
+    /// string describes the problem.
+    InvalidContent(String),
     /// The order is for another cluster.
     OtherCluster {
         /// The name of that cluster.
@@ -83,7 +85,7 @@ pub(crate) enum RemoteOrderError {
     /// The order's validity period exceeds [`VALIDITY_MAX`].
     ValidityTooLong,
     /// The order's creation time is in the future.
-    Early {
+    DatedInFuture {
         /// The creation time that the order states.
         created_at: SystemTime,
         /// The time on this host.
@@ -113,13 +115,13 @@ pub(crate) enum RemoteOrderError {
 impl RemoteOrderError {
     pub(super) fn kind(&self) -> OrderRefusalKind {
         match self {
-            Self::Malformed { .. } | Self::Incomplete(_) | Self::OtherCluster { .. } => {
+            Self::Malformed { .. } | Self::InvalidContent(_) | Self::OtherCluster { .. } => {
                 OrderRefusalKind::Malformed
             }
             Self::Unsigned => OrderRefusalKind::Unsigned,
             Self::InvalidSignature(_) => OrderRefusalKind::Forged,
             Self::TooFewOperators { .. } => OrderRefusalKind::TooFewOperators,
-            Self::Early { .. } | Self::ClockWentBack { .. } => OrderRefusalKind::DatedInFuture,
+            Self::DatedInFuture { .. } | Self::ClockWentBack { .. } => OrderRefusalKind::DatedInFuture,
             Self::Expired { .. } | Self::ValidityTooLong => OrderRefusalKind::Expired,
             Self::Replayed => OrderRefusalKind::Replayed,
             Self::NotRecorded(_) => OrderRefusalKind::NotRecorded,
@@ -140,7 +142,7 @@ impl fmt::Display for RemoteOrderError {
                     "line {line} of the command is not valid. Make the command with the agent's version of `palisade`"
                 )
             }
-            Self::Incomplete(problem) => write!(f, "the command is not valid: {problem}"),
+            Self::InvalidContent(problem) => write!(f, "the command is not valid: {problem}"),
             Self::OtherCluster { cluster } => {
                 write!(f, "the command is for another cluster, `{cluster}`")
             }
@@ -158,7 +160,7 @@ impl fmt::Display for RemoteOrderError {
                     VALIDITY_MAX.as_secs() / 60
                 )
             }
-            Self::Early { created_at, now } => write!(
+            Self::DatedInFuture { created_at, now } => write!(
                 f,
                 "the command was made at {}, but this host's time is {}. Set the clock that is wrong",
                 time(created_at),
@@ -192,7 +194,7 @@ impl fmt::Display for RemoteOrderError {
 /// Verifies a message that the host named `host` has received at the time `now`.
 pub(super) fn verify_order(message: &[u8], cluster: &Cluster, host: &str, now: SystemTime) -> OrderVerdict {
     let refuse_unauthenticated =
-        |error, order| OrderVerdict::Refused { error, order, signer: None, signed_text: None };
+        |error, order| OrderVerdict::Refused { error, order, ordered_by: None, signed_text: None };
     let message = match std::str::from_utf8(message) {
         Ok(message) if message.len() <= MESSAGE_BYTES_MAX => message,
         Ok(_) | Err(_) => {
@@ -211,14 +213,14 @@ pub(super) fn verify_order(message: &[u8], cluster: &Cluster, host: &str, now: S
         Ok(signers) => signers,
         Err(error) => return refuse_unauthenticated(error, Some(order)),
     };
-    let signer = format!("{} (signed order)", join_names(&signers));
+    let ordered_by = format!("{} (signed order)", join_names(&signers));
     let signed_text = message.to_owned();
     match authorise(&order, cluster, &signers, now) {
-        Ok(action) => OrderVerdict::Verified(VerifiedOrder { order, action, signer, signed_text }),
+        Ok(action) => OrderVerdict::Verified(VerifiedOrder { order, action, ordered_by, signed_text }),
         Err(error) => OrderVerdict::Refused {
             error,
             order: Some(order),
-            signer: Some(signer),
+            ordered_by: Some(ordered_by),
             signed_text: Some(signed_text),
         },
     }
@@ -235,7 +237,7 @@ fn verify_signatures<'a>(
         return Err(RemoteOrderError::Unsigned);
     }
     if signatures.len() > MAX_SIGNATURES {
-        return Err(RemoteOrderError::Incomplete(format!(
+        return Err(RemoteOrderError::InvalidContent(format!(
             "more than {MAX_SIGNATURES} signatures are not allowed"
         )));
     }
@@ -270,7 +272,7 @@ fn authorise(
     }
     // SAFE-7: these checks fail closed. If this host's clock is far off, every order is refused.
     if order.created_at > now + MAX_CLOCK_SKEW {
-        return Err(RemoteOrderError::Early { created_at: order.created_at, now });
+        return Err(RemoteOrderError::DatedInFuture { created_at: order.created_at, now });
     }
     check_not_expired(order, now)?;
 
@@ -289,7 +291,7 @@ fn authorise(
         question: order.question,
         reason: order.reason.clone(),
     };
-    action.validate().map_err(RemoteOrderError::Incomplete)
+    action.validate().map_err(RemoteOrderError::InvalidContent)
 }
 
 pub(super) fn check_not_expired(order: &SignableOrder, now: SystemTime) -> Result<(), RemoteOrderError> {

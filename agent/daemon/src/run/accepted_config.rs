@@ -1,9 +1,9 @@
 //! Chooses the configuration with which the agent starts, and remembers the active one until the next boot.
 //!
-//! If the agent of a member fails to come back from a restart, the other hosts power that host off. A bad
-//! edit of the configuration file must not cause that, so a restarted agent falls back to the configuration
-//! that it was using. After a reboot or a clean stop, a valid file always wins. Only if the file is invalid
-//! does the agent use the last accepted configuration, which is saved on the disk.
+//! If a cluster member's agent does not come back after a restart, the other hosts power that member off. A
+//! bad edit of the configuration file must not cause that, so a restarted agent falls back to the
+//! configuration that it was using. After a reboot or a clean stop, a valid file always wins. Only if the
+//! file is invalid does the agent use the last accepted configuration, which is saved on the disk.
 
 use std::path::Path;
 
@@ -88,7 +88,7 @@ pub(super) fn mark_rejected(text: &str) {
     }
 }
 
-/// Checks that a member of the cluster can switch from `previous` to `new` without leaving it.
+/// Checks that this host can switch from `previous` to `new` without leaving the cluster.
 fn check_transition(new: &Cluster, previous: &Cluster) -> Result<(), String> {
     new.check_reload_from(previous)?;
     match load_previous_state() {
@@ -97,8 +97,9 @@ fn check_transition(new: &Cluster, previous: &Cluster) -> Result<(), String> {
     }
 }
 
-/// Returns the last accepted configuration from the disk, if it may replace the file at `path`. A valid file
-/// that does not list this machine means that the host has been removed on purpose.
+/// Returns the last accepted configuration from the disk, as a fallback for the file at `path`. Returns
+/// `None` if that file is valid but does not list this machine, because the host has then been removed on
+/// purpose.
 fn last_accepted(path: &Path) -> Option<ConfigWithText> {
     if config_file::load(path).is_ok_and(|cluster| identity::find_local_host(&cluster).is_none()) {
         return None;

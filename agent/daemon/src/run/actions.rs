@@ -32,8 +32,9 @@ impl Agent {
     pub(super) fn execute_action(&mut self, action: EngineAction) -> Option<LoopExit> {
         match action {
             EngineAction::SaveState(state) => {
-                // The next heartbeat may promise something that depends on this state. If a restart could
-                // make the agent forget that promise, the heartbeat must not be sent.
+                // The next heartbeat may make a promise to the other hosts, such as a vote, that is recorded
+                // in this state. If the state is not saved, a restarted agent could break the promise, so the
+                // agent exits before it sends the heartbeat.
                 if let Err(error) = self.save_state(&state) {
                     return Some(LoopExit::Failed(format!(
                         "the agent stops, because it cannot save its state in /run/palisade: {error}"
@@ -141,8 +142,8 @@ impl Agent {
 
     fn react_to_event(&mut self, event: &Event) {
         if matches!(event, Event::SelfFenced { .. }) {
-            // The watchdog's pretimeout could leave such a message too, but it stops the host early, and few
-            // drivers support it.
+            // Explain the coming reset in the kernel log. A watchdog pretimeout could log a message too, but
+            // it would halt the host early, and few drivers support it.
             let reset_warning = self.cluster.watchdog.as_ref().map(|watchdog| {
                 format!(
                     ". Unless the quorum returns, the watchdog resets this host within {}",
@@ -178,7 +179,8 @@ impl Agent {
         else {
             return;
         };
-        // A drill is a deliberate failure, and measures its own recovery.
+        // A drill (a rehearsed failure) measures the recovery time itself. The exemption from the limit on
+        // fences exists only during a drill.
         let is_drill = self.engine.status(self.clock.now()).budget_exemption.is_some();
         if !is_drill && let Some(workload) = self.cluster.workload(recovery.workload) {
             self.incident_timing.check_recovery_target(workload, recovery.duration_us, now_us);
@@ -187,8 +189,9 @@ impl Agent {
 
     /// Queues an order for a fence device.
     ///
-    /// The engine has just checked the quorum (SAFE-2), and the intent is already on the disk (SAFE-5). The
-    /// check soon becomes stale, so the order is either queued at once or fails.
+    /// The engine has just checked the quorum (SAFE-2), and has written its intention to the audit log
+    /// (SAFE-5). The quorum check soon becomes stale, so if the queue is full, the order fails instead of
+    /// waiting.
     fn send_device_order(&mut self, order: DeviceOrder) {
         let DeviceOrder { id, device, host, command, deadline, send_until } = order;
         let now = self.clock.now();

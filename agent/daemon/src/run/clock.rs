@@ -17,7 +17,8 @@ use tokio::io::unix::AsyncFd;
 use crate::identity;
 
 /// The two clocks are not read at the same instant, so their difference jitters. An increase of up to this
-/// much is treated as jitter. No suspend is this short, and even the shortest lease allows for more drift.
+/// much is treated as jitter. A real suspend lasts longer, and even the shortest lease tolerates a larger
+/// clock error.
 const MIN_SLEEP_US: u64 = 2_000;
 /// The longest delay for which the timer is set. The engine normally asks to be woken much sooner.
 const MAX_TIMER_DELAY_US: u64 = 60_000_000;
@@ -71,8 +72,8 @@ impl EngineClock {
 }
 
 /// Returns a time in microseconds that is never earlier than that of [`EngineClock`], even if the thread is
-/// preempted between the reads. This is the safe side for checking whether a deadline has expired. The
-/// function has no state, so any thread can call it.
+/// preempted between the reads. A deadline that is compared with this time may therefore expire early, but
+/// never late. The function has no state, so any thread can call it.
 pub(crate) fn now_upper_bound_us() -> u64 {
     let awake = identity::monotonic_us();
     // The extra microsecond makes up for the truncation of the readings.

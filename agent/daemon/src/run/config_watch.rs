@@ -44,8 +44,8 @@ pub(super) struct ConfigWatch {
 }
 
 impl ConfigWatch {
-    /// Spawns the tasks. `file_error` is set if the agent had to start with an earlier configuration than the
-    /// one in the file.
+    /// Spawns the tasks. `file_error` is set if the agent had to start with the previous configuration
+    /// instead of the file.
     pub(super) fn start(
         runtime: &tokio::runtime::Handle,
         path: &Path,
@@ -186,7 +186,8 @@ fn check_as_reload(path: &Path, text: &str, baseline: &Baseline) -> Result<(), S
     }
 }
 
-/// Uses only the first line of the error, which has the position. The other lines quote the file.
+/// Returns the alarm for an invalid file. Only the first line of the error is used, because it gives the
+/// position, and the other lines merely quote the file.
 fn invalid_file_alarm(file_error: &str) -> String {
     let first_line = file_error.lines().next().unwrap_or_default();
     format!(

@@ -52,16 +52,16 @@ impl Agent {
         if let Some(reading) = order.power_check.blocking_reading()
             && self.engine.host_that_hears(host, now).is_none()
         {
-            // A forwarded order may come from an agent of version 0.5.0, which cannot forward the override.
-            // So the operator is asked to repeat the command on this host.
+            // A forwarded order may come from an agent of version 0.5.0, which does not forward
+            // `--even-if-on`. So the operator is told to give the override directly on this host.
             let status = self.engine.status(now);
-            let override_on = order.caller.forwarded_by.as_ref().map(|_| status.host.as_str());
+            let override_host = order.caller.forwarded_by.as_ref().map(|_| status.host.as_str());
             let method = self.power_off_method(reading, now);
             return Err(refusal_message(
                 &reading.host,
                 &order.power_check.describe(&reading.host),
                 method,
-                override_on,
+                override_host,
             ));
         }
         self.verify_statement(order, now).map_err(|error| error.to_string())
@@ -117,13 +117,13 @@ impl Agent {
     }
 }
 
-/// Builds the message that refuses a confirmation. `override_on` names the host on which the operator would
+/// Builds the message that refuses a confirmation. `override_host` names the host on which the operator would
 /// have to give the override.
 fn refusal_message(
     host: &str,
     readings: &str,
     method: PowerOffMethod<'_>,
-    override_on: Option<&str>,
+    override_host: Option<&str>,
 ) -> String {
     let on_host = |name: Option<&str>| name.map(|name| format!(" on {name}")).unwrap_or_default();
     let advice = match method {
@@ -139,7 +139,7 @@ fn refusal_message(
     format!(
         "{host} may still be running its workloads: {readings}. {advice}. A PDU also reports `on` for a host that is shut down or unplugged. \
          If you are sure that {host} has no power, run `palisade confirm`{} with --even-if-on",
-        on_host(override_on)
+        on_host(override_host)
     )
 }
 
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_that_reports_on_blocks_the_confirmation_but_an_unreadable_one_does_not() {
+    fn only_a_reading_of_on_blocks_the_confirmation() {
         use DeviceReading::{Off, On, Unknown};
         for (powers, blocking_device) in [
             (&[][..], None),

@@ -33,14 +33,14 @@ impl Agent {
             LoopInput::LastHealthyAt(id, time) => {
                 self.last_healthy_at.insert(id, time);
             }
-            LoopInput::UninstalledWorkloads(alarms) => {
+            LoopInput::NotInstalledAlarms(alarms) => {
                 for alarm in &alarms {
                     tracing::warn!("{alarm}");
                 }
-                self.uninstalled_workloads = alarms;
+                self.not_installed_alarms = alarms;
             }
-            LoopInput::StartDoubts(id, doubts) => {
-                self.start_doubts.insert(id, doubts);
+            LoopInput::StartWarnings(id, warnings) => {
+                self.start_warnings.insert(id, warnings);
             }
             LoopInput::ReplicaDetails(id, details) => self.handle_replica_details(id, *details, now),
         }
@@ -91,9 +91,9 @@ impl Agent {
         tracing::info!(asked = ?signal, "signal");
         match signal {
             // A second signal does not speed up the shutdown. Each workload has its own stop timeout.
-            SignalRequest::Terminate | SignalRequest::Restart if self.is_leaving => {}
+            SignalRequest::Terminate | SignalRequest::Restart if self.is_exit_requested => {}
             SignalRequest::Terminate => {
-                self.is_leaving = true;
+                self.is_exit_requested = true;
                 if self.io_senders.control.try_send(ControlRequest::QueryStopKind).is_err() {
                     // We cannot ask systemd whether this is a restart. Assuming a stop is always safe,
                     // although it moves the workloads to other hosts.
@@ -101,7 +101,7 @@ impl Agent {
                 }
             }
             SignalRequest::Restart => {
-                self.is_leaving = true;
+                self.is_exit_requested = true;
                 self.pass_to_engine(EngineInput::Restart, now);
             }
             SignalRequest::Reload => {

@@ -21,7 +21,7 @@ pub(super) struct LastForecast {
     made_at: Time,
 }
 
-/// The facts that a forecast relies on, as far as the local status is enough to check them.
+/// The assumptions of a forecast that can be checked against this host's own status.
 struct Assumptions {
     /// The reachable members, whose statuses went into the forecast.
     view: Vec<String>,
@@ -65,12 +65,13 @@ impl Agent {
         forecasts
     }
 
-    /// Adds the cached forecast to `status`, and the reasons why a workload might fail to start on this host.
+    /// Adds to `status` the cached forecast, and the warnings that a workload might fail to start on this
+    /// host.
     pub(super) fn add_forecast(&self, status: &mut Status, now: Time) {
         for workload in &mut status.workloads {
-            let doubts = self.start_doubts.get(&WorkloadId(workload.id)).cloned().unwrap_or_default();
-            workload.start_warning = doubts.current;
-            workload.warning_before_start = doubts.before_start;
+            let warnings = self.start_warnings.get(&WorkloadId(workload.id)).cloned().unwrap_or_default();
+            workload.start_warning = warnings.current;
+            workload.warning_before_start = warnings.before_start;
         }
         self.addresses.traffic.sync_with_status(&self.cluster, status);
         status.coverage = Some(self.current_coverage(status, now).unwrap_or_default());

@@ -16,8 +16,8 @@ use crate::systemd;
 
 /// How often the status is published, and the daemon's alarms are checked, while nothing else happens.
 const REPORT_INTERVAL_US: u64 = 10_000_000;
-/// How often the status is checked for states that have begun or ended. This is the precision of the times in
-/// `palisade status`.
+/// How often the status is checked for alarms and outages that have begun or ended. This is the precision of
+/// their ages in `palisade status`.
 const STATE_AGES_INTERVAL_US: u64 = 1_000_000;
 /// How long the journal counts as failing after it has rejected a record. This limits the engine to one retry
 /// per second, instead of one per iteration of the loop.
@@ -61,7 +61,7 @@ impl Agent {
     }
 
     /// SAFE-5: the engine waits for a journal record before it powers a host off, so it has to learn when the
-    /// journal fails. A hung disk returns no error, and is detected by its silence.
+    /// journal fails. A hung disk returns no error, so it is detected by a write that takes too long.
     fn report_journal_health(&mut self) {
         self.last_append_error.take_if(|(_, failed_at)| failed_at.elapsed() >= APPEND_ERROR_LIFETIME);
         let journal_error = match self.journal.health() {
@@ -76,14 +76,14 @@ impl Agent {
         }
     }
 
-    /// Keeps the sessions with the fence devices open ("warm") while this host may have to use them. If the
-    /// queue is full, the next iteration tries again.
+    /// Keeps the sessions with the fence devices open while this host may have to use them. If the queue is
+    /// full, the next iteration tries again.
     fn update_device_sessions(&mut self) {
         let keep_warm = self.engine.should_keep_device_sessions();
-        if keep_warm != self.are_sessions_warm
+        if keep_warm != self.keeps_device_sessions_open
             && self.io_senders.devices.try_send(FenceWork::KeepSessionsWarm(keep_warm)).is_ok()
         {
-            self.are_sessions_warm = keep_warm;
+            self.keeps_device_sessions_open = keep_warm;
         }
     }
 
@@ -94,8 +94,8 @@ impl Agent {
             || self.latched_alarms.has_active(now)
             || !self.io_receivers.part_alarms.borrow().is_empty()
             || !self.daemon_alarms().is_empty();
-        if has_alarms != self.has_reported_alarms {
-            self.has_reported_alarms = has_alarms;
+        if has_alarms != self.has_reported_daemon_alarms {
+            self.has_reported_daemon_alarms = has_alarms;
             self.queue_engine_input(EngineInput::ExternalAlarms(has_alarms));
         }
     }

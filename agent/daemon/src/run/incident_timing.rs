@@ -28,13 +28,13 @@ const MISSED_TARGET_ALARM_US: u64 = 3_600_000_000;
 #[derive(Debug, Default)]
 pub(super) struct IncidentTimingTracker {
     /// The hosts that have become unreachable, but are not yet proven dead, by name.
-    silent: BTreeMap<String, SilentHost>,
+    silent_hosts: BTreeMap<String, SilentHost>,
     /// The workloads whose host is proven dead or has been isolated, by name.
-    lost: BTreeMap<String, Loss>,
+    lost_workloads: BTreeMap<String, Loss>,
     /// The lost workloads that are starting on this host, each with the time of its former host's last
     /// heartbeat.
-    starting: BTreeMap<WorkloadId, u64>,
-    missed: BTreeMap<WorkloadId, MissedTargetAlarm>,
+    starting_workloads: BTreeMap<WorkloadId, u64>,
+    missed_target_alarms: BTreeMap<WorkloadId, MissedTargetAlarm>,
 }
 
 #[derive(Debug)]
@@ -68,7 +68,7 @@ pub(super) struct Recovery {
 impl IncidentTimingTracker {
     /// Forgets the lost workloads that have recovered on another host, or that are no longer wanted.
     pub(super) fn forget_resolved(&mut self, status: &Status) {
-        self.lost.retain(|name, loss| {
+        self.lost_workloads.retain(|name, loss| {
             let awaits_recovery = |workload: &WorkloadStatus| {
                 workload.should_run() && workload.running_host().is_none_or(|host| host == loss.host)
             };
@@ -89,7 +89,7 @@ impl IncidentTimingTracker {
             format_seconds(duration_ms)
         );
         tracing::warn!("{message}");
-        self.missed.insert(
+        self.missed_target_alarms.insert(
             workload.id,
             MissedTargetAlarm { message, expires_us: now_us.saturating_add(MISSED_TARGET_ALARM_US) },
         );
@@ -97,7 +97,7 @@ impl IncidentTimingTracker {
 
     /// Returns the messages of the active alarms about missed recovery targets.
     pub(super) fn missed_targets(&self, now_us: u64) -> Vec<String> {
-        self.missed
+        self.missed_target_alarms
             .values()
             .filter(|alarm| now_us < alarm.expires_us)
             .map(|alarm| alarm.message.clone())
@@ -119,7 +119,7 @@ impl IncidentTimingTracker {
     ) -> Option<Recovery> {
         match event {
             Event::View(record::View { view, lost }) => {
-                self.silent.retain(|host, _| view.iter().all(|member| member.host != *host));
+                self.silent_hosts.retain(|host, _| view.iter().all(|member| member.host != *host));
                 for lost_host in lost {
                     let silent_us = lost_host.silent_ms.saturating_mul(1000);
                     counters.detection_time.observe(silent_us);
@@ -128,21 +128,21 @@ impl IncidentTimingTracker {
                         last_heard_us: now_us.saturating_sub(silent_us),
                         workloads: last_workloads_of(name),
                     };
-                    self.silent.insert(name.clone(), silent_host);
+                    self.silent_hosts.insert(name.clone(), silent_host);
                 }
             }
             Event::Dead(record::Dead { victim, .. }) | Event::Isolated(record::Isolated { victim, .. }) => {
-                let SilentHost { last_heard_us, workloads } = self.silent.remove(&victim.host)?;
+                let SilentHost { last_heard_us, workloads } = self.silent_hosts.remove(&victim.host)?;
                 let loss = || Loss { host: victim.host.clone(), last_heard_us, proven_dead_us: now_us };
-                self.lost.extend(workloads.into_iter().map(|name| (name, loss())));
+                self.lost_workloads.extend(workloads.into_iter().map(|name| (name, loss())));
             }
             Event::Desired(record::Desired { stopped, .. }) => {
-                self.lost.retain(|name, _| stopped.iter().all(|workload| workload.name != *name));
+                self.lost_workloads.retain(|name, _| stopped.iter().all(|workload| workload.name != *name));
             }
             Event::StartIntended(record::StartIntended { workload, .. }) => {
-                let loss = self.lost.get(&workload.name)?;
+                let loss = self.lost_workloads.get(&workload.name)?;
                 if now_us.saturating_sub(loss.proven_dead_us) < MAX_RECOVERY_DELAY_US {
-                    self.starting.insert(workload.id, loss.last_heard_us);
+                    self.starting_workloads.insert(workload.id, loss.last_heard_us);
                 }
             }
             // The workload is running, but has not recovered until its health check passes.
@@ -150,15 +150,15 @@ impl IncidentTimingTracker {
                 reason: Some(WorkloadChangeReason::ChecksPending), ..
             }) => {}
             Event::Workload(record::Workload { workload, state, .. }) if *state == WorkloadState::Running => {
-                self.lost.remove(&workload.name);
-                let duration_us = now_us.saturating_sub(self.starting.remove(&workload.id)?);
+                self.lost_workloads.remove(&workload.name);
+                let duration_us = now_us.saturating_sub(self.starting_workloads.remove(&workload.id)?);
                 counters.recovery_time.observe(duration_us);
                 return Some(Recovery { workload: workload.id, duration_us });
             }
             Event::Workload(record::Workload { workload, state, .. })
                 if *state != WorkloadState::Starting =>
             {
-                self.starting.remove(&workload.id);
+                self.starting_workloads.remove(&workload.id);
             }
             _ => {}
         }
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recovery_needs_a_workload_of_the_lost_host_that_has_not_run_elsewhere_since() {
+    fn only_the_first_restart_of_a_lost_workload_is_a_recovery() {
         for (last_ran, runs_on, recovers) in
             [("db", None, true), ("db", Some("b"), true), ("db", Some("c"), false), ("web", None, false)]
         {

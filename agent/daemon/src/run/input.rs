@@ -28,9 +28,9 @@ pub(super) enum LoopInput {
     /// A Unix signal.
     Signal(SignalRequest),
     /// An alarm message for each workload that may run on this host but is not installed.
-    UninstalledWorkloads(Vec<String>),
-    /// The reasons why a workload might fail to start on this host.
-    StartDoubts(WorkloadId, StartDoubts),
+    NotInstalledAlarms(Vec<String>),
+    /// The warnings that a workload might fail to start on this host.
+    StartWarnings(WorkloadId, StartDoubts),
     /// The time at which a workload was last healthy. This arrives just before the report of its failure.
     LastHealthyAt(WorkloadId, Time),
     /// Details about the local replica of a workload's data, mainly for the status.
@@ -71,8 +71,8 @@ impl From<ExecutorReport> for LoopInput {
             ExecutorReport::Replica(id, report) => EngineInput::ReplicaReport(id, report).into(),
             ExecutorReport::GuestMemoryLimit(bytes) => EngineInput::GuestMemory(bytes).into(),
             ExecutorReport::LastHealthyAt(id, time) => Self::LastHealthyAt(id, time),
-            ExecutorReport::StartDoubts(id, doubts) => Self::StartDoubts(id, doubts),
-            ExecutorReport::NotInstalledAlarms(alarms) => Self::UninstalledWorkloads(alarms),
+            ExecutorReport::StartDoubts(id, warnings) => Self::StartWarnings(id, warnings),
+            ExecutorReport::NotInstalledAlarms(alarms) => Self::NotInstalledAlarms(alarms),
             ExecutorReport::ReplicaDetails(id, details) => Self::ReplicaDetails(id, details),
         }
     }
@@ -163,7 +163,8 @@ impl Agent {
                 _ = self.timer.wait() => continue,
                 Some(durable) = self.durable_records.recv() => EngineInput::RecordDurable(JournalTicket(durable.token)).into(),
                 Some(reply) = self.io_receivers.devices.recv() => reply.into(),
-                // Any input makes the loop execute the actions that were waiting for the plan steps.
+                // Some actions were held back until the running runbook steps had ended. The loop executes
+                // them after any input, so a tick is enough.
                 () = self.plan_steps.wait_for_steps_to_end() => EngineInput::Tick.into(),
                 Some(answer) = self.io_receivers.witness_answers.recv() => answer.into(),
                 Some(report) = self.io_receivers.workloads.recv() => report.into(),

@@ -40,7 +40,7 @@ use crate::workload::{self, WorkloadOptions};
 /// D-Bus and IPMI), and is kept small because the agent's memory is locked. An unoptimised build needs more,
 /// because it makes several copies of each future.
 const STACK_BYTES: usize = if cfg!(unoptimised) { 2048 * 1024 } else { 512 * 1024 };
-/// The capacity of the control channels. A reload, which is the largest user, sends four requests at once.
+/// The capacity of the control channels. The largest burst is the four requests of a reload.
 const MAX_QUEUED_CONTROL: usize = 8;
 /// How long the MQTT sessions get to disconnect when the agent exits.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -75,7 +75,8 @@ pub(crate) struct IoReceivers {
     pub(crate) job_statuses: watch::Receiver<health::JobStatuses>,
     /// The alarms about the parts of this host, such as its disks.
     pub(crate) part_alarms: watch::Receiver<Vec<palisade_client::health::PartAlarm>>,
-    /// The summaries of the documents that `palisade-jobs` has stored on this host.
+    /// The summaries of the *notes*: small documents, such as reports, that the service `palisade-jobs` has
+    /// stored on this host.
     pub(crate) note_heads: watch::Receiver<Vec<NoteHead>>,
     pub(crate) witness_answers: mpsc::Receiver<EngineInput>,
     pub(crate) requests: mpsc::Receiver<ApiRequest>,
@@ -133,8 +134,8 @@ pub(crate) struct IoThreadArgs {
     pub(crate) config_path: PathBuf,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) me: Incarnation,
-    /// Whether this is the host's first membership in the cluster since it booted.
-    pub(crate) is_first_of_boot: bool,
+    /// Whether this is the first time since the boot that this host joins the cluster.
+    pub(crate) is_first_since_boot: bool,
     pub(crate) devices: Vec<LoadedDevice>,
     pub(crate) run_dir: &'static Path,
     /// The time until which this host has a quorum.
@@ -172,10 +173,10 @@ pub(crate) fn spawn(
     let weak_workload_tx = workload_tx.downgrade();
     let (report_tx, report_rx) = mpsc::channel(workload::QUEUED_REPORTS_MAX);
     let (health_reload_tx, health_reload_rx) = mpsc::channel(health::MAX_QUEUED_RELOADS);
-    let (probe_result_tx, probe_result_rx) = mpsc::channel(health::MAX_QUEUED_FINDINGS);
+    let (probe_result_tx, probe_result_rx) = mpsc::channel(health::MAX_QUEUED_ENGINE_INPUTS);
     let (job_status_tx, job_status_rx) = watch::channel(health::JobStatuses::new());
     let (note_heads_tx, note_heads_rx) = watch::channel(Vec::new());
-    let (witness_answer_tx, witness_answer_rx) = mpsc::channel(witness::QUEUED_ANSWERS_MAX);
+    let (witness_answer_tx, witness_answer_rx) = mpsc::channel(witness::MAX_QUEUED_ANSWERS);
     let (request_tx, request_rx) = mpsc::channel(api::MAX_QUEUED_REQUESTS);
     let (control_tx, control_rx) = mpsc::channel(MAX_QUEUED_CONTROL);
     let (control_reply_tx, control_reply_rx) = mpsc::channel(MAX_QUEUED_CONTROL);
@@ -220,7 +221,7 @@ pub(crate) fn spawn(
             config_path,
             cluster,
             me,
-            is_first_of_boot,
+            is_first_since_boot,
             devices,
             run_dir,
             quorum_deadline,
@@ -233,7 +234,7 @@ pub(crate) fn spawn(
             counters,
         } = args;
         let peers = PeerClient::default();
-        let fence_sender = FenceSender { incarnation: me, is_first_since_boot: is_first_of_boot };
+        let fence_sender = FenceSender { incarnation: me, is_first_since_boot };
         tokio::spawn(fences::run(fence_sender, devices, fence_work_rx, fence_reply_tx, peers.clone()));
 
         let options =

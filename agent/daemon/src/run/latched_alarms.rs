@@ -118,7 +118,8 @@ impl Damage {
         if let Event::DataLoss(loss) = event
             && !loss.may_be_lossless
         {
-            // The record has only relative times, because it is created by code that has no wall clock.
+            // The record has only relative times, because it is created by the decision engine, which has no
+            // wall clock.
             let message = loss.describe(&format_time_ago);
             return Some(Self { code: AlarmCode::DataLost, workload: loss.workload.name.clone(), message });
         }

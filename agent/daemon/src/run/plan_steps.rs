@@ -2,8 +2,8 @@
 //!
 //! A *plan* is a runbook that the cluster executes. Its steps run as processes of a separate service,
 //! `palisade-jobs`. If the host that runs a step is known to be out of the cluster, another host takes the
-//! plan over. Usually that host has been powered off, but it can also drop out while it keeps running: by
-//! announcing that it has left, or by sending heartbeats as a new member.
+//! plan over. Usually the first host has been powered off by then. But a host can also drop out while it
+//! keeps running: by announcing that it has left, or by sending heartbeats as a new member.
 //!
 //! So these messages are held back, and the hardware watchdog stays armed, until a scan has found no process
 //! of any plan. If a process cannot be killed, this host stays silent, and the other hosts power it off. The
@@ -40,7 +40,8 @@ pub(super) enum HostMembershipPhase {
     Member,
     /// The host has lost its quorum and is killing its workloads, so the steps are killed too.
     SelfFenced,
-    /// The host has left the cluster, or has not joined yet. No step can start, so one clean scan is final.
+    /// The host has left the cluster, or has not joined yet. No step can start, so no further scan is needed
+    /// once the steps are gone.
     Outside,
 }
 
@@ -95,7 +96,7 @@ impl PlanStepGate {
         if !self.is_holding_actions() || !must_wait_for_steps {
             return Some(action);
         }
-        // A disarm is ordered only once, so it must not be dropped.
+        // The order to disarm the watchdog is never repeated, so it is held even beyond the limit.
         if !is_message || self.held.len() < MAX_HELD_ACTIONS {
             self.held.push(action);
         }
@@ -145,7 +146,8 @@ fn kill_steps_until_gone(done: oneshot::Sender<()>) {
     while !done.is_closed() {
         // A failed scan counts as if it had found a step.
         let survivor = kill_steps().unwrap_or_else(|error| Some(error.to_string()));
-        // One scan of /proc can miss a process that is just being started, so two in a row have to be clean.
+        // One scan of /proc can miss a process that is just being started, so two consecutive scans must find
+        // nothing.
         if survivor.is_none() && was_last_scan_clean {
             let _ = done.send(());
             return;
@@ -192,8 +194,10 @@ mod tests {
 
     use super::*;
 
+    /// A scan from before the host left must release neither the announcement nor the disarming of the
+    /// watchdog.
     #[tokio::test]
-    async fn safe_1_leaving_and_disarming_wait_for_a_scan_that_started_after_the_host_left() {
+    async fn safe_1_leaving_waits_for_a_new_scan() {
         let mut gate = PlanStepGate::default();
         let (first_scan_done, first_scan) = oneshot::channel();
         let (second_scan_done, second_scan) = oneshot::channel();

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_2_an_order_is_renewed_up_to_its_deadline_and_never_after_the_quorum_was_lost() {
+    fn safe_2_renewal_ends_at_the_timeout_or_with_the_quorum() {
         let now = now_upper_bound_us() / 1000;
         let past = Time(now - 1);
         let soon = Time(now + 60_000);

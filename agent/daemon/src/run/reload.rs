@@ -26,18 +26,19 @@ use crate::workload;
 pub(super) enum ReloadCause {
     /// An operator has requested the reload.
     OperatorRequest,
-    /// Another host uses a different configuration. The local file is applied only if that host already uses
-    /// it, and if it changes nothing but `[watchdog]`.
+    /// Another host uses a different configuration. The local file is applied only if it matches that host's
+    /// configuration, and differs from the active one only in `[watchdog]`.
     PeerConfigDiffers,
     /// An operator has requested a reload while one for `PeerConfigDiffers` was in progress, as happens
-    /// during `palisade push`. That one may have read the file too early, so the file is read again.
+    /// during `palisade push`. The running reload may have read the file before the operator changed it, so
+    /// the file is read again.
     OperatorRequestQueued,
 }
 
 impl Agent {
     /// Asks the I/O thread to read the configuration. [`Self::finish_reload`] handles the result.
     pub(super) fn begin_reload(&mut self, cause: ReloadCause) -> Result<(), &'static str> {
-        if self.is_leaving {
+        if self.is_exit_requested {
             return Err("the agent is stopping");
         }
         if self.reload_cause == Some(ReloadCause::PeerConfigDiffers) && cause == ReloadCause::OperatorRequest
@@ -168,7 +169,7 @@ impl Agent {
         match access {
             Some(_) if is_unchanged => {}
             Some(access) => {
-                let (sender, outbox) = mpsc::channel(witness::QUEUED_REQUESTS_MAX);
+                let (sender, outbox) = mpsc::channel(witness::MAX_QUEUED_REQUESTS);
                 let cluster = self.cluster.clone();
                 let args = Box::new(BrokerSessionArgs { cluster, access, outbox });
                 self.io_senders.witness = Some(sender);

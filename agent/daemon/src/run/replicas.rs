@@ -2,8 +2,8 @@
 //! up.
 //!
 //! Each local replica is managed by a separate process, its *keeper*, which reports to the agent regularly.
-//! Most of a report is only for display. The *engine*, which makes the agent's decisions, is only told of the
-//! replica's problems, and whether a standby can serve read-only clients.
+//! Most of a report is only for display. The *engine*, which makes the agent's decisions, learns only about
+//! the replica's problems, and whether a standby can serve read-only clients.
 
 use std::time::{Duration, SystemTime};
 
@@ -119,8 +119,8 @@ fn apply_keeper_report(replica: &mut ReplicaStatus, details: &ReplicaDetails, re
     replica.keeper = details.pid.map(|pid| KeeperStatus { pid, version: details.version.clone() });
     if !replica.is_primary() {
         replica.replay_behind_bytes = details.replay_behind_bytes;
-        // The status may already have an obstacle or a delay that concerns the host itself. The keeper's
-        // obstacle takes precedence, and the delays add up.
+        // The engine may already have set a reason why this host cannot take over, or a time that the
+        // takeover would need. The keeper's reason replaces the engine's, and the two times are added.
         if details.server.is_some() && report_age_ms > KEEPER_SILENCE_LIMIT_MS {
             replica.takeover_obstacle = Some(format!(
                 "the keeper of the replica has not reported for {}",
@@ -149,7 +149,9 @@ fn is_further_behind_than(replica: &ReplicaStatus, out_of_sync_for_ms: Option<u6
         && lag_ms.is_none_or(|ms| ms > target_ms)
 }
 
-/// Returns a random id for the generation of data that begins when an operator accepts the loss of writes.
+/// Returns a random id for a new *generation* of a workload's data. A generation begins when an operator
+/// accepts the loss of writes, and distinguishes the surviving data from replicas that still have those
+/// writes.
 pub(super) fn new_generation_nonce() -> Result<u64, String> {
     let mut bytes = [0; 8];
     match SystemRandom::new().fill(&mut bytes) {
@@ -170,7 +172,7 @@ pub(super) fn describe_lost_writes(status: &Status, id: WorkloadId, now: SystemT
     let other_replicas = || replication.replicas.iter().filter(|replica| replica.host != *local_host);
     let newer_hosts: Vec<&str> =
         other_replicas().filter(|replica| replica.is_in_sync).map(|replica| &*replica.host).collect();
-    // After a reboot, this host may not know which replica is the newest, so it names all others.
+    // After a reboot, this host may not know which replica is the newest, so it lists all the others.
     let newer_hosts = if newer_hosts.is_empty() {
         other_replicas().map(|replica| &*replica.host).collect()
     } else {

@@ -60,7 +60,8 @@ impl Agent {
             Ok(request) => request,
             Err(response) => return response,
         };
-        // The engine has no source of randomness, so the daemon provides the nonce.
+        // Accepting a loss of writes gives the surviving data a new random id. The engine has no source of
+        // randomness, so the id is generated here.
         if let OrderRequest::AcceptLoss { generation_nonce, .. } = &mut request {
             match replicas::new_generation_nonce() {
                 Ok(nonce) => *generation_nonce = nonce,
@@ -79,14 +80,14 @@ impl Agent {
     /// Handles a signed order that has arrived through the MQTT broker. Even an order that has failed a check
     /// is passed to the engine, so that the refusal is recorded.
     fn handle_remote_order(&mut self, order: ReceivedRemoteOrder, now: Time) {
-        let ReceivedRemoteOrder { action, signer, description, signed_text, received_at, reply } = order;
+        let ReceivedRemoteOrder { action, ordered_by, description, signed_text, received_at, reply } = order;
         let request = action.and_then(|action| {
             check_deadline(received_at, Time(boottime_ms()))?;
-            action.into_request(&self.cluster, signer.clone()).map_err(OrderResponse::message)
+            action.into_request(&self.cluster, ordered_by.clone()).map_err(OrderResponse::message)
         });
         let order = palisade_core::action::ReceivedRemoteOrder {
             request,
-            signed_by: signer,
+            signed_by: ordered_by,
             description,
             signed_text,
         };

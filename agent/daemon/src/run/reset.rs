@@ -1,5 +1,5 @@
-//! Resets the state of this boot for `palisade destroy`, so that an agent of a new cluster inherits nothing
-//! from the old one.
+//! Resets the state that the agent keeps in `/run`, for `palisade destroy`, so that an agent of a new cluster
+//! inherits nothing from the old one.
 
 use std::path::Path;
 

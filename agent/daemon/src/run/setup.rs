@@ -1,7 +1,7 @@
 //! Loads the configuration together with all secrets that it refers to.
 //!
 //! This happens at the start and at each reload. If any part cannot be loaded, the whole configuration is
-//! rejected, so the agent never runs with half of one.
+//! rejected, so the agent never runs with a partly loaded configuration.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -44,7 +44,7 @@ pub(super) const USED_ORDERS_FILE: &str = "/var/lib/palisade/orders";
 /// a new incarnation within a boot, so this is ample.
 const MAX_INCARNATIONS_PER_BOOT: u64 = 1024;
 
-/// The inputs and the result of the decision how this process starts.
+/// The decision about how this process starts, and the facts on which it is based.
 pub(super) struct Startup {
     pub(super) facts: StartupFacts,
     pub(super) decision: StartupDecision,
@@ -162,7 +162,7 @@ fn last_admin_state(dir: &Path, cluster: &Cluster, now: Time) -> Result<AdminSta
 /// Returns the hosts that were fenced (powered off) before this boot, and that still have to be powered on
 /// again according to the journal.
 fn hosts_awaiting_power_on(dir: &Path, cluster: &Cluster) -> io::Result<BTreeSet<HostId>> {
-    // The number of the record with the latest power-off order for each host.
+    // Maps a host to the number of the journal record with its latest power-off order.
     let mut order_records = BTreeMap::new();
     palisade_journal::last_matching(dir, "\"owes_power\":true", |line| {
         order_records.insert(line.event.pointer("/victim/host").map(ToString::to_string), line.number);
@@ -174,7 +174,7 @@ fn hosts_awaiting_power_on(dir: &Path, cluster: &Cluster) -> io::Result<BTreeSet
     else {
         return Ok(hosts);
     };
-    // Replay the journal from the first of these orders, until all of them have been settled.
+    // Replay the journal from the first of these orders, until no host is waiting to be powered on any more.
     palisade_journal::scan_raw(dir, first_order, |bytes, _, record_number| {
         let line = serde_json::from_slice::<JournalLine>(bytes);
         if let Ok(event) = line.and_then(|line| serde_json::from_value(line.event)) {
@@ -189,7 +189,7 @@ fn hosts_awaiting_power_on(dir: &Path, cluster: &Cluster) -> io::Result<BTreeSet
     Ok(hosts)
 }
 
-/// Returns the newest record of this kind of operator's order.
+/// Returns the newest event of the given `kind`, which must be a kind that records operators' orders.
 fn last_order_event(dir: &Path, kind: &str) -> Result<Option<Event>, String> {
     let line = last_line_of_kind(dir, kind).map_err(|error| {
         format!(

@@ -80,8 +80,8 @@ impl Agent {
         }
         let missed_targets = self.incident_timing.missed_targets(self.state_ages_checked_us);
         alarms.extend(with_code(AlarmCode::RecoveryTargetMissed, missed_targets));
-        alarms.extend(with_code(AlarmCode::PrivilegeMissing, self.missing_privileges.clone()));
-        alarms.extend(with_code(AlarmCode::WorkloadNotInstalled, self.uninstalled_workloads.clone()));
+        alarms.extend(with_code(AlarmCode::PrivilegeMissing, self.missing_privilege_alarms.clone()));
+        alarms.extend(with_code(AlarmCode::WorkloadNotInstalled, self.not_installed_alarms.clone()));
         alarms.extend(with_code(AlarmCode::ConfigurationRefused, self.config_watch.alarm()));
         alarms.extend(with_code(AlarmCode::RecordingFailed, self.engine.alarm()));
         if self.cluster.witness.is_some() {
@@ -94,8 +94,9 @@ impl Agent {
 
     /// Returns a message if this host's own network is down, which would explain why its peers are silent.
     pub(super) fn network_outage(&self) -> Option<String> {
-        // A direct cable loses its carrier when the peer is off, and a connection to the witness (the
-        // cluster's tie-breaker) proves that the network works.
+        // No outage is reported in two cases. With a direct cable between two hosts, a lost carrier may only
+        // mean that the peer is off. And a connection to the witness (the cluster's tie-breaker) proves that
+        // the network works.
         if self.cluster.has_direct_cable || self.witness_connection.is_connected() {
             return None;
         }

@@ -3,7 +3,8 @@
 //! The watchdog resets this host unless it is fed regularly, and the engine allows feeding only while the
 //! host has a quorum. Each host advertises a *reset bound*: a time of silence after which its watchdog must
 //! have fired. The other hosts then treat it as dead and start its workloads, so a late reset could make a
-//! workload run twice. A device that has failed its reset test is therefore never armed for this purpose.
+//! workload run twice. The other hosts are therefore never allowed to rely on a device that has failed its
+//! *reset test* (`palisade check watchdog`), which the types call a trial.
 //!
 //! A device is armed with the configured, long timeout. If it has passed its test with a shorter one, it is
 //! switched to that as soon as the *feeder* runs. The feeder is a helper process that keeps feeding until a
@@ -47,7 +48,7 @@ const HOW_TO_TEST: &str =
 
 /// The hardware watchdog of this host, whether it is running or not.
 ///
-/// Methods that return an [`EngineInput`] report the outcome to the engine that way.
+/// If a method returns an [`EngineInput`], the caller must pass it to the engine.
 pub(super) struct WatchdogHandle {
     /// The settings with which the device runs. A new configuration is applied only while it is stopped.
     settings: Option<WatchdogSettings>,
@@ -67,7 +68,7 @@ pub(super) struct WatchdogHandle {
     has_refused_short_timeout: bool,
     /// When the start of the feeder was last requested, unless it has been seen running since.
     feeder_requested_at: Option<Time>,
-    /// Whether that request had to be repeated.
+    /// Whether the feeder has failed to start in time, so that the request had to be repeated.
     is_feeder_overdue: bool,
     /// The error that keeps the device running although the engine has ordered it disarmed.
     disarm_error: Option<WatchdogError>,
@@ -116,8 +117,9 @@ impl WatchdogHandle {
 
     /// Takes over `stored_fd`, and returns the result to report to the engine, if any.
     ///
-    /// The engine gets an error as its first input, so that this host does not go on advertising a bound that
-    /// the device would not keep. The next [`Self::arm`] sets the device up again.
+    /// If the takeover fails, the error is the engine's first input. Otherwise this host would keep
+    /// advertising a reset bound that the device might not meet. The next [`Self::arm`] sets the device up
+    /// again.
     fn adopt(&mut self, stored_fd: Option<OwnedFd>, was_armed: bool) -> Option<Result<(), String>> {
         let Some(settings) = self.settings.clone() else {
             // The device runs with unknown settings. Keep it open until the engine allows it to be stopped.
@@ -144,7 +146,8 @@ impl WatchdogHandle {
     /// once its reset bound has passed. This is repeated whenever the device is armed, since its driver may
     /// have been loaded in the meantime.
     fn check_reliability(&mut self, settings: &WatchdogSettings) -> Result<(), String> {
-        // No host relies on a watchdog that would freeze together with this one.
+        // Other hosts never rely on a watchdog that stops when this host freezes, so there is nothing to
+        // check.
         if !settings.runs_while_frozen {
             return Ok(());
         }
@@ -254,9 +257,9 @@ impl WatchdogHandle {
         Ok(())
     }
 
-    /// Opening the device and setting its timeout both feed it, so each step is subject to the deadline. The
-    /// final write is still needed, because it cancels an earlier "magic close" (`V`), with which closing the
-    /// device would stop it.
+    /// Arms the device with its short timeout. Opening the device and setting its timeout both feed it, so
+    /// each step is allowed only before the feed deadline. The final write is still needed, because it
+    /// cancels an earlier "magic close" (`V`), with which closing the device would stop it.
     fn arm_with_short_timeout(
         &mut self,
         path: &Path,
@@ -341,7 +344,7 @@ impl WatchdogHandle {
             (Some(settings), Some(short_timeout)) => {
                 settings.feed_window(short_timeout, &engine.cluster().timing)
             }
-            // The settings are unknown, but all valid ones allow a longer window than this.
+            // The settings are unknown, so use a window that is shorter than that of any valid configuration.
             (None, Some(short_timeout)) => Duration(short_timeout.0 / 2),
             (Some(_) | None, None) => Duration(0),
         };
@@ -429,8 +432,8 @@ impl WatchdogHandle {
             return;
         };
         // The device is stopped by writing `V` and closing it, and any later feed would cancel the `V`. So
-        // the feeder has to go first. Clearing the deadline ends one that is just starting, and SIGKILL ends
-        // one that hangs.
+        // the feeder must be stopped first. Clearing the deadline stops a feeder that is just starting, and
+        // SIGKILL stops a feeder that hangs.
         drop(self.deadline_file.write(FeedDeadline::NONE));
         self.kill_feeder();
         if let Err((device, error)) = device.disarm() {

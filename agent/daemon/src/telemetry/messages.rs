@@ -72,7 +72,8 @@ impl EventEncoder {
     pub(super) fn encode_gap(&self, gap: &EventGap, boot_us: u64, time: SystemTime) -> Vec<u8> {
         let id = match &gap.last_id {
             Some(last) => format!("{last}/gap"),
-            // The lost events were unreadable. Their number in the spool is unique too, so use that.
+            // The lost events were unreadable. The spool (the queue on disk) gives each event a unique
+            // number, so use that instead.
             None => format!("{}/{}/gap", self.host, gap.last_number),
         };
         let range = match (&gap.first_id, &gap.last_id) {

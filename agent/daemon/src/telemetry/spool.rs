@@ -129,7 +129,8 @@ impl<S: SpoolStorage> Spool<S> {
             has_written = true;
         }
         if self.disk_error.is_some() && !has_written {
-            // The broker has emptied the buffer. Only a successful write shows that the disk works again.
+            // The buffered events were all delivered from memory, so nothing was written above. Write the
+            // position instead, to find out whether the disk works again.
             self.store.save_position(&self.index.position())?;
         }
         Ok(())
@@ -149,8 +150,8 @@ impl<S: SpoolStorage> Spool<S> {
             contents.position.unwrap_or(SpoolPosition { oldest_unacknowledged: oldest, gap: None });
         let end = contents.next_number.max(position.first_pending());
         let index = SpoolIndex::new(self.limits, contents.segments, end, position);
-        let earlier = std::mem::replace(&mut self.index, index);
-        self.index.adopt_buffered(earlier);
+        let previous_index = std::mem::replace(&mut self.index, index);
+        self.index.adopt_buffered(previous_index);
         self.is_open = true;
         Ok(())
     }
@@ -191,7 +192,7 @@ impl<S: SpoolStorage> Spool<S> {
     /// must pass the message to [`Self::mark_sent`] before asking for another.
     pub(super) fn next_message(&mut self) -> Option<OutgoingMessage> {
         loop {
-            let (segment, wanted) = match self.index.next_message()? {
+            let (segment, requested_number) = match self.index.next_message()? {
                 NextMessage::Gap(gap) => return Some(self.gap_message(&gap)),
                 NextMessage::FromMemory { number, payload } => {
                     return Some(OutgoingMessage { number, payload: payload.to_vec() });
@@ -199,14 +200,14 @@ impl<S: SpoolStorage> Spool<S> {
                 NextMessage::FromDisk { segment, first_number } => (segment, first_number),
             };
             let end = self.index.segment_end(segment);
-            let read = self.store.read(segment, wanted).unwrap_or_else(|error| {
+            let read = self.store.read(segment, requested_number).unwrap_or_else(|error| {
                 tracing::warn!(%error, "some events for central monitoring cannot be read from the disk, and are skipped");
-                SpoolRead::End { damaged_lines: end.saturating_sub(wanted).max(1) }
+                SpoolRead::End { damaged_lines: end.saturating_sub(requested_number).max(1) }
             });
             let (resume_at, damaged_lines) = match read {
-                // If the wanted event is intact, any damage before it has already been reported.
+                // If the requested event is intact, any damage before it has already been reported.
                 SpoolRead::Event { number, payload, damaged_lines }
-                    if number < end && (damaged_lines == 0 || number == wanted) =>
+                    if number < end && (damaged_lines == 0 || number == requested_number) =>
                 {
                     return Some(OutgoingMessage { number, payload });
                 }
@@ -217,7 +218,7 @@ impl<S: SpoolStorage> Spool<S> {
             };
 
             self.index.skip_to(resume_at);
-            if damaged_lines > 0 && resume_at > wanted {
+            if damaged_lines > 0 && resume_at > requested_number {
                 self.lost_events += damaged_lines;
                 return Some(self.gap_message(&EventGap::without_ids(resume_at - 1, damaged_lines)));
             }

@@ -140,8 +140,9 @@ pub(super) enum BufferedEntry<'a> {
 pub(super) enum WritePlan {
     /// Make room by deleting this segment, and report its events from `first_number` onwards as lost.
     DropSegment { segment: u64, first_number: u64 },
-    /// Create this segment. It starts directly after the last event on disk, even if the following events
-    /// were dropped from the buffer, so that missing numbers before a segment always mean lost files.
+    /// Create this segment. The segment starts directly after the last event on disk, even if the next events
+    /// were dropped from the buffer. Segments are therefore contiguous, and a jump in the numbers between
+    /// them always means that a file was lost.
     CreateSegment { segment: u64 },
     /// There is room, so write the event at this offset.
     WriteAt { segment: u64, offset: u64 },
@@ -348,31 +349,31 @@ impl SpoolIndex {
 
     /// Returns the next message to send, or `None` if there is none or too many are in flight.
     pub(super) fn next_message(&self) -> Option<NextMessage<'_>> {
-        let wanted = self.next_to_send?;
+        let next_to_send = self.next_to_send?;
         let bytes: usize = self.in_flight.iter().map(|event| event.bytes).sum();
         if self.in_flight.len() >= MAX_IN_FLIGHT || bytes >= MAX_IN_FLIGHT_BYTES {
             return None;
         }
 
-        if let Some(gap) = self.disk_gap.as_ref().filter(|gap| gap.last_number >= wanted) {
+        if let Some(gap) = self.disk_gap.as_ref().filter(|gap| gap.last_number >= next_to_send) {
             return Some(NextMessage::Gap(gap.clone()));
         }
-        if wanted < self.disk_end
-            && let Some(segment) = self.segments.iter().rev().find(|segment| segment.start <= wanted)
+        if next_to_send < self.disk_end
+            && let Some(segment) = self.segments.iter().rev().find(|segment| segment.start <= next_to_send)
         {
-            return Some(NextMessage::FromDisk { segment: segment.start, first_number: wanted });
+            return Some(NextMessage::FromDisk { segment: segment.start, first_number: next_to_send });
         }
-        if wanted < self.disk_end
+        if next_to_send < self.disk_end
             && let Some(segment) = self.segments.front()
         {
-            // The wanted event is older than all segments, so continue with the oldest one.
+            // The next event is older than all segments, so continue with the oldest one.
             return Some(NextMessage::FromDisk { segment: segment.start, first_number: segment.start });
         }
 
-        if let Some(gap) = self.buffer_gap.as_ref().filter(|gap| gap.last_number >= wanted) {
+        if let Some(gap) = self.buffer_gap.as_ref().filter(|gap| gap.last_number >= next_to_send) {
             return Some(NextMessage::Gap(gap.clone()));
         }
-        let event = self.buffer.iter().find(|event| event.number() >= wanted)?;
+        let event = self.buffer.iter().find(|event| event.number() >= next_to_send)?;
         Some(NextMessage::FromMemory { number: event.number(), payload: &event.payload })
     }
 

@@ -244,7 +244,7 @@ impl<S: SpoolStorage> SpoolThread<S> {
                 Err(RecvTimeoutError::Timeout) => self.spool.flush(),
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            // Handle all waiting messages first, so that the position is written only once.
+            // Handle all waiting messages first, so that the progress of delivery is saved only once.
             loop {
                 match self.inputs.try_recv() {
                     Ok(input) => self.handle_input(input),

@@ -255,7 +255,7 @@ fn events_survive_a_broker_outage_and_an_agent_restart() {
 fn events_that_do_not_fit_in_the_queue_are_counted_as_dropped() {
     let counters = Arc::new(Counters::default());
     let encoder = EventEncoder { host: "a".to_owned(), incarnation: "00000000000000aa".to_owned() };
-    let (mut spool, _seat) = spool_channel(encoder, counters.clone());
+    let (mut spool, _spool_receiver) = spool_channel(encoder, counters.clone());
     // The spool's thread is not running, so its queue fills up. Further events are counted, and do not block.
     for number in 0..1000 {
         let boot_us = spool.next_timestamp_us();

@@ -1,7 +1,7 @@
 //! The deadline until which the hardware watchdog may be fed.
 //!
 //! The agent extends the deadline each time it has checked that the host has quorum. A watchdog with a short
-//! time-out is also fed by a separate process, the *feeder*, which reads the deadline from a shared file. See
+//! timeout is also fed by a separate process, the *feeder*, which reads the deadline from a shared file. See
 //! "The watchdog" in `witness/proto/PROTOCOL.md`.
 //!
 //! SAFE-4: both processes hold the file's lock while they check the clock and feed. So even if both hang at
@@ -18,17 +18,18 @@ use palisade_proto::{Duration, Time};
 
 use crate::record_lock;
 
-/// The path must change whenever the format does, because an old feeder keeps running after an upgrade.
+/// The file that holds the deadline. The path must change whenever the format does, because an old feeder
+/// keeps running after an upgrade.
 pub(crate) const FILE: &str = "/run/palisade/watchdog-deadline";
 
-/// The content of the file, which is stored as two little-endian `u64` values in milliseconds. A time-out of
-/// 0 represents `None`.
+/// The content of the file, which is stored as two little-endian `u64` values in milliseconds. A timeout of 0
+/// represents `None`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FeedDeadline {
     /// The last time at which a feed is allowed, on the engine's clock.
     pub(crate) feed_until: Time,
-    /// The device's short time-out. While this is `None`, the device still has its long time-out, and only
-    /// the agent feeds it.
+    /// The device's short timeout. While this is `None`, the device still has its long timeout, and only the
+    /// agent feeds it.
     pub(crate) short_timeout: Option<Duration>,
 }
 
@@ -76,7 +77,7 @@ impl DeadlineFile {
         self.0.unlock().and(result)
     }
 
-    /// Calls `feed` if the deadline has not passed and the device has its short time-out. Returns the
+    /// Calls `feed` if the deadline has not passed and the device has its short timeout. Returns the
     /// deadline, or `None` if it has passed.
     pub(super) fn feed_unless_expired(
         &self,
@@ -121,8 +122,9 @@ mod tests {
         [(); 2].map(|()| DeadlineFile::open(&dir.path().join("deadline")).unwrap())
     }
 
+    /// Also checks that the feeder feeds only a device that has its short timeout.
     #[test]
-    fn safe_4_nothing_feeds_after_the_deadline_and_the_feeder_feeds_only_with_a_short_timeout() {
+    fn safe_4_nothing_feeds_after_the_deadline() {
         let dir = TempDir::new();
         let [agent, feeder] = open_twice(&dir);
         assert_eq!(feeder.read().unwrap(), FeedDeadline::NONE);

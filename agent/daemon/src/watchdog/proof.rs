@@ -18,7 +18,8 @@ use super::virtualization::is_virtual_machine;
 const CORE_PARAMETERS_DIR: &str = "/sys/module/watchdog/parameters";
 /// This directory exists while the IPMI watchdog driver is loaded.
 const IPMI_MODULE_DIR: &str = "/sys/module/ipmi_watchdog";
-/// The identity of `hpwdt`, the only driver for servers that keeps running during a reboot by default.
+/// The name that `hpwdt` reports. This is the only driver for servers that keeps running during a reboot by
+/// default.
 const HPE_IDENTITY: &str = "HPE iLO2+ HW Watchdog Timer";
 
 /// Checks that nothing known about the device or the kernel contradicts `runs_while_frozen = true`.

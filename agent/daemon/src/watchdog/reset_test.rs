@@ -3,10 +3,10 @@
 //! That command runs a *trial*: it starts the watchdog, does not feed it, and keeps recording the elapsed
 //! time until the host is reset. After the next boot, the record shows how late the reset came.
 //!
-//! Other hosts assume that this host is down after three watchdog time-outs plus the configured `margin`, so
+//! Other hosts assume that this host is down after three watchdog timeouts plus the configured `margin`, so
 //! the margin must cover three times the measured delay. The agent never lets them rely on a watchdog that
-//! has failed its trial. It uses the *short time-out* (`device_timeout`) instead of the regular one only if a
-//! trial with that time-out has reset this machine.
+//! has failed its trial. It uses the *short timeout* (`device_timeout`) instead of the regular one only if a
+//! trial with that timeout has reset this machine.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,13 +20,13 @@ use serde::{Deserialize, Serialize};
 use super::inspection::{read_identity, sysfs_path};
 use crate::identity;
 
-/// The number of time-outs that can pass between a host's last quorum check and its reset. A process can hang
-/// for one time-out before it feeds, the kernel feeds once more when the device is closed, and the third
-/// time-out ends in the reset. Each of them can be late.
+/// The number of timeouts that can pass between a host's last quorum check and its reset. A process can hang
+/// for one timeout before it feeds, the kernel feeds once more when the device is closed, and the third
+/// timeout ends in the reset. Each of them can be late.
 const TIMEOUTS_UNTIL_RESET: u64 = 3;
 
-/// The record of a trial. It is rewritten continually during the trial, so the last version shows when the
-/// host was reset.
+/// The record of a trial. The record is rewritten continually during the trial, so the last version shows
+/// when the host was reset.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchdogTrial {
     /// The id of the boot in which the trial ran.
@@ -34,7 +34,7 @@ pub struct WatchdogTrial {
     pub boot_id: String,
     /// The path of the watchdog device.
     pub device: PathBuf,
-    /// The device's time-out during the trial.
+    /// The device's timeout during the trial.
     pub timeout_ms: u64,
     /// The configured `margin` at the time of the trial.
     pub margin_ms: u64,
@@ -60,12 +60,12 @@ pub struct WatchdogTrial {
     pub other_failed_hardware_ids: Vec<String>,
 }
 
-/// When the host went down in a trial, compared with the watchdog's time-out.
+/// When the host went down in a trial, compared with the watchdog's timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResetTiming {
     /// The reset came at the expected time, within the margin.
     InTime,
-    /// The record ends well before the time-out, so the trial was interrupted or something else stopped the
+    /// The record ends well before the timeout, so the trial was interrupted or something else stopped the
     /// host.
     Early,
     /// The reset is too late unless `margin` is at least this many seconds.
@@ -77,10 +77,10 @@ pub enum ResetTiming {
 pub enum TrialVerdict {
     /// No trial has been completed with this machine and device.
     NotTested,
-    /// The watchdog resets this host in time. The value is the configured short time-out, if the trial used
+    /// The watchdog resets this host in time. The value is the configured short timeout, if the trial used
     /// it.
     Passed(Option<Duration>),
-    /// The watchdog resets this host in time with this short time-out, but not with the regular one.
+    /// The watchdog resets this host in time with this short timeout, but not with the regular one.
     PassedOnlyShortTimeout(Duration),
     /// The reset is too late unless `margin` is at least this many seconds.
     NeedsMarginSecs(u64),
@@ -246,20 +246,20 @@ impl WatchdogTrial {
         self.other_failed_hardware_ids.iter().any(|id| id == hardware_id)
     }
 
-    /// Returns the shortest time that counts as one expiry of the time-out, allowing for an inexact timer.
+    /// Returns the shortest time that counts as one expiry of the timeout, allowing for an inexact timer.
     fn min_expiry_ms(&self) -> u64 {
         self.timeout_ms - self.timeout_ms / 3
     }
 
-    /// Returns by how much, at most, the reset was later than the time-out.
+    /// Returns by how much, at most, the reset was later than the timeout.
     fn delay_ms(&self) -> u64 {
         self.ran_after_start_ms.saturating_add(Self::WRITE_INTERVAL_MS).saturating_sub(self.timeout_ms)
     }
 
-    /// Estimates how late the reset would be with a different time-out.
+    /// Estimates how late the reset would be with a different timeout.
     ///
-    /// SAFE-4: some Intel chipsets reset the host only when the time-out has expired twice, so their delay
-    /// grows with the time-out. Other devices are assumed to have a constant delay.
+    /// SAFE-4: some Intel chipsets reset the host only when the timeout has expired twice, so their delay
+    /// grows with the timeout. Other devices are assumed to have a constant delay.
     fn estimated_delay_ms(&self, timeout: Duration) -> u64 {
         let expires_twice = self.delay_ms() >= self.min_expiry_ms();
         if !expires_twice {

@@ -51,7 +51,7 @@ fn a_watchdog_that_may_not_reset_its_host_is_rejected_with_a_reason() {
 struct FakeDevice {
     options: u32,
     timeout_s: u32,
-    /// The device rounds a new time-out up to a multiple of this value.
+    /// The device rounds a new timeout up to a multiple of this value.
     granularity_s: u32,
     pretimeout_s: Cell<u32>,
     keeps_pretimeout: bool,
@@ -163,15 +163,15 @@ fn adopting_a_device_does_not_feed_it() {
 #[test]
 fn rearming_feeds_the_device_even_if_the_timeout_cannot_be_set() {
     let fake = FakeDevice { timeout_s: 10, ..FakeDevice::new() };
-    let wanted = Duration::from_secs(12);
-    let (watchdog, settings_check) = OpenWatchdog::take_over(fake.clone(), Path::new(PATH), wanted);
+    let new_timeout = Duration::from_secs(12);
+    let (watchdog, settings_check) = OpenWatchdog::take_over(fake.clone(), Path::new(PATH), new_timeout);
     assert!(matches!(settings_check, Err(WatchdogError::TimeoutDiffers { wanted_s: 12, found_s: 10, .. })));
     assert!(fake.calls.borrow().is_empty(), "an adopted device must be neither fed nor stopped");
-    watchdog.rearm(wanted).unwrap();
+    watchdog.rearm(new_timeout).unwrap();
     assert_eq!(*fake.calls.borrow(), ["feed", "set 12"]);
     let fake = FakeDevice { timeout_s: 10, granularity_s: 16, ..FakeDevice::new() };
-    let (watchdog, _) = OpenWatchdog::take_over(fake.clone(), Path::new(PATH), wanted);
-    let error = watchdog.rearm(wanted);
+    let (watchdog, _) = OpenWatchdog::take_over(fake.clone(), Path::new(PATH), new_timeout);
+    let error = watchdog.rearm(new_timeout);
     assert!(matches!(error, Err(WatchdogError::TimeoutDiffers { wanted_s: 12, found_s: 16, .. })));
     assert_eq!(*fake.calls.borrow(), ["feed", "set 12"], "the device must be fed, and must not be stopped");
 }
@@ -291,7 +291,7 @@ mod in_a_guest {
         assert!(matches!(in_use, WatchdogError::InUse { .. }), "{in_use}");
         feed_for(&watchdog, LONGER_THAN_TIMEOUT);
         // A restarted agent gets a duplicate of the descriptor from systemd. Adopting it with a different
-        // time-out must report the mismatch.
+        // timeout must report the mismatch.
         let duplicate_fd = || watchdog.as_fd().try_clone_to_owned().unwrap();
         let (_, settings_check) = OpenWatchdog::adopt(duplicate_fd(), Path::new(DEVICE), TIMEOUT);
         settings_check.unwrap();

@@ -39,7 +39,8 @@ const SMBIOS_VIRTUAL_FLAG: u8 = 1 << 4;
 const SMBIOS_LENGTH_OFFSET: usize = 1;
 const SMBIOS_EXTENSION_2_OFFSET: usize = 19;
 
-/// `root` is the directory that contains `proc` and `sys`, which is `/` except in tests.
+/// Whether this host is a virtual machine. `root` is the directory that contains `proc` and `sys`, and is `/`
+/// except in tests.
 pub(super) fn is_virtual_machine(root: &Path) -> bool {
     // Xen's dom0 also runs under a hypervisor, but it has the real watchdog.
     (!is_xen_dom0(root) && kernel_reports_hypervisor(root))

@@ -14,7 +14,7 @@ use palisade_proto::{HostId, IncarnationId};
 use super::*;
 
 /// The maximum number of messages in one run, which is enough to overflow the queue to the run loop.
-const MAX_MESSAGES: usize = 2 * QUEUED_ANSWERS_MAX;
+const MAX_MESSAGES: usize = 2 * MAX_QUEUED_ANSWERS;
 const TOPIC: &str = "palisade/t/witness/answer/1";
 /// The key shared with the witness consists of this byte, repeated.
 const WITNESS_KEY: u8 = 3;
@@ -32,7 +32,7 @@ fn keyring(key: u8) -> Keyring {
 /// Panics if a check fails.
 pub fn witness_answer(bytes: &[u8]) {
     let me = Incarnation::new(HostId::new(1).unwrap(), [1; 8]);
-    let (answers, mut engine_inputs) = mpsc::channel(QUEUED_ANSWERS_MAX);
+    let (answers, mut engine_inputs) = mpsc::channel(MAX_QUEUED_ANSWERS);
     let mut client = WitnessClient {
         request_topic: String::new(),
         answer_topic: TOPIC.to_owned(),
@@ -44,7 +44,7 @@ pub fn witness_answer(bytes: &[u8]) {
         )
         .unwrap(),
         opener: Opener::new(keyring(WITNESS_KEY), MessageKind::WitnessAnswer),
-        pending_requests: (0..UNANSWERED_REQUESTS_MAX as u64).map(|seq| (seq, Instant::now())).collect(),
+        pending_requests: (0..MAX_UNANSWERED_REQUESTS as u64).map(|seq| (seq, Instant::now())).collect(),
         leave_relay: None,
         connection_state: Arc::default(),
         answers,
@@ -59,7 +59,7 @@ pub fn witness_answer(bytes: &[u8]) {
         );
         client.on_message(Publish::new(TOPIC, QoS::AtMostOnce, input.rest()));
         assert!(
-            engine_inputs.try_recv().is_err() && client.pending_requests.len() == UNANSWERED_REQUESTS_MAX
+            engine_inputs.try_recv().is_err() && client.pending_requests.len() == MAX_UNANSWERED_REQUESTS
         );
         return;
     }
@@ -70,8 +70,8 @@ pub fn witness_answer(bytes: &[u8]) {
         }
         deliver_message(&mut client, &mut input, &mut expected);
         assert!(
-            client.pending_requests.len() <= UNANSWERED_REQUESTS_MAX
-                && client.opener.cached_key_count() <= CACHED_INCARNATIONS
+            client.pending_requests.len() <= MAX_UNANSWERED_REQUESTS
+                && client.opener.cached_key_count() <= CACHED_SESSION_KEYS
         );
     }
     drop(client);
@@ -79,7 +79,7 @@ pub fn witness_answer(bytes: &[u8]) {
     while let Ok(EngineInput::WitnessAnswer(answer)) = engine_inputs.try_recv() {
         received.push(answer);
     }
-    expected.truncate(QUEUED_ANSWERS_MAX);
+    expected.truncate(MAX_QUEUED_ANSWERS);
     assert_eq!(received, expected);
 }
 

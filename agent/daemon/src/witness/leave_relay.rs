@@ -32,8 +32,8 @@ pub(super) struct LeaveRelay {
     opener: Opener<CACHED_KEYS>,
     /// Whether the broker has echoed this host's test message on the current connection.
     has_echoed: bool,
-    /// The number of consecutive connections, including the current one, that have sent a test message since
-    /// the last echo. Zero if the current one skips the test.
+    /// The number of test messages, one per connection, that have been sent since the last echo. This is
+    /// reset to zero when a connection skips the test.
     test_count: u8,
 }
 

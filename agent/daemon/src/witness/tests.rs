@@ -105,8 +105,8 @@ fn requests_are_answered_again_after_the_broker_restarts() {
         let port = broker.port;
         let state = Arc::new(WitnessConnectionState::default());
         let counters = Arc::new(Counters::default());
-        let (requests, outbox) = mpsc::channel(QUEUED_REQUESTS_MAX);
-        let (answers, mut engine_inputs) = mpsc::channel(QUEUED_ANSWERS_MAX);
+        let (requests, outbox) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let (answers, mut engine_inputs) = mpsc::channel(MAX_QUEUED_ANSWERS);
         let session_state = state.clone();
         let session_counters = counters.clone();
         let session = async move {

@@ -13,7 +13,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 /// SAFE-12: the size limit for a request. This allows for the largest document that hosts replicate, and 8
-/// KiB for the head.
+/// KiB for the request's path and caller.
 pub(super) const MAX_REQUEST_BYTES: usize = palisade_client::notes::NOTE_BYTES_MAX + (8 << 10);
 /// SAFE-12: the size limit for an answer. This allows for 500 records of the audit log.
 pub(super) const MAX_ANSWER_BYTES: usize = 1 << 20;
@@ -45,7 +45,8 @@ pub(super) async fn open<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> OutgoingExchange<S> {
-    /// Sends the request, and returns the answer. After an error, the other host may have received the request.
+    /// Sends the request, and returns the answer. After an error, the other host may have received the
+    /// request.
     pub(super) async fn send_request(mut self, request: Vec<u8>) -> io::Result<Vec<u8>> {
         send(&mut self.stream, self.request_key, request).await?;
         receive(&mut self.stream, self.answer_key, MAX_ANSWER_BYTES).await

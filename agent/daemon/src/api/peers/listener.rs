@@ -54,25 +54,25 @@ impl PeerListeners {
     /// Applies a new configuration. A link whose address is unchanged keeps its socket.
     pub(crate) fn reload(&mut self, config: Arc<PeerConfig>) {
         let PeerConfig { cluster, me, .. } = &*config;
-        // Earlier releases used links only for UDP, so an existing configuration may have the monitoring port
-        // on the same TCP address. Monitoring then keeps it.
+        // Earlier releases used the link addresses only for UDP, so an existing configuration may serve
+        // monitoring on the same TCP port. In that case, no listener is started for the link.
         let is_used_for_monitoring = |link: &SocketAddr| {
             cluster.metrics_address.is_some_and(|address| {
                 address.port() == link.port() && (address.ip() == link.ip() || address.ip().is_unspecified())
             })
         };
         let links = cluster.host(*me).map_or(&[][..], |host| &host.link_addresses);
-        let wanted: Vec<SocketAddr> =
+        let listen_addresses: Vec<SocketAddr> =
             links.iter().filter(|link| !is_used_for_monitoring(link)).copied().collect();
 
         self.listeners.retain(|(link, task)| {
-            let is_wanted = wanted.contains(link);
-            if !is_wanted {
+            let is_still_configured = listen_addresses.contains(link);
+            if !is_still_configured {
                 task.abort();
             }
-            is_wanted
+            is_still_configured
         });
-        for link in wanted {
+        for link in listen_addresses {
             if !self.listeners.iter().any(|(address, _)| *address == link) {
                 let serve = serve(link, Arc::clone(&self.state), Arc::clone(&self.permits));
                 self.listeners.push((link, tokio::spawn(serve)));

@@ -39,7 +39,7 @@ const LINK_TIMEOUT: Duration = Duration::from_millis(500);
 /// The corresponding timeout for a peer at another site. This allows for two round trips of 200 ms and one
 /// lost packet.
 const CROSS_SITE_LINK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time from the handshake until the answer. The peer discards a command that is older than
+/// The timeout for the answer, counted from the handshake. The peer discards a command that is older than
 /// [`crate::order_deadline::ANSWER_TIMEOUT`], so a command cannot be executed after this timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(7);
 const _: () = assert!(ANSWER_TIMEOUT.as_millis() > crate::order_deadline::ANSWER_TIMEOUT.as_millis());
@@ -204,8 +204,8 @@ async fn connect(from: SocketAddr, to: SocketAddr) -> io::Result<TcpStream> {
     let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.bind(SocketAddr::new(from.ip(), 0))?;
     let stream = socket.connect(to).await?;
-    // Nagle's algorithm would delay the handshake and the request, which are small messages that wait for
-    // each other.
+    // Nagle's algorithm would delay the handshake and the request, which are small messages that each wait
+    // for a reply.
     stream.set_nodelay(true)?;
     Ok(stream)
 }

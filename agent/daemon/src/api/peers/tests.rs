@@ -132,7 +132,7 @@ fn a_forwarded_order_is_executed_with_the_original_caller_and_host() {
 }
 
 #[test]
-fn the_error_names_an_unreachable_host_and_the_reason() {
+fn the_error_says_which_host_is_unreachable_and_why() {
     run_async(async {
         let (cluster, reserved_ports) = two_host_cluster();
         drop(reserved_ports);

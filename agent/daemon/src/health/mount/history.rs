@@ -52,7 +52,8 @@ impl MountHistory {
         if mounter != MountingWorkloadState::Active {
             return None;
         }
-        // Without an earlier reading, the mount may be older than the workload's start.
+        // Without an earlier history, the mount may have existed before the workload started, so it cannot be
+        // attributed to the workload.
         let previous = previous?;
         Some(Self { workload_mount: Some(point.to_owned()), ..previous })
     }

@@ -48,7 +48,7 @@ fn a_mount_in_fstab_is_required_unless_it_has_noauto() {
 }
 
 #[test]
-fn a_mount_that_was_seen_is_required_until_another_one_below_it_holds_the_storage() {
+fn a_remembered_mount_is_required_unless_a_deeper_mount_replaces_it() {
     let share = storage(SYSTEMD_PART);
     let history = history_with_host_mount("/srv/share");
     assert_eq!(classify(&share, &["/srv/share"], "", None), MountState::NewMount("/srv/share".into()));

@@ -1,4 +1,5 @@
-//! Tests of the spool on an in-memory disk, which can be made to fail as if it were full.
+//! Tests of the spool (the disk queue of telemetry events) on an in-memory disk, which can be made to fail as
+//! if it were full.
 
 mod disk;
 
