@@ -7,8 +7,8 @@
 use nix::time::{ClockId, clock_gettime};
 use palisade_proto::Time;
 
-/// The growth in the difference that counts as a suspend. This is more than the usual jitter between two
-/// clock reads, and less than any real suspend.
+/// How much the difference between the two clocks must grow to count as a suspend. This is more than the
+/// usual jitter between two clock reads, and less than any real suspend.
 const SUSPEND_THRESHOLD_MS: u64 = 20;
 /// The number of samples from which the initial difference is taken. The largest one is used, because
 /// preemption can only make a sample too small.
@@ -32,7 +32,8 @@ impl LeaseClock {
     }
 
     pub(crate) fn now(&self) -> Time {
-        // Zero is a safe fallback. It lies before the start, so no vote is granted and none expires.
+        // Zero is a safe fallback. That time is before the start of the process, so no vote is granted and
+        // none expires.
         Time(read_clock_ms(ClockId::CLOCK_MONOTONIC_RAW).unwrap_or(0))
     }
 
@@ -47,8 +48,8 @@ impl LeaseClock {
     }
 }
 
-/// Reads `CLOCK_BOOTTIME` first, so that a delay between the two reads makes the result smaller and never
-/// fakes a suspend.
+/// Returns the total time for which the machine has been suspended. Reads `CLOCK_BOOTTIME` first, so that a
+/// delay between the two reads makes the result smaller and never fakes a suspend.
 fn read_suspended_ms() -> nix::Result<u64> {
     let boottime = read_clock_ms(ClockId::CLOCK_BOOTTIME)?;
     Ok(boottime.saturating_sub(read_clock_ms(ClockId::CLOCK_MONOTONIC)?))
@@ -66,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_suspend_is_reported_once_and_never_without_cause() {
+    fn only_a_real_suspend_is_reported_and_only_once() {
         let mut clock = LeaseClock::start().unwrap();
         for _ in 0..1000 {
             assert!(!clock.detect_suspend());

@@ -129,7 +129,7 @@ impl WitnessConfig {
     }
 }
 
-/// Some editors begin a file with a byte-order mark.
+/// Removes the byte-order mark that some editors put at the start of a file.
 fn strip_bom(text: &str) -> &str {
     text.strip_prefix('\u{feff}').unwrap_or(text)
 }

@@ -95,8 +95,8 @@ impl<E: std::error::Error + 'static> From<E> for RunError {
     }
 }
 
-/// SAFE-6: this process holds keys and passwords. The size limit alone is not enough, because the kernel
-/// ignores it when it pipes a core dump to a program.
+/// Disables core dumps, because this process holds keys and passwords (SAFE-6). Setting `RLIMIT_CORE` alone
+/// is not enough, because the kernel ignores it when it pipes a core dump to a program.
 fn disable_core_dumps() {
     // A process is always allowed to make these two calls for itself. The systemd unit also sets
     // `LimitCORE=0`.
@@ -179,8 +179,9 @@ fn serve(path: &Path) -> Result<(), RunError> {
     })
 }
 
-/// Reads the configuration at each SIGHUP, and returns the first one that is entirely valid. This is stricter
-/// than at the start, because skipping a cluster would now stop serving it.
+/// Reads the configuration at each SIGHUP, and returns the first one that is entirely valid. Unlike at
+/// startup, an invalid cluster file is not skipped, because the witness would then stop serving a cluster
+/// that it currently serves.
 async fn wait_for_valid_reload(hangup: &mut Signal, path: &Path) -> WitnessConfig {
     while hangup.recv().await.is_some() {
         match read_config_strictly(path) {

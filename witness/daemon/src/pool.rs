@@ -190,7 +190,7 @@ mod tests {
 
     /// SAFE-1: votes granted under the old lease period must expire before new ones are granted.
     #[test]
-    fn safe_1_a_reload_with_another_lease_is_silent_for_the_longer_one() {
+    fn safe_1_a_changed_lease_delays_votes_by_the_longer_period() {
         let short = Duration::secs(1);
         let long = Duration::secs(10);
         let reload = Time(60_000);

@@ -201,8 +201,8 @@ impl<'run> Session<'run> {
         Ok(())
     }
 
-    /// SUBSCRIBE packets are sent in the order in which they were queued, so `id` belongs to the first one
-    /// without an id.
+    /// Records the id of a SUBSCRIBE packet that has been sent. The packets are sent in the order in which
+    /// they were queued, so `id` belongs to the first one without an id.
     fn record_subscribe_sent(&mut self, id: u16) {
         if let Some(pending) =
             self.pending_subscriptions.iter_mut().find(|pending| pending.packet_id.is_none())
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn jitter_stays_within_half_and_one_and_a_half() {
+    fn jitter_changes_the_delay_by_at_most_half() {
         for _ in 0..1000 {
             let wait = jittered(Duration::from_secs(10));
             assert!((Duration::from_secs(5)..Duration::from_secs(15)).contains(&wait), "{wait:?}");

@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs openssl and mosquitto"]
-    fn a_clock_in_1970_does_not_keep_the_witness_from_its_broker() {
+    fn the_handshake_succeeds_with_a_clock_set_to_1970() {
         let directory = TempDir::new();
         let port = free_port();
         let ca = Ca::new(&directory);

@@ -82,7 +82,7 @@ impl Witness {
     }
 
     /// Replaces the set of clusters. An unchanged cluster keeps the votes that it was granted. A new or
-    /// changed one gets no votes at first, as after a start.
+    /// changed one gets no votes at first, just as after a start of the process.
     pub(crate) fn reload(&mut self, clusters: Vec<ClusterConfig>) -> Result<(), StartError> {
         let now = self.clock.now();
         let mut clusters = ClusterPool::new(clusters, self.start_id, now)?;
@@ -152,7 +152,8 @@ impl Witness {
         self.clusters.iter().map(|cluster| format!("palisade/{}/witness/ask/+", cluster.name()))
     }
 
-    /// The lease clock stands still during a suspend, so the recorded times are wrong afterwards.
+    /// Resets all clusters if the machine has been suspended. The lease clock stands still during a suspend,
+    /// so the recorded times are wrong afterwards.
     fn restart_clusters_after_suspend(&mut self) {
         if self.clock.detect_suspend() {
             tracing::warn!(

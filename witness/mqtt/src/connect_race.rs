@@ -14,8 +14,8 @@ use tokio::time::{sleep, timeout};
 
 /// The delay between the first attempts on two consecutive addresses, as RFC 8305 recommends.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// The pause before an address that has failed is tried again. It is retried as long as another address is
-/// undecided, because the broker may be restarting.
+/// The pause before an address that has failed is tried again. Retries continue as long as any other address
+/// has not failed yet, because the broker may be restarting.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Returns the first address that accepts, with its connection. Fails once every address has failed at least

@@ -21,8 +21,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(35);
 /// How long to wait for a lookup if addresses are known. A healthy name server answers within this time, so a
 /// broker that has moved is found at once.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
-/// Enough for the agent's two brokers before and after a reload. This also limits the number of threads
-/// (SAFE-12).
+/// The maximum number of cached names, which is enough for the agent's two brokers before and after a reload.
+/// This also limits the number of threads (SAFE-12).
 const MAX_ENTRIES: usize = 4;
 /// The limit on addresses for one name, each of which may need a socket (SAFE-12).
 const MAX_ADDRESSES: usize = 16;
@@ -218,7 +218,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_known_broker_is_tried_while_the_name_server_is_slow_and_the_late_answer_is_used() {
+    async fn cached_addresses_are_used_until_a_slow_lookup_finishes() {
         let entry = DnsCache::new().entry("broker.test").unwrap();
         finish_lookup(&entry, Ok(loopback(&[1]))).await;
         let (answer, resolver) = slow_resolver();

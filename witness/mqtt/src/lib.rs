@@ -1,4 +1,4 @@
-//! A single connection to an MQTT broker, shared by the agent and the witness.
+//! A single connection to an MQTT broker. Both the agent and the witness use this crate.
 //!
 //! This crate uses rumqttc's packet format and session state, but replaces its event loop. That loop drops
 //! the connection when a message exceeds the size limit. A broker sends a retained message again after every
@@ -26,8 +26,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 pub use wire::OversizedMessage;
 use wire::{PacketStream, ReadOutcome};
 
-/// AWS IoT rejects a client that connects more often than this. Only a connect that reached the broker
-/// counts, so a broker that is down can be retried sooner.
+/// The minimum time between two connects. AWS IoT rejects a client that connects more often. Only a connect
+/// that reached the broker counts, so a broker that is down can be retried sooner.
 const MIN_CONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of received packets that are handled before the replies are flushed.
 const MAX_BATCH_PACKETS: usize = 10;
@@ -160,7 +160,8 @@ impl MqttConnection {
         ack
     }
 
-    /// The broker's certificate must be valid for `host`, whichever address has accepted the connection.
+    /// Performs the TLS handshake, if configured, and the MQTT login. The broker's certificate must be valid
+    /// for `host`, whichever address has accepted the connection.
     #[cfg_attr(not(feature = "tls"), allow(unused_variables, reason = "only TLS needs the name"))]
     async fn log_in(&mut self, host: &str, tcp: TcpStream) -> Result<ConnAck, ConnectionError> {
         tcp.set_nodelay(true)?;

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// How long the witness assumes that a cluster is still running after it last heard from it. Every host with
-/// a quorum sends a beacon every 5 s.
+/// a quorum sends a *beacon*, a request that only shows that it is alive, every 5 s.
 pub const BEACON_TTL: Duration = Duration::secs(15);
 
 /// An arbiter for clusters of up to four hosts, with room for the previous incarnations of two of them.
@@ -43,16 +43,19 @@ pub struct Arbiter<const HOSTS: usize, const INCARNATIONS: usize> {
     drift: ClockDrift,
     voter: Voter<INCARNATIONS, HOSTS>,
     /// The latest request of each incarnation, by which replayed and reordered requests are detected.
-    heard: Vec<Heard, INCARNATIONS, u8>,
+    #[serde(rename = "heard")]
+    latest_requests: Vec<LatestRequest, INCARNATIONS, u8>,
     /// The last time at which the cluster may have been running. This is the latest of the process's start,
-    /// the last reconnection to the broker, and the last request other than one for a cold start.
+    /// the last reconnection to the broker, and the last request other than one for a *cold start*, in which
+    /// hosts that find no running cluster form a new one.
     quiet_since: Time,
     votes: VoteHistory<HOSTS>,
 }
 
 /// The sequence number and arrival time of an incarnation's latest request.
 #[derive(Clone, Debug, Serialize)]
-struct Heard {
+#[serde(rename = "Heard")]
+struct LatestRequest {
     from: Incarnation,
     seq: Seq,
     at: Time,
@@ -95,7 +98,7 @@ impl<const HOSTS: usize, const INCARNATIONS: usize> Arbiter<HOSTS, INCARNATIONS>
             lease,
             drift,
             voter: Voter::new(started, voter_lease(lease, drift)),
-            heard: Vec::new(),
+            latest_requests: Vec::new(),
             quiet_since: started,
             votes: VoteHistory::new(started),
         }
@@ -123,7 +126,7 @@ impl<const HOSTS: usize, const INCARNATIONS: usize> Arbiter<HOSTS, INCARNATIONS>
         if seq_record == SeqRecord::TableFull {
             return Ok(WitnessVerdict::CapacityExceeded);
         }
-        // With other settings, the host could rely on a vote after it has expired here.
+        // If the settings differed, the host could rely on a vote after it has expired here.
         if request.lease != self.lease || request.drift != self.drift {
             return Ok(WitnessVerdict::TimingMismatch);
         }
@@ -149,7 +152,8 @@ impl<const HOSTS: usize, const INCARNATIONS: usize> Arbiter<HOSTS, INCARNATIONS>
             WitnessRequestKind::ColdStartConsent if self.cluster_may_be_running(now) => {
                 WitnessVerdict::ElectorateMayBeAlive
             }
-            // Consent is an ordinary lease, so two conflicting cold starts cannot both get it.
+            // Consent to a cold start is recorded as an ordinary lease, so two conflicting groups cannot both
+            // get it.
             WitnessRequestKind::ColdStartConsent => self.grant(request, now),
         }
     }
@@ -204,14 +208,14 @@ impl<const HOSTS: usize, const INCARNATIONS: usize> Arbiter<HOSTS, INCARNATIONS>
             && !mutant::is_active(Mutant::WitnessServesAnyone)
     }
 
-    /// Hosts must not form a new cluster in a cold start while the old one may still be running.
+    /// Whether the cluster may still be running, in which case hosts must not form a new one in a cold start.
     fn cluster_may_be_running(&self, now: Time) -> bool {
         now.since(self.quiet_since) < BEACON_TTL && !mutant::is_active(Mutant::ConsentWhileAlive)
     }
 
     /// Remembers the request's sequence number, whether or not the request is then granted.
     fn record_seq(&mut self, request: &WitnessRequest, now: Time) -> Result<SeqRecord, IgnoreReason> {
-        if let Some(latest) = self.heard.iter_mut().find(|heard| heard.from == request.from) {
+        if let Some(latest) = self.latest_requests.iter_mut().find(|latest| latest.from == request.from) {
             // SAFE-7: a delayed or replayed request must not replace a newer lease.
             if request.seq <= latest.seq && !mutant::is_active(Mutant::WitnessTakesOldAsks) {
                 return Err(IgnoreReason::OldSeq);
@@ -220,14 +224,15 @@ impl<const HOSTS: usize, const INCARNATIONS: usize> Arbiter<HOSTS, INCARNATIONS>
             latest.at = now;
             return Ok(SeqRecord::Stored);
         }
-        let entry = Heard { from: request.from, seq: request.seq, at: now };
-        let Err(entry) = self.heard.push(entry) else { return Ok(SeqRecord::Stored) };
+        let entry = LatestRequest { from: request.from, seq: request.seq, at: now };
+        let Err(entry) = self.latest_requests.push(entry) else { return Ok(SeqRecord::Stored) };
 
         // The table is full. An entry with an unexpired lease has to stay, because an old request could
         // otherwise replace that lease.
         let voter = &self.voter;
-        let evictable = self.heard.iter_mut().filter(|heard| voter.lease_of(heard.from, now).is_none());
-        match evictable.min_by_key(|heard| heard.at) {
+        let evictable =
+            self.latest_requests.iter_mut().filter(|latest| voter.lease_of(latest.from, now).is_none());
+        match evictable.min_by_key(|latest| latest.at) {
             Some(oldest) => {
                 *oldest = entry;
                 Ok(SeqRecord::Stored)

@@ -97,8 +97,8 @@ impl SyncSet {
         other.generations.iter().all(|generation| self.has_in_history(*generation))
     }
 
-    /// A full list may have dropped its oldest entries, so any earlier generation is assumed to be among
-    /// those.
+    /// Whether `generation` is this generation or one of its ancestors. A full list may have dropped its
+    /// oldest entries, so it is assumed to include every earlier generation.
     fn has_in_history(&self, generation: u64) -> bool {
         let predates_list = self.generations.first().is_some_and(|oldest| generation < *oldest);
         self.generations.contains(&generation) || (self.generations.is_full() && predates_list)
@@ -182,14 +182,14 @@ pub struct ReplicaNotice {
     /// The replica has every write that was acknowledged at least this long ago. `None` if the lag is
     /// unknown.
     pub max_lag: Option<Duration>,
-    /// Whether the sender runs the workload under this sync set, all other hosts with a replica have
-    /// confirmed it, and it is on the sender's disk.
+    /// Whether the sync set is in effect. That means that the sender runs the workload with it, all other
+    /// hosts with a replica have confirmed it, and it is on the sender's disk.
     pub is_in_force: bool,
     /// The replica's role in a live migration.
     #[serde(default)]
     pub migration: ReplicaMigration,
-    /// Whether the process that manages the replica has yet to report. If so, the sender's disk may hold a
-    /// sync set that this notice does not show.
+    /// Whether the sender has not read the replica's state from its disk yet. If so, the sender's disk may
+    /// hold a sync set that this notice does not show.
     #[serde(default)]
     pub is_disk_unread: bool,
     /// After this long without a quorum, the sender stops counting its replica as up to date. This promise

@@ -29,8 +29,8 @@ pub struct Lease<const VIEW: usize> {
 }
 
 impl<const VIEW: usize> Lease<VIEW> {
-    /// A lease conflicts with the request of another incarnation unless each of the two is in the other's
-    /// view.
+    /// Whether this lease conflicts with a request. A request from another incarnation conflicts unless the
+    /// holder and the requester are in each other's views.
     fn conflicts_with(&self, requester: Incarnation, requested_view: &[Incarnation]) -> bool {
         let is_renewal = if mutant::is_active(Mutant::WitnessLeasesByHost) {
             self.holder.host == requester.host

@@ -297,7 +297,7 @@ fn a_view_that_exceeds_the_capacity_is_refused() {
 }
 
 #[test]
-fn a_cold_start_is_refused_until_the_cluster_has_been_silent_for_the_beacon_ttl() {
+fn a_cold_start_is_refused_until_the_beacon_ttl_has_passed() {
     let host_a = incarnation(0, 1);
     let host_b = incarnation(1, 1);
     let cold_start = |from, seq| request(from, seq, WitnessRequestKind::ColdStartConsent, &[from]);

@@ -5,7 +5,7 @@
 //! first packets.
 //!
 //! The agent never removes a *foreign* address, which is one that this host has but that no agent has added.
-//! It may be the host's own address, entered in the configuration by mistake.
+//! Such an address may be the host's own, entered in the configuration by mistake.
 
 mod holder;
 mod interfaces;
@@ -67,7 +67,7 @@ impl SharedAddressState {
 }
 
 pub(super) struct AddressDriver {
-    host: Arc<SharedDriverState>,
+    shared: Arc<SharedDriverState>,
     configured: part::Address,
     conflict_probe: Mutex<Option<AddressProbe>>,
     holder: Mutex<Option<AddressHolder>>,
@@ -86,7 +86,7 @@ struct UnclaimedAddress {
 impl PartSettings for part::Address {
     fn create_driver(&self, context: PartContext<'_>) -> PartDriver {
         PartDriver::from(AddressDriver {
-            host: context.host.clone(),
+            shared: context.shared.clone(),
             configured: self.clone(),
             conflict_probe: Mutex::default(),
             holder: Mutex::default(),
@@ -98,7 +98,7 @@ impl PartSettings for part::Address {
 impl PartBackend for AddressDriver {
     fn prepare_start(&self) {
         let configured = self.configured.clone();
-        let neighbours = self.host.options.addresses.neighbours.clone();
+        let neighbours = self.shared.options.addresses.neighbours.clone();
         let probe = tokio::spawn(async move { probe_address(&configured, &neighbours).await });
         *lock(&self.conflict_probe) = Some(AddressProbe(probe));
     }
@@ -111,13 +111,13 @@ impl PartBackend for AddressDriver {
         }
         // SAFE-1: this host may have been frozen since it got the order to start, and another host may have
         // the address by now.
-        if !self.host.options.quorum_deadline.is_valid() {
+        if !self.shared.options.quorum_deadline.is_valid() {
             return Err(StartError::NotBegun(format!(
                 "this host lost its quorum before it added the address {ip}"
             )));
         }
         // The marker is written first, because the agent never removes an address that has no marker.
-        AddressMarker::note_added(&self.host.options.run_dir, ip)?;
+        AddressMarker::note_added(&self.shared.options.run_dir, ip)?;
         netlink::add_address(ip, prefix_len, interface.index).map_err(|error| {
             format!("cannot add the address {ip}/{prefix_len} to the interface {}: {error}", interface.name)
         })?;
@@ -139,8 +139,9 @@ impl PartBackend for AddressDriver {
         state
     }
 
-    /// A foreign address does not belong to the workload, so it must not keep this host from joining the
-    /// cluster. Other hosts detect it by their probes, and do not add it themselves.
+    /// Reports a foreign address as stopped, because it does not belong to the workload and must not keep
+    /// this host from joining the cluster. Other hosts detect such an address when they probe for it, and
+    /// then do not add it.
     async fn state_after_kill(&self) -> ObservedState {
         if matches!(self.foreign_reason(), Ok(Some(_))) {
             ObservedState::Stopped
@@ -152,14 +153,14 @@ impl PartBackend for AddressDriver {
     async fn autostart(&self) -> Autostart {
         // This method also runs on hosts that never run the workload, and those may have its address too.
         self.publish_local_state();
-        self.host.options.addresses.traffic.start_periodic_tests();
+        self.shared.options.addresses.traffic.start_periodic_tests();
         // There is no way to tell here whether a network manager would add the address. The probe before a
         // start detects that case.
         Autostart::Off
     }
 
-    /// A missing interface rules this host out. A missing carrier is only a doubt, because it may return at
-    /// any moment.
+    /// Returns `No` if the interface is missing. A missing carrier gives only `Doubtful`, because it may
+    /// return at any moment.
     fn can_start(&self) -> CanStart {
         if let Err(reason) = interfaces::candidate_interfaces(&self.configured) {
             return CanStart::No(reason);
@@ -182,7 +183,7 @@ impl AddressDriver {
                 // The agent may have restarted since it added the address, in which case there is no holder
                 // yet.
                 self.ensure_holder(&interface);
-                self.host.options.addresses.problems.set_interface(self.configured.ip, &interface);
+                self.shared.options.addresses.problems.set_interface(self.configured.ip, &interface);
                 ObservedState::Running
             }
             Ok(None) => {
@@ -212,7 +213,7 @@ impl AddressDriver {
             .filter_map(|interface| Some(interface.hardware?.mac))
             .collect();
         let state = LocalAddressState { macs, is_present, is_held_for_workload };
-        self.host.options.addresses.neighbours.set_local(ip, state);
+        self.shared.options.addresses.neighbours.set_local(ip, state);
     }
 
     /// Returns the interface for the address if no other machine uses it. Reuses the result of the background
@@ -226,7 +227,7 @@ impl AddressDriver {
         {
             return Ok(interface);
         }
-        let unclaimed = probe_address(&self.configured, &self.host.options.addresses.neighbours).await?;
+        let unclaimed = probe_address(&self.configured, &self.shared.options.addresses.neighbours).await?;
         Ok(unclaimed.interface)
     }
 
@@ -252,7 +253,7 @@ impl AddressDriver {
     }
 
     fn foreign_reason(&self) -> Result<Option<String>, String> {
-        foreign_address_reason(&self.configured, &self.host.options.run_dir)
+        foreign_address_reason(&self.configured, &self.shared.options.run_dir)
     }
 
     /// Starts the task that announces the address, unless it is already running.
@@ -261,7 +262,7 @@ impl AddressDriver {
         if holder.as_ref().is_none_or(AddressHolder::has_ended) {
             *holder = Some(AddressHolder::new(
                 self.configured.clone(),
-                self.host.options.clone(),
+                self.shared.options.clone(),
                 interface.clone(),
             ));
         }
@@ -284,8 +285,9 @@ async fn probe_address(address: &part::Address, neighbours: &Neighbours) -> Resu
         if !is_unconfirmed_cluster_host {
             return Ok(holder);
         }
-        // The answer names a cluster host that has not reported having the address, so a switch may have
-        // answered from its cache. Wait for that host's next heartbeat, and probe again.
+        // The MAC address in the answer belongs to a cluster host that has not reported having the IP
+        // address, so a switch may have answered from its cache. Wait for that host's next heartbeat, and
+        // probe again.
         tokio::time::sleep(HEARTBEAT_WAIT).await;
         probed_at_ms = boottime_ms();
         let Some(socket) = open_packet_socket(&interface, ip, neighbours.macs_of_hosts_without_ip(ip))?
@@ -348,7 +350,7 @@ pub fn foreign_address_reason(address: &part::Address, run_dir: &Path) -> Result
     )))
 }
 
-/// Opens a socket for probing and announcing `ip` on an interface. Answers that name one of the
+/// Opens a socket for probing and announcing `ip` on an interface. Answers that contain one of the
 /// `ignored_macs` are disregarded. Returns `None` if the link has no MAC addresses, and thus needs neither
 /// probes nor announcements.
 fn open_packet_socket(

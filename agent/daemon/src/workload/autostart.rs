@@ -77,7 +77,7 @@ pub(crate) fn autostart_obstacle(
 /// The autostart settings of all workloads, as far as they are known.
 #[derive(Default)]
 pub(super) struct AutostartSettings {
-    /// Has an entry for each workload whose setting has been read. `None` means that there is no obstacle.
+    /// The obstacle for each workload whose setting has been read. `None` means that there is no obstacle.
     obstacles: BTreeMap<WorkloadId, Option<AutostartObstacle>>,
     /// The workloads that were busy with another task when their settings were due to be read.
     postponed: BTreeSet<WorkloadId>,
@@ -110,8 +110,9 @@ impl AutostartSettings {
         self.postponed.insert(id);
     }
 
-    /// Whether to read the setting now instead of in the next round. If the workload `has_stopped`, a unit
-    /// that could start it, such as a socket, may have stopped too.
+    /// Whether the setting should be read now instead of at the next periodic check. That includes a workload
+    /// with autostart that `has_stopped`, because the stop may also have ended the cause, such as an active
+    /// socket unit.
     pub(super) fn is_outdated(&self, id: WorkloadId, has_stopped: bool) -> bool {
         if self.postponed.contains(&id) {
             return true;
@@ -168,12 +169,12 @@ impl AutostartSettings {
 
 /// Whether the host may still be booting, and could therefore still start workloads. This is assumed if
 /// systemd does not answer.
-pub(super) async fn may_be_booting(host: &SharedDriverState) -> bool {
-    if !matches!(host.process_tracking, ProcessTracking::SystemdUnits) {
+pub(super) async fn may_be_booting(shared: &SharedDriverState) -> bool {
+    if !matches!(shared.process_tracking, ProcessTracking::SystemdUnits) {
         return false;
     }
-    let work = async { host.systemd().await?.is_booting().await };
-    host.run_on_bus(STATUS_TIMEOUT, work).await.unwrap_or(true)
+    let work = async { shared.systemd().await?.is_booting().await };
+    shared.run_on_bus(STATUS_TIMEOUT, work).await.unwrap_or(true)
 }
 
 /// The results of the checks that a host runs on one workload.
@@ -198,11 +199,11 @@ pub async fn read_readiness(
     options: WorkloadOptions,
 ) -> Vec<WorkloadReadiness> {
     let cluster = Arc::new(cluster.clone()).with_parts_at_site_of(me);
-    let host = Arc::new(SharedDriverState::new(options));
+    let shared = Arc::new(SharedDriverState::new(options));
     let mut readings = Vec::new();
     for workload in &cluster.workloads {
         let (autostart, can_start) =
-            WorkloadParts::new(&WorkloadSpec::from(workload), &host).readiness(&cluster, workload.id).await;
+            WorkloadParts::new(&WorkloadSpec::from(workload), &shared).readiness(&cluster, workload.id).await;
         let (must_not_start_reason, is_not_installed) =
             match autostart_obstacle(&workload.name, workload.hosts.contains(&me), &autostart) {
                 Some(AutostartObstacle::MustNotStart(reason)) => (Some(reason), false),

@@ -75,15 +75,15 @@ impl CanStart {
 }
 
 /// Runs the cheap checks that apply to all kinds of parts. They yield only doubts, so they never exclude a
-/// host. Ports are checked only if the workload `is_stopped` on this host, because only then must a listener
-/// belong to another program.
+/// host. Ports are checked only if the workload `is_stopped` on this host, because a running workload listens
+/// on them itself.
 pub(super) async fn check_environment(
     workload: &Workload,
-    host: &SharedDriverState,
+    shared: &SharedDriverState,
     is_stopped: bool,
 ) -> CanStart {
     let ports = if is_stopped { port::check(workload) } else { CanStart::Yes };
-    device::check(workload, host).await.and(program::check(workload, host).await).and(ports)
+    device::check(workload, shared).await.and(program::check(workload, shared).await).and(ports)
 }
 
 /// The doubts about one workload, for `palisade status`.
@@ -137,8 +137,8 @@ impl CanStartCache {
             .collect()
     }
 
-    /// The workloads with a doubt. They are checked regularly, because a doubt that has been resolved must
-    /// not count as disproved by the next start.
+    /// The workloads with a doubt. These are checked regularly so that a repair is noticed. Otherwise the
+    /// next successful start would be taken as proof that the doubt was harmless.
     pub(super) fn doubted_workloads(&self) -> Vec<WorkloadId> {
         self.results_by_workload
             .iter()
@@ -207,8 +207,8 @@ impl CanStartCache {
     }
 }
 
-/// Loads the doubt that an earlier agent process has saved. An unreadable file is treated as empty, which at
-/// worst raises an alarm about the doubts of other hosts.
+/// Loads the doubt that an earlier agent process has saved. An unreadable file is treated as empty. At worst,
+/// the same doubt on another host is then not known to be harmless, and raises an alarm.
 fn load_doubts(path: &Path) -> StartDoubts {
     let before_start = std::fs::read_to_string(path).ok().filter(|text| !text.is_empty());
     StartDoubts { current: None, before_start }
@@ -242,11 +242,11 @@ mod tests {
     #[test]
     fn a_missing_device_or_check_program_is_only_a_doubt() {
         let dir = TempDir::new();
-        let host = SharedDriverState::with_process_tracking(
+        let shared = SharedDriverState::with_process_tracking(
             WorkloadOptions::new(dir.path().to_owned()),
             ProcessTracking::Sessions,
         );
-        let can_start = |settings: &str| run_async(check_environment(&workload(settings), &host, true));
+        let can_start = |settings: &str| run_async(check_environment(&workload(settings), &shared, true));
         let doubt = |reason: &str| CanStart::Doubtful(reason.to_owned());
         let mount = |device: &str| {
             format!(
@@ -280,9 +280,9 @@ mod tests {
         })
     }
 
+    /// The saved doubt is cleared only when a check passes while the workload is stopped.
     #[test]
-    fn the_doubt_from_before_a_start_survives_an_agent_restart_until_a_check_of_the_stopped_workload_passes()
-    {
+    fn the_doubt_from_before_a_start_survives_an_agent_restart() {
         let db = &workload("systemd = \"db.service\"");
         let dir = TempDir::new();
         let reason = "no interface".to_owned();

@@ -80,7 +80,8 @@ impl Cgroup {
         }
     }
 
-    /// Sends SIGKILL to all processes, and waits until they are gone. Returns `Ok(true)` if they are gone within `limit`.
+    /// Sends SIGKILL to all processes, and waits until they are gone. Returns `Ok(true)` if they are gone
+    /// within `limit`.
     pub(super) async fn kill(&self, limit: Duration) -> io::Result<bool> {
         let kill_until_empty = async {
             loop {
@@ -127,8 +128,9 @@ impl Cgroup {
         }
     }
 
-    /// Removes the cgroup if it has no processes and no cgroups below. Use it only for cgroups that the agent has created, because systemd
-    /// would wait forever for the end of a cgroup that another program has removed.
+    /// Removes the cgroup if it has no processes and no cgroups below. Use it only for cgroups that the agent
+    /// has created, because systemd would wait forever for one of its own cgroups to become empty if another
+    /// program removed it.
     pub(super) fn remove(&self) {
         match remove_empty_folder(&self.0) {
             Ok(()) => {}
@@ -182,8 +184,8 @@ fn is_gone(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(nix::libc::ENODEV)
 }
 
-/// Sends SIGKILL to every process whose environment contains `marker`, for hosts without a writable cgroup2. Returns `Ok(true)` when no such
-/// process is left.
+/// Sends SIGKILL to every process whose environment contains `marker`, for hosts without a writable cgroup2.
+/// Returns `Ok(true)` when no such process is left.
 pub(super) async fn kill_by_env_marker(marker: &str, limit: Duration) -> io::Result<bool> {
     let kill_until_empty = async {
         while kill_marked_processes(marker)? > 0 {

@@ -38,10 +38,10 @@ pub(super) use conventions::{LSB, ProgramConventions};
 
 /// The environment variable that identifies a workload's processes on a host without cgroups.
 const PROCESS_MARKER_VARIABLE: &str = "PALISADE_RUN";
-/// The share of the kill budget for each status or stop program that runs during a kill.
+/// The timeout for each status or stop program that runs during a kill, which has to finish quickly.
 const TIMEOUT_DURING_KILL: Duration = Duration::from_millis(1500);
-/// The shortest time-out that a program is told about. Resource agents count in whole seconds, and with less
-/// than this, `Filesystem` does not even try to unmount.
+/// The minimum for the timeout that is passed to a program in its environment. Resource agents count in whole
+/// seconds, and with less than this, `Filesystem` does not even try to unmount.
 const ADVERTISED_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// The output file of a running workload is truncated at the next poll once it exceeds this size.
 const OUTPUT_BYTES_MAX: u64 = 1024 * 1024;
@@ -49,7 +49,7 @@ const OUTPUT_BYTES_MAX: u64 = 1024 * 1024;
 const OUTPUT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct CommandDriver {
-    host: Arc<SharedDriverState>,
+    shared: Arc<SharedDriverState>,
     /// Identifies the part in the names of units, cgroups and files.
     tag: String,
     /// The name of the workload.
@@ -58,7 +58,7 @@ pub(super) struct CommandDriver {
     stop_argv: Vec<String>,
     status_argv: Vec<String>,
     default_timeouts: PartTimeouts,
-    /// The time-outs from the metadata of a resource agent. Once set, they replace `default_timeouts`.
+    /// The timeouts from the metadata of a resource agent. Once set, they replace `default_timeouts`.
     pub(super) metadata_timeouts: OnceLock<PartTimeouts>,
     environment: Vec<EnvVar>,
     conventions: &'static ProgramConventions,
@@ -67,8 +67,8 @@ pub(super) struct CommandDriver {
     /// How many times in a row the status program has timed out.
     status_timeouts: AtomicU32,
     containment: ProcessContainment,
-    /// A stop program that needs more time than a kill has. The next kill waits for it, instead of
-    /// interrupting it again.
+    /// A stop program that continues in the background, because it did not finish during a kill. The next
+    /// kill waits for this program instead of interrupting it again.
     slow_stop: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -77,7 +77,7 @@ impl PartSettings for part::Command {
         let argv = [self.start.clone(), self.stop.clone(), self.status.clone()];
         let timeouts = context.timeouts();
         PartDriver::from(CommandDriver::new(
-            context.host.clone(),
+            context.shared.clone(),
             context.part_tag,
             context.workload_name,
             argv,
@@ -96,7 +96,7 @@ impl PartBackend for CommandDriver {
                 .map_err(|error| format!("{}: {error}", self.started_marker().display()))?;
         }
         self.containment.note_start();
-        if let ProcessTracking::SystemdUnits = self.host.process_tracking {
+        if let ProcessTracking::SystemdUnits = self.shared.process_tracking {
             return self.start_unit().await;
         }
         let cgroup = self
@@ -138,7 +138,7 @@ impl PartBackend for CommandDriver {
         if let Some(cgroup) = self.cgroup() {
             cgroup.continue_processes();
         }
-        if let ProcessTracking::SystemdUnits = self.host.process_tracking {
+        if let ProcessTracking::SystemdUnits = self.shared.process_tracking {
             self.stop_unit().await?;
             // systemd reports the stop job as done even if the stop program has failed, but the unit is then
             // not inactive.
@@ -158,7 +158,7 @@ impl PartBackend for CommandDriver {
 
     async fn kill(&self) -> Result<(), String> {
         self.kill_leftovers().await?;
-        if let ProcessTracking::SystemdUnits = self.host.process_tracking {
+        if let ProcessTracking::SystemdUnits = self.shared.process_tracking {
             self.cancel_start().await;
         }
         self.await_slow_stop(TIMEOUT_DURING_KILL).await?;
@@ -213,7 +213,7 @@ impl PartBackend for CommandDriver {
         if self.is_start_program_missing().await {
             return Autostart::NotInstalled { missing: program };
         }
-        if self.host.cannot_execute(program.clone().into()).await {
+        if self.shared.cannot_execute(program.clone().into()).await {
             return Autostart::StartBlocked {
                 reason: format!("{program} is not executable: run `chmod +x {program}`"),
             };
@@ -226,7 +226,7 @@ impl PartBackend for CommandDriver {
 impl CommandDriver {
     /// `argv` holds the command lines of the start, stop and status programs, in that order.
     pub(super) fn new(
-        host: Arc<SharedDriverState>,
+        shared: Arc<SharedDriverState>,
         tag: String,
         name: &str,
         argv: [Vec<String>; 3],
@@ -238,20 +238,20 @@ impl CommandDriver {
         let boot = identity::boot_id().map_or_else(|_| "unknown".to_owned(), |boot| boot.to_string());
         environment.push(("PALISADE_WORKLOAD".into(), name.to_owned()));
         // The marker is unique to this boot, this agent's run directory and this part.
-        let marker = format!("{boot}{}/{tag}", host.options.run_dir.display());
+        let marker = format!("{boot}{}/{tag}", shared.options.run_dir.display());
         environment.push((PROCESS_MARKER_VARIABLE.into(), marker));
         let helper = HelperProgram::new(
-            host.clone(),
+            shared.clone(),
             format!("palisade-workload-{tag}-status.service"),
             format!("Status program of Palisade workload {name}"),
             HelperKind::Script,
         );
         let containment = ProcessContainment::new(
-            host.options.run_dir.join(format!("workload-{tag}.contained")),
+            shared.options.run_dir.join(format!("workload-{tag}.contained")),
             &start_argv,
         );
         Self {
-            host,
+            shared,
             tag,
             name: name.to_owned(),
             start_argv,
@@ -273,7 +273,7 @@ impl CommandDriver {
     }
 
     fn cgroup(&self) -> Option<Cgroup> {
-        match &self.host.process_tracking {
+        match &self.shared.process_tracking {
             ProcessTracking::Cgroups(parent) => {
                 Some(Cgroup::new(parent.join(format!("palisade-workload-{}", self.tag))))
             }
@@ -286,7 +286,7 @@ impl CommandDriver {
     }
 
     fn output_file(&self) -> PathBuf {
-        self.host.options.run_dir.join(format!("workload-{}.out", self.tag))
+        self.shared.options.run_dir.join(format!("workload-{}.out", self.tag))
     }
 
     /// SAFE-12: truncates the output file if it has grown too large. A workload may write output for as long
@@ -304,7 +304,7 @@ impl CommandDriver {
         }
     }
 
-    /// Returns the environment for a program that has this time-out.
+    /// Returns the environment for a program that has this timeout.
     fn environment_for(&self, timeout: Duration) -> Vec<EnvVar> {
         self.environment.iter().cloned().chain(self.timeout_variable_for(timeout)).collect()
     }
@@ -317,7 +317,7 @@ impl CommandDriver {
     async fn run_stop(&self, timeout: Duration) -> Result<(), String> {
         let stop = &self.stop_argv;
         let environment = &self.environment_for(timeout);
-        if let ProcessTracking::SystemdUnits = self.host.process_tracking {
+        if let ProcessTracking::SystemdUnits = self.shared.process_tracking {
             // The program runs as a unit, because inside the agent's sandbox it could not unmount the host's
             // file systems.
             return match self.helper.run(stop, environment, timeout).await {
@@ -336,11 +336,11 @@ impl CommandDriver {
         require_success(stop, &run(program).await.map_err(|error| error.to_string())?)
     }
 
-    /// Runs the stop program in the background, with its full time-out.
+    /// Runs the stop program in the background, with its full timeout.
     async fn begin_slow_stop(&self) {
         let unit = format!("palisade-workload-{}-stop.service", self.tag);
         let description = format!("Stop program of Palisade workload {}", self.name);
-        let program = HelperProgram::new(self.host.clone(), unit, description, HelperKind::Script);
+        let program = HelperProgram::new(self.shared.clone(), unit, description, HelperKind::Script);
         let stop = self.stop_argv.clone();
         let timeout = self.timeouts().stop;
         let environment = self.environment_for(timeout);
@@ -389,7 +389,7 @@ impl CommandDriver {
         };
         match emptied {
             Ok(true) => {
-                if let (ProcessTracking::Cgroups(_), Some(cgroup)) = (&self.host.process_tracking, cgroup) {
+                if let (ProcessTracking::Cgroups(_), Some(cgroup)) = (&self.shared.process_tracking, cgroup) {
                     cgroup.remove();
                 }
                 Ok(())
@@ -403,12 +403,12 @@ impl CommandDriver {
     }
 
     /// The path of a file that exists from the start of the part until its stop, even across agent restarts.
-    /// It is used only with conventions that have a `started_variable`.
+    /// The file is used only with conventions that have a `started_variable`.
     fn started_marker(&self) -> PathBuf {
-        self.host.options.run_dir.join(format!("workload-{}.started", self.tag))
+        self.shared.options.run_dir.join(format!("workload-{}.started", self.tag))
     }
 
-    /// Whether the started marker exists. If so, a failed part gets a normal stop with its full time-out
+    /// Whether the started marker exists. If so, a failed part gets a normal stop with its full timeout
     /// rather than a kill.
     fn was_started(&self) -> bool {
         self.conventions.started_variable.is_some() && self.started_marker().exists()
@@ -421,7 +421,7 @@ impl CommandDriver {
     }
 
     /// Builds the error for a start program that has reported that the part cannot run on this host. The
-    /// start counts as not begun unless the status program finds something of the part.
+    /// start counts as not begun unless the status program finds the part running or partly running.
     async fn cannot_run_error(&self, status: i32) -> StartError {
         let program = program_name(&self.start_argv);
         let reason = format!(
@@ -443,14 +443,14 @@ impl CommandDriver {
 
     /// Whether the agent may have started the part since the host booted.
     async fn was_started_this_boot(&self) -> bool {
-        match &self.host.process_tracking {
+        match &self.shared.process_tracking {
             ProcessTracking::SystemdUnits => !self.is_unit_inactive().await,
             ProcessTracking::Cgroups(_) | ProcessTracking::Sessions => self.output_file().exists(),
         }
     }
 
     async fn is_start_program_missing(&self) -> bool {
-        self.host.is_program_missing(program_name(&self.start_argv).into()).await
+        self.shared.is_program_missing(program_name(&self.start_argv).into()).await
     }
 }
 
@@ -459,7 +459,8 @@ fn require_success(argv: &[String], exit: &ProgramExit) -> Result<(), String> {
     if exit.status.success() {
         return Ok(());
     }
-    // SAFE-6: arguments and output may contain secrets, so the message names only the program. The output is in the debug log.
+    // SAFE-6: arguments and output may contain secrets, so the message names only the program. The output is
+    // in the debug log.
     Err(format!("{}: {}", program_name(argv), exit.describe()))
 }
 

@@ -4,8 +4,9 @@
 //! The engine reports which containers belong to a part, and their cgroups show whether they are running. The
 //! agent can therefore monitor and kill containers even while the engine hangs or restarts.
 //!
-//! SAFE-9: with a restart policy, the engine would start a container at boot, on every host that has ever run it. The agent removes the
-//! policy from each container before it starts it, and whenever it finds one later. It never changes the Compose file.
+//! SAFE-9: with a restart policy, the engine would start a container at boot, on every host that has ever run
+//! it. The agent removes the policy from each container before it starts it, and whenever it finds one later.
+//! The Compose file is never changed.
 
 mod compose;
 mod docker;
@@ -60,7 +61,8 @@ pub fn is_installed(engine: ContainerEngine) -> bool {
     }
 }
 
-/// Removes the restart policies of containers that the cluster is about to take over, and stops the containers.
+/// Removes the restart policies of containers that the cluster is about to take over, and stops the
+/// containers.
 ///
 /// # Errors
 /// The engine has failed, or a container still runs.
@@ -79,7 +81,7 @@ pub async fn take_over(set: ContainerSet, options: WorkloadOptions) -> Result<()
 }
 
 struct ContainerDriver {
-    host: Arc<SharedDriverState>,
+    shared: Arc<SharedDriverState>,
     container_set: ContainerSet,
     engine: Box<dyn ContainerClient>,
     compose: HelperProgram,
@@ -134,7 +136,7 @@ fn create_container_driver(set: ContainerSet, context: &PartContext<'_>) -> Part
     PartDriver::from(ContainerDriver {
         start_timeout: context.timeouts().start,
         stop_timeout: context.part.stop_timeout,
-        ..ContainerDriver::new(context.host.clone(), set, &context.part_tag)
+        ..ContainerDriver::new(context.shared.clone(), set, &context.part_tag)
     })
 }
 
@@ -169,7 +171,7 @@ impl PartBackend for ContainerDriver {
             Ok(containers) => containers,
             Err(error) => return self.state_without_engine(&error),
         };
-        if self.host.options.owner == DriverOwner::Agent
+        if self.shared.options.owner == DriverOwner::Agent
             && let Err(reason) = self.remove_restart_policies(&containers).await
         {
             // The next autostart check raises an alarm for this.
@@ -186,10 +188,10 @@ impl PartBackend for ContainerDriver {
         state
     }
 
-    async fn watch_for_exit(&self, ended: &(dyn Fn() + Sync)) {
+    async fn watch_for_exit(&self, on_exit: &(dyn Fn() + Sync)) {
         let cgroups = self.cache().running_cgroups.clone();
         // If a watch fails, the periodic status poll still detects the exit.
-        drop(join_all(cgroups.iter().map(|cgroup| cgroup.watch_for_exit(ended))).await);
+        drop(join_all(cgroups.iter().map(|cgroup| cgroup.watch_for_exit(on_exit))).await);
     }
 
     async fn state_after_kill(&self) -> ObservedState {
@@ -240,7 +242,7 @@ impl PartBackend for ContainerDriver {
             ContainerSet::Single(..) if containers.is_empty() => {
                 Autostart::NotInstalled { missing: self.container_set.to_string() }
             }
-            ContainerSet::Project(compose) if self.host.is_program_missing(compose.file.clone()).await => {
+            ContainerSet::Project(compose) if self.shared.is_program_missing(compose.file.clone()).await => {
                 Autostart::NotInstalled { missing: compose.file.display().to_string() }
             }
             ContainerSet::Single(..) | ContainerSet::Project(_) => Autostart::Off,
@@ -250,11 +252,11 @@ impl PartBackend for ContainerDriver {
 
 impl ContainerDriver {
     /// `tag` identifies the part in the names of units and files.
-    fn new(host: Arc<SharedDriverState>, set: ContainerSet, tag: &str) -> Self {
+    fn new(shared: Arc<SharedDriverState>, set: ContainerSet, tag: &str) -> Self {
         let helper_program = |program: &str| {
             let unit = format!("palisade-workload-{tag}-{program}.service");
             HelperProgram::new(
-                host.clone(),
+                shared.clone(),
                 unit,
                 format!("Palisade: {program} for {set}"),
                 HelperKind::ServiceClient,
@@ -272,9 +274,9 @@ impl ContainerDriver {
             compose: helper_program("compose"),
             start_timeout: STATUS_TIMEOUT,
             stop_timeout: None,
-            services_file: host.options.run_dir.join(format!("services-{tag}-{set}").replace(' ', "-")),
+            services_file: shared.options.run_dir.join(format!("services-{tag}-{set}").replace(' ', "-")),
             cache: Mutex::default(),
-            host,
+            shared,
             container_set: set,
         }
     }
@@ -340,7 +342,7 @@ impl ContainerDriver {
             // If the file is unreadable, assume that there were no restart policies. Otherwise a project
             // would be restarted merely because its init container has finished.
             original =
-                self.host.system_files.run(move || OriginalSettings::read(&set)).await.unwrap_or_default();
+                self.shared.system_files.run(move || OriginalSettings::read(&set)).await.unwrap_or_default();
         }
         project::combined_state(containers, services.as_deref(), |container| {
             original.restarts_after_clean_exit(container)
@@ -393,7 +395,7 @@ impl ContainerDriver {
         let set = self.container_set.clone();
         let containers = containers.to_vec();
         let save = move || OriginalSettings::update(&set, |settings| settings.note_policies(&containers));
-        if let Err(reason) = self.host.system_files.run(save).await {
+        if let Err(reason) = self.shared.system_files.run(save).await {
             tracing::warn!(why = reason, "cannot save the restart policies of {}", self.container_set);
         }
     }
@@ -403,7 +405,7 @@ impl ContainerDriver {
     async fn autostart_by_policy(&self, containers: &[Container]) -> Option<Autostart> {
         let (container, policy) =
             containers.iter().find_map(|container| Some((container, container.restart_policy.as_ref()?)))?;
-        match self.host.options.owner {
+        match self.shared.options.owner {
             DriverOwner::Agent => match self.remove_restart_policies(containers).await {
                 Ok(()) => None,
                 Err(description) => Some(Autostart::On { description }),
@@ -419,12 +421,12 @@ impl ContainerDriver {
     }
 
     async fn autostart_by_unit(&self, containers: &[Container]) -> Option<Autostart> {
-        if !matches!(self.host.process_tracking, ProcessTracking::SystemdUnits) {
+        if !matches!(self.shared.process_tracking, ProcessTracking::SystemdUnits) {
             return None;
         }
         let set = self.container_set.clone();
         // If the unit files cannot be read, fall back to the units that were found last time.
-        if let Ok(units) = self.host.system_files.run(move || wrapping_units(&set)).await {
+        if let Ok(units) = self.shared.system_files.run(move || wrapping_units(&set)).await {
             self.cache().wrapping_units = units;
         }
         let mut units = self.cache().wrapping_units.clone();
@@ -436,7 +438,7 @@ impl ContainerDriver {
         }
 
         for unit in units {
-            match UnitDriver::new(self.host.clone(), &unit, None, None).autostart().await {
+            match UnitDriver::new(self.shared.clone(), &unit, None, None).autostart().await {
                 Autostart::Off | Autostart::NotInstalled { .. } | Autostart::StartBlocked { .. } => {}
                 autostart @ (Autostart::On { .. } | Autostart::Unknown { .. }) => return Some(autostart),
             }

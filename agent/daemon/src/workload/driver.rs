@@ -32,13 +32,13 @@ use crate::bus::{BusError, SystemdJobResult, SystemdManager};
 /// The share of [`KILL_BUDGET`] within which processes must have exited after SIGKILL.
 pub(super) const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a started part may take until it reads as running. Some start programs return before their service has written its pid file.
+/// How long a started part may take to be reported as running. Some start programs return before their
+/// service has written its pid file.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the state of a started part is read during [`SETTLE_TIMEOUT`].
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The start and stop time-out of a part that has none in the configuration and, unlike a systemd unit, none
-/// of its own.
+/// The default timeout for starting and stopping a part. Systemd units use their own timeouts instead.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The execute permissions of owner, group and others. Root may run a file if any of them is set.
@@ -104,7 +104,7 @@ pub(super) struct SharedDriverState {
     pub(super) guest_keeper: GuestKeeperClient,
     /// The connections to the processes that manage replicas. These also outlive a reload.
     pub(super) replica_keepers: ReplicaKeepers,
-    /// SAFE-12: the most recent file lookup. A lookup on hung storage occupies one of the few blocking
+    /// The most recent file lookup. SAFE-12: a lookup on hung storage occupies one of the few blocking
     /// threads, so only one lookup may run at a time.
     pub(super) program_lookup: Mutex<Option<JoinHandle<bool>>>,
     pub(super) system_files: SystemDiskWorker,
@@ -224,7 +224,7 @@ pub(super) trait PartBackend: Any + Send + Sync {
     async fn prepare_stop(&self) {}
     /// Stops the part gracefully.
     async fn stop(&self) -> Result<(), String>;
-    /// Whether a hung part may be killed before its normal stop time-out. This requires that a kill ends the
+    /// Whether a hung part may be killed before its normal stop timeout. This requires that a kill ends the
     /// whole part, and that the part is not known to need a long time to stop.
     async fn may_be_killed_early(&self) -> bool {
         false
@@ -276,7 +276,7 @@ pub(super) trait PartSettings {
 
 /// The information about a part that is needed to create its driver.
 pub(super) struct PartContext<'a> {
-    pub(super) host: &'a Arc<SharedDriverState>,
+    pub(super) shared: &'a Arc<SharedDriverState>,
     /// Identifies the part in the names of units, cgroups and files.
     pub(super) part_tag: String,
     /// The workload's name.
@@ -296,8 +296,8 @@ impl PartContext<'_> {
     }
 }
 
-/// The driver of one part of a workload. After each task it reads the state of the part, and it kills a part that cannot be started or
-/// stopped.
+/// The driver of one part of a workload. After each task it reads the state of the part, and it kills a part
+/// that cannot be started or stopped.
 pub(super) struct PartDriver(Box<dyn PartBackend>);
 
 impl<T: PartBackend> From<T> for PartDriver {
@@ -308,11 +308,11 @@ impl<T: PartBackend> From<T> for PartDriver {
 
 impl PartDriver {
     /// Creates the driver of the part at `index`. Returns `None` if the workload has no such part.
-    pub(super) fn new(spec: &WorkloadSpec, index: usize, host: &Arc<SharedDriverState>) -> Option<Self> {
+    pub(super) fn new(spec: &WorkloadSpec, index: usize, shared: &Arc<SharedDriverState>) -> Option<Self> {
         let part = spec.parts.get(index)?;
         // The tag of the first part is the plain workload id.
         let part_tag = if index == 0 { spec.id.to_string() } else { format!("{}-{index}", spec.id) };
-        let context = PartContext { host, part_tag, workload_name: &spec.name, index, part };
+        let context = PartContext { shared, part_tag, workload_name: &spec.name, index, part };
         Some(with_part!(&part.kind, kind => kind.create_driver(context)))
     }
 

@@ -1,7 +1,7 @@
 //! Carries out the engine's orders for the workloads of this host, and reports the resulting states.
 //!
 //! The *engine* (`palisade_core`) decides which workload runs on which host and whether a start is safe. The
-//! executor makes no such decisions. An order may take hours, so the executor runs as an async task beside
+//! executor makes no such decisions. An order may take hours, so the executor runs as an async task alongside
 //! the agent's main loop, and spawns one [`WorkloadTask`] for each operation.
 //!
 //! A workload has at most one task at a time. [`WorkloadExecutor::handle_order`] and
@@ -89,10 +89,10 @@ pub(crate) async fn run(
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     }
     let mut last_poll = executor.last_start;
-    let replica_stopped = executor.host.replica_keepers.workload_ended.clone();
+    let replica_stopped = executor.shared.replica_keepers.workload_ended.clone();
     let mut new_reports = Vec::new();
     loop {
-        for report in std::mem::take(&mut executor.unread_guest_reports).into_iter().chain(new_reports) {
+        for report in std::mem::take(&mut executor.new_guest_reports).into_iter().chain(new_reports) {
             for report in executor.last_healthy_report(&report).into_iter().chain([report]) {
                 // The channel is closed only when the agent shuts down.
                 if reports.send(report).await.is_err() {
@@ -176,9 +176,9 @@ struct WorkloadEntry {
 }
 
 impl WorkloadEntry {
-    fn new(spec: WorkloadSpec, host: &Arc<SharedDriverState>) -> Self {
+    fn new(spec: WorkloadSpec, shared: &Arc<SharedDriverState>) -> Self {
         Self {
-            parts: Arc::new(WorkloadParts::new(&spec, host)),
+            parts: Arc::new(WorkloadParts::new(&spec, shared)),
             spec,
             task: None,
             interrupted: None,
@@ -207,8 +207,8 @@ struct FinishedTask {
     id: WorkloadId,
     task_number: u64,
     outcome: TaskOutcome,
-    /// The result of the readiness check just before a start. A successful start disproves a doubt only if
-    /// the doubt still existed at that moment.
+    /// The result of the readiness check just before a start. If that check gave a warning (a *doubt*) and
+    /// the start succeeds anyway, the warning is known to be harmless.
     can_start_before_task: Option<CanStart>,
     /// Whether the host was still booting, and so might start the workload after this poll.
     boot_may_still_autostart: bool,
@@ -217,7 +217,7 @@ struct FinishedTask {
 struct WorkloadExecutor {
     me: HostId,
     cluster: Arc<Cluster>,
-    host: Arc<SharedDriverState>,
+    shared: Arc<SharedDriverState>,
     entries: BTreeMap<WorkloadId, WorkloadEntry>,
     autostart: AutostartSettings,
     /// Whether this host could start each workload.
@@ -225,9 +225,9 @@ struct WorkloadExecutor {
     /// The health checks of the workloads that run on this host.
     service_checks: ServiceChecks,
     guest_readings: GuestReadings,
-    /// The reports that announce new guests as not read yet. They are sent before the result of any poll of
-    /// those guests.
-    unread_guest_reports: Vec<ExecutorReport>,
+    /// Reports that the properties of new guests (virtual machines) have not been read yet. These are sent
+    /// before the result of any poll of those guests.
+    new_guest_reports: Vec<ExecutorReport>,
     /// The messages from `palisade keep-guests`, the process that monitors guests.
     keeper_messages: Channel<GuestKeeperMessage>,
     /// The workloads in which a part may have exited.
@@ -245,7 +245,7 @@ struct WorkloadExecutor {
 
 impl WorkloadExecutor {
     fn new(
-        host: Arc<SharedDriverState>,
+        shared: Arc<SharedDriverState>,
         cluster: Arc<Cluster>,
         me: HostId,
         reports: mpsc::Sender<ExecutorReport>,
@@ -254,13 +254,13 @@ impl WorkloadExecutor {
         let mut executor = Self {
             me,
             cluster: cluster.clone(),
-            can_start: CanStartCache::new(&host.options.run_dir),
-            host,
+            can_start: CanStartCache::new(&shared.options.run_dir),
+            shared,
             entries: BTreeMap::new(),
             autostart: AutostartSettings::default(),
             service_checks: ServiceChecks::new(),
             guest_readings: GuestReadings::default(),
-            unread_guest_reports: Vec::new(),
+            new_guest_reports: Vec::new(),
             keeper_messages: Channel::new(QUEUED_REPORTS_MAX),
             part_exits: Channel::new(MAX_WORKLOADS),
             packages: PackageManagerWatch::default(),
@@ -281,7 +281,7 @@ impl WorkloadExecutor {
             ExecutorMessage::ReplicaOrder(id, order) => self.send_replica_order(id, order),
             ExecutorMessage::SetUnmanaged { unmanaged, is_disarmed } => {
                 self.service_checks.suspend(unmanaged);
-                self.host.options.addresses.set_disarmed(is_disarmed);
+                self.shared.options.addresses.set_disarmed(is_disarmed);
             }
             ExecutorMessage::RestoredElsewhere(obstacles) => {
                 self.can_start.restored_elsewhere = obstacles;
@@ -295,8 +295,8 @@ impl WorkloadExecutor {
     /// Switches to a new configuration.
     ///
     /// The engine rejects a configuration that removes a workload which runs on this host, and allows a
-    /// `running` workload to change only by added or removed parts. Any other changed workload can therefore
-    /// have only a read-only task. That task is interrupted, because it has read the old parts, and could
+    /// `running` workload to change only by added or removed parts. A changed workload that is not running
+    /// may be in the middle of a poll. That poll is interrupted, because it looks at the old parts and could
     /// wrongly report the new ones as stopped (SAFE-1).
     fn reload(&mut self, cluster: Arc<Cluster>, running: &WorkloadSet) {
         let mut old = std::mem::take(&mut self.entries);
@@ -309,21 +309,21 @@ impl WorkloadExecutor {
                         entry.interrupt();
                     }
                     let parts = if running.contains(workload.id) || entry.parts.has_removed_parts() {
-                        entry.parts.with_changed_spec(&entry.spec, &spec, &self.host)
+                        entry.parts.with_changed_spec(&entry.spec, &spec, &self.shared)
                     } else {
-                        WorkloadParts::new(&spec, &self.host)
+                        WorkloadParts::new(&spec, &self.shared)
                     };
                     WorkloadEntry { parts: Arc::new(parts), spec, exit_watcher: JoinSet::new(), ..entry }
                 }
-                None => WorkloadEntry::new(spec, &self.host),
+                None => WorkloadEntry::new(spec, &self.shared),
             };
             entry.was_state_read = false;
             self.entries.insert(workload.id, entry);
         }
-        self.host.replica_keepers.configure(&cluster, self.me, &self.host.options.run_dir, &self.reports);
+        self.shared.replica_keepers.configure(&cluster, self.me, &self.shared.options.run_dir, &self.reports);
         let guests =
-            self.host.guest_keeper.configure(&cluster, self.me, &self.host, &self.keeper_messages.sender);
-        self.unread_guest_reports.extend(self.guest_readings.reload(&cluster, guests));
+            self.shared.guest_keeper.configure(&cluster, self.me, &self.shared, &self.keeper_messages.sender);
+        self.new_guest_reports.extend(self.guest_readings.reload(&cluster, guests));
         self.guest_readings.mark_new_guests_pending(&self.cluster, running);
         self.service_checks.reload(&cluster);
         self.autostart.reload(&cluster);
@@ -369,7 +369,7 @@ impl WorkloadExecutor {
 
     fn send_replica_order(&self, id: WorkloadId, order: ReplicaOrder) {
         let Some(workload) = self.cluster.workload(id) else { return };
-        self.host.replica_keepers.send_order(workload, &self.host.options.run_dir, order);
+        self.shared.replica_keepers.send_order(workload, &self.shared.options.run_dir, order);
     }
 
     fn handle_keeper_message(&mut self, message: GuestKeeperMessage) -> Option<ExecutorReport> {
@@ -402,7 +402,8 @@ impl WorkloadExecutor {
             entry.last_healthy_at = None;
             entry.exit_watcher = JoinSet::new();
         }
-        // A start begins a period of fast polling. A lone guest needs none, because libvirt reports its exit.
+        // A start begins a period of fast polling. A workload that consists of a single guest does not need
+        // that, because libvirt reports its exit.
         let is_lone_guest = |workload: &Workload| workload.parts.len() == 1 && workload.has_guest();
         if action == WorkloadAction::Start && !self.cluster.workload(id).is_some_and(is_lone_guest) {
             self.last_start = Instant::now();
@@ -460,7 +461,7 @@ impl WorkloadExecutor {
         let interrupted = entry.interrupted.take();
         let parts = entry.parts.clone();
         let cluster = self.cluster.clone();
-        let host = self.host.clone();
+        let shared = self.shared.clone();
         let poll_permits = self.poll_permits.clone();
         let finished_tasks = self.finished_tasks.clone();
         let reports = self.reports.clone();
@@ -476,7 +477,7 @@ impl WorkloadExecutor {
                     tokio::time::timeout(READINESS_CHECK_TIMEOUT, parts.readiness(&cluster, id)).await;
                 can_start_before_task = Some(readiness.map_or(CanStart::Yes, |(_, can_start)| can_start));
             }
-            let boot_may_still_autostart = may_race_with_boot && may_be_booting(&host).await;
+            let boot_may_still_autostart = may_race_with_boot && may_be_booting(&shared).await;
             // Progress reports are only for operators, so they are dropped if the queue is full.
             let send_report = |report| drop(reports.try_send(ExecutorReport::Workload(id, report)));
             let request = TaskRequest { id, task, hung_part_index };

@@ -57,9 +57,9 @@ impl GuestReadings {
         self.first_reading_deadlines.extend(new.map(|id| (id, Instant::now() + FIRST_READING_TIMEOUT)));
     }
 
-    /// Whether a new guest must not be reported as stopped yet. No host starts the guest before that report,
-    /// and this host refuses to start it while a reading is missing. An early report would therefore send the
-    /// guest to the host that reads fastest instead of its preferred host.
+    /// Whether a new guest must not be reported as stopped yet. The cluster chooses a host for the guest once
+    /// all hosts have reported it as stopped, and a host without a reading refuses the guest. If this host
+    /// reported too early, the guest could therefore start elsewhere even though this is its preferred host.
     pub(super) fn is_first_reading_pending(&self, id: WorkloadId) -> bool {
         self.first_reading_deadlines.get(&id).is_some_and(|deadline| Instant::now() < *deadline)
             && !self.are_complete()

@@ -38,8 +38,8 @@ pub(super) enum HelperKind {
 
 /// Runs one program at a time.
 pub(super) struct HelperProgram {
-    host: Arc<SharedDriverState>,
-    /// The name of the unit, with its suffix. A new program ends the previous one.
+    shared: Arc<SharedDriverState>,
+    /// The name of the unit, with its suffix. Starting a program stops any previous one in this unit.
     unit: String,
     description: String,
     kind: HelperKind,
@@ -49,17 +49,17 @@ pub(super) struct HelperProgram {
 
 impl HelperProgram {
     pub(super) fn new(
-        host: Arc<SharedDriverState>,
+        shared: Arc<SharedDriverState>,
         unit: String,
         description: String,
         kind: HelperKind,
     ) -> Self {
         // A CLI command needs its own unit name, or it and the agent would kill each other's programs.
-        let unit = match host.options.owner {
+        let unit = match shared.options.owner {
             DriverOwner::Agent => unit,
             DriverOwner::CliCommand => format!("command-{}-{unit}", std::process::id()),
         };
-        Self { host, unit, description, kind, unkillable_child: Mutex::new(None) }
+        Self { shared, unit, description, kind, unkillable_child: Mutex::new(None) }
     }
 
     /// Returns the program's exit status and the beginning of its output.
@@ -69,7 +69,7 @@ impl HelperProgram {
         environment: &[EnvVar],
         timeout: Duration,
     ) -> Result<(i32, String), HelperError> {
-        match self.host.process_tracking {
+        match self.shared.process_tracking {
             ProcessTracking::SystemdUnits => self.run_as_unit(argv, environment, timeout).await,
             ProcessTracking::Cgroups(_) | ProcessTracking::Sessions => {
                 self.run_as_child(argv, environment, timeout).await
@@ -80,18 +80,18 @@ impl HelperProgram {
     /// Kills a program whose run was interrupted, together with its child processes. Without systemd,
     /// dropping the future of the run already does that.
     pub(super) async fn abort(&self) {
-        if !matches!(self.host.process_tracking, ProcessTracking::SystemdUnits) {
+        if !matches!(self.shared.process_tracking, ProcessTracking::SystemdUnits) {
             return;
         }
         let work = async {
-            let systemd = self.host.systemd().await?;
+            let systemd = self.shared.systemd().await?;
             for unit in [self.unit.clone(), self.fallback_unit()] {
                 // The unit does not exist if its program has ended.
                 drop(systemd.kill(&unit).await);
             }
             Ok(())
         };
-        if let Err(reason) = self.host.run_on_bus(EXIT_TIMEOUT, work).await {
+        if let Err(reason) = self.shared.run_on_bus(EXIT_TIMEOUT, work).await {
             tracing::warn!(why = reason, unit = self.unit, "cannot kill an interrupted program");
         }
     }
@@ -126,7 +126,7 @@ impl HelperProgram {
             is_quiet: true,
         };
         let work = async {
-            let systemd = self.host.systemd().await?;
+            let systemd = self.shared.systemd().await?;
             let mut name = self.unit.as_str();
             match systemd.run_oneshot(&unit).await {
                 // Processes left behind by an earlier client keep its unit alive, so the name is taken.
@@ -142,7 +142,7 @@ impl HelperProgram {
             systemd.reset_failed(name).await?;
             Ok(status)
         };
-        match sink.read_until(self.host.run_on_bus(timeout + EXIT_TIMEOUT, work)).await {
+        match sink.read_until(self.shared.run_on_bus(timeout + EXIT_TIMEOUT, work)).await {
             Ok(Some(EXIT_EXEC_FAILED)) => Err(HelperError::Missing(program)),
             Ok(Some(status)) => Ok((status, sink.text())),
             Ok(None) => Err(HelperError::Failed(format!(

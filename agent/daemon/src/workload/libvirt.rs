@@ -43,7 +43,7 @@ mod state_cache;
 mod states;
 mod virsh;
 
-/// The time-out of `virsh destroy`.
+/// The timeout of `virsh destroy`.
 const DESTROY_TIMEOUT: Duration = Duration::from_millis(2500);
 /// How often a guest is polled while it shuts down.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -51,7 +51,7 @@ const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SHUTDOWN_REQUEST_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay before a shutdown request is repeated that libvirt has not accepted.
 const SHUTDOWN_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// The time-out for saving a guest's definition, UEFI variables and TPM state.
+/// The timeout for saving a guest's definition, UEFI variables and TPM state.
 const GUEST_STATE_SAVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// QEMU pauses a resumed guest again within this time if its storage still fails.
 const RESUME_SETTLE_TIME: Duration = Duration::from_secs(1);
@@ -69,7 +69,7 @@ pub(super) type PendingDomainCreation = Mutex<Option<RunToCompletionProcess>>;
 pub(super) struct DomainDriver {
     virsh: Virsh,
     settings: part::Libvirt,
-    host: Arc<SharedDriverState>,
+    shared: Arc<SharedDriverState>,
     timeouts: PartTimeouts,
     /// The cause of the state that was read last, such as the reason for a pause.
     condition: std::sync::Mutex<GuestCondition>,
@@ -82,20 +82,20 @@ pub(super) struct DomainDriver {
 
 impl PartSettings for part::Libvirt {
     fn create_driver(&self, context: PartContext<'_>) -> PartDriver {
-        let host = context.host.clone();
+        let shared = context.shared.clone();
         let name = self.domain.clone();
         let unit = format!("palisade-workload-{}-libvirt.service", context.part_tag);
         let description = format!("libvirt for Palisade workload {}", context.workload_name);
         PartDriver::from(DomainDriver {
-            virsh: Virsh { uri: host.options.libvirt_uri.clone(), domain: name.clone() },
+            virsh: Virsh { uri: shared.options.libvirt_uri.clone(), domain: name.clone() },
             settings: self.clone(),
-            host: host.clone(),
+            shared: shared.clone(),
             timeouts: context.timeouts(),
             condition: std::sync::Mutex::new(GuestCondition::Ordinary),
             cached_state: state_cache::DomainStateCache::default(),
             migration_state: Mutex::default(),
-            creation: host.pending_domain_creation(&name),
-            unsandboxed_helper: HelperProgram::new(host, unit, description, HelperKind::ServiceClient),
+            creation: shared.pending_domain_creation(&name),
+            unsandboxed_helper: HelperProgram::new(shared, unit, description, HelperKind::ServiceClient),
         })
     }
 }
@@ -123,7 +123,7 @@ impl PartBackend for DomainDriver {
             | DomainState::Other => {}
         }
         let method = self
-            .host
+            .shared
             .guest_keeper
             .run_step(self.domain(), GuestStep::PrepareStart, self.timeouts.start)
             .await?;
@@ -135,7 +135,7 @@ impl PartBackend for DomainDriver {
         Ok(is_running)
     }
 
-    /// The guest gets its full time-out to shut down, even if libvirt returns errors or `virsh shutdown`
+    /// The guest gets its full timeout to shut down, even if libvirt returns errors or `virsh shutdown`
     /// blocks on the guest agent.
     async fn stop(&self) -> Result<(), String> {
         self.stop_within(self.timeouts.stop).await
@@ -270,7 +270,7 @@ impl PartBackend for DomainDriver {
         {
             return Autostart::Off;
         }
-        match self.host.domain_states.starts_at_boot(&self.virsh, STATUS_TIMEOUT).await {
+        match self.shared.domain_states.starts_at_boot(&self.virsh, STATUS_TIMEOUT).await {
             Ok(None) => Autostart::Off,
             Ok(Some(uuid)) => {
                 let domain = DomainRef::by_plain_name(name).unwrap_or(uuid);
@@ -300,8 +300,8 @@ impl PartBackend for DomainDriver {
 }
 
 impl DomainDriver {
-    /// A domain that is not running counts as stopped only if nothing can bring it back or write on its
-    /// behalf.
+    /// Returns the state of a domain that is not running. The domain counts as stopped only if it has no
+    /// pending start, no saved memory image, and no writes that may still reach its storage.
     async fn state_of_inactive_domain(&self, pending_creation_pid: Option<u32>) -> ObservedState {
         if let Some(pid) = pending_creation_pid {
             return ObservedState::Unknown { reason: self.describe_pending_creation(pid) };
@@ -324,12 +324,12 @@ impl DomainDriver {
         }
         let is_libvirt_responsive = async {
             self.virsh.uri == SYSTEM_URI
-                && self.host.domain_states.is_libvirt_responsive(STATUS_TIMEOUT).await
+                && self.shared.domain_states.is_libvirt_responsive(STATUS_TIMEOUT).await
         };
         let has_migrated_away =
             || migration_state::final_state_from_log(&self.virsh) == Some(DomainState::MigratedAway);
         let query = |max_age| {
-            self.host.domain_states.read_state(
+            self.shared.domain_states.read_state(
                 &self.virsh,
                 self.settings.stays_off_after_shutdown,
                 max_age,
@@ -349,7 +349,7 @@ impl DomainDriver {
 
     /// Asks libvirt for the current state, bypassing all caches.
     async fn query_state(&self) -> Result<DomainState, String> {
-        self.host
+        self.shared
             .domain_states
             .read_state(&self.virsh, self.settings.stays_off_after_shutdown, Duration::ZERO, STATUS_TIMEOUT)
             .await
@@ -418,7 +418,7 @@ impl DomainDriver {
     /// from stopping.
     async fn save_guest_state(&self) {
         if let Err(reason) = self
-            .host
+            .shared
             .guest_keeper
             .run_step(self.domain(), GuestStep::SaveState, GUEST_STATE_SAVE_TIMEOUT)
             .await
@@ -430,7 +430,8 @@ impl DomainDriver {
     /// Starts the domain, and returns whether libvirt lists it as running afterwards.
     ///
     /// SAFE-1: `virsh create` is never killed. libvirt completes a request even if its client is gone, so a
-    /// domain that seems absent could start later. The process is kept as evidence until it exits.
+    /// domain that seems absent could start later. While the process is running, the agent does not report
+    /// the domain as stopped.
     async fn create(&self, method: &GuestStartMethod) -> Result<bool, String> {
         let mut creation = self.creation.lock().await;
         if let Some(pid) = creation.as_mut().and_then(RunToCompletionProcess::running_pid) {
@@ -533,12 +534,12 @@ fn kill_process(pid_dir: &Path, domain: &str) -> Option<i32> {
     let arguments = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
     // QEMU's option syntax escapes a comma by doubling it.
     let guest = format!("guest={}", domain.replace(',', ",,"));
-    let names_domain = |argument: &[u8]| {
+    let is_domain_argument = |argument: &[u8]| {
         argument
             .strip_prefix(guest.as_bytes())
             .is_some_and(|rest| matches!(rest, [] | [b',', b'a'..=b'z', ..]))
     };
-    if pid > 1 && arguments.split(|byte| *byte == 0).any(names_domain) {
+    if pid > 1 && arguments.split(|byte| *byte == 0).any(is_domain_argument) {
         kill(Pid::from_raw(pid), Signal::SIGKILL).ok()?;
         return Some(pid);
     }

@@ -51,11 +51,11 @@ pub(crate) use can_start::StartDoubts;
 pub(crate) use executor::{ExecutorMessage, QUEUED_REPORTS_MAX, QUEUED_WORK_MAX, run};
 pub(crate) use report::{ExecutorReport, not_begun_report};
 
-/// The default time-out for reading the state of a part, after which the state counts as unknown. It is
+/// The default timeout for reading the state of a part, after which the state counts as unknown. It is
 /// shorter than the interval at which the executor polls.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Every kill succeeds or fails within this time. SAFE-10: the setting `grace` plus this budget must stay
-/// below the watchdog's time-out, so that the kill ends before the watchdog resets the host.
+/// below the watchdog's timeout, so that the kill ends before the watchdog resets the host.
 pub(crate) const KILL_BUDGET: Duration = Duration::from_secs(5);
 
 /// The settings of a workload that its drivers need. If they change, the workload gets new drivers.
@@ -74,10 +74,10 @@ pub(crate) struct WorkloadSpec {
 pub(crate) struct PartSpec {
     /// The kind of the part, with the settings of that kind.
     pub(crate) kind: PartKind,
-    /// The time after which a start fails. With `None`, the time-out of the part's unit or resource agent
+    /// The time after which a start fails. With `None`, the timeout of the part's unit or resource agent
     /// applies.
     pub(crate) start_timeout: Option<Duration>,
-    /// The time after which a stop turns into a kill. With `None`, the time-out of the part's unit or
+    /// The time after which a stop turns into a kill. With `None`, the timeout of the part's unit or
     /// resource agent applies.
     pub(crate) stop_timeout: Option<Duration>,
 }
@@ -97,7 +97,7 @@ impl From<&Workload> for WorkloadSpec {
 
 #[cfg(test)]
 impl WorkloadSpec {
-    /// Creates a workload with one part, which has the same time-out for its start and its stop.
+    /// Creates a workload with one part, which has the same timeout for its start and its stop.
     fn with_single_part(id: WorkloadId, name: &str, kind: PartKind, timeout: Duration) -> Self {
         let part = PartSpec { kind, start_timeout: Some(timeout), stop_timeout: Some(timeout) };
         Self { id, name: name.to_owned(), parts: vec![part] }
@@ -188,7 +188,7 @@ pub struct WorkloadOptions {
     pub(crate) quorum_deadline: SendDeadline,
     /// The alarms about virtual IPs, and what is known about their use by other hosts.
     pub(crate) addresses: address::SharedAddressState,
-    /// Whether the drivers belong to the agent or to a command.
+    /// Whether the drivers belong to the agent or to a CLI command.
     pub(crate) owner: DriverOwner,
 }
 
@@ -197,7 +197,8 @@ pub struct WorkloadOptions {
 pub(crate) enum DriverOwner {
     /// The agent of this host.
     Agent,
-    /// A command that may run at the same time as the agent. Its readings must neither change anything nor disturb those of the agent.
+    /// A CLI command, which may run at the same time as the agent. The command's checks must not change
+    /// anything or interfere with the agent.
     CliCommand,
 }
 

@@ -2,7 +2,7 @@
 //! 1.1).
 //!
 //! A resource agent gets the action (`start`, `stop` or `monitor`) as its argument, and its options as
-//! environment variables. This driver wraps [`CommandDriver`], and adds the OCF conventions and the time-outs
+//! environment variables. This driver wraps [`CommandDriver`], and adds the OCF conventions and the timeouts
 //! from the resource agent's metadata.
 
 mod check;
@@ -33,14 +33,14 @@ pub(super) const OCF: &ProgramConventions = &ProgramConventions {
     // Pacemaker passes the interval of a recurring monitor, and 0 when it only probes whether a resource
     // exists.
     started_variable: Some(("OCF_RESKEY_CRM_meta_interval", "10000")),
-    // Some resource agents derive their internal time-outs from this variable, and others fail without it.
+    // Some resource agents derive their internal timeouts from this variable, and others fail without it.
     timeout_variable: Some("OCF_RESKEY_CRM_meta_timeout"),
 };
 const OCF_ROOT: &str = "/usr/lib/ocf";
-/// The time-out for reading the metadata, as in Pacemaker. The action is trivial, but a booting host may be
+/// The timeout for reading the metadata, as in Pacemaker. The action is trivial, but a booting host may be
 /// very busy.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(30);
-/// The longest time-out that is taken from metadata. Agents that start databases ask for some minutes.
+/// The longest timeout that is taken from metadata. Resource agents for databases ask for a few minutes.
 const ACTION_TIMEOUT_MAX: Duration = Duration::from_hours(1);
 
 /// The options whose defaults Palisade overrides, as (resource agent, option, value).
@@ -56,7 +56,7 @@ struct OcfDriver {
     metadata_argv: [String; 2],
     metadata_environment: Vec<EnvVar>,
     part: PartSpec,
-    /// The time-outs to use if the metadata has none.
+    /// The timeouts to use if the metadata has none.
     fallback_timeouts: PartTimeouts,
     was_polled: AtomicBool,
 }
@@ -68,7 +68,7 @@ impl PartSettings for part::Ocf {
         let fallback_timeouts = context.timeouts();
         let name = instance_name(context.workload_name, context.index);
         let command = CommandDriver::new(
-            context.host.clone(),
+            context.shared.clone(),
             context.part_tag,
             context.workload_name,
             argv,
@@ -102,7 +102,7 @@ impl PartBackend for OcfDriver {
     }
 
     async fn status(&self) -> ObservedState {
-        // Load the time-outs from the metadata before the first poll, which could otherwise time out too
+        // Load the timeouts from the metadata before the first poll, which could otherwise time out too
         // early and leave the state unknown.
         if !self.was_polled.swap(true, Ordering::Relaxed) {
             self.autostart().await;
@@ -114,8 +114,9 @@ impl PartBackend for OcfDriver {
         self.command.watch_for_exit(on_exit).await;
     }
 
-    /// Also loads the time-outs from the metadata, once. That happens here because the autostart setting is
-    /// read long before the first start, which must be quick.
+    /// Reads the autostart setting, and loads the timeouts from the metadata if they are not known yet. The
+    /// agent calls this method long before the first start, so the start does not have to wait for the
+    /// metadata.
     async fn autostart(&self) -> Autostart {
         let autostart = self.command.autostart().await;
         if autostart == Autostart::Off && self.command.metadata_timeouts.get().is_none() {
@@ -143,7 +144,7 @@ impl OcfDriver {
         process::run(program).await.map(|exit| exit.output).map_err(|error| error.to_string())
     }
 
-    /// Takes each time-out from the configuration if it is set there, and otherwise from the metadata.
+    /// Takes each timeout from the configuration if it is set there, and otherwise from the metadata.
     fn resolve_timeouts(&self, metadata: &str) -> PartTimeouts {
         let from_metadata = |action: &str, fallback: Duration| {
             action_timeout(metadata, action).unwrap_or_else(|reason| {
@@ -164,7 +165,7 @@ impl OcfDriver {
     }
 }
 
-/// Extracts the time-out of an action from a resource agent's metadata.
+/// Extracts the timeout of an action from a resource agent's metadata.
 fn action_timeout(metadata: &str, action: &str) -> Result<Duration, String> {
     let document = parse_metadata(metadata)?;
     let mut actions = document.descendants().filter(|node| node.has_tag_name("action"));
@@ -254,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_out_of_an_action_comes_from_its_first_entry_in_the_metadata() {
+    fn action_timeouts_are_parsed_from_the_metadata() {
         let metadata = "<!DOCTYPE resource-agent SYSTEM \"ra-api-1.dtd\"><resource-agent name=\"x\"><actions>\
             <action name=\"start\" timeout=\"90\"/><action name=\"stop\" timeout=\"2 min\"/>\
             <action name=\"monitor\" depth=\"0\" timeout=\"30s\"/><action name=\"monitor\" depth=\"10\" timeout=\"60s\"/>\
@@ -272,13 +273,13 @@ mod tests {
         assert!(action_timeout("sh: not found", "start").unwrap_err().contains("is not valid XML"));
     }
 
-    /// Configured time-outs take precedence over those in the metadata. Both apply from the first poll
+    /// Configured timeouts take precedence over those in the metadata. Both apply from the first poll
     /// onwards.
     #[test]
     #[ignore = "needs root"]
-    fn a_resource_has_the_time_outs_of_its_agent() {
+    fn timeouts_default_to_those_in_the_metadata() {
         let dir = TempDir::new();
-        let host = Arc::new(SharedDriverState::with_process_tracking(
+        let shared = Arc::new(SharedDriverState::with_process_tracking(
             WorkloadOptions::new(dir.path().to_owned()),
             ProcessTracking::Sessions,
         ));
@@ -286,7 +287,7 @@ mod tests {
             let kind = PartKind::Ocf(ocf(agent, &[("directory", "/nowhere")]));
             let parts = vec![PartSpec { kind, start_timeout: None, stop_timeout }];
             let driver =
-                PartDriver::new(&WorkloadSpec { id: WorkloadId(1), name: "x".to_owned(), parts }, 0, &host)
+                PartDriver::new(&WorkloadSpec { id: WorkloadId(1), name: "x".to_owned(), parts }, 0, &shared)
                     .unwrap();
             let resource = driver.downcast::<OcfDriver>();
             run_async(resource.status());

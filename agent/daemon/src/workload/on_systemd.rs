@@ -2,6 +2,10 @@
 //!
 //! These tests need systemd as PID 1, so they are ignored by default. Run them as root inside a booted
 //! container (`systemd-nspawn -b`), with `--ignored on_systemd`.
+//!
+//! A *workload* is a service that the agent runs on one host at a time, and consists of *parts* such as
+//! systemd units. *Autostart* means that the host would start a workload without the agent. Tags such as
+//! SAFE-1 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 mod failures;
 mod outside_work;
@@ -23,40 +27,44 @@ use super::*;
 use crate::testing::{TempDir, run_async};
 
 const LONG_TIMEOUT: Duration = Duration::from_secs(20);
-const ID: WorkloadId = WorkloadId(7);
+const WORKLOAD_ID: WorkloadId = WorkloadId(7);
 
 fn systemctl(arguments: &[&str]) {
     let status = Process::new("systemctl").args(arguments).status().expect("no systemctl");
     assert!(status.success(), "systemctl {arguments:?}");
 }
 
+/// Returns a workload with a single part of this kind.
 fn spec(kind: PartKind) -> WorkloadSpec {
-    WorkloadSpec::with_single_part(ID, "db", kind, LONG_TIMEOUT)
+    WorkloadSpec::with_single_part(WORKLOAD_ID, "db", kind, LONG_TIMEOUT)
 }
 
-fn driver_host(dir: &TempDir) -> Arc<SharedDriverState> {
-    let host = Arc::new(SharedDriverState::new(WorkloadOptions::new(dir.path().to_owned())));
-    assert!(matches!(host.process_tracking, ProcessTracking::SystemdUnits), "systemd is not PID 1 here");
-    host
+/// Creates the state that all drivers share, as a freshly started agent would.
+fn shared_state(dir: &TempDir) -> Arc<SharedDriverState> {
+    let shared = Arc::new(SharedDriverState::new(WorkloadOptions::new(dir.path().to_owned())));
+    assert!(matches!(shared.process_tracking, ProcessTracking::SystemdUnits), "systemd is not PID 1 here");
+    shared
 }
 
 /// Installs a unit file and reloads systemd.
-fn write_unit(name: &str, text: &str) {
-    fs::write(format!("/etc/systemd/system/{name}"), text).unwrap();
+fn write_unit(name: &str, unit_file: &str) {
+    fs::write(format!("/etc/systemd/system/{name}"), unit_file).unwrap();
     systemctl(&["daemon-reload"]);
 }
 
+/// Also checks that an enabled unit is reported as autostart, and that systemd's start limit does not block a
+/// start.
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_a_unit_starts_runs_stops_and_is_killed_for_good() {
+fn on_systemd_a_unit_with_restart_always_stays_stopped_after_a_kill() {
     let unit = "palisade-test-unit.service";
     // The service ignores SIGTERM, and systemd always restarts it.
-    let text = "[Service]\nExecStart=/bin/sh -c 'trap \"\" TERM; while :; do sleep 1; done'\nRestart=always\nRestartSec=0\nTimeoutStopSec=60\n[Install]\nWantedBy=multi-user.target\n";
-    write_unit(unit, text);
+    let unit_file = "[Service]\nExecStart=/bin/sh -c 'trap \"\" TERM; while :; do sleep 1; done'\nRestart=always\nRestartSec=0\nTimeoutStopSec=60\n[Install]\nWantedBy=multi-user.target\n";
+    write_unit(unit, unit_file);
     let dir = TempDir::new();
     run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
+        let workload = WorkloadParts::new(&spec(kind), &shared_state(&dir));
         assert_eq!(workload.autostart().await.0, Autostart::Off);
         systemctl(&["enable", unit]);
         assert!(matches!(workload.autostart().await.0, Autostart::On { .. }));
@@ -66,9 +74,9 @@ fn on_systemd_a_unit_starts_runs_stops_and_is_killed_for_good() {
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
         }
-        // Crash the service until it hits systemd's start limit; the agent must still be able to start it.
-        // The agent's own kill can hit that limit too, if systemd restarts the unit before it receives the
-        // stop request.
+        // Crash the service until it hits systemd's start limit; the agent must still be able to start it. (A
+        // kill by the agent can also use up that limit, because systemd may restart the unit before the
+        // agent's stop request arrives.)
         write_unit(
             unit,
             "[Unit]\nStartLimitIntervalSec=1h\n[Service]\nExecStart=/bin/sleep 1000\nRestart=always\nRestartSec=0\n",
@@ -91,7 +99,7 @@ fn is_active(unit: &str) -> bool {
 /// units.
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_a_unit_that_only_starts_others_follows_their_state() {
+fn on_systemd_a_parent_unit_takes_its_state_from_its_child_units() {
     let unit = "palisade-test-main.service";
     let child_unit = "palisade-test-part@1.service";
     write_unit(
@@ -108,7 +116,7 @@ fn on_systemd_a_unit_that_only_starts_others_follows_their_state() {
     let dir = TempDir::new();
     run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
+        let workload = WorkloadParts::new(&spec(kind), &shared_state(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert!(is_active(child_unit));
         // The child unit takes a second to exit. The stop must wait for that, or another host could start a
@@ -147,7 +155,7 @@ fn on_systemd_a_kill_runs_the_stop_command_of_a_unit_without_processes() {
     let dir = TempDir::new();
     run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
+        let workload = WorkloadParts::new(&spec(kind), &shared_state(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert!(export.exists());
         assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
@@ -155,12 +163,13 @@ fn on_systemd_a_kill_runs_the_stop_command_of_a_unit_without_processes() {
     });
 }
 
-/// MariaDB extends its start timeout in this way while it recovers its data after a host failure.
+/// A service can extend its start timeout with `EXTEND_TIMEOUT_USEC`, as MariaDB does during crash recovery.
+/// A stop request must still be able to interrupt such a start.
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_a_start_may_extend_the_time_out_of_its_unit_and_can_be_stopped() {
+fn on_systemd_a_unit_can_extend_its_start_timeout() {
     let unit = "palisade-test-repairs.service";
-    let text = |recovery_command: &str| {
+    let unit_file = |recovery_command: &str| {
         format!(
             "[Service]\nType=notify\nNotifyAccess=all\nTimeoutStartSec=500ms\nExecStart=/bin/sh -c \
              'systemd-notify EXTEND_TIMEOUT_USEC=60000000; {recovery_command}; systemd-notify --ready; exec sleep 1000'\n"
@@ -170,12 +179,14 @@ fn on_systemd_a_start_may_extend_the_time_out_of_its_unit_and_can_be_stopped() {
     let parts = vec![PartSpec { kind, start_timeout: None, stop_timeout: None }];
     let dir = TempDir::new();
     run_async(async {
-        let workload =
-            WorkloadParts::new(&WorkloadSpec { id: ID, name: "db".to_owned(), parts }, &driver_host(&dir));
-        write_unit(unit, &text("sleep 6"));
+        let workload = WorkloadParts::new(
+            &WorkloadSpec { id: WORKLOAD_ID, name: "db".to_owned(), parts },
+            &shared_state(&dir),
+        );
+        write_unit(unit, &unit_file("sleep 6"));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
-        write_unit(unit, &text("sleep 1000"));
+        write_unit(unit, &unit_file("sleep 1000"));
         let (stop_sender, stop_signal) = StopSignal::new();
         let stop = async {
             while !fs::exists(format!("/sys/fs/cgroup/system.slice/{unit}")).unwrap() {
@@ -209,7 +220,7 @@ fn on_systemd_a_kill_unmounts_what_a_start_command_mounted() {
         status: shell(&format!("grep -q ' {mount_point} ' /proc/self/mounts || exit 3")),
     });
     run_async(async {
-        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
+        let workload = WorkloadParts::new(&spec(kind), &shared_state(&dir));
         for _ in 0..2 {
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
@@ -228,7 +239,7 @@ fn on_systemd_a_mount_required_by_a_unit_is_unmounted_with_it() {
     let dir = TempDir::new();
     run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
+        let workload = WorkloadParts::new(&spec(kind), &shared_state(&dir));
         for use_kill in [false, true] {
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             assert!(is_mounted(mount_point));
@@ -255,7 +266,7 @@ fn on_systemd_a_unit_awaiting_its_restart_does_not_count_as_running() {
     let dir = TempDir::new();
     run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
+        let workload = WorkloadParts::new(&spec(kind), &shared_state(&dir));
         drop(start(&workload).await);
         let description = "systemd is about to restart the unit".to_owned();
         let mut state = ObservedState::Running;
@@ -282,7 +293,7 @@ fn on_systemd_a_kill_gives_the_stop_command_time_to_run() {
     let dir = TempDir::new();
     run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
+        let workload = WorkloadParts::new(&spec(kind), &shared_state(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
         assert!(!external_work.exists());
@@ -302,12 +313,12 @@ fn on_systemd_a_container_unit_counts_as_running_until_its_stop_command_finishes
     write_unit(unit, &format!("[Service]\nExecStart={} 1000\nExecStop={stop}\n", docker.display()));
     run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = WorkloadParts::new(&spec(kind.clone()), &driver_host(&dir));
+        let workload = WorkloadParts::new(&spec(kind.clone()), &shared_state(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let error = workload.kill().await.unwrap_err();
         assert!(error.reason.contains("is still stopping"), "{error:?}");
         // A restarted agent reaches the same conclusion.
-        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
+        let workload = WorkloadParts::new(&spec(kind), &shared_state(&dir));
         assert!(workload.kill().await.is_err());
         assert_eq!(workload.status().await, ObservedState::Running);
         fs::write(release_file, "").unwrap();
@@ -315,11 +326,12 @@ fn on_systemd_a_container_unit_counts_as_running_until_its_stop_command_finishes
     });
 }
 
-/// Docker and libvirtd use socket activation. A socket that stayed active would restart the unit as soon as a
-/// client connects.
+/// Docker and libvirtd use socket activation. An active socket would start the unit as soon as a client
+/// connects, so the agent stops the socket together with the unit. A socket that is active while its unit is
+/// stopped is reported as autostart.
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_a_socket_stops_with_its_unit_and_counts_as_autostart_if_active_alone() {
+fn on_systemd_socket_activation_is_detected_and_stopped() {
     let unit = "palisade-test-served.service";
     let socket = "palisade-test-served.socket";
     write_unit(socket, "[Socket]\nListenStream=/run/palisade-test-served\n");
@@ -327,14 +339,14 @@ fn on_systemd_a_socket_stops_with_its_unit_and_counts_as_autostart_if_active_alo
     let dir = TempDir::new();
     run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
+        let workload = WorkloadParts::new(&spec(kind), &shared_state(&dir));
         assert_eq!(workload.autostart().await.0, Autostart::Off);
         systemctl(&["start", socket]);
         let autostart = workload.autostart().await.0;
-        let names_socket =
+        let mentions_socket =
             |description: &str| description.contains("systemctl disable --now palisade-test-served.socket");
         assert!(
-            matches!(&autostart, Autostart::On { description } if names_socket(description)),
+            matches!(&autostart, Autostart::On { description } if mentions_socket(description)),
             "{autostart:?}"
         );
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
@@ -346,7 +358,7 @@ fn on_systemd_a_socket_stops_with_its_unit_and_counts_as_autostart_if_active_alo
 
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_starting_a_missing_or_failing_unit_fails_and_leaves_it_stopped() {
+fn on_systemd_a_failed_start_leaves_the_unit_stopped() {
     write_unit("palisade-test-bad.service", "[Service]\nType=oneshot\nExecStart=/bin/false\n");
     let dir = TempDir::new();
     run_async(async {
@@ -356,7 +368,7 @@ fn on_systemd_starting_a_missing_or_failing_unit_fails_and_leaves_it_stopped() {
             ("palisade-test-bad.service", "\"exit-code\"", Autostart::Off),
         ] {
             let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-            let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
+            let workload = WorkloadParts::new(&spec(kind), &shared_state(&dir));
             assert_eq!(workload.autostart().await.0, autostart);
             let error = start(&workload).await.unwrap_err();
             assert!(error.reason.contains(unit) && error.reason.contains(expected_reason), "{error}");
@@ -367,16 +379,16 @@ fn on_systemd_starting_a_missing_or_failing_unit_fails_and_leaves_it_stopped() {
 
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_a_kill_does_not_need_d_bus() {
+fn on_systemd_a_unit_can_be_killed_while_dbus_is_down() {
     let unit = "palisade-test-nobus.service";
     write_unit(unit, "[Service]\nExecStart=/bin/sleep 1000\n");
     let dir = TempDir::new();
     run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: unit.into() });
-        let workload = WorkloadParts::new(&spec(kind.clone()), &driver_host(&dir));
+        let workload = WorkloadParts::new(&spec(kind.clone()), &shared_state(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         // An agent that has never polled the unit must be able to find its cgroup too.
-        for workload in [workload, WorkloadParts::new(&spec(kind), &driver_host(&dir))] {
+        for workload in [workload, WorkloadParts::new(&spec(kind), &shared_state(&dir))] {
             systemctl(&["start", unit]);
             systemctl(&["stop", "dbus.socket", "dbus.service"]);
             let result = workload.kill().await;
@@ -413,7 +425,7 @@ fn on_systemd_programs_run_as_transient_units_outside_the_agents_cgroup() {
     let dir = TempDir::new();
     let read = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();
     run_async(async {
-        let workload = WorkloadParts::new(&spec(command_part(&dir, SERVICE)), &driver_host(&dir));
+        let workload = WorkloadParts::new(&spec(command_part(&dir, SERVICE)), &shared_state(&dir));
         assert_eq!(workload.status().await, ObservedState::Stopped);
         for _ in 0..2 {
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
@@ -438,11 +450,11 @@ fn on_systemd_programs_run_as_transient_units_outside_the_agents_cgroup() {
 
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_failing_and_hanging_programs_are_reported() {
+fn on_systemd_a_failing_or_hanging_service_script_is_reported() {
     let dir = TempDir::new();
     run_async(async {
         let failing = command_part(&dir, &SERVICE.replace("env > environment", "exit 1"));
-        let workload = WorkloadParts::new(&spec(failing), &driver_host(&dir));
+        let workload = WorkloadParts::new(&spec(failing), &shared_state(&dir));
         let error = start(&workload).await.unwrap_err();
         assert!(
             error.reason.ends_with(
@@ -452,14 +464,14 @@ fn on_systemd_failing_and_hanging_programs_are_reported() {
         );
         assert_eq!(error.state_after, ObservedState::Stopped);
         let unknown_exit_status = command_part(&dir, "#!/bin/sh\nexit 4\n");
-        let workload = WorkloadParts::new(&spec(unknown_exit_status), &driver_host(&dir));
+        let workload = WorkloadParts::new(&spec(unknown_exit_status), &shared_state(&dir));
         let result = workload.status().await;
         assert!(
             matches!(&result, ObservedState::Unknown { reason } if reason.contains("exit status 4")),
             "{result:?}"
         );
         let hanging = command_part(&dir, "#!/bin/sh\nexec sleep 1000\n");
-        let workload = WorkloadParts::new(&spec(hanging), &driver_host(&dir));
+        let workload = WorkloadParts::new(&spec(hanging), &shared_state(&dir));
         let result = workload.status().await;
         assert!(matches!(&result, ObservedState::Unknown { .. }), "{result:?}");
         // A kill interrupts a start that hangs.
@@ -477,15 +489,16 @@ fn on_systemd_failing_and_hanging_programs_are_reported() {
         let result = workload.kill().await;
         assert!(
             !fs::read_to_string("/sys/fs/cgroup/system.slice/palisade-workload-7.service/cgroup.events")
-                .is_ok_and(|text| text.contains("populated 1")),
+                .is_ok_and(|events| events.contains("populated 1")),
             "{result:?}"
         );
     });
 }
 
-/// Mimics an OCF resource agent that creates a record, such as a DNS entry, which all hosts can see and which
-/// remains after a stop. The script logs the timeouts that it receives to the file `told`.
-const RECORD_AGENT: &str = r#"#!/bin/sh
+/// A fake OCF resource agent. Its start creates the file `record`, which remains after a stop, as a DNS
+/// record would. The start fails if the file `unable` exists, and the stop fails if `stubborn` exists. Both
+/// write the timeout that they were given to the file `told`.
+const FAKE_RESOURCE_AGENT: &str = r#"#!/bin/sh
 cd "$(dirname "$0")" || exit 9
 case "$1" in
 start) [ ! -e unable ] || exit 5; touch record; echo "$OCF_RESKEY_CRM_meta_timeout" >told ;;
@@ -494,19 +507,21 @@ status) [ "$OCF_RESKEY_CRM_meta_interval" = 10000 ] && [ -e record ] || exit 7 ;
 esac
 "#;
 
+/// Covers a successful start, stop and kill, a failing stop, a failing start, and a missing resource agent.
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_a_resource_runs_from_its_start_to_its_stop() {
+fn on_systemd_an_ocf_resource_reports_its_state_after_each_operation() {
     let dir = TempDir::new();
-    let PartKind::Command(part::Command { start, stop, status }) = command_part(&dir, RECORD_AGENT) else {
+    let PartKind::Command(part::Command { start, stop, status }) = command_part(&dir, FAKE_RESOURCE_AGENT)
+    else {
         panic!()
     };
-    let host = driver_host(&dir);
-    let driver = || {
+    let shared = shared_state(&dir);
+    let new_driver = || {
         let argv = [start.clone(), stop.clone(), status.clone()];
         let timeouts = PartTimeouts { start: LONG_TIMEOUT, stop: 2 * LONG_TIMEOUT, status: LONG_TIMEOUT };
         PartDriver::from(CommandDriver::new(
-            host.clone(),
+            shared.clone(),
             "7".to_owned(),
             "www",
             argv,
@@ -517,10 +532,10 @@ fn on_systemd_a_resource_runs_from_its_start_to_its_stop() {
     };
     let file = |name: &str| dir.path().join(name);
     run_async(async {
-        let resource = driver();
+        let resource = new_driver();
         assert_eq!(resource.start().await, Ok(ObservedState::Running));
         assert_eq!(
-            driver().status().await,
+            new_driver().status().await,
             ObservedState::Running,
             "a restarted agent also finds the resource running"
         );
@@ -575,7 +590,7 @@ fn on_systemd_a_crashed_part_restarts_without_affecting_earlier_parts() {
     run_async(async {
         let mut two_parts = spec(PartKind::Systemd(part::Systemd { unit: unit.into() }));
         two_parts.parts.extend(spec(command_part(&dir, SERVICE)).parts);
-        let workload = WorkloadParts::new(&two_parts, &driver_host(&dir));
+        let workload = WorkloadParts::new(&two_parts, &shared_state(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let first_part_pid = main_pid();
         let pid = fs::read_to_string(dir.path().join("pid")).unwrap();

@@ -28,15 +28,15 @@ use changes::PartChanges;
 
 pub(super) struct WorkloadParts {
     parts: Vec<Arc<WorkloadPart>>,
-    host: Arc<SharedDriverState>,
+    shared: Arc<SharedDriverState>,
     /// Prevents mount checks on hung storage from piling up.
     mount_hang_guard: HangGuard,
     changes: Mutex<PartChanges>,
     /// Whether all parts were stopped at the last poll. If so, a start, which may be urgent, skips polling
     /// them again.
     is_all_stopped: AtomicBool,
-    /// The index of the first part that was down while others were running, or [`UNKNOWN_INDEX`]. This saves
-    /// a start from polling a part that may take a minute to answer.
+    /// The index of the first part that was down while others were running, or [`UNKNOWN_INDEX`]. With this
+    /// index, the next start does not have to poll a part that may take a minute to answer.
     first_down_index: AtomicUsize,
 }
 
@@ -66,14 +66,14 @@ struct WorkloadPart {
 }
 
 impl WorkloadParts {
-    pub(super) fn new(spec: &WorkloadSpec, host: &Arc<SharedDriverState>) -> Self {
+    pub(super) fn new(spec: &WorkloadSpec, shared: &Arc<SharedDriverState>) -> Self {
         let parts = (0..spec.parts.len())
-            .filter_map(|index| WorkloadPart::new(spec, index, host))
+            .filter_map(|index| WorkloadPart::new(spec, index, shared))
             .map(Arc::new)
             .collect();
         Self {
             parts,
-            host: host.clone(),
+            shared: shared.clone(),
             mount_hang_guard: HangGuard::default(),
             changes: Mutex::default(),
             is_all_stopped: AtomicBool::new(false),
@@ -83,7 +83,7 @@ impl WorkloadParts {
 
     /// Starts all parts that are not running. If a part fails to start, the earlier parts are stopped again,
     /// because they are useless without it. If a stop is requested meanwhile, the start returns after the
-    /// current part, and leaves the parts that have started to that stop.
+    /// current part, and the stop then deals with the parts that have started.
     pub(super) async fn start(
         &self,
         on_part_start: &(impl Fn(&str) + Sync),
@@ -205,8 +205,9 @@ impl WorkloadParts {
         }
         let names = self.active_parts().iter().map(|part| part.name.as_str());
         let mut states = self.read_states().await;
-        // A replica that is writable only for an incoming guest does not count as running. The marker is
-        // checked after the states are read, because it is set before the replica becomes writable.
+        // A replica that is writable only for an incoming guest does not count as running. The migration
+        // marker is set before the replica becomes writable, so checking the marker after reading the states
+        // cannot miss it.
         if let [replica @ ObservedState::Running, ObservedState::Stopped] = states.as_mut_slice()
             && self.active_parts().first().is_some_and(|part| part.driver.is_writable_for_migration())
         {
@@ -241,8 +242,8 @@ impl WorkloadParts {
         result
     }
 
-    /// Once the workload has stopped, pending part changes are dropped, because the next start uses the
-    /// current configuration anyway.
+    /// Records whether all parts are stopped. If they are, pending part changes are dropped, because the next
+    /// start uses the current configuration anyway.
     fn note_stopped(&self, is_stopped: bool) {
         self.is_all_stopped.store(is_stopped, Ordering::Relaxed);
         if is_stopped {
@@ -314,13 +315,13 @@ impl WorkloadParts {
 }
 
 impl WorkloadPart {
-    fn new(spec: &WorkloadSpec, index: usize, host: &Arc<SharedDriverState>) -> Option<Self> {
+    fn new(spec: &WorkloadSpec, index: usize, shared: &Arc<SharedDriverState>) -> Option<Self> {
         let title = spec.parts.get(index)?.kind.title();
         let name =
             if spec.parts.len() == 1 { String::new() } else { format!("part {} ({title})", index + 1) };
         let earlier_parts = spec.parts.get(..index)?;
         Some(Self {
-            driver: PartDriver::new(spec, index, host)?,
+            driver: PartDriver::new(spec, index, shared)?,
             name,
             follows_resource_agent: earlier_parts.iter().any(|part| matches!(part.kind, PartKind::Ocf(_))),
             follows_resource_provider: earlier_parts.iter().any(|part| may_provide_resources(&part.kind)),
@@ -349,7 +350,7 @@ impl WorkloadPart {
     }
 }
 
-/// Whether a part may mount a file system or make a network interface for the parts after it.
+/// Whether a part may mount a file system or create a network interface for the parts after it.
 pub(super) fn may_provide_resources(kind: &PartKind) -> bool {
     match kind {
         PartKind::Systemd(_) | PartKind::Ocf(_) | PartKind::Command(_) | PartKind::CustomReplica(_) => true,
@@ -405,7 +406,7 @@ async fn stop_in_reverse(parts: &[Arc<WorkloadPart>]) -> Result<ObservedState, T
     stop_in_reverse_with_hung(parts, None).await
 }
 
-/// Like [`stop_in_reverse`], but the `hung` part gets its stop limit instead of its normal time-out.
+/// Like [`stop_in_reverse`], but the `hung` part gets its stop limit instead of its normal timeout.
 async fn stop_in_reverse_with_hung(
     parts: &[Arc<WorkloadPart>],
     hung: Option<HungPart>,

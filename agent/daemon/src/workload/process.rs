@@ -126,7 +126,8 @@ pub(crate) async fn run(program: ProgramSpec<'_>) -> Result<ProgramExit, RunErro
     // dropped before the child is reaped.
     let mut kill_guard = ProcessGroupGuard::new(child.id());
     let result = tokio::time::timeout(timeout, sink.read_until(child.wait())).await;
-    // Processes that remain after the program has ended by itself may be the workload, so only an unfinished program is killed.
+    // Processes that remain after the program has ended by itself may be the workload, so only an unfinished
+    // program is killed.
     kill_guard.disarm();
     match result {
         Ok(Ok(status)) => {

@@ -63,14 +63,14 @@ impl ReplicaDriver {
     fn new(context: &PartContext<'_>, start_conf: Option<PathBuf>) -> Self {
         let kind = context.part.kind.name();
         let data = data_locator(&context.part.kind);
-        let socket = keeper_socket(&context.host.options.run_dir, kind, &context.part.kind.instance_name());
+        let socket = keeper_socket(&context.shared.options.run_dir, kind, &context.part.kind.instance_name());
         let argv = ["start", "stop", "status"].map(|verb| {
             let words = [&cli_program(), "keep-copy", verb, kind, &data, &socket.display().to_string()];
             words.map(str::to_owned).to_vec()
         });
         let timeouts = context.timeouts();
         let keeper = CommandDriver::new(
-            context.host.clone(),
+            context.shared.clone(),
             context.part_tag.clone(),
             context.workload_name,
             argv,
@@ -79,7 +79,7 @@ impl ReplicaDriver {
             Vec::new(),
         );
         let keeper = Arc::new(keeper);
-        let link = context.host.replica_keepers.link(&socket);
+        let link = context.shared.replica_keepers.link(&socket);
         Self { keeper, link, timeouts, start_conf, socket }
     }
 
@@ -100,7 +100,7 @@ impl PartBackend for ReplicaDriver {
     }
 
     async fn prepare_stop(&self) {
-        // A checkpoint only speeds up the stop, so a time-out is ignored.
+        // A checkpoint only speeds up the stop, so a timeout is ignored.
         drop(tokio::time::timeout(self.timeouts.stop, self.link.make_checkpoint()).await);
     }
 

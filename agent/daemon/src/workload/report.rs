@@ -7,7 +7,7 @@ use palisade_proto::WorkloadId;
 
 use super::{ObservedState, StartDoubts, TaskError};
 
-/// A report of the executor to the run loop.
+/// A report from the executor to the agent's main loop.
 #[derive(Debug)]
 pub(crate) enum ExecutorReport {
     /// The last time at which a workload was known to be healthy. It is sent just before the report of a

@@ -1,6 +1,6 @@
 //! Runs file I/O on the host's system disk, such as reading unit files or writing the agent's own state.
 //!
-//! The disk may hang, so the I/O runs on a blocking thread with a time-out. Only one job runs at a time, so
+//! The disk may hang, so the I/O runs on a blocking thread with a timeout. Only one job runs at a time, so
 //! that a hung disk cannot use up all threads (SAFE-12).
 
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub(super) struct SystemDiskWorker {
 }
 
 impl SystemDiskWorker {
-    /// Waits for the previous job to finish, and then runs `work`. The time-out covers both.
+    /// Waits for the previous job to finish, and then runs `work`. The timeout covers both.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, String> + Send + 'static,

@@ -60,13 +60,15 @@ impl Fixture {
         Self { dir: TempDir::new(), process_tracking: ProcessTracking::Sessions, cgroup: None }
     }
 
-    pub(super) fn host(&self) -> Arc<SharedDriverState> {
+    /// Creates the state that all drivers share, as a freshly started agent would.
+    pub(super) fn shared_state(&self) -> Arc<SharedDriverState> {
         Arc::new(SharedDriverState::with_process_tracking(
             WorkloadOptions::new(self.dir.path().to_owned()),
             self.process_tracking.clone(),
         ))
     }
 
+    /// Writes an executable script to the temporary directory, and returns its path.
     pub(super) fn script(&self, name: &str, text: &str) -> String {
         use std::os::unix::fs::PermissionsExt;
         let path = self.dir.path().join(name);
@@ -75,6 +77,7 @@ impl Fixture {
         path.to_str().unwrap().to_owned()
     }
 
+    /// Installs `script`, and returns a workload that runs it with `start`, `stop` or `status`.
     fn spec(&self, script: &str) -> WorkloadSpec {
         let path = self.script("service", script);
         let argv = |action: &str| vec![path.clone(), action.to_owned()];
@@ -145,10 +148,10 @@ pub(super) async fn start(workload: &WorkloadParts) -> Result<ObservedState, Tas
 
 #[test]
 #[ignore = "needs root"]
-fn a_workload_starts_runs_and_stops() {
+fn a_command_workload_can_be_started_and_stopped() {
     for fixture in [Fixture::in_cgroup(), Fixture::in_session()] {
         run_async(async {
-            let workload = WorkloadParts::new(&fixture.spec(SERVICE), &fixture.host());
+            let workload = WorkloadParts::new(&fixture.spec(SERVICE), &fixture.shared_state());
             assert_eq!(workload.status().await, ObservedState::Stopped);
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             let pid = fixture.read("pid");
@@ -183,7 +186,7 @@ fn several_parts_start_in_order_and_are_killed_together() {
         ..dummy.clone()
     };
     run_async(async {
-        let workload = WorkloadParts::new(&after_dummy(fixture.spec(SERVICE)), &fixture.host());
+        let workload = WorkloadParts::new(&after_dummy(fixture.spec(SERVICE)), &fixture.shared_state());
         assert_eq!(workload.status().await, ObservedState::Stopped);
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let pid = fixture.read("pid");
@@ -213,7 +216,7 @@ fn safe_6_a_workload_inherits_neither_the_agents_environment_nor_its_oom_score()
     // it requires privileges.
     fs::write("/proc/self/oom_score_adj", "500").unwrap();
     run_async(async {
-        let workload = WorkloadParts::new(&fixture.spec(SERVICE), &fixture.host());
+        let workload = WorkloadParts::new(&fixture.spec(SERVICE), &fixture.shared_state());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
     });
     fs::write("/proc/self/oom_score_adj", "0").unwrap();
@@ -250,7 +253,7 @@ fn a_start_that_fails_or_hangs_leaves_nothing_running() {
             run_async(async {
                 let mut spec = fixture.spec(&SERVICE.replace("> oom\n", &format!("> oom\n{last_command}\n")));
                 spec.parts[0].start_timeout = Some(start_timeout);
-                let workload = WorkloadParts::new(&spec, &fixture.host());
+                let workload = WorkloadParts::new(&spec, &fixture.shared_state());
                 let error = start(&workload).await.unwrap_err();
                 assert_eq!(error.state_after, ObservedState::Stopped);
                 assert!(
@@ -263,9 +266,10 @@ fn a_start_that_fails_or_hangs_leaves_nothing_running() {
     }
 }
 
+/// If the file never appears, the start returns the state that it has read last.
 #[test]
 #[ignore = "needs root"]
-fn a_start_waits_for_the_running_state_and_otherwise_returns_the_last_state() {
+fn a_start_waits_briefly_for_the_pid_file() {
     let delayed_pid_file = SERVICE.replace("    echo $! > pid\n", "    (sleep 0.3; echo $! > pid) &\n");
     let no_pid_file = SERVICE.replace("    echo $! > pid\n", "");
     for (script, expected) in
@@ -273,7 +277,7 @@ fn a_start_waits_for_the_running_state_and_otherwise_returns_the_last_state() {
     {
         let fixture = Fixture::in_cgroup();
         run_async(async {
-            let workload = WorkloadParts::new(&fixture.spec(&script), &fixture.host());
+            let workload = WorkloadParts::new(&fixture.spec(&script), &fixture.shared_state());
             assert_eq!(start(&workload).await, Ok(expected));
         });
     }
@@ -285,7 +289,7 @@ fn a_start_program_that_is_not_executable_cannot_start() {
     let fixture = Fixture::in_session();
     let spec = fixture.spec(SERVICE);
     run_async(async {
-        let workload = WorkloadParts::new(&spec, &fixture.host());
+        let workload = WorkloadParts::new(&spec, &fixture.shared_state());
         assert_eq!(workload.autostart().await.1, CanStart::Yes);
         fs::set_permissions(fixture.dir.path().join("service"), fs::Permissions::from_mode(0o644)).unwrap();
         let can_start = workload.autostart().await.1;
@@ -309,9 +313,9 @@ fn a_missing_program_is_reported_by_name() {
         // The program is not reported as missing if an earlier part might mount its file system.
         let mut with_earlier_part = spec.clone();
         with_earlier_part.parts.insert(0, parts::resource("Dummy", &[]));
-        let workload = WorkloadParts::new(&with_earlier_part, &fixture.host());
+        let workload = WorkloadParts::new(&with_earlier_part, &fixture.shared_state());
         assert_eq!(workload.autostart().await.0, Autostart::Off);
-        let workload = WorkloadParts::new(&spec, &fixture.host());
+        let workload = WorkloadParts::new(&spec, &fixture.shared_state());
         let not_installed = Autostart::NotInstalled { missing: "/nonexistent/db".into() };
         assert_eq!(workload.autostart().await.0, not_installed);
         assert_eq!(
@@ -337,7 +341,7 @@ fn a_missing_program_is_reported_by_name() {
 fn safe_12_the_output_of_a_running_workload_is_bounded() {
     let fixture = Fixture::in_cgroup();
     run_async(async {
-        let workload = WorkloadParts::new(&fixture.spec(SERVICE), &fixture.host());
+        let workload = WorkloadParts::new(&fixture.spec(SERVICE), &fixture.shared_state());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let output = fixture.dir.path().join("workload-7.out");
         let output_len = || fs::metadata(&output).unwrap().len();
@@ -364,7 +368,7 @@ fn safe_12_the_output_of_a_start_program_is_bounded() {
     let fixture = Fixture::in_cgroup();
     run_async(async {
         let spec = fixture.spec(&SERVICE.replace("> oom\n", &format!("> oom\n{noisy_commands}\n")));
-        let workload = WorkloadParts::new(&spec, &fixture.host());
+        let workload = WorkloadParts::new(&spec, &fixture.shared_state());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
     });
 }
@@ -386,7 +390,7 @@ fn the_parts_of_a_workload_start_and_stop_together() {
             status: argv("status"),
         });
         spec.parts.extend(WorkloadSpec::with_single_part(ID, "db", kind, LONG_TIMEOUT).parts);
-        let workload = WorkloadParts::new(&spec.clone(), &fixture.host());
+        let workload = WorkloadParts::new(&spec.clone(), &fixture.shared_state());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let pids = [fixture.read("pid"), fixture.read("second/pid")];
         assert!(pids.iter().all(|pid| is_alive(pid)));

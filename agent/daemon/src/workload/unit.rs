@@ -40,16 +40,16 @@ const STOP_COMMAND_GRACE: Duration = Duration::from_millis(1500);
 /// Together with [`EXIT_TIMEOUT`], this fits into the time budget of a kill.
 const EXTERNAL_STOP_TIMEOUT: Duration = Duration::from_millis(3500);
 
-/// systemd's `DefaultTimeoutStopSec=`. A unit with a longer time-out is assumed to need it.
+/// systemd's `DefaultTimeoutStopSec=`. A unit with a longer timeout is assumed to need it.
 const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How often SIGKILL is repeated while systemd stops the unit.
 const KILL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) struct UnitDriver {
-    host: Arc<SharedDriverState>,
+    shared: Arc<SharedDriverState>,
     name: String,
-    /// The configured time-out. With `None`, systemd applies the unit's own time-out, which a service can
+    /// The configured timeout. With `None`, systemd applies the unit's own timeout, which a service can
     /// extend, as databases do during crash recovery.
     start_timeout: Option<Duration>,
     stop_timeout: Option<Duration>,
@@ -91,7 +91,7 @@ impl PartSettings for part::Systemd {
     fn create_driver(&self, context: PartContext<'_>) -> PartDriver {
         let part = context.part;
         PartDriver::from(UnitDriver::new(
-            context.host.clone(),
+            context.shared.clone(),
             &self.unit,
             part.start_timeout,
             part.stop_timeout,
@@ -103,7 +103,7 @@ impl PartSettings for part::Systemd {
 impl PartBackend for UnitDriver {
     async fn start(&self) -> Result<(), StartError> {
         let work = async {
-            let systemd = self.host.systemd().await?;
+            let systemd = self.shared.systemd().await?;
             // A unit stays active when its member services exit, and starting an active unit does nothing.
             let members = systemd.member_services(&self.name).await?.unwrap_or_default();
             if !members.is_empty() && systemd.state(&self.name).await?.0 == ActiveState::Active {
@@ -113,7 +113,8 @@ impl PartBackend for UnitDriver {
                 // The result of an earlier stop retry must not be mistaken for that of the next stop.
                 systemd.remove_transient(&external_work::stop_retry_unit(&self.name)).await?;
             }
-            // systemd refuses a unit that has reached its `StartLimitBurst=`. The engine limits the starts itself.
+            // systemd refuses a unit that has reached its `StartLimitBurst=`. The engine limits the starts
+            // itself.
             for unit in std::iter::once(&self.name).chain(&members) {
                 systemd.reset_failed(unit).await?;
             }
@@ -132,7 +133,7 @@ impl PartBackend for UnitDriver {
         for cgroup in &lock(&self.last_details).cgroups {
             cgroup.continue_processes();
         }
-        let work = async { self.stop_all(&self.host.systemd().await?).await };
+        let work = async { self.stop_all(&self.shared.systemd().await?).await };
         check_job_result("stop", &self.name, &self.on_bus(self.stop_timeout, work).await?)
     }
 
@@ -160,7 +161,7 @@ impl PartBackend for UnitDriver {
             return kill_cgroups.await.map(drop);
         }
         let stop_with_systemd = async {
-            let systemd = self.host.systemd().await?;
+            let systemd = self.shared.systemd().await?;
             // The unit has to be stopped as well, or `Restart=` would start it again after the kill. The kill
             // is repeated until the stop has finished, because the stop may wait for processes or spawn new
             // ones (`ExecStop=`).
@@ -211,7 +212,7 @@ impl PartBackend for UnitDriver {
     async fn may_be_killed_early(&self) -> bool {
         let details = lock(&self.last_details).clone();
         let work = async {
-            let systemd = self.host.systemd().await?;
+            let systemd = self.shared.systemd().await?;
             // In any other state, an administrator may be restarting the unit.
             let is_active = systemd.state(&self.name).await?.0 == ActiveState::Active;
             Ok(is_active && systemd.stop_timeout(&self.name).await? <= DEFAULT_STOP_TIMEOUT)
@@ -222,7 +223,7 @@ impl PartBackend for UnitDriver {
     }
 
     async fn watch_for_exit(&self, on_exit: &(dyn Fn() + Sync)) {
-        let Ok(systemd) = self.host.systemd().await else { return };
+        let Ok(systemd) = self.shared.systemd().await else { return };
         let members = lock(&self.last_details).members.clone();
         join_all(
             std::iter::once(&self.name).chain(&members).map(|unit| systemd.watch_for_exit(unit, on_exit)),
@@ -232,7 +233,7 @@ impl PartBackend for UnitDriver {
 
     async fn autostart(&self) -> Autostart {
         let work = async {
-            let systemd = self.host.systemd().await?;
+            let systemd = self.shared.systemd().await?;
             match systemd.unit_file_state(&self.name).await? {
                 Some(state) => {
                     let activating_units = systemd.activating_units(&self.name).await?;
@@ -256,14 +257,14 @@ impl PartBackend for UnitDriver {
 
 impl UnitDriver {
     pub(super) fn new(
-        host: Arc<SharedDriverState>,
+        shared: Arc<SharedDriverState>,
         name: &str,
         start_timeout: Option<Duration>,
         stop_timeout: Option<Duration>,
     ) -> Self {
-        let external_work_marker = host.options.run_dir.join(format!("outside-work-{name}"));
+        let external_work_marker = shared.options.run_dir.join(format!("outside-work-{name}"));
         Self {
-            host,
+            shared,
             name: name.to_owned(),
             start_timeout,
             stop_timeout,
@@ -327,9 +328,9 @@ impl UnitDriver {
     }
 
     /// SAFE-1: never interrupts the stop commands, because only they can end the external work. After a
-    /// time-out they keep running, and the next kill or poll collects their result.
+    /// timeout they keep running, and the next kill or poll collects their result.
     async fn stop_external_work(&self) -> Result<(), String> {
-        let work = async { self.stop_all(&self.host.systemd().await?).await };
+        let work = async { self.stop_all(&self.shared.systemd().await?).await };
         match tokio::time::timeout(EXTERNAL_STOP_TIMEOUT, self.on_bus(None, work)).await {
             Ok(Ok(SystemdJobResult::Failed)) => Err(self.describe_unfinished_stop()),
             Ok(job) => check_job_result("stop", &self.name, &job?),
@@ -347,7 +348,7 @@ impl UnitDriver {
     }
 
     /// Runs D-Bus calls, and drops the connection if they fail or time out. Without a `limit`, only systemd's
-    /// own time-outs apply.
+    /// own timeouts apply.
     async fn on_bus<T>(
         &self,
         limit: impl Into<Option<Duration>>,
@@ -368,7 +369,7 @@ impl UnitDriver {
                 )
             }
         };
-        self.host.disconnect_systemd().await;
+        self.shared.disconnect_systemd().await;
         Err(reason)
     }
 }

@@ -39,7 +39,7 @@ pub(crate) struct ClusterConfig {
 #[serde(deny_unknown_fields)]
 pub(super) struct RawClusterConfig {
     name: Spanned<String>,
-    keys: Spanned<Vec<Spanned<KeyText>>>,
+    keys: Spanned<Vec<Spanned<RawKey>>>,
     lease: Spanned<String>,
     drift: Spanned<String>,
     hosts: Option<Spanned<u8>>,
@@ -47,8 +47,8 @@ pub(super) struct RawClusterConfig {
 
 /// An entry of `keys`, which must have exactly one of `file`, `credential` and `key`.
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct KeyText {
+#[serde(deny_unknown_fields, rename = "KeyText")]
+struct RawKey {
     id: u8,
     file: Option<String>,
     credential: Option<String>,
@@ -188,8 +188,8 @@ fn parse_value<T>(
     parse(text.get_ref()).map_err(|message| source.error(text.span(), message))
 }
 
-fn load_key(raw: KeyText, inline_keys: InlineKeys, read_file: ReadFileFn) -> Result<(u8, RootKey), String> {
-    let KeyText { id, file, credential, key } = raw;
+fn load_key(raw: RawKey, inline_keys: InlineKeys, read_file: ReadFileFn) -> Result<(u8, RootKey), String> {
+    let RawKey { id, file, credential, key } = raw;
     match (key.map(Zeroizing::new), &file, &credential) {
         (Some(key), None, None) if inline_keys == InlineKeys::Allowed => {
             let key = RootKey::parse(key.as_bytes()).map_err(|error| error.to_string())?;

@@ -124,11 +124,11 @@ fn fuzz_sealed_requests(bytes: &mut FuzzInput<'_>) {
         let mut datagram = [0; MAX_DATAGRAM];
         let Ok(len) = sealer.seal(request_seq, &message, &mut datagram) else { continue };
         let datagram = &mut datagram[..len];
-        let damage = bytes.read_u8();
+        let corruption_choice = bytes.read_u8();
         let mut out = [0; MAX_DATAGRAM];
         // One request in 16 gets a flipped bit.
-        if damage >= 0xf0 {
-            datagram[usize::from(bytes.read_u16()) % len] ^= 1 << (damage & 7);
+        if corruption_choice >= 0xf0 {
+            datagram[usize::from(bytes.read_u16()) % len] ^= 1 << (corruption_choice & 7);
             let dropped = cluster.answer_request(from.host, datagram, now, seq, &mut out);
             assert!(
                 matches!(dropped, Err(DropReason::UnsealFailed(_))),

@@ -78,7 +78,7 @@ impl<const CACHED_KEYS: usize> Opener<CACHED_KEYS> {
         } else {
             let key = self.keyring.derive_message_key(&origin).ok_or(OpenError::UnknownKey(origin.key_id))?;
             let message = decrypt(&key, seq, associated_data, buffer)?;
-            // The sender is now known to be real, so its key may take a place in the cache.
+            // The datagram is authentic, so its key may be cached.
             self.opened_count = self.opened_count.wrapping_add(1);
             self.insert_key(origin, key);
             message

@@ -1,7 +1,10 @@
 //! Encodes and decodes the sections of a heartbeat that report on the sender's replicas of workload data.
 //!
-//! Version 8 introduced one notice for each replica. Later versions could not change that layout, so they add
-//! lists with one entry for each notice, which the decoder merges back into [`ReplicaNotice`]s.
+//! A *notice* describes one replica, and contains the newest *sync set*, which is the list of replicas that
+//! have every acknowledged write. See [`crate::replication`] for these types.
+//!
+//! Version 8 of the heartbeat format introduced the notices. Later versions could not change that layout, so
+//! they add lists with one entry for each notice, which the decoder merges back into [`ReplicaNotice`]s.
 
 use heapless::Vec;
 use serde::{Deserialize, Serialize};
@@ -17,28 +20,39 @@ use crate::replication::{
 use crate::{Duration, WorkloadId, WorkloadSet};
 
 /// The section that version 8 adds.
-pub(super) type WireNotices = Vec<Notice, MAX_NOTICES>;
+pub(super) type WireNotices = Vec<WireNotice, MAX_NOTICES>;
 
-/// The section that version 9 adds: the successors in the sync set of each notice.
+/// The section that version 9 adds: for each notice, the hosts that may take over even though their replicas
+/// lack recent writes.
 pub(super) type WireSuccessors = Vec<SuccessorSet, MAX_NOTICES>;
 
-/// The section that version 10 adds: a bitmap of the workloads that have a replica on the sender, and the age
-/// of each one's notice. Version 10 also allows the migration flags in a notice.
+/// The section that version 10 adds: a bitmap of the workloads that have a replica on the sender, and for
+/// each of them the number of heartbeats for which its notice has been unchanged. Version 10 also allows the
+/// migration flags in a notice.
 pub(super) type WireNoticeAges<'a> = (&'a [u8], AgeList);
 pub(super) type AgeList = Vec<u8, MAX_REPLICATED_WORKLOADS>;
 
-/// The section that version 14 adds: `is_disk_unread` and the standby timeout in milliseconds for each
-/// notice.
+/// The section that version 14 adds: one pair for each notice. The first value is true if the sender has not
+/// read the replica's state from its disk yet. The second is the time without a quorum, in milliseconds,
+/// after which the sender stops counting its replica as up to date.
 pub(super) type WireStandbys = Vec<(bool, Option<u64>), MAX_NOTICES>;
 
-const FLAG_IN_FORCE: u8 = 1;
-const FLAG_INVITES_TARGET: u8 = 2;
-const FLAG_OPEN_ON_TARGET: u8 = 4;
+// The bits of `WireNotice::flags`.
 
-/// The wire form of a [`ReplicaNotice`]. Incarnations are written in full, because most of those in a sync
-/// set ended long ago, and are not in the heartbeat's table.
+/// The sender runs the workload with this sync set, has stored it on disk, and all other hosts with a replica
+/// have confirmed it.
+const FLAG_SYNC_SET_IN_EFFECT: u8 = 1;
+/// The sender is the source of a live migration of a VM, and asks the target to open its replica for writing.
+const FLAG_MIGRATION_SOURCE: u8 = 2;
+/// The sender is the target of a live migration of a VM, and has opened its replica for writing.
+const FLAG_MIGRATION_TARGET: u8 = 4;
+
+/// The wire form of a [`ReplicaNotice`]. Elsewhere in a heartbeat, an incarnation (one membership of a host)
+/// is sent as an index into a table. A notice contains the full ids instead, because most incarnations in a
+/// sync set ended long ago and are not in that table.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Notice {
+#[serde(rename = "Notice")]
+pub(super) struct WireNotice {
     workload: u8,
     state: u8,
     flags: u8,
@@ -58,23 +72,23 @@ pub(super) fn encode_notices(notices: &[ReplicaNotice]) -> WireNotices {
     notices.iter().map(encode_notice).collect()
 }
 
-fn encode_notice(notice: &ReplicaNotice) -> Notice {
+fn encode_notice(notice: &ReplicaNotice) -> WireNotice {
     let SyncSet { generations, term, version, written_by, complete_replicas, successors: _ } =
         &notice.sync_set;
-    let in_force_flag = if notice.is_in_force { FLAG_IN_FORCE } else { 0 };
+    let in_effect_flag = if notice.is_in_force { FLAG_SYNC_SET_IN_EFFECT } else { 0 };
     let migration_flag = match notice.migration {
         ReplicaMigration::None => 0,
-        ReplicaMigration::InvitesTarget => FLAG_INVITES_TARGET,
-        ReplicaMigration::OpenOnTarget => FLAG_OPEN_ON_TARGET,
+        ReplicaMigration::InvitesTarget => FLAG_MIGRATION_SOURCE,
+        ReplicaMigration::OpenOnTarget => FLAG_MIGRATION_TARGET,
     };
-    Notice {
+    WireNotice {
         workload: notice.workload.0,
         state: match notice.state {
             ReplicaState::Absent => 0,
             ReplicaState::Partial => 1,
             ReplicaState::Usable => 2,
         },
-        flags: in_force_flag | migration_flag,
+        flags: in_effect_flag | migration_flag,
         generations: generations.clone(),
         term: *term,
         version: *version,
@@ -99,12 +113,14 @@ pub(super) fn encode_standbys(notices: &[ReplicaNotice]) -> WireStandbys {
         .collect()
 }
 
+/// Whether any entry differs from the default, so that the heartbeat needs version 14.
 pub(super) fn has_standby_info(standbys: &WireStandbys) -> bool {
-    standbys.iter().any(|(is_unread, timeout)| *is_unread || timeout.is_some())
+    standbys.iter().any(|(is_disk_unread, timeout)| *is_disk_unread || timeout.is_some())
 }
 
+/// Whether any notice has a migration flag, so that the heartbeat needs at least version 10.
 pub(super) fn has_migration(notices: &WireNotices) -> bool {
-    notices.iter().any(|notice| notice.flags & (FLAG_INVITES_TARGET | FLAG_OPEN_ON_TARGET) != 0)
+    notices.iter().any(|notice| notice.flags & (FLAG_MIGRATION_SOURCE | FLAG_MIGRATION_TARGET) != 0)
 }
 
 /// Returns the workloads in `ages`, and their ages in ascending order of workload. The first entry for a
@@ -163,7 +179,7 @@ pub(super) fn decode_notices(
             sync_set,
             state,
             max_lag: notice.max_lag_ms.map(Duration),
-            is_in_force: notice.flags & FLAG_IN_FORCE != 0,
+            is_in_force: notice.flags & FLAG_SYNC_SET_IN_EFFECT != 0,
             migration,
             is_disk_unread,
             standby_timeout: standby_timeout_ms.map(Duration),
@@ -183,15 +199,15 @@ fn decode_state(code: u8) -> Result<ReplicaState, DecodeError> {
 
 fn decode_migration(version: u8, flags: u8) -> Result<ReplicaMigration, DecodeError> {
     let has_migration_flags = version >= LIVE_MIGRATION_VERSION;
-    match flags & !FLAG_IN_FORCE {
+    match flags & !FLAG_SYNC_SET_IN_EFFECT {
         0 => Ok(ReplicaMigration::None),
-        FLAG_INVITES_TARGET if has_migration_flags => Ok(ReplicaMigration::InvitesTarget),
-        FLAG_OPEN_ON_TARGET if has_migration_flags => Ok(ReplicaMigration::OpenOnTarget),
+        FLAG_MIGRATION_SOURCE if has_migration_flags => Ok(ReplicaMigration::InvitesTarget),
+        FLAG_MIGRATION_TARGET if has_migration_flags => Ok(ReplicaMigration::OpenOnTarget),
         _ => Err(DecodeError::UnknownCode { field: MessageField::ReplicaNotices, code: flags }),
     }
 }
 
-fn decode_sync_set(notice: &Notice, successors: SuccessorSet) -> Result<SyncSet, DecodeError> {
+fn decode_sync_set(notice: &WireNotice, successors: SuccessorSet) -> Result<SyncSet, DecodeError> {
     Ok(SyncSet {
         generations: notice.generations.clone(),
         term: notice.term,

@@ -18,7 +18,8 @@ const VOTE_HISTORY_VERSION: u8 = 2;
 
 /// The wire form of a [`WitnessRequest`].
 #[derive(Serialize, Deserialize)]
-struct AskBody {
+#[serde(rename = "AskBody")]
+struct RequestBody {
     kind: u8,
     view: Vec<WireIncarnation, MAX_INCARNATIONS>,
     lease_ms: u64,
@@ -41,7 +42,7 @@ struct AnswerBody {
 /// # Errors
 /// Returns [`EncodeError::TooLarge`] if `out` is too small.
 pub fn encode_request(request: &WitnessRequest, out: &mut [u8]) -> Result<usize, EncodeError> {
-    let body = AskBody {
+    let body = RequestBody {
         kind: encode_request_kind(request.kind),
         view: request.view.iter().map(incarnation_to_wire).collect(),
         lease_ms: request.lease.0,
@@ -55,7 +56,7 @@ pub fn encode_request(request: &WitnessRequest, out: &mut [u8]) -> Result<usize,
 /// # Errors
 /// Fails if the bytes are not a valid request.
 pub fn decode_request(from: Incarnation, seq: Seq, bytes: &[u8]) -> Result<WitnessRequest, DecodeError> {
-    let body: AskBody = decode(bytes)?;
+    let body: RequestBody = decode(bytes)?;
     Ok(WitnessRequest {
         from,
         seq,

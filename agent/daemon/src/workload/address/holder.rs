@@ -86,8 +86,8 @@ struct HolderTask {
 /// The interface on which the address was last seen.
 struct LastLocation {
     interface: NetworkInterface,
-    /// Whether the host had an address of its own in the same network. That address has to return before the
-    /// virtual IP does, because Linux uses the first address as the source of outgoing packets.
+    /// Whether the host had an address of its own in the same network. If so, the virtual IP is restored only
+    /// after that address is back, because Linux uses the first address as the source of outgoing packets.
     has_host_address: bool,
 }
 
@@ -176,7 +176,7 @@ impl HolderTask {
                     }
                 }
             }
-            // The time-out is needed because the quorum may return without any notification from the kernel.
+            // The timeout is needed because the quorum may return without any notification from the kernel.
             let _ = timeout(RESTORE_RETRY_INTERVAL, watcher.wait_for_change()).await;
         }
         tracing::warn!(

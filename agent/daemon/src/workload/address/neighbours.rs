@@ -2,8 +2,8 @@
 //! interpreted correctly.
 //!
 //! A switch or access point may answer a probe on behalf of a host that is off or no longer has the address
-//! (ARP suppression, proxy ARP). An answer is therefore a real conflict only if it names a machine outside
-//! the cluster, or a host that reports having the address.
+//! (ARP suppression, proxy ARP). An answer is therefore a real conflict only if its MAC address belongs to a
+//! machine outside the cluster, or a host that reports having the address.
 //!
 //! The drivers record this host's MAC addresses here, and the agent's main loop sends them in heartbeats. The
 //! main loop also stores what the other hosts have sent.
@@ -148,8 +148,8 @@ impl Neighbours {
         state.has_changed = true;
     }
 
-    /// The MAC addresses of the hosts that have not reported having `ip`. A probe answer that names one of
-    /// them is assumed to come from a switch.
+    /// The MAC addresses of the hosts that have not reported having `ip`. A probe answer with one of these
+    /// MAC addresses is assumed to come from a switch.
     pub(super) fn macs_of_hosts_without_ip(&self, ip: IpAddr) -> Vec<MacAddress> {
         self.macs(|other| !other.stray_addresses.contains(&ip))
     }

@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_announcement_of_the_address_by_another_machine_identifies_a_holder() {
+    fn only_announcements_from_other_machines_are_conflicts() {
         for (hardware, other) in [(ethernet(1), ethernet(2)), (infiniband(1), infiniband(2))] {
             for ip in ["10.77.1.50", "fd00::50"].map(|ip| ip.parse::<IpAddr>().unwrap()) {
                 for packet in build_announcements(ip, &other) {

@@ -25,8 +25,8 @@ pub(super) struct PacketSocket {
     socket: AsyncFd<OwnedFd>,
     index: i32,
     hardware: LinkHardware,
-    /// The MAC addresses of machines that are known not to have the address. Answers that name them are
-    /// ignored.
+    /// The MAC addresses of machines that are known not to have the address. Answers with these MAC addresses
+    /// are ignored.
     ignored_macs: Vec<MacAddress>,
     ip: IpAddr,
 }

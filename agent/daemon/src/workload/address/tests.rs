@@ -1,4 +1,4 @@
-//! Tests the driver for floating IP addresses against the real kernel. Each test creates two network
+//! Tests the driver for virtual IP addresses against the real kernel. Each test creates two network
 //! namespaces, one for the local host and one for a neighbour, and connects them with a veth pair.
 
 use std::process::Command;
@@ -44,12 +44,12 @@ fn run_ip(arguments: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn address(dir: &TempDir, ip: &str, prefix: u8, interface: Option<&str>) -> AddressDriver {
-    address_with_quorum_until(u64::MAX, dir, ip, prefix, interface)
+fn address_driver(dir: &TempDir, ip: &str, prefix: u8, interface: Option<&str>) -> AddressDriver {
+    address_driver_with_quorum_until(u64::MAX, dir, ip, prefix, interface)
 }
 
 /// Creates a driver on a host whose quorum expires at `quorum_us`. The clock is fixed at 0.
-fn address_with_quorum_until(
+fn address_driver_with_quorum_until(
     quorum_us: u64,
     dir: &TempDir,
     ip: &str,
@@ -64,7 +64,7 @@ fn address_with_quorum_until(
     let quorum_deadline = SendDeadline::new(quorum_us, || 0);
     let options = WorkloadOptions { quorum_deadline, ..WorkloadOptions::new(dir.path().to_owned()) };
     AddressDriver {
-        host: Arc::new(SharedDriverState::new(options)),
+        shared: Arc::new(SharedDriverState::new(options)),
         configured,
         conflict_probe: Mutex::default(),
         holder: Mutex::default(),
@@ -82,7 +82,7 @@ fn an_address_is_added_announced_and_removed() {
                 run_ip(&format!(
                     "-n {neighbour} neigh replace {ip} lladdr 02:00:00:00:00:99 dev other nud reachable"
                 ));
-                let driver = address(&dir, ip, prefix, None);
+                let driver = address_driver(&dir, ip, prefix, None);
                 assert_eq!(driver.status().await, ObservedState::Stopped);
                 assert!(driver.start().await.is_ok());
                 assert_eq!(driver.status().await, ObservedState::Running);
@@ -118,7 +118,7 @@ fn safe_1_a_host_without_a_quorum_takes_no_address() {
     with_test_network(|_| {
         let dir = TempDir::new();
         crate::testing::run_async(async {
-            let driver = address_with_quorum_until(0, &dir, "10.0.0.50", 24, None);
+            let driver = address_driver_with_quorum_until(0, &dir, "10.0.0.50", 24, None);
             assert!(
                 matches!(driver.start().await, Err(StartError::NotBegun(reason)) if reason.contains("lost its quorum"))
             );
@@ -135,7 +135,7 @@ fn an_address_that_another_machine_has_is_not_taken() {
         crate::testing::run_async(async {
             for (ip, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
                 run_ip(&format!("-n {neighbour} address add {ip}/{prefix} dev other nodad"));
-                let driver = address(&dir, ip, prefix, None);
+                let driver = address_driver(&dir, ip, prefix, None);
                 let Err(StartError::NotBegun(reason)) = driver.start().await else {
                     panic!("{ip} was added despite the conflict")
                 };
@@ -161,13 +161,14 @@ fn an_address_that_another_machine_has_is_not_taken() {
                 ("10.0.0.60", Some("br9"), "this host has no interface br9"),
                 ("10.0.0.60", Some("lo"), "is down or has no carrier"),
             ] {
-                let Err(StartError::NotBegun(reason)) = address(&dir, ip, 24, interface).start().await else {
+                let Err(StartError::NotBegun(reason)) = address_driver(&dir, ip, 24, interface).start().await
+                else {
                     panic!("{ip} was added without a usable interface")
                 };
                 assert!(reason.contains(expected), "{reason}");
             }
             let [inside, outside] = ["10.0.0.60", "192.168.7.7"]
-                .map(|ip| wrong_interface_reason(&address(&dir, ip, 24, Some("own")).configured));
+                .map(|ip| wrong_interface_reason(&address_driver(&dir, ip, 24, Some("own")).configured));
             assert_eq!(inside, None);
             assert!(outside.unwrap().contains("outside the network of its interface own (10.0.0.1/24)"));
         });
@@ -176,17 +177,17 @@ fn an_address_that_another_machine_has_is_not_taken() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_address_is_found_again_on_an_interface_that_was_renamed_or_unplugged() {
+fn an_address_is_tracked_when_its_interface_is_renamed_or_unplugged() {
     with_test_network(|neighbour| {
         let dir = TempDir::new();
         crate::testing::run_async(async {
-            let driver = address(&dir, "10.0.0.50", 24, Some("own"));
+            let driver = address_driver(&dir, "10.0.0.50", 24, Some("own"));
             assert!(driver.start().await.is_ok());
             for change in ["own down", "own name new", "new up"] {
                 run_ip(&format!("link set {change}"));
             }
             assert_eq!(driver.status().await, ObservedState::Running);
-            let problems = driver.host.options.addresses.problems.clone();
+            let problems = driver.shared.options.addresses.problems.clone();
             for (link_state, expect_alarm) in [("down", true), ("up", false)] {
                 run_ip(&format!("-n {neighbour} link set other {link_state}"));
                 while problems.alarms().is_empty() == expect_alarm {
@@ -220,12 +221,12 @@ fn an_alarm_is_raised_if_another_machine_takes_the_address_later() {
         while !run_ip(&format!("-n {neighbour} link show another")).contains("state UP") {}
         crate::testing::run_async(async {
             for (ip, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
-                let driver = address(&dir, ip, prefix, Some("own"));
-                let problems = driver.host.options.addresses.problems.clone();
+                let driver = address_driver(&dir, ip, prefix, Some("own"));
+                let problems = driver.shared.options.addresses.problems.clone();
                 assert!(driver.start().await.is_ok());
                 // Both local interfaces answer for the address, which must not count as a conflict.
                 let interface = interfaces::find_by_address(driver.configured.ip).unwrap().unwrap();
-                let neighbours = &driver.host.options.addresses.neighbours;
+                let neighbours = &driver.shared.options.addresses.neighbours;
                 let socket =
                     open_packet_socket(&interface, driver.configured.ip, neighbours.macs_of_off_hosts())
                         .unwrap()
@@ -251,7 +252,7 @@ fn an_address_that_the_agent_has_not_added_is_never_removed() {
         let dir = TempDir::new();
         crate::testing::run_async(async {
             for (ip, prefix) in [("10.0.0.1", 24), ("fd00::1", 64)] {
-                let driver = address(&dir, ip, prefix, Some("own"));
+                let driver = address_driver(&dir, ip, prefix, Some("own"));
                 assert!(
                     matches!(driver.status().await, ObservedState::Unknown { reason } if reason.contains("already has the address"))
                 );
@@ -275,7 +276,7 @@ fn an_address_removed_by_another_program_is_restored() {
         let dir = TempDir::new();
         crate::testing::run_async(async {
             for (ip, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
-                let driver = address(&dir, ip, prefix, None);
+                let driver = address_driver(&dir, ip, prefix, None);
                 assert!(driver.start().await.is_ok());
                 run_ip(&format!("address delete {ip}/{prefix} dev own"));
                 assert_eq!(
@@ -299,7 +300,7 @@ fn an_address_removed_by_another_program_is_restored() {
             }
             // The host's own address must become the primary address again. Otherwise the host would send its
             // traffic from the workload's address.
-            let driver = address(&dir, "10.0.0.50", 24, None);
+            let driver = address_driver(&dir, "10.0.0.50", 24, None);
             assert!(driver.start().await.is_ok());
             run_ip("address flush dev own");
             run_ip("link set own down");
@@ -329,19 +330,19 @@ fn an_address_removed_by_another_program_is_restored() {
 /// SAFE-1: after a loss of quorum or a stop, another host may already have the address.
 #[test]
 #[ignore = "needs root"]
-fn safe_1_an_address_is_added_again_only_with_a_quorum_and_never_after_a_stop() {
+fn safe_1_an_address_is_not_restored_without_quorum_or_after_a_stop() {
     with_test_network(|_| {
         let dir = TempDir::new();
         crate::testing::run_async(async {
-            let driver = address(&dir, "10.0.0.50", 24, None);
+            let driver = address_driver(&dir, "10.0.0.50", 24, None);
             assert!(driver.start().await.is_ok());
-            driver.host.options.quorum_deadline.set(0);
+            driver.shared.options.quorum_deadline.set(0);
             run_ip("address delete 10.0.0.50/24 dev own");
             for _ in 0..100 {
                 tokio::task::yield_now().await;
                 assert!(!run_ip("address show dev own").contains("10.0.0.50"));
             }
-            driver.host.options.quorum_deadline.set(u64::MAX);
+            driver.shared.options.quorum_deadline.set(u64::MAX);
             while !run_ip("address show dev own").contains("10.0.0.50") {
                 tokio::task::yield_now().await;
             }
@@ -375,7 +376,7 @@ fn the_workload_address_is_not_used_as_the_source_address() {
                     .to_owned()
             };
             assert_eq!(source(), "fd00::1");
-            let driver = address(&dir, "fd00::50", 64, None);
+            let driver = address_driver(&dir, "fd00::50", 64, None);
             assert!(driver.start().await.is_ok());
             assert_eq!(source(), "fd00::1");
             driver.stop().await.unwrap();
@@ -389,8 +390,9 @@ fn an_interface_with_a_carrier_is_chosen() {
     with_test_network(|neighbour| {
         run_ip(&format!("link add second type veth peer name another netns {neighbour}"));
         run_ip("address add 10.0.0.3/24 dev second");
-        let choose_interface =
-            || interfaces::choose_interface(&address(&TempDir::new(), "10.0.0.50", 24, None).configured);
+        let choose_interface = || {
+            interfaces::choose_interface(&address_driver(&TempDir::new(), "10.0.0.50", 24, None).configured)
+        };
         assert_eq!(choose_interface().unwrap().name, "own");
         run_ip("link set second up");
         run_ip(&format!("-n {neighbour} link set another up"));
@@ -416,7 +418,7 @@ fn a_proxy_reply_for_a_host_without_the_address_is_not_a_conflict() {
         crate::testing::run_async(async {
             for (ip, prefix) in [("10.0.0.50", 24), ("fd00::50", 64)] {
                 run_ip(&format!("-n {neighbour} address add {ip}/{prefix} dev other nodad"));
-                let driver = address(&dir, ip, prefix, None);
+                let driver = address_driver(&dir, ip, prefix, None);
                 let refusal_reason = async || match driver.start().await {
                     Err(StartError::NotBegun(reason)) => reason,
                     _ => panic!("{ip} was added despite the conflict"),
@@ -431,10 +433,10 @@ fn a_proxy_reply_for_a_host_without_the_address_is_not_a_conflict() {
                     stray_addresses: vec![driver.configured.ip],
                     is_off: false,
                 };
-                driver.host.options.addresses.neighbours.set_hosts(vec![host.clone()]);
+                driver.shared.options.addresses.neighbours.set_hosts(vec![host.clone()]);
                 assert!(refusal_reason().await.starts_with("host c, with the MAC address "));
                 // The address has just been added on host c, which only reports it a moment later.
-                let neighbours = driver.host.options.addresses.neighbours.clone();
+                let neighbours = driver.shared.options.addresses.neighbours.clone();
                 neighbours.set_hosts(vec![NeighbourHost { stray_addresses: vec![], ..host.clone() }]);
                 let (reason, ()) = tokio::join!(refusal_reason(), async {
                     tokio::time::sleep(PROBE_TIMEOUT * 2).await;
@@ -450,7 +452,7 @@ fn a_proxy_reply_for_a_host_without_the_address_is_not_a_conflict() {
                 while address_status(&dir, ip).announced_ago_ms.is_none() {
                     tokio::task::yield_now().await;
                 }
-                assert!(driver.host.options.addresses.problems.alarms().is_empty());
+                assert!(driver.shared.options.addresses.problems.alarms().is_empty());
                 driver.stop().await.unwrap();
                 run_ip(&format!("-n {neighbour} address delete {ip}/{prefix} dev other"));
             }
@@ -468,7 +470,7 @@ fn announcements_use_the_current_mac_address() {
             for (ip, prefix, mac) in
                 [("10.0.0.50", 24, "02:00:00:00:00:77"), ("fd00::50", 64, "02:00:00:00:00:78")]
             {
-                let driver = address(&dir, ip, prefix, None);
+                let driver = address_driver(&dir, ip, prefix, None);
                 assert!(driver.start().await.is_ok());
                 run_ip(&format!("link set own address {mac}"));
                 run_ip(&format!(
@@ -491,7 +493,7 @@ fn removing_an_address_keeps_the_others_in_its_subnet() {
         let dir = TempDir::new();
         crate::testing::run_async(async {
             let [primary, secondary] =
-                ["10.1.0.50", "10.1.0.51"].map(|ip| address(&dir, ip, 24, Some("own")));
+                ["10.1.0.50", "10.1.0.51"].map(|ip| address_driver(&dir, ip, 24, Some("own")));
             assert!(primary.start().await.is_ok() && secondary.start().await.is_ok());
             primary.stop().await.unwrap();
             assert_eq!(

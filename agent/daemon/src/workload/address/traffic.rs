@@ -45,7 +45,7 @@ struct Silence {
     interface: String,
     since: Instant,
     /// The time from the first test without an answer to the last one.
-    length: Duration,
+    duration: Duration,
 }
 
 impl TrafficMonitor {
@@ -57,7 +57,8 @@ impl TrafficMonitor {
         }
     }
 
-    /// Learns from this host's status which virtual IPs should answer, and adds a doubt to each workload whose network is silent.
+    /// Learns from this host's status which virtual IPs should answer, and adds a doubt to each workload
+    /// whose network is silent.
     pub(crate) fn sync_with_status(&self, cluster: &Cluster, status: &mut Status) {
         let mut expected = BTreeMap::new();
         let mut state = lock(&self.0);
@@ -74,7 +75,7 @@ impl TrafficMonitor {
                 let PartKind::Address(address) = &part.kind else { continue };
                 expected.insert(address.ip, address.clone());
                 if let Some(silence) = state.silent.get(&address.ip)
-                    && silence.length >= SILENCE_MAX
+                    && silence.duration >= SILENCE_MAX
                     && let Some(reported) =
                         status.workloads.iter_mut().find(|other| other.name == workload.name)
                 {
@@ -112,12 +113,13 @@ impl TrafficMonitor {
             && state.expected.contains_key(&ip)
         {
             let since = previous.map_or_else(Instant::now, |previous| previous.since);
-            state.silent.insert(ip, Silence { interface, since, length: since.elapsed() });
+            state.silent.insert(ip, Silence { interface, since, duration: since.elapsed() });
         }
     }
 }
 
-/// The other host that runs the workload, if it is reachable and at the same site. Only such a host has to answer for the virtual IP.
+/// Returns the name of the other host that runs the workload, if that host is reachable and at the same site.
+/// Only such a host has to answer for the virtual IP.
 fn reachable_holder_at_site(status: &Status, workload: &WorkloadStatus) -> Option<String> {
     let holder = status.host_named(workload.running_host()?)?;
     let local_host = status.host_named(&status.host)?;

@@ -6,7 +6,7 @@ use crate::testing::{TempDir, run_async};
 /// A missing unit cannot start by itself. An enabled unit can, even on a host where the workload is not
 /// allowed.
 #[test]
-fn safe_9_an_enabled_or_unknown_autostart_blocks_a_start_but_a_missing_unit_does_not() {
+fn safe_9_enabled_or_unknown_autostart_blocks_a_start() {
     let not_installed = Autostart::NotInstalled { missing: "pay.service".to_owned() };
     assert_eq!(autostart_obstacle("pay", false, &not_installed), None);
     let alarm = autostart_obstacle("pay", true, &not_installed);

@@ -15,15 +15,16 @@ use crate::workload::parts::may_provide_resources;
 const DEVICE_OPTIONS: [(&str, &str); 3] =
     [("Filesystem", "device"), ("crypt", "encrypted_dev"), ("iSCSILogicalUnit", "path")];
 
-/// Checks only the devices that nothing earlier could create. A logical volume, for example, appears only when a part activates it.
-pub(super) async fn check(workload: &Workload, host: &SharedDriverState) -> CanStart {
+/// Returns a doubt (a warning) for each missing device. Skips the devices that an earlier part or workload
+/// could create. A logical volume, for example, appears only when a part activates it.
+pub(super) async fn check(workload: &Workload, shared: &SharedDriverState) -> CanStart {
     let mut can_start = CanStart::Yes;
     if !workload.start_after.is_empty() {
         return can_start;
     }
     for part in &workload.parts {
-        for device in devices_of(&part.kind, host).await {
-            if host.is_program_missing(device.clone()).await {
+        for device in devices_of(&part.kind, shared).await {
+            if shared.is_program_missing(device.clone()).await {
                 can_start = can_start
                     .and(CanStart::Doubtful(format!("the device {} does not exist", device.display())));
             }
@@ -37,14 +38,14 @@ pub(super) async fn check(workload: &Workload, host: &SharedDriverState) -> CanS
 
 /// Returns the devices that a part needs. Virtual machines and replicas are skipped, because the processes
 /// that manage them check their disks.
-async fn devices_of(kind: &PartKind, host: &SharedDriverState) -> Vec<PathBuf> {
+async fn devices_of(kind: &PartKind, shared: &SharedDriverState) -> Vec<PathBuf> {
     if let PartKind::Ocf(resource) = kind {
         return device_of_resource(resource).into_iter().collect();
     }
-    if let (PartKind::Systemd(service), ProcessTracking::SystemdUnits) = (kind, &host.process_tracking) {
+    if let (PartKind::Systemd(service), ProcessTracking::SystemdUnits) = (kind, &shared.process_tracking) {
         // An error is ignored here, because polling the unit reports it too.
-        return host
-            .run_on_bus(STATUS_TIMEOUT, devices_of_unit(&service.unit, host))
+        return shared
+            .run_on_bus(STATUS_TIMEOUT, devices_of_unit(&service.unit, shared))
             .await
             .unwrap_or_default();
     }
@@ -57,8 +58,8 @@ fn device_of_resource(resource: &part::Ocf) -> Option<PathBuf> {
 }
 
 /// The devices of the file systems that are mounted only for this unit.
-async fn devices_of_unit(unit: &str, host: &SharedDriverState) -> Result<Vec<PathBuf>, BusError> {
-    let systemd = host.systemd().await?;
+async fn devices_of_unit(unit: &str, shared: &SharedDriverState) -> Result<Vec<PathBuf>, BusError> {
+    let systemd = shared.systemd().await?;
     let mut devices = Vec::new();
     for mount in systemd.exclusive_mounts(unit).await? {
         devices.extend(device_path(&systemd.mount_source(&mount).await?));
@@ -88,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_is_named_by_path_uuid_or_label_and_a_share_is_not_a_device() {
+    fn mount_sources_are_mapped_to_device_paths() {
         for (source, path) in [
             ("/dev/sdb1", Some("/dev/sdb1")),
             ("UUID=0a-1b", Some("/dev/disk/by-uuid/0a-1b")),

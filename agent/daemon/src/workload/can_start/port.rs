@@ -17,7 +17,7 @@ const SOCKET_TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 /// TCP_LISTEN, as the tables print it.
 const LISTENING: &str = "0A";
 
-/// Returns a doubt if a port is taken. The result is meaningful only while the workload is stopped on this
+/// Returns `Doubtful` if a port is taken. The result is meaningful only while the workload is stopped on this
 /// host.
 pub(super) fn check(workload: &Workload) -> CanStart {
     let needed = served_addresses(workload);
@@ -88,7 +88,8 @@ fn listeners() -> io::Result<Vec<SocketAddr>> {
     Ok(listeners)
 }
 
-/// Parses a line such as `0: 0100007F:1F90 00000000:0000 0A ...`. The address consists of 32-bit words in the host's byte order.
+/// Parses a line such as `0: 0100007F:1F90 00000000:0000 0A ...`. The address consists of 32-bit words in the
+/// host's byte order.
 fn parse_listener(line: &str) -> Option<SocketAddr> {
     let mut fields = line.split_whitespace();
     let (words, port) = fields.nth(1)?.split_once(':')?;
@@ -114,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_taken_while_another_program_listens_where_the_check_connects() {
+    fn a_listener_on_the_health_check_port_is_reported() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let check_ports = |parts: &str, target: &str| {

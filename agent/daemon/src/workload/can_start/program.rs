@@ -7,13 +7,13 @@ use super::CanStart;
 use crate::health::PSQL;
 use crate::workload::driver::SharedDriverState;
 
-pub(super) async fn check(workload: &Workload, host: &SharedDriverState) -> CanStart {
+pub(super) async fn check(workload: &Workload, shared: &SharedDriverState) -> CanStart {
     let programs: Vec<&str> = workload.checks().filter_map(|check| program_of(&check.probe.kind)).collect();
     for program in programs {
-        if host.is_program_missing(program.into()).await {
+        if shared.is_program_missing(program.into()).await {
             return CanStart::Doubtful(format!("the program {program} of its check does not exist"));
         }
-        if host.cannot_execute(program.into()).await {
+        if shared.cannot_execute(program.into()).await {
             return CanStart::Doubtful(format!("the program {program} of its check is not executable"));
         }
     }

@@ -17,7 +17,8 @@ pub(super) struct ProcessContainment {
     /// The file that exists while the part is contained. A file is used because the part keeps running when
     /// the agent restarts.
     path: PathBuf,
-    /// The content of the file. It identifies the part, because a later configuration may give the file's name to another part.
+    /// The part's start command, which is stored in the file. A reload may assign the file name to another
+    /// part, and the command tells the two apart.
     start_command: String,
     had_processes: AtomicBool,
     is_start_unconfirmed: AtomicBool,
@@ -53,7 +54,7 @@ impl ProcessContainment {
     pub(super) fn note_running(&self, has_processes: bool) {
         self.is_start_unconfirmed.store(false, Ordering::Relaxed);
         // Right after the processes have exited, a status program may still find a zombie. A single poll
-        // without processes therefore does not reset the flag.
+        // without processes therefore leaves the part contained.
         let had_processes = self.had_processes.swap(has_processes, Ordering::Relaxed);
         self.store(has_processes || had_processes);
     }

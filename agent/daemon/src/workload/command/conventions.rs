@@ -15,7 +15,7 @@ pub(in crate::workload) struct ProgramConventions {
     /// The name and value of the variable that tells the status program that the part was started on this
     /// host. Without the variable, the program may report a part that it cannot find as stopped.
     pub(in crate::workload) started_variable: Option<(&'static str, &'static str)>,
-    /// The name of the variable that tells a program its time-out, in milliseconds.
+    /// The name of the variable that tells a program its timeout, in milliseconds.
     pub(in crate::workload) timeout_variable: Option<&'static str>,
 }
 

@@ -10,7 +10,7 @@ use super::CommandDriver;
 use crate::workload::ObservedState;
 use crate::workload::helper_program::HelperError;
 
-/// A part has failed once its status program has timed out this many times in a row. A single time-out may
+/// A part has failed once its status program has timed out this many times in a row. A single timeout may
 /// only mean that the host is busy.
 const STATUS_TIMEOUTS_MAX: u32 = 2;
 

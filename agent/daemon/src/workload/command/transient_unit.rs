@@ -19,7 +19,7 @@ impl CommandDriver {
         let to_assignment = |(name, value): EnvVar| format!("{name}={value}");
         let environment: Vec<String> =
             self.environment_for(timeouts.start).into_iter().map(to_assignment).collect();
-        // A unit has one environment for both programs, so the stop program gets its own time-out through
+        // A unit has one environment for both programs, so the stop program gets its own timeout through
         // `env`.
         let mut stop_command = Vec::new();
         if let Some(variable) = self.timeout_variable_for(timeouts.stop) {
@@ -39,12 +39,12 @@ impl CommandDriver {
             is_quiet: false,
         };
         let work = async {
-            let systemd = self.host.systemd().await?;
+            let systemd = self.shared.systemd().await?;
             let job = systemd.run_oneshot(&unit).await?;
             let code = if job == SystemdJobResult::Done { None } else { systemd.exit_status(&name).await? };
             Ok((job, code))
         };
-        let (job, code) = self.host.run_on_bus(timeouts.start + timeouts.stop, work).await?;
+        let (job, code) = self.shared.run_on_bus(timeouts.start + timeouts.stop, work).await?;
         let program = program_name(&self.start_argv);
         match (&job, code) {
             (SystemdJobResult::Done, _) => Ok(()),
@@ -72,14 +72,14 @@ impl CommandDriver {
 
     /// Removes the unit of a failed start, as if the part had never been started.
     async fn reset_failed_unit(&self) -> Result<(), String> {
-        let work = async { self.host.systemd().await?.reset_failed(&self.unit()).await };
-        self.host.run_on_bus(EXIT_TIMEOUT, work).await
+        let work = async { self.shared.systemd().await?.reset_failed(&self.unit()).await };
+        self.shared.run_on_bus(EXIT_TIMEOUT, work).await
     }
 
     pub(super) async fn stop_unit(&self) -> Result<(), String> {
         let name = self.unit();
         let work = async {
-            let systemd = self.host.systemd().await?;
+            let systemd = self.shared.systemd().await?;
             match systemd.stop(&name).await {
                 // A unit that does not exist is already stopped. The caller confirms that by reading the
                 // state.
@@ -87,7 +87,7 @@ impl CommandDriver {
                 other => other,
             }
         };
-        let job = self.host.run_on_bus(self.timeouts().stop + EXIT_TIMEOUT, work).await?;
+        let job = self.shared.run_on_bus(self.timeouts().stop + EXIT_TIMEOUT, work).await?;
         check_job_result("stop", &name, &job)
     }
 
@@ -95,11 +95,11 @@ impl CommandDriver {
     pub(super) async fn cancel_start(&self) {
         let name = self.unit();
         let work = async {
-            let systemd = self.host.systemd().await?;
+            let systemd = self.shared.systemd().await?;
             let (state, _) = systemd.state(&name).await?;
             if state == ActiveState::Activating { systemd.stop(&name).await.map(drop) } else { Ok(()) }
         };
-        if let Err(reason) = self.host.run_on_bus(TIMEOUT_DURING_KILL, work).await {
+        if let Err(reason) = self.shared.run_on_bus(TIMEOUT_DURING_KILL, work).await {
             tracing::warn!(why = reason, "cannot cancel the start of a workload that is being killed");
         }
     }
@@ -107,7 +107,10 @@ impl CommandDriver {
     /// Whether systemd confirms that the unit is inactive. Returns false if systemd does not answer.
     pub(super) async fn is_unit_inactive(&self) -> bool {
         let name = self.unit();
-        let work = async { self.host.systemd().await?.state(&name).await };
-        self.host.run_on_bus(EXIT_TIMEOUT, work).await.is_ok_and(|(state, _)| state == ActiveState::Inactive)
+        let work = async { self.shared.systemd().await?.state(&name).await };
+        self.shared
+            .run_on_bus(EXIT_TIMEOUT, work)
+            .await
+            .is_ok_and(|(state, _)| state == ActiveState::Inactive)
     }
 }

@@ -17,7 +17,8 @@ pub const DEFAULT_FILES: [&str; 4] =
 /// Docker Compose and then needs Podman's API socket.
 const PODMAN_COMPOSE_PATHS: [&str; 2] = ["/usr/bin/podman-compose", "/usr/local/bin/podman-compose"];
 
-/// Whether Compose finds this file by itself. Only then does it also read the override file beside it.
+/// Whether Compose finds this file by itself. Only then does it also read the override file in the same
+/// directory.
 #[must_use]
 pub fn has_default_name(file: &Path) -> bool {
     DEFAULT_FILES.iter().any(|name| file.ends_with(name))
@@ -73,7 +74,8 @@ pub fn compose_command(
     command
 }
 
-/// The subcommand that starts existing containers in the order of `depends_on`. The `start` of podman-compose ignores the conditions there.
+/// The subcommand that starts existing containers in the order of `depends_on`. The `start` of podman-compose
+/// ignores the conditions in `depends_on`, so `up` is used for Podman.
 pub(super) fn start_arguments(compose: &Compose) -> &'static [&'static str] {
     match compose.engine {
         ContainerEngine::Docker => &["start"],

@@ -17,7 +17,7 @@ use super::engine::{ContainerClient, ContainerEngineError, whole_seconds};
 use super::inspection::Container;
 
 pub(super) const SOCKET: &str = "/run/docker.sock";
-/// This folder exists if the daemon has run since the host has booted.
+/// This folder exists if the daemon has run since the host booted.
 const RUN_DIR: &str = "/run/docker";
 /// Where the daemon may be installed. The presence of the `docker` command proves nothing, because Podman can
 /// provide that command too.

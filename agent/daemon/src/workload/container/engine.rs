@@ -8,7 +8,8 @@ use async_trait::async_trait;
 use super::super::ObservedState;
 use super::inspection::Container;
 
-/// How long an engine may take to kill a container that has not stopped in time, and to remove its mounts and its network.
+/// How long an engine may take to kill a container that has not stopped in time, and to remove its mounts and
+/// its network.
 pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]

@@ -22,7 +22,7 @@ pub(super) const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 pub(super) const DEPENDS_ON_LABEL: &str = "com.docker.compose.depends_on";
 pub(super) const UNIT_LABEL: &str = "PODMAN_SYSTEMD_UNIT";
 
-/// Docker's time-out for the stop of a container that has none of its own.
+/// Docker's timeout for the stop of a container that has none of its own.
 const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The upper bound for stop timeouts. It also applies to an unlimited timeout, which Docker reports as -1 and
 /// Podman as a huge number.

@@ -16,7 +16,7 @@ use super::inspection::{
 };
 
 pub(super) const PODMAN: &str = "/usr/bin/podman";
-/// This folder exists if Podman has run since the host has booted.
+/// This folder exists if Podman has run since the host booted.
 const RUN_DIR: &str = "/run/libpod";
 /// The number of containers per `inspect` call. It is limited because the agent captures only 16 KiB of a
 /// program's output.
@@ -84,7 +84,7 @@ impl ContainerClient for PodmanClient {
         self.run(&arguments, timeout).await.map(drop)
     }
 
-    /// `podman update --restart` was added in Podman 5.1.
+    /// Checks for `podman update --restart`, which was added in Podman 5.1.
     async fn can_change_restart_policy(&self) -> Result<bool, ContainerEngineError> {
         Ok(self.run(&["update", "--help"], STATUS_TIMEOUT).await?.contains("--restart"))
     }
@@ -158,7 +158,8 @@ impl PodmanClient {
     }
 }
 
-/// A template that prints one line of JSON for each container, with only the fields that [`Container::parse`] reads.
+/// A template that prints one line of JSON for each container, with only the fields that [`Container::parse`]
+/// reads.
 fn inspect_format() -> String {
     let labels = [SERVICE_LABEL, ONE_OFF_LABEL, DEPENDS_ON_LABEL, UNIT_LABEL]
         .map(|label| format!(r#""{label}":{{{{json (index .Config.Labels "{label}")}}}}"#));

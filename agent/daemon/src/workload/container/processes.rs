@@ -1,5 +1,5 @@
-//! Finds the processes of Docker's containers without Docker. With `live-restore`, or after a crash of the daemon, containers keep running
-//! while the daemon does not answer.
+//! Finds the processes of Docker's containers without Docker. With `live-restore`, or after a crash of the
+//! daemon, containers keep running while the daemon does not answer.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,8 @@ pub(super) fn running_containers() -> Result<BTreeMap<String, Option<Cgroup>>, S
     Ok(containers)
 }
 
-/// Docker names a cgroup `docker-ID.scope` or `ID`, depending on its cgroup driver.
+/// Extracts a container ID from the content of `/proc/PID/cgroup`. Docker names a cgroup `docker-ID.scope` or
+/// `ID`, depending on its cgroup driver.
 fn container_id(cgroups: &str) -> Option<&str> {
     let is_id = |name: &&str| name.len() == ID_LENGTH && name.bytes().all(|byte| byte.is_ascii_hexdigit());
     cgroups

@@ -88,7 +88,7 @@ impl ContainerDriver {
     /// `docker compose up` would then recreate every container.
     async fn start_project(&self, compose: &Compose, deadline: Instant) -> Result<(), String> {
         // If the file is missing, Compose would search the parent directories for another one.
-        if self.host.is_program_missing(compose.file.clone()).await {
+        if self.shared.is_program_missing(compose.file.clone()).await {
             return Err(format!("{} does not exist on this host", compose.file.display()));
         }
 
@@ -172,7 +172,7 @@ impl ContainerDriver {
     }
 }
 
-/// Compose names the cause of a failure in its last line.
+/// Returns the last line of `output`, which is where Compose prints the cause of a failure.
 fn last_line(output: &str) -> &str {
     output.trim_end().lines().last().unwrap_or_default().trim()
 }

@@ -58,8 +58,8 @@ fn create_container(restart_policy: &str) -> String {
 
 /// Creates a driver without cached state, like that of a freshly started agent.
 fn driver(container: &str) -> PartDriver {
-    let host = Arc::new(SharedDriverState::new(WorkloadOptions::new(std::env::temp_dir())));
-    assert!(matches!(host.process_tracking, ProcessTracking::SystemdUnits), "systemd is not PID 1 here");
+    let shared = Arc::new(SharedDriverState::new(WorkloadOptions::new(std::env::temp_dir())));
+    assert!(matches!(shared.process_tracking, ProcessTracking::SystemdUnits), "systemd is not PID 1 here");
     fs::create_dir_all("/etc/containers").unwrap();
     for (name, text) in NESTED_PODMAN_CONFIG {
         fs::write(format!("/etc/containers/{name}.conf"), text).unwrap();
@@ -68,7 +68,7 @@ fn driver(container: &str) -> PartDriver {
     PartDriver::new(
         &WorkloadSpec::with_single_part(palisade_proto::WorkloadId(8), "web", kind, CLEANUP_TIMEOUT),
         0,
-        &host,
+        &shared,
     )
     .unwrap()
 }
@@ -80,7 +80,7 @@ fn take_marker_file(file: &str) -> bool {
 
 #[test]
 #[ignore = "needs systemd as PID 1, and Podman"]
-fn on_systemd_a_container_starts_answers_stops_and_is_killed() {
+fn on_systemd_a_container_can_be_started_stopped_and_killed() {
     run_async(async {
         let web = driver("web");
         assert_eq!(web.status().await, ObservedState::Stopped);
@@ -148,9 +148,10 @@ fn on_systemd_a_container_starts_answers_stops_and_is_killed() {
     });
 }
 
+/// The agent removes a restart policy, and reports an enabled unit that would start the container.
 #[test]
 #[ignore = "needs systemd as PID 1, and Podman"]
-fn on_systemd_safe_9_a_container_that_starts_by_itself_is_found() {
+fn on_systemd_safe_9_container_autostart_is_removed_or_reported() {
     run_async(async {
         let web = driver("web");
         let policy =
@@ -178,16 +179,16 @@ fn on_systemd_safe_9_a_container_that_starts_by_itself_is_found() {
         fs::write("/etc/systemd/system/container-web.service", unit).unwrap();
         assert!(Command::new("systemctl").args(["enable", "container-web"]).status().unwrap().success());
         let autostart = web.autostart().await;
-        let names_unit = |description: &str| description.contains("container-web.service is enabled");
+        let mentions_unit = |description: &str| description.contains("container-web.service is enabled");
         assert!(
-            matches!(&autostart, Autostart::On { description } if names_unit(description)),
+            matches!(&autostart, Autostart::On { description } if mentions_unit(description)),
             "{autostart:?}"
         );
         // The unit is also found without a container, because it might create one when it starts.
         podman(&["rm", "web"]);
         let autostart = web.autostart().await;
         assert!(
-            matches!(&autostart, Autostart::On { description } if names_unit(description)),
+            matches!(&autostart, Autostart::On { description } if mentions_unit(description)),
             "{autostart:?}"
         );
     });

@@ -15,7 +15,8 @@ use crate::workload::report::{ExecutorReport, migration_report, stop_report};
 use crate::workload::task::{TaskOutcome, WorkloadTask};
 use crate::workload::{Autostart, CanStart, ObservedState, TaskError};
 
-/// Since when a workload has been running. Its health checks begin afresh after a start.
+/// Whether a workload has just been started or was already running. The health checks begin afresh after a
+/// start.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RunningSince {
     JustNow,
@@ -174,8 +175,9 @@ impl WorkloadExecutor {
         Some(ExecutorReport::Workload(id, WorkloadReport::Guest(GuestReport::Condition(condition))))
     }
 
-    /// SAFE-1: a guest that is stopped after an order may have migrated away just before it. The engine has
-    /// to learn this, or it would start the guest a second time.
+    /// SAFE-1: returns a report if the guest has migrated away. A guest may do that just before a stop or
+    /// kill, and then looks stopped. The engine has to know the difference, or it would start the guest a
+    /// second time.
     fn migrated_away_report(&mut self, id: WorkloadId) -> Option<ExecutorReport> {
         let has_left = self.entries.get(&id)?.parts.guest_condition() == Some(GuestCondition::MigratedAway);
         if has_left { self.guest_condition_report(id) } else { None }
@@ -210,8 +212,8 @@ impl WorkloadExecutor {
         match &run_state {
             WorkloadRunState::Running => self.begin_monitoring(id, RunningSince::Earlier),
             WorkloadRunState::Unknown(_) => {}
-            // Health checks would be pointless: a paused workload cannot answer, and an exit is reported by
-            // itself.
+            // Health checks would be pointless: a paused workload cannot answer, and an exit has already been
+            // detected.
             WorkloadRunState::Paused | WorkloadRunState::PartlyRunning(_) | WorkloadRunState::Stopped => {
                 self.service_checks.end(id);
                 self.entries.get_mut(&id)?.exit_watcher = tokio::task::JoinSet::new();

@@ -117,8 +117,9 @@ impl WorkloadExecutor {
         }
     }
 
-    /// A workload that is not allowed on this host is polled only until it is seen to be stopped, unless an
-    /// administrator has migrated its guest here by hand.
+    /// Whether the workload could be on this host, and so needs polling. A workload that is not allowed here
+    /// is polled only until it is seen to be stopped, unless an administrator has migrated its guest here by
+    /// hand.
     fn could_be_present(&self, id: WorkloadId, entry: &WorkloadEntry) -> bool {
         let workload = self.cluster.workload(id);
         workload.is_some_and(|workload| workload.hosts.contains(&self.me))

@@ -52,7 +52,7 @@ impl ExecutorHarness {
         let (reports, progress_reports) = mpsc::channel(QUEUED_REPORTS_MAX);
         let me = HostId::new(0).unwrap();
         let (executor, finished_tasks) =
-            WorkloadExecutor::new(fixture.host(), cluster(workloads), me, reports);
+            WorkloadExecutor::new(fixture.shared_state(), cluster(workloads), me, reports);
         Self { executor, finished_tasks, progress_reports, reports: Vec::new() }
     }
 
@@ -184,7 +184,7 @@ fn a_hung_poll_does_not_delay_a_start_or_stop() {
 /// result.
 #[test]
 #[ignore = "needs root"]
-fn an_ordered_poll_does_not_reuse_the_result_of_an_earlier_poll() {
+fn a_poll_requested_by_the_engine_returns_a_fresh_result() {
     let fixture = Fixture::in_cgroup();
     let slow = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\n[ -e runs ]; stopped=$?\necho x > looking\n\
         while [ -e hang ]; do sleep 0.01; done\n[ $stopped = 0 ] || exit 3\n";
@@ -208,7 +208,7 @@ fn an_ordered_poll_does_not_reuse_the_result_of_an_earlier_poll() {
 /// A start may take hours. The engine has given up on it, and waits only for the result of the stop.
 #[test]
 #[ignore = "needs root"]
-fn a_stop_that_waits_for_a_start_reports_for_both() {
+fn a_stop_queued_behind_a_start_sends_the_only_report() {
     let fixture = Fixture::in_cgroup();
     run_async(async {
         let mut harness = ExecutorHarness::with_script(&fixture, SERVICE).after_initial_polls().await;
@@ -239,7 +239,7 @@ fn a_failed_start_is_reported_only_after_its_leftovers_are_stopped() {
             matches!(&reports[..], [WorkloadReport::StateObserved(WorkloadRunState::Unknown(reason))] if reason.contains("has not been stopped completely")),
             "{reports:?}"
         );
-        // A later start does not begin either. It fails together with the first.
+        // A later start does not begin either. The failure report of the first start will answer both orders.
         harness.order(WorkloadAction::Start);
         assert_eq!(harness.task(), None);
         fs::write(&works_file, "").unwrap();
@@ -291,7 +291,7 @@ fn safe_9_an_interrupted_autostart_read_is_repeated() {
 /// SAFE-1: the old poll has not seen the parts that the new configuration adds.
 #[test]
 #[ignore = "needs root"]
-fn a_poll_of_the_parts_of_an_earlier_configuration_reports_nothing() {
+fn a_reload_discards_a_poll_of_the_old_parts() {
     let fixture = Fixture::in_cgroup();
     let hangs =
         SERVICE.replace("status) ", "status) echo x > looking; while [ ! -e go ]; do sleep 0.01; done; ");
@@ -503,24 +503,24 @@ fn safe_1_each_migration_is_reported_exactly_once() {
         let can_start = Arc::new(Mutex::new(false));
         let entry = harness.executor.entries.get_mut(&WORKLOAD).unwrap();
         entry.parts = Arc::new(
-            WorkloadParts::new(&entry.spec, &fixture.host())
+            WorkloadParts::new(&entry.spec, &fixture.shared_state())
                 .with_first_driver(MigratingGuest(can_start.clone()).into()),
         );
-        let mut migrations = async |orders: &[WorkloadAction]| {
+        let mut count_migration_reports = async |orders: &[WorkloadAction]| {
             for order in orders {
                 harness.order(*order);
             }
             let migrated = WorkloadReport::Guest(GuestReport::Condition(GuestCondition::MigratedAway));
             harness.finish_all_tasks().await.iter().filter(|report| **report == migrated).count()
         };
-        assert_eq!(migrations(&[WorkloadAction::PollState]).await, 1);
+        assert_eq!(count_migration_reports(&[WorkloadAction::PollState]).await, 1);
         assert_eq!(
-            migrations(&[WorkloadAction::Start, WorkloadAction::Stop]).await,
+            count_migration_reports(&[WorkloadAction::Start, WorkloadAction::Stop]).await,
             0,
             "the workload has not run since it was stopped"
         );
         *can_start.lock().unwrap() = true;
-        assert_eq!(migrations(&[WorkloadAction::Start]).await, 0);
-        assert_eq!(migrations(&[WorkloadAction::Stop]).await, 1);
+        assert_eq!(count_migration_reports(&[WorkloadAction::Start]).await, 0);
+        assert_eq!(count_migration_reports(&[WorkloadAction::Stop]).await, 1);
     });
 }

@@ -84,7 +84,7 @@ impl GuestKeeperClient {
         &self,
         cluster: &Cluster,
         me: HostId,
-        host: &Arc<SharedDriverState>,
+        shared: &Arc<SharedDriverState>,
         notifications: &mpsc::Sender<GuestKeeperMessage>,
     ) -> Vec<GuestSpec> {
         let guests = guests_of(cluster, me);
@@ -99,7 +99,7 @@ impl GuestKeeperClient {
             && let Some(requests) = request_receiver.take()
         {
             tokio::spawn(keep_running(
-                host.clone(),
+                shared.clone(),
                 self.config.subscribe(),
                 requests,
                 notifications.clone(),
@@ -149,13 +149,13 @@ impl GuestKeeperClient {
 
 /// Runs the keeper whenever this host has guests, and restarts it after a failure.
 async fn keep_running(
-    host: Arc<SharedDriverState>,
+    shared: Arc<SharedDriverState>,
     mut config: watch::Receiver<KeeperConfig>,
     mut requests: mpsc::Receiver<StepRequest>,
     notifications: mpsc::Sender<GuestKeeperMessage>,
 ) {
     while config.wait_for(|config| !config.guests.is_empty()).await.is_ok() {
-        let Err(reason) = run_keeper(&host, &mut config, &mut requests, &notifications).await else {
+        let Err(reason) = run_keeper(&shared, &mut config, &mut requests, &notifications).await else {
             continue;
         };
         tracing::warn!("`palisade keep-guests` starts again: {reason}");
@@ -175,7 +175,7 @@ async fn keep_running(
 
 /// Starts the keeper. Under systemd it gets its own unit, because the agent's sandbox cannot open a DRBD
 /// volume that holds a guest's state.
-async fn start_keeper(host: &SharedDriverState) -> Result<(UnixStream, Option<Child>), String> {
+async fn start_keeper(shared: &SharedDriverState) -> Result<(UnixStream, Option<Child>), String> {
     let socket_pair = || {
         let (agent_end, keeper_end) = std::os::unix::net::UnixStream::pair()?;
         agent_end.set_nonblocking(true)?;
@@ -183,13 +183,13 @@ async fn start_keeper(host: &SharedDriverState) -> Result<(UnixStream, Option<Ch
     };
     let (agent_end, keeper_end) = socket_pair().map_err(|error: std::io::Error| error.to_string())?;
     let argv = [cli_program(), "keep-guests".to_owned()];
-    if !matches!(host.process_tracking, ProcessTracking::SystemdUnits) {
+    if !matches!(shared.process_tracking, ProcessTracking::SystemdUnits) {
         let child =
             process::spawn_companion(&argv[0], &argv[1], keeper_end).map_err(|error| error.to_string())?;
         return Ok((agent_end, Some(child)));
     }
     let work = async {
-        let systemd = host.systemd().await?;
+        let systemd = shared.systemd().await?;
         match systemd.run_companion_program(UNIT, &argv, keeper_end.as_fd()).await {
             // An earlier keeper that hangs on storage still occupies the unit name.
             Err(error) if error.is_unit_exists_error() => {
@@ -198,17 +198,18 @@ async fn start_keeper(host: &SharedDriverState) -> Result<(UnixStream, Option<Ch
             other => other,
         }
     };
-    check_job_result("start", UNIT, &host.run_on_bus(START_TIMEOUT, work).await?).map(|()| (agent_end, None))
+    check_job_result("start", UNIT, &shared.run_on_bus(START_TIMEOUT, work).await?)
+        .map(|()| (agent_end, None))
 }
 
 /// Starts the keeper and serves its connection until it fails, or until this host has no guests left.
 async fn run_keeper(
-    host: &SharedDriverState,
+    shared: &SharedDriverState,
     config: &mut watch::Receiver<KeeperConfig>,
     requests: &mut mpsc::Receiver<StepRequest>,
     notifications: &mpsc::Sender<GuestKeeperMessage>,
 ) -> Result<(), String> {
-    let (mut stream, _child) = start_keeper(host).await?;
+    let (mut stream, _child) = start_keeper(shared).await?;
     let (output, mut input) = stream.split();
     let mut output = BufReader::new(output).take(LINE_BYTES_MAX);
     let mut line = Vec::new();

@@ -27,7 +27,7 @@ const POLL_BACKOFF_FACTOR: u32 = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A backup job that has not ended by itself after this time is aborted.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Effectively no time-out, because a migration may take any time as long as it makes progress.
+/// Effectively no timeout, because a migration may take any time as long as it makes progress.
 const MIGRATE_COMMAND_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3600);
 
 impl DomainDriver {
@@ -42,7 +42,7 @@ impl DomainDriver {
         self.wait_for_backup_job().await;
         // The destination needs the guest's latest state in order to take over its definition.
         let prepared = self
-            .host
+            .shared
             .guest_keeper
             .run_step(self.domain(), GuestStep::PrepareMigration, GUEST_STATE_SAVE_TIMEOUT)
             .await;
@@ -95,7 +95,7 @@ impl DomainDriver {
         if self.settings.xml.is_none() {
             arguments.push("--persistent");
         }
-        let address = lock(&self.host.guest_keeper.replication_addresses).get(destination).copied();
+        let address = lock(&self.shared.guest_keeper.replication_addresses).get(destination).copied();
         // libvirt adds a free port.
         let migration_uri =
             address.map(|ip| if ip.is_ipv6() { format!("tcp://[{ip}]") } else { format!("tcp://{ip}") });

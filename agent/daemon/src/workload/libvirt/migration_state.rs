@@ -60,8 +60,8 @@ impl MigrationState {
     /// saving.
     pub(super) async fn update(&mut self, virsh: &Virsh, state: DomainState) -> GuestCondition {
         let has_process = !state.is_off();
-        // libvirt also reports `starting up` at the beginning of an incoming migration, so assume one for
-        // now. The real cause is known once the guest runs.
+        // libvirt also reports `starting up` at the beginning of an incoming migration, so assume a migration
+        // for now. The real cause is known once the guest runs.
         if self.had_process == Some(false) && state == DomainState::Paused(PauseReason::Transient) {
             self.changed_by_migration = false;
             return GuestCondition::Arrived;
@@ -123,8 +123,8 @@ pub(super) fn saved_memory_path(virsh: &Virsh) -> PathBuf {
 }
 
 /// Whether the managed save file was written since the host booted. An older file does not count, because
-/// another host may have run the guest in between. If none has, a start on this host still resumes from that
-/// file.
+/// another host may have run the guest in between. If no other host has run it, a start on this host still
+/// resumes the guest from that file.
 fn was_saved_in_this_boot(virsh: &Virsh) -> bool {
     let Ok(saved_at) = saved_memory_path(virsh).metadata().and_then(|file| file.modified()) else {
         return false;

@@ -140,7 +140,7 @@ mod tests {
     use crate::testing::{TempDir, run_async};
 
     #[test]
-    fn safe_9_autostart_is_ruled_out_only_by_an_existing_folder_without_a_link() {
+    fn safe_9_autostart_is_ruled_out_only_if_the_link_is_known_to_be_missing() {
         let dir = TempDir::new();
         assert!(!lacks_autostart(&dir.path().join("none"), "erp"), "libvirt may keep its files elsewhere");
         assert!(lacks_autostart(dir.path(), "erp"));

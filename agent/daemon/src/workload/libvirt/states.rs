@@ -26,8 +26,8 @@ impl<T> Default for SharedQuery<T> {
 
 impl<T> SharedQuery<T> {
     /// Reuses the latest result if its query started at most `max_age` before this call, and runs `query`
-    /// otherwise. SAFE-1: the start of the query counts, not its end, because it may have missed a domain
-    /// that started while it ran.
+    /// otherwise. SAFE-1: the age is measured from the start of the query, because a query may miss a domain
+    /// that starts while the query is running.
     async fn read<R>(
         &self,
         query: impl Future<Output = Result<T, String>>,

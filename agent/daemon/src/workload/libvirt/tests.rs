@@ -92,15 +92,15 @@ impl Drop for TestLibvirt {
     }
 }
 
-fn host(uri: &str) -> Arc<SharedDriverState> {
+fn shared_state(uri: &str) -> Arc<SharedDriverState> {
     let options =
         WorkloadOptions { libvirt_uri: uri.to_owned(), ..WorkloadOptions::new(std::env::temp_dir()) };
     Arc::new(SharedDriverState::with_process_tracking(options, ProcessTracking::Sessions))
 }
 
 /// Stands in for `palisade keep-guests`, and makes each guest start from the file `xml`.
-fn spawn_fake_keeper(host: &SharedDriverState, xml: PathBuf) {
-    let mut requests = host.guest_keeper.request_receiver.lock().unwrap().take().unwrap();
+fn spawn_fake_keeper(shared: &SharedDriverState, xml: PathBuf) {
+    let mut requests = shared.guest_keeper.request_receiver.lock().unwrap().take().unwrap();
     std::thread::spawn(move || {
         while let Some(request) = requests.blocking_recv() {
             assert!(xml.ends_with(format!("{}.xml", request.domain)));
@@ -120,9 +120,9 @@ fn spec(xml: PathBuf) -> WorkloadSpec {
 }
 
 fn driver(uri: &str, xml: PathBuf) -> PartDriver {
-    let host = host(uri);
-    spawn_fake_keeper(&host, xml.clone());
-    PartDriver::new(&spec(xml), 0, &host).unwrap()
+    let shared = shared_state(uri);
+    spawn_fake_keeper(&shared, xml.clone());
+    PartDriver::new(&spec(xml), 0, &shared).unwrap()
 }
 
 #[test]
@@ -176,11 +176,11 @@ fn safe_1_the_state_is_unknown_while_libvirt_may_still_start_the_domain() {
     let mut restore = Command::new("virsh");
     let mut restore =
         restore.args(["-q", "-c", &uri, "restore"]).arg(&image).stderr(Stdio::null()).spawn().unwrap();
-    let host = host(&uri);
-    spawn_fake_keeper(&host, xml.clone());
-    let mut short_timeout = spec(xml.clone());
-    short_timeout.parts[0].start_timeout = Some(Duration::from_millis(500));
-    let short_timeout = PartDriver::new(&short_timeout, 0, &host).unwrap();
+    let shared = shared_state(&uri);
+    spawn_fake_keeper(&shared, xml.clone());
+    let mut short_timeout_spec = spec(xml.clone());
+    short_timeout_spec.parts[0].start_timeout = Some(Duration::from_millis(500));
+    let impatient_driver = PartDriver::new(&short_timeout_spec, 0, &shared).unwrap();
     run_async(async {
         // The FIFO can be opened for writing only once the worker is reading it. The worker then stays
         // blocked until the FIFO is closed.
@@ -193,14 +193,14 @@ fn safe_1_the_state_is_unknown_while_libvirt_may_still_start_the_domain() {
                 Err(_) => tokio::task::yield_now().await,
             }
         };
-        let error = short_timeout.start().await.unwrap_err();
+        let error = impatient_driver.start().await.unwrap_err();
         assert!(
             matches!(&error.state_after, ObservedState::Unknown { reason } if reason.contains("may still start it")),
             "{error}"
         );
         assert!(error.reason.contains("`virsh create` of db within 500 ms"), "{error}");
         // The driver from a reload still knows about the pending creation, and does not begin a second one.
-        let reloaded = PartDriver::new(&spec(xml), 0, &host).unwrap();
+        let reloaded = PartDriver::new(&spec(xml), 0, &shared).unwrap();
         assert!(matches!(reloaded.status().await, ObservedState::Unknown { .. }));
         let error = reloaded.start().await.unwrap_err();
         assert!(error.reason.contains("has not answered an earlier `virsh create`"), "{error}");
@@ -258,7 +258,7 @@ fn on_qemu_a_guest_starts_and_is_killed_with_and_without_libvirt() {
 
 #[test]
 #[ignore = "needs root and libvirt-daemon-system"]
-fn safe_9_a_domain_on_autostart_is_found() {
+fn safe_9_domain_autostart_is_detected() {
     let libvirt = TestLibvirt::new();
     let driver = libvirt.driver(XML);
     run_async(async {
@@ -274,7 +274,7 @@ fn safe_9_a_domain_on_autostart_is_found() {
 
 #[test]
 #[ignore = "needs libvirt-clients"]
-fn a_libvirt_that_does_not_answer_is_unknown_and_never_stopped() {
+fn the_state_is_unknown_if_libvirt_is_unreachable() {
     let unreachable = driver("test+unix:///default?socket=/nonexistent/sock", "/nonexistent/db.xml".into());
     run_async(async {
         let observed = unreachable.status().await;
@@ -293,7 +293,7 @@ fn a_libvirt_that_does_not_answer_is_unknown_and_never_stopped() {
 /// `virsh shutdown 1` shuts down the domain with the id 1, whatever its name is.
 #[test]
 #[ignore = "needs root and libvirt-daemon-system"]
-fn a_name_that_looks_like_an_id_a_uuid_or_an_option_selects_the_right_domain() {
+fn an_ambiguous_name_selects_the_right_domain() {
     let libvirt = TestLibvirt::new();
     let path = libvirt.dir.path();
     let define = |name: &str, uuid: &str| {
@@ -319,9 +319,9 @@ fn a_name_that_looks_like_an_id_a_uuid_or_an_option_selects_the_right_domain() {
         let xml = define(name, "");
         let mut spec = spec(xml.clone());
         spec.parts[0].kind = PartKind::Libvirt(part::Libvirt::named(name));
-        let host = host(&TestLibvirt::uri_in(path));
-        spawn_fake_keeper(&host, xml);
-        let driver = PartDriver::new(&spec, 0, &host).unwrap();
+        let shared = shared_state(&TestLibvirt::uri_in(path));
+        spawn_fake_keeper(&shared, xml);
+        let driver = PartDriver::new(&spec, 0, &shared).unwrap();
         run_async(async {
             assert_eq!(driver.status().await, ObservedState::Stopped, "{name}");
             assert_eq!(driver.start().await, Ok(ObservedState::Running), "{name}");
@@ -335,7 +335,7 @@ fn a_name_that_looks_like_an_id_a_uuid_or_an_option_selects_the_right_domain() {
 }
 
 #[test]
-fn safe_3_a_guest_is_killed_by_its_process_without_libvirt() {
+fn safe_3_a_guest_process_is_killed_without_libvirt() {
     let dir = TempDir::new();
     let mut guest = Command::new("sh").args(["-c", "exec sleep 1000 # $0", "-name", "x"]).spawn().unwrap();
     std::fs::write(dir.path().join("db.pid"), guest.id().to_string()).unwrap();

@@ -13,7 +13,7 @@ use palisade_config::part;
 use super::{OCF, base_environment, environment, parse_metadata};
 use crate::workload::process::EnvVar;
 
-/// The time-out for `meta-data` and `validate-all`.
+/// The timeout for `meta-data` and `validate-all`.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// The promotable resource agents that also provide their service without a promotion. All others stay idle
 /// until Pacemaker promotes them on one host.
@@ -75,7 +75,8 @@ pub fn check(ocf: &part::Ocf, name: &str) -> Result<(), OcfCheckError> {
     if ocf.agent == "pgsql" && ocf.options.get("rep_mode").is_some_and(|mode| mode != "none") {
         return Ok(());
     }
-    // OCF 1.1: below level 10, an agent checks only its options, and not whether this host can run the resource.
+    // OCF 1.1: below level 10, an agent checks only its options, and not whether this host can run the
+    // resource.
     let mut validation_environment = environment(ocf, name);
     validation_environment.push(("OCF_CHECK_LEVEL".into(), "10".to_owned()));
     let validation = run("validate-all", validation_environment)?;
@@ -193,7 +194,7 @@ mod tests {
                 invalid("the required option `fstype` of the resource agent is missing"),
             ),
             (ocf("NoSuchAgent", &[]), invalid("does not exist on this host")),
-            // The next four are promotable. Only the first two need the promotion.
+            // The next four cases use promotable resource agents, but only the first two need a promotion.
             (ocf("Stateful", &[]), invalid("only Pacemaker can run this resource agent")),
             (ocf("pgsql", &[("rep_mode", "sync")]), invalid("only Pacemaker can run this resource agent")),
             (ocf("pgsql", &[("pgctl", "/nowhere/pg_ctl")]), failed_validation("that contains `pg_ctl`")),
@@ -220,7 +221,8 @@ mod tests {
                 expected.is_some_and(|(invalid, part)| invalid == is_invalid && reason.contains(part));
             assert!(as_expected && !reason.contains('\n'), "{}: {is_invalid} {reason}", ocf.agent);
         }
-        // The agent of Debian 12 looks for the directory first, and that of Debian 13 for its program.
+        // On Debian 12, the resource agent first checks that the directory exists. On Debian 13, it first
+        // checks that `exportfs` is installed.
         let export = ocf("exportfs", &[("directory", "/nowhere/nfs"), ("clientspec", "*"), ("fsid", "1")]);
         let Err(OcfCheckError::AgentValidationFailed(reason)) = check(&export, "x") else {
             panic!("exportfs accepted a missing directory")

@@ -6,7 +6,7 @@ use super::*;
 #[ignore = "needs systemd as PID 1"]
 fn on_systemd_the_exit_watcher_reports_a_stop_but_not_a_restart() {
     let unit = "palisade-test-watched.service";
-    // The unit's start waits for another unit, so the unit is inactive for a while during a restart.
+    // The watched unit starts after a slow dependency, so it is inactive for a while during a restart.
     write_unit("palisade-test-before.service", "[Service]\nType=oneshot\nExecStart=/bin/sleep 0.5\n");
     write_unit(
         unit,
@@ -17,7 +17,7 @@ fn on_systemd_the_exit_watcher_reports_a_stop_but_not_a_restart() {
     let dir = TempDir::new();
     run_async(async {
         let kind = PartKind::Systemd(part::Systemd { unit: "palisade-test-alias.service".into() });
-        let workload = WorkloadParts::new(&spec(kind), &driver_host(&dir));
+        let workload = WorkloadParts::new(&spec(kind), &shared_state(&dir));
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let (exit_sender, mut exit_receiver) = tokio::sync::mpsc::unbounded_channel();
         let shell = async |script: String| {
@@ -48,9 +48,11 @@ fn on_systemd_the_exit_watcher_reports_a_stop_but_not_a_restart() {
     });
 }
 
+/// The agent waits for the normal stop if the unit has a long stop timeout, is being restarted by an
+/// administrator, or runs a container client.
 #[test]
 #[ignore = "needs systemd as PID 1"]
-fn on_systemd_a_hung_unit_is_killed_early_unless_its_stop_is_known_to_take_long() {
+fn on_systemd_a_hung_unit_is_killed_early_only_if_that_is_safe() {
     let unit = "palisade-test-hung.service";
     let dir = TempDir::new();
     let flushed = dir.path().join("flushed");
@@ -75,7 +77,7 @@ fn on_systemd_a_hung_unit_is_killed_early_unless_its_stop_is_known_to_take_long(
         run_async(async {
             let workload = WorkloadParts::new(
                 &spec(PartKind::Systemd(part::Systemd { unit: unit.into() })),
-                &driver_host(&dir),
+                &shared_state(&dir),
             );
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             if is_restarting {

@@ -15,12 +15,15 @@ case $* in
 esac
 "#;
 
-struct Project {
+/// A systemd unit that runs [`FAKE_COMPOSE`] in a temporary directory.
+struct FakeProject {
     dir: TempDir,
     unit: String,
 }
 
-impl Project {
+impl FakeProject {
+    /// Installs the unit. `program` is the file name of the script, by which the agent may recognise a
+    /// container client.
     fn new(unit: &str, program: &str) -> Self {
         let project = Self { dir: TempDir::new(), unit: format!("palisade-test-{unit}.service") };
         let path = project.file(program);
@@ -49,7 +52,7 @@ impl Project {
     fn workload(&self) -> WorkloadParts {
         WorkloadParts::new(
             &spec(PartKind::Systemd(part::Systemd { unit: self.unit.clone() })),
-            &driver_host(&self.dir),
+            &shared_state(&self.dir),
         )
     }
 
@@ -71,7 +74,7 @@ impl Project {
 #[ignore = "needs systemd as PID 1"]
 fn on_systemd_safe_1_a_kill_lets_a_slow_stop_of_external_work_finish() {
     for program in ["docker", "wrapper"] {
-        let project = Project::new("slow-stop", program);
+        let project = FakeProject::new("slow-stop", program);
         run_async(async {
             let workload = project.workload();
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
@@ -93,7 +96,7 @@ fn on_systemd_safe_1_a_kill_lets_a_slow_stop_of_external_work_finish() {
 #[ignore = "needs systemd as PID 1"]
 fn on_systemd_safe_1_a_stop_that_was_killed_is_repeated_until_it_succeeds() {
     for program in ["docker", "wrapper"] {
-        let project = Project::new("killed-stop", program);
+        let project = FakeProject::new("killed-stop", program);
         run_async(async {
             assert_eq!(start(&project.workload()).await, Ok(ObservedState::Running));
             systemctl(&["stop", "--no-block", &project.unit]);
@@ -123,7 +126,7 @@ fn on_systemd_safe_1_a_stop_that_was_killed_is_repeated_until_it_succeeds() {
 #[test]
 #[ignore = "needs systemd as PID 1"]
 fn on_systemd_safe_1_the_containers_of_a_failed_start_are_stopped() {
-    let project = Project::new("failed-start", "docker");
+    let project = FakeProject::new("failed-start", "docker");
     project.touch("broken");
     project.touch("go");
     run_async(async {
@@ -131,7 +134,8 @@ fn on_systemd_safe_1_the_containers_of_a_failed_start_are_stopped() {
         assert_eq!(workload.status().await, ObservedState::Stopped);
         assert_eq!(start(&workload).await.unwrap_err().state_after, ObservedState::Stopped);
         assert!(!project.file("work").exists());
-        // A host on which Compose does not work at all must let another host try.
+        // If both `up` and `down` fail, the workload still counts as stopped, so that another host can try to
+        // start it.
         project.touch("refuse");
         assert_eq!(start(&workload).await.unwrap_err().state_after, ObservedState::Stopped);
     });

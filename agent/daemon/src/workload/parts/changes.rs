@@ -41,13 +41,13 @@ pub(in crate::workload) enum AddPartsError {
 }
 
 impl WorkloadParts {
-    /// Creates the parts for the spec `new`, for a workload that is running with `self`, the parts of the
-    /// spec `old`. The differences are recorded as pending changes.
+    /// Creates the parts for the spec `new` while the workload is running. `self` holds the parts for the
+    /// spec `old`, and the differences are recorded as pending changes.
     pub(in crate::workload) fn with_changed_spec(
         &self,
         old: &WorkloadSpec,
         new: &WorkloadSpec,
-        host: &Arc<SharedDriverState>,
+        shared: &Arc<SharedDriverState>,
     ) -> Self {
         let pairs = old.parts.iter().zip(&new.parts);
         let unchanged = pairs.take_while(|(old, new)| old.kind.starts_same_resource(&new.kind)).count();
@@ -55,7 +55,7 @@ impl WorkloadParts {
         let mut removed = self.changes().removed.clone();
         // Parts that an earlier reload removed come later in start order, so the new ones go in front.
         removed.splice(..0, self.active_parts().iter().skip(kept).cloned());
-        let parts = Self::new(new, host);
+        let parts = Self::new(new, shared);
         let added = if kept < new.parts.len() {
             Some(AddedParts { first_index: kept, next_attempt: Instant::now() })
         } else {

@@ -24,7 +24,10 @@ impl WorkloadParts {
         let (autostart, can_start_parts) = self.autostart().await;
         let Some(workload) = cluster.workload(id) else { return (autostart, can_start_parts) };
         let is_stopped = self.is_all_stopped.load(Ordering::Relaxed);
-        (autostart, can_start_parts.and(can_start::check_environment(workload, &self.host, is_stopped).await))
+        (
+            autostart,
+            can_start_parts.and(can_start::check_environment(workload, &self.shared, is_stopped).await),
+        )
     }
 
     /// Stops the workload and fails if one of its required storages is not mounted. Every start checks the

@@ -27,7 +27,7 @@ use crate::workload::driver::{
 };
 use crate::workload::{Autostart, ObservedState, STATUS_TIMEOUT};
 
-/// The share of the kill budget within which the keeper must begin the demotion.
+/// How long a kill waits for the keeper to begin the demotion.
 const DEMOTE_BEGIN_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Starts and supervises the process `palisade keep-drbd`.
@@ -45,8 +45,8 @@ pub(super) struct DrbdKeeper {
 }
 
 impl DrbdKeeper {
-    fn new(host: &Arc<SharedDriverState>) -> Self {
-        let socket = host.options.run_dir.join("keep-drbd.sock");
+    fn new(shared: &Arc<SharedDriverState>) -> Self {
+        let socket = shared.options.run_dir.join("keep-drbd.sock");
         let start = [&cli_program(), "keep-drbd", "--background", &socket.display().to_string()];
         // The keeper needs no stop or status program. Its exit does not affect the resources, and the agent
         // detects it through the socket.
@@ -58,7 +58,15 @@ impl DrbdKeeper {
             status: STATUS_TIMEOUT,
         };
         let program = |tag: &str| {
-            CommandDriver::new(host.clone(), tag.to_owned(), "DRBD", argv.clone(), timeouts, LSB, Vec::new())
+            CommandDriver::new(
+                shared.clone(),
+                tag.to_owned(),
+                "DRBD",
+                argv.clone(),
+                timeouts,
+                LSB,
+                Vec::new(),
+            )
         };
         Self {
             programs: ["drbd", "drbd-second"].map(program),
@@ -141,8 +149,12 @@ struct DrbdDriver {
 
 impl PartSettings for part::Drbd {
     fn create_driver(&self, context: PartContext<'_>) -> PartDriver {
-        let keeper =
-            context.host.replica_keepers.drbd.get_or_init(|| Arc::new(DrbdKeeper::new(context.host))).clone();
+        let keeper = context
+            .shared
+            .replica_keepers
+            .drbd
+            .get_or_init(|| Arc::new(DrbdKeeper::new(context.shared)))
+            .clone();
         let replica = ReplicaDriver::new(&context, None);
         replica.link.set_launcher(KeeperLauncher::SharedDrbd {
             keeper: keeper.clone(),
@@ -232,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_resource_is_stopped_only_if_the_kernel_shows_that_none_of_its_devices_is_primary() {
+    fn a_resource_is_primary_if_any_of_its_devices_is() {
         let text = "version: 8.4.11 (api:1/proto:86-101)\n \
              1: cs:Connected ro:Secondary/Primary ds:UpToDate/UpToDate C r-----\n    ns:0 nr:0\n\
              10: cs:WFConnection ro:Primary/Unknown ds:UpToDate/DUnknown C s-----\n    ns:0 nr:0\n\

@@ -34,8 +34,8 @@ use crate::workload::report::ExecutorReport;
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long the keeper may take to begin a command. Between commands it does nothing that takes long.
 pub(super) const COMMAND_BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// A keeper's supervisor process restarts it after a crash. If that has not happened within this time, the
-/// agent replaces both.
+/// How long a keeper's supervisor process gets to restart a crashed keeper. After that, the agent replaces
+/// both processes.
 const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay after a failed attempt to start the keeper.
 const FAILED_START_DELAY: Duration = Duration::from_secs(5);

@@ -25,8 +25,8 @@ pub(super) struct KeeperOrders {
 }
 
 impl KeeperOrders {
-    /// If `keeper_existed` before this agent process started, an earlier agent may have sent it anything,
-    /// including a promotion.
+    /// Creates the initial state. If `keeper_existed` before this agent process started, an earlier agent may
+    /// have sent it anything, including a promotion.
     pub(super) fn new(keeper_existed: bool) -> Self {
         Self {
             next_number: 0,
@@ -290,13 +290,13 @@ mod tests {
                 }
             }
             let queued = self.queue.iter().filter(|command| orders.should_send(command));
-            let is_under_way = self
+            let is_promotion_in_flight = self
                 .to_keeper
                 .iter()
                 .chain(queued)
                 .any(|command| matches!(command, ReplicaKeeperCommand::Promote(_)));
             assert!(
-                orders.has_pending_promotion() || !is_under_way,
+                orders.has_pending_promotion() || !is_promotion_in_flight,
                 "the agent does not know about a promotion in progress"
             );
         }

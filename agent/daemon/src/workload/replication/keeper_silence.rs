@@ -89,8 +89,9 @@ mod tests {
         }
     }
 
+    /// A keeper is recognised as old once it has sent a message, but never a keepalive.
     #[test]
-    fn a_keeper_of_an_older_release_may_be_silent_once_it_has_answered() {
+    fn an_old_keeper_without_keepalives_does_not_count_as_hung() {
         for (messages, hangs) in
             [(&[][..], true), (&[true, false], true), (&[false, true], true), (&[false], false)]
         {

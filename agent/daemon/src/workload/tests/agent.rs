@@ -4,9 +4,10 @@ use std::os::unix::process::CommandExt;
 
 use super::*;
 
+/// The next agent must find the workload running, and be able to kill it.
 #[test]
 #[ignore = "needs root"]
-fn a_workload_outlives_its_agent_and_the_next_agent_finds_and_kills_it() {
+fn a_workload_outlives_its_agent() {
     for fixture in [Fixture::in_cgroup(), Fixture::in_session()] {
         fixture.script("service", SERVICE);
         let mut agent = std::process::Command::new(std::env::current_exe().unwrap());
@@ -32,7 +33,7 @@ fn a_workload_outlives_its_agent_and_the_next_agent_finds_and_kills_it() {
             }
             let pid = fixture.read("pid");
             assert!(is_alive(&pid));
-            let workload = WorkloadParts::new(&fixture.spec(SERVICE), &fixture.host());
+            let workload = WorkloadParts::new(&fixture.spec(SERVICE), &fixture.shared_state());
             assert_eq!(workload.status().await, ObservedState::Running);
             assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
             assert!(!is_alive(&pid));

@@ -45,7 +45,7 @@ fn a_crashed_part_restarts_together_with_the_later_parts() {
     let fixture = Fixture::in_cgroup();
     run_async(async {
         let spec = logging_workload(&fixture, &[("disk", SERVICE), ("db", SERVICE), ("web", SERVICE)]);
-        let workload = WorkloadParts::new(&spec.clone(), &fixture.host());
+        let workload = WorkloadParts::new(&spec.clone(), &fixture.shared_state());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert_eq!(take_log(&fixture), ["start disk", "start db", "start web"]);
         let pids = || ["disk/pid", "db/pid", "web/pid"].map(|file| fixture.read(file));
@@ -77,10 +77,10 @@ fn a_crashed_part_restarts_together_with_the_later_parts() {
     });
 }
 
-/// A part that has not stopped counts as running, whatever the state of the others.
+/// The workload does not count as stopped while any of its parts may still be running.
 #[test]
 #[ignore = "needs root"]
-fn safe_1_a_part_whose_stop_fails_does_not_hide_those_that_run() {
+fn safe_1_a_failed_stop_does_not_hide_running_parts() {
     let fixture = Fixture::in_cgroup();
     let failing_stop = SERVICE.replace("stop) ", "stop) exit 5; ");
     let unkillable = "#!/bin/sh\ncase \"$1\" in\nstop) exit 5 ;;\nesac\n";
@@ -88,7 +88,7 @@ fn safe_1_a_part_whose_stop_fails_does_not_hide_those_that_run() {
         // The part whose stop fails is killed, and the part before it is still stopped.
         let workload = WorkloadParts::new(
             &logging_workload(&fixture, &[("db", SERVICE), ("web", &failing_stop)]),
-            &fixture.host(),
+            &fixture.shared_state(),
         );
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let pids = ["db/pid", "web/pid"].map(|file| fixture.read(file));
@@ -102,7 +102,7 @@ fn safe_1_a_part_whose_stop_fails_does_not_hide_those_that_run() {
         let failing_start = "#!/bin/sh\n[ \"$1\" = status ] && exit 3; exit 1\n";
         let workload = WorkloadParts::new(
             &logging_workload(&fixture, &[("disk", unkillable), ("web", failing_start)]),
-            &fixture.host(),
+            &fixture.shared_state(),
         );
         let TaskError { reason, state_after } = start(&workload).await.unwrap_err();
         assert!(reason.contains("part 2 (command): ") && reason.contains("part 1 (command): "), "{reason}");
@@ -117,17 +117,17 @@ pub(super) fn resource(agent: &str, options: &[(&str, &str)]) -> PartSpec {
     PartSpec { kind, start_timeout: None, stop_timeout: None }
 }
 
-/// The `dnsupdate` resource agent behaves like this: its DNS record remains after a stop, and every host can
-/// see it.
+/// A global resource is visible from every host, and remains after a stop. An example is the DNS record that
+/// the `dnsupdate` resource agent creates.
 #[test]
 #[ignore = "needs root"]
-fn a_resource_visible_from_every_host_counts_as_running_only_where_it_was_started() {
+fn a_global_resource_counts_as_running_only_where_it_was_started() {
     const RECORD_AGENT: &str = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\necho $1 $OCF_RESKEY_CRM_meta_timeout >>told\n\
         case \"$1\" in\nstart) touch record ;;\n\
         monitor) [ \"$OCF_RESKEY_CRM_meta_interval\" = 10000 ] && [ -e record ] || exit 7 ;;\nesac\n";
     let fixture = Fixture::in_cgroup();
     let path = fixture.script("agent", RECORD_AGENT);
-    let host = fixture.host();
+    let shared = fixture.shared_state();
     let driver = || {
         let argv = ["start", "stop", "monitor"].map(|action| vec![path.clone(), action.to_owned()]);
         let timeouts = PartTimeouts {
@@ -136,7 +136,7 @@ fn a_resource_visible_from_every_host_counts_as_running_only_where_it_was_starte
             status: Duration::from_secs(23),
         };
         PartDriver::from(CommandDriver::new(
-            host.clone(),
+            shared.clone(),
             "7".to_owned(),
             "www",
             argv,
@@ -175,7 +175,7 @@ fn a_resource_visible_from_every_host_counts_as_running_only_where_it_was_starte
 /// preconditions are not met.
 #[test]
 #[ignore = "needs root"]
-fn a_resource_that_has_failed_is_stopped_before_it_counts_as_stopped() {
+fn a_failed_resource_is_stopped_before_its_restart() {
     let fixture = Fixture::in_cgroup();
     let path = |name: &str| fixture.dir.path().join(name).display().to_string();
     run_async(async {
@@ -186,7 +186,7 @@ fn a_resource_that_has_failed_is_stopped_before_it_counts_as_stopped() {
             [program, ("cmdline_options", "1000"), ("pidfile", &pid_file), ("monitor_hook", &monitor_hook)];
         let spec =
             WorkloadSpec { id: ID, name: "shop".to_owned(), parts: vec![resource("anything", &options)] };
-        let workload = WorkloadParts::new(&spec, &fixture.host());
+        let workload = WorkloadParts::new(&spec, &fixture.shared_state());
         fs::write(path("serves"), "").unwrap();
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         palisade_testing::remove_file(path("serves")).unwrap();
@@ -204,7 +204,7 @@ fn a_resource_that_has_failed_is_stopped_before_it_counts_as_stopped() {
         let link = resource("symlink", &[("link", &path("link")), ("target", "/srv")]);
         let fixture = Fixture::in_cgroup();
         let spec = WorkloadSpec { id: ID, name: "shop".to_owned(), parts: vec![link] };
-        let workload = WorkloadParts::new(&spec, &fixture.host());
+        let workload = WorkloadParts::new(&spec, &fixture.shared_state());
         assert_eq!(
             workload.status().await,
             ObservedState::Stopped,
@@ -228,9 +228,9 @@ fn a_resource_whose_monitor_hangs_twice_has_failed() {
     let argv = ["start", "stop", "monitor"].map(|action| vec![path.clone(), action.to_owned()]);
     let timeouts =
         PartTimeouts { start: LONG_TIMEOUT, stop: LONG_TIMEOUT, status: Duration::from_millis(500) };
-    let host = fixture.host();
+    let shared = fixture.shared_state();
     let resource =
-        PartDriver::from(CommandDriver::new(host, "7".to_owned(), "www", argv, timeouts, OCF, Vec::new()));
+        PartDriver::from(CommandDriver::new(shared, "7".to_owned(), "www", argv, timeouts, OCF, Vec::new()));
     let make_monitor_hang = || fs::write(fixture.dir.path().join("hangs"), "").unwrap();
     run_async(async {
         make_monitor_hang();
@@ -265,7 +265,7 @@ fn a_stop_request_aborts_a_start_between_two_parts() {
         SERVICE.replace("env > environment\n", "echo > begun; while [ ! -e go ]; do sleep 0.01; done\n");
     run_async(async {
         let spec = logging_workload(&fixture, &[("disk", &slow_start), ("db", SERVICE)]);
-        let workload = WorkloadParts::new(&spec, &fixture.host());
+        let workload = WorkloadParts::new(&spec, &fixture.shared_state());
         let (stop_sender, stop_signal) = StopSignal::new();
         let stop = async {
             fixture.wait_for_line("disk/begun").await;
@@ -305,7 +305,7 @@ fn an_unmount_kills_only_processes_that_use_the_mount() {
     run_async(async {
         let spec =
             WorkloadSpec { id: ID, name: "shop".to_owned(), parts: vec![resource("Filesystem", &options)] };
-        let workload = WorkloadParts::new(&spec, &fixture.host());
+        let workload = WorkloadParts::new(&spec, &fixture.shared_state());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let spawn_sleeper_in = |folder: &str| {
             std::process::Command::new("sleep").arg("1000").current_dir(folder).spawn().unwrap()
@@ -332,7 +332,7 @@ fn earlier_parts_keep_running_until_a_part_in_an_unknown_state_has_stopped() {
     let unknown_status = SERVICE.replace("status) ", "status) [ ! -e pid ] || exit 1; exit 3; ");
     run_async(async {
         let spec = logging_workload(&fixture, &[("disk", SERVICE), ("db", &unknown_status)]);
-        let workload = WorkloadParts::new(&spec, &fixture.host());
+        let workload = WorkloadParts::new(&spec, &fixture.shared_state());
         let TaskError { reason, state_after } = start(&workload).await.unwrap_err();
         assert_eq!(take_log(&fixture), ["start disk", "start db", "stop db", "stop disk"]);
         assert!(

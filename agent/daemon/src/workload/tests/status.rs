@@ -17,7 +17,7 @@ fn exit_statuses_follow_the_lsb_convention() {
         let fixture = Fixture::in_cgroup();
         run_async(async {
             let spec = fixture.spec(&format!("#!/bin/sh\n{status}\n"));
-            let observed = PartDriver::new(&spec, 0, &fixture.host()).unwrap().status().await;
+            let observed = PartDriver::new(&spec, 0, &fixture.shared_state()).unwrap().status().await;
             match expected {
                 Some(expected) => assert_eq!(observed, expected),
                 None => assert!(matches!(observed, ObservedState::Unknown { .. }), "{observed:?}"),
@@ -51,7 +51,7 @@ fn a_hanging_status_program_is_killed_and_the_state_is_unknown() {
     run_async(async {
         let spec =
             fixture.spec("#!/bin/sh\ncd \"$(dirname \"$0\")\"; sleep 1000 &\necho $! > sleeper; wait\n");
-        let driver = PartDriver::new(&spec, 0, &fixture.host()).unwrap();
+        let driver = PartDriver::new(&spec, 0, &fixture.shared_state()).unwrap();
         let command = driver.downcast::<CommandDriver>();
         let observed = command.read_state(HANG_TIMEOUT).await;
         assert!(
@@ -83,7 +83,7 @@ fn a_status_program_that_survives_sigkill_is_not_started_again() {
         let spec = fixture.spec(&format!(
             "#!/bin/sh\ncd \"$(dirname \"$0\")\"; echo x >> runs\necho $$ > {path}/cgroup.procs\necho FROZEN > {path}/freezer.state\nexit 3\n"
         ));
-        let driver = PartDriver::new(&spec, 0, &fixture.host()).unwrap();
+        let driver = PartDriver::new(&spec, 0, &fixture.shared_state()).unwrap();
         let command = driver.downcast::<CommandDriver>();
         let observed = command.read_state(HANG_TIMEOUT).await;
         assert!(
@@ -119,12 +119,12 @@ fn a_status_program_that_survives_sigkill_is_not_started_again() {
 fn no_new_program_lookup_starts_while_one_hangs() {
     let fixture = Fixture::in_cgroup();
     run_async(async {
-        let host = fixture.host();
-        let is_missing = || host.is_program_missing("/nonexistent/db".into());
+        let shared = fixture.shared_state();
+        let is_missing = || shared.is_program_missing("/nonexistent/db".into());
         assert!(is_missing().await);
         let (release_sender, release_receiver) = std::sync::mpsc::channel::<()>();
         let hanging_lookup = tokio::task::spawn_blocking(move || release_receiver.recv().is_ok());
-        *host.program_lookup.lock().await = Some(hanging_lookup);
+        *shared.program_lookup.lock().await = Some(hanging_lookup);
         assert!(!is_missing().await, "a program is not reported as missing while a lookup hangs");
         release_sender.send(()).unwrap();
         while !is_missing().await {
@@ -147,12 +147,12 @@ fn a_dead_service_with_a_pid_file_has_stopped_when_its_processes_are_gone() {
     for fixture in [Fixture::in_cgroup(), Fixture::in_session()] {
         run_async(async {
             let spec = fixture.spec(&init_script());
-            let workload = WorkloadParts::new(&spec, &fixture.host());
+            let workload = WorkloadParts::new(&spec, &fixture.shared_state());
             for _ in 0..2 {
                 assert_eq!(start(&workload).await, Ok(ObservedState::Running));
                 assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
                 assert_eq!(
-                    WorkloadParts::new(&spec, &fixture.host()).status().await,
+                    WorkloadParts::new(&spec, &fixture.shared_state()).status().await,
                     ObservedState::Stopped,
                     "a restarted agent also finds the service stopped"
                 );
@@ -167,14 +167,14 @@ fn safe_1_exit_status_1_proves_nothing_while_processes_may_exist() {
     let fixture = Fixture::in_cgroup();
     let is_unknown = |observed: ObservedState| matches!(observed, ObservedState::Unknown { .. });
     run_async(async {
-        let workload = WorkloadParts::new(&fixture.spec(&init_script()), &fixture.host());
+        let workload = WorkloadParts::new(&fixture.spec(&init_script()), &fixture.shared_state());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         fs::write(fixture.dir.path().join("pid"), "none").unwrap();
         assert!(is_unknown(workload.status().await));
         assert_eq!(workload.kill().await, Ok(ObservedState::Stopped));
         // The work of this service happens outside its own processes, so its cgroup is always empty.
         let script = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase $1 in\nstart) touch work ;;\nstatus) [ ! -e broken ] ;;\nesac\n";
-        let workload = WorkloadParts::new(&fixture.spec(script), &fixture.host());
+        let workload = WorkloadParts::new(&fixture.spec(script), &fixture.shared_state());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         fs::write(fixture.dir.path().join("broken"), "").unwrap();
         assert!(is_unknown(workload.status().await));
@@ -182,15 +182,17 @@ fn safe_1_exit_status_1_proves_nothing_while_processes_may_exist() {
     });
 }
 
-/// The start program hands the work over to another program, and the status program always exits with 1.
+/// The start program hands the work over to another program, and the status program always exits with 1. The
+/// agent thus never sees the service running, and reports it as stopped only after the stop program has
+/// succeeded.
 #[test]
 #[ignore = "needs root"]
-fn safe_1_a_service_never_seen_running_counts_as_stopped_only_after_its_stop_program_succeeds() {
+fn safe_1_an_unconfirmed_start_requires_a_successful_stop() {
     let script = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase $1 in\nstart) touch work ;;\nstop) [ -e go ] && rm work ;;\n\
                   status) exit 1 ;;\nesac\n";
     let fixture = Fixture::in_cgroup();
     run_async(async {
-        let workload = WorkloadParts::new(&fixture.spec(script), &fixture.host());
+        let workload = WorkloadParts::new(&fixture.spec(script), &fixture.shared_state());
         assert!(matches!(start(&workload).await, Ok(ObservedState::Unknown { .. })));
         assert!(workload.kill().await.is_err());
         fs::write(fixture.dir.path().join("go"), "").unwrap();

@@ -11,7 +11,7 @@ use super::*;
 fn safe_3_a_kill_ends_every_process_of_a_workload_that_will_not_stop() {
     for fixture in [Fixture::in_cgroup(), Fixture::in_session()] {
         run_async(async {
-            let workload = WorkloadParts::new(&fixture.spec(STUBBORN_SERVICE), &fixture.host());
+            let workload = WorkloadParts::new(&fixture.spec(STUBBORN_SERVICE), &fixture.shared_state());
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             let pid = fixture.read("pid");
             let grandchild = fixture.read("grandchild");
@@ -27,7 +27,7 @@ fn safe_3_a_kill_ends_every_process_of_a_workload_that_will_not_stop() {
 fn processes_left_by_a_graceful_stop_are_killed() {
     let fixture = Fixture::in_cgroup();
     run_async(async {
-        let workload = WorkloadParts::new(&fixture.spec(STUBBORN_SERVICE), &fixture.host());
+        let workload = WorkloadParts::new(&fixture.spec(STUBBORN_SERVICE), &fixture.shared_state());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let grandchild = fixture.read("grandchild");
         assert_eq!(workload.stop().await, Ok(ObservedState::Stopped));
@@ -47,7 +47,7 @@ fn a_stop_that_fails_or_hangs_falls_back_to_a_kill_and_reports_why() {
         run_async(async {
             let mut spec = fixture.spec(&STUBBORN_SERVICE.replace(r#"exit "${STOP_EXIT:-0}""#, stop));
             spec.parts[0].stop_timeout = Some(stop_timeout);
-            let workload = WorkloadParts::new(&spec, &fixture.host());
+            let workload = WorkloadParts::new(&spec, &fixture.shared_state());
             assert_eq!(start(&workload).await, Ok(ObservedState::Running));
             let error = workload.stop().await.unwrap_err();
             assert_eq!(error.state_after, ObservedState::Stopped);
@@ -70,7 +70,8 @@ fn service_with_blocking_stop() -> String {
 fn a_suspended_process_is_resumed_so_that_it_can_be_stopped() {
     let fixture = Fixture::in_cgroup();
     run_async(async {
-        let workload = WorkloadParts::new(&fixture.spec(&service_with_blocking_stop()), &fixture.host());
+        let workload =
+            WorkloadParts::new(&fixture.spec(&service_with_blocking_stop()), &fixture.shared_state());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         signal_service(&fixture, Signal::SIGSTOP);
         while !fs::read_to_string(format!("/proc/{}/status", fixture.read("pid").trim()))
@@ -91,7 +92,7 @@ fn a_restart_kills_a_hung_service_after_the_timeout() {
         let mut spec =
             fixture.spec(&service_with_blocking_stop().replace("(while :", "(trap '' TERM; while :"));
         spec.parts[0].stop_timeout = Some(Duration::from_hours(1));
-        let workload = WorkloadParts::new(&spec, &fixture.host());
+        let workload = WorkloadParts::new(&spec, &fixture.shared_state());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let hung_pid = fixture.read("pid");
         let (_sender, stop_signal) = StopSignal::new();
@@ -107,7 +108,7 @@ fn a_restart_kills_a_hung_service_after_the_timeout() {
 fn the_exit_watcher_reports_the_exit_of_the_last_process() {
     let fixture = Fixture::in_cgroup();
     run_async(async {
-        let workload = WorkloadParts::new(&fixture.spec(SERVICE), &fixture.host());
+        let workload = WorkloadParts::new(&fixture.spec(SERVICE), &fixture.shared_state());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let exited = tokio::sync::Notify::new();
         let on_exit = || exited.notify_one();
@@ -177,12 +178,12 @@ fn an_emptied_cgroup_is_removed_and_one_that_is_gone_counts_as_empty() {
 /// is allowed to.
 #[test]
 #[ignore = "needs root"]
-fn a_stop_program_that_is_too_slow_for_a_kill_gets_its_full_time_afterwards() {
+fn a_slow_stop_program_finishes_in_the_background_after_a_kill() {
     let script = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\ncase $1 in\nstart) touch work ;;\nstop) sleep 3; rm work ;;\n\
                   status) [ -e work ] || exit 3 ;;\nesac\n";
     let fixture = Fixture::in_cgroup();
     run_async(async {
-        let workload = WorkloadParts::new(&fixture.spec(script), &fixture.host());
+        let workload = WorkloadParts::new(&fixture.spec(script), &fixture.shared_state());
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         assert!(workload.kill().await.is_err());
         let kill_loop = async { while workload.kill().await != Ok(ObservedState::Stopped) {} };

@@ -8,8 +8,9 @@ use palisade_os::file;
 use super::super::Autostart;
 use crate::bus::UnitFileState;
 
-/// SAFE-9: the unit file state alone is not enough. A unit that is not enabled still starts with any unit
-/// that wants, requires, upholds or triggers it. Those are passed in `activating_units`.
+/// Determines whether systemd would start `unit` by itself. SAFE-9: the unit file state alone is not enough.
+/// A unit that is not enabled still starts with any unit that wants, requires, upholds or triggers it. Those
+/// are passed in `activating_units`.
 pub(crate) fn classify_autostart(
     unit: &str,
     state: &UnitFileState,
@@ -110,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_9_an_enabled_unit_is_autostarted_and_an_unrecognised_state_is_unknown() {
+    fn safe_9_unit_file_states_are_mapped_to_autostart() {
         assert!(
             matches!(classify_autostart("x.service", &"enabled".into(), &[]), Autostart::On { description } if description.contains("systemctl disable x.service"))
         );

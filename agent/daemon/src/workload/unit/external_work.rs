@@ -44,7 +44,7 @@ struct UnitFailure {
     is_detached: bool,
     /// Whether the start command has exited with status 0.
     has_started: bool,
-    /// Whether a command was ended by a signal or a time-out.
+    /// Whether a command was ended by a signal or a timeout.
     was_interrupted: bool,
 }
 
@@ -62,14 +62,16 @@ impl UnitFailure {
         }))
     }
 
-    /// A client in the foreground exits by itself when its container has ended. A detached client that fails may leave containers behind,
-    /// and systemd runs no stop commands after a failed start.
+    /// Whether external work may still be running. That is the case if a command was interrupted, or if a
+    /// detached container client has failed, because systemd runs no stop commands after a failed start. A
+    /// client in the foreground exits by itself only when its container has ended.
     fn may_have_left_work(self) -> bool {
         self.was_interrupted || (self.is_detached && self.launcher != Launcher::Other)
     }
 
-    /// Whether the repeated stop commands must exit with status 0. After a failed start they often fail for the same reason, such as a
-    /// missing Compose file, and that must not keep the workload from the other hosts.
+    /// Whether the repeated stop commands must exit with status 0. After a failed start they need not,
+    /// because they often fail for the same reason, such as a missing Compose file. Requiring success would
+    /// then keep other hosts from starting the workload.
     fn needs_successful_stop(self) -> bool {
         let has_run = self.has_started || !self.is_detached;
         has_run && self.launcher != Launcher::ContainerClient
@@ -118,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_1_an_interrupted_stop_is_repeated_but_a_container_that_is_gone_blocks_nothing() {
+    fn safe_1_the_stop_is_repeated_if_work_may_remain() {
         // The expected value is `None` if the stop is not repeated, and otherwise whether the retry has to
         // succeed.
         for (command, is_detached, has_started, was_interrupted, expected) in [

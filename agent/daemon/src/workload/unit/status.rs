@@ -84,7 +84,7 @@ impl UnitDriver {
     }
 
     async fn query_systemd(&self) -> Result<SystemdView, BusError> {
-        let systemd = self.host.systemd().await?;
+        let systemd = self.shared.systemd().await?;
         let (active_state, cgroup_path) = systemd.state_with_job(&self.name).await?;
         let member_names = systemd.member_services(&self.name).await?;
         let mut member_states = Vec::new();
@@ -152,7 +152,8 @@ fn combine_with_members(
     states.find(|state| matches!(state, ObservedState::Unknown { .. })).unwrap_or(ObservedState::Stopped)
 }
 
-/// A unit counts as running in every state in which it may have processes.
+/// Maps systemd's state of a unit to an [`ObservedState`]. A unit counts as running in every state in which
+/// it may have processes.
 fn interpret_state(unit: &str, state: &ActiveState, has_processes: bool) -> ObservedState {
     match state {
         ActiveState::Active

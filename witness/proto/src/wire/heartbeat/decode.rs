@@ -7,8 +7,8 @@ use heapless::Vec;
 use serde::Deserialize;
 
 use super::{
-    Body, FLAG_QUORATE, FLAG_SILENT_PERIOD, MS_PER_MINUTE, MaintenanceSection, NO_GRANT, PowerDebtSection,
-    PowerOffSection, ProbesAndOrdersSection, Sections, TableMask, UnmanagedSection, WireColdStartId,
+    Body, FLAG_QUORATE, FLAG_SILENT_PERIOD, MS_PER_MINUTE, MaintenanceSection, NO_GRANT, PowerOffSection,
+    PowerOnSection, ProbesAndOrdersSection, Sections, TableMask, UnmanagedSection, WireColdStartId,
     find_duplicate_host,
 };
 use crate::message::{
@@ -79,7 +79,7 @@ impl<'a> SectionReader<'a> {
             notice_ages: self.read(LIVE_MIGRATION_VERSION)?,
             power_offs: self.read(POWER_OFFS_VERSION)?,
             unmanaged: self.read(UNMANAGED_VERSION)?,
-            power_debt: self.read(POWER_DEBT_VERSION)?,
+            power_ons: self.read(POWER_DEBT_VERSION)?,
             standbys: self.read(STANDBY_VERSION)?,
         };
         reject_trailing_bytes(self.rest)?;
@@ -152,9 +152,8 @@ fn check_replica_sections(version: u8, sections: &Sections<'_>) -> Result<(), De
 
 fn check_power_sections(version: u8, sections: &Sections<'_>) -> Result<(), DecodeError> {
     let lacks_power_offs = version == POWER_OFFS_VERSION && sections.power_offs == PowerOffSection::default();
-    let lacks_power_debt =
-        version == POWER_DEBT_VERSION && sections.power_debt == PowerDebtSection::default();
-    if lacks_power_offs || lacks_power_debt { Err(DecodeError::MissingPowerOffs) } else { Ok(()) }
+    let lacks_power_ons = version == POWER_DEBT_VERSION && sections.power_ons == PowerOnSection::default();
+    if lacks_power_offs || lacks_power_ons { Err(DecodeError::MissingPowerOffs) } else { Ok(()) }
 }
 
 fn check_unmanaged(version: u8, sections: &Sections<'_>) -> Result<(), DecodeError> {
@@ -252,9 +251,9 @@ fn build_heartbeat(
         pending_power_offs: PendingPowerOffs {
             expected_off_mask: sections.power_offs.expected_off_mask,
             possibly_off_mask: sections.power_offs.possibly_off_mask,
-            power_on_owed_mask: sections.power_debt.power_on_owed_mask,
-            confirmed_off_mask: sections.power_debt.confirmed_off_mask,
-            no_exclusion_for_ms: sections.power_debt.no_exclusion_for_ms,
+            power_on_owed_mask: sections.power_ons.power_on_owed_mask,
+            confirmed_off_mask: sections.power_ons.confirmed_off_mask,
+            no_exclusion_for_ms: sections.power_ons.no_exclusion_for_ms,
         },
         storage_loss: StorageLossNotice::default(),
     })

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::{
     Body, FLAG_QUORATE, FLAG_SILENT_PERIOD, FirewallSection, MS_PER_MINUTE, MaintenanceSection, NO_GRANT,
-    NeighbourSection, PowerDebtSection, PowerOffSection, ProbesAndOrdersSection, Sections, TableMask,
+    NeighbourSection, PowerOffSection, PowerOnSection, ProbesAndOrdersSection, Sections, TableMask,
     UnmanagedSection, WireColdStartId, WireEcho, find_duplicate_host,
 };
 use crate::message::{AdminOrders, HealthClass, HostMaintenance, MAX_INCARNATIONS, MemberPresence};
@@ -152,7 +152,7 @@ fn try_encode(
             workloads: heartbeat.admin_orders.unmanaged.clone(),
             is_disarm_acknowledged: heartbeat.admin_orders.is_disarm_acknowledged,
         },
-        power_debt: PowerDebtSection {
+        power_ons: PowerOnSection {
             power_on_owed_mask: power.power_on_owed_mask,
             confirmed_off_mask: power.confirmed_off_mask,
             no_exclusion_for_ms: power.no_exclusion_for_ms,
@@ -181,7 +181,7 @@ fn lowest_version(sections: &Sections<'_>) -> u8 {
     let (_, notice_ages) = &sections.notice_ages;
     if has_standby_info(&sections.standbys) {
         STANDBY_VERSION
-    } else if sections.power_debt != PowerDebtSection::default() {
+    } else if sections.power_ons != PowerOnSection::default() {
         POWER_DEBT_VERSION
     } else if sections.unmanaged != UnmanagedSection::default() {
         UNMANAGED_VERSION
@@ -281,7 +281,7 @@ impl SectionWriter<'_> {
         self.write(LIVE_MIGRATION_VERSION, &sections.notice_ages)?;
         self.write(POWER_OFFS_VERSION, &sections.power_offs)?;
         self.write(UNMANAGED_VERSION, &sections.unmanaged)?;
-        self.write(POWER_DEBT_VERSION, &sections.power_debt)?;
+        self.write(POWER_DEBT_VERSION, &sections.power_ons)?;
         self.write(STANDBY_VERSION, &sections.standbys)
     }
 
@@ -331,7 +331,7 @@ fn encode_probes_and_orders(heartbeat: &Heartbeat) -> ProbesAndOrdersSection {
     }
 }
 
-/// If a host is listed twice, the shorter remaining time wins.
+/// Encodes the hosts in maintenance. If a host is listed twice, the shorter remaining time wins.
 fn encode_maintenance(orders: &AdminOrders) -> MaintenanceSection {
     let mut entries = orders.maintenance.clone();
     entries.sort_unstable_by_key(|entry| (entry.host, entry.remaining.0));
@@ -378,7 +378,7 @@ fn table_index(incarnation: Incarnation, table: &IncarnationSet) -> Option<u8> {
     u8::try_from(index).ok()
 }
 
-/// Members of `set` that are not in the table are omitted.
+/// Encodes `set` as a bitmask over the table. Members that are not in the table are omitted.
 fn encode_set(set: &IncarnationSet, table: &IncarnationSet) -> TableMask {
     let indexes = set.iter().filter_map(|incarnation| table_index(incarnation, table));
     indexes.fold(0, |mask, index| mask | (1 << index))
