@@ -55,11 +55,11 @@ fn run_shell_command(lab: Option<&Lab>, command: &str) {
     assert!(ssh.status().unwrap().success(), "{command}");
 }
 
-async fn compare<P: HostBlocker>(
+async fn compare<B: HostBlocker>(
     lab: Option<&Lab>,
     runs: usize,
     kind: &str,
-    mut device: BlockDriver<P>,
+    mut device: BlockDriver<B>,
     manual: ManualCommands<'_>,
 ) {
     let mut driver_times = Vec::new();
@@ -98,7 +98,8 @@ async fn main() {
     let manual =
         ManualCommands { block, show: "nft list table inet hand", unblock: "nft delete table inet hand" };
     compare(Some(&lab), runs, "nft over ssh", nft, manual).await;
-    // The lab has moved this thread into its own network namespace, so the machine's firewall is not touched.
+    // Creating the `Lab` has moved this thread into its own network namespace, so the machine's firewall is
+    // not touched.
     compare(None, runs, "nft on this host", points::local_nft_driver(&["10.0.0.2"]), manual).await;
     let route = points::route_driver(&lab.ssh_settings(), &["10.0.0.2"]);
     let manual = ManualCommands {

@@ -95,8 +95,8 @@ async fn measure_driver(bmc: &Bmc, suite: CipherSuite, runs: usize) -> [Row; 2] 
     for _ in 0..runs {
         run(&mut device, DeviceCommand::On).await;
         let started = Instant::now();
-        let mut fresh = bmc.device(suite);
-        switch_off_and_confirm(&mut fresh).await;
+        let mut cold_driver = bmc.device(suite);
+        switch_off_and_confirm(&mut cold_driver).await;
         cold.push(started.elapsed());
         assert!(!bmc.power_is_on());
     }

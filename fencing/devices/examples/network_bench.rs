@@ -42,9 +42,9 @@ async fn run_driver(device: &mut impl FenceDriver, command: DeviceCommand) -> De
 
 /// Runs `program` with `input` on its standard input, and asserts that it succeeds.
 fn run_tool(program: &str, arguments: &[&str], input: &str) {
-    let mut tool = Command::new(program);
-    tool.args(arguments).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-    let mut tool = tool.spawn().unwrap_or_else(|error| panic!("{program}: {error}"));
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+    let mut tool = command.spawn().unwrap_or_else(|error| panic!("{program}: {error}"));
     std::io::Write::write_all(&mut tool.stdin.take().unwrap(), input.as_bytes()).unwrap();
     assert!(tool.wait().unwrap().success(), "{program} {arguments:?} {input}");
 }

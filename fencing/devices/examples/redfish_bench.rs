@@ -1,9 +1,9 @@
 //! Measures how long it takes to read the power state over Redfish.
 //!
 //! The benchmark compares Palisade's driver with `fence_redfish` on the emulator from sushy-tools. The driver
-//! is measured both after a path check (warm) and as a new instance (cold). Power commands are not measured,
-//! because the emulator delays them by a random time of one to eleven seconds. `tests/peers/install.sh`
-//! installs the emulator and `fence_redfish`.
+//! is measured both after an initial `VerifyPath` command (warm) and as a new instance (cold). Power commands
+//! are not measured, because the emulator delays them by a random time of one to eleven seconds.
+//! `tests/peers/install.sh` installs the emulator and `fence_redfish`.
 //!
 //! Run: `cargo run --release -p palisade-devices --example redfish_bench [RUNS]`
 #![allow(

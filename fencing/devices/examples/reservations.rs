@@ -1,9 +1,9 @@
 //! An interactive front end for the driver that fences with persistent reservations. `cargo lab guests nvme`
 //! runs this program in VMs that share a disk.
 //!
-//! `reservations LUN HOST LIFE` acts as one *incarnation* (one run) of a host. `HOST` is the ID of the host, and
-//! `LIFE` is the number of the incarnation. The program reads one command per line from its standard input,
-//! and prints one line in response:
+//! `reservations LUN HOST LIFE` acts as one *incarnation* (one run) of a host. `HOST` is the ID of the host,
+//! and `LIFE` is the number of the incarnation. The program reads one command per line from its standard
+//! input, and prints one line in response:
 //!
 //! - `on` registers the paths of the local host.
 //! - `off HOST LIFE` removes the key of that incarnation.
@@ -51,7 +51,8 @@ async fn main() {
             }
             _ => panic!("{line}"),
         };
-        // Like the agent, keep one driver for each host, because a driver remembers what it has seen.
+        // Like the agent, keep one driver for each host, because a driver remembers the NVMe Host Identifiers
+        // of its host.
         let device = devices.entry(target.host).or_insert_with(|| {
             let config = ScsiConfig::new(reservations(std::slice::from_ref(lun)), CLUSTER, target.host);
             ScsiDriver::new(

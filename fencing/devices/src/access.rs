@@ -23,7 +23,7 @@ use crate::{DeviceHandle, FenceDriver, PathCheckSchedule, Secret, spawn};
 /// The time allowed for the logout after a one-off check.
 const LOGOUT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What a driver needs besides the settings of its device.
+/// What a driver needs in addition to the settings of its device.
 pub struct DriverContext<'a> {
     /// Loads the secret that the configuration refers to.
     pub load_secret: &'a dyn Fn(&SecretRef) -> Result<Secret, String>,
@@ -43,7 +43,7 @@ pub(crate) trait DeviceSettings {
     type Config: Clone + Debug + PartialEq + Send + Sync + 'static;
     type Driver: FenceDriver + 'static;
 
-    /// Loads the secrets and files that the settings refer to. The error names the setting that is at fault.
+    /// Loads the secrets and files that the settings refer to. The error says which setting is invalid.
     fn driver_config(&self, context: &DriverContext<'_>) -> Result<Self::Config, String>;
 
     /// Creates the driver without contacting the device. `sender` identifies the host that sends the

@@ -20,7 +20,7 @@ const QUEUE_LEN: usize = 4;
 /// The largest factor by which refused logins stretch the interval between path checks. Checks back off
 /// because a server's management controller (BMC) locks an account after repeated failed logins.
 const MAX_LOGIN_BACKOFF_FACTOR: u32 = 8;
-/// The longest interval between checks of a broken path, so that the alarm clears soon after a repair.
+/// The longest interval between checks after a failed check, so that a repair is noticed quickly.
 const BROKEN_PATH_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// After this many refused logins, commands fail without trying to log in until [`LOGIN_COOLDOWN`] has
 /// passed.
@@ -28,11 +28,11 @@ const MAX_REFUSED_LOGINS: u32 = 2;
 const LOGIN_COOLDOWN: Duration = Duration::from_secs(30);
 /// The delay before a path check that a command has interrupted is repeated.
 const INTERRUPTED_CHECK_DELAY: Duration = Duration::from_secs(1);
-/// The time allowed for the logout when the task ends. A caller also waits this long beyond the deadline of
-/// its command, so that it receives the driver's own error if there is one.
+/// The time allowed for the logout when the task ends. [`DeviceHandle::run`] also waits this long past the
+/// deadline of a command, so that it can return the driver's own error instead of a generic timeout.
 const GRACE_PERIOD: Duration = Duration::from_millis(500);
-/// The time allowed for the logout after a path check. A shorter time would leak one session per check on a
-/// slow BMC. Commands are not delayed, because they interrupt the logout.
+/// The time allowed for the logout after a path check. The limit is generous, because each abandoned logout
+/// leaks a session on the BMC. A slow logout delays no command, because a new command interrupts the logout.
 const LOGOUT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often the path to a device is checked, and how long a check may take.
@@ -90,7 +90,7 @@ pub fn spawn<D: FenceDriver + 'static>(driver: D, schedule: Option<PathCheckSche
 }
 
 impl DeviceHandle {
-    /// Executes `command` within the limits of `warrant`. Dropping the future cancels the command.
+    /// Executes `command`, subject to the deadlines in `warrant`. Dropping the future cancels the command.
     ///
     /// # Errors
     /// Returns [`DeviceError::NoAnswer`] if the deadline passes while the command is queued,
@@ -132,8 +132,8 @@ struct DeviceTask<D> {
     requests: mpsc::Receiver<Request>,
     health: watch::Sender<FencePathHealth>,
     schedule: watch::Receiver<Option<PathCheckSchedule>>,
-    /// The factor for the interval between path checks. The factor is 1 unless the last check's login was
-    /// refused.
+    /// The multiplier for the interval between path checks. The value is 1 unless the device refused the
+    /// login during the last check.
     login_backoff_factor: u32,
     refused_logins: Option<RefusedLogins>,
 }
@@ -145,7 +145,8 @@ struct RefusedLogins {
     last_error: DeviceError,
 }
 
-/// How a periodic path check has ended. A request of `None` means that the last handle was dropped.
+/// How a periodic path check ended. In the interrupted variants, `None` instead of a request means that the
+/// last handle was dropped.
 enum PathCheckEnd {
     Completed,
     /// The check has completed, but a request arrived during the logout that follows it.

@@ -1,4 +1,4 @@
-//! Injects faults into the commands of a fence driver, for tests and drills.
+//! Injects faults into the commands of a fence driver, for tests and failover drills.
 //!
 //! [`FaultyDevice`] wraps another driver. Like a real driver, it returns by the deadline, and only produces
 //! responses that a real device could produce.
@@ -74,16 +74,16 @@ impl<D: FenceDriver> FenceDriver for FaultyDevice<D> {
             None => self.inner.run(command, warrant).await,
             Some(DeviceFault::Delay(delay)) => {
                 if Instant::now() + delay >= deadline {
-                    return time_out(started, deadline).await;
+                    return wait_and_time_out(started, deadline).await;
                 }
                 time::sleep(delay).await;
                 self.inner.run(command, warrant).await
             }
             Some(DeviceFault::LoseAnswer) => {
                 let _ = self.inner.run(command, warrant).await;
-                time_out(started, deadline).await
+                wait_and_time_out(started, deadline).await
             }
-            Some(DeviceFault::LoseCommand) => time_out(started, deadline).await,
+            Some(DeviceFault::LoseCommand) => wait_and_time_out(started, deadline).await,
             Some(DeviceFault::Garbage) => {
                 Err(DeviceError::MalformedResponse { detail: "fault injected".into() })
             }
@@ -108,8 +108,8 @@ impl<D: FenceDriver> FenceDriver for FaultyDevice<D> {
     }
 }
 
-/// Behaves like a device that never answers.
-async fn time_out(started: Instant, deadline: Instant) -> Result<DeviceResponse, DeviceError> {
+/// Waits until `deadline` and returns a timeout error, as if the device had never answered.
+async fn wait_and_time_out(started: Instant, deadline: Instant) -> Result<DeviceResponse, DeviceError> {
     time::sleep_until(deadline).await;
     Err(no_answer_since(started))
 }

@@ -52,12 +52,12 @@ pub use actor::{DeviceHandle, FencePathHealth, PathCheckSchedule, spawn};
 pub use secret::Secret;
 pub use warrant::{SendDeadline, Warrant};
 
-/// How often [`FenceDriver::check_path`] grants a slow device another timeout.
+/// How many times [`FenceDriver::check_path`] extends the timeout for a slow device.
 const MAX_PATH_CHECK_EXTENSIONS: u32 = 3;
 
 /// The driver for one device, which can fence one host.
 pub trait FenceDriver: Send {
-    /// Executes `command`, and returns by the warrant's deadline even if the device does not answer.
+    /// Executes `command`, and returns by the deadline in `warrant` even if the device does not answer.
     ///
     /// SAFE-2: the driver calls [`Warrant::permit_send`] immediately before each transmission of an off or on
     /// command, and fails with [`DeviceError::Cancelled`] if permission is denied.
@@ -70,8 +70,8 @@ pub trait FenceDriver: Send {
         warrant: Warrant,
     ) -> impl Future<Output = Result<DeviceResponse, DeviceError>> + Send;
 
-    /// Counts the completed steps of login and discovery, which a later command does not have to repeat. An
-    /// increase shows that a slow device is making progress.
+    /// Returns the number of login and discovery steps completed so far. Later commands do not repeat these
+    /// steps. An increase shows that a slow device is making progress.
     fn completed_steps(&self) -> u64 {
         0
     }

@@ -44,26 +44,26 @@ pub struct PlugConfig {
 
 impl DeviceSettings for palisade_config::Plug {
     type Config = PlugConfig;
-    type Driver = Plug;
+    type Driver = PlugDriver;
 
     fn driver_config(&self, context: &DriverContext<'_>) -> Result<PlugConfig, String> {
         let password = self.password.as_ref().map(context.load_secret).transpose()?;
         Ok(PlugConfig { settings: self.clone(), password })
     }
 
-    fn open_driver(config: PlugConfig, _: Option<FenceSender>) -> Plug {
+    fn open_driver(config: PlugConfig, _: Option<FenceSender>) -> PlugDriver {
         // With `SetOption128 0`, Tasmota guards against cross-site requests by answering only those whose
-        // `Referer` header names the plug itself.
+        // `Referer` header points to the plug itself.
         let options = HttpOptions {
             sends_referer: config.settings.model == PlugModel::Tasmota,
             ..HttpOptions::default()
         };
-        Plug { http: HttpConnection::new(config.settings.address, None, options), config }
+        PlugDriver { http: HttpConnection::new(config.settings.address, None, options), config }
     }
 }
 
 /// The driver for one outlet of a plug.
-pub struct Plug {
+pub struct PlugDriver {
     config: PlugConfig,
     http: HttpConnection,
 }
@@ -72,17 +72,18 @@ pub struct Plug {
 enum RequestKind<'a> {
     /// A read-only request.
     Query,
-    /// A request that switches the outlet. SAFE-2: such a request is sent only while the warrant is valid.
+    /// A request that switches the outlet. SAFE-2: such a request is sent only while the warrant, which is
+    /// the time-limited permission to fence, is valid.
     Switch(&'a Warrant),
 }
 
-impl FenceDriver for Plug {
+impl FenceDriver for PlugDriver {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         warrant.run_until_deadline(self.execute(command, &warrant)).await
     }
 }
 
-impl Plug {
+impl PlugDriver {
     async fn execute(
         &mut self,
         command: DeviceCommand,

@@ -1,8 +1,8 @@
 //! Briefly caches a driver's last reading, so that a power command that follows immediately does not have to
 //! query the device again.
 //!
-//! SAFE-4: a cached reading is used by at most one power command, and is never returned to the caller. Every
-//! [`palisade_ladder::DeviceCommand::Read`] queries the device.
+//! SAFE-4: a cached reading is used by at most one power command, and is never reported as the result of a
+//! read command. Every [`palisade_ladder::DeviceCommand::Read`] queries the device.
 
 use std::time::Duration;
 

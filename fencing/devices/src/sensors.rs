@@ -24,8 +24,8 @@ pub enum RemoteBmc {
 /// Reads sensors in a separate IPMI session, after verifying that the BMC has the configured GUID.
 pub struct IpmiSensors(ipmi::IpmiDriver);
 
-/// Reads sensors in a separate Redfish session. Fencing still works if this was the last free session,
-/// because the fence driver then falls back to basic authentication.
+/// Reads sensors in a separate Redfish session. Fencing still works if this session takes the last free slot
+/// on the BMC, because the fence driver then falls back to basic authentication.
 pub struct RedfishSensors(redfish::RedfishDriver);
 
 /// Loads the secrets of `device` and creates a client for it. Returns `None` if the device is not a BMC.

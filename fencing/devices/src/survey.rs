@@ -84,7 +84,7 @@ impl SurveyTranscript {
     }
 }
 
-/// A driver that can ask its BMC about itself.
+/// A driver that can query a BMC's model and capabilities.
 pub(crate) trait BmcSurveyor: FenceDriver {
     /// Queries the BMC, and omits the responses that have not arrived by `deadline`.
     async fn collect_answers(&mut self, deadline: Instant) -> SurveyAnswers;

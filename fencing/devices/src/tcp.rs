@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use tokio::net::TcpStream;
 
-/// Opens a connection that is reset, and not closed gracefully, when it is dropped.
+/// Opens a connection that is reset rather than closed gracefully when it is dropped.
 ///
 /// SAFE-2: after a graceful close, the kernel keeps retransmitting buffered data for minutes. A power command
 /// could then reach the device long after this host has lost the right to send it.

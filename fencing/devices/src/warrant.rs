@@ -18,7 +18,7 @@ use tokio::time::{self, Instant};
 /// duplicate of an earlier command can no longer take effect.
 pub(crate) const DATAGRAM_LIFETIME: Duration = Duration::from_secs(2);
 
-/// The time until which a command may be sent, on the caller's clock.
+/// The time until which a command may be sent, measured on the caller's clock.
 ///
 /// Clones share their state. The caller keeps extending the deadline while it has a quorum, and the driver
 /// checks the deadline before each transmission.
@@ -73,7 +73,7 @@ pub struct Warrant {
     pub target_incarnation: Option<Incarnation>,
     /// Whether other hosts have already joined the cluster, and so may be using the shared disks.
     pub has_other_members: bool,
-    /// The incarnations that must keep their access to the shared disks, including that of this host. Empty
+    /// The incarnations that must keep their access to the shared disks, including this host's own. Empty
     /// until this host has joined the cluster.
     pub protected_writers: Vec<Incarnation>,
 }
@@ -110,19 +110,19 @@ impl Warrant {
     }
 
     /// Fails if the warrant has expired, so that the driver does not log in needlessly. The driver must still
-    /// call [`Self::check`] before it sends the command.
+    /// call [`Self::check_before_send`] before it sends the command.
     pub(crate) fn check_before_login(&self) -> Result<(), DeviceError> {
         if self.is_valid() { Ok(()) } else { Err(DeviceError::Cancelled) }
     }
 
     /// Fails unless an off or on command may be transmitted now.
-    pub(crate) fn check(&self) -> Result<(), DeviceError> {
+    pub(crate) fn check_before_send(&self) -> Result<(), DeviceError> {
         // SAFE-2: drivers call this immediately before each transmission.
         if self.permit_send() { Ok(()) } else { Err(DeviceError::Cancelled) }
     }
 
     /// Fails if `command` would switch something and the warrant has expired. Read-only commands always pass.
-    pub(crate) fn check_for(&self, command: DeviceCommand) -> Result<(), DeviceError> {
+    pub(crate) fn check_if_switching(&self, command: DeviceCommand) -> Result<(), DeviceError> {
         match command {
             DeviceCommand::Off | DeviceCommand::On => self.check_before_login(),
             DeviceCommand::Read | DeviceCommand::VerifyPath => Ok(()),
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn safe_2_sending_is_permitted_only_while_both_deadlines_are_in_the_future() {
+    async fn safe_2_sending_is_permitted_only_before_both_deadlines() {
         let send_deadline = SendDeadline::new(1001, || 1000);
         let deadline = Instant::now() + Duration::from_secs(1);
         let warrant = Warrant { send_deadline: Some(send_deadline.clone()), ..deadline.into() };
@@ -183,7 +183,7 @@ mod tests {
         warrant.send_deadline = Some(send_deadline.clone());
         warrant.check_before_login().unwrap();
         assert!(!send_deadline.was_used());
-        warrant.check().unwrap();
+        warrant.check_before_send().unwrap();
         assert!(send_deadline.was_used());
     }
 }

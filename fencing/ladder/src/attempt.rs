@@ -1,14 +1,16 @@
 //! Drives a single fence device to the state `off` or `on`.
 //!
-//! A device can acknowledge an order without carrying it out, so only a later reading counts as success
-//! (SAFE-4). Each try has up to three steps ([`AttemptStep`]):
+//! An *order* is a command that switches the device, and a *reading* is a query of its state. A device can
+//! acknowledge an order without carrying it out, so only a later reading counts as success (SAFE-4). Each try
+//! has up to three steps ([`AttemptStep`]):
 //!
 //! 1. Read the device, if the plan asks for that or an earlier order got no answer.
 //! 2. Send the order to switch.
 //! 3. Read the device back until it reports the target state, or the time is up.
 //!
-//! A try that fails is repeated, up to the device's `max_tries` in each run of the fence. Every command
-//! carries an *attempt number*, so that a late answer to an earlier command is ignored.
+//! A try that fails is repeated, up to the device's `max_tries` in each *run*, which is one pass of the fence
+//! through all devices of the host. Every command carries an *attempt number*, so that a late answer to an
+//! earlier command is ignored.
 //!
 //! This file chooses the next command and its deadline. The `answers` module evaluates the answers.
 
@@ -35,8 +37,8 @@ pub const MAX_READ_BACK_PAUSE: Duration = Duration::ms(1000);
 /// The longest pause while a host is being powered off. This is short, because the failover waits for the
 /// next reading.
 pub const MAX_POWER_OFF_READ_BACK_PAUSE: Duration = Duration::ms(100);
-/// A power device may briefly report `off` while its host runs. The protocol assumes that such an error is
-/// shorter than this.
+/// The longest time for which a power device is assumed to report `off` falsely while its host is still
+/// running.
 pub const MAX_FALSE_OFF_DURATION: Duration = Duration::ms(400);
 /// Powering a host on may take this many times as long as powering it off.
 pub const POWER_ON_TIMEOUT_FACTOR: u64 = 3;
@@ -46,11 +48,12 @@ pub const SECOND_READING_DELAY: Duration = Duration::ms(1000);
 pub const RETRY_DELAY: Duration = Duration::ms(100);
 /// The pause between readings while [`FenceStartMode::OnlyIfOff`] holds the order back.
 pub const ONLY_IF_OFF_POLL_INTERVAL: Duration = Duration::ms(1000);
-/// A device may still carry out an unanswered order for this many times its `answer_timeout`. The host is not
-/// switched on again before then.
+/// How long a device may still carry out an unanswered order, as a multiple of its `answer_timeout`. The host
+/// is not switched on again until this time has passed.
 pub const SETTLE_DEADLINE_FACTOR: u64 = 3;
 
-/// A command for one device. The caller must either send it and report the answer, or withdraw it.
+/// A command for one device, which is either an order or a reading. The caller must either send it and report
+/// the answer, or withdraw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[must_use = "each order to a fence device must be carried out and answered, or withdrawn"]
 pub struct LadderOrder {
@@ -75,8 +78,10 @@ pub enum AttemptFailure {
     /// The device accepted the order, but could not be read afterwards. This proves nothing.
     ReadBackFailed,
     /// The device gave a kind of response that does not belong to the command.
-    Misfit(DeviceResponse),
-    /// The level was abandoned, or the run's time ended, before this device had finished.
+    #[serde(rename = "misfit")]
+    UnexpectedResponse(DeviceResponse),
+    /// The fence gave up on this device before it had finished, because another required device failed or the
+    /// run reached its deadline.
     Stopped,
 }
 
@@ -96,7 +101,7 @@ impl fmt::Display for AttemptFailure {
             Self::ReadBackFailed => {
                 f.write_str("the device accepted the command, but its state could not be read afterwards")
             }
-            Self::Misfit(response) => {
+            Self::UnexpectedResponse(response) => {
                 write!(f, "the device gave an answer that does not fit the command: {response:?}")
             }
             Self::Stopped => f.write_str("the command to the device was stopped before it finished"),
@@ -144,7 +149,10 @@ pub(crate) enum AttemptStep {
     /// Sends the order.
     Switch,
     /// Reads the device after it has answered the order.
-    ReadBack { back: ReadBack },
+    ReadBack {
+        #[serde(rename = "back")]
+        progress: ReadBack,
+    },
 }
 
 /// The progress of reading a device back after an order.
@@ -170,7 +178,7 @@ pub(crate) struct ReadBack {
 
 /// Whether the current step's command is waiting to be sent, or has been sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum OrderDispatch {
+pub(crate) enum CommandDispatch {
     Due(Time),
     Sent { at: Time, deadline: Time },
 }
@@ -179,7 +187,7 @@ pub(crate) enum OrderDispatch {
 pub(crate) enum AttemptState {
     InProgress {
         step: AttemptStep,
-        dispatch: OrderDispatch,
+        dispatch: CommandDispatch,
     },
     GoalReached(OffReading),
     /// The device has no tries left in this run.
@@ -218,12 +226,12 @@ pub(crate) struct DeviceAttempt {
     /// Whether an order has, or may have, changed the device's state.
     #[serde(rename = "switched")]
     has_switched: bool,
-    /// The time after which no unanswered order can take effect. This is in the past if there was no such
+    /// The time after which no unanswered order can take effect. The time is in the past if there was no such
     /// order.
     #[serde(rename = "unsettled_until")]
     settles_at: Time,
-    /// Whether an order got no answer, or could not be sent. A slow device may be queueing orders, so it gets
-    /// no new one until it has answered a reading.
+    /// Whether an order got no answer, or could not be sent. A slow device may still have the order in its
+    /// queue, so no new order is sent until the device has answered a reading.
     #[serde(rename = "owes_answer")]
     must_read_first: bool,
     /// Whether the device answered the reading just before the current order.
@@ -232,8 +240,8 @@ pub(crate) struct DeviceAttempt {
     /// The start of the current unbroken series of `off` readings, and how long the series has to last.
     #[serde(default)]
     off_since: Option<(Time, Duration)>,
-    /// The number of the last attempt whose order got no answer and may have changed something. The driver
-    /// may still report that it never sent this order.
+    /// The attempt number of the last order that got no answer and may have switched the device. This is kept
+    /// apart from `has_switched`, because the driver may still report that it never sent the order.
     #[serde(default)]
     unanswered_switch: Option<u32>,
 }
@@ -249,7 +257,7 @@ impl DeviceAttempt {
         Self {
             device,
             goal,
-            state: AttemptState::InProgress { step: goal.first_step(), dispatch: OrderDispatch::Due(now) },
+            state: AttemptState::InProgress { step: goal.first_step(), dispatch: CommandDispatch::Due(now) },
             attempt: first_attempt,
             failed_tries: 0,
             run_deadline,
@@ -278,11 +286,11 @@ impl DeviceAttempt {
 
     /// Returns how long the device may take from an order to the new state.
     fn switch_timeout(&self) -> Duration {
-        let is_slow = self.device.power_timeout > self.device.answer_timeout
+        let switches_slowly = self.device.power_timeout > self.device.answer_timeout
             && !mutant::is_active(Mutant::PowerHasDeadline);
         match self.goal {
-            SwitchGoal::Off(_) if is_slow => self.device.power_timeout,
-            SwitchGoal::On if is_slow => self.device.power_timeout.times(POWER_ON_TIMEOUT_FACTOR),
+            SwitchGoal::Off(_) if switches_slowly => self.device.power_timeout,
+            SwitchGoal::On if switches_slowly => self.device.power_timeout.times(POWER_ON_TIMEOUT_FACTOR),
             SwitchGoal::Off(_) | SwitchGoal::On => self.device.answer_timeout,
         }
     }
@@ -291,14 +299,14 @@ impl DeviceAttempt {
     pub(crate) fn begin_run(&mut self, now: Time, run_deadline: Time) {
         if !matches!(self.state, AttemptState::WrongDevice(_)) {
             self.state =
-                AttemptState::InProgress { step: self.first_step(), dispatch: OrderDispatch::Due(now) };
+                AttemptState::InProgress { step: self.first_step(), dispatch: CommandDispatch::Due(now) };
             self.failed_tries = 0;
             self.off_since = None;
             self.run_deadline = run_deadline;
         }
     }
 
-    /// Gives the device up for the rest of this run.
+    /// Gives up on the device for the rest of this run.
     pub(crate) fn stop(&mut self, now: Time) {
         if let AttemptState::InProgress { step, dispatch } = self.state {
             self.record_unanswered_switch(step, dispatch, now);
@@ -318,8 +326,8 @@ impl DeviceAttempt {
         self.attempt
     }
 
-    pub(crate) fn has_order_in_flight(&self) -> bool {
-        matches!(self.state, AttemptState::InProgress { dispatch: OrderDispatch::Sent { .. }, .. })
+    pub(crate) fn has_command_in_flight(&self) -> bool {
+        matches!(self.state, AttemptState::InProgress { dispatch: CommandDispatch::Sent { .. }, .. })
     }
 
     pub(crate) fn last_reading(&self) -> Option<DeviceReading> {
@@ -331,7 +339,7 @@ impl DeviceAttempt {
     pub(crate) fn may_have_switched(&self) -> bool {
         let is_order_in_flight = matches!(
             self.state,
-            AttemptState::InProgress { step: AttemptStep::Switch, dispatch: OrderDispatch::Sent { .. } }
+            AttemptState::InProgress { step: AttemptStep::Switch, dispatch: CommandDispatch::Sent { .. } }
         );
         self.has_switched
             || self.unanswered_switch.is_some()
@@ -346,7 +354,7 @@ impl DeviceAttempt {
     pub(crate) fn next_wakeup(&self) -> Option<Time> {
         match &self.state {
             AttemptState::InProgress {
-                dispatch: OrderDispatch::Due(wakeup) | OrderDispatch::Sent { deadline: wakeup, .. },
+                dispatch: CommandDispatch::Due(wakeup) | CommandDispatch::Sent { deadline: wakeup, .. },
                 ..
             } => Some(*wakeup),
             AttemptState::GoalReached(_) | AttemptState::Failed(_) | AttemptState::WrongDevice(_) => None,
@@ -355,19 +363,19 @@ impl DeviceAttempt {
 
     /// Returns the next command if it is due, and marks it as sent.
     pub(crate) fn poll_order(&mut self, now: Time) -> Option<LadderOrder> {
-        let AttemptState::InProgress { step, dispatch: OrderDispatch::Due(due_at) } = self.state else {
+        let AttemptState::InProgress { step, dispatch: CommandDispatch::Due(due_at) } = self.state else {
             return None;
         };
         if now < due_at {
             return None;
         }
-        // SAFE-4: only a read-back shares its number with the order, so a late answer to an earlier reading
-        // cannot be mistaken for it.
+        // SAFE-4: every command except a read-back gets a new attempt number. A read-back keeps the number of
+        // its order, so a late answer to a reading from before the order is never mistaken for the read-back.
         if matches!(step, AttemptStep::ReadBeforeSwitch | AttemptStep::Switch) {
             self.attempt = self.attempt.saturating_add(1);
         }
         let deadline = now.after(self.timeout_for(step)).min(self.run_deadline);
-        self.state = AttemptState::InProgress { step, dispatch: OrderDispatch::Sent { at: now, deadline } };
+        self.state = AttemptState::InProgress { step, dispatch: CommandDispatch::Sent { at: now, deadline } };
         Some(LadderOrder {
             device: self.device.id,
             command: self.command_for(step),
@@ -392,8 +400,9 @@ impl DeviceAttempt {
         match step {
             AttemptStep::ReadBeforeSwitch if order_depends_on_reading => self.reading_timeout(),
             AttemptStep::ReadBeforeSwitch => FIRST_READING_TIMEOUT.min(self.device.answer_timeout),
-            // Some devices answer only after they have switched. A device that may be unreachable does not
-            // get that much time.
+            // Some devices answer an order only after they have switched, so allow the full switching time.
+            // Other devices get the shorter timeout unless they have just answered, because they may be
+            // unreachable.
             AttemptStep::Switch if self.has_just_answered || self.device.verifies_own_commands => {
                 self.switch_timeout()
             }
@@ -404,16 +413,16 @@ impl DeviceAttempt {
 
     /// Takes back the last command, which the caller has not sent. The command is due again after a pause.
     pub(crate) fn withdraw(&mut self, now: Time) {
-        if let AttemptState::InProgress { step, dispatch: OrderDispatch::Sent { .. } } = self.state {
+        if let AttemptState::InProgress { step, dispatch: CommandDispatch::Sent { .. } } = self.state {
             self.state =
-                AttemptState::InProgress { step, dispatch: OrderDispatch::Due(now.after(RETRY_DELAY)) };
+                AttemptState::InProgress { step, dispatch: CommandDispatch::Due(now.after(RETRY_DELAY)) };
         }
     }
 
     /// Treats a command that has passed its deadline as unanswered.
     pub(crate) fn handle_time(&mut self, now: Time) -> Option<AttemptEvent> {
         match self.state {
-            AttemptState::InProgress { dispatch: OrderDispatch::Sent { at, deadline }, .. }
+            AttemptState::InProgress { dispatch: CommandDispatch::Sent { at, deadline }, .. }
                 if now >= deadline =>
             {
                 self.apply_answer(Err(DeviceError::NoAnswer { waited_ms: now.since(at).0 }), now)
@@ -427,7 +436,7 @@ impl DeviceAttempt {
 
     /// Whether `command` and `attempt` identify the command that is awaiting its answer.
     pub(crate) fn awaits_answer(&self, command: DeviceCommand, attempt: u32) -> bool {
-        let AttemptState::InProgress { step, dispatch: OrderDispatch::Sent { .. } } = self.state else {
+        let AttemptState::InProgress { step, dispatch: CommandDispatch::Sent { .. } } = self.state else {
             return false;
         };
         self.command_for(step) == command && self.attempt == attempt
@@ -444,7 +453,7 @@ impl DeviceAttempt {
     }
 
     fn schedule(&mut self, step: AttemptStep, due_at: Time) {
-        self.state = AttemptState::InProgress { step, dispatch: OrderDispatch::Due(due_at) };
+        self.state = AttemptState::InProgress { step, dispatch: CommandDispatch::Due(due_at) };
     }
 
     /// Ends the current try, and schedules the next one if any are left.
@@ -459,8 +468,8 @@ impl DeviceAttempt {
 
     /// Records that the order in flight, if there is one, may still take effect although no answer has
     /// arrived.
-    fn record_unanswered_switch(&mut self, step: AttemptStep, dispatch: OrderDispatch, now: Time) {
-        if step != AttemptStep::Switch || !matches!(dispatch, OrderDispatch::Sent { .. }) {
+    fn record_unanswered_switch(&mut self, step: AttemptStep, dispatch: CommandDispatch, now: Time) {
+        if step != AttemptStep::Switch || !matches!(dispatch, CommandDispatch::Sent { .. }) {
             return;
         }
         let settles_at = now.after(self.device.answer_timeout.times(SETTLE_DEADLINE_FACTOR));

@@ -24,7 +24,8 @@ pub enum DeviceCommand {
     /// Reads the current state without changing it.
     #[serde(alias = "read_power")]
     Read,
-    /// Logs in, and reads the privilege and the identity, without affecting the host.
+    /// Checks that the device could fence the host: logs in, and reads the account's privilege and the
+    /// device's identity. Nothing is switched.
     #[serde(rename = "prove")]
     VerifyPath,
 }
@@ -33,7 +34,7 @@ pub enum DeviceCommand {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DeviceResponse {
-    /// The device accepted the order. This does not prove that it has switched (SAFE-4).
+    /// The device accepted the command. This does not prove that it has switched (SAFE-4).
     Acknowledged,
     /// The device refused to switch, because it is already in the requested state.
     AlreadyInState,
@@ -98,8 +99,8 @@ impl DeviceIdentity {
         ours.iter().any(|uuid| theirs.contains(uuid))
     }
 
-    /// SAFE-4: checks that the identity which a device reports is the configured one. A driver must not send
-    /// an order otherwise.
+    /// SAFE-4: checks that the identity which a device reports is the configured one. If they differ, the
+    /// driver must not switch the device.
     ///
     /// # Errors
     /// Returns [`DeviceError::WrongIdentity`] if the identities differ.
@@ -117,8 +118,8 @@ impl DeviceIdentity {
     /// - `naa.` or `eui.`, followed by 8, 12 or 16 bytes in hexadecimal
     /// - `uuid.`, followed by a UUID
     ///
-    /// Linux shows these names in `/sys/block/sd*/device/wwid` and `/sys/block/nvme*/wwid`. They come from
-    /// SCSI's VPD page 83h (SPC-4, 7.8.6), or from NVMe's Namespace Identification Descriptors (Base
+    /// Linux shows these names in `/sys/block/sd*/device/wwid` and `/sys/block/nvme*/wwid`. The names come
+    /// from SCSI's VPD page 83h (SPC-4, 7.8.6), or from NVMe's Namespace Identification Descriptors (Base
     /// Specification 2.0, 5.17).
     #[must_use]
     pub fn parse_lun(text: &str) -> Option<Self> {
@@ -179,7 +180,7 @@ pub enum DeviceError {
         /// The required and the granted privilege.
         detail: String,
     },
-    /// The device's identity differs from the configured one, so no order was sent (SAFE-4).
+    /// The device's identity differs from the configured one, so nothing was switched (SAFE-4).
     WrongIdentity {
         /// The identity in the configuration.
         expected: DeviceIdentity,
@@ -203,15 +204,16 @@ pub enum DeviceError {
     },
     /// The command was cancelled before an answer arrived.
     Cancelled,
-    /// A shared disk has lost its reservation, so every host can write to it until the members reserve it
-    /// again.
+    /// A shared disk has lost its reservation, so every host can write to it until the cluster's hosts
+    /// reserve it again.
     NotReserved {
         /// The disk, and the hosts that are not registered on it.
         detail: String,
     },
-    /// The driver failed before it put the order on the wire, for example at the connection or the login. So the order has no effect.
+    /// The driver failed before it sent the command, for example while connecting or logging in, so the
+    /// command has no effect.
     NotSent {
-        /// The error that prevented the sending.
+        /// The error that prevented the command from being sent.
         reason: String,
     },
 }

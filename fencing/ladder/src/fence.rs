@@ -1,9 +1,10 @@
 //! Carries out the fence of one host, the *victim*, until it is proven to be cut off.
 //!
-//! A [`Fence`] works through the levels of its plan in order, and drives the devices of the current level in
-//! parallel. If all of them read back as off, it produces a proof. If one fails, it moves on to the next
-//! level. One pass through the levels is a *run*, and a run without a proof is repeated after a growing
-//! pause. After the proof, the fence can switch the devices on again.
+//! A plan groups the victim's fence devices into *levels*. A [`Fence`] tries the levels in sequence. For the
+//! current level, it sends each device an *order* (a command to switch) in parallel, and then reads the
+//! devices back. If all devices report `off`, the fence produces a proof. If any device fails, the fence
+//! moves on to the next level. One pass through the levels is a *run*, and a run without a proof is repeated
+//! after a growing pause. After the proof, the fence can switch the devices on again.
 //!
 //! The caller decides whether to fence at all. A device that does not answer is never assumed to have
 //! switched.
@@ -21,7 +22,7 @@ use crate::{
 
 /// The pause after the first run that ends without a proof.
 pub const FIRST_RUN_PAUSE: Duration = Duration::secs(1);
-/// The pause doubles after each run, up to this limit.
+/// The longest pause between runs. The pause doubles after each run until it reaches this limit.
 pub const MAX_RUN_PAUSE: Duration = Duration::secs(60);
 
 /// An event of a fence, which the caller collects with [`Fence::poll_outcome`].
@@ -103,7 +104,8 @@ enum Phase {
         deadline: Time,
     },
     /// The last run has failed. The next one begins at `until`, or never if that is `None`.
-    Resting { until: Option<Time> },
+    #[serde(rename = "Resting")]
+    Paused { until: Option<Time> },
     /// The proof has been produced, and the devices are off.
     Proven,
     /// The devices are being switched on again.
@@ -126,12 +128,13 @@ pub struct Fence {
     levels: Vec<Vec<DeviceAttempt>>,
     /// The state of switching devices on again.
     restoring: Vec<DeviceAttempt>,
-    /// The caller collects these after each input, so the queue is empty whenever the fence is serialised.
+    /// The outcomes that the caller has not collected yet. The caller collects them after each input, so the
+    /// queue is empty whenever the fence is serialised.
     #[serde(skip)]
     outcomes: VecDeque<FenceOutcome>,
 }
 
-/// The loose ends of an abandoned fence.
+/// The commands of an abandoned fence that may still take effect.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use = "cancel the orders that have been sent and not answered"]
 pub struct AbandonedFence {
@@ -144,7 +147,8 @@ pub struct AbandonedFence {
 }
 
 impl Fence {
-    /// Starts a fence against `victim`, which is one incarnation (membership) of a host.
+    /// Starts a fence against `victim`, which is one *incarnation* of a host: the period from joining the
+    /// cluster until rebooting or leaving.
     ///
     /// The proof applies only to that incarnation, even if the host has rebooted and rejoined by the time a
     /// device answers.
@@ -183,7 +187,7 @@ impl Fence {
     pub fn has_proven(&self) -> bool {
         match self.phase {
             Phase::Proven | Phase::Restoring | Phase::Done => true,
-            Phase::Cutting { .. } | Phase::Resting { .. } => false,
+            Phase::Cutting { .. } | Phase::Paused { .. } => false,
         }
     }
 
@@ -192,7 +196,7 @@ impl Fence {
     pub fn is_done(&self) -> bool {
         match self.phase {
             Phase::Proven | Phase::Done => true,
-            Phase::Cutting { .. } | Phase::Resting { .. } | Phase::Restoring => false,
+            Phase::Cutting { .. } | Phase::Paused { .. } | Phase::Restoring => false,
         }
     }
 
@@ -205,8 +209,8 @@ impl Fence {
         self.active_attempts().iter_mut().find_map(|attempt| attempt.poll_order(now))
     }
 
-    /// Takes back the last command for `device`, which the caller has not sent. The command is due again
-    /// after a pause.
+    /// Withdraws the last command for `device`, which the caller has not sent. The command is due again after
+    /// a pause.
     pub fn withdraw(&mut self, device: DeviceId, now: Time) {
         if let Some(attempt) = self.active_attempts().iter_mut().find(|attempt| attempt.id() == device) {
             attempt.withdraw(now);
@@ -243,7 +247,7 @@ impl Fence {
 
     /// Processes the deadlines of commands, runs and pauses. [`Fence::poll_order`] calls this too.
     pub fn handle_time(&mut self, now: Time) {
-        if let Phase::Resting { until: Some(until) } = self.phase
+        if let Phase::Paused { until: Some(until) } = self.phase
             && now >= until
         {
             self.begin_run(now);
@@ -272,7 +276,7 @@ impl Fence {
                 let attempts = self.levels.get(level).map(Vec::as_slice).unwrap_or_default();
                 attempts.iter().filter_map(DeviceAttempt::next_wakeup).chain([deadline]).min()
             }
-            Phase::Resting { until } => until,
+            Phase::Paused { until } => until,
             Phase::Restoring => self.restoring.iter().filter_map(DeviceAttempt::next_wakeup).min(),
             Phase::Proven | Phase::Done => None,
         }
@@ -291,10 +295,11 @@ impl Fence {
         fence
     }
 
-    /// Begins to switch the devices on again, and returns whether it did. This requires a proof, and a plan
-    /// with [`AfterFence::SwitchBackOn`]. The caller decides whether the host may return.
+    /// Begins to switch the devices on again, and returns whether the restore has started. This requires a
+    /// proof, and a plan with [`AfterFence::SwitchBackOn`]. The caller decides whether the host may return.
     ///
-    /// The first command is delayed until no unanswered order to switch off can take effect.
+    /// If an earlier order to switch off got no answer, the first command is delayed until that order can no
+    /// longer take effect.
     pub fn begin_restore(&mut self, now: Time) -> bool {
         if self.phase != Phase::Proven || self.plan.after_off == AfterFence::StayOff {
             return false;
@@ -302,8 +307,9 @@ impl Fence {
         let start_at = self.settles_at().max(now);
         let deadline = start_at.after(self.plan.max_run_duration().times(POWER_ON_TIMEOUT_FACTOR));
         // Every device that was used is switched on, including those of a level that failed.
-        let used = self.levels.iter().flatten().filter(|off_attempt| off_attempt.attempt_number() > 0);
-        self.restoring = used
+        let used_attempts =
+            self.levels.iter().flatten().filter(|off_attempt| off_attempt.attempt_number() > 0);
+        self.restoring = used_attempts
             .filter_map(|off_attempt| {
                 let planned = self.plan.levels.iter().flat_map(|level| &level.devices);
                 let device = planned.copied().find(|device| device.id == off_attempt.id())?;
@@ -333,8 +339,11 @@ impl Fence {
     /// flight counts as unanswered.
     pub fn abandon(mut self, now: Time) -> AbandonedFence {
         let attempts = self.active_attempts();
-        let in_flight =
-            attempts.iter().filter(|attempt| attempt.has_order_in_flight()).map(DeviceAttempt::id).collect();
+        let in_flight = attempts
+            .iter()
+            .filter(|attempt| attempt.has_command_in_flight())
+            .map(DeviceAttempt::id)
+            .collect();
         for attempt in attempts {
             attempt.stop(now);
         }
@@ -348,20 +357,21 @@ impl Fence {
         let readings = || self.levels.iter().flatten().filter_map(DeviceAttempt::last_reading);
         [DeviceReading::On, DeviceReading::Unknown, DeviceReading::Off]
             .into_iter()
-            .find(|wanted| readings().any(|reading| reading == *wanted))
+            .find(|candidate| readings().any(|reading| reading == *candidate))
     }
 
     /// Returns when the next run begins, if the fence is pausing after a failed one.
     #[must_use]
     pub fn retry_at(&self) -> Option<Time> {
         match self.phase {
-            Phase::Resting { until } => until,
+            Phase::Paused { until } => until,
             Phase::Cutting { .. } | Phase::Proven | Phase::Restoring | Phase::Done => None,
         }
     }
 
-    /// SAFE-8: whether an order may have cut something that was not off already, and so counts against the
-    /// limit on fences. This can be true before there is a proof.
+    /// Returns whether this fence may have switched off a device that was not off already. SAFE-8: the
+    /// cluster allows only a limited number of such fences in a short time. This can be true before there is
+    /// a proof.
     #[must_use]
     pub fn may_have_cut(&self) -> bool {
         self.plan.follows_earlier_off || self.levels.iter().flatten().any(DeviceAttempt::may_have_switched)
@@ -373,7 +383,7 @@ impl Fence {
                 self.levels.get_mut(level).map(Vec::as_mut_slice).unwrap_or_default()
             }
             Phase::Restoring => &mut self.restoring,
-            Phase::Resting { .. } | Phase::Proven | Phase::Done => &mut [],
+            Phase::Paused { .. } | Phase::Proven | Phase::Done => &mut [],
         }
     }
 
@@ -398,14 +408,15 @@ impl Fence {
         match self.phase {
             Phase::Cutting { level, deadline } => self.advance_cutting(level, deadline, now),
             Phase::Restoring => self.advance_restoring(),
-            Phase::Resting { .. } | Phase::Proven | Phase::Done => {}
+            Phase::Paused { .. } | Phase::Proven | Phase::Done => {}
         }
     }
 
     fn advance_cutting(&mut self, mut level: usize, deadline: Time, now: Time) {
         while let Some(attempts) = self.levels.get_mut(level) {
             let readings: Vec<_> = attempts.iter().filter_map(DeviceAttempt::off_reading).collect();
-            // SAFE-4: every device of the level has read off after it answered the order.
+            // SAFE-4: a proof requires that every device of the level has reported `off` after answering the
+            // order.
             if !attempts.is_empty() && readings.len() == attempts.len() {
                 let proof = FenceProof::from_off_readings(
                     self.victim,
@@ -448,7 +459,7 @@ impl Fence {
             attempts.is_empty() || attempts.iter().any(DeviceAttempt::is_wrong_device)
         };
         if self.levels.iter().all(can_never_succeed) {
-            self.phase = Phase::Resting { until: None };
+            self.phase = Phase::Paused { until: None };
             self.outcomes.push_back(FenceOutcome::Exhausted {
                 reason: ExhaustionReason::NothingToTry,
                 retry_at: None,
@@ -457,7 +468,7 @@ impl Fence {
         }
         let until = Some(now.after(self.run_pause));
         self.run_pause = self.run_pause.times(2).min(MAX_RUN_PAUSE);
-        self.phase = Phase::Resting { until };
+        self.phase = Phase::Paused { until };
         self.outcomes.push_back(FenceOutcome::Exhausted { reason, retry_at: until });
     }
 

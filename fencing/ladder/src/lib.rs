@@ -2,9 +2,9 @@
 //! safely start elsewhere.
 //!
 //! A host can have several fence devices, such as its management controller (BMC) and the outlets of a power
-//! strip. They are arranged in a *ladder* of levels ([`FencePlan`]), and each level is tried only if the one
-//! before has failed. A [`Fence`] chooses the next command for each device, and produces a [`FenceProof`]
-//! once every device of one level has been read back as off.
+//! strip. The devices are arranged in a *ladder* of levels ([`FencePlan`]), and each level is tried only if
+//! the previous level has failed. A [`Fence`] chooses the next command for each device, and produces a
+//! [`FenceProof`] once every device of one level has been read back as off.
 //!
 //! The crate does no I/O and reads no clock. The caller sends the commands, and passes in the answers and the
 //! time.

@@ -1,8 +1,8 @@
 //! Describes which devices fence a host, in which order, and with which time limits.
 //!
 //! A [`FencePlan`] is a list of *levels*. The devices of a level act together, and the levels are tried one
-//! after another. One pass through all levels is a *run*. The caller builds a plan from the configuration,
-//! and [`crate::Fence`] executes it.
+//! after another. One pass through all levels is a *run*. An *order* is a command that switches a device. The
+//! caller builds a plan from the configuration, and [`crate::Fence`] executes it.
 
 use core::fmt;
 
@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::ProofKind;
 
-/// A run may have to wait for four slow readings: one before the order, a last `on`, and two of `off`.
+/// The number of slow readings that a run may have to wait for: one before the order, one that still shows
+/// `on` after the order, and two that show `off`.
 const SLOW_READINGS_PER_RUN: u64 = 4;
 
 /// Identifies a fence device by its position in the configuration.
@@ -98,9 +99,10 @@ pub struct PlannedDevice {
     pub answer_timeout: Duration,
     /// The maximum number of tries in one run, including the first. Zero counts as one.
     pub max_tries: u32,
-    /// Whether an `off` counts only when it is read again after [`crate::attempt::SECOND_READING_DELAY`].
-    /// This is set if the device is not known to have read `on`, because a BMC that has just started or has
-    /// just received an order can briefly report `off`.
+    /// Whether an `off` has to be confirmed by another reading after
+    /// [`crate::attempt::SECOND_READING_DELAY`]. A management controller (BMC) that has just started or has
+    /// just received an order can briefly report `off` while its host runs. This flag is therefore set unless
+    /// the device is known to have reported `on`.
     #[serde(default)]
     pub needs_second_reading: bool,
     /// How long the device may take to switch the power off. This is zero for a device that cuts storage or
@@ -111,24 +113,25 @@ pub struct PlannedDevice {
     /// do.
     #[serde(default)]
     pub verifies_own_commands: bool,
-    /// Whether the device has already read `off` between the host falling silent and this fence. If so,
-    /// another `off` is not a transient error.
+    /// Whether the device has already reported `off` after the host stopped responding and before this fence
+    /// began. If so, another `off` is not a transient error.
     #[serde(default)]
     pub read_off_before_fence: bool,
-    /// How long the device must keep reporting `off` before that counts. A power supply bridges a short loss of the mains, so an outlet
-    /// reports `off` while its host still runs. Zero for a BMC, which reports the state of the host itself.
+    /// How long the device must keep reporting `off` before the host counts as off. A power supply can ride
+    /// through a short power cut, so a switched outlet reports `off` while its host is still running. The
+    /// value is zero for a BMC, which reports the state of the host itself.
     #[serde(default)]
     pub min_off_time: Duration,
     /// How long a reading may take while the device keeps its connection open. The driver still gives up if
-    /// it cannot connect within `answer_timeout`. Zero means that a reading has `answer_timeout`, like any
-    /// other command.
+    /// it cannot connect within `answer_timeout`. Zero means that a reading is limited to `answer_timeout`,
+    /// like any other command.
     #[serde(default)]
     pub slow_reading_timeout: Duration,
 }
 
 impl PlannedDevice {
     /// Returns the time, beyond the plan's `order_deadline`, that the device needs to switch, to stay off and
-    /// to give slow readings.
+    /// to answer slow readings.
     fn extra_ms(&self) -> u64 {
         let switching_ms = self.power_timeout.0.saturating_sub(self.answer_timeout.0);
         let slow_readings = self.slow_reading_timeout.times(SLOW_READINGS_PER_RUN);

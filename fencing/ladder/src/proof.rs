@@ -1,8 +1,8 @@
 //! Proofs that a host can no longer harm shared data.
 //!
 //! A workload may start on another host only when its previous host is certainly dead or isolated. A
-//! [`FenceProof`] represents that certainty for one *incarnation*, which is one membership of a host and
-//! lasts until the host reboots or leaves.
+//! [`FenceProof`] represents that certainty for one *incarnation*, which is the period from a host joining
+//! the cluster until it reboots or leaves.
 //!
 //! Each constructor requires a specific kind of evidence, and none accepts elapsed time alone. A proof cannot
 //! be cloned or deserialised, so recovery code that takes one by value knows that it came from such a
@@ -34,7 +34,8 @@ pub enum ProofKind {
     NetworkCut,
     /// An operator has confirmed that the host is off.
     Operator,
-    /// Another member of the same cluster has a proof, whose kind is in that member's journal.
+    /// Another member of the same cluster has reported that it holds a proof. That member's journal records
+    /// the original kind.
     Gossiped,
 }
 
@@ -75,7 +76,7 @@ impl fmt::Display for ProofKind {
     }
 }
 
-/// The record of a device being read back as off after an order.
+/// The record of a device being read back as off after an *order*, which is a command to switch the device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OffReading {
     /// The device that was read.
@@ -101,8 +102,8 @@ pub enum ProofEvidence {
         /// Whether this fence cut power that was not known to be off already (SAFE-8).
         has_cut_power: bool,
     },
-    /// Every power device of the first level has repeatedly read off, although no order of this host has cut
-    /// the power.
+    /// All of the host's primary power devices (the first level of its fence plan) have repeatedly reported
+    /// `off`, although this host has not switched them off.
     FoundOff {
         /// The devices that were read.
         devices: Vec<DeviceId>,
@@ -196,7 +197,7 @@ impl FenceProof {
     }
 
     /// Creates the proof for an operator's confirmation. The caller must have authenticated the operator, and
-    /// checked that no member still hears the host.
+    /// checked that no member still receives the host's heartbeats.
     pub fn from_operator(victim: Incarnation, stated_by: String, statement: String, proven_at: Time) -> Self {
         Self {
             victim,
@@ -217,7 +218,7 @@ impl FenceProof {
     }
 
     /// Creates the proof for a victim whose `devices` have repeatedly read off while this host had no quorum,
-    /// as in a cold start. Returns `None` if `devices` is empty.
+    /// as happens when the whole cluster starts after an outage. Returns `None` if `devices` is empty.
     pub fn from_cold_start(victim: Incarnation, devices: Vec<DeviceId>, proven_at: Time) -> Option<Self> {
         if devices.is_empty() {
             return None;
@@ -230,7 +231,10 @@ impl FenceProof {
         })
     }
 
-    /// SAFE-4: this is not public, because only [`crate::Fence`] has readings that followed an order.
+    /// Creates the proof for a victim whose devices were read back as off.
+    ///
+    /// SAFE-4: this constructor is not public, because only [`crate::Fence`] can guarantee that the readings
+    /// were taken after the order.
     pub(crate) fn from_off_readings(
         victim: Incarnation,
         effect: FenceEffect,
@@ -247,7 +251,7 @@ impl FenceProof {
         Self { victim, kind: effect.proof_kind(), proven_at, evidence }
     }
 
-    /// The incarnation that can do no more harm.
+    /// Returns the incarnation that is proven to be dead or isolated.
     #[must_use]
     pub fn victim(&self) -> Incarnation {
         self.victim
@@ -277,8 +281,8 @@ impl FenceProof {
         self.kind.kills()
     }
 
-    /// SAFE-8: whether a fence has cut something that was not off already. The cluster allows only a limited
-    /// number of such fences in a short time, its fence budget.
+    /// Returns whether a fence has switched off a device that was not off already. SAFE-8: the cluster allows
+    /// only a limited number of such fences in a short time. That limit is its *fence budget*.
     #[must_use]
     pub fn counts_against_budget(&self) -> bool {
         match &self.evidence {
@@ -386,7 +390,7 @@ mod tests {
 
     /// SAFE-8: every member counts a fence, whichever member carried it out.
     #[test]
-    fn a_gossiped_fence_counts_against_the_budget_and_other_deaths_do_not() {
+    fn only_a_death_by_fencing_counts_against_the_budget() {
         assert!(
             FenceProof::from_gossip(incarnation(1, 1), incarnation(2, 1), true, Time(0))
                 .counts_against_budget()

@@ -40,7 +40,8 @@ impl AddressLock {
         Arc::new(Self { semaphore: Semaphore::new(1), pending_commands: watch::Sender::new(0) })
     }
 
-    /// Returns the shared lock for `address`. A fence agent without an address gets a private lock.
+    /// Returns the shared lock for `address`. If no address is configured, returns a new lock that is not
+    /// shared.
     pub(super) fn for_address(address: Option<String>) -> Arc<Self> {
         let Some(address) = address else { return Self::new() };
         let mut locks = lock(&LOCKS);
@@ -53,8 +54,8 @@ impl AddressLock {
         created
     }
 
-    /// Runs `command` while holding the lock. Waits for earlier commands, and signals a running check to
-    /// stop.
+    /// Runs `command` while holding the lock. Waits for earlier commands, and asks a running check to release
+    /// the lock.
     pub(super) async fn run_command<T>(&self, command: impl Future<Output = T>) -> T {
         self.pending_commands.send_modify(|count| *count += 1);
         let _pending = PendingCommand(self);

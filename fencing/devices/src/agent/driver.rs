@@ -41,8 +41,8 @@ impl FenceDriver for FenceAgentDriver {
                 .run_until_deadline(address_lock.run_command(self.execute(command, &warrant)))
                 .await;
         }
-        // The timeout of a check starts when it gets the lock, because the checks of other hosts on the same
-        // device may be ahead of it. If a command interrupts the check, the check starts over.
+        // The timeout of a check starts when it gets the lock, because checks for other hosts that share the
+        // device may be queued first. If a command interrupts the check, the check starts over.
         let timeout = warrant.deadline.saturating_duration_since(Instant::now());
         loop {
             let _guard = address_lock.lock_for_check().await;
@@ -71,8 +71,8 @@ impl FenceAgentDriver {
     ) -> Result<DeviceResponse, DeviceError> {
         match command {
             DeviceCommand::Read => Ok(DeviceResponse::Reading(self.read_status().await?)),
-            DeviceCommand::Off => self.switch("off", warrant).await,
-            DeviceCommand::On => self.switch("on", warrant).await,
+            DeviceCommand::Off => self.switch_power("off", warrant).await,
+            DeviceCommand::On => self.switch_power("on", warrant).await,
             DeviceCommand::VerifyPath => {
                 self.validate_against_metadata().await?;
                 let reading = self.read_status().await?;
@@ -116,12 +116,12 @@ impl FenceAgentDriver {
         })
     }
 
-    async fn switch(&mut self, action: &str, warrant: &Warrant) -> Result<DeviceResponse, DeviceError> {
+    async fn switch_power(&mut self, action: &str, warrant: &Warrant) -> Result<DeviceResponse, DeviceError> {
         // A fence agent ignores unknown options, so a misspelled option could make it switch another host's
         // outlet.
         self.validate_against_metadata().await?;
         // SAFE-2: this host may have lost the right to fence while it waited for the lock or the metadata.
-        warrant.check()?;
+        warrant.check_before_send()?;
         let output = self.run_agent(action).await?;
         if !output.status.success() {
             return Err(self.failure_error(action, &output));

@@ -7,7 +7,7 @@ use super::metadata::FenceAgentMetadata;
 use crate::text::{MAX_TEXT_CHARS, sanitize};
 
 /// Treats the first byte as a fence agent's exit code and the rest as its output, and checks that:
-/// - the host reads as off only with exit code 2 and `Status: OFF` in the output,
+/// - the host is reported as off only with exit code 2 and `Status: OFF` in the output,
 /// - the parsed metadata has only actions that appear in the output, and
 /// - an error message is short and free of control characters.
 ///

@@ -2,7 +2,7 @@
 //! reads options such as `action=off` from its standard input (see ClusterLabs' FenceAgentAPI).
 //!
 //! The driver runs the actions `off`, `on` and `status`. A successful `off` does not prove that the host is
-//! off. Only a later `status` does (SAFE-4).
+//! off, so a later `status` has to confirm that (SAFE-4).
 //!
 //! A fence agent cannot report the identity of its device, so only the configured options select the host's
 //! outlet, VM or blade. To catch a misspelled option, [`FenceAgentDriver`] checks all option names against
@@ -65,8 +65,8 @@ impl FenceAgentConfig {
         Ok(Self { settings, secrets })
     }
 
-    /// Returns the IP address and network port of the device, as a key for its lock. Fence agents accept two
-    /// names for each of these options.
+    /// Returns the IP address and network port of the device, as a key for its lock. Fence agents accept `ip`
+    /// or `ipaddr` for the address, and `ipport` or `port` for the port.
     fn address(&self) -> Option<String> {
         let options = &self.settings.options;
         let first_option = |names: [&str; 2]| names.iter().find_map(|name| options.get(*name));

@@ -24,8 +24,11 @@ pub(super) struct BackendServer {
     pub(super) admin_state: u32,
 }
 
-/// SAFE-4: a server reads as off only if it is in forced maintenance and has no active or queued sessions.
-/// Draining is not enough, because a draining server still accepts clients with persistent sessions.
+/// Returns `Off` if no client can reach the server, and `On` if the server is in service.
+///
+/// SAFE-4: the result is `Off` only if the server is in forced maintenance and has no active or queued
+/// sessions. Draining is not enough, because a draining server still accepts clients with persistent
+/// sessions.
 pub(super) fn server_reading(admin_state: u32, sessions: u64) -> DeviceReading {
     let is_in_forced_maintenance = admin_state & FORCED_MAINTENANCE != 0;
     let is_ready = admin_state & !CONFIGURED_MAINTENANCE == 0;
@@ -137,7 +140,7 @@ mod tests {
     const STAT: &str = "# pxname,svname,qcur,qmax,scur,smax\nweb,b,0,0,2,2\nweb,c,0,0,0,1\n";
 
     #[test]
-    fn finds_a_server_by_backend_and_name_and_rejects_malformed_output() {
+    fn parses_only_well_formed_output_for_the_requested_server() {
         let server_b =
             BackendServer { backend_id: 3, server_id: 1, address: "127.0.0.2".to_owned(), admin_state: 0 };
         assert_eq!(parse_server(STATE, "web", "b"), Ok(server_b));

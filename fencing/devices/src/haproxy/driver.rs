@@ -22,9 +22,11 @@ use crate::{FenceDriver, Warrant, tcp};
 /// The maximum size of a response, which is enough for a backend with several thousand servers.
 const MAX_RESPONSE_BYTES: u64 = 1024 * 1024;
 
-/// The delay between the two readings that must both find no sessions. A session that has just been assigned
-/// to the server, or has just left its queue, appears in no counter until HAProxy starts to connect. That gap
-/// was 0.1 ms on HAProxy 2.6, and the rest of the delay is a margin for an overloaded machine.
+/// The delay before a reading of off is confirmed by a second reading.
+///
+/// HAProxy's counters briefly omit a session between assigning it to a server and starting to connect, so a
+/// single reading could miss that session. On HAProxy 2.6 the gap lasts about 0.1 ms. The rest of the delay
+/// is a margin for an overloaded machine.
 const CONFIRMATION_DELAY: Duration = Duration::from_millis(100);
 
 /// The driver for the server of one host in a load balancer.
@@ -51,7 +53,7 @@ impl HaProxyDriver {
         warrant: &Warrant,
     ) -> Result<DeviceResponse, DeviceError> {
         // SAFE-2: do not even connect for an off or on command that this host may no longer send.
-        warrant.check_for(command)?;
+        warrant.check_if_switching(command)?;
         let reading = self.read_confirmed_state().await?;
         let name = format!("{}/{}", self.settings.backend, self.settings.server);
         match command {
@@ -87,8 +89,10 @@ impl HaProxyDriver {
         }
     }
 
-    /// Reads the administrative state before the session count. A server in maintenance gets no new sessions,
-    /// so a count of zero that is read afterwards stays zero.
+    /// Reads the state of the server once.
+    ///
+    /// The administrative state has to be read before the session count. A server in maintenance gets no new
+    /// sessions, so a count of zero that is read afterwards stays zero.
     async fn read_state(&self) -> Result<DeviceReading, DeviceError> {
         let palisade_config::HaProxy { backend, server: name, .. } = &self.settings;
         let refused =
@@ -108,8 +112,8 @@ impl HaProxyDriver {
         DeviceIdentity(self.settings.server_address.to_string())
     }
 
-    /// SAFE-4: fails if the server has another address than the configured one, because it then belongs to
-    /// another host.
+    /// SAFE-4: fails if the server has a different address from the configured one, because such a server
+    /// belongs to another host.
     fn verify_identity(&self, server: &BackendServer) -> Result<(), DeviceError> {
         let reported_address = match server.address.parse::<IpAddr>() {
             Ok(address) => address.to_string(),
@@ -122,7 +126,7 @@ impl HaProxyDriver {
     async fn change_state(&self, commands: &str, warrant: &Warrant) -> Result<DeviceResponse, DeviceError> {
         let stream = self.connect().await.map_err(|error| connection_error(&error))?;
         // SAFE-2: this host may have lost the right to fence while it was connecting.
-        warrant.check()?;
+        warrant.check_before_send()?;
         // Once the request is sent, the commands may take effect whatever error follows.
         let outcome_unknown = |message: &str| DeviceError::MalformedResponse {
             detail: sanitize(&format!("HAProxy: {message}. The command may still have taken effect")),
@@ -132,7 +136,7 @@ impl HaProxyDriver {
         match response.trim() {
             // HAProxy acknowledges each command with an empty line.
             "" if response.len() == commands.split(';').count() => Ok(DeviceResponse::Acknowledged),
-            // The privilege level belongs to the socket, so if one command was denied, all of them were.
+            // The privilege level belongs to the socket, so HAProxy has denied every command in the request.
             message if message.contains("Permission denied") => Err(DeviceError::PrivilegeTooLow {
                 detail: "the `stats socket` line in haproxy.cfg has no `level admin`. Add `level admin`, then reload HAProxy".to_owned(),
             }),

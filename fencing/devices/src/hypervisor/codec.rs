@@ -25,7 +25,7 @@ pub(super) enum VmState {
 }
 
 impl VmState {
-    /// SAFE-4: only a VM that cannot be resumed reads as off.
+    /// Converts the state to a power reading. SAFE-4: only a VM that cannot be resumed counts as off.
     pub(super) fn reading(&self) -> DeviceReading {
         match self {
             Self::Running | Self::Paused(_) => DeviceReading::On,
@@ -81,8 +81,8 @@ pub(super) fn state_from_qmp(status_reply: &Value, migrate_reply: &Value) -> VmS
     let [run_state, migration_status] =
         [status_reply, migrate_reply].map(|reply| string_or_empty(reply, "status"));
 
-    // This includes a completed migration *to* this QEMU, whose monitor cannot tell whether the guest still
-    // exists on the source.
+    // A completed migration counts too, even if this QEMU was the destination. The monitor cannot tell
+    // whether the guest still exists on the source.
     let may_exist_elsewhere = !matches!(migration_status, "" | "none" | "failed" | "cancelled");
     if may_exist_elsewhere {
         return VmState::Unknown(format!("{run_state}, migration {migration_status}"));
@@ -90,9 +90,9 @@ pub(super) fn state_from_qmp(status_reply: &Value, migrate_reply: &Value) -> VmS
 
     match run_state {
         "running" => VmState::Running,
-        // In `prelaunch`, the VM has not started yet, or was reset while stopped, which is how this driver
-        // powers it off. `cont` then boots it from scratch. In `shutdown`, the guest has powered off, and
-        // QEMU refuses `cont` until a reset.
+        // In `prelaunch`, the VM has not started yet or was reset while stopped, so `cont` would boot it from
+        // scratch. This driver powers a VM off by putting it into that state. In `shutdown`, the guest has
+        // powered off, and QEMU refuses `cont` until a reset.
         "prelaunch" | "shutdown" => VmState::Off,
         "paused" | "suspended" | "io-error" | "guest-panicked" | "watchdog" | "debug" | "internal-error" => {
             VmState::Paused(run_state.to_owned())
@@ -211,7 +211,7 @@ mod tests {
 
     /// SAFE-4: libvirt also reports `shut off` for a guest that can continue elsewhere.
     #[test]
-    fn a_shut_off_domain_reads_as_off_unless_it_may_have_been_saved_or_migrated() {
+    fn a_saved_or_migrated_domain_does_not_read_as_off() {
         let info = |saved: &str| {
             format!(
                 "Id:             -\nUUID:           4c4c4544-0051-3510-8052-B4C04F4D3130\nPersistent:     yes\nManaged save:   {saved}\n"

@@ -41,12 +41,12 @@ impl HypervisorDriver {
         warrant: &Warrant,
     ) -> Result<DeviceResponse, DeviceError> {
         // SAFE-2: do not even connect for a power command that this host may no longer send.
-        warrant.check_for(command)?;
+        warrant.check_if_switching(command)?;
         let (mut vm, state) = self.connect_and_read_state().await?;
         match (command, state) {
             (DeviceCommand::Read, state) => Ok(DeviceResponse::Reading(state.reading())),
-            // The guest may be running elsewhere, so powering off this instance would prove nothing. The path
-            // check fails too, because a fence would fail.
+            // The guest may be running elsewhere, so powering off this instance would prove nothing.
+            // `VerifyPath` fails too, to warn that this VM cannot be fenced.
             (
                 DeviceCommand::VerifyPath | DeviceCommand::Off | DeviceCommand::On,
                 VmState::Unknown(description),

@@ -5,8 +5,8 @@ use serde_json::Value;
 
 use super::codec::{QmpMessage, parse_domain, parse_qmp_message, parse_uuid, state_from_qmp};
 
-/// Checks that no input makes the parsers panic, and that a VM reads as off only if the input names a state
-/// that means off.
+/// Checks that no input makes the parsers panic, and that a VM reads as off only if the input contains a
+/// state that means off.
 ///
 /// # Panics
 /// Panics if one of these properties is violated.

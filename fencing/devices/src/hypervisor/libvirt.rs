@@ -1,4 +1,4 @@
-//! Reads and switches a libvirt domain by running `virsh`.
+//! Reads and changes the power state of a libvirt domain by running `virsh`.
 //!
 //! The driver does not link libvirt's client library, because the library's calls block, and because a
 //! connection over SSH needs a child process anyway.
@@ -18,7 +18,7 @@ const VIRSH: &str = "/usr/bin/virsh";
 /// A domain on a local or remote libvirt daemon.
 pub(super) struct LibvirtDomain<'a> {
     uri: &'a str,
-    /// The UUID with hyphens. `virsh` could take any other form for the name of a domain.
+    /// The UUID with hyphens. `virsh` could mistake a UUID without hyphens for a domain name.
     uuid: String,
 }
 
@@ -48,7 +48,7 @@ impl<'a> LibvirtDomain<'a> {
 
     async fn run_power_command(&self, arguments: &[&str], warrant: &Warrant) -> Result<(), DeviceError> {
         // SAFE-2: this host may have lost the right to fence while it read the domain's state.
-        warrant.check()?;
+        warrant.check_before_send()?;
         match self.virsh(arguments).await {
             Ok(_) => Ok(()),
             // `Refused` would tell the caller that nothing has happened, but `virsh` can fail after it has

@@ -1,5 +1,5 @@
-//! Reads and switches a virtual machine (VM) through the QEMU Machine Protocol (QMP). A monitor serves one
-//! client at a time, so the driver opens a new connection for each fence command.
+//! Reads and changes the power state of a virtual machine (VM) through the QEMU Machine Protocol (QMP). A
+//! monitor serves one client at a time, so the driver opens a new connection for each fence command.
 //!
 //! To power the VM off, the driver sends `stop`, which halts the vCPUs and waits for pending disk I/O, and
 //! then `system_reset`, after which the guest can no longer be resumed. To power the VM on, the driver sends
@@ -78,8 +78,9 @@ impl QmpMonitor {
     }
 
     pub(super) async fn power_off(&mut self, warrant: &Warrant) -> Result<(), DeviceError> {
-        // SAFE-2: `set-action` already changes the VM, so it needs a valid warrant too.
-        warrant.check()?;
+        // SAFE-2: `set-action` already changes the VM, so it may be sent only while this host still has the
+        // right to fence.
+        warrant.check_before_send()?;
 
         // If QEMU was started with `-no-reboot`, it would exit at the reset, and the driver could not confirm
         // that the VM is off. A refusal is ignored, because QEMU before 6.0 lacks this command.
@@ -90,13 +91,14 @@ impl QmpMonitor {
         self.run_power_commands(["stop", "system_reset"], warrant).await
     }
 
-    /// Resets the VM first, because QEMU refuses `cont` after the guest has powered itself off.
+    /// Boots the VM. The reset comes first, because QEMU refuses `cont` after the guest has powered itself
+    /// off.
     pub(super) async fn power_on(&mut self, warrant: &Warrant) -> Result<(), DeviceError> {
         self.run_power_commands(["system_reset", "cont"], warrant).await
     }
 
-    /// Sends both commands in a single write, so that a loss of quorum between them cannot leave the VM half
-    /// switched.
+    /// Sends both commands in a single write. With separate writes, this host could lose the right to fence
+    /// after the first command, and would have to leave the VM in an intermediate state.
     async fn run_power_commands(
         &mut self,
         commands: [&str; 2],
@@ -104,7 +106,7 @@ impl QmpMonitor {
     ) -> Result<(), DeviceError> {
         let requests = commands.map(|command| self.encode_request(command, "{}"));
         // SAFE-2: check the warrant immediately before the write.
-        warrant.check()?;
+        warrant.check_before_send()?;
         let batch: Vec<u8> = requests.iter().flat_map(|(_, bytes)| bytes).copied().collect();
         // Once the write has begun, the commands may take effect whatever error follows.
         let outcome_unknown = |reason: &str| DeviceError::MalformedResponse {

@@ -19,7 +19,7 @@ const MAX_DIGEST_LEN: usize = 32;
 
 /// The algorithms that a cipher suite consists of.
 pub(super) trait CipherAlgorithms {
-    /// Returns the numbers of the authentication, integrity and confidentiality algorithms (tables 13-17 to
+    /// Returns the IDs of the authentication, integrity and confidentiality algorithms (tables 13-17 to
     /// 13-19).
     fn algorithm_ids(self) -> [u8; 3];
 
@@ -106,8 +106,8 @@ pub(super) struct SessionKeys {
 }
 
 impl SessionKeys {
-    /// Derives the keys from the result of the login. The two constants have 20 bytes even with SHA-256:
-    /// section 13.32 specifies them for SHA-1, and BMCs use the same length for both suites.
+    /// Derives the keys from the result of the login. The two constant HMAC inputs are 20 bytes long even
+    /// with SHA-256: section 13.32 specifies them for SHA-1, and BMCs use the same length for both suites.
     pub(super) fn derive(suite: CipherSuite, session_integrity_key: &[u8]) -> Self {
         let k1 = suite.mac(session_integrity_key, &[&[0x01; 20]]);
         let k2 = suite.mac(session_integrity_key, &[&[0x02; 20]]);

@@ -3,7 +3,7 @@
 //! The driver logs in on first use and keeps the session open. If the BMC has lost the session, the driver
 //! logs in again within the same command. SAFE-4: a session is used for readings and power commands only
 //! after it has been *verified*, which means that the BMC has reported the configured GUID or MAC address in
-//! that very session, and has granted the configured privilege.
+//! that same session, and has granted the configured privilege.
 //!
 //! A power command that was retransmitted or never acknowledged may still be in the network or in the BMC's
 //! queue. A late "on" could restart a host that has been confirmed as off, and a late "off" could stop one
@@ -24,14 +24,16 @@ use super::login::{self, LoginLatency, LoginPriority, privilege_too_low};
 use super::message::{
     BmcResponse, ChassisControl, CompletionCode, GetChassisStatus, GetSystemGuid, SetSessionPrivilege,
 };
-use super::session::{IpmiSession, MAX_TRANSMISSIONS, PowerCommandError, SessionLostError, Transmissions};
+use super::session::{
+    IpmiSession, MAX_POWER_COMMAND_TRANSMISSIONS, PowerCommandError, SessionLostError, Transmissions,
+};
 use super::timeout_diagnosis::IpmiTimeoutDiagnosis;
 use super::{IpmiConfig, Settings};
 use crate::recent_reading::RecentReading;
 use crate::warrant::DATAGRAM_LIFETIME;
 use crate::{FenceDriver, Warrant};
 
-/// How often a power command is repeated if the BMC reports that it is busy.
+/// How many times a power command is retried if the BMC reports that it is busy.
 const MAX_BUSY_RETRIES: u32 = 3;
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -70,6 +72,7 @@ pub struct IpmiDriver {
     /// A session that is logged in but not verified yet. The session is kept across commands, because a slow
     /// BMC may not complete both steps before one command's deadline.
     unverified_session: Option<IpmiSession>,
+    /// The number of logins and session verifications that have succeeded.
     completed_steps: u64,
     pending: Option<PendingPowerCommand>,
     recent_reading: RecentReading<DeviceReading>,
@@ -77,7 +80,7 @@ pub struct IpmiDriver {
     /// The priority for logins during the current command.
     login_priority: LoginPriority,
     /// Whether a session was abandoned during the current command. The BMC may only have been slow, so the
-    /// next session waits longer.
+    /// next session uses a longer timeout.
     has_abandoned_session: bool,
     diagnosis: IpmiTimeoutDiagnosis,
 }
@@ -157,7 +160,8 @@ impl IpmiDriver {
         }
     }
 
-    /// Checks the identity and the privilege, also in an existing session, and reads the power state.
+    /// Checks the BMC's identity and the granted privilege, even if the session was verified before. Then
+    /// reads the power state.
     async fn verify_path(&mut self) -> Result<VerifiedFencePath, DeviceError> {
         if let Some(session) = &mut self.session {
             match verify_session(session, &self.config.settings, &mut self.diagnosis).await {
@@ -171,8 +175,8 @@ impl IpmiDriver {
             }
         }
         let reading = self.read_power().await?;
-        // The BMC has granted the configured privilege. That is at least operator, which may switch the
-        // power.
+        // `may_fence` is true because the BMC has granted the configured privilege. That privilege is at
+        // least "operator", which is enough to switch the power.
         Ok(VerifiedFencePath {
             identity: self.config.settings.identity.digits().clone(),
             may_fence: true,
@@ -202,10 +206,11 @@ impl IpmiDriver {
             self.wait_out_pending_command().await?;
         }
         if let Some(pending) = &mut self.pending {
-            pending.transmissions.remaining = MAX_TRANSMISSIONS;
+            pending.transmissions.remaining = MAX_POWER_COMMAND_TRANSMISSIONS;
         }
         let response = self.send_until_answered(control, warrant).await?;
-        // If the response accounts for the only transmission, nothing is left that could arrive late.
+        // If the command was transmitted only once, the BMC has just answered that transmission, so no copy
+        // can arrive late.
         if self.pending.as_ref().is_some_and(|pending| pending.transmissions.in_flight <= 1) {
             self.pending = None;
         }
@@ -223,8 +228,11 @@ impl IpmiDriver {
         loop {
             self.ensure_verified_session().await?;
             let Some(session) = &mut self.session else { continue };
-            let transmissions =
-                Transmissions { in_flight: 0, last_sent_at: Instant::now(), remaining: MAX_TRANSMISSIONS };
+            let transmissions = Transmissions {
+                in_flight: 0,
+                last_sent_at: Instant::now(),
+                remaining: MAX_POWER_COMMAND_TRANSMISSIONS,
+            };
             let pending = self.pending.get_or_insert(PendingPowerCommand {
                 control,
                 transmissions,
@@ -259,14 +267,14 @@ impl IpmiDriver {
             OK => Ok(DeviceResponse::Acknowledged),
             // The BMC has accepted an earlier transmission of this command, whose acknowledgement was lost.
             DUPLICATE_REQUEST => Ok(DeviceResponse::Acknowledged),
-            // BMCs use these codes, among other things, if the power is already in the requested state. Only
-            // a reading can confirm that this was the reason.
+            // BMCs return these codes if the power is already in the requested state, but also for real
+            // failures. Only a reading can tell the two cases apart.
             NOT_IN_PRESENT_STATE | UNSPECIFIED | FIRST_COMMAND_SPECIFIC..=LAST_COMMAND_SPECIFIC => {
-                let wanted = match control {
+                let target_state = match control {
                     ChassisControl::PowerDown => DeviceReading::Off,
                     ChassisControl::PowerUp => DeviceReading::On,
                 };
-                if recent_reading == Some(wanted) || self.read_power().await? == wanted {
+                if recent_reading == Some(target_state) || self.read_power().await? == target_state {
                     return Ok(DeviceResponse::AlreadyInState);
                 }
                 Err(self.refusal_error("Chassis Control", completion))
@@ -289,8 +297,8 @@ impl IpmiDriver {
         let Some(pending) = &mut self.pending else { return Ok(()) };
         let all_in_this_session = !pending.session_lost;
         let datagrams_expire_at = pending.transmissions.last_sent_at + DATAGRAM_LIFETIME;
-        // Set this first, because dropping the future during `close` loses the session without a
-        // confirmation.
+        // Mark the session as lost before closing it. If this future is dropped during `close`, the session
+        // is gone but the BMC has not confirmed that.
         pending.session_lost = true;
         if let Some(session) = self.session.take()
             && session.close(&mut self.diagnosis).await.is_ok()
@@ -316,7 +324,8 @@ impl IpmiDriver {
         self.ensure_verified_session().await?;
         let Some(session) = &mut self.session else { return Err(DeviceError::Cancelled) };
         session.sensor_lun = lun;
-        // A lost session is not reopened, because a fence may need the BMC's session slot.
+        // A lost session is not reopened here, because another host may need the BMC's session slot for
+        // fencing.
         let response = session
             .query(request.clone(), &mut self.diagnosis)
             .await
@@ -421,7 +430,7 @@ pub(super) fn parse_power_status(completion: u8, data: &[u8]) -> Option<Result<D
 enum VerifyError {
     /// The session was lost, so a new login may succeed.
     Lost(SessionLostError),
-    /// The BMC did not show the configured identity, or did not grant the privilege.
+    /// The BMC did not report the configured identity, or did not grant the privilege.
     Failed(DeviceError),
 }
 

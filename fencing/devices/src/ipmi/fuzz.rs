@@ -23,7 +23,7 @@ use super::rmcp::{self, MAX_DATAGRAM_LEN, PayloadType};
 
 const CONSOLE_SESSION: u32 = 0x0102_0304;
 const BMC_SESSION: u32 = 0x0a0b_0c0d;
-/// The start of a sealed datagram for [`CONSOLE_SESSION`], up to the middle of its sequence number.
+/// The start of an encrypted datagram for [`CONSOLE_SESSION`], up to the middle of its sequence number.
 const SESSION_HEADER: [u8; 12] = [6, 0, 0xff, 7, 6, 0xc0, 4, 3, 2, 1, 5, 0];
 
 /// Feeds `bytes` to the parser that the first byte selects. Checks that only unmodified packets with the
@@ -89,9 +89,9 @@ fn fuzz_login_response(suite: CipherSuite, bytes: &[u8]) {
                     "session {session:#x} was accepted from a response of {} bytes",
                     body.len()
                 );
-                let chosen = [body[16] & 0x3f, body[24] & 0x3f, body[32] & 0x3f];
+                let chosen_algorithms = [body[16] & 0x3f, body[24] & 0x3f, body[32] & 0x3f];
                 assert_eq!(
-                    chosen,
+                    chosen_algorithms,
                     suite.algorithm_ids(),
                     "the login accepted another cipher suite than the configured one"
                 );
@@ -151,7 +151,8 @@ fn fuzz_response(bytes: &[u8]) {
     assert!(level.is_ok_and(|level| level < 16) || response.data.is_empty());
 }
 
-/// Seals the input as a valid packet, and checks that every modification of the packet is rejected.
+/// Encrypts and signs the input as a valid packet, and checks that every modification of the packet is
+/// rejected.
 fn fuzz_modified_packet(keys: &SessionKeys, bytes: &mut FuzzInput<'_>) {
     let sequence = bytes.read_u64();
     let index = usize::from(bytes.read_u16());

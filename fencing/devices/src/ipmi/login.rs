@@ -3,11 +3,12 @@
 //! A login *handshake* has three round trips: Open Session, and two for the key exchange, which is called
 //! RAKP. Retransmission alone is not reliable, because a BMC whose response was lost may ignore the repeated
 //! request. If a step stays unanswered, a new handshake therefore starts in parallel, with its own socket,
-//! session id and random numbers. The first handshake that completes wins. [`login`] keeps trying until it
-//! has a session or a definite error, so the caller must enforce a deadline.
+//! session id and random numbers. The first handshake that completes provides the session. [`login`] keeps
+//! trying until it has a session or a definite error, so the caller must enforce a deadline.
 //!
-//! A BMC has only a few session slots, and a lost response to Open Session occupies one until it times out. A
-//! login that is not urgent therefore retransmits the RAKP steps before it starts another handshake.
+//! A BMC has only a few session slots, and a lost response to Open Session leaves one slot occupied until the
+//! half-open session expires. A login that is not urgent therefore retransmits the RAKP steps before it
+//! starts another handshake.
 
 use std::future::poll_fn;
 use std::io;
@@ -41,13 +42,13 @@ const DENIAL_GRACE_PERIOD: Duration = Duration::from_millis(200);
 /// The login fails after this many authentication failures. A single failure can come from a damaged
 /// datagram, but many attempts would get the account locked.
 const MAX_AUTH_FAILURES: u32 = 2;
-/// The login fails after this many transient errors, such as a restarting BMC causes.
+/// The login fails after this many transient errors, such as those from a BMC that is restarting.
 const MAX_TRANSIENT_ERRORS: u32 = 3;
 /// The delay after the first transient error. The delay doubles after each one.
 const INITIAL_TRANSIENT_ERROR_DELAY: Duration = Duration::from_millis(100);
 /// A BMC truncates a password to this length if it was set in the format of IPMI 1.5 (section 22.30).
 const IPMI_1_5_PASSWORD_LEN: usize = 16;
-/// How often a RAKP step is retransmitted under [`LoginPriority::SaveSessionSlots`].
+/// How many times a RAKP step is retransmitted under [`LoginPriority::SaveSessionSlots`].
 const MAX_STEP_RETRANSMISSIONS: u32 = 3;
 
 /// Chooses between a fast login and one that uses few of the BMC's session slots.
@@ -90,8 +91,8 @@ enum HandshakeError {
     Timeout,
     Unreachable(io::Error),
     Denied(LoginStep, LoginDenial),
-    /// The BMC seems to have restarted the handshake because of a duplicated request. Its denial therefore
-    /// does not mean that the credentials are wrong.
+    /// The BMC seems to have restarted the handshake because of a duplicated request. The BMC's denial
+    /// therefore does not mean that the credentials are wrong.
     Restarted,
     NoRandomness,
 }
@@ -307,8 +308,8 @@ fn classify_error_status(settings: &Settings, step: LoginStep, code: u8) -> Logi
         });
     }
     match (code, step) {
-        // Open Session names no user, so a role error here means that the cipher suite is disabled for this
-        // privilege level.
+        // Open Session carries no user name, so a role error here means that the cipher suite is disabled for
+        // this privilege level.
         (status::INVALID_ROLE | status::UNAUTHORIZED_ROLE, LoginStep::OpenSession) => {
             LoginFailure::Permanent(DeviceError::NoCommonCipher {
                 detail: format!(
@@ -376,7 +377,7 @@ struct Handshake {
     /// The type and the body of the response to the previous step.
     previous_response: Option<(PayloadType, Vec<u8>)>,
     latency: LoginLatency,
-    /// How often each RAKP step may be retransmitted.
+    /// How many times each RAKP step may be retransmitted.
     max_retransmissions: u32,
     has_retransmitted: bool,
 }
@@ -410,8 +411,8 @@ impl Handshake {
         let challenge = self.run_step(&socket, LoginStep::RakpMessage2, &request, parse).await?;
         guard.disarm();
 
-        // Create the session before the last step. If only the last response is lost, the BMC has a complete
-        // session, and dropping this value closes it.
+        // Create the session before the last step. If only the last response is lost, the BMC already has a
+        // complete session. Dropping `session` then logs out, which frees the slot.
         let session = IpmiSession::new(
             socket,
             settings.address,
@@ -426,7 +427,7 @@ impl Handshake {
         match self.run_step(session.socket(), LoginStep::RakpMessage4, &request, parse).await {
             Ok(_) => {}
             // A BMC that has accepted message 3 does not repeat message 4. The session can be used anyway,
-            // because the first response in it also proves that the keys match.
+            // because the first authenticated response in the session also proves that the keys match.
             Err(HandshakeError::Timeout) if self.max_retransmissions > 0 => {}
             Err(error) => return Err(error),
         }

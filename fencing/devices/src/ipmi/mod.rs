@@ -1,9 +1,9 @@
 //! Powers a host off and on through its baseboard management controller (BMC), using IPMI 2.0 over LAN
 //! (RMCP+). Section numbers in this module refer to the IPMI 2.0 specification.
 //!
-//! The driver sends a power command only after the BMC has shown the configured identity, and reports a host
-//! as off only if the BMC has just said so. The driver never requests a power cycle or a reset, because the
-//! result of those cannot be verified.
+//! The driver sends a power command only after the BMC has reported the configured identity, and reports a
+//! host as off only if the BMC has just reported that state. The driver never requests a power cycle or a
+//! reset, because the result of those cannot be verified.
 //!
 //! The submodules, from the lowest layer up:
 //! - `crypto`, `rmcp`, `rakp` and `message` encode and decode packets, without any I/O.
@@ -67,8 +67,8 @@ impl IpmiConfig {
     }
 }
 
-/// Decodes a Kg key of the form `0x...`, in which BMCs display it. A value that is short enough to be a raw
-/// key is left unchanged.
+/// Decodes a Kg key of the form `0x...`, which is how BMCs display the key. A value that is short enough to
+/// be a raw key is left unchanged.
 fn decode_hexadecimal_key(key: Secret) -> Secret {
     if key.len() <= Settings::SECRET_MAX {
         return key;

@@ -1,5 +1,5 @@
 //! Checks, outside any session, whether a BMC responds at all. If the BMC answers a ping but ignores a
-//! session, it has restarted or closed that session, so waiting longer is pointless.
+//! session, the BMC has restarted or has closed that session, so waiting longer is pointless.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};

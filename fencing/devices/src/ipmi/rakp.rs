@@ -107,14 +107,14 @@ impl RakpLogin<'_> {
             return Err(incomplete.into());
         };
         let chosen = [auth, integrity, cipher].map(|algorithm| algorithm & ALGORITHM_MASK);
-        // Accepting other algorithms than the requested ones would allow a downgrade attack.
+        // Accepting algorithms other than the requested ones would allow a downgrade attack.
         if chosen != self.suite.algorithm_ids() {
             return Err(LoginStepError::Denied(LoginDenial::AlgorithmMismatch(chosen)));
         }
         Ok(bmc_session_id)
     }
 
-    /// Builds RAKP message 1 (section 13.20), which names the user.
+    /// Builds RAKP message 1 (section 13.20), which carries the user name.
     pub(super) fn message_1(&self, bmc_session_id: u32) -> Vec<u8> {
         let mut body = vec![self.tag, 0, 0, 0];
         body.extend_from_slice(&bmc_session_id.to_le_bytes());
@@ -222,7 +222,7 @@ impl RakpLogin<'_> {
                 }
             }
             // An error response may be truncated, and some BMCs leave the session id zero in it. Ignore the
-            // error only if it names another session.
+            // error only if it carries the id of another session.
             [_, _, _, _, s0, s1, s2, s3, ..]
                 if ![0, self.console_session_id].contains(&u32::from_le_bytes([*s0, *s1, *s2, *s3])) =>
             {
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn responses_to_other_logins_are_ignored_but_errors_for_this_one_are_reported() {
+    fn only_responses_to_this_login_are_evaluated() {
         let login = login(CipherSuite::Suite3);
         assert_eq!(
             login.parse_open_session(&bytes("7f00030004030201")),

@@ -1,8 +1,9 @@
 //! Builds and parses the UDP datagrams of RMCP and RMCP+, the transport of IPMI over LAN (IPMI 2.0 sections
 //! 13.1.3 and 13.6).
 //!
-//! There are three kinds of datagram. Those of the login, and those outside any session, are plain. Those
-//! within a session are *sealed*, which means encrypted and authenticated. This module does no I/O.
+//! There are three kinds of datagram. Login datagrams and datagrams outside any session are sent in plain
+//! text. Datagrams within a session are *sealed*, which means encrypted and authenticated. This module does
+//! no I/O.
 
 use super::crypto::{BLOCK_LEN, SessionKeys};
 
@@ -19,7 +20,8 @@ const AUTHENTICATED: u8 = 0x40;
 const NEXT_HEADER: u8 = 0x07;
 /// The combined length of the RMCP header and the RMCP+ session header.
 const HEADER_LEN: usize = 16;
-/// Longer datagrams are discarded. The longest response that a fence needs has 100 bytes.
+/// The size limit for a received datagram. Longer ones are discarded. The longest response that fencing needs
+/// is 100 bytes long.
 pub(super) const MAX_DATAGRAM_LEN: usize = 512;
 
 /// The type of an RMCP+ payload (section 13.27.3, table 13-16).
@@ -60,7 +62,7 @@ pub(super) enum DiscardReason {
     Invalid(&'static str),
 }
 
-/// Builds a login datagram, which is plain and has session id 0 and sequence number 0 (section 13.6).
+/// Builds a login datagram, which is unencrypted and has session id 0 and sequence number 0 (section 13.6).
 pub(super) fn frame_login(payload: PayloadType, body: &[u8]) -> Vec<u8> {
     let mut datagram = encode_header(payload.code(), 0, 0, body.len());
     datagram.extend_from_slice(body);

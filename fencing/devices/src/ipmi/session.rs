@@ -2,14 +2,15 @@
 //! controller (BMC) to them.
 //!
 //! Each packet has two numbers. The *sequence number* protects against replays, so it increases with every
-//! transmission. The *request number* links a response to its request, so a retransmission keeps it. A
-//! response is accepted only if it is authentic, newer than the previous one, and has the network function,
-//! command and request number of the request.
+//! transmission. The *request number* links a response to its request, so it stays the same in a
+//! retransmission. A response is accepted only if it is authentic, newer than the previous one, and has the
+//! network function, command and request number of the request.
 //!
 //! Read-only requests are retransmitted on a timer, but power commands are not. A busy BMC executes every
 //! transmission in its queue, and a late duplicate of "off" could undo a later "on". If a power command is
-//! not acknowledged, the session sends a status request after it. A response to that request shows that the
-//! power command or its acknowledgement was lost, and only then is the command sent again.
+//! not acknowledged, the session sends a status request after it. The BMC handles requests in order, so a
+//! response to the status request shows that the power command or its acknowledgement was lost. Only then is
+//! the power command sent again.
 //!
 //! A BMC that has restarted silently ignores its old sessions, which at first looks the same as a slow BMC.
 //! [`LivenessCheck`] distinguishes the two cases.
@@ -35,7 +36,8 @@ use super::rmcp::{self, DiscardReason, MAX_DATAGRAM_LEN};
 use super::timeout_diagnosis::IpmiTimeoutDiagnosis;
 use crate::Warrant;
 
-/// The time before an unanswered request is followed up. The time doubles after each attempt.
+/// How long to wait for a response before retransmitting, or before sending a status request. The timeout
+/// doubles after each attempt.
 const INITIAL_RETRY_TIMEOUT: Duration = Duration::from_millis(200);
 const MAX_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a session may stay silent if there is reason to believe that the BMC is only slow.
@@ -43,12 +45,12 @@ const SLOW_BMC_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long to keep waiting after the BMC has answered a ping, for responses of the session that are still in
 /// transit.
 const PING_GRACE_PERIOD: Duration = Duration::from_millis(200);
-/// How often a read-only request is transmitted. Further transmissions would only lengthen the queue of a BMC
-/// that is stuck.
+/// The maximum number of transmissions of a read-only request. Further transmissions would only lengthen the
+/// queue of a BMC that is stuck.
 const MAX_QUERY_TRANSMISSIONS: u32 = 6;
-/// How often a power command is transmitted, across all sessions of one fence command. Only a BMC that
-/// answers everything except power commands reaches this limit.
-pub(super) const MAX_TRANSMISSIONS: u32 = 8;
+/// The maximum number of transmissions of a power command, across all sessions of one fence command. Only a
+/// BMC that answers everything except power commands reaches this limit.
+pub(super) const MAX_POWER_COMMAND_TRANSMISSIONS: u32 = 8;
 /// After this idle time, the session may have expired. A BMC closes a session after 60 s of inactivity (IPMI
 /// 2.0 section 6.12.15).
 const MAX_IDLE_TIME: Duration = Duration::from_secs(50);
@@ -58,7 +60,8 @@ const MAX_RESERVED_NUMBERS: u32 = 16;
 /// The session cannot be used any more, so the caller has to log in again.
 #[derive(Debug)]
 pub(super) enum SessionLostError {
-    /// The BMC is reachable but ignores the session, or the session has run out of numbers.
+    /// The BMC is reachable but ignores the session, or the session has run out of sequence or request
+    /// numbers.
     Gone,
     Unreachable(io::Error),
 }
@@ -73,7 +76,8 @@ impl From<io::Error> for SessionLostError {
 #[derive(Debug)]
 pub(super) enum PowerCommandError {
     Lost(SessionLostError),
-    /// The warrant expired before a transmission, so that transmission was not sent.
+    /// The warrant (the time-limited permission to send the command) expired before a transmission, so that
+    /// transmission was not sent.
     WarrantExpired,
 }
 
@@ -161,7 +165,7 @@ pub(super) struct IpmiSession {
     next_request_number: u8,
     /// One bit for each request number for which a response may still arrive. These numbers are not reused,
     /// so a late response cannot be mistaken for that of another request.
-    reserved_numbers: u64,
+    reserved_request_numbers: u64,
     /// Whether the session has been silent or idle for so long that a liveness check accompanies the next
     /// request.
     may_be_lost: bool,
@@ -195,7 +199,7 @@ impl IpmiSession {
             next_sequence: 1,
             last_received_sequence: None,
             next_request_number: 0,
-            reserved_numbers: 0,
+            reserved_request_numbers: 0,
             may_be_lost: false,
             last_response_at: Instant::now(),
             uses_longer_timeout: false,
@@ -229,7 +233,7 @@ impl IpmiSession {
             while let Some(response) = self.receive(&mut liveness, retry_at, diagnosis).await? {
                 if response.is_response_to(&request, number) {
                     self.finish_request(number, transmissions);
-                    self.finish_liveness_check(&liveness);
+                    self.release_probe_number(&liveness);
                     return Ok(response);
                 }
             }
@@ -268,7 +272,7 @@ impl IpmiSession {
                         command_number,
                         transmissions.in_flight.saturating_sub(in_flight_before),
                     );
-                    self.finish_liveness_check(&liveness);
+                    self.release_probe_number(&liveness);
                     return Ok(response);
                 }
                 if status_number.is_some_and(|number| response.is_response_to(&status_request, number)) {
@@ -280,12 +284,12 @@ impl IpmiSession {
                 // The status request was queued after the power command, so the command is not waiting in the
                 // BMC. Either the command or its response was lost.
                 status_number = None;
-                self.finish_liveness_check(&liveness);
+                self.release_probe_number(&liveness);
                 liveness = LivenessCheck::default();
                 self.may_be_lost = false;
                 self.transmit_power_command(&command, command_number, warrant, transmissions).await?;
-                // Back off, because repeated losses are more likely to be a slow BMC that answers out of
-                // order.
+                // Back off. If the command seems to be lost repeatedly, the more likely cause is a slow BMC
+                // that answers out of order.
                 timeout =
                     INITIAL_RETRY_TIMEOUT.saturating_mul(1 << retransmissions.min(8)).min(MAX_RETRY_TIMEOUT);
                 retransmissions += 1;
@@ -340,7 +344,8 @@ impl IpmiSession {
                 self.socket.writable().await?;
                 continue;
             }
-            // Count the transmission even if the send has failed, because overestimating is the safe error.
+            // Count the transmission even if the send has failed, because counting too many transmissions is
+            // safer than counting too few.
             transmissions.remaining -= 1;
             transmissions.in_flight = transmissions.in_flight.saturating_add(1);
             transmissions.last_sent_at = Instant::now();
@@ -394,8 +399,8 @@ impl IpmiSession {
             let give_up_at = liveness.give_up_at(self.last_response_at, self.uses_longer_timeout);
             let wake_at = give_up_at.map_or(deadline, |give_up_at| give_up_at.min(deadline));
             let len = tokio::select! {
-                // Poll the session first. The ping was sent last, so a response in the session precedes the
-                // ping's.
+                // Poll the session's socket first. The ping was sent after the requests in the session, so
+                // responses to those requests should be handled before the response to the ping.
                 biased;
                 received = self.socket.recv(&mut buffer) => received?,
                 () = liveness.wait_for_ping_response() => {
@@ -433,15 +438,15 @@ impl IpmiSession {
 
     /// Reserves a request number that no outstanding response can have.
     fn allocate_request_number(&mut self) -> Result<u8, SessionLostError> {
-        if self.reserved_numbers.count_ones() >= MAX_RESERVED_NUMBERS {
+        if self.reserved_request_numbers.count_ones() >= MAX_RESERVED_NUMBERS {
             return Err(SessionLostError::Gone);
         }
         self.may_be_lost |= self.last_response_at.elapsed() >= MAX_IDLE_TIME;
         for _ in 0..REQUEST_SEQUENCE_COUNT {
             let number = self.next_request_number;
             self.next_request_number = (number + 1) % REQUEST_SEQUENCE_COUNT;
-            if self.reserved_numbers & number_bit(number) == 0 {
-                self.reserved_numbers |= number_bit(number);
+            if self.reserved_request_numbers & number_bit(number) == 0 {
+                self.reserved_request_numbers |= number_bit(number);
                 return Ok(number);
             }
         }
@@ -449,11 +454,11 @@ impl IpmiSession {
     }
 
     /// Releases the probe's request number, unless a response to a probe may still arrive.
-    fn finish_liveness_check(&mut self, liveness: &LivenessCheck) {
+    fn release_probe_number(&mut self, liveness: &LivenessCheck) {
         if let Some(number) = liveness.probe_number
             && liveness.unanswered_probes == 0
         {
-            self.reserved_numbers &= !number_bit(number);
+            self.reserved_request_numbers &= !number_bit(number);
         }
     }
 
@@ -462,7 +467,7 @@ impl IpmiSession {
     fn finish_request(&mut self, number: u8, transmissions: u32) {
         self.may_be_lost = false;
         if transmissions <= 1 {
-            self.reserved_numbers &= !number_bit(number);
+            self.reserved_request_numbers &= !number_bit(number);
         }
     }
 }

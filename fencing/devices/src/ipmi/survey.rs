@@ -14,7 +14,8 @@ const GET_DEVICE_ID: u8 = 0x01;
 /// The bits of the chassis status that hold the power restore policy. Zero means "stay off".
 const POWER_RESTORE_POLICY_MASK: u8 = 0x60;
 
-/// The raw responses of a BMC. Each begins with its completion code, and is empty if the BMC did not respond.
+/// The raw responses of a BMC. Each response begins with its completion code, and is empty if the BMC did not
+/// respond.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpmiAnswers {
     /// The response to Get Device ID (section 20.1).

@@ -63,7 +63,8 @@ impl IpmiTimeoutDiagnosis {
             return DeviceError::MalformedResponse { detail };
         }
         if self.user_names_sent >= MIN_UNANSWERED_USER_NAMES && !self.user_name_was_answered {
-            // `LoginRefused` would delay later commands, which is wrong if the BMC is only slow.
+            // Do not report `LoginRefused`. The caller backs off after that error, which would needlessly
+            // delay fencing if the BMC is only slow.
             let detail = format!(
                 "the BMC did not answer after it had received the user name ({} attempts in {waited_ms} ms). \
                  The user name is wrong, or the BMC is slow",

@@ -18,7 +18,8 @@ pub fn lun_reply(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     if let Ok(access) = tgt::parse_access(&text, &LUN) {
         if access.reading() == DeviceReading::Off {
-            // SAFE-4: without the marker, the target may never have known this initiator.
+            // SAFE-4: blocking an initiator leaves a marker entry in the target's access list. Without that
+            // entry, the initiator's name may simply be misspelled.
             let is_block_marker =
                 |line: &&str| line.trim().eq_ignore_ascii_case("palisade-cut:iqn.2026-01.example:b");
             assert!(

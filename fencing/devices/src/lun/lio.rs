@@ -23,8 +23,8 @@ const PAGE_SIZE: usize = 4096;
 pub struct LioInitiatorAccess {
     /// The number of portal groups of the target.
     portal_groups: u32,
-    /// Whether a portal group admits unknown initiators, or those that it has cached from an earlier demo
-    /// mode.
+    /// Whether a portal group admits unknown initiators, or initiators that were cached while demo mode was
+    /// enabled.
     allows_demo_mode: bool,
     /// The number of LUNs in the initiator's ACL, or `None` if the initiator has no ACL.
     mapped_luns: Option<u32>,
@@ -35,9 +35,11 @@ pub struct LioInitiatorAccess {
 }
 
 impl LioInitiatorAccess {
-    /// SAFE-4: the initiator reads as off only if its ACL was backed up and removed, and it cannot log in
-    /// without one. If both the ACL and a backup exist, a block or unblock was interrupted, so the state is
-    /// unknown.
+    /// Returns `Off` if the initiator is blocked, and `On` if it has access.
+    ///
+    /// SAFE-4: the initiator counts as blocked only if its ACL was backed up and removed, and it cannot log
+    /// in without one. If both the ACL and a backup exist, a block or unblock was interrupted, so the state
+    /// is unknown.
     pub(super) fn reading(&self) -> DeviceReading {
         let acl_is_required =
             self.portal_groups == 1 && !self.allows_demo_mode && !self.may_have_demo_session;
@@ -233,14 +235,15 @@ mod tests {
     use super::*;
 
     /// Returns the output for a target on which other initiators still have sessions from an earlier demo
-    /// mode. With 132 such sessions, the kernel's list has no room left for one of host `b`.
+    /// mode. With 132 such sessions, the kernel's list is full, so a session of the blocked initiator would
+    /// not appear in it.
     fn output_with_demo_sessions(sessions: usize) -> String {
         format!("group 0 0\n{}kept\nend\n", "dynamic iqn.2026-01.example:others-24\n".repeat(sessions))
     }
 
     /// SAFE-4: a missing ACL alone does not show that the initiator is blocked.
     #[test]
-    fn an_initiator_reads_as_off_only_if_its_acl_was_removed_and_demo_mode_is_off() {
+    fn off_requires_a_removed_acl_and_no_demo_mode() {
         for (output, reading, has_obstacle) in [
             ("group 0 0\nkept\nend\n", DeviceReading::Off, false),
             ("group 0 0\ndynamic iqn.2026-01.example:c\nkept\nend\n", DeviceReading::Off, false),

@@ -1,8 +1,8 @@
 //! Generates the scripts that block and unblock an iSCSI initiator at a tgt target, and parses the output of
 //! `tgtadm --op show --mode target`.
 //!
-//! A target's access control list (ACL) contains initiator names and network addresses, which `tgtadm` calls
-//! *binding* them. A bound address admits every initiator from that address. An empty ACL admits nobody.
+//! A target's access control list (ACL) contains initiator names and network addresses. `tgtadm` calls adding
+//! an entry *binding*. A bound address admits every initiator from that address. An empty ACL admits nobody.
 //!
 //! To block an initiator, the script replaces its name in the ACL with a *block marker*, which is the same
 //! name with a prefix. The marker distinguishes a blocked initiator from one that was never in the ACL.
@@ -19,7 +19,7 @@ const BLOCK_MARKER_PREFIX: &str = "palisade-cut:";
 /// The access of one initiator to one tgt target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TgtInitiatorAccess {
-    /// The number by which `tgtadm` identifies the target (`--tid`).
+    /// The ID by which `tgtadm` identifies the target (`--tid`).
     target_id: u32,
     /// Whether the ACL contains the initiator's name.
     is_bound: bool,
@@ -37,7 +37,9 @@ struct Session {
 }
 
 impl TgtInitiatorAccess {
-    /// SAFE-4: the initiator reads as off only if its name was replaced with the block marker, it has no
+    /// Returns `Off` if the initiator is blocked, and `On` if its name is in the ACL.
+    ///
+    /// SAFE-4: the initiator counts as blocked only if its name was replaced with the block marker, it has no
     /// session, and no bound address lets it log in again.
     pub(super) fn reading(&self) -> DeviceReading {
         if self.is_bound {
@@ -233,7 +235,7 @@ mod tests {
 
     /// SAFE-4: a name that is missing from the ACL does not by itself show that the initiator is blocked.
     #[test]
-    fn an_initiator_reads_as_off_only_without_permission_sessions_or_bound_addresses() {
+    fn off_requires_that_no_access_remains() {
         let reading = |sessions: &str, acl: &[&str]| {
             parse_access(&tgtadm_output(sessions, acl), &example_settings()).unwrap().reading()
         };
@@ -269,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn the_block_script_unbinds_the_initiator_and_then_closes_only_its_connections() {
+    fn the_block_script_unbinds_before_it_closes_connections() {
         let script = parse_access(
             &tgtadm_output(SESSIONS, &[INITIATOR, "iqn.2026-01.example:c"]),
             &example_settings(),

@@ -1,9 +1,9 @@
 //! Cuts a host off from the network with nftables. The rules are installed either over SSH on a storage
 //! server or a router, or locally by each of the other hosts of the cluster.
 //!
-//! A dedicated table, `inet palisade`, drops all packets to and from the addresses in its two sets. Its
-//! chains run before connection tracking, so established connections are dropped too. The sets hold the
-//! addresses of all blocked hosts, and a command adds or removes only those of its own host.
+//! A dedicated table, `inet palisade`, drops all packets to and from the addresses in its two sets. The
+//! table's chains run before connection tracking, so established connections are dropped too. The sets hold
+//! the addresses of all blocked hosts, and a command adds or removes only those of its own host.
 //!
 //! A host reads as off only if all its addresses are in the sets, the table is active, and every chain has
 //! exactly the expected rules. If an administrator has changed a rule, the host no longer reads as off

@@ -19,9 +19,9 @@ pub struct NftBlocker {
 }
 
 impl NftBlocker {
-    /// Creates the blocker. If the local host blocks the fenced host in its own firewall, `exempt_ports`
-    /// lists the local UDP ports for heartbeats, so that the two hosts can still exchange them. No other
-    /// program uses these ports.
+    /// Creates the blocker. `exempt_ports` matters only if the rules go into the local host's own firewall.
+    /// The list then holds the local UDP ports for cluster heartbeats, which stay open so that the blocked
+    /// host and the local host can still exchange heartbeats. No other program uses these ports.
     #[must_use]
     pub fn new(settings: Nft, exempt_ports: &[u16]) -> Self {
         let mut exempt_ports = exempt_ports.to_vec();
@@ -63,11 +63,11 @@ impl HostBlocker for NftBlocker {
         if state.has_flowtable() { Some(FLOWTABLE_OBSTACLE.to_owned()) } else { None }
     }
 
-    fn block_script(&self, _view: &NftTable) -> String {
+    fn block_script(&self, _state: &NftTable) -> String {
         transaction_script(&table::block_transaction(&self.settings.addresses, &self.exempt_ports))
     }
 
-    fn unblock_script(&self, _view: &NftTable) -> String {
+    fn unblock_script(&self, _state: &NftTable) -> String {
         transaction_script(&table::unblock_transaction(&self.settings.addresses, &self.exempt_ports))
     }
 

@@ -46,8 +46,10 @@ pub struct NftTable {
 }
 
 impl NftTable {
-    /// SAFE-4: a host reads as off only if all its addresses are blocked and every rule is in force. The host
-    /// reads as on only if none of its addresses is blocked.
+    /// Returns `Off` if the host is blocked completely, and `On` if none of its addresses is blocked.
+    ///
+    /// SAFE-4: a complete block requires that all of the addresses are in the sets, and that every rule is in
+    /// effect.
     pub(super) fn reading(&self, addresses: &[IpAddr]) -> DeviceReading {
         let Some(blocked) = &self.blocked_addresses else { return DeviceReading::Unknown };
         let blocked_count = addresses.iter().filter(|address| blocked.contains(address)).count();
@@ -82,7 +84,8 @@ pub(super) fn parse_table(table: &str, flowtables: &str, exempt_ports: &[u16]) -
         entries.iter().filter(move |entry| entry.kind == kind).map(|entry| &entry.object)
     };
 
-    // A dormant table has a flag. nft 1.0.6 prints the wrong name for it, so any flag counts as dormant.
+    // A disabled table has the flag `dormant`. nft 1.0.6 prints the wrong name for that flag, so a table with
+    // any flag counts as disabled.
     let is_active = objects_of_kind("table").count() == 1
         && objects_of_kind("table").all(|table| !table.contains_key("flags"));
     let chains: Vec<&Object> = objects_of_kind("chain").collect();
@@ -119,8 +122,8 @@ fn parse_blocked_addresses<'a>(sets: impl Iterator<Item = &'a Object>) -> Option
     Some(addresses)
 }
 
-/// Returns whether the chain for `hook` has exactly the expected rules. Any additional rule counts as damage,
-/// because it could accept a packet before the packet is dropped.
+/// Returns whether the chain for `hook` has exactly the expected rules. Any additional rule counts as a
+/// mismatch, because it could accept a packet before the packet is dropped.
 fn is_chain_intact(hook: &str, chains: &[&Object], rules: &[&Object], exempt_ports: &[u16]) -> bool {
     let mut matching_chains = chains.iter().filter(|chain| string_field(chain, "name") == hook);
     let Some(chain) = matching_chains.next() else { return false };
@@ -281,7 +284,7 @@ fn push_element_commands(commands: &mut String, verb: &str, addresses: &[IpAddr]
     }
 }
 
-/// Returns whether `output` names every hook and contains enough drop verdicts. The fuzzer uses this rough
+/// Returns whether `output` mentions every hook and contains enough drop verdicts. The fuzzer uses this rough
 /// test to cross-check the parser.
 #[cfg(feature = "fuzz")]
 pub(super) fn mentions_every_hook(output: &str) -> bool {
@@ -320,7 +323,7 @@ mod tests {
         parse_table(&table.to_string(), NO_FLOWTABLES, &[]).unwrap().reading(&addresses)
     }
 
-    /// SAFE-4: removing any one entry from the listing must prevent a reading of off.
+    /// SAFE-4: removing any one entry from the listing must prevent the result `Off`.
     #[test]
     fn a_host_reads_as_off_only_with_all_addresses_and_all_rules() {
         let intact = intact_listing(&["10.0.0.2", "10.0.0.3"]);

@@ -38,7 +38,7 @@ impl ServerCertificate {
         Ok(Self(certificate.clone().into_owned()))
     }
 
-    /// Returns the certificate in PEM format, which the setting `ca` expects.
+    /// Returns the certificate in PEM format, as needed for the `ca` setting in the configuration.
     #[must_use]
     pub fn pem(&self) -> String {
         let text = BASE64_STANDARD.encode(&self.0);

@@ -27,12 +27,12 @@ use crate::warrant::no_answer;
 use crate::{FenceDriver, Warrant};
 
 pub(super) const SERVICE_ROOT: &str = "/redfish/v1/";
-/// The delay before a power command is repeated that the service was not ready for.
+/// The delay before retrying a power command that the service has rejected because it was not ready.
 const NOT_READY_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long to keep repeating such a command. The limit is short, because the caller may have another fence
 /// device to try.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(6);
-/// How often a GET request is repeated after a server error (5xx).
+/// How many times a GET request is retried after a server error (5xx).
 const SERVER_ERROR_RETRIES: u32 = 2;
 const SERVER_ERROR_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A check of the device may take as long as this many slow requests: the login, the search for the system,
@@ -66,7 +66,7 @@ pub struct RedfishDriver {
 
 /// How many systems of a service could be the host's.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Candidates {
+enum CandidateCount {
     /// The service has only one system, or the system's path is already known.
     One,
     Several,
@@ -83,7 +83,8 @@ impl IdentityCheck {
         Self::Failed(DeviceError::WrongIdentity { expected: expected.clone(), found: found.clone() })
     }
 
-    /// The system does not report `property`. This can be temporary if the BMC has just started.
+    /// Returns the failure for a system that does not report `property`. This can be temporary if the BMC has
+    /// just started.
     fn missing(property: &str, hint: &str) -> Self {
         let code = format!(
             "the Redfish service reports no {property} for the system. If the BMC has not just started, {hint}"
@@ -102,9 +103,11 @@ impl FenceDriver for RedfishDriver {
         warrant.run_until_deadline(self.execute(command, &warrant)).await
     }
 
+    /// Checks that the service is reachable and has the configured system.
+    ///
     /// Until the system has been found, the service must first answer one request within `timeout`, so that a
-    /// dead BMC is detected quickly. The check itself then allows for the slowest responses that a fence
-    /// would accept.
+    /// dead BMC is detected quickly. The rest of the check gets more time, so that it passes on any BMC that
+    /// is fast enough for fencing.
     async fn check_path(&mut self, timeout: Duration) -> Result<DeviceResponse, DeviceError> {
         if self.known_system_path.is_none() {
             let root = time::timeout(timeout, self.connection.get(SERVICE_ROOT, None)).await;
@@ -166,11 +169,11 @@ impl RedfishDriver {
         Ok(VerifiedFencePath { identity, may_fence, reading: power })
     }
 
-    /// Sends the reset action `reset_type`, which should bring the system into the state `wanted`.
+    /// Sends the reset action `reset_type`, which should bring the system into `target_state`.
     async fn set_power(
         &mut self,
         reset_type: &str,
-        wanted: DeviceReading,
+        target_state: DeviceReading,
         warrant: &Warrant,
     ) -> Result<DeviceResponse, DeviceError> {
         // SAFE-2: do not even log in for a power command that this host may no longer send.
@@ -185,7 +188,7 @@ impl RedfishDriver {
         let retry_until = warrant.deadline.min(Instant::now() + NOT_READY_TIMEOUT);
         loop {
             // Some services offer only the reset types that would change the state.
-            if system.power == wanted && system.reset_action.is_some() && !allows_reset_type(&system) {
+            if system.power == target_state && system.reset_action.is_some() && !allows_reset_type(&system) {
                 return Ok(DeviceResponse::AlreadyInState);
             }
             let reply = self.send_reset(&system, reset_type, warrant).await?;
@@ -197,7 +200,7 @@ impl RedfishDriver {
             if reply.status.is_success() {
                 return Ok(DeviceResponse::Acknowledged);
             }
-            if self.is_already_in_state(reply.status, system.power, wanted).await {
+            if self.is_already_in_state(reply.status, system.power, target_state).await {
                 return Ok(DeviceResponse::AlreadyInState);
             }
             // Some BMCs reject power commands for a while after the previous one.
@@ -239,44 +242,45 @@ impl RedfishDriver {
         }
         let authentication = self.authenticator.authenticate(&mut self.connection).await?;
         let body = Bytes::from(format!("{{\"ResetType\":\"{reset_type}\"}}"));
-        // SAFE-2: the warrant is checked after connecting, because connecting can take a long time.
+        // SAFE-2: the permission to send is checked after connecting, because connecting can take a long
+        // time.
         let is_permitted = || warrant.permit_send();
         self.connection
             .send_if(is_permitted, Method::POST, &reset.target, Some(authentication.header()), Some(body))
             .await
     }
 
-    /// Returns whether a power command was rejected because the system is already in the `wanted` state.
-    /// Services use various status codes for this, so only a reading can confirm it.
+    /// Returns whether a power command was rejected because the system is already in `target_state`. Services
+    /// use various status codes for this, so only a reading can confirm it.
     async fn is_already_in_state(
         &mut self,
         status: StatusCode,
         previous_reading: DeviceReading,
-        wanted: DeviceReading,
+        target_state: DeviceReading,
     ) -> bool {
         match status {
-            StatusCode::BAD_REQUEST | StatusCode::CONFLICT if previous_reading == wanted => true,
+            StatusCode::BAD_REQUEST | StatusCode::CONFLICT if previous_reading == target_state => true,
             StatusCode::BAD_REQUEST | StatusCode::CONFLICT | StatusCode::INTERNAL_SERVER_ERROR => {
-                self.read_system().await.is_ok_and(|system| system.power == wanted)
+                self.read_system().await.is_ok_and(|system| system.power == target_state)
             }
             _ => false,
         }
     }
 
-    /// Returns the system as the immediately preceding command has read it. The caller does not wait for a
-    /// slow reading before it sends a power command, so that reading may still be in progress.
+    /// Returns the state of the system that the immediately preceding command has read, if there is one. If
+    /// that command timed out and its request is still in progress, waits for the response.
     async fn take_previous_reading(&mut self) -> Result<Option<ComputerSystem>, DeviceError> {
-        let pending_get = self.connection.finish_pending_get().await;
+        let pending_reading = self.connection.finish_pending_reading().await;
         let recent_reading = self.recent_reading.take();
-        let (Some((requested_path, reply)), Some(path)) = (pending_get, self.known_system_path.clone())
+        let (Some((requested_path, reply)), Some(path)) = (pending_reading, self.known_system_path.clone())
         else {
             return Ok(recent_reading);
         };
-        let is_system =
+        let is_system_resource =
             reply.status.is_success() && requested_path.trim_end_matches('/') == path.trim_end_matches('/');
         match ComputerSystem::parse(&reply.body) {
             // A body without a reset action may be an error page, so the caller has to read the system again.
-            Ok(system) if is_system && system.reset_action.is_some() => {
+            Ok(system) if is_system_resource && system.reset_action.is_some() => {
                 self.authenticator.note_answer();
                 self.accept_system(system, path).await.map(Some)
             }
@@ -332,7 +336,7 @@ impl RedfishDriver {
         mut system: ComputerSystem,
         path: String,
     ) -> Result<ComputerSystem, DeviceError> {
-        if let IdentityCheck::Failed(error) = self.check_identity(&system, Candidates::One).await? {
+        if let IdentityCheck::Failed(error) = self.check_identity(&system, CandidateCount::One).await? {
             self.known_system_path = None;
             return Err(error);
         }
@@ -352,14 +356,15 @@ impl RedfishDriver {
         let ServiceRoot { systems, .. } = self.parse_body("the service root", &reply)?;
         let reply = self.get_authenticated(&link_path("Systems", systems)?).await?;
         let collection: ResourceCollection = self.parse_body("Systems", &reply)?;
-        let candidates = if collection.members.len() == 1 { Candidates::One } else { Candidates::Several };
+        let candidate_count =
+            if collection.members.len() == 1 { CandidateCount::One } else { CandidateCount::Several };
 
         let mut matching_systems = Vec::new();
         let mut last_error = None;
         for member in collection.members.into_iter().take(MAX_SYSTEMS) {
             let path = link_path("Systems", Some(member))?;
             match self.fetch_system(&path).await {
-                Ok(system) => match self.check_identity(&system, candidates).await? {
+                Ok(system) => match self.check_identity(&system, candidate_count).await? {
                     IdentityCheck::Passed => matching_systems.push((path, system)),
                     IdentityCheck::Failed(error) => last_error = Some(error),
                 },
@@ -392,7 +397,7 @@ impl RedfishDriver {
     async fn check_identity(
         &mut self,
         system: &ComputerSystem,
-        candidates: Candidates,
+        candidate_count: CandidateCount,
     ) -> Result<IdentityCheck, DeviceError> {
         let settings = &self.config.settings;
         if let Some(serial) = &settings.serial {
@@ -405,7 +410,7 @@ impl RedfishDriver {
             return Ok(IdentityCheck::Passed);
         }
         if !is_usable_uuid(&system.uuid) {
-            return self.check_service_uuid(system, candidates).await;
+            return self.check_service_uuid(system, candidate_count).await;
         }
         if !system.uuid.is_same_uuid(&settings.uuid) {
             return Ok(IdentityCheck::mismatch(&settings.uuid, &system.uuid));
@@ -413,14 +418,15 @@ impl RedfishDriver {
         Ok(IdentityCheck::Passed)
     }
 
-    /// Identifies a system without a UUID by the UUID of the service, which works only if there is a single
-    /// candidate. OpenBMC reports only that UUID, and keeps it until a factory reset.
+    /// Checks the UUID of the service, for a system that has no UUID of its own. This identifies the system
+    /// only if there is a single candidate. OpenBMC reports only the service's UUID, which stays the same
+    /// until a factory reset.
     async fn check_service_uuid(
         &mut self,
         system: &ComputerSystem,
-        candidates: Candidates,
+        candidate_count: CandidateCount,
     ) -> Result<IdentityCheck, DeviceError> {
-        if candidates == Candidates::One && self.authenticator.is_identity_verified() {
+        if candidate_count == CandidateCount::One && self.authenticator.is_identity_verified() {
             return Ok(IdentityCheck::Passed);
         }
         let reply = self.get_authenticated(SERVICE_ROOT).await?;
@@ -428,7 +434,7 @@ impl RedfishDriver {
         let service_uuid = resource::normalize_uuid(root.uuid);
         let is_configured_service =
             is_usable_uuid(&service_uuid) && service_uuid.is_same_uuid(&self.config.settings.uuid);
-        if is_configured_service && candidates == Candidates::One {
+        if is_configured_service && candidate_count == CandidateCount::One {
             self.authenticator.set_identity_verified(true);
             return Ok(IdentityCheck::Passed);
         }

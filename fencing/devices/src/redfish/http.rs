@@ -60,12 +60,12 @@ struct RequestOutcome {
     /// The connection, if it can be reused for another request.
     sender: Option<Sender>,
     /// Whether the device accepted the connection, and then closed it without an answer.
-    was_closed: bool,
+    was_closed_without_answer: bool,
 }
 
 impl RequestOutcome {
     fn failed(error: DeviceError) -> Self {
-        Self { reply: Err(error), sender: None, was_closed: false }
+        Self { reply: Err(error), sender: None, was_closed_without_answer: false }
     }
 }
 
@@ -79,7 +79,7 @@ pub(crate) struct HttpOptions {
     pub(crate) reading_timeout: Duration,
     /// Whether an overdue reading is repeated on a second connection.
     pub(crate) repeats_overdue_readings: bool,
-    /// Whether each request names the device itself as its `Referer`.
+    /// Whether each request has a `Referer` header with the device's own address.
     pub(crate) sends_referer: bool,
 }
 
@@ -103,12 +103,14 @@ pub(crate) struct HttpConnection {
     pending_reading: Option<PendingReading>,
     /// The last path that was slow to read, and how long that took.
     slow_path: Option<(String, Duration)>,
-    was_closed: bool,
+    was_closed_without_answer: bool,
 }
 
 /// A reading in progress, which keeps running if its command is cancelled. The next command can then reuse
 /// the connection.
 struct PendingReading {
+    /// Holds the single task that performs the reading. Unlike a `JoinHandle`, a `JoinSet` aborts its task
+    /// when it is dropped.
     task: JoinSet<RequestOutcome>,
     started_at: Instant,
     path: String,
@@ -125,7 +127,13 @@ struct Endpoint {
 impl HttpConnection {
     pub(crate) fn new(address: SocketAddr, tls: Option<TlsConfig>, options: HttpOptions) -> Self {
         let endpoint = Endpoint { address, tls, options };
-        Self { endpoint, idle_sender: None, pending_reading: None, slow_path: None, was_closed: false }
+        Self {
+            endpoint,
+            idle_sender: None,
+            pending_reading: None,
+            slow_path: None,
+            was_closed_without_answer: false,
+        }
     }
 
     /// Returns a new client for the same device, which is not connected yet.
@@ -135,7 +143,7 @@ impl HttpConnection {
 
     /// Whether the last reading failed because the device closed the connection without an answer.
     pub(crate) fn was_closed_without_answer(&self) -> bool {
-        self.was_closed
+        self.was_closed_without_answer
     }
 
     /// Sends a GET request. SAFE-4: the response always comes from a new request, and never from one that an
@@ -145,7 +153,7 @@ impl HttpConnection {
         path: &str,
         auth_header: Option<&AuthHeader>,
     ) -> Result<HttpReply, DeviceError> {
-        self.discard_pending_get().await;
+        self.discard_pending_reading().await;
         let reply = self.read_once(path, auth_header).await?;
         match self.redirect_target(path, &reply)? {
             Some(path) => self.read_once(&path, auth_header).await,
@@ -193,7 +201,7 @@ impl HttpConnection {
         self.pending_reading = None;
         let outcome = outcome.unwrap_or_else(|| RequestOutcome::failed(DeviceError::Cancelled));
         self.idle_sender = outcome.sender;
-        self.was_closed = outcome.was_closed;
+        self.was_closed_without_answer = outcome.was_closed_without_answer;
         let reply = outcome.reply?;
         if reply.duration * 2 > SECOND_CONNECTION_DELAY {
             self.slow_path = Some((path, reply.duration));
@@ -203,9 +211,9 @@ impl HttpConnection {
         Ok(reply)
     }
 
-    /// Discards the reading of an earlier command. Waits briefly for it to finish first, because reusing its
-    /// connection saves a handshake.
-    async fn discard_pending_get(&mut self) {
+    /// Discards the reading of an earlier command. Waits briefly for that reading to finish, because its
+    /// connection can then be reused without a new handshake.
+    async fn discard_pending_reading(&mut self) {
         let Some(reading) = &self.pending_reading else { return };
         let deadline = reading.started_at + SECOND_CONNECTION_DELAY;
         drop(time::timeout_at(deadline, self.join_reading()).await);
@@ -214,7 +222,7 @@ impl HttpConnection {
 
     /// Waits for the pending reading, however long it takes, and returns its path and response. Returns
     /// `None` if there is no such reading, if it was not started recently, or if it fails.
-    pub(crate) async fn finish_pending_get(&mut self) -> Option<(String, HttpReply)> {
+    pub(crate) async fn finish_pending_reading(&mut self) -> Option<(String, HttpReply)> {
         let reading = self.pending_reading.as_ref()?;
         if reading.started_at.elapsed() > SECOND_CONNECTION_DELAY {
             return None;
@@ -233,7 +241,7 @@ impl HttpConnection {
         auth_header: Option<&AuthHeader>,
         body: Option<Bytes>,
     ) -> Result<HttpReply, DeviceError> {
-        self.discard_pending_get().await;
+        self.discard_pending_reading().await;
         let reply = self.send_once(&is_permitted, method.clone(), path, auth_header, body.clone()).await?;
         match self.redirect_target(path, &reply)? {
             // A device that redirects a request has not executed it, so sending it again is safe.
@@ -261,8 +269,8 @@ impl HttpConnection {
         reply
     }
 
-    /// Returns the path to which `reply` redirects, if it differs from `path` only in a trailing slash.
-    /// Several services send such redirects. Any other redirect is not followed.
+    /// Returns the path to which `reply` redirects, if that path differs from `path` only in a trailing
+    /// slash. Several services send such redirects. Any other redirect is not followed.
     fn redirect_target(&self, path: &str, reply: &HttpReply) -> Result<Option<String>, DeviceError> {
         let is_redirect = matches!(
             reply.status,
@@ -418,7 +426,7 @@ async fn send_request(mut sender: Sender, request: Request<Full<Bytes>>) -> Requ
         Ok(response) => response,
         Err(error) => {
             return RequestOutcome {
-                was_closed: !error.is_parse(),
+                was_closed_without_answer: !error.is_parse(),
                 ..RequestOutcome::failed(request_error(&error))
             };
         }
@@ -435,7 +443,8 @@ async fn send_request(mut sender: Sender, request: Request<Full<Bytes>>) -> Requ
             }
         }
     } else {
-        // The status counts even without a body: iDRAC 8 closes the connection in the middle of a 401.
+        // Report the status even if the body cannot be read. Dell's iDRAC 8 closes the connection in the
+        // middle of a 401 response.
         time::timeout(ERROR_BODY_TIMEOUT, body).await.ok().and_then(Result::ok).map(|body| body.to_bytes())
     };
     let has_close_header =
@@ -448,7 +457,7 @@ async fn send_request(mut sender: Sender, request: Request<Full<Bytes>>) -> Requ
         duration: started.elapsed(),
     };
     let sender = if is_reusable { Some(sender) } else { None };
-    RequestOutcome { reply: Ok(reply), sender, was_closed: false }
+    RequestOutcome { reply: Ok(reply), sender, was_closed_without_answer: false }
 }
 
 async fn handshake<S>(stream: S) -> Result<Sender, DeviceError>

@@ -2,9 +2,9 @@
 //! DMTF's DSP0266 1.20 for the protocol, and DSP8010 for the schemas.
 //!
 //! The driver finds the `ComputerSystem` resource with the configured UUID or serial number, and sends it the
-//! reset type `ForceOff` or `On`. The driver never restarts a system, and never switches one with another
-//! identity. An accepted request does not mean that the power is off, because many BMCs respond immediately
-//! and switch seconds later.
+//! reset type `ForceOff` or `On`. The driver never restarts a system, and never powers a system with a
+//! different identity off or on. An accepted request does not mean that the power is off, because many BMCs
+//! respond immediately and switch seconds later.
 //!
 //! The submodules, from the lowest layer up:
 //! - `resource` parses the JSON resources.
@@ -76,7 +76,7 @@ impl RedfishConfig {
     }
 
     /// Adapts the configuration for reading sensors. Such a client never opens a second connection, so that
-    /// it leaves the BMC's capacity to fencing.
+    /// it does not take up connections that fencing may need.
     pub(crate) fn for_sensors(self) -> Self {
         Self { http: HttpOptions { repeats_overdue_readings: false, ..HttpOptions::default() }, ..self }
     }
@@ -88,7 +88,8 @@ impl DeviceSettings for Settings {
 
     fn driver_config(&self, context: &DriverContext<'_>) -> Result<RedfishConfig, String> {
         let mut config = RedfishConfig::new(self.clone(), context.read_file, context.load_secret)?;
-        // The timeouts are common to all kinds of device, so they are not part of the Redfish settings.
+        // The timeouts are stored in the generic device entry and not in the Redfish settings, so look up the
+        // entry to which these settings belong.
         for device in context.cluster.devices_of(context.fenced_host) {
             if matches!(&device.kind, DeviceKind::Redfish(settings) if settings == self) {
                 config.http.connect_timeout = Duration::from_millis(device.answer_timeout.0);

@@ -91,19 +91,19 @@ pub(super) struct ComputerSystem {
     /// The serial number, without the spaces with which some BMCs pad it.
     pub(super) serial: DeviceIdentity,
     pub(super) power: DeviceReading,
-    pub(super) reset_action: Option<Reset>,
+    pub(super) reset_action: Option<ResetAction>,
 }
 
 /// The action `ComputerSystem.Reset`, which switches the system's power.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Reset {
+pub(super) struct ResetAction {
     /// The path to which the action is posted.
     pub(super) target: String,
     /// The supported reset types. `None` if the service does not list them, in which case any type is tried.
     pub(super) allowed_types: Option<Vec<String>>,
 }
 
-impl Reset {
+impl ResetAction {
     pub(super) fn allows(&self, reset_type: &str) -> bool {
         self.allowed_types
             .as_ref()
@@ -121,7 +121,7 @@ impl ComputerSystem {
                     sanitize(&reset.target)
                 ));
             }
-            Some(RawReset { target, allowed }) => Some(Reset { target, allowed_types: allowed }),
+            Some(RawReset { target, allowed }) => Some(ResetAction { target, allowed_types: allowed }),
             None => None,
         };
         let serial = DeviceIdentity(sanitize(raw.serial.unwrap_or_default().trim()));
@@ -150,19 +150,19 @@ pub(super) fn parse_json<'b, T: Deserialize<'b>>(subject: &str, body: &'b [u8]) 
 /// The body of an error response (DSP0266 section 8.6).
 #[derive(Deserialize)]
 struct ErrorBody {
-    error: Error,
+    error: ErrorDetails,
 }
 
 #[derive(Deserialize)]
-struct Error {
+struct ErrorDetails {
     code: Option<String>,
     message: Option<String>,
     #[serde(rename = "@Message.ExtendedInfo", default)]
-    extended: Vec<Extended>,
+    extended_info: Vec<ExtendedInfo>,
 }
 
 #[derive(Deserialize)]
-struct Extended {
+struct ExtendedInfo {
     #[serde(rename = "Message")]
     message: Option<String>,
     #[serde(rename = "MessageId")]
@@ -172,7 +172,7 @@ struct Extended {
 /// Returns the most specific human-readable message in an error response, sanitised.
 pub(super) fn error_message(body: &[u8]) -> Option<String> {
     let ErrorBody { error } = serde_json::from_slice(body).ok()?;
-    let first = error.extended.into_iter().next();
+    let first = error.extended_info.into_iter().next();
     let message = first.and_then(|first| first.message.or(first.id)).or(error.message)?;
     Some(sanitize(&message))
 }
@@ -180,7 +180,7 @@ pub(super) fn error_message(body: &[u8]) -> Option<String> {
 /// Returns the message id of an error response, such as `Base.1.16.SessionLimitExceeded`.
 pub(super) fn error_id(body: &[u8]) -> Option<String> {
     let ErrorBody { error } = serde_json::from_slice(body).ok()?;
-    error.extended.into_iter().find_map(|info| info.id).or(error.code)
+    error.extended_info.into_iter().find_map(|info| info.id).or(error.code)
 }
 
 /// Returns whether an error is temporary, judging by its message id (DSP8011) or its text.
@@ -194,7 +194,7 @@ pub(super) fn is_transient_error(body: &[u8]) -> bool {
         || NOT_READY_MESSAGES.iter().any(|id| mentions(body, id))
 }
 
-/// Returns advice for the operator if the response names a known problem that would otherwise look like a
+/// Returns advice for the operator if the response indicates a known problem that would otherwise look like a
 /// wrong password or a missing permission.
 pub(super) fn known_obstacle(body: &[u8]) -> Option<&'static str> {
     if mentions(body, "PasswordChangeRequired") {
@@ -277,7 +277,7 @@ mod tests {
                       \"ResetType@Redfish.AllowableValues\": [\"On\", \"GracefulShutdown\"]}";
         let reset = system("\"On\"", "null", action).unwrap().reset_action.unwrap();
         assert!(reset.allows("On") && !reset.allows("ForceOff"));
-        let unrestricted = Reset { allowed_types: None, ..reset };
+        let unrestricted = ResetAction { allowed_types: None, ..reset };
         assert!(unrestricted.allows("ForceOff"));
     }
 

@@ -35,10 +35,11 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for deleting a retired session. The timeout is short, because a fence may be waiting for the
 /// login that follows.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The shortest time between two retirements, so that a fault with another cause does not lead to a login for
-/// each command.
+/// The shortest time between two retirements. Without this limit, a persistent error that has nothing to do
+/// with the session would cause a new login for every command.
 const MIN_RETIREMENT_INTERVAL: Duration = Duration::from_secs(20);
-/// A session is retired if its requests have gone unanswered for longer than the slowest reading can take.
+/// A session is retired if its requests have gone unanswered for longer than the slowest known BMC takes to
+/// respond.
 const MAX_SILENCE: Duration = Duration::from_millis(palisade_config::Redfish::SLOWEST_READING.0);
 /// How long to use basic authentication after the service has failed to provide a session.
 const BASIC_FALLBACK_DURATION: Duration = Duration::from_secs(60);
@@ -55,6 +56,7 @@ pub(super) struct RedfishAuthenticator {
     basic_refused: bool,
     /// A session that is no longer used, and that the service may still know.
     retired: Option<Session>,
+    /// When a session was last retired.
     retired_at: Option<Instant>,
 }
 
@@ -173,8 +175,8 @@ impl RedfishAuthenticator {
         let is_new_login = self.login_task.is_none();
         match self.finish_login(connection).await {
             // Some services refuse sessions but accept basic authentication, so fall back to that. Do not
-            // repeat the fallback once it has failed, because a wrong password would get the account locked
-            // sooner.
+            // fall back again once basic authentication has failed too. If the password is wrong, each extra
+            // attempt brings the account closer to a lockout.
             Err(DeviceError::LoginRefused { .. }) if !self.basic_refused => {}
             Err(error) => return Err(error),
             Ok(()) => {}
@@ -219,7 +221,7 @@ impl RedfishAuthenticator {
         Ok(())
     }
 
-    /// Records that the service has rejected basic authentication, which ends the fallback to it.
+    /// Records that the service has rejected basic authentication, and stops using it as a fallback.
     pub(super) fn note_basic_refused(&mut self) {
         self.basic_refused = true;
         self.basic_until = None;
@@ -335,7 +337,7 @@ async fn log_in(
         StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
             return Err(DeviceError::LoginRefused { step: description });
         }
-        // The service has no sessions, or cannot make one now.
+        // The service does not support sessions, or cannot create one at the moment.
         _ => return Ok(None),
     }
     let Some(token) = reply.headers.get(TOKEN_HEADER) else { return Ok(None) };

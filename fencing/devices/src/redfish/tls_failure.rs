@@ -1,4 +1,4 @@
-//! Converts a failed TLS handshake with a server's management controller (BMC) to an error that tells the
+//! Converts a failed TLS handshake with a server's management controller (BMC) into an error that tells the
 //! operator what to change.
 
 use std::io::ErrorKind;
@@ -47,7 +47,8 @@ fn explain_tls_error(error: Option<&rustls::Error>, message: String) -> DeviceEr
             "has no cipher suite with ECDHE and with AES-GCM or ChaCha20. Old BMCs have only RSA key exchange, DHE or CBC",
             "Enable such a suite in the BMC, update its firmware",
         ),
-        // rustls has no variants for the next two errors of webpki, so they are recognised by name.
+        // rustls has no variants for the next two webpki errors, so they are recognised by their message
+        // text.
         Some(rustls::Error::InvalidCertificate(CertificateError::Other(cause)))
             if cause.to_string().contains("UnsupportedCertVersion") =>
         {

@@ -12,9 +12,10 @@ const ROUTES: &str = r#"[{"type":"unreachable","dst":"10.0.0.2","protocol":"77",
 const LOOKUPS: &str = "10.0.0.2 RTNETLINK answers: No route to host\n";
 const RP_FILTERS: &str = "1 all\n1 default\n";
 
-/// Replaces one output of a correctly blocked machine at a time with `bytes`. Checks that the parser does not
-/// panic, and that the host still reads as off only if `bytes` contains the essential part of that output
-/// (SAFE-4). JSON with a backslash is exempt, because it can spell that part with escapes.
+/// Starts from the command outputs of a machine that correctly blocks a host, and replaces each output in
+/// turn with `bytes`. Checks that the parser does not panic, and that the host still counts as blocked only
+/// if `bytes` contains the key part of the replaced output, such as the host's address (SAFE-4). Input with a
+/// backslash is exempt, because JSON can encode that part with escape sequences.
 ///
 /// # Panics
 /// Panics if one of these properties is violated.

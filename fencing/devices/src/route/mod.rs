@@ -6,8 +6,9 @@
 //! The routes only stop packets *to* the host. The host could still send datagrams, or a full window of data
 //! on an established connection. Reverse path filtering (`rp_filter` set to 1 or 2, RFC 3704) stops those
 //! too, because it drops packets whose source has no route back. A host therefore reads as off only if the
-//! routes and the rule are in place, and all present and future interfaces filter (SAFE-4). If an interface
-//! does not filter, the driver refuses to block the host. IPv6 has no `rp_filter`, and is not supported.
+//! routes and the rule are in place, and `rp_filter` is enabled on every interface and by default for new
+//! ones (SAFE-4). If it is disabled anywhere, the driver refuses to block the host. IPv6 has no `rp_filter`,
+//! and is not supported.
 //!
 //! The block does not cover bridged frames, protocols other than IP, packets that bypass the kernel's routing
 //! (hardware offload, XDP, tc), or IPsec packets, which are exempt from `rp_filter`. Flowtables bypass the

@@ -12,12 +12,12 @@ use serde_json::{Map, Value};
 
 use crate::nft::{FLOWTABLE_OBSTACLE, lists_flowtable};
 
-/// The number of Palisade's routing table.
+/// The ID of Palisade's routing table.
 pub(super) const TABLE_ID: u32 = 7700;
-/// The priority of Palisade's rule: after the rule for local addresses (0), and before that for the main
+/// The priority of Palisade's rule: after the rule for local addresses (0), and before the rule for the main
 /// table (32766).
 pub(super) const RULE_PRIORITY: u32 = 10;
-/// The number and the name of the kernel's table of local addresses.
+/// The ID and the name of the kernel's table of local addresses.
 const LOCAL_TABLE: [&str; 2] = ["255", "local"];
 
 /// A rule or a route in the output of `ip -j`.
@@ -42,7 +42,7 @@ pub struct RoutingState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum RuleStatus {
     /// The rule exists, and only the rule for local addresses precedes it.
-    InForce,
+    Active,
     /// The rule does not exist yet, and nothing would override it.
     Missing,
     /// Another rule, given here as JSON, precedes Palisade's rule or would do so.
@@ -63,13 +63,14 @@ struct RouteLookup {
 }
 
 impl RoutingState {
-    /// SAFE-4: a host reads as off only if no packet can pass to or from any of its addresses. The host reads
-    /// as on only if Palisade's table has none of its addresses.
+    /// Returns `Off` if the host is blocked, and `On` if Palisade's table has none of its addresses.
+    ///
+    /// SAFE-4: a host counts as blocked only if no packet can pass to or from any of its addresses.
     pub(super) fn reading(&self, addresses: &[Ipv4Addr]) -> DeviceReading {
         if !addresses.iter().any(|address| self.has_route(*address)) {
             return DeviceReading::On;
         }
-        let is_blocked = self.rule == RuleStatus::InForce
+        let is_blocked = self.rule == RuleStatus::Active
             && self.blocking_obstacle().is_none()
             && addresses.iter().all(|address| self.is_unreachable(*address));
         if is_blocked { DeviceReading::Off } else { DeviceReading::Unknown }
@@ -99,7 +100,7 @@ impl RoutingState {
             RuleStatus::OverriddenBy(rule) => Some(format!(
                 "the routing rule {rule} of the storage host or router overrides Palisade's rule. Give the other rule a priority number above {RULE_PRIORITY}"
             )),
-            RuleStatus::InForce | RuleStatus::Missing => None,
+            RuleStatus::Active | RuleStatus::Missing => None,
         }
     }
 
@@ -142,7 +143,7 @@ fn rule_status(rules: &[Object]) -> RuleStatus {
         let matches_all_packets = has_no_selector && string_field(rule, "src") == "all";
         let table = string_field(rule, "table");
         if matches_all_packets && table == TABLE_ID.to_string() {
-            return RuleStatus::InForce;
+            return RuleStatus::Active;
         }
         let priority = rule.get("priority").and_then(Value::as_u64);
         if priority.is_some_and(|priority| priority > u64::from(RULE_PRIORITY)) {
@@ -229,7 +230,7 @@ mod tests {
         parse_routing(rules, routes, lookups, rp_filters, "").unwrap().reading(&[address.parse().unwrap()])
     }
 
-    /// SAFE-4: a flaw in the rule, the routes or the filtering must prevent a reading of off.
+    /// SAFE-4: a flaw in the rule, the routes or the filtering must prevent the result `Off`.
     #[test]
     fn a_host_reads_as_off_only_if_both_directions_are_blocked() {
         assert_eq!(reading(RULES, ROUTES, LOOKUPS, RP_FILTERS, "10.0.0.2"), DeviceReading::Off);

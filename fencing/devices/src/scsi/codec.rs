@@ -11,11 +11,11 @@ use palisade_ladder::DeviceError;
 
 use super::key::ReservationKey;
 use super::reservation::{
-    CommandVerdict, Reservation, ReservationCapabilities, ReservationCommand, garbled_reply_error,
+    CommandVerdict, Reservation, ReservationCapabilities, ReservationCommand, malformed_reply_error,
 };
 
-/// The most keys that are read, which is twice as many as 32 hosts with 8 paths each need. A longer list is
-/// rejected, because part of a list cannot show that a key is absent.
+/// The maximum number of keys that are read. A cluster of 32 hosts with 8 paths each needs half of this. A
+/// longer list is rejected, because a partial list cannot prove that a key is absent.
 const MAX_KEYS: usize = 512;
 /// The reservation type Write Exclusive - Registrants Only, with logical unit scope (SPC-4 table 52).
 const WRITE_EXCLUSIVE_REGISTRANTS_ONLY: u8 = 5;
@@ -222,7 +222,7 @@ pub(super) fn parse_keys(data: &[u8]) -> Result<Vec<ReservationKey>, DeviceError
     let list = reply_payload(data, "READ KEYS")?;
     let keys = list.chunks_exact(8);
     if !keys.remainder().is_empty() {
-        return Err(garbled_reply_error("READ KEYS: the disk's answer is incomplete".into()));
+        return Err(malformed_reply_error("READ KEYS: the disk's answer is incomplete".into()));
     }
     Ok(keys.filter_map(|key| key.try_into().ok().map(ReservationKey)).collect())
 }
@@ -234,7 +234,7 @@ pub(super) fn parse_reservation(data: &[u8]) -> Result<Reservation, DeviceError>
         return Ok(Reservation::None);
     }
     let (Some(holder), Some(kind)) = (rest.first_chunk::<8>(), rest.get(13)) else {
-        return Err(garbled_reply_error(format!(
+        return Err(malformed_reply_error(format!(
             "READ RESERVATION: the disk's answer is incomplete: it has only {} bytes",
             rest.len()
         )));
@@ -250,7 +250,7 @@ pub(super) fn parse_reservation(data: &[u8]) -> Result<Reservation, DeviceError>
 /// the length of the payload. Fails if the payload is truncated.
 fn reply_payload<'a>(data: &'a [u8], command: &str) -> Result<&'a [u8], DeviceError> {
     let Some((header, rest)) = data.split_first_chunk::<8>() else {
-        return Err(garbled_reply_error(format!(
+        return Err(malformed_reply_error(format!(
             "{command}: the disk's answer is incomplete: it has only {} bytes",
             data.len()
         )));
@@ -258,7 +258,7 @@ fn reply_payload<'a>(data: &'a [u8], command: &str) -> Result<&'a [u8], DeviceEr
     let [_, _, _, _, length_bytes @ ..] = *header;
     let length = u32::from_be_bytes(length_bytes);
     usize::try_from(length).ok().and_then(|length| rest.get(..length)).ok_or_else(|| {
-        garbled_reply_error(format!(
+        malformed_reply_error(format!(
             "{command}: the disk's answer is incomplete: it has {} of {length} bytes",
             rest.len()
         ))
@@ -272,7 +272,7 @@ pub(super) fn parse_capabilities(data: &[u8]) -> Result<ReservationCapabilities,
     const TYPE_MASK_REGISTRANTS_ONLY: u8 = 0x20;
 
     let Some([_, _, features, flags, type_mask, ..]) = data.first_chunk::<8>() else {
-        return Err(garbled_reply_error(format!(
+        return Err(malformed_reply_error(format!(
             "REPORT CAPABILITIES: the disk's answer is incomplete: it has only {} bytes",
             data.len()
         )));
@@ -296,7 +296,7 @@ pub(super) fn parse_lun_names(data: &[u8]) -> Result<Vec<String>, DeviceError> {
     const TYPE_EUI_64: u8 = 0x2;
     const TYPE_NAA: u8 = 0x3;
 
-    let invalid_page = || garbled_reply_error("the disk's identifiers (VPD page 83h) are not valid".into());
+    let invalid_page = || malformed_reply_error("the disk's identifiers (VPD page 83h) are not valid".into());
     let (header, rest) = data.split_first_chunk::<4>().ok_or_else(invalid_page)?;
     let [_, page, high, low] = *header;
     if page != DEVICE_IDENTIFICATION_PAGE {
@@ -311,14 +311,14 @@ pub(super) fn parse_lun_names(data: &[u8]) -> Result<Vec<String>, DeviceError> {
         let [code_set, flags, _, length] = *descriptor_header;
         let Some((name, next)) = tail.split_at_checked(usize::from(length)) else { break };
         let is_binary = code_set & CODE_SET_MASK == CODE_SET_BINARY;
-        let names_logical_unit = flags & ASSOCIATION_MASK == ASSOCIATION_LOGICAL_UNIT;
+        let identifies_logical_unit = flags & ASSOCIATION_MASK == ASSOCIATION_LOGICAL_UNIT;
         let prefix = match flags & TYPE_MASK {
             TYPE_EUI_64 => Some("eui."),
             TYPE_NAA => Some("naa."),
             _ => None,
         };
         if is_binary
-            && names_logical_unit
+            && identifies_logical_unit
             && let Some(prefix) = prefix
         {
             names.push(format!("{prefix}{}", hex::encode(name)));

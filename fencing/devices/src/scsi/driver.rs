@@ -6,7 +6,8 @@
 //! - `Off` removes the key of one incarnation of the fenced host from every disk.
 //! - `On` registers the fenced host's key, and works only on that host itself.
 //! - `Read` reports whether the fenced host can still write.
-//! - `VerifyPath` checks that the disks are reserved and the sender is registered, so that a fence would work.
+//! - `VerifyPath` checks that the disks are reserved and the sender is registered, so that a fence would
+//!   work.
 //!
 //! Disk commands block, so each fence command runs on its own thread.
 
@@ -29,11 +30,13 @@ use super::io_path::{CommandContext, IoPath, ReservationOutcome, StorageFabric};
 use super::key::ReservationKey;
 use super::reservation::{
     HostIdentifier, Registrant, Registrations, Reservation, ReservationCapabilities, ReservationCommand,
-    combine_readings, garbled_reply_error,
+    combine_readings, malformed_reply_error,
 };
 use crate::text::sanitize;
 use crate::{FenceDriver, Warrant};
-use errors::{half_registered, needs_agent, not_reserved, shared_host_identifier, wrong_reservation_kind};
+use errors::{
+    agent_required, not_reserved, registration_incomplete, shared_host_identifier, wrong_reservation_kind,
+};
 
 /// The stack size of a command's thread. The stack is small because the agent locks its memory into RAM.
 const THREAD_STACK_BYTES: usize = 128 * 1024;
@@ -140,11 +143,12 @@ struct LogicalUnit<'a> {
 
 impl ScsiJob<'_> {
     fn execute(&self, command: DeviceCommand) -> Result<DeviceResponse, DeviceError> {
+        // `protected_writers` lists the members of the cluster, and is empty until this host has joined.
         let has_joined_cluster = !self.context.warrant.protected_writers.is_empty();
         match command {
             DeviceCommand::Off => self.isolate(),
-            // SAFE-1: a host that has already joined may have been isolated since. Registering it
-            // unconditionally would undo that fence.
+            // SAFE-1: this host has already joined the cluster, so another host may have fenced it since.
+            // Registering unconditionally would undo that fence, so only restore a lost reservation.
             DeviceCommand::On if has_joined_cluster => self.renew_reservations(),
             DeviceCommand::On => self.register_all(),
             DeviceCommand::Read => self.read_all_luns().map(DeviceResponse::Reading),
@@ -178,10 +182,10 @@ impl ScsiJob<'_> {
         Ok(luns)
     }
 
-    /// Removes the key of the warrant's target incarnation from every disk.
+    /// Removes the key of the incarnation in `Warrant::target_incarnation` from every disk.
     fn isolate(&self) -> Result<DeviceResponse, DeviceError> {
-        let Some(victim) = self.context.warrant.target_incarnation else { return Err(needs_agent()) };
-        let Some(own_key) = self.sender_key() else { return Err(needs_agent()) };
+        let Some(victim) = self.context.warrant.target_incarnation else { return Err(agent_required()) };
+        let Some(own_key) = self.sender_key() else { return Err(agent_required()) };
         if victim.host != self.config.fenced_host || self.runs_on_fenced_host() {
             return Err(DeviceError::Refused {
                 code: format!(
@@ -252,7 +256,8 @@ impl ScsiJob<'_> {
             match registrations.reservation {
                 Reservation::RegistrantsOnly { .. } => {}
                 Reservation::Other { kind } => return Err(wrong_reservation_kind(lun.name, kind)),
-                // In shadow mode, hosts do not register or reserve, so a missing reservation is expected.
+                // In shadow mode, the cluster only reports what it would do. Hosts neither register nor
+                // reserve, so a missing reservation is expected.
                 Reservation::None if self.config.is_shadow_mode => {
                     reading = combine_readings(reading, DeviceReading::Unknown);
                     continue;
@@ -267,7 +272,7 @@ impl ScsiJob<'_> {
             if self.runs_on_fenced_host()
                 && registrations.has_key(self.config.fenced_host_keys().provisional())
             {
-                return Err(half_registered(lun.name));
+                return Err(registration_incomplete(lun.name));
             }
             self.check_sender_is_registered(&mut lun, &registrations)?;
             reading = combine_readings(reading, self.read_lun(&mut lun)?);
@@ -276,6 +281,8 @@ impl ScsiJob<'_> {
         Ok(DeviceResponse::PathVerified(VerifiedFencePath { identity, may_fence: true, reading }))
     }
 
+    /// Fails unless the sender is registered on enough paths.
+    ///
     /// One registered path is enough to fence another host. On the fenced host itself, all paths must be
     /// registered, because its workloads may write through any of them.
     fn check_sender_is_registered(
@@ -320,8 +327,9 @@ impl ScsiJob<'_> {
         Ok(reading)
     }
 
-    /// SAFE-4: even without a key, the fenced host can write if another host is registered with the same NVMe
-    /// Host Identifier.
+    /// Fails if another host is registered with one of the fenced host's NVMe Host Identifiers.
+    ///
+    /// SAFE-4: the fenced host could write through that registration even without a key of its own.
     fn check_identifier_is_not_shared(
         &self,
         lun: &str,
@@ -361,7 +369,8 @@ impl ScsiJob<'_> {
     fn reading_from(&self, registrations: &Registrations) -> DeviceReading {
         let host_keys = self.config.fenced_host_keys();
 
-        // A host that reads its own state wants to know whether its registration is complete.
+        // When a host reads its own state, `On` means that its registration is complete. Leftover keys or a
+        // reservation of another type show that it is not.
         if self.runs_on_fenced_host()
             && let Some(own_key) = self.sender_key()
             && registrations.has_key(own_key)
@@ -374,7 +383,7 @@ impl ScsiJob<'_> {
             return DeviceReading::On;
         }
 
-        // SAFE-4: any key of the host lets it write, even that of an earlier incarnation.
+        // SAFE-4: any key of the host lets it write, even the key of an earlier incarnation.
         if registrations.keys().any(|key| host_keys.contains(key)) {
             return DeviceReading::On;
         }
@@ -415,11 +424,13 @@ impl LogicalUnit<'_> {
         }
     }
 
-    /// Reads the disk's capabilities. Fails if the disk reports that it lacks the required type of reservation.
+    /// Reads the disk's capabilities. Fails if the disk reports that it lacks the required type of
+    /// reservation.
     fn read_capabilities(&mut self, job: &ScsiJob<'_>) -> Result<ReservationCapabilities, DeviceError> {
         let mut replies = self.query_each_path(|path| path.read_capabilities(job.context))?;
-        let capabilities =
-            replies.pop().ok_or_else(|| garbled_reply_error(format!("{} has no working path", self.name)))?;
+        let capabilities = replies
+            .pop()
+            .ok_or_else(|| malformed_reply_error(format!("{} has no working path", self.name)))?;
         if capabilities.supports_registrants_only == Some(false) {
             let code = format!(
                 "{} does not support reservations of type Write Exclusive - Registrants Only",
@@ -454,7 +465,7 @@ impl LogicalUnit<'_> {
     /// Returns the registrations as reported on the first path that answers.
     fn read_registrations(&mut self, job: &ScsiJob<'_>) -> Result<Registrations, DeviceError> {
         let first_reply = self.read_registrations_on_each_path(job)?.into_iter().next();
-        first_reply.ok_or_else(|| garbled_reply_error(format!("{} has no working path", self.name)))
+        first_reply.ok_or_else(|| malformed_reply_error(format!("{} has no working path", self.name)))
     }
 
     fn read_registrations_on_each_path(
@@ -468,8 +479,8 @@ impl LogicalUnit<'_> {
         Ok(replies)
     }
 
-    /// Runs `query` on every path, and returns the replies. Unreachable paths are skipped, as long as at least
-    /// one path answers.
+    /// Runs `query` on every path, and returns the replies. Unreachable paths are skipped, as long as at
+    /// least one path answers.
     fn query_each_path<T>(
         &mut self,
         mut query: impl FnMut(&mut IoPath) -> Result<T, DeviceError>,

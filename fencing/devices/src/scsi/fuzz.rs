@@ -37,8 +37,8 @@ pub fn nvme_reply(bytes: &[u8]) {
     drop(nvme::classify_status(u16::from_le_bytes(*status)));
     if let Ok(report) = nvme::parse_report(data) {
         let count = report.registrants.len();
-        // SAFE-4: a missing entry could hide the fenced host's key, so the report must contain as many entries
-        // as its header announces, each with a Host Identifier.
+        // SAFE-4: a missing entry could hide the fenced host's key, so the report must contain as many
+        // entries as its header announces, each with a Host Identifier.
         assert!(data.get(5..7) == Some(&u16::try_from(count).unwrap_or_default().to_le_bytes()));
         assert!(data.len() >= 64 + 64 * count);
         assert!(report.registrants.iter().all(|entry| entry.host.is_some_and(|host| !host.is_unset())));

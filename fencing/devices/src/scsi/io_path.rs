@@ -17,13 +17,13 @@ use super::reservation::{
 use crate::Warrant;
 use crate::text::sanitize;
 
-/// How often a command is tried. A disk may first report several pending events, such as a reset or a
-/// preempted registration, and each of them uses up one attempt.
+/// The maximum number of attempts for one command. A disk may first report several pending events, such as a
+/// reset or a preempted registration, and each of them uses up one attempt.
 const MAX_ATTEMPTS: u32 = 8;
 
-/// The shortest timeout that is passed to the kernel, which equals its default for ordinary I/O. When a
-/// command times out, the kernel resets the disk or the connection, which also disturbs the workloads' I/O.
-/// The fence driver stops waiting at its own deadline anyway.
+/// The shortest timeout that is passed to the kernel. The value equals the kernel's default for ordinary I/O.
+/// When a command times out, the kernel resets the disk or the connection, which also disturbs the workloads'
+/// I/O. A long timeout is harmless, because the fence driver stops waiting at its own deadline anyway.
 const MIN_KERNEL_TIMEOUT: Duration = Duration::from_secs(30);
 
 const ATTEMPTS_EXHAUSTED: &str =

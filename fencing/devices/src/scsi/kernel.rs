@@ -1,8 +1,8 @@
 //! Finds and opens the block devices through which this host reaches a shared SCSI or NVMe disk.
 //!
-//! The configuration names a disk by its World Wide Identifier (WWID), which is the same on every host. A
-//! disk with several paths can appear as several block devices, so this module searches sysfs for all usable
-//! devices with that WWID.
+//! The configuration identifies a disk by its World Wide Identifier (WWID), which is the same on every host.
+//! A disk with several paths can appear as several block devices, so this module searches sysfs for all
+//! usable devices with that WWID.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};

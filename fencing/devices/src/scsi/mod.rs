@@ -6,7 +6,7 @@
 //! agent stops) has its own key, which it registers on all of its paths before it joins the cluster
 //! ([`DeviceCommand::On`]). To fence the host, another host removes that key from every disk with PREEMPT AND
 //! ABORT ([`DeviceCommand::Off`]). This aborts the fenced host's outstanding commands, and makes its later
-//! writes fail with a reservation conflict. A fence removes only the key of the incarnation that it names,
+//! writes fail with a reservation conflict. A fence removes only the key of the incarnation that it targets,
 //! and no host ever registers on behalf of another.
 //!
 //! A disk reads as off only if it has no key of any incarnation of the host, and is still reserved. Without
@@ -15,7 +15,8 @@
 //! SCSI registers each path, whereas NVMe registers each host by its Host Identifier. Two hosts with the same
 //! identifier share a registration, and neither can be isolated. The driver therefore refuses to register the
 //! second host, and does not report a host as isolated while another one is registered with its identifier.
-//! The latter check covers only the identifiers that the driver has seen the fenced host use.
+//! The check for a shared identifier covers only the identifiers that the driver has seen the fenced host
+//! use.
 //!
 //! The submodules, from the lowest layer up:
 //! - `key` derives the keys, and `reservation` defines the types that both protocols share.

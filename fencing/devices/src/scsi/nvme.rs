@@ -1,7 +1,7 @@
 //! Encodes the NVMe commands for reservations, and parses their replies. This module does no I/O.
 //!
-//! Unlike SCSI, NVMe registers hosts and not paths. A host is known by its Host Identifier, and has the same
-//! key on all of its controllers.
+//! Unlike SCSI, NVMe registers hosts rather than paths. A host is known by its Host Identifier, and has the
+//! same key on all of its controllers.
 //!
 //! All numbers are little-endian. Section numbers refer to the NVM Express Base Specification 2.0, which
 //! describes reservations in section 8.19 and their commands in sections 7.2 to 7.5. The Identify Namespace
@@ -14,11 +14,11 @@ use palisade_ladder::DeviceError;
 use super::key::ReservationKey;
 use super::reservation::{
     CommandVerdict, HostIdentifier, Registrant, Registrations, Reservation, ReservationCapabilities,
-    ReservationCommand, format_uuid, garbled_reply_error,
+    ReservationCommand, format_uuid, malformed_reply_error,
 };
 
-/// The most entries that are read from a reservation report, which is enough for 32 hosts with 7 controllers
-/// each. A longer report is rejected, because part of a report cannot show that a key is absent.
+/// The maximum number of entries that are read from a reservation report, which is enough for 32 hosts with 7
+/// controllers each. A longer report is rejected, because a partial report cannot prove that a key is absent.
 const MAX_CONTROLLERS: usize = 255;
 // The sizes in the extended format of a reservation report (section 7.5).
 const REPORT_HEADER_BYTES: usize = 64;
@@ -250,8 +250,9 @@ pub(super) fn parse_report(data: &[u8]) -> Result<Registrations, DeviceError> {
     const HOLDS_RESERVATION: u8 = 0x01;
     const NOT_RESERVED: u8 = 0;
 
-    let report_error =
-        |problem: String| garbled_reply_error(format!("{}: {problem}", NvmeQuery::ReservationReport.name()));
+    let report_error = |problem: String| {
+        malformed_reply_error(format!("{}: {problem}", NvmeQuery::ReservationReport.name()))
+    };
     let Some((header, rest)) = data.split_first_chunk::<REPORT_HEADER_BYTES>() else {
         return Err(report_error(format!(
             "the disk's answer is incomplete: it has only {} bytes",
@@ -375,7 +376,7 @@ pub(super) fn parse_host_identifier(data: &[u8]) -> Result<Option<HostIdentifier
 }
 
 fn short_reply_error(query: NvmeQuery, data: &[u8]) -> DeviceError {
-    garbled_reply_error(format!("{}: {} bytes", query.name(), data.len()))
+    malformed_reply_error(format!("{}: {} bytes", query.name(), data.len()))
 }
 
 #[cfg(test)]

@@ -121,7 +121,7 @@ pub(super) fn format_uuid(bytes: &[u8; 16]) -> String {
     text
 }
 
-pub(super) fn garbled_reply_error(detail: String) -> DeviceError {
+pub(super) fn malformed_reply_error(detail: String) -> DeviceError {
     DeviceError::MalformedResponse { detail: sanitize(&detail) }
 }
 

@@ -31,8 +31,8 @@ pub trait HostBlocker: Send + Sync {
     /// Fails with a description of the output that could not be parsed.
     fn parse_state(&self, outputs: &[String]) -> Result<Self::State, String>;
 
-    /// Decides whether the host is blocked. SAFE-4: the result may be off only if the host is blocked
-    /// completely.
+    /// Returns `Off` if the host is blocked, and `On` if it is not. SAFE-4: the result may be `Off` only if
+    /// the host is blocked completely.
     fn reading(&self, state: &Self::State) -> DeviceReading;
 
     /// Returns the reason why a block on this machine would be unreliable, if there is one. The driver then
@@ -50,20 +50,20 @@ pub trait HostBlocker: Send + Sync {
 }
 
 /// The driver for a machine that blocks a host.
-pub struct BlockDriver<P> {
-    blocker: P,
+pub struct BlockDriver<B> {
+    blocker: B,
 }
 
-impl<P: HostBlocker> FenceDriver for BlockDriver<P> {
+impl<B: HostBlocker> FenceDriver for BlockDriver<B> {
     async fn run(&mut self, command: DeviceCommand, warrant: Warrant) -> Result<DeviceResponse, DeviceError> {
         warrant.run_until_deadline(self.execute(command, &warrant)).await
     }
 }
 
-impl<P: HostBlocker> BlockDriver<P> {
+impl<B: HostBlocker> BlockDriver<B> {
     /// Creates the driver without logging in.
     #[must_use]
-    pub fn new(blocker: P) -> Self {
+    pub fn new(blocker: B) -> Self {
         Self { blocker }
     }
 
@@ -73,7 +73,7 @@ impl<P: HostBlocker> BlockDriver<P> {
         warrant: &Warrant,
     ) -> Result<DeviceResponse, DeviceError> {
         // SAFE-2: do not even log in for an off or on command that this host may no longer send.
-        warrant.check_for(command)?;
+        warrant.check_if_switching(command)?;
         let mut shell = RootShell::open(self.blocker.ssh()).await?;
         let mut outputs = Vec::new();
         for script in self.blocker.query_scripts() {

@@ -12,7 +12,7 @@ use crate::text::sanitize;
 const ENVIRONMENT: &str =
     "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin LC_ALL=C; export PATH LC_ALL";
 
-/// Converts the error output of an SSH client that could not log in to a device error. `host_name` is the
+/// Builds a [`DeviceError`] from the error output of an SSH client whose login has failed. `host_name` is the
 /// remote machine's name in the file `known_hosts`.
 pub(crate) fn login_failure(stderr: &str, host_name: &str, known_hosts: &str) -> DeviceError {
     let summary = summarize(stderr);

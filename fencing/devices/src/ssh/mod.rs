@@ -23,13 +23,14 @@ pub use block_driver::{BlockDriver, HostBlocker};
 
 use crate::access::DriverContext;
 
-/// Names the machine that blocks the host, for messages. Without SSH settings, that machine is the local
+/// Describes the machine that blocks the host, for messages. Without SSH settings, that machine is the local
 /// host.
 fn describe_machine(ssh: Option<&SshSettings>) -> String {
     ssh.map_or_else(|| "this host".to_owned(), SshSettings::to_string)
 }
 
-/// Fails if the private key cannot be read. The key stays in its file, because the ssh client itself reads it.
+/// Checks that the private key is readable. The loaded key is discarded, because the SSH client reads the
+/// file itself.
 pub(crate) fn check_key(ssh: &SshSettings, context: &DriverContext<'_>) -> Result<(), String> {
     (context.load_secret)(&ssh.identity_file).map(drop).map_err(|error| format!("identity: {error}"))
 }

@@ -1,8 +1,9 @@
 //! Runs scripts in a root shell, either on a remote machine over SSH or on the local host.
 //!
-//! The scripts are written one at a time to the shell's standard input. The network can delay a script until
-//! this host may no longer fence. A script that modifies anything therefore starts by checking its deadline
-//! against the remote machine's uptime, which needs no synchronised clocks.
+//! The scripts are written one at a time to the shell's standard input. The network can delay a script for so
+//! long that this host has lost the right to fence by the time the script arrives. A script that modifies
+//! anything therefore starts by checking its deadline. The deadline is expressed as an uptime of the remote
+//! machine, so the two clocks need not be synchronised.
 
 use std::path::Path;
 
@@ -86,7 +87,7 @@ impl RootShell {
     }
 
     /// Runs a script that blocks or unblocks a host. The script does nothing if it reaches the shell after
-    /// the warrant's deadline.
+    /// `warrant.deadline`.
     pub(super) async fn run_modifying_script(
         &mut self,
         script: &str,
@@ -97,7 +98,7 @@ impl RootShell {
             self.uptime_cs.saturating_add(u64::try_from(allowed_cs).unwrap_or(u64::MAX / 2));
         let script = with_deadline_check(deadline_uptime_cs, script);
         // SAFE-2: this host may have lost the right to fence while the queries were running.
-        warrant.check()?;
+        warrant.check_before_send()?;
 
         // Once sending has begun, the script may take effect whatever error follows.
         let marker = self.process.send_script(&script).await.map_err(|error| DeviceError::Unreachable {
@@ -320,15 +321,15 @@ mod tests {
             let uptime = std::fs::read_to_string("/proc/uptime").unwrap();
             parse_centiseconds(uptime.split_once(' ').unwrap().0).unwrap()
         };
-        // Most of these runs check the uptime within the very centisecond of the deadline.
+        // Most of these runs check the uptime within the same centisecond as the deadline.
         for _ in 0..20 {
             assert_eq!(run(&with_deadline_check(uptime(), "echo done")).status, EXIT_LATE);
         }
         let now = uptime();
         let in_time = run(&with_deadline_check(now + 60_000, "echo done"));
         assert_eq!((check_script_result(&in_time), in_time.stdout.trim()), (Ok(()), "done"));
-        // A script that returns the same exit status on its own has already started, so its outcome is
-        // unknown.
+        // A script that returns `EXIT_LATE` itself has passed the deadline check and may have changed
+        // something, so its outcome is unknown.
         let failed = run(&with_deadline_check(now + 60_000, "echo half; return 75"));
         assert!(
             matches!(check_script_result(&failed), Err(DeviceError::MalformedResponse { detail }) if detail.contains("may have taken effect"))

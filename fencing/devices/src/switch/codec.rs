@@ -1,7 +1,7 @@
 //! Builds the SNMP requests for a switch port, and interprets the responses (IF-MIB, RFC 2863).
 //!
 //! A port has an administrative status, which is what it is configured to be, and an operational status,
-//! which is what it actually is. A port reads as off only if both are down. This module does no I/O.
+//! which is what it actually is. A port counts as off only if both are down. This module does no I/O.
 
 use palisade_ladder::{DeviceError, DeviceReading};
 
@@ -36,7 +36,9 @@ pub(super) struct PortState {
 }
 
 impl PortState {
-    /// SAFE-4: a port reads as off only if it is disabled and has actually gone down. `notPresent` and
+    /// Returns `On` if the port is enabled, and `Off` if it is disabled and down.
+    ///
+    /// SAFE-4: a port counts as off only if it is disabled and has actually gone down. `notPresent` and
     /// `lowerLayerDown` count as down, because no frames pass in these states (RFC 2863 section 3.1.14).
     ///
     /// An enabled port reads as on even without a link, because the link is missing whenever the host is
@@ -113,7 +115,7 @@ pub(super) fn may_write(error_status: i64) -> Option<bool> {
     }
 }
 
-/// Returns the identifier at which a walk, that is, an iteration over the names of all ports, begins.
+/// Returns the identifier at which the SNMP walk over the names of all ports begins.
 pub(super) fn port_names_oid() -> Oid {
     IF_NAME.to_vec()
 }
@@ -152,11 +154,11 @@ pub(super) fn parse_walk_step(from: &Oid, response: &[VarBind]) -> Result<WalkSt
     Ok(WalkStep { ports, continue_after })
 }
 
-/// Converts the error status of a request that enables or disables a port.
+/// Returns the error for a failed request to enable or disable a port.
 ///
-/// `Refused` and `PrivilegeTooLow` tell the caller that nothing has changed. They are not used if the request
-/// was transmitted more than once, because another transmission may have succeeded, or if the switch failed
-/// while applying the change.
+/// `Refused` and `PrivilegeTooLow` tell the caller that nothing has changed. These two errors are not used if
+/// the request was transmitted more than once, because another transmission may have succeeded, or if the
+/// switch failed while applying the change.
 pub(super) fn set_failure(error_status: i64, transmissions: u32) -> DeviceError {
     let name = error_name(error_status);
     let failed_while_applying =
@@ -225,7 +227,7 @@ mod tests {
 
     /// SAFE-4: covers all defined status values, and some undefined ones.
     #[test]
-    fn a_port_reads_as_off_only_if_disabled_and_down_and_as_on_whenever_enabled() {
+    fn a_port_reads_as_off_only_if_disabled_and_down() {
         for oper in 0..=9 {
             let off = matches!(oper, 2 | 6 | 7);
             assert_eq!(port(2, oper).reading() == DeviceReading::Off, off, "admin down, oper {oper}");
@@ -238,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_a_port_and_rejects_a_wrong_index_a_wrong_type_or_a_missing_alias() {
+    fn parses_only_a_complete_and_well_formed_port_state() {
         let mut response = PortState::query_bindings(7);
         response[0].1 = SnmpValue::Text(b"Gi1/0/7".to_vec());
         response[1].1 = SnmpValue::Text(b"b".to_vec());

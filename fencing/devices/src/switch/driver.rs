@@ -27,7 +27,7 @@ use crate::{FenceDriver, Warrant};
 /// How long to wait for the response to a set request. Some switches save their configuration before they
 /// respond.
 const SET_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a set request is transmitted before the driver gives up.
+/// How many times a set request is transmitted before the driver gives up.
 const MAX_SET_TRANSMISSIONS: u32 = 4;
 /// Bounds the search for a port. A stack of switches has a few hundred physical ports, and a few thousand
 /// including virtual ones.
@@ -68,7 +68,7 @@ impl SwitchDriver {
         diagnosis: &mut SnmpTimeoutDiagnosis,
     ) -> Result<DeviceResponse, DeviceError> {
         // SAFE-2: do not even query the switch for an off or on command that this host may no longer send.
-        warrant.check_for(command)?;
+        warrant.check_if_switching(command)?;
         match command {
             DeviceCommand::Off => self.wait_for_opposite_request(ADMIN_DOWN).await,
             DeviceCommand::On => self.wait_for_opposite_request(ADMIN_UP).await,
@@ -105,7 +105,8 @@ impl SwitchDriver {
         if is_opposite {
             time::sleep_until(earlier.last_sent_at + DATAGRAM_LIFETIME).await;
         }
-        // A recent request for the same status is kept, because it counts as a transmission of the new one.
+        // Keep the record of a recent request for the same status. That request may still take effect, so it
+        // is counted as an earlier transmission of the new request.
         if is_opposite || earlier.last_sent_at.elapsed() >= DATAGRAM_LIFETIME {
             self.in_flight = None;
         }
@@ -182,8 +183,8 @@ async fn find_index_by_name(session: &mut SnmpSession<'_>, name: &[u8]) -> Resul
     found.ok_or_else(|| refused("no port"))
 }
 
-/// SAFE-4: fails if the port has another alias than the configured one, because it then belongs to another
-/// host.
+/// SAFE-4: fails if the port has a different alias from the configured one, because such a port belongs to
+/// another host.
 fn verify_alias(settings: &Settings, port: &PortState) -> Result<(), DeviceError> {
     if port.alias == settings.alias.0.as_bytes() {
         return Ok(());
@@ -232,7 +233,8 @@ async fn set_admin_status(
                 _ => Err(codec::set_failure(error_status, attempt.saturating_add(earlier_transmissions))),
             };
         }
-        // Either the request or its response was lost, and the port's state shows which.
+        // Either the request or its response was lost. If the port already has the new status, only the
+        // response was lost.
         if reread_port(session, settings, index).await?.admin_status == admin_status {
             return Ok(DeviceResponse::Acknowledged);
         }

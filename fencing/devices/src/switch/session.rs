@@ -27,7 +27,8 @@ use crate::text::sanitize;
 use crate::warrant::no_answer;
 use crate::{Secret, Warrant};
 
-/// How often a query is transmitted. More transmissions would only fill the queue of a busy switch.
+/// The maximum number of transmissions of a query. More transmissions would only fill the queue of a busy
+/// switch.
 const MAX_QUERY_TRANSMISSIONS: u32 = 6;
 /// The time before the first retransmission. The time doubles after each transmission.
 const INITIAL_RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -68,7 +69,8 @@ struct UsmUser<'a> {
     synchronized_at: Instant,
 }
 
-/// The SNMPv3 keys from an earlier command. They are cached because deriving each key hashes a megabyte.
+/// The SNMPv3 keys from an earlier command. The keys are cached because deriving each one hashes a megabyte
+/// of data.
 pub(super) struct CachedKeys {
     engine_id: Vec<u8>,
     keys: UsmKeys,
@@ -131,8 +133,8 @@ impl<'a> SnmpSession<'a> {
         Ok(session)
     }
 
-    /// Asks for the engine's id and time. The reply is not authenticated, but keys that are derived from a
-    /// forged id do not work at the real switch.
+    /// Asks for the engine's id and time. The reply is not authenticated. A forged id is harmless, because
+    /// the real switch rejects keys that are derived from it.
     async fn discover_engine(&mut self) -> Result<SnmpEngine, DeviceError> {
         let expected_id = random_id()?;
         let request = usm::discovery_request(expected_id);
@@ -198,8 +200,8 @@ impl<'a> SnmpSession<'a> {
         Ok(SetRequest { admin_status, request_id: pdu.request_id, message_id, bytes })
     }
 
-    /// Transmits `request` once, provided that the warrant is still valid (SAFE-2). Returns the error status
-    /// of the response, or `None` if no response arrives within `timeout`.
+    /// Transmits `request` once, provided that this host still has the right to fence (SAFE-2). Returns the
+    /// error status of the response, or `None` if no response arrives within `timeout`.
     pub(super) async fn send_set(
         &mut self,
         request: &SetRequest,
@@ -208,7 +210,7 @@ impl<'a> SnmpSession<'a> {
         timeout: Duration,
     ) -> Result<Option<i64>, DeviceError> {
         // SAFE-2: the quorum can be lost between two transmissions.
-        warrant.check()?;
+        warrant.check_before_send()?;
         let transmissions = in_flight.map_or(0, |earlier| earlier.transmissions).saturating_add(1);
         // Record the transmission before sending, because the future can be dropped at any await point.
         *in_flight = Some(InFlightSet {
@@ -223,8 +225,8 @@ impl<'a> SnmpSession<'a> {
         match reply.await? {
             None => Ok(None),
             Some(Reply::Response(response)) => Ok(Some(response.error_status)),
-            // The engine discards a request with the wrong time (RFC 3414 section 3.2.7), and this report is
-            // authenticated.
+            // Nothing has changed: the report is authenticated, the request was sent only once, and the
+            // engine discards a request with the wrong time (RFC 3414 section 3.2.7).
             Some(Reply::WrongTime(_)) if transmissions == 1 => Err(DeviceError::Refused {
                 code: "the switch has just restarted, so nothing was done".to_owned(),
             }),

@@ -109,7 +109,7 @@ impl UsmKeys {
     }
 }
 
-/// The user and the engine that a signed message must name, and the keys with which it is verified.
+/// The user and the engine that a signed message must specify, and the keys with which it is verified.
 #[derive(Clone, Copy)]
 pub(super) struct UsmCredentials<'a> {
     pub(super) user: &'a str,
@@ -181,8 +181,8 @@ pub(super) fn seal(
     let encrypted_pdu = ber::encode_octets(&scoped_pdu);
     let mut message =
         encode_message(message_id, flags, engine, user.as_bytes(), &placeholder, &salt, encrypted_pdu);
-    // The signature covers the message with zeros in its own place (RFC 3414 section 6.3.1). Parsing the
-    // message is the simplest way to find that place.
+    // The signature is computed over the message with the signature field set to zeros (RFC 3414 section
+    // 6.3.1). Parsing the message is the simplest way to locate that field.
     if let Ok(range) = Header::read(&message).map(|header| header.signature_range) {
         let signature = keys.sign(&message);
         copy_prefix(message.get_mut(range).unwrap_or_default(), &signature);
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_message_is_accepted_only_unmodified_and_with_the_same_credentials() {
+    fn unsealing_rejects_modified_messages_and_wrong_credentials() {
         for protocol in [SnmpAuth::Sha1, SnmpAuth::Sha256] {
             let keys = UsmKeys::new(protocol, b"maplesyrup", b"syrupmaple", &ENGINE_ID);
             let pdu = example_pdu(PduKind::Response);

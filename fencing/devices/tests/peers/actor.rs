@@ -251,7 +251,7 @@ async fn commands_pause_after_refused_logins_to_avoid_an_account_lockout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn session_is_closed_after_each_path_check_unless_the_schedule_keeps_it() {
+async fn session_is_closed_after_a_path_check_if_not_kept() {
     let log = Log::default();
     let handle = spawn(
         ScriptedDriver::new(&log),

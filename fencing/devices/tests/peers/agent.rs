@@ -45,23 +45,23 @@ fn installed_agent(name: &str) -> PathBuf {
 }
 
 /// Writes a fake fence agent, which declares the parameters `ip`, `plug` and `password`. For every action
-/// except `metadata`, the script runs `body` in `folder`. `body` can use `$action`, and finds the whole
+/// except `metadata`, the script runs `body` in `dir`. `body` can use `$action`, and finds the whole
 /// standard input in `$input`.
-fn fake_agent(folder: &Path, body: &str) -> PathBuf {
+fn fake_agent(dir: &Path, body: &str) -> PathBuf {
     let script = format!(
         "#!/bin/sh\ninput=$(cat)\naction=$(echo \"$input\" | sed -n 's/^action=//p')\ncd {}\n\
          if [ \"$action\" = metadata ]; then cat <<'X'\n<?xml version=\"1.0\"?><resource-agent name=\"fake\"><parameters>\
          <parameter name=\"ip\"/><parameter name=\"plug\"/><parameter name=\"password\"/></parameters><actions><action name=\"on\"/>\
          <action name=\"off\"/><action name=\"status\"/></actions></resource-agent>\nX\nexit 0; fi\n{body}\n",
-        folder.display()
+        dir.display()
     );
-    write_script(folder, "fence_fake", &script)
+    write_script(dir, "fence_fake", &script)
 }
 
-fn write_script(folder: &Path, name: &str, script: &str) -> PathBuf {
-    let path = folder.join(name);
+fn write_script(dir: &Path, name: &str, script: &str) -> PathBuf {
+    let path = dir.join(name);
     // Executing a file that is open for writing fails with ETXTBSY, so write it under another name first.
-    let temporary = folder.join(format!("{name}.new"));
+    let temporary = dir.join(format!("{name}.new"));
     fs::write(&temporary, script).unwrap();
     fs::set_permissions(&temporary, fs::Permissions::from_mode(0o700)).unwrap();
     #[expect(clippy::disallowed_methods, reason = "the test created this file")]
@@ -73,32 +73,33 @@ async fn run(device: &mut FenceAgentDriver, command: DeviceCommand) -> Result<De
     device.run(command, (Instant::now() + DEADLINE).into()).await
 }
 
-/// The script imitates a power strip that allows one login at a time and rejects any further one.
+/// The fake agent imitates a power strip that rejects a second concurrent login. Concurrent path checks
+/// (`VerifyPath`) must all succeed, and an off command must interrupt a check that hangs.
 #[tokio::test]
-async fn access_to_an_address_is_serialised_and_commands_preempt_path_checks() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = |name: &str| folder.path().join(name);
+async fn drivers_for_one_address_take_turns() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = |name: &str| dir.path().join(name);
     let body = "[ \"$action\" = off ] && { rm -rf hangs busy; exit 0; }\n\
                 mkdir busy 2>/dev/null || { echo 'another user is logged in' >&2; exit 1; }\n\
                 [ -e hangs ] && { : >hanging; exec sleep 600; }\n\
                 rmdir busy\necho 'Status: ON'";
-    let program = fake_agent(folder.path(), body);
-    let outlet = || agent_driver(&program, &[("ip", "10.0.0.50")], "");
+    let program = fake_agent(dir.path(), body);
+    let new_driver = || agent_driver(&program, &[("ip", "10.0.0.50")], "");
     let mut checks = tokio::task::JoinSet::new();
-    for mut outlet in [outlet(), outlet(), outlet(), outlet()] {
-        checks.spawn(async move { run(&mut outlet, DeviceCommand::VerifyPath).await });
+    for mut driver in [new_driver(), new_driver(), new_driver(), new_driver()] {
+        checks.spawn(async move { run(&mut driver, DeviceCommand::VerifyPath).await });
     }
     while let Some(check) = checks.join_next().await {
         let check = check.unwrap();
         assert!(matches!(check, Ok(DeviceResponse::PathVerified(_))), "{check:?}");
     }
     fs::write(file("hangs"), "").unwrap();
-    let mut checked_outlet = outlet();
-    let check = tokio::spawn(async move { run(&mut checked_outlet, DeviceCommand::VerifyPath).await });
+    let mut checking_driver = new_driver();
+    let check = tokio::spawn(async move { run(&mut checking_driver, DeviceCommand::VerifyPath).await });
     while !file("hanging").exists() {
         tokio::task::yield_now().await;
     }
-    assert_eq!(run(&mut outlet(), DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
+    assert_eq!(run(&mut new_driver(), DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
     let check = check.await.unwrap();
     assert!(matches!(check, Ok(DeviceResponse::PathVerified(_))), "{check:?}");
 }
@@ -106,8 +107,8 @@ async fn access_to_an_address_is_serialised_and_commands_preempt_path_checks() {
 #[tokio::test]
 #[ignore = "needs fence-agents"]
 async fn fence_dummy_is_switched_and_read() {
-    let folder = tempfile::tempdir().unwrap();
-    let state = folder.path().join("state");
+    let dir = tempfile::tempdir().unwrap();
+    let state = dir.path().join("state");
     let mut device =
         agent_driver(&installed_agent("fence_dummy"), &[("status_file", state.to_str().unwrap())], "");
     assert_eq!(run(&mut device, DeviceCommand::On).await, Ok(DeviceResponse::Acknowledged));
@@ -149,12 +150,12 @@ async fn fence_ipmilan_switches_an_emulated_bmc() {
 
 #[tokio::test]
 async fn safe_6_password_is_passed_only_on_standard_input() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let body = "echo \"$input\" >input\ntr '\\0' '\\n' </proc/$$/cmdline >argv\ntr '\\0' '\\n' </proc/$$/environ >environment\n\
                 echo 'Status: ON'";
-    let mut device = agent_driver(&fake_agent(folder.path(), body), &[("plug", "7")], SECRET);
+    let mut device = agent_driver(&fake_agent(dir.path(), body), &[("plug", "7")], SECRET);
     assert_eq!(run(&mut device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::On)));
-    let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();
+    let read = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();
     assert_eq!(read("input"), format!("action=status\nplug=7\npassword={SECRET}\n"));
     assert!(!read("argv").contains(SECRET) && !read("environment").contains(SECRET));
     let mut names: Vec<_> =
@@ -163,7 +164,7 @@ async fn safe_6_password_is_passed_only_on_standard_input() {
     assert_eq!(names, ["LANG", "PATH"], "no other environment variables may be passed to the fence agent");
     // A password that the fence agent prints must not appear in the error.
     let mut leaky_agent =
-        agent_driver(&fake_agent(folder.path(), "echo \"bad password: $input\" >&2; exit 1"), &[], SECRET);
+        agent_driver(&fake_agent(dir.path(), "echo \"bad password: $input\" >&2; exit 1"), &[], SECRET);
     for command in [DeviceCommand::Read, DeviceCommand::Off] {
         let failure = run(&mut leaky_agent, command).await.unwrap_err();
         assert!(!format!("{failure} {failure:?}").contains(SECRET), "{failure}");
@@ -174,7 +175,7 @@ async fn safe_6_password_is_passed_only_on_standard_input() {
 /// driver therefore requires the output to say so too.
 #[tokio::test]
 async fn safe_4_off_requires_both_the_exit_status_and_the_output() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let table = [
         ("echo 'Status: OFF'; exit 2", Ok(DeviceReading::Off)),
         ("echo 'Status: ON'; exit 0", Ok(DeviceReading::On)),
@@ -191,7 +192,7 @@ async fn safe_4_off_requires_both_the_exit_status_and_the_output() {
         ("if", Err("exit status 2")),
     ];
     for (body, expected) in table {
-        let mut device = agent_driver(&fake_agent(folder.path(), body), &[], "");
+        let mut device = agent_driver(&fake_agent(dir.path(), body), &[], "");
         let read = run(&mut device, DeviceCommand::Read).await;
         match expected {
             Ok(power) => assert_eq!(read, Ok(DeviceResponse::Reading(power)), "{body}"),
@@ -208,8 +209,8 @@ async fn safe_4_off_requires_both_the_exit_status_and_the_output() {
 #[tokio::test]
 #[ignore = "needs fence-agents"]
 async fn unusable_or_misconfigured_agent_is_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let program = fake_agent(folder.path(), "echo \"$action\" >>done; echo 'Status: ON'");
+    let dir = tempfile::tempdir().unwrap();
+    let program = fake_agent(dir.path(), "echo \"$action\" >>done; echo 'Status: ON'");
     // Fence agents ignore unknown options, so the command could switch the wrong outlet.
     let mut misspelt = agent_driver(&program, &[("plgu", "7")], "");
     for command in [DeviceCommand::VerifyPath, DeviceCommand::Off, DeviceCommand::On] {
@@ -223,15 +224,15 @@ async fn unusable_or_misconfigured_agent_is_rejected() {
         matches!(&failure, DeviceError::Refused { code } if code.contains("does not support the action")),
         "{failure}"
     );
-    let no_metadata = write_script(folder.path(), "fence_mute", "#!/bin/sh\necho hello\n");
+    let no_metadata = write_script(dir.path(), "fence_mute", "#!/bin/sh\necho hello\n");
     let failure = run(&mut agent_driver(&no_metadata, &[], ""), DeviceCommand::VerifyPath).await.unwrap_err();
     assert!(
         matches!(&failure, DeviceError::MalformedResponse { detail } if detail.contains("metadata")),
         "{failure}"
     );
-    assert!(!folder.path().join("done").exists());
-    let missing = agent_driver(&folder.path().join("fence_none"), &[], "");
-    let not_executable = write_script(folder.path(), "fence_text", "hello");
+    assert!(!dir.path().join("done").exists());
+    let missing = agent_driver(&dir.path().join("fence_none"), &[], "");
+    let not_executable = write_script(dir.path(), "fence_text", "hello");
     fs::set_permissions(&not_executable, fs::Permissions::from_mode(0o600)).unwrap();
     for mut device in [missing, agent_driver(&not_executable, &[], "")] {
         let failure = run(&mut device, DeviceCommand::VerifyPath).await.unwrap_err();
@@ -242,36 +243,37 @@ async fn unusable_or_misconfigured_agent_is_rejected() {
     }
 }
 
-/// The driver also has to cope with a fence agent that prints megabytes of output.
+/// The second part of the test checks that the driver copes with a fence agent that prints megabytes of
+/// output.
 #[tokio::test]
 async fn hanging_agent_is_killed_with_its_children_at_the_deadline() {
-    let folder = tempfile::tempdir().unwrap();
-    let fifo = folder.path().join("lives");
+    let dir = tempfile::tempdir().unwrap();
+    let fifo = dir.path().join("lives");
     nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
     let mut receiver = pipe::OpenOptions::new().open_receiver(&fifo).unwrap();
-    let program = fake_agent(folder.path(), "exec 3>lives; echo >&3; sleep 1000 & sleep 1000");
+    let program = fake_agent(dir.path(), "exec 3>lives; echo >&3; sleep 1000 & sleep 1000");
     let mut device = agent_driver(&program, &[], "");
     let failure = run_within(&mut device, DeviceCommand::Read, Duration::from_millis(700)).await.unwrap_err();
     assert!(matches!(failure, DeviceError::NoAnswer { .. }), "{failure}");
-    // The pipe reaches its end only after every process that holds it open has exited.
+    // The pipe reports end of file only after every process that holds it open has exited.
     let mut output = Vec::new();
     tokio::time::timeout(DEADLINE, receiver.read_to_end(&mut output))
         .await
         .expect("a process of the fence agent is still running")
         .unwrap();
     let flood =
-        fake_agent(folder.path(), "yes | head -c 3000000; yes no | head -c 3000000 >&2; echo 'Status: ON'");
+        fake_agent(dir.path(), "yes | head -c 3000000; yes no | head -c 3000000 >&2; echo 'Status: ON'");
     let mut device = agent_driver(&flood, &[], "");
     assert_eq!(run(&mut device, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::On)));
 }
 
 #[tokio::test]
 async fn safe_2_command_without_a_quorum_is_not_run() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut device = agent_driver(&fake_agent(folder.path(), "echo \"$action\" >>done"), &[], "");
+    let dir = tempfile::tempdir().unwrap();
+    let mut device = agent_driver(&fake_agent(dir.path(), "echo \"$action\" >>done"), &[], "");
     let send_deadline = SendDeadline::new(u64::MAX, || 1);
     send_deadline.expire();
     let warrant = Warrant { send_deadline: Some(send_deadline), ..(Instant::now() + DEADLINE).into() };
     assert_eq!(device.run(DeviceCommand::Off, warrant).await, Err(DeviceError::Cancelled));
-    assert!(!folder.path().join("done").exists());
+    assert!(!dir.path().join("done").exists());
 }

@@ -1,7 +1,7 @@
 //! Builds the settings of a fence device for the tests of its driver.
 //!
-//! Only the agent's parser can create validated settings, so these helpers write a minimal `cluster.toml` and
-//! parse it.
+//! Only the configuration parser can create validated settings, so these helpers write a minimal
+//! `cluster.toml` and parse it.
 #![allow(
     dead_code,
     unreachable_pub,

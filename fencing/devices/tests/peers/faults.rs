@@ -49,7 +49,7 @@ struct DriverProfile {
     name: &'static str,
     /// A timeout that is long enough for a command to complete, but short enough for a test to wait for.
     command_timeout: Duration,
-    /// How long the device may take to report an off command in its readings.
+    /// How long the device may take to report the state "off" after an off command.
     reads_off_within: Duration,
     /// Commands that are always refused, each with a part of the expected error message.
     refused_commands: &'static [(DeviceCommand, &'static str)],
@@ -221,8 +221,8 @@ async fn redfish_driver_handles_injected_faults() {
 #[tokio::test]
 #[ignore = "needs fence-agents"]
 async fn fence_agent_driver_handles_injected_faults() {
-    let folder = tempfile::tempdir().unwrap();
-    let state = folder.path().join("state").display().to_string();
+    let dir = tempfile::tempdir().unwrap();
+    let state = dir.path().join("state").display().to_string();
     let program = std::path::Path::new("/usr/sbin/fence_dummy");
     assert!(program.exists(), "fence_dummy is missing: run tests/peers/install.sh");
     let mut device = crate::agent::agent_driver(program, &[("status_file", &state)], "");

@@ -39,7 +39,7 @@ async fn wait_for_reading(device: &mut HaProxyDriver, wanted: DeviceReading) {
     }
 }
 
-/// Runs a path check, and returns the server's identity and whether the driver may fence it.
+/// Runs `VerifyPath`, and returns the server's identity and whether the driver may fence it.
 async fn check_path(device: &mut HaProxyDriver) -> (String, bool) {
     match run(device, DeviceCommand::VerifyPath).await {
         Ok(DeviceResponse::PathVerified(verified)) => (verified.identity.0, verified.may_fence),
@@ -196,7 +196,7 @@ async fn socket_without_admin_level_is_reported_as_privilege_too_low() {
 }
 
 #[tokio::test]
-async fn silence_garbage_truncation_and_a_closed_port_produce_distinct_errors() {
+async fn each_socket_failure_produces_the_matching_error() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("api");
     let truncated_state =

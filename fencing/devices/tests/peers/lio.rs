@@ -2,7 +2,7 @@
 //! driver, "off" means that the host's initiator has no access and no session.
 //!
 //! These tests are ignored by default, because they need a VM whose kernel serves the LUNs.
-//! `cargo lab guests lun` starts that VM and runs the tests one at a time. It sets
+//! `cargo lab guests lun` starts that VM and runs the tests one at a time. That command sets
 //! `PALISADE_LIO=PORTAL,IQN,SSH,FOLDER`, where `SSH` is the address at which root can log in, and `FOLDER`
 //! contains the files `id` and `known_hosts`.
 
@@ -29,7 +29,7 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 const WRITES_PER_ROUND: u8 = 4;
 /// A number of rounds that no writer reaches during a test, so that the writer never pauses.
 const UNLIMITED_ROUNDS: usize = 1_000_000;
-/// The number of blocks that the tests inspect. All writers stay below this number.
+/// The number of blocks that the tests inspect. All writers use only these blocks.
 const BLOCK_COUNT: u8 = 20;
 /// The login error "authorization failure" (RFC 7143, section 11.13.5), with which a target rejects an
 /// initiator.
@@ -96,8 +96,8 @@ impl LioTarget {
         lio
     }
 
-    /// Runs `script` on the target in the folder of the portal group, asserts that it succeeds, and returns
-    /// its output.
+    /// Runs `script` on the target in the directory of the portal group, asserts that it succeeds, and
+    /// returns its output.
     fn sh(&mut self, script: &str) -> String {
         let wrapped_script = format!(
             "(set -e; cd /sys/kernel/config/target/iscsi/{}/tpgt_1\n{script}\n) </dev/null 2>&1; code=$?; echo; echo \"done $code\"\n",

@@ -59,7 +59,7 @@ fn start_all_bmcs() -> Vec<(Bmc, CipherSuite)> {
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn path_check_succeeds_with_both_cipher_suites_and_both_privilege_levels() {
+async fn login_succeeds_with_each_suite_and_privilege() {
     for (bmc, suite) in start_all_bmcs() {
         let verified = VerifiedFencePath {
             identity: DeviceIdentity(GUID.into()),
@@ -113,8 +113,8 @@ async fn unknown_user_is_reported_as_a_refused_login() {
     }
 }
 
-/// After refused logins, further commands are held back for 30 seconds. A BMC that merely stays silent must
-/// not cause this delay.
+/// The task that runs a driver holds back commands for 30 seconds after refused logins. A BMC that merely
+/// stays silent must not cause this delay.
 #[tokio::test]
 #[ignore = "needs pyghmi"]
 async fn silence_after_the_user_name_is_not_reported_as_a_refused_login() {
@@ -169,8 +169,8 @@ async fn login_requires_the_correct_kg_key() {
 #[tokio::test]
 #[ignore = "needs pyghmi"]
 async fn read_only_user_is_reported_as_privilege_too_low() {
-    // This test skips `ipmi_sim`, which grants any privilege level to any RMCP+ user. There, even ipmitool
-    // can power off the host with a read-only account.
+    // This test skips `ipmi_sim`, which grants any privilege level to any RMCP+ user. With that emulator,
+    // even ipmitool can power off the host with a read-only account.
     for suite in [CipherSuite::Suite3, CipherSuite::Suite17] {
         let bmc = Bmc::pyghmi();
         // The path check requests the privilege level, so it finds the problem before a fence is needed.
@@ -380,7 +380,8 @@ async fn path_check_avoids_a_second_session_after_a_lost_rakp_message() {
     }
 }
 
-/// The login and the three requests that follow it together take longer than `DEADLINE`.
+/// The login and the three requests that follow it together take longer than `DEADLINE`, so `check_path` has
+/// to extend its timeout.
 #[tokio::test]
 #[ignore = "needs pyghmi"]
 async fn path_check_succeeds_when_each_request_takes_a_second() {

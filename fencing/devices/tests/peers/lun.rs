@@ -33,7 +33,8 @@ struct Session {
 }
 
 impl Session {
-    /// Logs in from the victim's address `from`. Returns `None` if the target rejects the initiator.
+    /// Logs in from `from`, an address of the host that is to be isolated (the victim). Returns `None` if the
+    /// target rejects the initiator.
     fn open(lab: &Lab, initiator: &str, from: &'static str) -> Option<Self> {
         let stream =
             lab.victim.run_inside(move || connect(from.parse().unwrap(), "10.0.0.1:3260".parse().unwrap()));
@@ -315,7 +316,7 @@ async fn safe_2_command_without_a_quorum_changes_nothing() {
 }
 
 /// Imitates LIO's configfs tree with plain files, and installs `mkdir` and `rmdir` commands that behave as
-/// they do on configfs. Attribute files appear and disappear with their folder, and a folder cannot be
+/// they do on configfs. Attribute files appear and disappear with their directory, and a directory cannot be
 /// removed while it contains LUN mappings.
 fn create_fake_configfs(lab: &Lab) {
     lab.gateway.sh(&format!(

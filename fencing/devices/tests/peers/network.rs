@@ -69,7 +69,7 @@ async fn power_cycle(bmc: &Bmc, device: &mut IpmiDriver, count: usize) {
 
 #[tokio::test]
 #[ignore = "needs openipmi"]
-async fn commands_succeed_with_five_percent_loss_and_five_percent_duplication() {
+async fn commands_succeed_despite_loss_and_duplication() {
     for (seed, (bmc, suite)) in (1..).zip(start_all_bmcs()) {
         let rng = SeededRng::new(seed);
         let rule = move |_: Direction, datagram: &[u8]| match rng.percent() {
@@ -235,9 +235,10 @@ async fn power_command_is_not_retransmitted_while_the_bmc_is_silent() {
     silent.store(true, Ordering::Relaxed);
     let failure = run(&mut device, DeviceCommand::Off).await.unwrap_err();
     assert!(matches!(failure, DeviceError::NoAnswer { .. }), "{failure:?}");
-    // Only encrypted datagrams matter, because probes and logins are harmless. After encryption, a power
-    // command and a query have the same length, so the test can only count them. The driver should send one
-    // command and a few queries, each with a request that checks the session.
+    // Only encrypted datagrams matter, because the unencrypted pings and logins are harmless. After
+    // encryption, a power command and a query have the same length, so the test can only count them. The
+    // driver should send one command and a few queries, each accompanied by a request that checks whether the
+    // session is still alive.
     let encrypted_count = dropped
         .lock()
         .unwrap()

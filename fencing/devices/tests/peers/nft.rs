@@ -1,7 +1,7 @@
 //! Tests the driver that isolates a host with nftables, using a real SSH login and real packets.
 //!
-//! The driver blocks the addresses of the lab's victim at its gateway (see [`enforcing`]). For this driver,
-//! "off" means that the addresses are blocked.
+//! The tests use a virtual network (see [`enforcing`]), in which the driver blocks the addresses of one host,
+//! the *victim*, at a gateway. For this driver, "off" means that the addresses are blocked.
 
 use crate::enforcing;
 use crate::outcome::quorum_lost_after;

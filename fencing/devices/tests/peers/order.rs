@@ -1,7 +1,8 @@
 //! Tests IPMI power commands against emulated BMCs, including faulty ones.
 //!
-//! The tests compare three things: the driver's result, the actual power state of the host, and how often the
-//! BMC executed the command.
+//! The tests compare three things: the driver's result, the actual power state of the host, and how many
+//! times the BMC executed the command. A test changes the behaviour of a BMC by setting a *knob*, which is a
+//! named option of the emulator.
 
 use crate::common;
 use crate::outcome;
@@ -59,7 +60,7 @@ async fn power_command_is_executed_once_and_confirmed_by_a_reading() {
 
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn refusal_counts_as_already_in_state_only_if_the_bmc_reports_that_state() {
+async fn already_in_state_requires_a_matching_reading() {
     let bmc = Bmc::pyghmi();
     let mut device = bmc.device(CipherSuite::Suite17);
     bmc.knob("strict", "");
@@ -358,7 +359,7 @@ async fn safe_2_off_is_not_retransmitted_after_the_quorum_is_lost() {
     );
     assert_eq!(bmc.calls("set power 0"), 0);
     assert!(bmc.power_is_on());
-    // The cancellation does not affect a later command with a valid warrant.
+    // The cancellation does not affect a later command that is sent with a quorum.
     assert_eq!(run(&mut device, DeviceCommand::Off).await, Ok(DeviceResponse::Acknowledged));
 }
 

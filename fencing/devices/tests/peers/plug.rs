@@ -60,7 +60,7 @@ fn start_plug_with_headers(
 }
 
 /// Configures a plug at `address` with the additional `settings`. The password is `s3 cret`.
-fn access(address: SocketAddr, settings: &str) -> DeviceAccess {
+fn device_access(address: SocketAddr, settings: &str) -> DeviceAccess {
     let text = format!(
         "[cluster]\nname = \"t\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n\
          [[host]]\nid = 0\nname = \"a\"\nmachine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:7411\"]\n\
@@ -79,8 +79,9 @@ fn access(address: SocketAddr, settings: &str) -> DeviceAccess {
     DeviceAccess::new(device, &context).unwrap()
 }
 
-async fn check_path(access: &DeviceAccess) -> Result<DeviceReading, DeviceError> {
-    let DeviceResponse::PathVerified(verified) = access.check_path(Duration::from_secs(4)).await? else {
+async fn check_path(device_access: &DeviceAccess) -> Result<DeviceReading, DeviceError> {
+    let DeviceResponse::PathVerified(verified) = device_access.check_path(Duration::from_secs(4)).await?
+    else {
         panic!("the path check did not succeed")
     };
     Ok(verified.reading)
@@ -107,13 +108,13 @@ async fn tasmota_is_identified_by_its_mac_address_and_switched() {
         }
         HttpResponse::new(200, format!(r#"{{"POWER":"{power}"}}"#))
     });
-    let access = access(address, "model = \"tasmota\"\npassword = { file = \"/p\" }");
-    assert_eq!(check_path(&access).await, Ok(DeviceReading::On));
+    let device_access = device_access(address, "model = \"tasmota\"\npassword = { file = \"/p\" }");
+    assert_eq!(check_path(&device_access).await, Ok(DeviceReading::On));
     let sender = FenceSender {
         incarnation: Incarnation::new(HostId::new(1).unwrap(), [1; 8]),
         is_first_since_boot: true,
     };
-    let device = access.spawn(sender, None);
+    let device = device_access.spawn(sender, None);
     let deadline = Instant::now() + Duration::from_secs(4);
     let expired = Warrant { send_deadline: Some(SendDeadline::new(0, || 1)), ..deadline.into() };
     assert_eq!(
@@ -124,11 +125,11 @@ async fn tasmota_is_identified_by_its_mac_address_and_switched() {
     assert_eq!(*off_count.lock().unwrap(), 0);
     assert_eq!(device.run(DeviceCommand::Off, deadline).await, Ok(DeviceResponse::Acknowledged));
     assert_eq!(device.run(DeviceCommand::Off, deadline).await, Ok(DeviceResponse::AlreadyInState));
-    assert_eq!(check_path(&access).await, Ok(DeviceReading::Off));
+    assert_eq!(check_path(&device_access).await, Ok(DeviceReading::Off));
 }
 
 #[tokio::test]
-async fn shelly_uses_digest_authentication_and_a_wrong_mac_address_is_rejected() {
+async fn shelly_is_verified_with_digest_authentication() {
     let mac = Arc::new(Mutex::new("A8032AB636EC"));
     let plug_mac = Arc::clone(&mac);
     let address = start_plug(move |path, authorization| match (path, authorization) {
@@ -150,23 +151,28 @@ async fn shelly_uses_digest_authentication_and_a_wrong_mac_address_is_rejected()
         }
         other => panic!("{other:?}"),
     });
-    let access = access(address, "model = \"shelly\"\noutlet = 2\npassword = { file = \"/p\" }");
-    assert_eq!(check_path(&access).await, Ok(DeviceReading::Off));
+    let device_access =
+        device_access(address, "model = \"shelly\"\noutlet = 2\npassword = { file = \"/p\" }");
+    assert_eq!(check_path(&device_access).await, Ok(DeviceReading::Off));
     *mac.lock().unwrap() = "A8032AB636ED";
-    assert!(matches!(check_path(&access).await, Err(DeviceError::WrongIdentity { .. })));
+    assert!(matches!(check_path(&device_access).await, Err(DeviceError::WrongIdentity { .. })));
 }
 
+/// The driver sends a `Referer` header, which such a plug accepts. If the plug still does not respond, the
+/// error says which setting to change.
 #[tokio::test]
-async fn tasmota_without_its_http_api_works_or_the_error_names_the_setting() {
+async fn tasmota_with_a_disabled_http_api_is_handled() {
     let address = start_plug_with_headers(|_, head| {
         let body = r#"{"StatusNET":{"Mac":"A8:03:2A:B6:36:EC"},"POWER":"ON"}"#.to_owned();
-        // If its HTTP API is disabled, Tasmota responds only to requests that appear to come from its own pages.
+        // If its HTTP API is disabled, Tasmota responds only to requests that appear to come from its own
+        // pages.
         let has_referer = head.iter().any(|line| line.starts_with("referer: http://127.0.0.1"));
         if has_referer { Some(HttpResponse::new(200, body)) } else { None }
     });
-    assert_eq!(check_path(&access(address, "model = \"tasmota\"")).await, Ok(DeviceReading::On));
-    let failure =
-        check_path(&access(start_plug_with_headers(|_, _| None), "model = \"tasmota\"")).await.unwrap_err();
+    assert_eq!(check_path(&device_access(address, "model = \"tasmota\"")).await, Ok(DeviceReading::On));
+    let failure = check_path(&device_access(start_plug_with_headers(|_, _| None), "model = \"tasmota\""))
+        .await
+        .unwrap_err();
     assert!(failure.to_string().contains("SetOption128 1"), "{failure}");
 }
 
@@ -178,7 +184,7 @@ async fn tasmota_errors_say_which_setting_to_change() {
         ("<html>", "`model`"),
     ] {
         let address = start_plug(move |_, _| HttpResponse::new(200, body));
-        let failure = check_path(&access(address, "model = \"tasmota\"")).await.unwrap_err();
+        let failure = check_path(&device_access(address, "model = \"tasmota\"")).await.unwrap_err();
         assert!(failure.to_string().contains(remedy), "{failure}");
     }
 }
@@ -198,18 +204,18 @@ async fn first_generation_shelly_is_recognised_and_switched() {
         "/relay/0" | "/relay/0?turn=off" => HttpResponse::new(401, String::new()),
         _ => HttpResponse::new(404, "Not Found"),
     });
-    let failure = check_path(&access(address, "model = \"shelly\"")).await.unwrap_err();
+    let failure = check_path(&device_access(address, "model = \"shelly\"")).await.unwrap_err();
     assert!(failure.to_string().contains("first generation, write `model = \"shelly_gen1\"`"), "{failure}");
-    let access = access(address, "model = \"shelly_gen1\"\npassword = { file = \"/p\" }");
-    assert_eq!(check_path(&access).await, Ok(DeviceReading::On));
+    let device_access = device_access(address, "model = \"shelly_gen1\"\npassword = { file = \"/p\" }");
+    assert_eq!(check_path(&device_access).await, Ok(DeviceReading::On));
     let sender = FenceSender {
         incarnation: Incarnation::new(HostId::new(1).unwrap(), [1; 8]),
         is_first_since_boot: true,
     };
     let deadline = Instant::now() + Duration::from_secs(4);
     assert_eq!(
-        access.spawn(sender, None).run(DeviceCommand::Off, deadline).await,
+        device_access.spawn(sender, None).run(DeviceCommand::Off, deadline).await,
         Ok(DeviceResponse::Acknowledged)
     );
-    assert_eq!(check_path(&access).await, Ok(DeviceReading::Off));
+    assert_eq!(check_path(&device_access).await, Ok(DeviceReading::Off));
 }

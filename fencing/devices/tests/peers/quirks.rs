@@ -71,7 +71,7 @@ async fn session_that_expires_between_the_reading_and_the_command_is_replaced() 
 }
 
 #[tokio::test]
-async fn persistent_error_neither_leaks_sessions_nor_causes_a_login_per_command() {
+async fn persistent_error_causes_only_one_extra_login() {
     let (service, mut device) = logged_in().await;
     service.set_quirk(Quirk::Forbids("Base.1.8.InsufficientPrivilege"));
     for _ in 0..5 {
@@ -192,7 +192,7 @@ async fn error_names_the_rejected_cipher_suite_for_every_status_code() {
 
 #[tokio::test]
 #[ignore = "needs pyghmi"]
-async fn power_command_is_retried_on_a_busy_bmc_unless_it_may_have_taken_effect() {
+async fn only_a_safely_rejected_power_command_is_retried() {
     let bmc = Bmc::pyghmi();
     let mut device = bmc.device(CipherSuite::Suite17);
     // The IPMI completion codes mean "out of space", "initialization in progress" and "timeout".

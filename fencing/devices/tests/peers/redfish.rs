@@ -59,8 +59,11 @@ async fn emulator_switches_only_the_configured_system_over_tls() {
         "the other system must stay on"
     );
     // The certificate must match the configured host name.
-    let mut named = device(sushy.address, Some(sushy.tls("bmc-a.example")), "basic", "secret", UUID);
-    assert_eq!(run(&mut named, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::Off)));
+    let mut with_host_name = device(sushy.address, Some(sushy.tls("bmc-a.example")), "basic", "secret", UUID);
+    assert_eq!(
+        run(&mut with_host_name, DeviceCommand::Read).await,
+        Ok(DeviceResponse::Reading(DeviceReading::Off))
+    );
     // A pinned certificate is accepted regardless of the name in it.
     let mut pinned = device(sushy.address, Some(sushy.pinned_tls("bmc-b.example")), "basic", "secret", UUID);
     assert_eq!(run(&mut pinned, DeviceCommand::Read).await, Ok(DeviceResponse::Reading(DeviceReading::Off)));
@@ -82,14 +85,14 @@ async fn emulator_switches_only_the_configured_system_over_tls() {
         "SAFE-4: the power command must be refused"
     );
     // The emulator does not support sessions, so the driver falls back to basic authentication.
-    let mut session = device(sushy.address, tls(), "session", "secret", UUID);
+    let mut session_auth = device(sushy.address, tls(), "session", "secret", UUID);
     assert!(matches!(
-        run(&mut session, DeviceCommand::VerifyPath).await,
+        run(&mut session_auth, DeviceCommand::VerifyPath).await,
         Ok(DeviceResponse::PathVerified(_))
     ));
-    let mut session = device(sushy.address, tls(), "session", "hunter2", UUID);
+    let mut session_auth = device(sushy.address, tls(), "session", "hunter2", UUID);
     assert!(matches!(
-        run(&mut session, DeviceCommand::VerifyPath).await,
+        run(&mut session_auth, DeviceCommand::VerifyPath).await,
         Err(DeviceError::LoginRefused { .. })
     ));
 }
@@ -228,7 +231,7 @@ async fn safe_4_service_uuid_is_checked_for_each_session_and_each_path_check() {
 
 #[tokio::test]
 async fn safe_4_power_command_does_not_rely_on_a_superseded_reading() {
-    for later in [DeviceCommand::Read, DeviceCommand::VerifyPath] {
+    for later_command in [DeviceCommand::Read, DeviceCommand::VerifyPath] {
         let service = FakeService::start().await;
         let mut device = session_driver(&service);
         assert_eq!(
@@ -236,7 +239,7 @@ async fn safe_4_power_command_does_not_rely_on_a_superseded_reading() {
             Ok(DeviceResponse::Reading(DeviceReading::On))
         );
         service.state().uuid = OTHER_UUID;
-        for command in [later, DeviceCommand::Off] {
+        for command in [later_command, DeviceCommand::Off] {
             assert!(matches!(run(&mut device, command).await, Err(DeviceError::WrongIdentity { .. })));
         }
         assert!(service.state().power_commands.is_empty());
@@ -457,7 +460,7 @@ async fn safe_4_system_with_another_uuid_is_neither_read_nor_switched() {
 }
 
 #[tokio::test]
-async fn safe_4_only_the_power_state_off_reads_off() {
+async fn safe_4_only_power_state_off_counts_as_off() {
     let service = FakeService::start().await;
     let mut device = session_driver(&service);
     service.set_quirk(Quirk::IgnoresCommands);
@@ -471,7 +474,7 @@ async fn safe_4_only_the_power_state_off_reads_off() {
 }
 
 #[tokio::test]
-async fn refusal_counts_as_already_in_state_only_if_the_service_reports_that_state() {
+async fn already_in_state_requires_a_matching_reading() {
     let service = FakeService::start().await;
     let mut device = session_driver(&service);
     service.set_quirk(Quirk::RefusesCurrentState);

@@ -1,8 +1,8 @@
 //! Tests the driver that isolates a host with unreachable routes, using a real SSH login and real packets.
 //!
-//! The driver blocks the addresses of the lab's victim at its gateway (see [`enforcing`]). It adds the routes
-//! to table 7700, which a routing rule with priority 10 selects. For this driver, "off" means that the
-//! addresses are blocked.
+//! The tests use a virtual network (see [`enforcing`]), in which the driver blocks the addresses of one host,
+//! the *victim*, at a gateway. The driver adds the routes to table 7700, which a routing rule with priority
+//! 10 selects. For this driver, "off" means that the addresses are blocked.
 
 use crate::enforcing;
 use crate::outcome::quorum_lost_after;
@@ -75,7 +75,7 @@ async fn off_blocks_only_the_victim_and_on_unblocks_it() {
 /// still arrive.
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
-async fn safe_4_without_reverse_path_filtering_off_is_refused_and_never_read() {
+async fn safe_4_off_requires_reverse_path_filtering() {
     let lab = lab_with_rp_filter(1);
     let mut device = route_driver(&lab.ssh_settings(), &["10.0.0.2"]);
     assert!(datagram_arrives(&lab.victim, "10.0.0.2:900", &lab.gateway, "10.0.0.1:900"));
@@ -134,8 +134,8 @@ async fn safe_4_manually_changed_routes_do_not_read_off() {
 }
 
 /// SAFE-4: `ip route get` shows only the route for the default type of service (TOS). An earlier rule for
-/// another TOS lets packets in that this lookup does not reveal. A rule is earlier if it has a lower priority
-/// number, or has the same number and was added first.
+/// another TOS can let packets through without affecting that lookup. A rule is earlier if it has a lower
+/// priority number, or has the same number and was added first.
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
 async fn safe_4_earlier_rule_for_one_type_of_service_does_not_read_off() {
@@ -172,8 +172,8 @@ async fn safe_4_earlier_rule_for_one_type_of_service_does_not_read_off() {
     }
 }
 
-/// SAFE-4: an unreachable route for a single type of service (TOS) leaves all other packets to the main
-/// table.
+/// SAFE-4: an unreachable route for a single type of service (TOS) does not match other packets, which then
+/// fall through to the main table.
 #[tokio::test]
 #[ignore = "needs root, openssh-server and nftables"]
 async fn safe_4_route_for_only_one_type_of_service_does_not_read_off() {

@@ -79,7 +79,7 @@ async fn only_registered_hosts_can_write_after_the_first_registration() {
 }
 
 /// CLEAR removes the reservation and all keys, just like the restart of a target that does not persist them
-/// (no APTPL).
+/// through a power loss.
 #[tokio::test]
 #[ignore = "needs root and tgt"]
 async fn member_restores_a_lost_reservation() {
@@ -201,7 +201,7 @@ async fn error_names_the_missing_support_for_preempt_and_abort() {
 
 #[tokio::test]
 #[ignore = "needs root and tgt"]
-async fn off_must_name_an_incarnation_of_the_target_host_and_never_the_sender() {
+async fn off_requires_an_incarnation_of_the_fenced_host() {
     let (_tgt, units) = Tgt::start(1);
     let a = Host::new("a", &units, 1);
     let b = Host::new("b", &units, 1);

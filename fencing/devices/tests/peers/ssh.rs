@@ -142,8 +142,8 @@ async fn safe_2_command_that_arrives_after_its_deadline_is_not_executed() {
     write_known_hosts(&lab, "known_proxy", proxy.address);
     let mut delayed_device = device(&lab.ssh_settings_at(proxy.address, "id", "known_proxy"));
     *HOLD_SENDER.lock().unwrap() = Some(proxy.held.clone());
-    // The driver checks the quorum for the second time right before it sends the command. From then on, the
-    // proxy holds back the driver's data.
+    // The driver checks the quorum for the second time right before it sends the command. Each check reads
+    // the clock below, so its second call makes the proxy hold back the driver's data.
     let send_deadline = SendDeadline::new(1, || {
         if WAS_CHECKED.swap(true, Ordering::SeqCst) {
             HOLD_SENDER.lock().unwrap().as_ref().unwrap().send_replace(true);

@@ -67,7 +67,7 @@ async fn wait_for_reading(device: &mut SwitchDriver, wanted: DeviceReading) {
     }
 }
 
-/// Runs a path check, and returns the port's alias and whether the driver may disable the port.
+/// Runs `VerifyPath`, and returns the port's alias and whether the driver may disable the port.
 async fn check_path(device: &mut SwitchDriver) -> (String, bool) {
     match run(device, DeviceCommand::VerifyPath).await {
         Ok(DeviceResponse::PathVerified(verified)) => (verified.identity.0, verified.may_fence),
@@ -102,7 +102,7 @@ async fn port_is_disabled_and_enabled_with_each_kind_of_login() {
 }
 
 /// SAFE-4: an enabled port without a link does not count as off, because the link can return at any time. The
-/// port reads on, so that enabling it succeeds even while the host behind it is still down.
+/// port is reported as on, so that an on command succeeds even while the host behind it is still down.
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
 async fn safe_4_enabled_port_without_a_link_reads_on() {
@@ -137,7 +137,7 @@ async fn read_only_login_is_reported_as_privilege_too_low() {
 /// SNMPv2c silently ignores a wrong community, whereas SNMPv3 reports failed authentication.
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn wrong_credentials_are_reported_as_a_refused_login_where_snmp_allows() {
+async fn wrong_credentials_cause_a_timeout_or_a_refused_login() {
     let _switch = start_switch().await;
     let timeout = Duration::from_secs(1);
     let mut wrong_community = port_driver(SNMPD_ADDRESS, "sw1", "host-b", &community_login("nobody"));
@@ -307,7 +307,7 @@ fn pdu_tag(message: &[u8]) -> u8 {
 
 #[tokio::test]
 #[ignore = "needs root and snmpd"]
-async fn lost_command_is_resent_but_one_with_a_lost_response_is_not() {
+async fn command_is_resent_only_if_it_had_no_effect() {
     let _switch = start_switch().await;
     let (set_sender, set_requests) = std::sync::mpsc::channel();
     let mut set_count = 0;

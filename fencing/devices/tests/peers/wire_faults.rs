@@ -39,7 +39,7 @@ use wire::{Endpoint, Fault, FaultState, StreamRelay};
 
 /// The timeout for commands that should succeed or fail before their deadline.
 const LONG_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout for commands that should run into their deadline.
+/// The timeout for commands that are expected to time out.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// No driver retransmits a request sooner than this.
@@ -93,8 +93,8 @@ async fn measure_reading(device: &mut impl FenceDriver, is_warm: bool, faults: &
     faults.passed() - before
 }
 
-/// The acceptable errors for two faults. They differ between drivers, because a driver that runs an external
-/// program can only pass on what that program reports.
+/// The acceptable errors for garbage and for truncated responses. The errors differ between drivers, because
+/// a driver that runs an external program can only pass on what that program reports.
 struct ExpectedErrors {
     garbage: &'static [&'static str],
     truncated: &'static [&'static str],
@@ -188,7 +188,7 @@ async fn check_lost_off_response<D: FenceDriver>(
 }
 
 /// Runs the fault table for a driver that uses UDP. These drivers ignore invalid datagrams and keep waiting,
-/// so most commands run into their deadline.
+/// so most commands time out.
 async fn check_datagram_faults<D: FenceDriver>(
     kind: &str,
     peer: SocketAddr,
@@ -224,7 +224,7 @@ async fn check_datagram_faults<D: FenceDriver>(
             }
             assert_commands_fail(kind, case, &mut device, async |device| {
                 // A driver resumes an incomplete login, so the responses to three commands could add up to a
-                // complete one. Use a new driver for each command.
+                // complete login. Use a new driver for each command.
                 if !is_warm && matches!(case.fault, Fault::StallAfter(_)) {
                     *device = new_device();
                 }
@@ -401,7 +401,7 @@ fn lab_without_penalties() -> Lab {
 }
 
 /// Runs the fault table for a driver that isolates a host by running commands over SSH.
-async fn check_ssh_faults<P: HostBlocker>(kind: &str, lab: &Lab, device: impl Fn(&str) -> BlockDriver<P>) {
+async fn check_ssh_faults<B: HostBlocker>(kind: &str, lab: &Lab, device: impl Fn(&str) -> BlockDriver<B>) {
     let expected =
         ExpectedErrors { garbage: &["garbage", "unreachable"], truncated: &["unreachable", "garbage"] };
     let sshd = Endpoint::Address(SSHD_ADDRESS.parse().unwrap());

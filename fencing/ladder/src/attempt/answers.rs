@@ -1,4 +1,7 @@
-//! Evaluates a fence device's answers, and decides the next step of the try.
+//! Evaluates a fence device's answers, and decides which command to send next.
+//!
+//! Each *try* to switch a device consists of an optional reading, the *order* (the command to switch), and
+//! *read-backs* (readings that confirm the new state).
 //!
 //! Most of the rules here guard against a false `off`. A BMC (a server's management controller) can report
 //! `off` for a moment while its host runs, and a host's power supply keeps it running for a moment after its
@@ -9,9 +12,9 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, Time};
 
 use super::{
-    AttemptEvent, AttemptFailure, AttemptState, AttemptStep, DeviceAttempt, FIRST_READ_BACK_PAUSE,
-    MAX_FALSE_OFF_DURATION, MAX_POWER_OFF_READ_BACK_PAUSE, MAX_READ_BACK_PAUSE, ONLY_IF_OFF_POLL_INTERVAL,
-    OrderDispatch, ReadBack, SECOND_READING_DELAY, SwitchGoal, may_have_acted,
+    AttemptEvent, AttemptFailure, AttemptState, AttemptStep, CommandDispatch, DeviceAttempt,
+    FIRST_READ_BACK_PAUSE, MAX_FALSE_OFF_DURATION, MAX_POWER_OFF_READ_BACK_PAUSE, MAX_READ_BACK_PAUSE,
+    ONLY_IF_OFF_POLL_INTERVAL, ReadBack, SECOND_READING_DELAY, SwitchGoal, may_have_acted,
 };
 use crate::{DeviceError, DeviceReading, DeviceResponse, FenceStartMode, OffReading};
 
@@ -25,7 +28,7 @@ impl DeviceAttempt {
             self.state = AttemptState::WrongDevice(error.clone());
             return Some(AttemptEvent::WrongIdentity(error.clone()));
         }
-        let (OrderDispatch::Sent { at: sent_at, .. } | OrderDispatch::Due(sent_at)) = dispatch;
+        let (CommandDispatch::Sent { at: sent_at, .. } | CommandDispatch::Due(sent_at)) = dispatch;
         match step {
             AttemptStep::ReadBeforeSwitch => self.handle_reading_before_switch(answer, sent_at, now),
             AttemptStep::Switch => {
@@ -38,21 +41,23 @@ impl DeviceAttempt {
                 self.has_just_answered = false;
                 None
             }
-            AttemptStep::ReadBack { back } => self.handle_read_back(back, answer, sent_at, now),
+            AttemptStep::ReadBack { progress } => self.handle_read_back(progress, answer, sent_at, now),
         }
     }
 
-    /// A device that reads `on` is working normally, and needs no second reading.
+    /// Records that the device has reported `on`. The device is evidently working normally, so a later `off`
+    /// does not have to be confirmed after `SECOND_READING_DELAY`.
     fn record_on_reading(&mut self) {
         self.device.needs_second_reading = false;
-        // SAFE-4: an `off` from before the fence was wrong or is outdated, so it confirms no later one.
+        // SAFE-4: the host is on now, so any `off` from before the fence was wrong or is outdated. That
+        // reading must not count as confirmation of a later `off`.
         self.device.read_off_before_fence = false;
     }
 
-    /// Returns how long the readings must stay `off`. `may_be_false_off` is set if nothing else supports the
-    /// first of these readings.
+    /// Returns how long the readings must stay `off`. `may_be_false_off` is set if no other evidence confirms
+    /// the first of these readings.
     fn required_off_duration(&self, may_be_false_off: bool) -> Duration {
-        let to_outlast_false_off = if self.device.needs_second_reading {
+        let false_off_margin = if self.device.needs_second_reading {
             SECOND_READING_DELAY
         } else if may_be_false_off && !mutant::is_active(Mutant::OffNeedNotLast) {
             MAX_FALSE_OFF_DURATION
@@ -60,9 +65,9 @@ impl DeviceAttempt {
             Duration(0)
         };
         if mutant::is_active(Mutant::OutletOffCountsAtOnce) {
-            return to_outlast_false_off;
+            return false_off_margin;
         }
-        to_outlast_false_off.max(self.device.min_off_time)
+        false_off_margin.max(self.device.min_off_time)
     }
 }
 
@@ -78,7 +83,7 @@ impl DeviceAttempt {
         let reading = match answer {
             Ok(response) => {
                 self.must_read_first = false;
-                reading_in(&response).unwrap_or(DeviceReading::Unknown)
+                extract_reading(&response).unwrap_or(DeviceReading::Unknown)
             }
             Err(error) if self.failed_reading_ends_try() => {
                 self.charge_extra_tries(now.since(sent_at));
@@ -114,7 +119,8 @@ impl DeviceAttempt {
     fn failed_reading_ends_try(&self) -> bool {
         match self.goal {
             SwitchGoal::Off(FenceStartMode::OnlyAfterReading) => true,
-            // This mode keeps polling, and sends no order anyway until it reads `off`.
+            // This mode keeps polling after a failed reading, because it sends no order until the device
+            // reports `off`.
             SwitchGoal::Off(FenceStartMode::OnlyIfOff) => false,
             SwitchGoal::Off(FenceStartMode::CutAtOnce | FenceStartMode::ReadFirst) | SwitchGoal::On => {
                 self.must_read_first
@@ -122,9 +128,9 @@ impl DeviceAttempt {
         }
     }
 
-    /// A failed reading uses up one try for each `answer_timeout` that it took. Otherwise a device that hangs
-    /// would get the long `slow_reading_timeout` for each of its tries. [`Self::fail_try`] counts the first
-    /// of these tries.
+    /// Counts a slow, failed reading as several failed tries: one for each `answer_timeout` that it took.
+    /// Otherwise, a device that hangs would delay the fence by the long `slow_reading_timeout` once per try.
+    /// The caller counts one of these tries with [`Self::fail_try`], so this function adds only the rest.
     fn charge_extra_tries(&mut self, waited: Duration) {
         if self.device.slow_reading_timeout <= self.device.answer_timeout {
             return;
@@ -142,9 +148,10 @@ impl DeviceAttempt {
             self.off_since = Some((now, self.required_off_duration(may_be_false_off)));
         }
         let relies_on_reading = match self.goal {
-            // One wrong reading must not cost a host its power.
+            // This mode must not power off a running host, which a single false `off` would cause.
             SwitchGoal::Off(FenceStartMode::OnlyIfOff) => !mutant::is_active(Mutant::OneLookFindsOff),
-            // A host that was off before the order is not powered on again, and costs no fence budget.
+            // A host that was off before the order is not powered on afterwards, and does not count against
+            // the limit on fences. A single false `off` must not lead to that conclusion.
             SwitchGoal::Off(FenceStartMode::ReadFirst | FenceStartMode::OnlyAfterReading) => true,
             SwitchGoal::Off(FenceStartMode::CutAtOnce) | SwitchGoal::On => false,
         };
@@ -165,7 +172,7 @@ impl DeviceAttempt {
                 self.begin_read_back(was_already_in_state, now);
             }
             Ok(response @ (DeviceResponse::Reading(_) | DeviceResponse::PathVerified(_))) => {
-                self.fail_try(AttemptFailure::Misfit(response), now);
+                self.fail_try(AttemptFailure::UnexpectedResponse(response), now);
             }
             Err(error) => self.fail_try(AttemptFailure::Failed(error), now),
         }
@@ -190,7 +197,7 @@ impl DeviceAttempt {
         if mutant::is_active(Mutant::ProofWithoutReading) {
             self.reach_goal(&read_back, now);
         } else {
-            self.schedule(AttemptStep::ReadBack { back: read_back }, now);
+            self.schedule(AttemptStep::ReadBack { progress: read_back }, now);
         }
     }
 }
@@ -204,7 +211,7 @@ impl DeviceAttempt {
         sent_at: Time,
         now: Time,
     ) -> Option<AttemptEvent> {
-        let reading = answer.as_ref().ok().and_then(reading_in);
+        let reading = answer.as_ref().ok().and_then(extract_reading);
         let previous_reading = read_back.last_reading;
         read_back.last_reading = reading.or(previous_reading);
         self.last_reading = reading.or(self.last_reading);
@@ -230,19 +237,21 @@ impl DeviceAttempt {
         now: Time,
     ) {
         if self.device.min_off_time > Duration(0) {
-            // The device has switched in time. One failed reading while it stays off must not end the try.
+            // The device has switched in time, but now has to stay off for `min_off_time`. Extend the
+            // deadline, so that a single failed reading during that wait does not end the try.
             let extended_deadline = now.after(self.switch_timeout()).after(MAX_READ_BACK_PAUSE);
             read_back.switch_deadline = read_back.switch_deadline.max(extended_deadline);
         }
         match self.next_confirmation_at(&read_back, previous_reading, sent_at, now) {
-            Some(due_at) => self.schedule(AttemptStep::ReadBack { back: read_back }, due_at),
+            Some(due_at) => self.schedule(AttemptStep::ReadBack { progress: read_back }, due_at),
             // SAFE-4: this reading was requested after the device had answered the order of the same attempt.
             None => self.reach_goal(&read_back, now),
         }
     }
 
     /// Returns when the target state has to be read again, or `None` if the current reading is enough.
-    /// `previous_reading` is the one before it, since the order.
+    /// `previous_reading` is the preceding read-back, or `None` if this is the first successful one after the
+    /// order.
     fn next_confirmation_at(
         &mut self,
         read_back: &ReadBack,
@@ -254,8 +263,8 @@ impl DeviceAttempt {
         if self.goal == SwitchGoal::On || !needs_confirmation {
             return None;
         }
-        // An `off` right after the order is credible if the state has just changed from `on`, or if it has
-        // been read before.
+        // The first `off` after the order is credible in three cases: the device reported `on` just before
+        // the order, it already reported `off` before the fence, or it verifies its own commands.
         let is_first_reading = previous_reading.is_none();
         let is_credible = is_first_reading
             && (read_back.was_on || self.device.read_off_before_fence || self.device.verifies_own_commands);
@@ -263,19 +272,21 @@ impl DeviceAttempt {
         let (off_since, required_duration) = *self.off_since.get_or_insert((now, required_duration));
         let confirmed_at = off_since.after(required_duration);
 
-        let is_repeated = previous_reading == Some(DeviceReading::Off)
+        let is_second_off = previous_reading == Some(DeviceReading::Off)
             || (is_first_reading && self.device.verifies_own_commands)
             || mutant::is_active(Mutant::OneReadingProves);
-        // The device may have taken the reading as early as `sent_at`.
-        let has_lasted = required_duration == Duration(0) || sent_at >= confirmed_at;
-        if is_repeated && has_lasted {
+        // Compare `sent_at` rather than `now`, because the device may have sampled its state as soon as the
+        // request was sent.
+        let has_lasted_long_enough = required_duration == Duration(0) || sent_at >= confirmed_at;
+        if is_second_off && has_lasted_long_enough {
             return None;
         }
 
         let pause = if self.switches_power() { Duration(required_duration.0 / 4) } else { required_duration };
         let next_at = now.after(pause);
         let round_trip = now.since(sent_at);
-        // A reading that is still in flight at `confirmed_at` proves nothing, and delays the one that does.
+        // Only a reading that is sent at or after `confirmed_at` completes the proof. Skip an earlier reading
+        // if it would still be in flight then, because it would delay the decisive one.
         if next_at.after(round_trip) <= confirmed_at { Some(next_at) } else { Some(confirmed_at.max(now)) }
     }
 
@@ -288,12 +299,13 @@ impl DeviceAttempt {
         now: Time,
     ) -> Option<AttemptEvent> {
         self.off_since = None;
-        // Whatever an earlier reading said, the host is on, so the order has something to cut.
+        // The host is on, even if an earlier reading said otherwise. The acknowledged order will therefore
+        // cut it off, and counts as having switched the device.
         self.has_switched |= reading == Some(DeviceReading::On) && !read_back.was_already_in_state;
 
         let next_at = now.after(read_back.pause);
-        // A slow reading may date from before the deadline, so it does not show that the device has missed
-        // the deadline.
+        // A slow reading that was requested before the deadline may show the device's state from that earlier
+        // time. The device may have switched in time nevertheless, so read it again.
         let may_be_outdated = reading.is_some()
             && sent_at < read_back.switch_deadline
             && self.device.slow_reading_timeout > Duration(0)
@@ -302,11 +314,12 @@ impl DeviceAttempt {
             let is_urgent = self.switches_power() && self.goal != SwitchGoal::On && reading.is_some();
             let max_pause = if is_urgent { MAX_POWER_OFF_READ_BACK_PAUSE } else { MAX_READ_BACK_PAUSE };
             read_back.pause = read_back.pause.times(2).min(max_pause);
-            self.schedule(AttemptStep::ReadBack { back: read_back }, next_at);
+            self.schedule(AttemptStep::ReadBack { progress: read_back }, next_at);
             return None;
         }
 
-        // A device with a long `power_timeout` has used the time of all its tries.
+        // Do not retry a device that switches slowly. Waiting for its long `power_timeout` has already taken
+        // the time that was meant for all of its tries.
         if self.switch_timeout() > self.device.answer_timeout {
             self.failed_tries = self.device.max_tries;
         }
@@ -333,7 +346,7 @@ impl DeviceAttempt {
     }
 }
 
-fn reading_in(response: &DeviceResponse) -> Option<DeviceReading> {
+fn extract_reading(response: &DeviceResponse) -> Option<DeviceReading> {
     match response {
         DeviceResponse::Reading(reading) => Some(*reading),
         DeviceResponse::Acknowledged | DeviceResponse::AlreadyInState | DeviceResponse::PathVerified(_) => {

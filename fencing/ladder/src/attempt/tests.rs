@@ -1,4 +1,7 @@
 //! Tests the state machine for a single device, with scripted answers and a simulated clock.
+//!
+//! An *order* is a command that switches the device, and a *read-back* is a reading after the order. A *false
+//! off* is a brief report of `off` from a management controller (BMC) whose host is still running.
 
 use super::*;
 use crate::{DeviceIdentity, VerifiedFencePath};
@@ -75,7 +78,7 @@ fn describe_state(attempt: &DeviceAttempt) -> &'static str {
         AttemptState::GoalReached(_) => "REACHED",
         AttemptState::Failed(_) => "failed",
         AttemptState::WrongDevice(_) => "refused",
-        AttemptState::InProgress { step, dispatch: OrderDispatch::Due(due) } => match (step, *due == NOW) {
+        AttemptState::InProgress { step, dispatch: CommandDispatch::Due(due) } => match (step, *due == NOW) {
             (AttemptStep::ReadBeforeSwitch, true) => "look now",
             (AttemptStep::ReadBeforeSwitch, false) => "look later",
             (AttemptStep::Switch, true) => "switch now",
@@ -83,7 +86,7 @@ fn describe_state(attempt: &DeviceAttempt) -> &'static str {
             (AttemptStep::ReadBack { .. }, true) => "read now",
             (AttemptStep::ReadBack { .. }, false) => "read later",
         },
-        AttemptState::InProgress { dispatch: OrderDispatch::Sent { .. }, .. } => "in flight",
+        AttemptState::InProgress { dispatch: CommandDispatch::Sent { .. }, .. } => "in flight",
     }
 }
 
@@ -171,7 +174,7 @@ fn a_late_first_reading_does_not_count_as_a_read_back() {
 }
 
 #[test]
-fn read_backs_back_off_from_5_ms_to_1_s_and_end_at_the_answer_timeout() {
+fn read_back_pauses_grow_until_the_answer_timeout() {
     let mut attempt = attempt_at_step("read back");
     let mut now = NOW;
     let mut pauses = Vec::new();
@@ -231,10 +234,10 @@ fn off_readings_of_a_bmc_must_outlast_a_false_off() {
     assert_eq!(ms_until_proof(On, |ms| if ms % 1000 < 610 { On } else { Off }), None);
 }
 
-/// SAFE-4: a proof needs two readings that are `MAX_FALSE_OFF_DURATION` apart. Readings in between must not
-/// delay the second one.
+/// SAFE-4: a proof needs two readings that are `MAX_FALSE_OFF_DURATION` apart. On a slow BMC, additional
+/// readings between these two must not delay the second one.
 #[test]
-fn a_slow_bmc_is_not_asked_for_a_reading_that_proves_nothing() {
+fn intermediate_readings_do_not_delay_the_proof() {
     for (latency_ms, readings) in [(0, 5), (150, 3), (400, 2), (1500, 2)] {
         let device = PlannedDevice { power_timeout: Duration::secs(30), ..device() };
         let mut attempt =
@@ -265,20 +268,21 @@ fn a_slow_bmc_is_not_asked_for_a_reading_that_proves_nothing() {
     }
 }
 
-/// SAFE-8: this BMC switches at once, so no reading after the order could reveal that the first `off` was
+/// SAFE-8: a running host that the fence powers off must count against the limit on fences. The BMC in this
+/// test switches at once, so only a second reading before the order can reveal that the first `off` was
 /// false.
 #[test]
-fn one_false_off_does_not_make_a_running_host_count_as_already_off() {
-    for (false_off_ms, is_cut) in [(MAX_FALSE_OFF_DURATION.0 - 1, true), (u64::MAX, false)] {
+fn a_false_off_does_not_count_as_already_off() {
+    for (false_off_ms, counts_as_cut) in [(MAX_FALSE_OFF_DURATION.0 - 1, true), (u64::MAX, false)] {
         let device = PlannedDevice { power_timeout: Duration::secs(30), ..device() };
         let mut attempt =
             DeviceAttempt::new(device, SwitchGoal::Off(FenceStartMode::ReadFirst), 0, NOW, Time(100_000));
         let mut now = NOW;
-        let mut is_ordered = false;
+        let mut off_was_sent = false;
         while let Some(order) = attempt.poll_order(now) {
-            is_ordered |= order.command == DeviceCommand::Off;
+            off_was_sent |= order.command == DeviceCommand::Off;
             let answer = match order.command {
-                DeviceCommand::Read if is_ordered || now.since(NOW).0 < false_off_ms => {
+                DeviceCommand::Read if off_was_sent || now.since(NOW).0 < false_off_ms => {
                     DeviceResponse::Reading(DeviceReading::Off)
                 }
                 DeviceCommand::Read => DeviceResponse::Reading(DeviceReading::On),
@@ -291,7 +295,7 @@ fn one_false_off_does_not_make_a_running_host_count_as_already_off() {
         }
         assert_eq!(
             (describe_state(&attempt), attempt.may_have_switched(), now.since(NOW)),
-            ("REACHED", is_cut, MAX_FALSE_OFF_DURATION)
+            ("REACHED", counts_as_cut, MAX_FALSE_OFF_DURATION)
         );
     }
 }
@@ -384,7 +388,8 @@ fn power_counts_as_cut_unless_it_was_off_before() {
     ));
 }
 
-/// SAFE-8: this mode applies once the limit on fences is reached.
+/// SAFE-8: the cluster may power off only a limited number of hosts in a short time, and uses `OnlyIfOff`
+/// once that limit is reached.
 #[test]
 fn only_if_off_keeps_polling_a_running_host_and_sends_no_order() {
     let mut attempt = new_attempt(SwitchGoal::Off(FenceStartMode::OnlyIfOff));

@@ -1,7 +1,8 @@
 //! Tests whole fences with scripted devices and a simulated clock.
 //!
-//! The property tests at the end check the central rule: no sequence of answers yields a proof without a
-//! reading that follows the order.
+//! The property tests at the end check the central rule: the fence proves that a host is off only if the
+//! device reports `off` after it has answered the *order*, which is the command to switch off. The *budget*
+//! is the cluster's limit on the number of hosts that it may cut off in a short time.
 
 use super::*;
 use crate::attempt::{RETRY_DELAY, SETTLE_DEADLINE_FACTOR};
@@ -74,7 +75,7 @@ fn an_acknowledged_order_and_an_off_reading_yield_a_proof() {
 
 /// SAFE-8: the budget limits only the fences that cut power.
 #[test]
-fn a_host_that_was_off_already_is_proven_and_costs_no_budget() {
+fn a_host_that_is_already_off_costs_no_budget() {
     let mut fence = Fence::new(victim(), plan(&[&[1]]), Time(0));
     let off = fence.poll_order(Time(0)).unwrap();
     answer(&mut fence, off, Ok(DeviceResponse::AlreadyInState), Time(10));
@@ -87,9 +88,9 @@ fn a_host_that_was_off_already_is_proven_and_costs_no_budget() {
 #[test]
 fn every_device_of_a_level_must_read_off() {
     let mut fence = Fence::new(victim(), plan(&[&[1, 2]]), Time(0));
-    let offs = [fence.poll_order(Time(0)).unwrap(), fence.poll_order(Time(0)).unwrap()];
-    assert_eq!(offs.map(|order| order.device), [DeviceId(1), DeviceId(2)], "both at once");
-    for (index, off) in offs.into_iter().enumerate() {
+    let off_orders = [fence.poll_order(Time(0)).unwrap(), fence.poll_order(Time(0)).unwrap()];
+    assert_eq!(off_orders.map(|order| order.device), [DeviceId(1), DeviceId(2)], "both at once");
+    for (index, off) in off_orders.into_iter().enumerate() {
         answer(&mut fence, off, Ok(DeviceResponse::Acknowledged), Time(10));
         let read = fence.poll_order(Time(10)).unwrap();
         assert_eq!(read.device, off.device);
@@ -143,10 +144,10 @@ fn the_kind_of_proof_matches_the_effect_of_the_devices() {
     }
 }
 
-/// An unanswered order to switch on could undo a later fence, so the caller needs to know when it can no
-/// longer take effect.
+/// The fence also reports when an unanswered order to switch on can no longer take effect. Until then, that
+/// order could undo a later fence.
 #[test]
-fn a_restore_switches_every_device_on_and_reports_when_it_settles() {
+fn a_restore_switches_every_device_on() {
     let mut fence = Fence::for_restore(
         victim(),
         FencePlan { effect: FenceEffect::Network, ..plan(&[&[1], &[2]]) },
@@ -159,7 +160,8 @@ fn a_restore_switches_every_device_on_and_reports_when_it_settles() {
     answer(&mut fence, second, Ok(DeviceResponse::AlreadyInState), Time(5));
     let read = fence.poll_order(Time(5)).unwrap();
     answer(&mut fence, read, Ok(DeviceResponse::Reading(DeviceReading::On)), Time(6));
-    // The order to the other device gets no answer. That device is read, ordered again, and then reads on.
+    // The order to the other device gets no answer. The fence reads that device, repeats the order, and then
+    // reads it back as `on`.
     fence.handle_time(Time(4000));
     let first_reading = fence.poll_order(Time(4100)).unwrap();
     assert_eq!(first_reading.command, DeviceCommand::Read, "first an answer to anything");
@@ -195,7 +197,7 @@ fn the_pause_between_runs_doubles_up_to_a_minute() {
 }
 
 #[test]
-fn a_run_ends_with_the_order_deadline_whatever_the_device_does() {
+fn a_run_ends_at_its_deadline() {
     let mut fence =
         Fence::new(victim(), FencePlan { order_deadline: Duration::secs(5), ..plan(&[&[1]]) }, Time(0));
     let _unanswered = fence.poll_order(Time(0)).unwrap();
@@ -275,20 +277,20 @@ fn power_is_restored_only_after_an_unanswered_order_has_settled() {
     assert!(fence.is_done() && fence.poll_order(settled).is_none());
 }
 
-/// A slow device may queue its orders, and a second one could switch the host off again after it has been
-/// restored.
+/// A slow device may queue its orders, and a duplicate order could switch the host off again after it has
+/// been restored.
 #[test]
-fn an_unanswered_order_is_not_repeated_until_the_device_answers_a_reading() {
+fn an_unanswered_order_is_repeated_only_after_a_reading() {
     let mut fence = Fence::new(victim(), plan(&[&[1]]), Time(0));
     let mut now = Time(0);
-    let mut offs = 0;
+    let mut off_count = 0;
     for _ in 0..40 {
         if let Some(order) = fence.poll_order(now) {
-            offs += usize::from(order.command == DeviceCommand::Off);
+            off_count += usize::from(order.command == DeviceCommand::Off);
         }
         now = fence.next_wakeup().unwrap();
     }
-    assert_eq!(offs, 1, "nothing was ever answered");
+    assert_eq!(off_count, 1, "nothing was ever answered");
     let first_reading = loop {
         if let Some(order) = fence.poll_order(now) {
             break order;
@@ -313,7 +315,7 @@ fn a_plan_with_stay_off_does_not_restore_the_power() {
 }
 
 #[test]
-fn an_abandoned_fence_names_the_orders_to_cancel() {
+fn an_abandoned_fence_lists_the_orders_to_cancel() {
     let mut fence = Fence::new(victim(), plan(&[&[1, 2]]), Time(0));
     let order = fence.poll_order(Time(0)).unwrap();
     let settled_at = Time(7).after(ANSWER_TIMEOUT.times(SETTLE_DEADLINE_FACTOR));
@@ -459,8 +461,9 @@ proptest! {
 /// Fences a host through a slow device with the default settings for Redfish, and returns the first outcome
 /// and its time.
 ///
-/// Each reading takes `reading_time`. An order takes as long, because the driver reads first, unless it
-/// directly follows a successful reading. The host goes off 3 s after the order.
+/// Each reading takes `reading_time`. An order is answered at once if it directly follows a successful
+/// reading. Otherwise it also takes `reading_time`, because the driver reads the device first. The host goes
+/// off 3 s after the order.
 fn fence_slow_device(reading_time: Duration, slow_reading_timeout: Duration) -> (FenceOutcome, Time) {
     let mut plan = FencePlan { start_mode: FenceStartMode::ReadFirst, ..plan(&[&[1]]) };
     let device = &mut plan.levels[0].devices[0];
@@ -512,7 +515,7 @@ fn a_fence_succeeds_if_readings_stay_within_the_slow_reading_timeout() {
 }
 
 #[test]
-fn a_device_that_hangs_gets_the_time_of_a_slow_reading_only_once() {
+fn a_hanging_device_gets_the_slow_reading_timeout_only_once() {
     for (limit, fails_at) in [(0, 18_700), (12, 18_600), (60, 66_600)] {
         let (outcome, failed_at) = fence_slow_device(Duration::secs(3600), Duration::secs(limit));
         assert!(matches!(outcome, FenceOutcome::LevelFailed { .. }), "{outcome:?}");

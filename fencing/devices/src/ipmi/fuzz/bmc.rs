@@ -69,7 +69,7 @@ enum Behaviour {
     /// The request is executed, but the response is lost.
     Drop,
     Duplicate,
-    /// One byte of the datagram is changed after the response was sealed.
+    /// One byte of the datagram is changed after the response was encrypted and signed.
     Corrupt,
     /// The status or completion code comes from the script.
     ScriptedStatus,
@@ -183,11 +183,11 @@ impl<'script> ScriptedBmc<'script> {
     fn message_2_auth_code(&self) -> Option<Vec<u8>> {
         let login = self.login.as_ref()?;
         let role_and_user_len = [login.role, login.user.len() as u8];
-        let session = self.bmc_session_id();
+        let bmc_session_id = self.bmc_session_id();
         let random = login.console_random;
         let parts: [&[u8]; 7] = [
             &login.console_session_id,
-            &session,
+            &bmc_session_id,
             &random,
             &BMC_RANDOM,
             &self.guid,
@@ -211,7 +211,7 @@ impl<'script> ScriptedBmc<'script> {
     }
 
     fn execute(&mut self, request: &[u8], behaviour: &Behaviour) -> Option<Vec<u8>> {
-        let [_, netfn, _, _, number, command, data @ ..] = request else { return None };
+        let [_, netfn, _, _, request_sequence, command, data @ ..] = request else { return None };
         let netfn = netfn >> 2;
         let mut response = match (netfn, *command) {
             (NETFN_CHASSIS, GET_CHASSIS_STATUS) => vec![u8::from(self.is_powered_on), 0, 0],
@@ -234,7 +234,7 @@ impl<'script> ScriptedBmc<'script> {
         self.record_response(netfn, *command, data, completion, &response);
         let mut bytes = vec![0x81, (netfn + 1) << 2];
         bytes.push(checksum(&bytes));
-        let mut tail = vec![0x20, *number, *command, completion];
+        let mut tail = vec![0x20, *request_sequence, *command, completion];
         tail.extend(response);
         tail.push(checksum(&tail));
         bytes.extend(tail);

@@ -11,7 +11,7 @@ use palisade_proto::fuzz::{FuzzInput, assert_printable};
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
-use super::super::session::MAX_TRANSMISSIONS;
+use super::super::session::MAX_POWER_COMMAND_TRANSMISSIONS;
 use super::super::{IpmiConfig, IpmiDriver};
 use super::bmc::{BmcTranscript, GUID, PASSWORD, ScriptedBmc, USER};
 use crate::configured::configured;
@@ -21,7 +21,7 @@ use crate::{FenceDriver, Secret, Warrant};
 const COMMAND_COUNT: usize = 6;
 /// The time limit for one command, which allows for several logins and all retransmissions.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the driver may repeat a power command because the BMC is busy.
+/// How many times the driver may retry a power command because the BMC is busy.
 const MAX_BUSY_RETRIES: usize = 3;
 
 /// Checks that, whatever the BMC does:
@@ -73,8 +73,8 @@ async fn serve(socket: &UdpSocket, bmc: &RefCell<ScriptedBmc<'_>>) {
 
 async fn run_commands(driver: &mut IpmiDriver, commands: &[u8], bmc: &RefCell<ScriptedBmc<'_>>) {
     let mut previous_reading = None;
-    for command in commands {
-        let command = match command % 4 {
+    for selector in commands {
+        let command = match selector % 4 {
             0 => DeviceCommand::Off,
             1 => DeviceCommand::Read,
             2 => DeviceCommand::VerifyPath,
@@ -94,7 +94,7 @@ async fn run_commands(driver: &mut IpmiDriver, commands: &[u8], bmc: &RefCell<Sc
 }
 
 /// Compares the driver's result with the BMC's transcript. `previous_reading` is the result of the previous
-/// command, from which the driver may conclude that the power is already in the wanted state.
+/// command, from which the driver may conclude that the power is already in the target state.
 fn check_result(
     command: DeviceCommand,
     result: &Result<DeviceResponse, DeviceError>,
@@ -102,20 +102,20 @@ fn check_result(
     bmc: &ScriptedBmc<'_>,
 ) {
     let transcript = &bmc.transcript;
-    let is_on = command == DeviceCommand::On;
-    let wanted = if is_on { DeviceReading::On } else { DeviceReading::Off };
+    let is_on_command = command == DeviceCommand::On;
+    let target_state = if is_on_command { DeviceReading::On } else { DeviceReading::Off };
     assert!(
         bmc.has_sent_guid || transcript.received_commands.is_empty(),
         "SAFE-4: a power command was sent to a BMC that had not proven its GUID"
     );
     assert!(
-        transcript.received_commands.len() <= MAX_TRANSMISSIONS as usize + MAX_BUSY_RETRIES,
+        transcript.received_commands.len() <= MAX_POWER_COMMAND_TRANSMISSIONS as usize + MAX_BUSY_RETRIES,
         "the power command was sent {} times",
         transcript.received_commands.len()
     );
     match command {
         DeviceCommand::Off | DeviceCommand::On => {
-            assert!(transcript.received_commands.iter().all(|received_on| *received_on == is_on))
+            assert!(transcript.received_commands.iter().all(|received_on| *received_on == is_on_command))
         }
         DeviceCommand::Read | DeviceCommand::VerifyPath => assert!(
             transcript.received_commands.is_empty(),
@@ -124,11 +124,11 @@ fn check_result(
     }
     match result {
         Ok(DeviceResponse::Acknowledged) => assert!(
-            transcript.acknowledged_commands.contains(&is_on),
+            transcript.acknowledged_commands.contains(&is_on_command),
             "the driver reported an acknowledgement that the BMC has not sent"
         ),
         Ok(DeviceResponse::AlreadyInState) => assert!(
-            transcript.readings.contains(&wanted) || previous_reading == Some(wanted),
+            transcript.readings.contains(&target_state) || previous_reading == Some(target_state),
             "SAFE-4: the driver reported a power state that the BMC has not sent"
         ),
         Ok(DeviceResponse::Reading(DeviceReading::Unknown)) => {}

@@ -72,21 +72,24 @@ async fn safe_2_a_power_command_is_neither_sent_nor_counted_after_the_deadline()
     let socket = connect_udp(address).await.unwrap();
     let mut session = IpmiSession::new(socket, address, keys(), CONSOLE_SESSION_ID, 7, [0; 16]);
     let command = Message::from(ChassisControl::PowerDown);
-    let mut transmissions =
-        Transmissions { in_flight: 0, last_sent_at: Instant::now(), remaining: MAX_TRANSMISSIONS };
+    let mut transmissions = Transmissions {
+        in_flight: 0,
+        last_sent_at: Instant::now(),
+        remaining: MAX_POWER_COMMAND_TRANSMISSIONS,
+    };
     let expired_warrant = Warrant::from(Instant::now());
     let result = session.transmit_power_command(&command, 0, &expired_warrant, &mut transmissions).await;
     assert!(matches!(result, Err(PowerCommandError::WarrantExpired)), "{result:?}");
     let mut buffer = [0; MAX_DATAGRAM_LEN];
     assert_eq!(bmc.recv(&mut buffer).unwrap_err().kind(), io::ErrorKind::WouldBlock);
-    assert_eq!((transmissions.in_flight, transmissions.remaining), (0, MAX_TRANSMISSIONS));
+    assert_eq!((transmissions.in_flight, transmissions.remaining), (0, MAX_POWER_COMMAND_TRANSMISSIONS));
     let valid_warrant = Warrant::from(Instant::now() + Duration::from_secs(60));
     session.transmit_power_command(&command, 0, &valid_warrant, &mut transmissions).await.unwrap();
     assert!(
         bmc.recv(&mut buffer).is_ok(),
         "the command should have arrived, because loopback delivery is synchronous"
     );
-    assert_eq!((transmissions.in_flight, transmissions.remaining), (1, MAX_TRANSMISSIONS - 1));
+    assert_eq!((transmissions.in_flight, transmissions.remaining), (1, MAX_POWER_COMMAND_TRANSMISSIONS - 1));
 }
 
 #[tokio::test]

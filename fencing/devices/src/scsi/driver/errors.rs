@@ -32,7 +32,7 @@ pub(super) fn wrong_reservation_kind(lun: &str, kind: u8) -> DeviceError {
     DeviceError::Refused { code }
 }
 
-/// Reports a disk without a reservation. `unregistered` names the hosts that use the disk but have no key on
+/// Reports a disk without a reservation. `unregistered` lists the hosts that use the disk but have no key on
 /// it.
 pub(super) fn not_reserved(lun: &str, unregistered: &[&str]) -> DeviceError {
     let unregistered_note = match unregistered {
@@ -46,17 +46,20 @@ pub(super) fn not_reserved(lun: &str, unregistered: &[&str]) -> DeviceError {
     DeviceError::NotReserved { detail }
 }
 
-pub(super) fn half_registered(lun: &str) -> DeviceError {
+/// Reports a host that was interrupted while it was registering again on a disk that had lost its keys.
+pub(super) fn registration_incomplete(lun: &str) -> DeviceError {
     DeviceError::NotReserved {
         detail: format!("{lun}: this host has not finished registering its paths again"),
     }
 }
 
-pub(super) fn not_own_host() -> DeviceError {
+/// Reports an attempt to register on behalf of another host.
+pub(super) fn not_the_fenced_host() -> DeviceError {
     let code = "only the agent of the fenced host can register the paths from that host to the disks. On that host, run `systemctl stop palisade`, then `systemctl start palisade`";
     DeviceError::Refused { code: code.to_owned() }
 }
 
-pub(super) fn needs_agent() -> DeviceError {
+/// Reports a manual command that needs a reservation key, which only Palisade's running agent has.
+pub(super) fn agent_required() -> DeviceError {
     DeviceError::Refused { code: "only a running agent can carry out this command".into() }
 }

@@ -1,8 +1,8 @@
 //! Tests the NVMe-specific behaviour of the driver against an in-memory namespace. To test against a real
 //! target, run `cargo lab guests nvme`.
 //!
-//! The hosts a and b have the ids 0 and 1. Their Host Identifiers repeat one byte, which is `0xa` and `0xb`.
-//! An *order* is a command that changes the registrations or the reservation.
+//! The hosts a and b have the ids 0 and 1. Their Host Identifiers consist of 16 copies of the byte `0xa` and
+//! `0xb`, respectively. An *order* is a command that changes the registrations or the reservation.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -237,7 +237,7 @@ const OFF: Result<DeviceResponse, DeviceError> = Ok(DeviceResponse::Reading(Devi
 const ON: Result<DeviceResponse, DeviceError> = Ok(DeviceResponse::Reading(DeviceReading::On));
 
 #[tokio::test]
-async fn a_fence_removes_the_key_and_a_new_incarnation_replaces_a_stale_one() {
+async fn a_fenced_host_can_register_a_new_incarnation() {
     let disk = FakeNamespace::default();
     register(&disk, &[0xa], incarnation(0, 1)).await;
     register(&disk, &[0xb], incarnation(1, 1)).await;
@@ -252,7 +252,8 @@ async fn a_fence_removes_the_key_and_a_new_incarnation_replaces_a_stale_one() {
     );
     register(&disk, &[0xa], incarnation(0, 2)).await;
 
-    // After a reboot without a fence, the previous incarnation's key is still registered and must be replaced.
+    // After a reboot without a fence, the previous incarnation's key is still registered and must be
+    // replaced.
     register(&disk, &[0xa], incarnation(0, 3)).await;
     assert_eq!(
         disk.state().registered[&[0xa; 16]],
@@ -287,9 +288,9 @@ async fn paths_with_the_same_host_identifier_share_one_registration() {
 async fn a_host_cannot_register_with_the_identifier_of_another_host() {
     let disk = FakeNamespace::default();
     register(&disk, &[0xa], incarnation(0, 1)).await;
-    let mut clone = driver(&disk, &[0xa], 1, incarnation(1, 1));
+    let mut duplicate_host = driver(&disk, &[0xa], 1, incarnation(1, 1));
     let order_count = disk.state().order_count;
-    let error = run(&mut clone, DeviceCommand::On, incarnation(1, 1)).await.unwrap_err().to_string();
+    let error = run(&mut duplicate_host, DeviceCommand::On, incarnation(1, 1)).await.unwrap_err().to_string();
     assert!(error.contains("0a0a0a0a-0a0a-0a0a-0a0a-0a0a0a0a0a0a is also used by another host"), "{error}");
     assert_eq!(disk.state().order_count, order_count, "no order may be sent");
     assert_eq!(
@@ -299,13 +300,13 @@ async fn a_host_cannot_register_with_the_identifier_of_another_host() {
 
     // If the other host registers just after the driver's check, the controller reports a conflict.
     *disk.state() = NamespaceState { order_failure: Some(CONFLICT), ..NamespaceState::default() };
-    let error = run(&mut clone, DeviceCommand::On, incarnation(1, 1)).await.unwrap_err().to_string();
+    let error = run(&mut duplicate_host, DeviceCommand::On, incarnation(1, 1)).await.unwrap_err().to_string();
     assert!(error.contains("another host has just registered"), "{error}");
 }
 
 /// SAFE-4: the fenced host has no key left, but can still write through the other host's registration.
 #[tokio::test]
-async fn a_fenced_host_does_not_read_as_off_if_another_host_registers_its_identifier() {
+async fn a_shared_host_identifier_prevents_an_off_reading() {
     let disk = FakeNamespace::default();
     register(&disk, &[0xa], incarnation(0, 1)).await;
     register(&disk, &[0xb], incarnation(1, 1)).await;
@@ -313,7 +314,7 @@ async fn a_fenced_host_does_not_read_as_off_if_another_host_registers_its_identi
     assert_eq!(run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await, ACKNOWLEDGED);
     assert_eq!(run(&mut driver_for_a, DeviceCommand::Read, incarnation(0, 1)).await, OFF);
 
-    // A clone with host a's identifier can register now that a's key is gone.
+    // A cloned host, which has the same identifier as host a, can register now that a's key is gone.
     register(&disk, &[0xa], incarnation(2, 1)).await;
     for command in [DeviceCommand::Read, DeviceCommand::VerifyPath] {
         let error = run(&mut driver_for_a, command, incarnation(0, 1)).await.unwrap_err().to_string();
@@ -351,7 +352,7 @@ async fn missing_reservation_support_and_a_missing_host_identifier_are_reported(
 
 /// SAFE-4: an order whose path has failed may have been executed, so it must not be reported as refused.
 #[tokio::test]
-async fn an_order_is_retried_if_the_namespace_is_busy_but_not_if_the_path_fails() {
+async fn a_busy_namespace_is_retried_but_a_failed_path_is_not() {
     let disk = FakeNamespace::default();
     register(&disk, &[0xa], incarnation(0, 1)).await;
     register(&disk, &[0xb], incarnation(1, 1)).await;
@@ -368,7 +369,7 @@ async fn an_order_is_retried_if_the_namespace_is_busy_but_not_if_the_path_fails(
 }
 
 #[tokio::test]
-async fn members_register_and_reserve_again_on_a_namespace_that_has_lost_everything() {
+async fn members_restore_lost_keys_and_the_reservation() {
     let disk = FakeNamespace::default();
     let writers = vec![incarnation(0, 1), incarnation(1, 1)];
     let users = writers.iter().map(|writer| DiskUser {

@@ -8,7 +8,9 @@ use std::collections::BTreeSet;
 
 use palisade_ladder::{DeviceError, DeviceResponse};
 
-use super::errors::{not_own_host, registration_denied, shared_host_identifier, wrong_reservation_kind};
+use super::errors::{
+    not_the_fenced_host, registration_denied, shared_host_identifier, wrong_reservation_kind,
+};
 use super::{FenceSender, LogicalUnit, ScsiJob};
 use crate::scsi::io_path::{IoPath, ReservationOutcome};
 use crate::scsi::key::ReservationKey;
@@ -17,16 +19,16 @@ use crate::scsi::reservation::{Registrations, Reservation, ReservationCapabiliti
 impl ScsiJob<'_> {
     /// Registers this host's current incarnation on every disk.
     pub(super) fn register_all(&self) -> Result<DeviceResponse, DeviceError> {
-        let sender = self.sender_if_own_host()?;
+        let sender = self.sender_if_fenced_host()?;
         let own_key = self.config.key_for(sender.incarnation);
         for mut lun in self.open_luns()? {
-            lun.check_all_paths()?;
+            lun.check_all_paths_answered()?;
             let capabilities = lun.read_capabilities(self)?;
             self.check_no_stale_writes(sender, &mut lun)?;
             self.register(&mut lun, own_key, capabilities)?;
 
-            // Running members may be using the disk without a key, and a reservation would lock them out. In
-            // that case, the last host to register reserves the disk.
+            // Hosts that are already in the cluster may be using the disk without a key, and a reservation
+            // would lock them out. In that case, leave the reservation to the last host that registers.
             let registrations = lun.read_registrations(self)?;
             let must_wait_for_others = self.context.warrant.has_other_members
                 && !self.config.unregistered_hosts(lun.name, &registrations).is_empty();
@@ -38,11 +40,12 @@ impl ScsiJob<'_> {
         Ok(DeviceResponse::Acknowledged)
     }
 
-    /// Returns the sender if it is the host that this device isolates. A host can register only its own paths.
-    pub(super) fn sender_if_own_host(&self) -> Result<FenceSender, DeviceError> {
+    /// Returns the sender if it is the host that this device isolates. A host can register only its own
+    /// paths.
+    pub(super) fn sender_if_fenced_host(&self) -> Result<FenceSender, DeviceError> {
         self.sender
             .filter(|sender| sender.incarnation.host == self.config.fenced_host)
-            .ok_or_else(not_own_host)
+            .ok_or_else(not_the_fenced_host)
     }
 
     /// Registers `key` on every path, whether or not the path is already registered.
@@ -63,8 +66,8 @@ impl ScsiJob<'_> {
         Ok(())
     }
 
-    /// Returns the key with which this host is still registered on an NVMe disk, if it differs from `new_key`.
-    /// Returns `None` for SCSI, which can replace a key without knowing it.
+    /// Returns the key with which this host is still registered on an NVMe disk, if it differs from
+    /// `new_key`. Returns `None` for SCSI, which can replace a key without knowing it.
     ///
     /// Fails if the key belongs to another host. The two hosts then share a Host Identifier, so either could
     /// keep writing through the other's registration after a fence.
@@ -85,8 +88,8 @@ impl ScsiJob<'_> {
         Ok(Some(existing.key))
     }
 
-    /// Fails if this host may have been isolated since it booted. Its kernel could then retry rejected writes,
-    /// and overwrite newer data from the hosts that took over.
+    /// Fails if this host may have been isolated since it booted. Its kernel could then retry rejected
+    /// writes, and overwrite newer data from the hosts that took over.
     fn check_no_stale_writes(
         &self,
         sender: FenceSender,
@@ -94,9 +97,10 @@ impl ScsiJob<'_> {
     ) -> Result<(), DeviceError> {
         let host_keys = self.config.fenced_host_keys();
         let registrations = lun.read_registrations(self)?;
-        // An unreserved disk accepts all writes, so none can be waiting for a retry.
+        // An unreserved disk accepts all writes, so the kernel holds no rejected writes that it could retry.
         let is_unreserved = matches!(registrations.reservation, Reservation::None);
-        // A fence would have removed the key of the earlier incarnation.
+        // A fence removes the key of the earlier incarnation, so a remaining key shows that there was no
+        // fence.
         let is_still_registered = registrations.keys().any(|key| host_keys.contains(key));
         if sender.is_first_since_boot || is_unreserved || is_still_registered {
             return Ok(());
@@ -143,8 +147,8 @@ impl ScsiJob<'_> {
         for victim in stale_keys {
             let command = ReservationCommand::PreemptAndAbort { key: own_key, victim };
             if path.send_command(command, self.context)? == ReservationOutcome::Conflict {
-                // Either the stale key or our own has been removed in the meantime. The next reading shows
-                // which.
+                // Either the stale key or this host's own key has been removed in the meantime. The next read
+                // command will show which key is missing.
                 break;
             }
         }
@@ -155,7 +159,7 @@ impl ScsiJob<'_> {
 impl LogicalUnit<'_> {
     /// Fails if any path did not answer. That path would stay unregistered, so writes would fail whenever
     /// the kernel chose it.
-    pub(super) fn check_all_paths(&self) -> Result<(), DeviceError> {
+    pub(super) fn check_all_paths_answered(&self) -> Result<(), DeviceError> {
         self.path_failure.clone().map_or(Ok(()), Err)
     }
 }

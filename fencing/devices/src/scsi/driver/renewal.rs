@@ -4,13 +4,14 @@
 //! Each member of the cluster registers again, and the last one reserves the disk. Two rules make this safe:
 //! - A member does not register while the disk is reserved, because a missing key then means that the member
 //!   has been isolated by a fence.
-//! - The disk is not reserved until all members have registered, because the others would lose access.
+//! - The disk is not reserved until all members have registered, because an unregistered member would lose
+//!   access.
 //!
 //! A member can stall after it has seen the disk unreserved, and its delayed registration could then undo a
-//! fence. To prevent this, the member first registers a *provisional* key. The other members do not reserve
-//! the disk on the basis of that key, so they cannot isolate the member yet. Once all of its paths have the
-//! provisional key, the member replaces it with its final key. A delayed replacement is harmless, because the
-//! disk rejects it on a path that is no longer registered.
+//! fence. To prevent this, the member first registers a *provisional* key. The other members do not count a
+//! provisional key as a registration, so they neither reserve the disk nor isolate the member yet. Once all
+//! of its paths have the provisional key, the member replaces it with its final key. A delayed replacement is
+//! harmless, because the disk rejects it on a path that is no longer registered.
 
 use palisade_ladder::{DeviceError, DeviceResponse};
 
@@ -24,7 +25,7 @@ impl ScsiJob<'_> {
     /// Performs this member's part of the renewal on every disk. Continues after a disk has failed, and
     /// returns the last error.
     pub(super) fn renew_reservations(&self) -> Result<DeviceResponse, DeviceError> {
-        let own_key = self.config.key_for(self.sender_if_own_host()?.incarnation);
+        let own_key = self.config.key_for(self.sender_if_fenced_host()?.incarnation);
         let mut result = Ok(DeviceResponse::Acknowledged);
         for mut lun in self.open_luns()? {
             if let Err(error) = self.renew_lun(&mut lun, own_key) {
@@ -44,7 +45,7 @@ impl ScsiJob<'_> {
         let registrations = lun.read_registrations(self)?;
         let has_final_key = registrations.keys().any(|key| host_keys.is_incarnation_key(key));
         if !is_reserved(lun.name, &registrations)? && !has_final_key {
-            lun.check_all_paths()?;
+            lun.check_all_paths_answered()?;
             self.register(lun, provisional_key, capabilities)?;
         }
 
@@ -56,7 +57,7 @@ impl ScsiJob<'_> {
             };
             for path in &mut lun.paths {
                 // A conflict means that the path already has the final key, or has lost its registration. The
-                // next periodic check of the device detects the latter.
+                // next periodic check of the device detects a lost registration.
                 let (ReservationOutcome::Done | ReservationOutcome::Conflict) =
                     path.send_command(replace_key, self.context)?;
             }

@@ -1,8 +1,8 @@
 //! Tests the driver against in-memory SCSI disks, which can simulate path failures that are hard to cause
 //! with real storage. The tests against real targets are in `fencing/devices/tests/peers/scsi.rs`.
 //!
-//! The hosts a, b and c have the ids 0, 1 and 2. The name of a path, such as `b1`, begins with the name of its
-//! host. An *order* is a command that changes a disk's registrations or its reservation.
+//! The hosts a, b and c have the ids 0, 1 and 2. The name of a path, such as `b1`, begins with the name of
+//! its host. An *order* is a command that changes a disk's registrations or its reservation.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -72,7 +72,8 @@ struct StorageState {
     /// The path of each order that has reached a disk.
     orders: Vec<&'static str>,
     command_count: u32,
-    /// Once this many orders have arrived, the next one is stored in `delayed_order` instead of being executed.
+    /// Once this many orders have arrived, the next one is stored in `delayed_order` instead of being
+    /// executed.
     delay_order_after: Option<usize>,
     delayed_order: Option<(&'static str, ScsiRequest)>,
 }
@@ -301,7 +302,7 @@ async fn two_hosts(luns: &[&'static str], b1_fault: PathFault) -> (FakeStorage, 
 #[tokio::test]
 async fn a_fence_uses_the_second_path_if_the_first_one_fails() {
     for fault in [PathFault::Dead, PathFault::LosesOrders, PathFault::Failover] {
-        let (_world, mut driver_for_a) = two_hosts(&LUNS, fault).await;
+        let (_storage, mut driver_for_a) = two_hosts(&LUNS, fault).await;
         assert_eq!(
             run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await,
             Ok(DeviceResponse::Acknowledged)
@@ -313,7 +314,7 @@ async fn a_fence_uses_the_second_path_if_the_first_one_fails() {
     }
 }
 
-/// SAFE-4: such a path could lead to a different disk.
+/// SAFE-4: a path that has missed the identity check could lead to a different disk.
 #[tokio::test]
 async fn no_order_is_sent_on_a_path_whose_disk_was_not_identified() {
     let (storage, mut driver_for_a) = two_hosts(&LUNS[..1], PathFault::DropsFirst(1)).await;
@@ -329,8 +330,8 @@ async fn no_order_is_sent_on_a_path_whose_disk_was_not_identified() {
 }
 
 #[tokio::test]
-async fn a_lost_reply_fails_the_fence_but_a_later_reading_shows_the_isolation() {
-    let (_world, mut driver_for_a) = two_hosts(&LUNS[..1], PathFault::LosesAnswers).await;
+async fn an_order_whose_reply_is_lost_still_isolates_the_host() {
+    let (_storage, mut driver_for_a) = two_hosts(&LUNS[..1], PathFault::LosesAnswers).await;
     // The order is executed through `b1`, so the retry through `b2` finds no key to remove.
     let outcome = run(&mut driver_for_a, DeviceCommand::Off, incarnation(0, 1)).await;
     assert!(matches!(outcome, Err(DeviceError::Unreachable { .. })), "{outcome:?}");
@@ -465,7 +466,8 @@ async fn a_disk_in_use_is_reserved_by_the_last_host_that_registers() {
         config.disk_users = users.to_vec();
         let sender = incarnation(host, 2);
 
-        // The check must pass in shadow mode, because `palisade start` requires that before it ends the mode.
+        // `VerifyPath` must succeed in shadow mode, because `palisade start` leaves shadow mode only if every
+        // device passes that check.
         let shadow_config = ScsiConfig { is_shadow_mode: true, ..config.clone() };
         let mut shadow_driver = ScsiDriver::new(shadow_config, None, storage.fabric_of(name));
         let verification = run(&mut shadow_driver, DeviceCommand::VerifyPath, sender).await;
@@ -498,7 +500,8 @@ async fn a_disk_in_use_is_reserved_by_the_last_host_that_registers() {
     }
 }
 
-/// Returns storage whose disk has lost its reservation and all keys. The hosts a, b and c have two paths each.
+/// Returns storage whose disk has lost its reservation and all keys. The hosts a, b and c have two paths
+/// each.
 fn restarted_storage() -> FakeStorage {
     let storage = FakeStorage::default();
     for name in ["a1", "a2", "b1", "b2", "c1", "c2"] {
@@ -519,7 +522,7 @@ fn own_driver(storage: &FakeStorage, host: u8) -> ScsiDriver<FakeFabric> {
     ScsiDriver::new(config, Some(sender), storage.fabric_of(["a", "b", "c"][usize::from(host)]))
 }
 
-/// Lets `host` perform its part of restoring the reservation, in a cluster that consists of `members`.
+/// Makes `host` perform its part of restoring the reservation, in a cluster that consists of `members`.
 async fn renew(storage: &FakeStorage, host: u8, members: &[u8]) -> Result<DeviceResponse, DeviceError> {
     let writers = members.iter().map(|host| incarnation(*host, 1)).collect();
     own_driver(storage, host)

@@ -1,7 +1,7 @@
 //! Emulated BMCs for the tests of the IPMI driver: OpenIPMI's `ipmi_sim` and a BMC based on pyghmi.
 //!
-//! Each BMC is a separate process with its own loopback port and state folder. A test changes how a BMC
-//! behaves by setting a *knob*, which is a file in that folder. If a required program is missing, the test
+//! Each BMC is a separate process with its own loopback port and state directory. A test changes how a BMC
+//! behaves by setting a *knob*, which is a file in that directory. If a required program is missing, the test
 //! fails with the name of that program.
 #![allow(dead_code, unreachable_pub, reason = "each test or benchmark uses only some of these helpers")]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "test helpers may panic")]
@@ -82,7 +82,7 @@ pub struct Bmc {
     pub kind: Kind,
     pub address: SocketAddr,
     process: Child,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Bmc {
@@ -100,16 +100,16 @@ impl Bmc {
     }
 
     fn launch(kind: Kind, setup: &Setup) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let address = SocketAddr::from(([127, 0, 0, 1], port));
-        fs::write(folder.path().join("power"), "1\n").unwrap();
+        fs::write(dir.path().join("power"), "1\n").unwrap();
         match kind {
-            Kind::Sim => write_sim_config(folder.path(), port, setup),
-            Kind::Pyghmi => write_pyghmi_config(folder.path(), port, setup),
+            Kind::Sim => write_sim_config(dir.path(), port, setup),
+            Kind::Pyghmi => write_pyghmi_config(dir.path(), port, setup),
         }
-        let process = spawn_process(kind, folder.path());
-        Self { kind, address, process, folder }
+        let process = spawn_process(kind, dir.path());
+        Self { kind, address, process, dir }
     }
 
     pub fn sim() -> Self {
@@ -122,22 +122,22 @@ impl Bmc {
 
     /// Sets a knob. `chassis.sh` and `pyghmi_bmc.py` in `tests/peers` describe the available knobs.
     pub fn knob(&self, name: &str, value: &str) {
-        fs::write(self.folder.path().join(name), format!("{value}\n")).unwrap();
+        fs::write(self.dir.path().join(name), format!("{value}\n")).unwrap();
     }
 
     pub fn remove_knob(&self, name: &str) {
         #[expect(clippy::disallowed_methods, reason = "the test created this file")]
-        fs::remove_file(self.folder.path().join(name)).unwrap();
+        fs::remove_file(self.dir.path().join(name)).unwrap();
     }
 
     /// Returns the actual power state of the emulated host, bypassing IPMI.
     pub fn power_is_on(&self) -> bool {
-        fs::read_to_string(self.folder.path().join("power")).unwrap().trim() == "1"
+        fs::read_to_string(self.dir.path().join("power")).unwrap().trim() == "1"
     }
 
-    /// Counts how often the chassis has received `call`, such as `set power 0`.
+    /// Counts how many times the chassis has received `call`, such as `set power 0`.
     pub fn calls(&self, call: &str) -> usize {
-        let calls = fs::read_to_string(self.folder.path().join("calls")).unwrap_or_default();
+        let calls = fs::read_to_string(self.dir.path().join("calls")).unwrap_or_default();
         calls.lines().filter(|line| line.trim() == call).count()
     }
 
@@ -153,7 +153,7 @@ impl Bmc {
     /// Restarts the BMC on the same port, which discards all of its sessions.
     pub fn restart(&mut self) {
         self.stop();
-        self.process = spawn_process(self.kind, self.folder.path());
+        self.process = spawn_process(self.kind, self.dir.path());
         self.wait_until_up().unwrap();
     }
 
@@ -170,7 +170,7 @@ impl Bmc {
                 return Ok(());
             }
             if let Some(status) = self.process.try_wait().unwrap() {
-                let log = fs::read_to_string(self.folder.path().join("log")).unwrap_or_default();
+                let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
                 return Err(format!("{:?} ended at its start ({status}): {log}", self.kind));
             }
             if started.elapsed() > START_TIMEOUT {
@@ -193,7 +193,7 @@ impl Drop for Bmc {
     fn drop(&mut self) {
         self.stop();
         if std::thread::panicking() {
-            let log = fs::read_to_string(self.folder.path().join("log")).unwrap_or_default();
+            let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
             println!("log of {:?}: {log}", self.kind);
         }
     }
@@ -227,7 +227,7 @@ fn peers_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/peers").canonicalize().unwrap()
 }
 
-fn write_sim_config(folder: &Path, port: u16, setup: &Setup) {
+fn write_sim_config(dir: &Path, port: u16, setup: &Setup) {
     let mut lan = String::from("name \"peer\"\nset_working_mc 0x20\n  startlan 1\n");
     writeln!(lan, "    addr 127.0.0.1 {port}\n    priv_limit admin").unwrap();
     for level in ["callback", "user", "operator", "admin"] {
@@ -238,21 +238,21 @@ fn write_sim_config(folder: &Path, port: u16, setup: &Setup) {
         writeln!(lan, "    bmc_key \"{kg}\"").unwrap();
     }
     let script = peers_dir().join("chassis.sh");
-    writeln!(lan, "  endlan\n  chassis_control \"{} {}\"", script.display(), folder.display()).unwrap();
+    writeln!(lan, "  endlan\n  chassis_control \"{} {}\"", script.display(), dir.display()).unwrap();
     writeln!(lan, "  user 1 true \"\" \"test\" user 10 none md2 md5 straight").unwrap();
     for (number, Account { name, password, level }) in (2..).zip(&setup.users) {
         let level = ["", "", "user", "operator", "admin"][usize::from(*level)];
         writeln!(lan, "  user {number} true \"{name}\" \"{password}\" {level} 10 none md2 md5 straight")
             .unwrap();
     }
-    fs::write(folder.join("lan.conf"), lan).unwrap();
+    fs::write(dir.join("lan.conf"), lan).unwrap();
     let emulation = "mc_setbmc 0x20\nmc_add 0x20 0 no-device-sdrs 0x23 9 8 0x9f 0x1291 0xf02 persist_sdr\n\
                      sel_enable 0x20 1000 0x0a\nmc_enable 0x20\n";
-    fs::write(folder.join("sim.emu"), emulation).unwrap();
-    fs::create_dir(folder.join("state")).unwrap();
+    fs::write(dir.join("sim.emu"), emulation).unwrap();
+    fs::create_dir(dir.join("state")).unwrap();
 }
 
-fn write_pyghmi_config(folder: &Path, port: u16, setup: &Setup) {
+fn write_pyghmi_config(dir: &Path, port: u16, setup: &Setup) {
     let quoted = |text: Option<&str>| text.map_or("null".to_owned(), |text| format!("{text:?}"));
     let users: Vec<String> = setup
         .users
@@ -270,10 +270,10 @@ fn write_pyghmi_config(folder: &Path, port: u16, setup: &Setup) {
         setup.force_suite.map_or("null".to_owned(), |suite| suite.to_string()),
         setup.silent_user
     );
-    fs::write(folder.join("bmc.json"), bmc).unwrap();
+    fs::write(dir.join("bmc.json"), bmc).unwrap();
 }
 
-fn spawn_process(kind: Kind, folder: &Path) -> Child {
+fn spawn_process(kind: Kind, dir: &Path) -> Child {
     let mut process = match kind {
         Kind::Sim => {
             let mut process = Command::new("ipmi_sim");
@@ -286,12 +286,12 @@ fn spawn_process(kind: Kind, folder: &Path) -> Child {
                 .join("bin/python3");
             assert!(python.exists(), "{} is missing: run tests/peers/install.sh", python.display());
             let mut process = Command::new(python);
-            process.arg(peers_dir().join("pyghmi_bmc.py")).arg(folder);
+            process.arg(peers_dir().join("pyghmi_bmc.py")).arg(dir);
             process
         }
     };
-    let log = || Stdio::from(fs::File::options().create(true).append(true).open(folder.join("log")).unwrap());
-    process.current_dir(folder).stdin(Stdio::null()).stdout(log()).stderr(log());
+    let log = || Stdio::from(fs::File::options().create(true).append(true).open(dir.join("log")).unwrap());
+    process.current_dir(dir).stdin(Stdio::null()).stdout(log()).stderr(log());
     process
         .spawn()
         .unwrap_or_else(|error| panic!("cannot start {kind:?} (run tests/peers/install.sh): {error}"))

@@ -102,13 +102,13 @@ fn run_locally(script: &str) {
 
 /// The complete test network.
 pub struct Lab {
-    /// The folder with the SSH keys and the configuration of sshd.
+    /// The directory with the SSH keys and the configuration of sshd.
     pub dir: TempDir,
     /// The gateway has 10.9.0.2 towards the test, 10.0.0.1 and fd00::1 towards the victim, and 10.1.0.1 and
     /// fd01::1 towards the remote host.
     pub gateway: Namespace,
-    /// The victim has 10.0.0.2 and fd00::2. A third address, 10.0.0.3, plays a neighbour that must not be
-    /// affected.
+    /// The victim has 10.0.0.2 and fd00::2. A third address, 10.0.0.3, represents a neighbouring host that
+    /// must not be affected.
     pub victim: Namespace,
     /// The remote host has 10.1.0.2 and fd01::2.
     pub remote: Namespace,
@@ -161,8 +161,9 @@ impl Lab {
         write_known_host("other_known_hosts", "other_host_key");
         fs::write(dir.path().join("empty_known_hosts"), "").unwrap();
         fs::copy(dir.path().join("id.pub"), dir.path().join("authorized_keys")).unwrap();
-        // Root gets a separate home folder, because this machine's `.bashrc` could take longer than a command
-        // may. The key exchange is the fastest one, because the tests log in hundreds of times.
+        // Root gets a separate home directory, because running this machine's `.bashrc` could exceed the
+        // deadline of a command. The fastest key exchange is selected, because the tests log in hundreds of
+        // times.
         let config = format!(
             "ListenAddress {SSHD_ADDRESS}\nHostKey {path}/host_key\nAuthorizedKeysFile {path}/authorized_keys\nStrictModes no\n\
              PidFile none\nUsePAM no\nPermitRootLogin prohibit-password\nPrintMotd no\nLogLevel QUIET\n\
@@ -212,14 +213,14 @@ fn wait_until_listening(address: SocketAddr, server: &mut ChildGuard) {
     }
 }
 
-pub async fn run<P: HostBlocker>(
-    device: &mut BlockDriver<P>,
+pub async fn run<B: HostBlocker>(
+    device: &mut BlockDriver<B>,
     command: DeviceCommand,
 ) -> Result<DeviceResponse, DeviceError> {
     device.run(command, (tokio::time::Instant::now() + DEADLINE).into()).await
 }
 
-pub async fn read_state<P: HostBlocker>(device: &mut BlockDriver<P>) -> DeviceReading {
+pub async fn read_state<B: HostBlocker>(device: &mut BlockDriver<B>) -> DeviceReading {
     match run(device, DeviceCommand::Read).await {
         Ok(DeviceResponse::Reading(reading)) => reading,
         other @ (Ok(_) | Err(_)) => panic!("{other:?}"),

@@ -1,4 +1,5 @@
-//! Builds the drivers that isolate a host at the lab's gateway, and sets up what they need there.
+//! Builds the drivers that isolate a host at the gateway of the virtual test network ([`Lab`]), and sets up
+//! what these drivers need on the gateway.
 
 use std::fs;
 use std::path::Path;
@@ -81,7 +82,7 @@ pub fn start_tgtd_with_disk(lab: &Lab, disk: &Path) -> ChildGuard {
     daemon
 }
 
-/// Returns a driver that revokes the access of `initiator` to the iSCSI target `iqn`. `target` names the
+/// Returns a driver that revokes the access of `initiator` to the iSCSI target `iqn`. `target` selects the
 /// target software, either `tgt` or `lio`.
 pub fn lun_driver_for(ssh: &str, target: &str, iqn: &str, initiator: &str) -> LunDriver {
     let settings = format!(

@@ -36,8 +36,8 @@ impl Drop for ChildGuard {
     }
 }
 
-/// Waits until `process` accepts connections at `path`, and panics if it exits first. `requirements` names
-/// what the test needs, for the panic message.
+/// Waits until `process` accepts connections at `path`, and panics if it exits first. `requirements`
+/// describes what the test needs, for the panic message.
 pub async fn wait_for_socket(path: &Path, process: &mut ChildGuard, requirements: &str) {
     let deadline = Instant::now() + DEADLINE;
     while UnixStream::connect(path).await.is_err() {
@@ -91,7 +91,7 @@ pub fn qmp_driver(socket: &Path, uuid: &str) -> HypervisorDriver {
     driver_with_transport(&format!("qmp = \"{}\"", socket.display()), uuid)
 }
 
-/// Starts a libvirt daemon with private state folders. Returns the daemon, a `virsh` process and the
+/// Starts a libvirt daemon with private state directories. Returns the daemon, a `virsh` process and the
 /// connection URI.
 ///
 /// The test hypervisor forgets its domains when the last client disconnects. The `virsh` process prevents
@@ -111,8 +111,8 @@ pub async fn start_libvirt(dir: &TempDir) -> (ChildGuard, ChildGuard, String) {
     client.args(["-q", "-c", &uri]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut client =
         ChildGuard(client.spawn().expect("cannot run virsh: install the package libvirt-clients"));
-    // Wait for the first output of `virsh`, which shows that it is connected. A domain that was defined
-    // earlier would be forgotten.
+    // Wait for the first output of `virsh`, which shows that it is connected. The test hypervisor would
+    // forget any domain that is defined before then.
     client.0.stdin.as_mut().unwrap().write_all(b"uri\n").unwrap();
     client.0.stdout.as_mut().unwrap().read_exact(&mut [0]).expect("virsh failed to connect");
     (daemon, client, uri)

@@ -352,7 +352,7 @@ impl StorageFabric for Host {
     }
 }
 
-/// A path in the form in which the driver uses it.
+/// Adapts an iSCSI session to the driver's [`ScsiPath`] trait.
 struct SessionPath {
     session: Arc<Mutex<Session>>,
     name: String,
@@ -379,7 +379,7 @@ pub struct Tgt {
     process: Child,
     control: String,
     portal: SocketAddr,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Tgt {
@@ -387,11 +387,11 @@ impl Tgt {
 
     /// Starts a target with `lun_count` logical units, and returns it with their addresses.
     pub fn start(lun_count: u8) -> (Self, Vec<LogicalUnit>) {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let portal = SocketAddr::from(([127, 0, 0, 1], port));
-        // The number of the control socket is limited to 15 bits. All ephemeral ports have the top bit set,
-        // so the other 15 bits are still unique.
+        // The ID of the control socket is limited to 15 bits. All ephemeral ports have the top bit set, so
+        // the port's other 15 bits are still unique.
         let control = (port & 0x7fff).to_string();
         let process = Command::new("tgtd")
             .args(["-f", "-C", &control, "--iscsi", &format!("portal={portal}")])
@@ -400,7 +400,7 @@ impl Tgt {
             .stderr(Stdio::null())
             .spawn()
             .unwrap_or_else(|error| panic!("tgtd (package tgt): {error}"));
-        let tgt = Self { process, control, portal, folder };
+        let tgt = Self { process, control, portal, dir };
         let started = Instant::now();
         while !tgt.admin(&["--op", "show", "--mode", "target"]) {
             assert!(started.elapsed() < Duration::from_secs(120), "tgtd did not start in time");
@@ -409,7 +409,7 @@ impl Tgt {
         assert!(tgt.admin(&["--op", "new", "--mode", "target", "--tid", "1", "-T", Self::IQN]));
         let mut units = Vec::new();
         for lun in 1..=lun_count {
-            let image = tgt.folder.path().join(format!("{lun}.img"));
+            let image = tgt.dir.path().join(format!("{lun}.img"));
             std::fs::File::create(&image).unwrap().set_len(1 << 20).unwrap();
             let number = lun.to_string();
             let image = image.display().to_string();

@@ -15,10 +15,11 @@ use palisade_proto::{HostId, Incarnation, Time};
 use tokio::time::{Instant, timeout_at};
 
 /// How long after its deadline a driver may still respond. Tokio polls the driver before it checks this
-/// timeout, so the limit also holds on a machine that is busy or was suspended.
+/// timeout, so a busy or suspended machine does not cause a false failure.
 const DEADLINE_SLACK: Duration = Duration::from_millis(300);
-/// A driver that blocks its thread keeps the timeout from firing, so the elapsed time is checked as well.
-/// This limit is generous, because a suspended machine has the same effect.
+/// The limit for a driver that blocks its thread. Such a driver keeps Tokio's timeout from firing, so the
+/// elapsed time is checked separately. The limit is generous, because a suspended machine also causes a long
+/// elapsed time.
 const BLOCKING_SLACK: Duration = Duration::from_secs(10);
 
 /// Runs `command`, and panics if the driver misses the deadline of `warrant`. `context` is the start of the

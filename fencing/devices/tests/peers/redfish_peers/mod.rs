@@ -63,16 +63,16 @@ pub(crate) fn device(
 pub(crate) struct Sushy {
     pub(crate) address: SocketAddr,
     process: Child,
-    folder: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
 }
 
 impl Sushy {
     pub(crate) fn start() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let address = StdListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        make_certificates(folder.path());
-        fs::write(folder.path().join("users"), HTPASSWD).unwrap();
-        let dir = folder.path().display();
+        make_certificates(temp_dir.path());
+        fs::write(temp_dir.path().join("users"), HTPASSWD).unwrap();
+        let dir = temp_dir.path().display();
         let config = format!(
             "SUSHY_EMULATOR_LISTEN_IP = '127.0.0.1'\nSUSHY_EMULATOR_LISTEN_PORT = {}\nSUSHY_EMULATOR_STATE_DIR = '{dir}'\n\
              SUSHY_EMULATOR_SSL_CERT = '{dir}/bmc.pem'\nSUSHY_EMULATOR_SSL_KEY = '{dir}/bmc.key'\n\
@@ -81,7 +81,7 @@ impl Sushy {
              {{'uuid': '{UUID}', 'name': 'a', 'power_state': 'On', 'nics': []}}]\n",
             address.port()
         );
-        fs::write(folder.path().join("config"), config).unwrap();
+        fs::write(temp_dir.path().join("config"), config).unwrap();
         let peers = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/peers").canonicalize().unwrap();
         let emulator = std::env::var_os("PALISADE_PEERS_VENV")
             .map_or_else(|| peers.join("../../.lab/venv"), PathBuf::from)
@@ -89,13 +89,13 @@ impl Sushy {
         assert!(emulator.exists(), "{} is missing: run tests/peers/install.sh", emulator.display());
         let log = || {
             Stdio::from(
-                fs::File::options().create(true).append(true).open(folder.path().join("log")).unwrap(),
+                fs::File::options().create(true).append(true).open(temp_dir.path().join("log")).unwrap(),
             )
         };
         let mut process = Command::new(emulator);
-        process.arg("--fake").arg("--config").arg(folder.path().join("config"));
+        process.arg("--fake").arg("--config").arg(temp_dir.path().join("config"));
         let process = process.stdin(Stdio::null()).stdout(log()).stderr(log()).spawn().unwrap();
-        let mut sushy = Self { address, process, folder };
+        let mut sushy = Self { address, process, temp_dir };
         let started = Instant::now();
         while StdStream::connect(address).is_err() {
             let ended = sushy.process.try_wait().unwrap();
@@ -116,18 +116,18 @@ impl Sushy {
     }
 
     fn tls_settings(&self, certificates: &str, name: &str) -> String {
-        format!("ca = \"{}\"\ntls_name = \"{name}\"", self.folder.path().join(certificates).display())
+        format!("ca = \"{}\"\ntls_name = \"{name}\"", self.temp_dir.path().join(certificates).display())
     }
 
     pub(crate) fn certificate(&self) -> String {
-        fs::read_to_string(self.folder.path().join("bmc.pem")).unwrap()
+        fs::read_to_string(self.temp_dir.path().join("bmc.pem")).unwrap()
     }
 
     /// Returns the SHA-256 fingerprint of the emulator's certificate, as OpenSSL prints it.
     pub(crate) fn fingerprint(&self) -> String {
         let mut openssl = Command::new("openssl");
         openssl.args(["x509", "-noout", "-fingerprint", "-sha256", "-in"]);
-        let output = openssl.arg(self.folder.path().join("bmc.pem")).output().unwrap();
+        let output = openssl.arg(self.temp_dir.path().join("bmc.pem")).output().unwrap();
         let output = String::from_utf8(output.stdout).unwrap();
         output.trim().split_once('=').unwrap().1.to_owned()
     }
@@ -138,7 +138,7 @@ impl Sushy {
     }
 
     fn log(&self) -> String {
-        fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
+        fs::read_to_string(self.temp_dir.path().join("log")).unwrap_or_default()
     }
 }
 
@@ -147,7 +147,7 @@ impl Sushy {
 pub(crate) struct OutdatedTlsServer {
     pub(crate) address: SocketAddr,
     process: Child,
-    folder: tempfile::TempDir,
+    temp_dir: tempfile::TempDir,
 }
 
 impl OutdatedTlsServer {
@@ -155,7 +155,7 @@ impl OutdatedTlsServer {
     /// `server_options` to `openssl s_server`. If `x509_options` is empty, the certificate has X.509 version
     /// 1.
     pub(crate) fn start(key_bits: u32, x509_options: &str, server_options: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let address = StdListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         // Since OpenSSL 3.2, a version 1 certificate requires `-x509v1`. Older versions reject that option,
         // and the script then falls back to `openssl x509`.
@@ -170,10 +170,10 @@ impl OutdatedTlsServer {
              exec openssl s_server -quiet -cert pem -key key -accept {address} {server_options}"
         );
         let mut process = Command::new("sh");
-        process.args(["-c", &script]).current_dir(folder.path());
+        process.args(["-c", &script]).current_dir(temp_dir.path());
         let process =
             process.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        let server = Self { address, process, folder };
+        let server = Self { address, process, temp_dir };
         let started = Instant::now();
         while StdStream::connect(address).is_err() {
             assert!(started.elapsed() < START_TIMEOUT, "openssl s_server did not start in time");
@@ -183,7 +183,7 @@ impl OutdatedTlsServer {
 
     /// Returns settings that trust exactly this server's certificate.
     pub(crate) fn pinned(&self) -> String {
-        format!("ca = \"{}\"", self.folder.path().join("pem").display())
+        format!("ca = \"{}\"", self.temp_dir.path().join("pem").display())
     }
 }
 
@@ -201,7 +201,7 @@ impl Drop for Sushy {
     }
 }
 
-fn make_certificates(folder: &Path) {
+fn make_certificates(temp_dir: &Path) {
     let script = "set -e\n\
         for ca in ca other; do\n\
           openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=$ca -keyout $ca.key -out $ca.pem\n\
@@ -209,7 +209,7 @@ fn make_certificates(folder: &Path) {
         openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=bmc -keyout bmc.key -out bmc.csr\n\
         printf 'subjectAltName=IP:127.0.0.1,DNS:bmc-a.example\\nbasicConstraints=CA:FALSE\\n' >ext\n\
         openssl x509 -req -in bmc.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -extfile ext -out bmc.pem\n";
-    let output = Command::new("sh").arg("-c").arg(script).current_dir(folder).output().unwrap();
+    let output = Command::new("sh").arg("-c").arg(script).current_dir(temp_dir).output().unwrap();
     assert!(output.status.success(), "openssl: {}", String::from_utf8_lossy(&output.stderr));
 }
 
@@ -625,11 +625,11 @@ fn describe_system(state: &ServiceState) -> Response {
 }
 
 fn reset_system(state: &mut ServiceState, request: &Request) -> Response {
-    let is_off = request.body == "{\"ResetType\":\"ForceOff\"}";
-    assert!(is_off || request.body == "{\"ResetType\":\"On\"}", "{}", request.body);
-    let reset_type = if is_off { "ForceOff" } else { "On" };
+    let is_force_off = request.body == "{\"ResetType\":\"ForceOff\"}";
+    assert!(is_force_off || request.body == "{\"ResetType\":\"On\"}", "{}", request.body);
+    let reset_type = if is_force_off { "ForceOff" } else { "On" };
     state.power_commands.push(reset_type.to_owned());
-    let requested_power = if is_off { "Off" } else { "On" };
+    let requested_power = if is_force_off { "Off" } else { "On" };
     match state.quirk {
         Quirk::RefusesCommands(status) => Response::error(status, "not now"),
         Quirk::RefusesFirstCommand if state.power_commands.len() == 1 => {

@@ -43,7 +43,7 @@ impl Drop for Snmpd {
     }
 }
 
-/// Runs `program`, asserts that it succeeds, and returns its output. `package` names the package that
+/// Runs `program`, asserts that it succeeds, and returns its output. `package` is the Debian package that
 /// provides the program.
 pub fn run_tool(program: &str, arguments: &[&str], package: &str) -> String {
     let output = Command::new(program).args(arguments).env("MIBS", "").output();

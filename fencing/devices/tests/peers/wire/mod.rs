@@ -1,7 +1,7 @@
 //! Injects network faults between a driver and its device.
 //!
-//! [`StreamRelay`] forwards TCP or Unix socket connections, and can withhold, truncate, slow down or replace the
-//! device's responses. [`FaultState::apply_to_datagram`] does the same for the UDP proxy. Requests always
+//! [`StreamRelay`] forwards TCP or Unix socket connections, and can withhold, truncate, slow down or replace
+//! the device's responses. [`FaultState::apply_to_datagram`] does the same for the UDP proxy. Requests always
 //! pass unchanged.
 #![allow(dead_code, unreachable_pub, reason = "each test or benchmark uses only some of these helpers")]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "test helpers may panic")]
