@@ -51,7 +51,7 @@ impl Cluster {
         if device.effect == FenceEffect::Network
             && workload.has_address()
             && !self.isolation_blocks_clients(host)
-            && !mutant::is_active(Mutant::WallFreesAddress)
+            && !mutant::is_active(Mutant::IgnoreAddressInFirewallIsolation)
         {
             return Some(IsolationObstacle::ClientsReachHost);
         }

@@ -138,7 +138,7 @@ impl Timing {
     /// protocol).
     #[must_use]
     pub fn voter_lease(&self) -> Duration {
-        if mutant::is_active(Mutant::NoDrift) {
+        if mutant::is_active(Mutant::OmitClockDriftMargin) {
             self.lease
         } else {
             voter_lease(self.lease, self.clock_drift)

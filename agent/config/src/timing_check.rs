@@ -102,8 +102,9 @@ pub(crate) fn find_risks(
     let suspect = ("timing.suspect", timing.suspect_after);
     let vote_renewal = ("timing.lease*(1+drift) + 2*timing.heartbeat", timing.vote_renewal_time());
     if stops_on_quorum_loss && has_witness && host_count > 1 {
-        let witness_delay =
-            timing.witness_vote_delay(has_sites && !mutant::is_active(Mutant::SiteSuspectTooLong)).0;
+        let witness_delay = timing
+            .witness_vote_delay(has_sites && !mutant::is_active(Mutant::AcceptExcessiveSuspectTimeout))
+            .0;
         let (grace_formula, watchdog_formula) = if has_sites {
             (
                 "timing.lease + timing.grace - 3*timing.heartbeat - 2*timing.broker_round_trip",

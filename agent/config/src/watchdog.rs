@@ -106,13 +106,16 @@ impl WatchdogSettings {
     /// drift) + margin`.
     #[must_use]
     pub fn short_reset_bound(&self, short_timeout: Duration, timing: &Timing) -> Duration {
-        let feed_window = if mutant::is_active(Mutant::WatchdogBoundWithoutHold) {
+        let feed_window = if mutant::is_active(Mutant::OmitFeederTimeFromWatchdogBound) {
             0
         } else {
             self.feed_window(short_timeout, timing).0
         };
-        let timeouts =
-            short_timeout.times(if mutant::is_active(Mutant::WatchdogBoundWithoutClose) { 2 } else { 3 });
+        let timeouts = short_timeout.times(if mutant::is_active(Mutant::OmitClosingFeedFromWatchdogBound) {
+            2
+        } else {
+            3
+        });
         let until_expiry = timing.clock_drift.add_margin(Duration(feed_window.saturating_add(timeouts.0)));
         Duration(until_expiry.0.saturating_add(self.reset_margin.0))
     }

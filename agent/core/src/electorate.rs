@@ -92,7 +92,8 @@ impl Electorate {
     pub(crate) fn is_dead(&self, incarnation: Incarnation) -> bool {
         self.dead.iter().any(|death| {
             death.incarnation == incarnation
-                || (mutant::is_active(Mutant::LivesAreOne) && death.incarnation.host == incarnation.host)
+                || (mutant::is_active(Mutant::ApplyDeathToAllIncarnations)
+                    && death.incarnation.host == incarnation.host)
         })
     }
 
@@ -101,7 +102,8 @@ impl Electorate {
     pub(crate) fn may_vote_still_count(&self, voter: Incarnation, voter_lease: Duration, now: Time) -> bool {
         let death = self.dead.iter().find(|death| death.incarnation == voter);
         let has_died_recently = death.is_some_and(|death| {
-            !mutant::is_active(Mutant::NewcomerSkipsDead) && now < death.learned_at.after(voter_lease)
+            !mutant::is_active(Mutant::IgnoreRecentlyDeadVotersOnJoin)
+                && now < death.learned_at.after(voter_lease)
         });
         !self.is_dead(voter) || has_died_recently
     }
@@ -167,7 +169,7 @@ impl Electorate {
             learned_at: now,
             was_fenced: was_fenced || proof.counts_against_budget(),
         });
-        if mutant::is_active(Mutant::DeathsForgotten) {
+        if mutant::is_active(Mutant::KeepOnlyLatestDeath) {
             self.forget_old_deaths();
         }
         true
@@ -191,7 +193,8 @@ impl Electorate {
     /// Removing a voter earlier would be unsafe, because another host may still be counting a vote that the
     /// voter cast just before it died.
     pub(crate) fn remove_expired_dead(&mut self, voter_lease: Duration, now: Time) -> Vec<Incarnation> {
-        let voter_lease = if mutant::is_active(Mutant::DeadLeaveAtOnce) { Duration(0) } else { voter_lease };
+        let voter_lease =
+            if mutant::is_active(Mutant::RemoveDeadVoterImmediately) { Duration(0) } else { voter_lease };
         let expired: Vec<Incarnation> = self
             .dead
             .iter()
@@ -222,10 +225,10 @@ impl Electorate {
     /// Bounds the list of deaths. The death of a voter is always kept, because the voter would otherwise
     /// count as alive again.
     fn forget_old_deaths(&mut self) {
-        let limit = if mutant::is_active(Mutant::DeathsKeptInEOnly) { 0 } else { DEATHS_KEPT };
+        let limit = if mutant::is_active(Mutant::ForgetDeathsOfRemovedVoters) { 0 } else { DEATHS_KEPT };
         let mut retained = Vec::new();
         for (index, death) in self.dead.iter().enumerate() {
-            let should_keep = if mutant::is_active(Mutant::DeathsForgotten) {
+            let should_keep = if mutant::is_active(Mutant::KeepOnlyLatestDeath) {
                 Some(death) == self.dead.last()
             } else {
                 self.is_voter(death.incarnation)
@@ -247,7 +250,7 @@ impl Electorate {
     }
 
     /// Removes a voter without a proof of death. This is unsafe, and exists only for the injected bug
-    /// [`Mutant::AdmissionTakenBack`].
+    /// [`Mutant::RevokeAdmission`].
     pub(crate) fn remove_voter(&mut self, incarnation: Incarnation) {
         self.voters.remove(&incarnation);
     }

@@ -102,7 +102,7 @@ impl ViewSupport {
         if now >= expires_at {
             return;
         }
-        if mutant::is_active(Mutant::LeaseFromReceipt) {
+        if mutant::is_active(Mutant::StartLeaseAtVoteReceipt) {
             expires_at = now.after(self.lease);
         }
         let latest_expiry = self.grants.entry(voter).or_insert(expires_at);
@@ -131,7 +131,7 @@ impl ViewSupport {
     /// good, even if the old view returns later, because the voters may have voted for another host in the
     /// meantime.
     pub(crate) fn note_view_change(&mut self, has_grown: bool) {
-        if !has_grown && !mutant::is_active(Mutant::ViewsReturnWithGrants) {
+        if !has_grown && !mutant::is_active(Mutant::ReuseVotesWhenViewReverts) {
             self.void_all();
         }
     }

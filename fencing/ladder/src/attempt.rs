@@ -287,7 +287,7 @@ impl DeviceAttempt {
     /// Returns how long the device may take from an order to the new state.
     fn switch_timeout(&self) -> Duration {
         let switches_slowly = self.device.power_timeout > self.device.answer_timeout
-            && !mutant::is_active(Mutant::PowerHasDeadline);
+            && !mutant::is_active(Mutant::IgnorePowerTimeout);
         match self.goal {
             SwitchGoal::Off(_) if switches_slowly => self.device.power_timeout,
             SwitchGoal::On if switches_slowly => self.device.power_timeout.times(POWER_ON_TIMEOUT_FACTOR),
@@ -486,7 +486,9 @@ impl DeviceAttempt {
     /// Records that the driver never sent the order of `attempt`. The driver may find that out only at the
     /// deadline, after the order has been counted as unanswered.
     pub(crate) fn forget_unsent_switch(&mut self, attempt: u32) {
-        if self.unanswered_switch == Some(attempt) && !mutant::is_active(Mutant::UnsentOrderCounts) {
+        if self.unanswered_switch == Some(attempt)
+            && !mutant::is_active(Mutant::ChargeUnsentOrderToFenceBudget)
+        {
             self.unanswered_switch = None;
         }
     }

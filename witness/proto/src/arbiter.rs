@@ -115,7 +115,7 @@ impl<const HOSTS: usize, const INCARNATIONS: usize> Arbiter<HOSTS, INCARNATIONS>
         if has_view && !request.view.contains(request.from) {
             return Err(IgnoreReason::SenderNotInView);
         }
-        if mutant::is_active(Mutant::WitnessSkipsSilence) {
+        if mutant::is_active(Mutant::SkipWitnessSilentPeriod) {
             self.voter.end_silence();
         }
         let seq_record = self.record_seq(request, now)?;
@@ -205,19 +205,19 @@ impl<const HOSTS: usize, const INCARNATIONS: usize> Arbiter<HOSTS, INCARNATIONS>
 
     fn serves_incumbents_only(&self, now: Time) -> bool {
         now < self.voter.silent_until().after(voter_lease(self.lease, self.drift))
-            && !mutant::is_active(Mutant::WitnessServesAnyone)
+            && !mutant::is_active(Mutant::VoteForAnyHostAfterWitnessRestart)
     }
 
     /// Whether the cluster may still be running, in which case hosts must not form a new one in a cold start.
     fn cluster_may_be_running(&self, now: Time) -> bool {
-        now.since(self.quiet_since) < BEACON_TTL && !mutant::is_active(Mutant::ConsentWhileAlive)
+        now.since(self.quiet_since) < BEACON_TTL && !mutant::is_active(Mutant::AllowColdStartWhileClusterRuns)
     }
 
     /// Remembers the request's sequence number, whether or not the request is then granted.
     fn record_seq(&mut self, request: &WitnessRequest, now: Time) -> Result<SeqRecord, IgnoreReason> {
         if let Some(latest) = self.latest_requests.iter_mut().find(|latest| latest.from == request.from) {
             // SAFE-7: a delayed or replayed request must not replace a newer lease.
-            if request.seq <= latest.seq && !mutant::is_active(Mutant::WitnessTakesOldAsks) {
+            if request.seq <= latest.seq && !mutant::is_active(Mutant::AcceptOutdatedWitnessRequests) {
                 return Err(IgnoreReason::OldSeq);
             }
             latest.seq = request.seq;

@@ -20,7 +20,7 @@ impl QuorumThreshold {
     #[must_use]
     pub fn for_hosts(voters: usize) -> Self {
         let without_witness =
-            if mutant::is_active(Mutant::HalfIsQuorum) { voters.div_ceil(2) } else { voters / 2 + 1 };
+            if mutant::is_active(Mutant::AcceptHalfAsQuorum) { voters.div_ceil(2) } else { voters / 2 + 1 };
         let can_tie = voters > 0 && voters.is_multiple_of(2);
         let with_witness = if can_tie { Some(voters / 2) } else { None };
         Self { without_witness, with_witness }
@@ -36,11 +36,12 @@ impl QuorumThreshold {
         let one_if_active = |mutant| usize::from(mutant::is_active(mutant));
         let larger_site = first_site.max(second_site) + unknown;
         let smaller_site = first_site.min(second_site) + unknown;
-        let all_voters =
-            (first_site + second_site + unknown).saturating_sub(one_if_active(Mutant::SiteAllButOne));
+        let all_voters = (first_site + second_site + unknown)
+            .saturating_sub(one_if_active(Mutant::LowerLastSiteQuorumByOne));
 
-        let more_than_larger_site = larger_site + 1 - one_if_active(Mutant::SiteLargerAlone);
-        let with_witness = smaller_site.saturating_sub(one_if_active(Mutant::SiteSmallerButOne));
+        let more_than_larger_site = larger_site + 1 - one_if_active(Mutant::AcceptLargerSiteAloneAsQuorum);
+        let with_witness =
+            smaller_site.saturating_sub(one_if_active(Mutant::LowerSiteQuorumWithWitnessByOne));
         Self {
             // If one site has no voters left, the votes of the whole other site are enough.
             without_witness: more_than_larger_site.min(all_voters).max(1),

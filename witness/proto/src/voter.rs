@@ -32,13 +32,13 @@ impl<const VIEW: usize> Lease<VIEW> {
     /// Whether this lease conflicts with a request. A request from another incarnation conflicts unless the
     /// holder and the requester are in each other's views.
     fn conflicts_with(&self, requester: Incarnation, requested_view: &[Incarnation]) -> bool {
-        let is_renewal = if mutant::is_active(Mutant::WitnessLeasesByHost) {
+        let is_renewal = if mutant::is_active(Mutant::KeyWitnessLeasesByHost) {
             self.holder.host == requester.host
         } else {
             self.holder == requester
         };
         let holder_sees_requester =
-            self.view.contains(&requester) || mutant::is_active(Mutant::OneSidedConflict);
+            self.view.contains(&requester) || mutant::is_active(Mutant::CheckLeaseConflictOneWayOnly);
         let see_each_other = holder_sees_requester && requested_view.contains(&self.holder);
         !is_renewal && !see_each_other
     }

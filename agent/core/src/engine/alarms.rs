@@ -224,7 +224,7 @@ impl AlarmSet {
         };
         CAUSED_BY_SITE_LOSS.contains(&key.code)
             && host.is_some_and(|host| self.is_site_lost(host))
-            && !mutant::is_active(Mutant::SiteAlarmsEach)
+            && !mutant::is_active(Mutant::RaiseAlarmPerHostOfLostSite)
     }
 
     /// Whether an alarm reports the site of `host` as lost.

@@ -48,7 +48,8 @@ impl Engine {
     /// A pinned workload starts at the other site only while its home site is away (`PROTOCOL.md`, "Sites",
     /// rule 13).
     pub(super) fn pinned_home_site(&self, workload: &Workload, host: HostId) -> Option<&Site> {
-        let is_pinned = workload.stays_at_home_site && !mutant::is_active(Mutant::SiteLeftUnordered);
+        let is_pinned =
+            workload.stays_at_home_site && !mutant::is_active(Mutant::LeaveHomeSiteWithoutOperator);
         let home = self.cluster.home_site(workload)?;
         if is_pinned && !home.contains(host) && !self.is_site_away(home) { Some(home) } else { None }
     }

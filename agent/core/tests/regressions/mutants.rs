@@ -32,191 +32,235 @@ fn a_broken_rule_fails_its_test() {
     }
     for mutant in Mutant::IN_REGRESSION_TESTS {
         let test: fn() = match mutant {
-            Mutant::DelayForEver => disturbances::ce63_a_link_that_flaps_raises_an_alarm_and_ends_in_a_fence,
-            Mutant::DelayForOff => disturbances::ce63_the_delay_does_not_apply_to_a_host_that_is_off,
-            Mutant::RemediesAtOnce => disturbances::ce64_a_check_has_time_to_recover_from_a_disturbance,
-            Mutant::WatchdogBoundWithoutPatience | Mutant::WatchdogChangesUnheard => {
+            Mutant::GrantFullFenceDelayRepeatedly => {
+                disturbances::ce63_a_link_that_flaps_raises_an_alarm_and_ends_in_a_fence
+            }
+            Mutant::DelayFenceOfPoweredOffHost => {
+                disturbances::ce63_the_delay_does_not_apply_to_a_host_that_is_off
+            }
+            Mutant::RecoverWorkloadsRightAfterOutage => {
+                disturbances::ce64_a_check_has_time_to_recover_from_a_disturbance
+            }
+            Mutant::OmitGraceFeedingFromWatchdogBound | Mutant::ApplyUnconfirmedWatchdogChange => {
                 disturbances::ce65_a_longer_watchdog_bound_applies_only_once_all_members_know_it
             }
-            Mutant::WatchdogOldBoundCounts => {
+            Mutant::AcceptOutdatedWatchdogBound => {
                 disturbances::ce65_a_watchdog_bound_from_before_the_agent_started_proves_nothing
             }
-            Mutant::LeavesUnflushed => {
+            Mutant::LeaveWithoutFlushingWrites => {
                 disturbances::ce67_a_host_leaves_instead_of_being_reset_once_its_disks_are_flushed
             }
-            Mutant::StatementOutlives => {
+            Mutant::KeepRefutedOperatorConfirmation => {
                 disturbances::ce68_a_confirmation_that_the_witness_has_refuted_never_counts
             }
-            Mutant::UnmanagedRestarts => {
+            Mutant::TreatUnmanagedExitAsFailure => {
                 disturbances::an_unmanaged_workload_is_left_alone_until_it_is_managed_again
             }
-            Mutant::LastRunOutlivesQuorum => {
+            Mutant::KeepLastRunAfterQuorumLoss => {
                 last_run::safe_1_a_workload_that_stopped_before_the_loss_waits_for_the_lost_host
             }
-            Mutant::LastRunOutlivesMigration => {
+            Mutant::KeepLastRunAfterMigration => {
                 last_run::safe_1_a_guest_that_was_migrated_away_waits_for_the_lost_host
             }
-            Mutant::LastRunIgnoresClaim => {
+            Mutant::TrustLastRunDespitePeerClaim => {
                 last_run::safe_1_a_workload_waits_for_a_lost_host_that_has_claimed_it
             }
-            Mutant::LastRunCountsStray => {
+            Mutant::RecordUnclaimedWorkloadAsLastRun => {
                 last_run::safe_1_a_workload_that_was_killed_as_a_stray_waits_for_the_lost_host
             }
-            Mutant::LastRunNotPreferred => {
+            Mutant::IgnoreLastRunInPlacement => {
                 last_run::the_coordinator_places_a_workload_where_it_last_ran_while_a_host_is_lost
             }
-            Mutant::UnmanagedNotAdopted => {
+            Mutant::SkipAdoptingUnmanagedWorkload => {
                 adoption::a_workload_that_is_started_by_hand_after_a_reboot_is_left_alone
             }
-            Mutant::AdoptedBesideClaim => adoption::safe_1_a_workload_that_another_host_holds_is_not_adopted,
-            Mutant::HandedBackUnseen => {
+            Mutant::AdoptWorkloadClaimedElsewhere => {
+                adoption::safe_1_a_workload_that_another_host_holds_is_not_adopted
+            }
+            Mutant::SkipWorkloadCheckWhenManagedAgain => {
                 adoption::safe_1_a_workload_that_is_managed_again_before_the_next_poll_runs_once
             }
-            Mutant::JoiningHostIgnored => {
+            Mutant::IgnoreWorkloadsOfJoiningHost => {
                 adoption::safe_1_a_start_waits_for_a_joining_host_that_may_run_the_workload
             }
-            Mutant::JoiningKeepsAdopted => {
+            Mutant::KeepAdoptedWorkloadWhileJoining => {
                 adoption::safe_1_a_joining_host_kills_a_workload_that_the_members_may_start
             }
-            Mutant::ShutDownPoweredOn => power::hosts_that_shut_down_on_battery_are_powered_on_if_configured,
-            Mutant::MigratedStopsGently => {
+            Mutant::PowerOnDeliberatelyShutDownHost => {
+                power::hosts_that_shut_down_on_battery_are_powered_on_if_configured
+            }
+            Mutant::StopMigratedVmGracefully => {
                 migration::safe_1_a_guest_whose_migration_failed_is_killed_if_the_other_host_may_run_it
             }
-            Mutant::UnprovenFenceUnwritten => budget::safe_8_a_fence_counts_although_its_agent_has_crashed,
-            Mutant::DrillCounts => {
+            Mutant::SkipSavingUnprovenFences => budget::safe_8_a_fence_counts_although_its_agent_has_crashed,
+            Mutant::ChargeDrillToFenceBudget => {
                 drills::safe_8_a_drill_counts_neither_in_the_budget_nor_towards_a_quarantine
             }
-            Mutant::SilentHasNoAddress => neighbours::the_mac_addresses_of_a_dead_host_are_remembered,
-            Mutant::CopyTakeoverStoredFirst | Mutant::CopyPlainCounter => {
+            Mutant::AssumeSilentHostReleasedAddress => {
+                neighbours::the_mac_addresses_of_a_dead_host_are_remembered
+            }
+            Mutant::SaveTakeoverBeforeConfirmation | Mutant::KeepTermOnTakeover => {
                 replicas::safe_13_a_takeover_is_stored_only_once_the_other_replica_knows_of_it
             }
-            Mutant::CopyCountsUnwaited | Mutant::CopyRemovalStoredFirst | Mutant::CopyToldFirst => {
+            Mutant::AddReplicaBeforePrimaryWaitsForIt
+            | Mutant::SaveReplicaRemovalBeforeConfirmation
+            | Mutant::AnnounceAddedReplicaBeforeSaving => {
                 replicas::safe_13_a_primary_removes_a_replica_and_adds_it_again_in_a_safe_order
             }
-            Mutant::CopyEmptyCounts | Mutant::CopyOwnEmptyCounts | Mutant::CopySuccessorForgotten => {
+            Mutant::TrustPeerWithoutReplica
+            | Mutant::TrustPeerSyncSetWithoutLocalOne
+            | Mutant::IgnoreUnconfiguredSuccessors => {
                 replica_takeover::safe_13_after_a_power_failure_only_the_newest_sync_set_counts
             }
-            Mutant::CopyRestartForgets | Mutant::CopyMembersStore => {
+            Mutant::ForgetKnownSyncSetsOnRestart | Mutant::StoreReceivedSyncSetsWithReplica => {
                 replica_takeover::safe_13_a_restarted_agent_remembers_that_its_replica_is_out_of_sync
             }
-            Mutant::OldGenerationTakesOver => {
+            Mutant::AllowTakeoverByOldGeneration => {
                 generations::safe_13_a_replica_of_an_older_generation_does_not_take_over
             }
-            Mutant::StandbyUnpromised => {
+            Mutant::AssumeUnannouncedStandbyTimeout => {
                 standby_timeout::safe_13_a_primary_drops_only_a_standby_that_has_promised_a_timeout
             }
-            Mutant::CopySuccessorUnheard => replicas::safe_13_a_successor_is_removed_only_when_it_is_heard,
-            Mutant::CopyOldNoticeCounts => replicas::safe_13_an_outdated_notice_allows_no_takeover,
-            Mutant::CopyOpenLearns => {
+            Mutant::DropSuccessorNotHeardSinceRestart => {
+                replicas::safe_13_a_successor_is_removed_only_when_it_is_heard
+            }
+            Mutant::AcceptOutdatedReplicaNotice => replicas::safe_13_an_outdated_notice_allows_no_takeover,
+            Mutant::AdoptSyncSetWhileReplicaOpen => {
                 replicas::safe_13_an_open_replica_is_closed_before_it_leaves_the_sync_set
             }
-            Mutant::CopyDeadSpeak => replicas::safe_13_a_delayed_heartbeat_of_a_dead_host_changes_no_sync_set,
-            Mutant::CopyNewcomerTakes => replicas::safe_13_a_joining_host_adopts_no_sync_set,
-            Mutant::CopyRemadeWhileNamed => replicas::safe_13_a_replica_in_the_sync_set_is_not_rebuilt,
-            Mutant::SiteChangesLive | Mutant::SiteChangeUnwritten => {
+            Mutant::AcceptSyncSetFromDeadHost => {
+                replicas::safe_13_a_delayed_heartbeat_of_a_dead_host_changes_no_sync_set
+            }
+            Mutant::AdoptSyncSetBeforeAdmission => replicas::safe_13_a_joining_host_adopts_no_sync_set,
+            Mutant::RebuildReplicaWhileInSyncSet => {
+                replicas::safe_13_a_replica_in_the_sync_set_is_not_rebuilt
+            }
+            Mutant::ApplySiteChangeImmediately | Mutant::ForgetFormerSitesOnRestart => {
                 sites::rule_3_the_old_site_layout_applies_until_all_members_have_reloaded
             }
-            Mutant::SiteChangeOldWord => sites::rule_3_a_heartbeat_from_before_the_change_shows_no_agreement,
-            Mutant::SiteDataIgnored => {
+            Mutant::ConfirmSiteChangeByOldHeartbeat => {
+                sites::rule_3_a_heartbeat_from_before_the_change_shows_no_agreement
+            }
+            Mutant::IgnoreReplicasInSiteRanking => {
                 sites::rule_4_the_site_with_the_only_in_sync_replica_survives_a_partition
             }
-            Mutant::SiteNeighbourUnasked => {
+            Mutant::SkipAskingNeighbourInColdStart => {
                 sites::rule_12_a_bmc_at_the_other_site_is_read_through_a_host_there
             }
-            Mutant::PowerDownTakesWork => power_down::workloads_move_only_to_hosts_that_stay_on,
-            Mutant::PowerDownUnordered | Mutant::PowerDownUnlimited | Mutant::PowerDownLasts => {
-                power_down::workloads_stop_in_reverse_order_within_the_deadline
-            }
-            Mutant::PowerDownLosesWrites => {
+            Mutant::AcceptWorkloadsDuringPowerDown => power_down::workloads_move_only_to_hosts_that_stay_on,
+            Mutant::IgnoreDependenciesInPowerDown
+            | Mutant::IgnorePowerDownDeadline
+            | Mutant::NeverExpirePowerDown => power_down::workloads_stop_in_reverse_order_within_the_deadline,
+            Mutant::SkipReplicaCatchUpInPowerDown => {
                 power_down::an_asynchronous_replica_receives_all_writes_before_the_shutdown
             }
-            Mutant::CopyLossAfterBoot => {
+            Mutant::AcceptDataLossAfterBootingAlone => {
                 replica_takeover::safe_13_a_host_that_has_booted_alone_accepts_no_loss
             }
-            Mutant::CopyLossUntold => replica_takeover::safe_13_a_successor_takes_over_only_within_max_loss,
-            Mutant::OwedOnlyByProof => {
+            Mutant::SkipRecordingDataLoss => {
+                replica_takeover::safe_13_a_successor_takes_over_only_within_max_loss
+            }
+            Mutant::SkipPowerOnAfterUnprovenFence => {
                 owed_power_on::ce69_a_host_that_leaves_before_it_goes_off_is_powered_on
             }
-            Mutant::OwedUnwritten => owed_power_on::ce69_a_debt_survives_a_restart_of_the_agent_or_the_host,
-            Mutant::OwedUntold => owed_power_on::ce69_the_other_members_take_over_the_debts_of_a_dead_member,
-            Mutant::ReadingsNeedQuorum => owed_power_on::ce71_the_readings_after_an_order_need_no_quorum,
-            Mutant::VotersUnasked | Mutant::VotesUndated => {
+            Mutant::ForgetPendingPowerOnsOnRestart => {
+                owed_power_on::ce69_a_debt_survives_a_restart_of_the_agent_or_the_host
+            }
+            Mutant::SkipInheritingPendingPowerOns => {
+                owed_power_on::ce69_the_other_members_take_over_the_debts_of_a_dead_member
+            }
+            Mutant::AbandonSentFenceOnQuorumLoss => {
+                owed_power_on::ce71_the_readings_after_an_order_need_no_quorum
+            }
+            Mutant::IgnoreVoterHistoryAfterQuorumGap | Mutant::AcceptTooShortVoterHistory => {
                 voters::ce70_a_witness_that_has_voted_for_no_other_host_ends_the_wait
             }
-            Mutant::VotersOfAnotherElectorate => {
+            Mutant::TrustVoterHistoryAfterElectorateChange => {
                 voters::ce70_the_wait_continues_if_a_voter_has_left_since_the_gap
             }
-            Mutant::WatchdogBoundUnwritten => {
+            Mutant::ForgetWatchdogBoundsOnRestart => {
                 restarts::ce72_a_restarted_agent_restarts_the_wait_for_a_peers_watchdog
             }
-            Mutant::BootDatesFences => restarts::ce72_a_fence_from_before_the_boot_keeps_its_age,
-            Mutant::DeadRunsUntold => {
+            Mutant::DateEarlierFencesToBoot => restarts::ce72_a_fence_from_before_the_boot_keeps_its_age,
+            Mutant::SkipAlarmWhenPresumedDead => {
                 split_brain::ce73_a_host_that_is_declared_dead_while_it_runs_a_workload_raises_the_alarm
             }
-            Mutant::RivalWithoutQuorumWins => {
+            Mutant::IgnoreQuorumWhenRankingRivals => {
                 split_brain::ce73_a_side_without_a_quorum_gives_way_to_one_with_a_quorum
             }
-            Mutant::StaysOffForEver => {
+            Mutant::NeverClearStaysOffAlarm => {
                 power_down::the_alarm_that_a_host_stays_off_ends_when_its_bmc_reports_on
             }
-            Mutant::SiteAlarmsEach => sites::rule_8_an_unreachable_site_raises_one_alarm,
-            Mutant::SiteSuspectTooLong => {
+            Mutant::RaiseAlarmPerHostOfLostSite => sites::rule_8_an_unreachable_site_raises_one_alarm,
+            Mutant::AcceptExcessiveSuspectTimeout => {
                 sites::rule_10_the_survivors_must_get_the_witness_before_their_grace_ends
             }
-            Mutant::PowerHasDeadline => {
+            Mutant::IgnorePowerTimeout => {
                 pending_power_offs::a_slow_bmc_gets_one_order_and_the_operator_is_not_asked_to_confirm
             }
-            Mutant::OffUntold | Mutant::OffUnwritten => {
+            Mutant::OmitPendingPowerOffsFromHeartbeat | Mutant::ForgetPowerOffOrdersOnRestart => {
                 pending_power_offs::ce57_a_power_off_is_announced_until_it_expires_even_after_a_restart
             }
-            Mutant::OffIgnored => {
+            Mutant::StayMemberDespitePendingPowerOff => {
                 pending_power_offs::ce57_a_host_that_learns_of_its_power_off_kills_its_workloads_and_leaves
             }
-            Mutant::OffAdmitted => {
+            Mutant::AdmitDespitePendingPowerOff => {
                 pending_power_offs::ce57_a_host_that_is_about_to_lose_its_power_is_not_admitted
             }
-            Mutant::OneLookFindsOff => {
+            Mutant::SendOrderAfterSingleOffReading => {
                 pending_power_offs::ce58_after_a_quorum_gap_a_host_waits_before_it_fences
             }
-            Mutant::ColdReadsOnce | Mutant::ColdUnordered | Mutant::ColdIgnoresWitness => {
+            Mutant::AcceptSingleReadingInColdStart
+            | Mutant::SkipPowerOffOrderInColdStart
+            | Mutant::SkipAskingWitnessInColdStart => {
                 pending_power_offs::ce56_a_cold_start_needs_two_readings_the_witness_and_an_order
             }
-            Mutant::ColdOffAtOnce => {
+            Mutant::SkipPowerOffWaitAfterWitnessConsent => {
                 pending_power_offs::ce58_a_cold_start_waits_after_the_consent_before_it_powers_a_host_off
             }
-            Mutant::TwiceGoesOn => split_brain::ce59_the_member_with_the_higher_id_kills_a_duplicate_workload,
-            Mutant::TwiceOverwrites => {
+            Mutant::IgnoreDoubleRun => {
+                split_brain::ce59_the_member_with_the_higher_id_kills_a_duplicate_workload
+            }
+            Mutant::OverwriteReplicaAfterDoubleRun => {
                 replica_takeover::safe_13_a_replica_follows_no_primary_after_a_split_brain
             }
-            Mutant::RemovedUnclaimed | Mutant::OutsideLeftBehind => {
+            Mutant::DropClaimOfRemovedWorkload | Mutant::LeaveWhileRemovedWorkloadRuns => {
                 outside_cluster::ce60_a_removed_workload_stays_claimed_until_no_member_has_it
             }
-            Mutant::MigratedRestarts => {
+            Mutant::RestartVmMigratedToUnknownHost => {
                 outside_cluster::ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_back
             }
-            Mutant::IdleHostReset => quorum::a_host_that_runs_nothing_leaves_before_its_watchdog_resets_it,
-            Mutant::WatchdogBoundUnshortened => {
+            Mutant::LetWatchdogResetIdleHost => {
+                quorum::a_host_that_runs_nothing_leaves_before_its_watchdog_resets_it
+            }
+            Mutant::AnnounceUnappliedWatchdogTimeout => {
                 quorum::the_short_bound_is_announced_only_for_a_shortened_watchdog
             }
-            Mutant::OutletOffCountsAtOnce => {
+            Mutant::IgnoreOutletMinOffTime => {
                 readings::ce75_an_outlet_stays_off_for_min_off_time_before_the_proof_and_the_power_on
             }
-            Mutant::UnsentOrderCounts => readings::an_order_that_was_never_sent_uses_no_budget,
-            Mutant::ReturnedDeviceFencesAtOnce => {
+            Mutant::ChargeUnsentOrderToFenceBudget => readings::an_order_that_was_never_sent_uses_no_budget,
+            Mutant::FenceImmediatelyWhenBmcReturns => {
                 readings::ce78_a_bmc_that_answers_again_gives_its_host_the_delay_once_more
             }
-            Mutant::OneOffIsEnough => without_quorum::ce76_nothing_is_ordered_while_one_silent_host_has_power,
-            Mutant::IsolatedSurvivorGoesOn => {
+            Mutant::CheckOnlyOneSilentMember => {
+                without_quorum::ce76_nothing_is_ordered_while_one_silent_host_has_power
+            }
+            Mutant::KeepWorkloadsDespitePossibleIsolation => {
                 without_quorum::ce76_a_host_that_may_have_been_isolated_must_rejoin
             }
-            Mutant::SurvivorLeavesVote => {
+            Mutant::SkipWitnessVoteAsSoleMember => {
                 without_quorum::ce77_the_only_member_asks_for_the_vote_of_the_witness_but_does_not_need_it
             }
-            Mutant::DisarmEndKills => without_quorum::ce66_grace_does_not_run_while_fencing_is_disarmed,
-            Mutant::RestartAlwaysDoubts | Mutant::RestartUnheardHolds | Mutant::RestartHoldOutlastsReturn => {
+            Mutant::CountDisarmedTimeTowardsGrace => {
+                without_quorum::ce66_grace_does_not_run_while_fencing_is_disarmed
+            }
+            Mutant::DelayFenceAfterAcknowledgedRestart
+            | Mutant::TrustUnacknowledgedRestartHold
+            | Mutant::TrustRestartHoldAfterReturn => {
                 voters::ce79_a_member_that_has_heard_a_restart_sends_no_order_during_restart_hold
             }
-            Mutant::UnknownsFenced => fences::a_member_that_may_be_restarting_is_not_fenced,
+            Mutant::FenceNeverHeardMemberImmediately => fences::a_member_that_may_be_restarting_is_not_fenced,
             other => panic!("no test covers the mutant {}", other.name()),
         };
         test();

@@ -59,12 +59,12 @@ impl DeviceAttempt {
     fn required_off_duration(&self, may_be_false_off: bool) -> Duration {
         let false_off_margin = if self.device.needs_second_reading {
             SECOND_READING_DELAY
-        } else if may_be_false_off && !mutant::is_active(Mutant::OffNeedNotLast) {
+        } else if may_be_false_off && !mutant::is_active(Mutant::OmitFalseOffMargin) {
             MAX_FALSE_OFF_DURATION
         } else {
             Duration(0)
         };
-        if mutant::is_active(Mutant::OutletOffCountsAtOnce) {
+        if mutant::is_active(Mutant::IgnoreOutletMinOffTime) {
             return false_off_margin;
         }
         false_off_margin.max(self.device.min_off_time)
@@ -149,7 +149,9 @@ impl DeviceAttempt {
         }
         let relies_on_reading = match self.goal {
             // This mode must not power off a running host, which a single false `off` would cause.
-            SwitchGoal::Off(FenceStartMode::OnlyIfOff) => !mutant::is_active(Mutant::OneLookFindsOff),
+            SwitchGoal::Off(FenceStartMode::OnlyIfOff) => {
+                !mutant::is_active(Mutant::SendOrderAfterSingleOffReading)
+            }
             // A host that was off before the order is not powered on afterwards, and does not count against
             // the limit on fences. A single false `off` must not lead to that conclusion.
             SwitchGoal::Off(FenceStartMode::ReadFirst | FenceStartMode::OnlyAfterReading) => true,
@@ -194,7 +196,7 @@ impl DeviceAttempt {
             last_reading: None,
             was_on: self.last_reading == Some(DeviceReading::On),
         };
-        if mutant::is_active(Mutant::ProofWithoutReading) {
+        if mutant::is_active(Mutant::AcceptAcknowledgementAsProof) {
             self.reach_goal(&read_back, now);
         } else {
             self.schedule(AttemptStep::ReadBack { progress: read_back }, now);
@@ -274,7 +276,7 @@ impl DeviceAttempt {
 
         let is_second_off = previous_reading == Some(DeviceReading::Off)
             || (is_first_reading && self.device.verifies_own_commands)
-            || mutant::is_active(Mutant::OneReadingProves);
+            || mutant::is_active(Mutant::AcceptSingleOffReadingAsProof);
         // Compare `sent_at` rather than `now`, because the device may have sampled its state as soon as the
         // request was sent.
         let has_lasted_long_enough = required_duration == Duration(0) || sent_at >= confirmed_at;

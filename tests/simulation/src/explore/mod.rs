@@ -66,16 +66,16 @@ pub struct Counterexample {
 
 /// Rules whose loss a scene shows within its own bounds and random histories do not, or late: which rule, and the scene.
 pub const DETECTED_MUTANTS: [(Mutant, &str); 10] = [
-    (Mutant::LockedJoinsAnyone, "old-lineage"),
-    (Mutant::LockReleasedOnSilence, "old-silence"),
-    (Mutant::ColdStartUnconfirmed, "old-lock"),
-    (Mutant::WitnessLeasesByHost, "old-ask"),
-    (Mutant::OldLeftCounts, "leaving"),
-    (Mutant::LockReleasedOnOldPacket, "old-unlocked"),
-    (Mutant::NewcomerBuries, "lost-word"),
-    (Mutant::OldReadingCounts, "old-reading"),
-    (Mutant::WitnessServesAnyone, "split"),
-    (Mutant::NewcomerSkipsDead, "growth-leaving"),
+    (Mutant::JoinDespiteColdStartLock, "old-lineage"),
+    (Mutant::ReleaseColdStartLockOnSilence, "old-silence"),
+    (Mutant::SkipColdStartConfirmation, "old-lock"),
+    (Mutant::KeyWitnessLeasesByHost, "old-ask"),
+    (Mutant::AcceptOutdatedLeaveInColdStart, "leaving"),
+    (Mutant::ReleaseColdStartLockOnOldPacket, "old-unlocked"),
+    (Mutant::InferDeathsWhileJoining, "lost-word"),
+    (Mutant::AcceptOutdatedReadingInColdStart, "old-reading"),
+    (Mutant::VoteForAnyHostAfterWitnessRestart, "split"),
+    (Mutant::IgnoreRecentlyDeadVotersOnJoin, "growth-leaving"),
 ];
 
 #[cfg(test)]

@@ -46,228 +46,228 @@ pub fn all_searches() -> Vec<MutantSearch> {
 fn place(mutant: Mutant) -> Option<(Option<Plot>, u64, u64)> {
     use Mutant as M;
     Some(match mutant {
-        M::DeadLeaveAtOnce => (None, 2, 300),
-        M::OldPacketsCount => (None, 2, 300),
-        M::WitnessTakesOldAsks => (Some(Plot::EvenSplits), 374, 1500),
-        M::ViewsReturnWithGrants => (None, 1, 300),
-        M::DeadBootsSpeak => (Some(Plot::StaleHeartbeats), 16, 100),
-        M::ProofNamesTheLiving => (None, 15, 2000),
-        M::WatchdogBoundOnce => (Some(Plot::WatchdogOnly), 40, 200),
-        M::WatchdogBoundWithoutHold => (Some(Plot::WatchdogOnly), 91, 400),
-        M::WatchdogBoundWithoutClose => (Some(Plot::WatchdogOnly), 91, 400),
-        M::WatchdogGapForgotten => (Some(Plot::AlternatingMajority), 12, 100),
-        M::WatchdogNeverArmed => (Some(Plot::LateJoin), 3, 100),
-        M::WatchdogFedUnasked => (Some(Plot::WatchdogOnly), 24, 200),
-        M::RestartForgetsElectorate => (None, 2, 300),
-        M::AdmissionTakenBack => (None, 1, 300),
-        M::ColdStartWithoutSilent => (None, 6, 300),
-        M::LockNeverReleased => (Some(Plot::ColdStartChaos), 1, 200),
-        M::ClaimsUnwritten => (None, 93, 2000),
-        M::SpeaksAtOnce => (Some(Plot::Harmless), 1, 100),
-        M::SilentCountAsVoters => (Some(Plot::Harmless), 15, 100),
-        M::LeftByHost => (Some(Plot::StaleHeartbeats), 21, 100),
-        M::LeftUnwritten => (None, 2, 300),
-        M::LeftLifeGrants => (Some(Plot::FlappingPartitions), 2470, 6000),
-        M::AwayKeepsGrants => (None, 2, 300),
-        M::HoldEndsWhenHeard => (Some(Plot::Harmless), 165, 400),
-        M::DeathsForgotten => (None, 35, 300),
-        M::DeathsKeptInEOnly => (None, 5641, 8000),
-        M::HostSkipsSilence => (None, 65, 300),
-        M::WitnessSkipsSilence => (None, 1577, 6000),
-        M::LeaseFromReceipt => (None, 0, 300),
-        M::NoDrift => (None, 0, 300),
-        M::OneSidedConflict => (None, 2, 300),
-        M::HalfIsQuorum => (None, 2, 300),
-        M::UnadmittedVote => (None, 4, 300),
-        M::AdmittedByMost => (None, 4, 300),
-        M::TakenInWithoutAll => (Some(Plot::JoinBesideLoss), 0, 100),
-        M::LivesAreOne => (None, 1, 300),
-        M::ProofWithoutReading => (None, 2, 300),
-        M::StaleQuorum => (Some(Plot::FrozenHosts), 15, 2000),
-        M::OrderUnintended => (None, 1, 300),
-        M::ClaimUnawaited => (Some(Plot::CutOffWithBmc), 513, 1100),
-        M::ClaimAwaitsViewOnly => (None, 8, 300),
-        M::StartUnintended => (None, 0, 300),
-        M::BudgetIgnored => (Some(Plot::EvenSplits), 24, 300),
-        M::FencesUntold => (Some(Plot::EvenSplits), 440, 1000),
-        M::StatementUndoubted => (Some(Plot::WrongConfirmations), 1, 100),
-        M::MaintenanceForgotten => (Some(Plot::Maintenance), 121, 500),
-        M::LoserRunsOn => (None, 9, 300),
-        M::NewLifeLooksAway => (Some(Plot::StrayWorkloads), 29, 100),
-        M::ColdOffUnasked => (Some(Plot::ColdStartChaos), 4, 200),
-        M::ConsentWhileAlive => (Some(Plot::ColdStartChaos), 87, 200),
-        M::HoldIgnored => (Some(Plot::Harmless), 3, 100),
-        M::CutLifeGoesOn => (Some(Plot::CutOffWithBmc), 174, 500),
-        M::CutFreesAll => (Some(Plot::CutOffWithBmc), 10, 500),
-        M::CutOpenedAgain => (Some(Plot::CutOffWithBmc), 489, 1000),
-        M::WallOfOneProves => (Some(Plot::CutOffWithBmc), 35, 100),
-        M::WallFallsWithOrder => (Some(Plot::LostProof), 779, 3000),
-        M::WallUnasked => (Some(Plot::CutOffWithBmc), 558, 3000),
-        M::CommonCauseDrains => (Some(Plot::ProbeFailures), 0, 100),
-        M::LoserStopsGently => (None, 23, 300),
-        M::StorageFreesAddress => (Some(Plot::CutOffWithBmc), 52, 500),
-        M::WallFreesAddress => (Some(Plot::CutOffWithBmc), 22, 100),
-        M::HalfStopCounts => (None, 12, 300),
-        M::SharedAddressStarts => (None, 668, 2000),
-        M::FailedStaysBarred => (None, 1397, 4000),
-        M::DrainedStaysEmpty => (Some(Plot::ProbeFailures), 541, 2000),
-        M::StoppedStartForgotten => (None, 428, 3000),
-        M::HungStartsUnintended => (None, 2, 300),
-        M::HungStartsAlone => (None, 58, 300),
-        M::CopyUnconfirmed => (Some(Plot::Replicas), 438, 1500),
-        M::CopyAnyStarts => (Some(Plot::Replicas), 2, 100),
-        M::CopyColdAlone => (Some(Plot::Replicas), 2, 100),
-        M::CopyCountsBehind => (Some(Plot::Replicas), 43, 300),
-        M::CopyReleasedEarly => (Some(Plot::Replicas), 121, 300),
-        M::CopyOthersIgnored => (Some(Plot::Replicas), 43, 100),
-        M::CopyLivesAreOne => (Some(Plot::Replicas), 2, 100),
-        M::CopyStartsUnwaited => (Some(Plot::Replicas), 3533, 5000),
-        M::CopyLossUnlimited => (Some(Plot::Replicas), 127, 500),
-        M::CopyGivenUpStarts => (Some(Plot::Replicas), 1114, 2500),
-        M::GenerationIgnored => (Some(Plot::DataGenerations), 36, 300),
-        M::UnreadCopyIsAbsent => (Some(Plot::DataGenerations), 534, 5000),
-        M::OldGenerationSucceeds => (Some(Plot::DataGenerations), 413, 3000),
-        M::StandbyNeverExpires => (Some(Plot::SilentStandby), 19, 300),
-        M::StandbyRestartRenews => (Some(Plot::SilentStandby), 530, 2000),
-        M::StorageFenceUnagreed => (Some(Plot::LostStorage), 0, 300),
-        M::StandbyTrustsOldHeartbeat => (Some(Plot::SilentStandby), 19, 1000),
-        M::CopyDisklessLeavesOut => (Some(Plot::DiskFailures), 29, 500),
-        M::CopyDisklessStays => (Some(Plot::DiskFailures), 14, 100),
-        M::CopyStaysOpen => (Some(Plot::ReplicatedGuests), 25, 300),
-        M::CopyArrivalUntaken => (Some(Plot::ReplicatedGuests), 7, 100),
-        M::SiteLargerAlone => (Some(Plot::Sites), 1, 300),
-        M::SiteAllButOne => (Some(Plot::Sites), 1, 3000),
-        M::SiteSmallerButOne => (Some(Plot::Sites), 320, 3000),
-        M::SiteSpanAsksAtOnce => (Some(Plot::SiteScenarios), 26, 1000),
-        M::SiteNotPreferred => (Some(Plot::SiteScenarios), 2, 300),
-        M::SiteFencedAtOnce => (Some(Plot::SiteScenarios), 2, 300),
-        M::SiteSpendsAll => (Some(Plot::SiteScenarios), 6, 300),
-        M::SiteAwayInPart => (Some(Plot::SiteScenarios), 7, 300),
-        M::SiteLeftWhileRunning => (Some(Plot::Sites), 1, 300),
-        M::SiteLeftByHost => (Some(Plot::Sites), 975, 3000),
-        M::SiteEveryHostFences => (Some(Plot::Sites), 27, 3000),
-        M::SiteLeftUnordered => (Some(Plot::Sites), 25, 300),
-        M::ForecastOwnWitness => (Some(Plot::Forecast), 222, 3000),
-        M::ForecastAnyPath => (Some(Plot::Forecast), 618, 3000),
-        M::ForecastDrainedAble => (Some(Plot::Forecast), 163, 3000),
-        M::OneReadingProves => (None, 284, 1000),
-        M::OffNeedNotLast => (None, 10, 1000),
-        M::OffAfterGap => (Some(Plot::AlternatingSilence), 13, 1000),
-        M::RivalsGoOn => (Some(Plot::LyingBmc), 0, 100),
-        M::OffNeedsQuorum => (Some(Plot::PowerDip), 1, 100),
-        M::DelayIgnored => (Some(Plot::ToleratedFaults), 2, 100),
-        M::DelayShortAfterGap => (Some(Plot::ToleratedFaults), 17, 100),
-        M::DelayedStillKills => (Some(Plot::ToleratedFaults), 19, 100),
-        M::SiteYieldsAtOnce => (Some(Plot::ToleratedFaults), 17, 100),
-        M::WatchdogImpatient => (Some(Plot::ToleratedFaults), 0, 100),
-        M::DisarmedKills => (Some(Plot::ToleratedFaults), 12, 100),
-        M::PauseUnwritten => (Some(Plot::ToleratedFaults), 15, 100),
-        M::DelayForEver
-        | M::DelayForOff
-        | M::RemediesAtOnce
-        | M::WatchdogBoundWithoutPatience
-        | M::WatchdogChangesUnheard
-        | M::WatchdogOldBoundCounts
-        | M::LeavesUnflushed
-        | M::StatementOutlives
-        | M::UnmanagedRestarts
-        | M::LastRunOutlivesQuorum
-        | M::LastRunOutlivesMigration
-        | M::LastRunIgnoresClaim
-        | M::LastRunCountsStray
-        | M::LastRunNotPreferred
-        | M::UnmanagedNotAdopted
-        | M::AdoptedBesideClaim
-        | M::HandedBackUnseen
-        | M::JoiningHostIgnored
-        | M::JoiningKeepsAdopted
-        | M::OneLookFindsOff
-        | M::ColdReadsOnce
-        | M::OffUntold
-        | M::OffUnwritten
-        | M::PowerHasDeadline
-        | M::ColdUnordered
-        | M::ColdIgnoresWitness
-        | M::OffIgnored
-        | M::OffAdmitted
-        | M::ColdOffAtOnce
-        | M::TwiceGoesOn
-        | M::TwiceOverwrites
-        | M::RemovedUnclaimed
-        | M::OutsideLeftBehind
-        | M::MigratedRestarts
-        | M::IdleHostReset
-        | M::WatchdogBoundUnshortened
-        | M::ColdStartUnconfirmed
-        | M::LockedJoinsAnyone
-        | M::LockReleasedOnSilence
-        | M::LockReleasedOnOldPacket
-        | M::WitnessServesAnyone
-        | M::NewcomerBuries
-        | M::WitnessLeasesByHost
-        | M::OldLeftCounts
-        | M::OldReadingCounts
-        | M::NewcomerSkipsDead
-        | M::UnknownsFenced
-        | M::ShutDownPoweredOn
-        | M::MigratedStopsGently
-        | M::SilentHasNoAddress
-        | M::CopyCountsUnwaited
-        | M::CopyRemovalStoredFirst
-        | M::CopyToldFirst
-        | M::CopyEmptyCounts
-        | M::CopyTakeoverStoredFirst
-        | M::CopyPlainCounter
-        | M::CopyRestartForgets
-        | M::CopyMembersStore
-        | M::CopyDeadSpeak
-        | M::CopyNewcomerTakes
-        | M::CopySuccessorForgotten
-        | M::CopyOwnEmptyCounts
-        | M::CopySuccessorUnheard
-        | M::CopyOldNoticeCounts
-        | M::CopyOpenLearns
-        | M::UnprovenFenceUnwritten
-        | M::DrillCounts
-        | M::SiteChangesLive
-        | M::SiteAlarmsEach
-        | M::SiteChangeUnwritten
-        | M::SiteChangeOldWord
-        | M::SiteDataIgnored
-        | M::SiteNeighbourUnasked
-        | M::PowerDownTakesWork
-        | M::PowerDownUnordered
-        | M::PowerDownUnlimited
-        | M::PowerDownLasts
-        | M::PowerDownLosesWrites
-        | M::CopyLossAfterBoot
-        | M::CopyLossUntold
-        | M::StaysOffForEver
-        | M::OwedOnlyByProof
-        | M::OwedUnwritten
-        | M::OwedUntold
-        | M::VotersUnasked
-        | M::VotesUndated
-        | M::VotersOfAnotherElectorate
-        | M::ReadingsNeedQuorum
-        | M::WatchdogBoundUnwritten
-        | M::BootDatesFences
-        | M::DeadRunsUntold
-        | M::RivalWithoutQuorumWins
-        | M::OutletOffCountsAtOnce
-        | M::UnsentOrderCounts
-        | M::OneOffIsEnough
-        | M::IsolatedSurvivorGoesOn
-        | M::SurvivorLeavesVote
-        | M::ReturnedDeviceFencesAtOnce
-        | M::DisarmEndKills
-        | M::RestartAlwaysDoubts
-        | M::RestartUnheardHolds
-        | M::RestartHoldOutlastsReturn
-        | M::SiteSuspectTooLong
-        | M::OldGenerationTakesOver
-        | M::StandbyUnpromised
-        | M::CopyRemadeWhileNamed => return None,
+        M::RemoveDeadVoterImmediately => (None, 2, 300),
+        M::AcceptOutdatedPackets => (None, 2, 300),
+        M::AcceptOutdatedWitnessRequests => (Some(Plot::EvenSplits), 374, 1500),
+        M::ReuseVotesWhenViewReverts => (None, 1, 300),
+        M::SkipHeartbeatFreshnessCheck => (Some(Plot::StaleHeartbeats), 16, 100),
+        M::ApplyProofToCurrentIncarnation => (None, 15, 2000),
+        M::UseSingleTimeoutAsWatchdogBound => (Some(Plot::WatchdogOnly), 40, 200),
+        M::OmitFeederTimeFromWatchdogBound => (Some(Plot::WatchdogOnly), 91, 400),
+        M::OmitClosingFeedFromWatchdogBound => (Some(Plot::WatchdogOnly), 91, 400),
+        M::ContinueWatchdogWaitWithoutQuorum => (Some(Plot::AlternatingMajority), 12, 100),
+        M::AssumeWatchdogIsArmed => (Some(Plot::LateJoin), 3, 100),
+        M::FeedWatchdogWithoutQuorum => (Some(Plot::WatchdogOnly), 24, 200),
+        M::ForgetElectorateOnRestart => (None, 2, 300),
+        M::RevokeAdmission => (None, 1, 300),
+        M::AssumeSilentHostsOffInColdStart => (None, 6, 300),
+        M::NeverReleaseColdStartLock => (Some(Plot::ColdStartChaos), 1, 200),
+        M::SkipSavingClaims => (None, 93, 2000),
+        M::SkipInitialListening => (Some(Plot::Harmless), 1, 100),
+        M::ExpectVotesDuringSilentPeriod => (Some(Plot::Harmless), 15, 100),
+        M::ApplyLeaveToAllIncarnations => (Some(Plot::StaleHeartbeats), 21, 100),
+        M::AnnounceLeaveBeforeSaving => (None, 2, 300),
+        M::KeepVotingWhileLeaving => (Some(Plot::FlappingPartitions), 2470, 6000),
+        M::KeepVotesOfRestartingAgent => (None, 2, 300),
+        M::EndRestartHoldOnAnyHeartbeat => (Some(Plot::Harmless), 165, 400),
+        M::KeepOnlyLatestDeath => (None, 35, 300),
+        M::ForgetDeathsOfRemovedVoters => (None, 5641, 8000),
+        M::SkipHostSilentPeriod => (None, 65, 300),
+        M::SkipWitnessSilentPeriod => (None, 1577, 6000),
+        M::StartLeaseAtVoteReceipt => (None, 0, 300),
+        M::OmitClockDriftMargin => (None, 0, 300),
+        M::CheckLeaseConflictOneWayOnly => (None, 2, 300),
+        M::AcceptHalfAsQuorum => (None, 2, 300),
+        M::VoteBeforeAdmission => (None, 4, 300),
+        M::AdmitOnMajorityConfirmation => (None, 4, 300),
+        M::AddVoterWhileMembersMissing => (Some(Plot::JoinBesideLoss), 0, 100),
+        M::ApplyDeathToAllIncarnations => (None, 1, 300),
+        M::AcceptAcknowledgementAsProof => (None, 2, 300),
+        M::SkipQuorumRecheckBeforeOrder => (Some(Plot::FrozenHosts), 15, 2000),
+        M::SendOrderBeforeJournaling => (None, 1, 300),
+        M::StartBeforeClaimConfirmed => (Some(Plot::CutOffWithBmc), 513, 1100),
+        M::ConfirmClaimWithReachableMembersOnly => (None, 8, 300),
+        M::StartWorkloadBeforeJournaling => (None, 0, 300),
+        M::IgnoreFenceBudget => (Some(Plot::EvenSplits), 24, 300),
+        M::OmitFencesFromHeartbeat => (Some(Plot::EvenSplits), 440, 1000),
+        M::TrustOperatorWithoutAskingWitness => (Some(Plot::WrongConfirmations), 1, 100),
+        M::PowerOnHostInMaintenance => (Some(Plot::Maintenance), 121, 500),
+        M::KeepWorkloadsAfterQuorumLoss => (None, 9, 300),
+        M::SkipWorkloadCheckInNewIncarnation => (Some(Plot::StrayWorkloads), 29, 100),
+        M::PowerOffWithoutWitnessConsent => (Some(Plot::ColdStartChaos), 4, 200),
+        M::AllowColdStartWhileClusterRuns => (Some(Plot::ColdStartChaos), 87, 200),
+        M::IgnoreRestartHold => (Some(Plot::Harmless), 3, 100),
+        M::StayMemberWhenIsolated => (Some(Plot::CutOffWithBmc), 174, 500),
+        M::ReleaseAllWorkloadsOnIsolation => (Some(Plot::CutOffWithBmc), 10, 500),
+        M::RestoreAccessOfIsolatedIncarnation => (Some(Plot::CutOffWithBmc), 489, 1000),
+        M::AcceptSingleFirewallBlockAsProof => (Some(Plot::CutOffWithBmc), 35, 100),
+        M::RemoveFirewallBlockWhenOrderEnds => (Some(Plot::LostProof), 779, 3000),
+        M::AddFirewallBlockWithoutQuorum => (Some(Plot::CutOffWithBmc), 558, 3000),
+        M::DrainOnClusterWideFault => (Some(Plot::ProbeFailures), 0, 100),
+        M::StopGracefullyAfterQuorumLoss => (None, 23, 300),
+        M::IgnoreAddressInStorageIsolation => (Some(Plot::CutOffWithBmc), 52, 500),
+        M::IgnoreAddressInFirewallIsolation => (Some(Plot::CutOffWithBmc), 22, 100),
+        M::TreatPartialStopAsStopped => (None, 12, 300),
+        M::StartDespiteDuplicateAddress => (None, 668, 2000),
+        M::NeverRetryFailedWorkload => (None, 1397, 4000),
+        M::NeverFallBackToDrainedHost => (Some(Plot::ProbeFailures), 541, 2000),
+        M::TreatInterruptedStartAsStopped => (None, 428, 3000),
+        M::RestartHungServiceBeforeJournaling => (None, 2, 300),
+        M::RestartHungServiceWithoutQuorum => (None, 58, 300),
+        M::ApplyUnconfirmedSyncSet => (Some(Plot::Replicas), 438, 1500),
+        M::PromoteReplicaOutsideSyncSet => (Some(Plot::Replicas), 2, 100),
+        M::PromoteBeforeCompleteReplicasReturn => (Some(Plot::Replicas), 2, 100),
+        M::AddLaggingReplicaToSyncSet => (Some(Plot::Replicas), 43, 300),
+        M::StopWaitingForReplicaEarly => (Some(Plot::Replicas), 121, 300),
+        M::IgnorePeerSyncSetsOnTakeover => (Some(Plot::Replicas), 43, 100),
+        M::IgnoreIncarnationInSyncSet => (Some(Plot::Replicas), 2, 100),
+        M::StartPrimaryWithoutWaitingForReplicas => (Some(Plot::Replicas), 3533, 5000),
+        M::IgnoreMaxLoss => (Some(Plot::Replicas), 127, 500),
+        M::RestartPrimaryWithoutSuccessors => (Some(Plot::Replicas), 1114, 2500),
+        M::KeepGenerationWhenDataReplaced => (Some(Plot::DataGenerations), 36, 300),
+        M::TreatUnreadReplicaAsAbsent => (Some(Plot::DataGenerations), 534, 5000),
+        M::AllowLossyTakeoverByOldGeneration => (Some(Plot::DataGenerations), 413, 3000),
+        M::NeverExpireStandby => (Some(Plot::SilentStandby), 19, 300),
+        M::ResetStandbyTimeoutOnRestart => (Some(Plot::SilentStandby), 530, 2000),
+        M::SkipConsentForStorageFence => (Some(Plot::LostStorage), 0, 300),
+        M::RenewStandbyOnOldHeartbeat => (Some(Plot::SilentStandby), 19, 1000),
+        M::DropStandbyDespiteFailedDisk => (Some(Plot::DiskFailures), 29, 500),
+        M::KeepWorkloadDespiteFailedDisk => (Some(Plot::DiskFailures), 14, 100),
+        M::KeepReplicaOpenAfterInvitation => (Some(Plot::ReplicatedGuests), 25, 300),
+        M::SkipTakeoverAfterMigration => (Some(Plot::ReplicatedGuests), 7, 100),
+        M::AcceptLargerSiteAloneAsQuorum => (Some(Plot::Sites), 1, 300),
+        M::LowerLastSiteQuorumByOne => (Some(Plot::Sites), 1, 3000),
+        M::LowerSiteQuorumWithWitnessByOne => (Some(Plot::Sites), 320, 3000),
+        M::SkipWitnessDelayForCrossSiteGroup => (Some(Plot::SiteScenarios), 26, 1000),
+        M::IgnorePreferredSite => (Some(Plot::SiteScenarios), 2, 300),
+        M::FenceSilentSiteImmediately => (Some(Plot::SiteScenarios), 2, 300),
+        M::ChargeBudgetPerHostOfLostSite => (Some(Plot::SiteScenarios), 6, 300),
+        M::DrainOnlyOneHostOfSite => (Some(Plot::SiteScenarios), 7, 300),
+        M::RelayLeaveBeforeWorkloadsEnd => (Some(Plot::Sites), 1, 300),
+        M::ApplyRelayedLeaveToAllIncarnations => (Some(Plot::Sites), 975, 3000),
+        M::FenceWithoutBeingResponsible => (Some(Plot::Sites), 27, 3000),
+        M::LeaveHomeSiteWithoutOperator => (Some(Plot::Sites), 25, 300),
+        M::ForecastWithLocalWitnessStatus => (Some(Plot::Forecast), 222, 3000),
+        M::ForecastWithAnyHostsFencePath => (Some(Plot::Forecast), 618, 3000),
+        M::ForecastDrainedHostAsAvailable => (Some(Plot::Forecast), 163, 3000),
+        M::AcceptSingleOffReadingAsProof => (None, 284, 1000),
+        M::OmitFalseOffMargin => (None, 10, 1000),
+        M::SkipPowerOffWaitAfterQuorumGap => (Some(Plot::AlternatingSilence), 13, 1000),
+        M::IgnoreRivalCluster => (Some(Plot::LyingBmc), 0, 100),
+        M::RequireQuorumToConfirmMemberOff => (Some(Plot::PowerDip), 1, 100),
+        M::IgnoreFenceDelay => (Some(Plot::ToleratedFaults), 2, 100),
+        M::UseNormalFenceDelayAfterOutage => (Some(Plot::ToleratedFaults), 17, 100),
+        M::IgnoreKeepOnQuorumLoss => (Some(Plot::ToleratedFaults), 19, 100),
+        M::YieldImmediatelyAfterSiteSplit => (Some(Plot::ToleratedFaults), 17, 100),
+        M::SkipWatchdogFeedDuringGrace => (Some(Plot::ToleratedFaults), 0, 100),
+        M::KillWorkloadsWhileDisarmed => (Some(Plot::ToleratedFaults), 12, 100),
+        M::SkipSavingWatchdogPause => (Some(Plot::ToleratedFaults), 15, 100),
+        M::GrantFullFenceDelayRepeatedly
+        | M::DelayFenceOfPoweredOffHost
+        | M::RecoverWorkloadsRightAfterOutage
+        | M::OmitGraceFeedingFromWatchdogBound
+        | M::ApplyUnconfirmedWatchdogChange
+        | M::AcceptOutdatedWatchdogBound
+        | M::LeaveWithoutFlushingWrites
+        | M::KeepRefutedOperatorConfirmation
+        | M::TreatUnmanagedExitAsFailure
+        | M::KeepLastRunAfterQuorumLoss
+        | M::KeepLastRunAfterMigration
+        | M::TrustLastRunDespitePeerClaim
+        | M::RecordUnclaimedWorkloadAsLastRun
+        | M::IgnoreLastRunInPlacement
+        | M::SkipAdoptingUnmanagedWorkload
+        | M::AdoptWorkloadClaimedElsewhere
+        | M::SkipWorkloadCheckWhenManagedAgain
+        | M::IgnoreWorkloadsOfJoiningHost
+        | M::KeepAdoptedWorkloadWhileJoining
+        | M::SendOrderAfterSingleOffReading
+        | M::AcceptSingleReadingInColdStart
+        | M::OmitPendingPowerOffsFromHeartbeat
+        | M::ForgetPowerOffOrdersOnRestart
+        | M::IgnorePowerTimeout
+        | M::SkipPowerOffOrderInColdStart
+        | M::SkipAskingWitnessInColdStart
+        | M::StayMemberDespitePendingPowerOff
+        | M::AdmitDespitePendingPowerOff
+        | M::SkipPowerOffWaitAfterWitnessConsent
+        | M::IgnoreDoubleRun
+        | M::OverwriteReplicaAfterDoubleRun
+        | M::DropClaimOfRemovedWorkload
+        | M::LeaveWhileRemovedWorkloadRuns
+        | M::RestartVmMigratedToUnknownHost
+        | M::LetWatchdogResetIdleHost
+        | M::AnnounceUnappliedWatchdogTimeout
+        | M::SkipColdStartConfirmation
+        | M::JoinDespiteColdStartLock
+        | M::ReleaseColdStartLockOnSilence
+        | M::ReleaseColdStartLockOnOldPacket
+        | M::VoteForAnyHostAfterWitnessRestart
+        | M::InferDeathsWhileJoining
+        | M::KeyWitnessLeasesByHost
+        | M::AcceptOutdatedLeaveInColdStart
+        | M::AcceptOutdatedReadingInColdStart
+        | M::IgnoreRecentlyDeadVotersOnJoin
+        | M::FenceNeverHeardMemberImmediately
+        | M::PowerOnDeliberatelyShutDownHost
+        | M::StopMigratedVmGracefully
+        | M::AssumeSilentHostReleasedAddress
+        | M::AddReplicaBeforePrimaryWaitsForIt
+        | M::SaveReplicaRemovalBeforeConfirmation
+        | M::AnnounceAddedReplicaBeforeSaving
+        | M::TrustPeerWithoutReplica
+        | M::SaveTakeoverBeforeConfirmation
+        | M::KeepTermOnTakeover
+        | M::ForgetKnownSyncSetsOnRestart
+        | M::StoreReceivedSyncSetsWithReplica
+        | M::AcceptSyncSetFromDeadHost
+        | M::AdoptSyncSetBeforeAdmission
+        | M::IgnoreUnconfiguredSuccessors
+        | M::TrustPeerSyncSetWithoutLocalOne
+        | M::DropSuccessorNotHeardSinceRestart
+        | M::AcceptOutdatedReplicaNotice
+        | M::AdoptSyncSetWhileReplicaOpen
+        | M::SkipSavingUnprovenFences
+        | M::ChargeDrillToFenceBudget
+        | M::ApplySiteChangeImmediately
+        | M::RaiseAlarmPerHostOfLostSite
+        | M::ForgetFormerSitesOnRestart
+        | M::ConfirmSiteChangeByOldHeartbeat
+        | M::IgnoreReplicasInSiteRanking
+        | M::SkipAskingNeighbourInColdStart
+        | M::AcceptWorkloadsDuringPowerDown
+        | M::IgnoreDependenciesInPowerDown
+        | M::IgnorePowerDownDeadline
+        | M::NeverExpirePowerDown
+        | M::SkipReplicaCatchUpInPowerDown
+        | M::AcceptDataLossAfterBootingAlone
+        | M::SkipRecordingDataLoss
+        | M::NeverClearStaysOffAlarm
+        | M::SkipPowerOnAfterUnprovenFence
+        | M::ForgetPendingPowerOnsOnRestart
+        | M::SkipInheritingPendingPowerOns
+        | M::IgnoreVoterHistoryAfterQuorumGap
+        | M::AcceptTooShortVoterHistory
+        | M::TrustVoterHistoryAfterElectorateChange
+        | M::AbandonSentFenceOnQuorumLoss
+        | M::ForgetWatchdogBoundsOnRestart
+        | M::DateEarlierFencesToBoot
+        | M::SkipAlarmWhenPresumedDead
+        | M::IgnoreQuorumWhenRankingRivals
+        | M::IgnoreOutletMinOffTime
+        | M::ChargeUnsentOrderToFenceBudget
+        | M::CheckOnlyOneSilentMember
+        | M::KeepWorkloadsDespitePossibleIsolation
+        | M::SkipWitnessVoteAsSoleMember
+        | M::FenceImmediatelyWhenBmcReturns
+        | M::CountDisarmedTimeTowardsGrace
+        | M::DelayFenceAfterAcknowledgedRestart
+        | M::TrustUnacknowledgedRestartHold
+        | M::TrustRestartHoldAfterReturn
+        | M::AcceptExcessiveSuspectTimeout
+        | M::AllowTakeoverByOldGeneration
+        | M::AssumeUnannouncedStandbyTimeout
+        | M::RebuildReplicaWhileInSyncSet => return None,
     })
 }
 

@@ -54,7 +54,9 @@ impl Engine {
         self.record_lost_members();
         let mut all_confirmed = true;
         for &host in hosts {
-            if self.may_send_cold_start_order(host) && !mutant::is_active(Mutant::ColdUnordered) {
+            if self.may_send_cold_start_order(host)
+                && !mutant::is_active(Mutant::SkipPowerOffOrderInColdStart)
+            {
                 all_confirmed &= self.try_confirm_off_by_order(host, since);
             }
         }
@@ -66,7 +68,7 @@ impl Engine {
     pub(super) fn witness_blocks_cold_start(&self) -> bool {
         self.cold_start.asking_witness_since.is_none_or(|since| self.witness_may_object(since))
             && !self.is_quorate(self.now)
-            && !mutant::is_active(Mutant::ColdIgnoresWitness)
+            && !mutant::is_active(Mutant::SkipAskingWitnessInColdStart)
     }
 
     /// Sends the power-off order if it is due. Returns whether all devices have accepted it and read `off`

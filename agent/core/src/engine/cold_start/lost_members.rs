@@ -77,7 +77,7 @@ impl Engine {
         let is_enabled = self.cluster.fencing.mode == FencingMode::Enforce
             && !self.is_disarmed()
             && self.health.journal_error().is_none()
-            && !mutant::is_active(Mutant::OffNeedsQuorum);
+            && !mutant::is_active(Mutant::RequireQuorumToConfirmMemberOff);
         let is_lowest_in_view = self.quorum.view().first() == Some(&self.me);
         if !is_enabled || !is_lowest_in_view || self.exit_state.has_begun() {
             return Vec::new();
@@ -95,7 +95,7 @@ impl Engine {
             // Quorum was lost only a moment ago, and may be about to return.
             return Vec::new();
         }
-        if mutant::is_active(Mutant::OneOffIsEnough) {
+        if mutant::is_active(Mutant::CheckOnlyOneSilentMember) {
             silent_members.truncate(1);
         }
 
@@ -141,7 +141,7 @@ impl Engine {
     fn continue_without_members(&mut self, members: &[Incarnation]) {
         if !self.is_quorate(self.now)
             && self.may_have_been_isolated()
-            && !mutant::is_active(Mutant::IsolatedSurvivorGoesOn)
+            && !mutant::is_active(Mutant::KeepWorkloadsDespitePossibleIsolation)
         {
             // The lost members may have cut this host off from its storage or network, and access is restored
             // only when a host rejoins. So this host leaves. The cold start that follows will confirm again

@@ -216,7 +216,7 @@ impl ColdStart {
                 self.commit = None;
                 true
             }
-            Some(lock) => cluster_origin == Some(lock) || mutant::is_active(Mutant::LockedJoinsAnyone),
+            Some(lock) => cluster_origin == Some(lock) || mutant::is_active(Mutant::JoinDespiteColdStartLock),
             None => true,
         }
     }

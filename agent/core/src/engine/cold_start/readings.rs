@@ -52,16 +52,19 @@ impl Engine {
         required_readings: usize,
     ) -> bool {
         let Some(readings) = self.cold_start.power_readings.get(&host) else { return false };
-        let required_readings =
-            if mutant::is_active(Mutant::ColdReadsOnce) { HINT_READINGS } else { required_readings };
+        let required_readings = if mutant::is_active(Mutant::AcceptSingleReadingInColdStart) {
+            HINT_READINGS
+        } else {
+            required_readings
+        };
         let max_age = self.timing().rejoin_hold.max(POLL_INTERVAL);
 
         let is_device_off = |device: &PolledDevice| {
             let Some(off_times) = readings.consecutive_off_readings.get(&device.id) else { return false };
             let is_recent = off_times.last().is_some_and(|latest| self.now < latest.after(max_age));
             let count = off_times.iter().filter(|time| **time >= since).count();
-            let has_enough =
-                (is_recent && count >= required_readings) || mutant::is_active(Mutant::OldReadingCounts);
+            let has_enough = (is_recent && count >= required_readings)
+                || mutant::is_active(Mutant::AcceptOutdatedReadingInColdStart);
             has_enough && (required_readings == HINT_READINGS || self.has_stayed_off(host, device.id))
         };
         let devices = self.first_level_devices(host);
@@ -72,7 +75,7 @@ impl Engine {
     /// interruption.
     fn has_stayed_off(&self, host: HostId, device: DeviceId) -> bool {
         let Some(config) = self.fence_device_config(device) else { return false };
-        if config.min_off_time == Duration(0) || mutant::is_active(Mutant::OutletOffCountsAtOnce) {
+        if config.min_off_time == Duration(0) || mutant::is_active(Mutant::IgnoreOutletMinOffTime) {
             return true;
         }
         let Some(readings) = self.cold_start.power_readings.get(&host) else { return false };
@@ -89,7 +92,7 @@ impl Engine {
         required_readings: usize,
     ) -> bool {
         let is_off = self.has_read_off(host, since, required_readings);
-        if is_off && mutant::is_active(Mutant::OldReadingCounts) {
+        if is_off && mutant::is_active(Mutant::AcceptOutdatedReadingInColdStart) {
             return true;
         }
 
@@ -138,7 +141,7 @@ impl Engine {
         candidates.extend(self.quorum.view().iter().copied().filter(has_our_config));
         candidates.retain(|candidate| {
             self.cluster.can_reach_power_devices(candidate.host, host)
-                && !mutant::is_active(Mutant::SiteNeighbourUnasked)
+                && !mutant::is_active(Mutant::SkipAskingNeighbourInColdStart)
         });
         let turn = usize::try_from(self.now.0 / REMOTE_READER_TURN.0).unwrap_or(0);
         candidates.get(turn.checked_rem(candidates.len())?).map(|candidate| candidate.host)

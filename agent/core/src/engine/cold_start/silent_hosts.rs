@@ -136,7 +136,7 @@ impl Engine {
 
         // Another group may have had the consent before us, and may have sent an order to power this host
         // off. Wait until that order would have taken effect, so that the groups do not power each other off.
-        let min_consent_age = if mutant::is_active(Mutant::ColdOffAtOnce) {
+        let min_consent_age = if mutant::is_active(Mutant::SkipPowerOffWaitAfterWitnessConsent) {
             Duration(0)
         } else {
             self.power_timeout(self.me.host)
@@ -147,7 +147,8 @@ impl Engine {
         !self.is_admitted()
             && is_silent
             && is_consent_for_our_group
-            && ((self.has_witness_consent() && has_waited) || mutant::is_active(Mutant::ColdOffUnasked))
+            && ((self.has_witness_consent() && has_waited)
+                || mutant::is_active(Mutant::PowerOffWithoutWitnessConsent))
     }
 }
 

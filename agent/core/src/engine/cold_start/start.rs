@@ -176,7 +176,7 @@ impl Engine {
     /// us.
     fn release_lock_if_attempt_is_over(&mut self) {
         let Some(lock) = self.cold_start.lock else { return };
-        if lock.decider == self.me || mutant::is_active(Mutant::LockNeverReleased) {
+        if lock.decider == self.me || mutant::is_active(Mutant::NeverReleaseColdStartLock) {
             return;
         }
 
@@ -189,7 +189,7 @@ impl Engine {
         } else if self.has_decider_abandoned(lock) {
             self.set_lock(None, "the host that should form the cluster has ended this attempt to form it");
         } else if let Some(silent_since) = self.boot_wait_ended_at(lock.decider.host)
-            && (mutant::is_active(Mutant::LockReleasedOnSilence)
+            && (mutant::is_active(Mutant::ReleaseColdStartLockOnSilence)
                 || self.poll_off_with_alarm(lock.decider.host, silent_since, CONFIRMING_READINGS))
         {
             self.set_lock(None, "the host that should form the cluster is confirmed off");
@@ -201,7 +201,7 @@ impl Engine {
     fn has_decider_abandoned(&self, lock: ColdStartId) -> bool {
         let Some(heartbeat) = self.heartbeat_of(lock.decider) else { return false };
         let predates_lock = heartbeat.seq < lock.epoch;
-        if predates_lock && !mutant::is_active(Mutant::LockReleasedOnOldPacket) {
+        if predates_lock && !mutant::is_active(Mutant::ReleaseColdStartLockOnOldPacket) {
             return false;
         }
         match heartbeat.presence {
@@ -240,7 +240,7 @@ impl Engine {
 
         // Step 3: every locked host was still locked after that evidence was complete.
         let have_all_confirmed = locked_hosts(&commit).all(|peer| self.has_peer_echoed(peer, confirm_seq));
-        if have_all_confirmed || mutant::is_active(Mutant::ColdStartUnconfirmed) {
+        if have_all_confirmed || mutant::is_active(Mutant::SkipColdStartConfirmation) {
             self.form_cluster(lock, &commit);
         }
     }
@@ -273,7 +273,7 @@ impl Engine {
         let has_our_lock = last.heartbeat.cold_start_lock == Some(lock);
         // A host that has left can rejoin after `rejoin_hold`, so an older announcement proves nothing.
         let is_recent = self.now < last.received_at.after(self.timing().rejoin_hold)
-            || mutant::is_active(Mutant::OldLeftCounts);
+            || mutant::is_active(Mutant::AcceptOutdatedLeaveInColdStart);
         match last.heartbeat.presence {
             MemberPresence::Joining if has_our_lock && linked_hosts.contains(&sender) => {
                 Some(ColdStartHostState::Locked(sender))
@@ -313,7 +313,7 @@ impl Engine {
 
         self.has_unsent_changes = true;
         // Readings from before this attempt do not count.
-        if !mutant::is_active(Mutant::OldReadingCounts) {
+        if !mutant::is_active(Mutant::AcceptOutdatedReadingInColdStart) {
             self.cold_start.power_readings.clear();
         }
         let commit = ColdStartCommit {
@@ -336,9 +336,9 @@ impl Engine {
                 ColdStartHostState::Locked(_) => {}
                 ColdStartHostState::Left(peer) => {
                     are_departures_confirmed &= self.has_peer_echoed(*peer, commit.start_seq)
-                        || mutant::is_active(Mutant::OldLeftCounts);
+                        || mutant::is_active(Mutant::AcceptOutdatedLeaveInColdStart);
                 }
-                ColdStartHostState::Silent if mutant::is_active(Mutant::ColdStartWithoutSilent) => {}
+                ColdStartHostState::Silent if mutant::is_active(Mutant::AssumeSilentHostsOffInColdStart) => {}
                 ColdStartHostState::Silent => {
                     let is_confirmed_by_operator = self.cold_start.confirmed_dead_hosts.contains(&host)
                         && !self.has_pending_statement(host);

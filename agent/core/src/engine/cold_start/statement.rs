@@ -52,7 +52,7 @@ impl Engine {
         let Some(statement) = self.cold_start.death_statements.get(&host) else { return false };
         !self.must_other_hosts_have_stopped()
             && self.witness_may_object(statement.at)
-            && !mutant::is_active(Mutant::StatementUndoubted)
+            && !mutant::is_active(Mutant::TrustOperatorWithoutAskingWitness)
     }
 
     /// Whether this host has had quorum for so long that all hosts outside its group must have killed their
@@ -72,7 +72,7 @@ impl Engine {
             || self.timing().watchdog_grace().0 > 0
             || self.cluster.stop_implied_by_watchdog
             || self.is_disarmed();
-        keeps_running && !mutant::is_active(Mutant::StatementOutlives)
+        keeps_running && !mutant::is_active(Mutant::KeepRefutedOperatorConfirmation)
     }
 
     fn witness_hears_other_hosts(&self) -> bool {

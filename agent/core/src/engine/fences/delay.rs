@@ -79,16 +79,16 @@ impl Engine {
     /// delay left.
     pub(super) fn fence_delay_end(&self, member: Incarnation) -> Option<Time> {
         let absence = self.lost_hosts.fence_delays.absent.get(&member)?;
-        if mutant::is_active(Mutant::DelayIgnored) {
+        if mutant::is_active(Mutant::IgnoreFenceDelay) {
             return None;
         }
 
         let timing = self.timing();
         let follows_outage = absence.follows_gap && !absence.was_gap_brief;
-        let delay = if follows_outage && !mutant::is_active(Mutant::DelayShortAfterGap) {
+        let delay = if follows_outage && !mutant::is_active(Mutant::UseNormalFenceDelayAfterOutage) {
             // The ports of a restarted switch come back one by one.
             timing.fence_delay_after_outage()
-        } else if mutant::is_active(Mutant::DelayForEver) {
+        } else if mutant::is_active(Mutant::GrantFullFenceDelayRepeatedly) {
             timing.fence_delay
         } else {
             let total_delay = timing.fence_delay.times(TOTAL_DELAY_FACTOR);
@@ -128,7 +128,7 @@ impl Engine {
         if was_silent
             && reading == DeviceReading::On
             && absence.renewed_until.is_none()
-            && !mutant::is_active(Mutant::ReturnedDeviceFencesAtOnce)
+            && !mutant::is_active(Mutant::FenceImmediatelyWhenBmcReturns)
         {
             self.renew_fence_delay(member);
         }
@@ -176,7 +176,7 @@ impl Engine {
             return false;
         }
         if !self.cluster.can_reach_power_devices(self.me.host, member.host)
-            || mutant::is_active(Mutant::DelayForOff)
+            || mutant::is_active(Mutant::DelayFenceOfPoweredOffHost)
         {
             return true;
         }
@@ -197,7 +197,7 @@ impl Engine {
     pub(in crate::engine) fn is_network_disturbed(&self) -> bool {
         let is_recovering =
             self.lost_hosts.fence_delays.disturbed_until.is_some_and(|until| self.now < until);
-        (is_recovering || self.is_disarmed()) && !mutant::is_active(Mutant::RemediesAtOnce)
+        (is_recovering || self.is_disarmed()) && !mutant::is_active(Mutant::RecoverWorkloadsRightAfterOutage)
     }
 
     pub(super) fn run_fence_delays(&mut self) {

@@ -102,12 +102,12 @@ impl Engine {
     /// the same hold, from the time at which this process began to count it.
     pub(in crate::engine) fn restart_hold_end(&self, member: Incarnation) -> Option<Time> {
         let mut hold_start = None;
-        if self.heartbeat_of(member).is_some() && !mutant::is_active(Mutant::HoldIgnored) {
+        if self.heartbeat_of(member).is_some() && !mutant::is_active(Mutant::IgnoreRestartHold) {
             hold_start = self.peers.get(member.host).and_then(|peer| peer.restart_announced_at);
         }
         let may_have_missed_announcement = self.quorum.outside_since(member).is_none()
             && !self.is_heard_joining(member)
-            && !mutant::is_active(Mutant::UnknownsFenced);
+            && !mutant::is_active(Mutant::FenceNeverHeardMemberImmediately);
         if may_have_missed_announcement {
             hold_start = hold_start.max(Some(self.counted_since(member)));
         }
@@ -576,7 +576,7 @@ impl Engine {
             && !self.exit_state.has_begun()
             && self.has_pending_power_off(victim)
             && self.electorate.is_living_voter(victim)
-            && !mutant::is_active(Mutant::ReadingsNeedQuorum)
+            && !mutant::is_active(Mutant::AbandonSentFenceOnQuorumLoss)
     }
 
     fn give_up_unwanted_fences(&mut self) {

@@ -116,7 +116,7 @@ impl Engine {
             self.has_unsent_changes = true;
         }
 
-        if mutant::is_active(Mutant::CutOpenedAgain)
+        if mutant::is_active(Mutant::RestoreAccessOfIsolatedIncarnation)
             && let Some(effect) = self.isolation_effect(victim.host)
         {
             self.begin_restore(victim.host, effect, victim);
@@ -127,7 +127,7 @@ impl Engine {
     pub(in crate::engine) fn learn_isolations(&mut self, heartbeat: &Heartbeat) {
         let reporter = heartbeat.from.host;
         // An isolated incarnation never gets its paths back, so this host has to rejoin as a new one.
-        if heartbeat.isolated.contains(self.me) && !mutant::is_active(Mutant::CutLifeGoesOn) {
+        if heartbeat.isolated.contains(self.me) && !mutant::is_active(Mutant::StayMemberWhenIsolated) {
             let reason = format!("{} has isolated this host", self.host_name(reporter));
             self.end_incarnation(&reason);
             return;
@@ -175,7 +175,7 @@ impl Engine {
     /// Whether isolating `host` lets the workload start elsewhere, whichever of its devices achieve that.
     pub(in crate::engine) fn isolation_frees_workload(&self, host: HostId, id: WorkloadId) -> bool {
         let Some(workload) = self.cluster.workload(id) else { return false };
-        if mutant::is_active(Mutant::CutFreesAll) {
+        if mutant::is_active(Mutant::ReleaseAllWorkloadsOnIsolation) {
             return self.isolation_effect(host).is_some();
         }
         self.cluster.isolation_allows_failover(host, workload)

@@ -69,7 +69,7 @@ impl Engine {
         self.fences
             .orders_awaiting_journal
             .retain(|_, waiting| waiting.purpose != purpose || waiting.order.device != order.device);
-        if mutant::is_active(Mutant::OrderUnintended) {
+        if mutant::is_active(Mutant::SendOrderBeforeJournaling) {
             self.send_order_if_authorized(purpose, order);
             return;
         }
@@ -87,7 +87,7 @@ impl Engine {
     fn send_order_if_authorized(&mut self, purpose: OrderPurpose, order: LadderOrder) {
         // SAFE-2: the quorum is checked immediately before each device command.
         let is_authorized = if let OrderPurpose::Fence(victim) = purpose
-            && mutant::is_active(Mutant::StaleQuorum)
+            && mutant::is_active(Mutant::SkipQuorumRecheckBeforeOrder)
         {
             self.fences.running.contains_key(&victim)
         } else {

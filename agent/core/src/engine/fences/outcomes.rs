@@ -72,7 +72,7 @@ impl Engine {
 
     fn apply_fence_proof(&mut self, victim: Incarnation, effect: FenceEffect, proof: FenceProof) {
         self.alarms.clear(&mut self.actions, failure_alarm_key(victim.host, effect));
-        if mutant::is_active(Mutant::ProofNamesTheLiving) {
+        if mutant::is_active(Mutant::ApplyProofToCurrentIncarnation) {
             let incarnations: Vec<Incarnation> = self.electorate.incarnations_of(victim.host).collect();
             for incarnation in incarnations {
                 self.mark_dead(FenceProof::from_gossip(incarnation, victim, false, self.now));

@@ -284,7 +284,7 @@ impl Engine {
                 !is_living && self.heartbeats_of_coordinators().any(reports_end)
             }
             MemberPresence::Admitted | MemberPresence::AgentRestarting
-                if mutant::is_active(Mutant::WallFallsWithOrder) =>
+                if mutant::is_active(Mutant::RemoveFirewallBlockWhenOrderEnds) =>
             {
                 let is_still_ordered = self
                     .heartbeats_of_coordinators()
@@ -389,7 +389,8 @@ impl Engine {
         if self.membership.presence() == MemberPresence::Joining {
             return true;
         }
-        let is_quorate = self.is_quorate(self.now) || mutant::is_active(Mutant::WallUnasked);
+        let is_quorate =
+            self.is_quorate(self.now) || mutant::is_active(Mutant::AddFirewallBlockWithoutQuorum);
         let is_lost = is_quorate && !self.quorum.view().contains(&target);
         self.electorate.is_living_voter(target) && (is_lost || self.electorate.is_isolated(target))
     }
@@ -554,7 +555,7 @@ impl Engine {
     /// Returns the hosts that still have to confirm that they block `victim`. All members have to, and so
     /// does any other host that we hear, unless it has left.
     pub(super) fn hosts_not_blocking(&self, victim: Incarnation) -> Vec<HostId> {
-        if mutant::is_active(Mutant::WallOfOneProves) {
+        if mutant::is_active(Mutant::AcceptSingleFirewallBlockAsProof) {
             return Vec::new();
         }
         let confirms_block = |heartbeat: &Heartbeat| {

@@ -141,7 +141,7 @@ impl Engine {
                     self.electorate.incarnations_of(host).all(|member| self.electorate.is_dead(member));
                 self.is_coordinator(self.now)
                     && self.cluster.fencing.mode == FencingMode::Enforce
-                    && (are_all_dead || mutant::is_active(Mutant::CutOpenedAgain))
+                    && (are_all_dead || mutant::is_active(Mutant::RestoreAccessOfIsolatedIncarnation))
             }
         }
     }

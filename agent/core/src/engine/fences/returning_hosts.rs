@@ -46,7 +46,7 @@ impl Engine {
             {
                 self.fences.power.schedule_power_on(host, self.now);
             }
-            DeviceReading::On if !mutant::is_active(Mutant::StaysOffForEver) => {
+            DeviceReading::On if !mutant::is_active(Mutant::NeverClearStaysOffAlarm) => {
                 self.alarms.clear(&mut self.actions, stays_off_alarm_key(host));
             }
             DeviceReading::On | DeviceReading::Off | DeviceReading::Unknown => {}

@@ -43,7 +43,7 @@ impl Engine {
             return false;
         }
         self.power_switcher_of(host) == Some(self.me)
-            || (mutant::is_active(Mutant::SiteEveryHostFences)
+            || (mutant::is_active(Mutant::FenceWithoutBeingResponsible)
                 && self.cluster.can_reach_power_devices(self.me.host, host))
     }
 
@@ -103,7 +103,7 @@ impl Engine {
             .filter(|member| other_site.contains(member.host))
             .filter_map(|member| self.heartbeat_of(*member))
             .any(|heartbeat| !heartbeat.in_silent_period && !heartbeat.recently_heard.contains(victim));
-        if is_lost_at_its_own_site || mutant::is_active(Mutant::SiteFencedAtOnce) {
+        if is_lost_at_its_own_site || mutant::is_active(Mutant::FenceSilentSiteImmediately) {
             return None;
         }
 
@@ -127,7 +127,7 @@ impl Engine {
 
     /// Whether `victim` is at a lost site, whose fences together count as one.
     pub(super) fn shares_budget_slot(&self, victim: Incarnation) -> bool {
-        self.is_at_lost_site(victim.host) && !mutant::is_active(Mutant::SiteSpendsAll)
+        self.is_at_lost_site(victim.host) && !mutant::is_active(Mutant::ChargeBudgetPerHostOfLostSite)
     }
 
     /// SAFE-8: returns the lost members that another power switcher is fencing. The budget counts them as

@@ -107,7 +107,7 @@ impl Engine {
     /// Whether `member` consents to our current request, and not just to an earlier one.
     fn has_consent_of(&self, member: Incarnation) -> bool {
         let OwnRequest::Since(request_seq) = self.lost_hosts.storage_fence.own else { return false };
-        if mutant::is_active(Mutant::StorageFenceUnagreed) {
+        if mutant::is_active(Mutant::SkipConsentForStorageFence) {
             return true;
         }
         self.fresh_heartbeat_of(member).is_some_and(|heartbeat| {

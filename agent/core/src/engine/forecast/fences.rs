@@ -174,7 +174,7 @@ impl Forecaster<'_> {
 
     /// Returns why `fencer` cannot be expected to operate `device`, according to its status report.
     fn device_obstacle(&self, fencer: Incarnation, device: &Device) -> Option<FenceObstacle> {
-        if mutant::is_active(Mutant::ForecastAnyPath) {
+        if mutant::is_active(Mutant::ForecastWithAnyHostsFencePath) {
             let mut paths = self.reported_statuses().flat_map(|status| &status.fence_paths);
             if paths.any(|path| path.device == device.name && path.is_recently_verified()) {
                 return None;

@@ -159,13 +159,14 @@ impl Forecaster<'_> {
     /// members were not asked, this host's own connection stands in for all of them.
     fn witness_availability(&self, member: Incarnation) -> WitnessAvailability {
         let lease = self.engine.timing().lease;
-        let can_vote = if self.member_statuses.is_none() || mutant::is_active(Mutant::ForecastOwnWitness) {
-            self.engine.witness_status(self.now).can_vote(lease)
-        } else if let Some(status) = self.status_of(member) {
-            status.witness.can_vote(lease) && status.alarm(AlarmCode::WitnessSlow).is_none()
-        } else {
-            return WitnessAvailability::Unreported;
-        };
+        let can_vote =
+            if self.member_statuses.is_none() || mutant::is_active(Mutant::ForecastWithLocalWitnessStatus) {
+                self.engine.witness_status(self.now).can_vote(lease)
+            } else if let Some(status) = self.status_of(member) {
+                status.witness.can_vote(lease) && status.alarm(AlarmCode::WitnessSlow).is_none()
+            } else {
+                return WitnessAvailability::Unreported;
+            };
         if can_vote { WitnessAvailability::Available } else { WitnessAvailability::Unavailable }
     }
 }

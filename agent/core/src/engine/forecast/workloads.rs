@@ -272,7 +272,7 @@ impl<'a> Forecaster<'a> {
         placed: &Placements,
     ) -> bool {
         let is_drained = self.engine.is_drained(member.host);
-        if is_drained && mutant::is_active(Mutant::ForecastDrainedAble) {
+        if is_drained && mutant::is_active(Mutant::ForecastDrainedHostAsAvailable) {
             return true;
         }
         match refusal {

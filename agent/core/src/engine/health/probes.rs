@@ -300,7 +300,7 @@ impl Engine {
     /// SAFE-8: a host must not act on a failure that at least two hosts have, if these are at least half of
     /// the reachable hosts that run a probe with that cause.
     pub(super) fn common_failure(&self, probe: &Probe) -> Option<CommonFailure> {
-        if mutant::is_active(Mutant::CommonCauseDrains) {
+        if mutant::is_active(Mutant::DrainOnClusterWideFault) {
             return None;
         }
 

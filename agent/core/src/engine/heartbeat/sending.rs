@@ -191,7 +191,7 @@ impl Engine {
     /// Returns the incarnations in `dead` that were fenced recently enough to count towards the limit on
     /// fences. SAFE-8: every host enforces that limit, so a host that joins must learn of these fences.
     fn advertised_fence_victims(&self, dead: &IncarnationSet) -> IncarnationSet {
-        if mutant::is_active(Mutant::FencesUntold) {
+        if mutant::is_active(Mutant::OmitFencesFromHeartbeat) {
             return IncarnationSet::new();
         }
         self.electorate
@@ -222,7 +222,7 @@ impl Engine {
     /// Returns the last vote that this host has given to each peer, if it was given to the incarnation that
     /// the heartbeat echoes.
     fn advertised_votes(&self) -> impl Iterator<Item = VoteGrant> {
-        let may_vote = self.is_admitted() || mutant::is_active(Mutant::UnadmittedVote);
+        let may_vote = self.is_admitted() || mutant::is_active(Mutant::VoteBeforeAdmission);
         self.peers.all().filter_map(move |peer| {
             let grant = peer.last_grant?;
             let echo = peer.last_received_echo?;
@@ -244,7 +244,7 @@ impl Engine {
     /// Saves the state that must survive a restart of the agent, if it has changed.
     pub(in crate::engine) fn save_state(&mut self) {
         let (power_offs, owed_power_ons) = self.fences.power().to_saved();
-        let claims = if mutant::is_active(Mutant::ClaimsUnwritten) {
+        let claims = if mutant::is_active(Mutant::SkipSavingClaims) {
             Vec::new()
         } else {
             self.workloads.local_phases().keys().copied().collect()
@@ -253,11 +253,11 @@ impl Engine {
         let saved = PersistedState {
             incarnation_number: self.incarnation_number,
             has_left: self.membership.presence() == MemberPresence::Left
-                && !mutant::is_active(Mutant::LeftUnwritten),
+                && !mutant::is_active(Mutant::AnnounceLeaveBeforeSaving),
             admitted: matches!(
                 self.membership.presence(),
                 MemberPresence::Admitted | MemberPresence::AgentRestarting
-            ) || (mutant::is_active(Mutant::LeftUnwritten)
+            ) || (mutant::is_active(Mutant::AnnounceLeaveBeforeSaving)
                 && self.heartbeat_sender.saved_state.admitted),
             cold_start_id: self.membership.cold_start_id(),
             electorate: self.electorate.voters().iter().copied().collect(),
@@ -293,7 +293,7 @@ impl Engine {
             outside_control: self.workloads.outside_control(),
             disputed_workloads: self.workloads.disputed_workloads.iter().collect(),
             feeds_until: self.watchdog.feeds_until(),
-            watchdog_paused: self.watchdog.is_paused() && !mutant::is_active(Mutant::PauseUnwritten),
+            watchdog_paused: self.watchdog.is_paused() && !mutant::is_active(Mutant::SkipSavingWatchdogPause),
             owed_power_ons,
             watchdog_bounds: self.peers.watchdog_bounds().collect(),
             fences_before_boot: self.lost_hosts.fences_before_boot(),

@@ -35,7 +35,7 @@ impl Engine {
             return;
         }
 
-        if mutant::is_active(Mutant::AdmissionTakenBack) {
+        if mutant::is_active(Mutant::RevokeAdmission) {
             for (voter, deadline) in self.join_deadlines() {
                 if self.now >= deadline && !self.quorum.view().contains(&voter) {
                     self.electorate.remove_voter(voter);
@@ -87,8 +87,8 @@ impl Engine {
 
     /// Whether this host is the coordinator, and is connected with all voters.
     fn may_grow_electorate(&self) -> bool {
-        let reaches_all_voters =
-            self.quorum.view() == self.electorate.voters() || mutant::is_active(Mutant::TakenInWithoutAll);
+        let reaches_all_voters = self.quorum.view() == self.electorate.voters()
+            || mutant::is_active(Mutant::AddVoterWhileMembersMissing);
         if !self.is_coordinator(self.now) || !reaches_all_voters || self.exit_state.has_begun() {
             return false;
         }
@@ -121,7 +121,8 @@ impl Engine {
             && !self.electorate.is_dead(newcomer)
             && !self.is_quarantined(newcomer.host)
             && !self.is_in_maintenance(newcomer.host)
-            && (!self.expects_power_off(newcomer.host) || mutant::is_active(Mutant::OffAdmitted))
+            && (!self.expects_power_off(newcomer.host)
+                || mutant::is_active(Mutant::AdmitDespitePendingPowerOff))
             && self.is_linked_with_all_members(heartbeat)
     }
 
@@ -239,7 +240,7 @@ impl Engine {
         // must not admit it.
         let follows_other_cold_start =
             self.cold_start.lock().is_some_and(|lock| lock.decider != self.me && lock != lineage);
-        if follows_other_cold_start && !mutant::is_active(Mutant::LockedJoinsAnyone) {
+        if follows_other_cold_start && !mutant::is_active(Mutant::JoinDespiteColdStartLock) {
             return false;
         }
         if !self.electorate.is_living_voter(self.me)
@@ -263,7 +264,7 @@ impl Engine {
             }
         }
         let has_enough_confirmations = missing_confirmations == 0
-            || (mutant::is_active(Mutant::AdmittedByMost)
+            || (mutant::is_active(Mutant::AdmitOnMajorityConfirmation)
                 && missing_confirmations * 2 < self.electorate.voters().len());
         is_confirmed_by_member && has_enough_confirmations
     }

@@ -71,7 +71,7 @@ impl Engine {
     fn begin_leave(&mut self, exit: PendingExit) {
         self.record(record::Left { reason: exit.reason.clone() });
         self.exit_state.pending_exit = Some(exit);
-        if mutant::is_active(Mutant::LeftLifeGrants) {
+        if mutant::is_active(Mutant::KeepVotingWhileLeaving) {
             self.voter.clear();
         }
     }
@@ -151,11 +151,11 @@ impl Engine {
         self.exit_state.pending_exit = Some(PendingExit::new(ExitKind::AgentRestart, "restart", self.now));
         // The peers withdraw their votes for this host when they hear of the restart, so it must stop
         // counting them first.
-        if !mutant::is_active(Mutant::AwayKeepsGrants) {
+        if !mutant::is_active(Mutant::KeepVotesOfRestartingAgent) {
             self.view_support.void_all();
         }
         if self.is_admitted() {
-            if self.is_view_undisputed() && !mutant::is_active(Mutant::RestartAlwaysDoubts) {
+            if self.is_view_undisputed() && !mutant::is_active(Mutant::DelayFenceAfterAcknowledgedRestart) {
                 self.exit_state.awaited_echo = Some((self.now, self.next_seq));
             }
             self.begin_quorum_gap(self.quorum.lost_since().unwrap_or(self.now));
@@ -339,7 +339,7 @@ impl Engine {
         let has_echoed =
             |voter| self.heartbeat_of(voter).is_some_and(|heartbeat| echoes_seq(heartbeat, self.me, seq));
         if self.electorate.living_voters().filter(|voter| *voter != self.me).all(has_echoed)
-            || mutant::is_active(Mutant::RestartUnheardHolds)
+            || mutant::is_active(Mutant::TrustUnacknowledgedRestartHold)
         {
             self.start_gap_after_restart_hold(announced_at);
             return false;

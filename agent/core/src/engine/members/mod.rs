@@ -142,7 +142,7 @@ impl Peers {
     /// Restores the watchdog bounds that the previous process has saved. The wait for each bound starts again
     /// at `now`.
     pub(crate) fn restore_watchdog_bounds(&mut self, bounds: &[(Incarnation, Duration)], now: Time) {
-        if mutant::is_active(Mutant::WatchdogBoundUnwritten) {
+        if mutant::is_active(Mutant::ForgetWatchdogBoundsOnRestart) {
             return;
         }
         for &(incarnation, bound) in bounds {

@@ -40,7 +40,7 @@ impl Engine {
         if !are_both_members
             || sender_counts_this_host
             || self.is_incarnation_ending()
-            || mutant::is_active(Mutant::RivalsGoOn)
+            || mutant::is_active(Mutant::IgnoreRivalCluster)
         {
             return;
         }
@@ -90,7 +90,8 @@ impl Engine {
         // the sender runs right now.
         let had_workloads = !self.workloads.local_phases().is_empty() || self.quorum.has_killed_writers();
         let has_reported_double_run = self.report_double_runs_with(heartbeat, &local_name);
-        if !has_reported_double_run && had_workloads && !mutant::is_active(Mutant::DeadRunsUntold) {
+        if !has_reported_double_run && had_workloads && !mutant::is_active(Mutant::SkipAlarmWhenPresumedDead)
+        {
             let names: Vec<String> =
                 self.workloads.local_phases().keys().map(|id| self.named_workload(*id).name).collect();
             let name_list = if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) };
@@ -116,7 +117,7 @@ impl Engine {
 
         // Both sides must apply the same rules, and the rule about the quorum is newer than the others.
         let rival_compares_quorums = rival.max_wire_version >= POWER_DEBT_VERSION
-            && !mutant::is_active(Mutant::RivalWithoutQuorumWins);
+            && !mutant::is_active(Mutant::IgnoreQuorumWhenRankingRivals);
         let is_quorate = self.is_quorate(self.now);
         if rival_compares_quorums && is_quorate && !rival.quorate {
             return Some(LosingSide::Remote);

@@ -27,7 +27,7 @@ impl Engine {
     pub fn handle_relayed_left(&mut self, sender: Incarnation, now: Time) {
         self.begin_input(now);
         if !self.has_exited && self.is_admitted() && sender.host != self.me.host {
-            if mutant::is_active(Mutant::SiteLeftByHost) {
+            if mutant::is_active(Mutant::ApplyRelayedLeaveToAllIncarnations) {
                 self.mark_host_dead(sender.host);
             }
             self.mark_dead(FenceProof::from_leave(sender, self.now));
@@ -48,7 +48,7 @@ impl Engine {
         if !has_recent_answer || self.witness.verdict() != Some(WitnessVerdict::ConflictingView) {
             return;
         }
-        if mutant::is_active(Mutant::SiteLeftWhileRunning) {
+        if mutant::is_active(Mutant::RelayLeaveBeforeWorkloadsEnd) {
             self.relay_left();
         }
 
@@ -76,7 +76,7 @@ impl Engine {
         }
         let quorum_lost_at = self.quorum.lost_since()?;
         let refused_at = self.witness.refused_since().filter(|refused_at| *refused_at >= quorum_lost_at)?;
-        if mutant::is_active(Mutant::SiteYieldsAtOnce) {
+        if mutant::is_active(Mutant::YieldImmediatelyAfterSiteSplit) {
             return Some(refused_at);
         }
 

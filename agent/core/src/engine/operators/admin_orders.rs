@@ -42,7 +42,7 @@ impl Engine {
     /// Whether the cluster must leave `host` off and outside because of its maintenance. This holds even if
     /// the host has not received the order itself.
     pub(in crate::engine) fn is_kept_out_for_maintenance(&self, host: HostId) -> bool {
-        self.is_in_maintenance(host) && !mutant::is_active(Mutant::MaintenanceForgotten)
+        self.is_in_maintenance(host) && !mutant::is_active(Mutant::PowerOnHostInMaintenance)
     }
 
     /// Returns the planned remaining time of the maintenance of `host`, which is zero once the maintenance is
@@ -136,7 +136,7 @@ impl Engine {
         }
 
         let mut host_mask = site.host_mask;
-        if should_drain && mutant::is_active(Mutant::SiteAwayInPart) {
+        if should_drain && mutant::is_active(Mutant::DrainOnlyOneHostOfSite) {
             // This deliberate bug keeps only the lowest bit, and so drains only one host.
             host_mask &= host_mask.wrapping_neg();
         }

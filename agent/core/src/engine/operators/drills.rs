@@ -62,7 +62,7 @@ impl Engine {
     pub(in crate::engine) fn is_exempt_from_budget(&self, victim: Incarnation) -> bool {
         let exemption = self.operator_state.budget_exemption;
         exemption.is_some_and(|(target, until)| target == victim && self.now < until)
-            && !mutant::is_active(Mutant::DrillCounts)
+            && !mutant::is_active(Mutant::ChargeDrillToFenceBudget)
     }
 
     pub(in crate::engine) fn budget_exemption_status(&self, now: Time) -> Option<BudgetExemption> {

@@ -63,7 +63,7 @@ impl Engine {
         let now = self.now;
         let ready_since = self.operator_state.power_down.and_then(|order| order.ready_since);
         let has_expired = ready_since.is_some_and(|since| now >= since.after(ORDER_EXPIRY_AFTER_READY));
-        if has_expired && !mutant::is_active(Mutant::PowerDownLasts) {
+        if has_expired && !mutant::is_active(Mutant::NeverExpirePowerDown) {
             self.operator_state.power_down = None;
         }
         let Some(PowerDownTimes { ordered_at, deadline, .. }) = self.operator_state.power_down else {
@@ -85,7 +85,7 @@ impl Engine {
             return;
         }
 
-        let is_past_deadline = now >= deadline && !mutant::is_active(Mutant::PowerDownUnlimited);
+        let is_past_deadline = now >= deadline && !mutant::is_active(Mutant::IgnorePowerDownDeadline);
         for (id, phase) in self.workloads.local_phases().clone() {
             let is_being_killed = matches!(phase, WorkloadPhase::Stopping { is_kill: true, .. });
             if is_past_deadline && !is_being_killed {
@@ -129,7 +129,7 @@ impl Engine {
                     || self.is_stopping_on_peer(other.id))
         };
         let waits_for_dependent = self.cluster.workloads.iter().any(is_active_dependent)
-            && !mutant::is_active(Mutant::PowerDownUnordered);
+            && !mutant::is_active(Mutant::IgnoreDependenciesInPowerDown);
         waits_for_dependent || self.awaits_other_site_replica(id)
     }
 

@@ -39,7 +39,7 @@ impl Engine {
             exclusive_to_group.iter().chain(&exclusive_to_others).any(|workload| workload.is_replicated());
         if is_data_at_stake
             && exclusive_to_group.len() != exclusive_to_others.len()
-            && !mutant::is_active(Mutant::SiteDataIgnored)
+            && !mutant::is_active(Mutant::IgnoreReplicasInSiteRanking)
         {
             return exclusive_to_group.len() > exclusive_to_others.len();
         }
@@ -78,7 +78,7 @@ impl Engine {
                 && !self.is_drained(member.host)
             {
                 at_any_site += 1;
-                if site.is_preferred && !mutant::is_active(Mutant::SiteNotPreferred) {
+                if site.is_preferred && !mutant::is_active(Mutant::IgnorePreferredSite) {
                     at_preferred_site += 1;
                 }
             }

@@ -36,7 +36,7 @@ impl SiteChange {
     /// Restores the change that the previous process has saved. If the layout differs from the one that the
     /// previous process used, that is a further change.
     pub(crate) fn restore(cluster: &Cluster, saved: &PersistedState, first_seq: Seq) -> Self {
-        let former_layouts = if mutant::is_active(Mutant::SiteChangeUnwritten) {
+        let former_layouts = if mutant::is_active(Mutant::ForgetFormerSitesOnRestart) {
             Vec::new()
         } else {
             saved.former_sites.clone()
@@ -53,7 +53,7 @@ impl SiteChange {
     }
 
     fn note_layout(&mut self, old: SiteLayout, new: SiteLayout, next_seq: Seq) {
-        if old.differs_from(new) && !mutant::is_active(Mutant::SiteChangesLive) {
+        if old.differs_from(new) && !mutant::is_active(Mutant::ApplySiteChangeImmediately) {
             self.former_layouts.retain(|layout| *layout != old);
             self.former_layouts.push(old);
             self.first_seq = next_seq;
@@ -117,6 +117,6 @@ impl Engine {
         let Some(heartbeat) = self.heartbeat_of(peer) else { return false };
         let is_fresh = echoes_seq(heartbeat, self.me, self.quorum.site_change.first_seq);
         heartbeat.config_digest == self.config_digest
-            && (is_fresh || mutant::is_active(Mutant::SiteChangeOldWord))
+            && (is_fresh || mutant::is_active(Mutant::ConfirmSiteChangeByOldHeartbeat))
     }
 }

@@ -94,7 +94,7 @@ impl Engine {
         self.watchdog.feeds_until = if allowance.0 > 0 { Some(expired_at.after(allowance)) } else { None };
 
         self.quorum.lost_since = Some(lost_at);
-        if !mutant::is_active(Mutant::WatchdogGapForgotten) {
+        if !mutant::is_active(Mutant::ContinueWatchdogWaitWithoutQuorum) {
             self.quorum.held_since = None;
         }
     }
@@ -136,8 +136,8 @@ impl Engine {
     /// keeps its workloads for now.
     fn grace_start(&self, lost_at: Time) -> Option<Time> {
         let is_set_to_keep = self.cluster.on_quorum_loss == OnQuorumLoss::Keep
-            && !mutant::is_active(Mutant::DelayedStillKills);
-        if is_set_to_keep || mutant::is_active(Mutant::LoserRunsOn) {
+            && !mutant::is_active(Mutant::IgnoreKeepOnQuorumLoss);
+        if is_set_to_keep || mutant::is_active(Mutant::KeepWorkloadsAfterQuorumLoss) {
             return None;
         }
 
@@ -146,9 +146,9 @@ impl Engine {
         let disarm_end = self.quorum.disarm_end.filter(|end| *end > lost_at && !self.watchdog.is_armed);
         match disarm_end {
             None => Some(lost_at),
-            Some(_) if mutant::is_active(Mutant::DisarmedKills) => Some(lost_at),
+            Some(_) if mutant::is_active(Mutant::KillWorkloadsWhileDisarmed) => Some(lost_at),
             Some(end) if self.now < end => None,
-            Some(_) if mutant::is_active(Mutant::DisarmEndKills) => Some(lost_at),
+            Some(_) if mutant::is_active(Mutant::CountDisarmedTimeTowardsGrace) => Some(lost_at),
             // In this configuration, the workloads are killed only because the peers may assume a watchdog
             // reset. The watchdog was stopped while fencing was disarmed, and cannot be armed again without a
             // quorum. So no peer assumes a reset, and the workloads can keep running.

@@ -55,9 +55,10 @@ impl Engine {
         let is_within_allowance =
             self.quorum.lost_since.is_some_and(|lost_at| self.now < self.feeding_deadline(lost_at))
                 && !self.is_incarnation_ending()
-                && !mutant::is_active(Mutant::WatchdogImpatient);
-        let may_feed =
-            self.is_quorate(self.now) || is_within_allowance || mutant::is_active(Mutant::WatchdogFedUnasked);
+                && !mutant::is_active(Mutant::SkipWatchdogFeedDuringGrace);
+        let may_feed = self.is_quorate(self.now)
+            || is_within_allowance
+            || mutant::is_active(Mutant::FeedWatchdogWithoutQuorum);
         if self.watchdog.is_armed && is_due && may_feed {
             self.actions.push_back(EngineAction::FeedWatchdog);
             self.watchdog.next_feed_at = self.now.after(interval);
@@ -77,14 +78,14 @@ impl Engine {
         if !is_idle
             || !self.watchdog.is_armed
             || self.exit_state.has_begun()
-            || mutant::is_active(Mutant::IdleHostReset)
+            || mutant::is_active(Mutant::LetWatchdogResetIdleHost)
         {
             return;
         }
 
         // The kernel could still write the data of killed workloads after another host has taken them over.
         // If the flush does not finish in time, only the reset prevents that.
-        if self.quorum.may_have_pending_writes && !mutant::is_active(Mutant::LeavesUnflushed) {
+        if self.quorum.may_have_pending_writes && !mutant::is_active(Mutant::LeaveWithoutFlushingWrites) {
             if self.quorum.flush_requested_at.is_none() {
                 self.quorum.flush_requested_at = Some(self.now);
                 self.actions.push_back(EngineAction::FlushDisks(self.now));
@@ -187,14 +188,14 @@ impl Engine {
 
         let timing = self.timing();
         let mut short_timeout = self.watchdog.short_timeout;
-        if mutant::is_active(Mutant::WatchdogBoundUnshortened) {
+        if mutant::is_active(Mutant::AnnounceUnappliedWatchdogTimeout) {
             short_timeout = short_timeout.or(config.short_timeout());
         }
         let time_to_reset = match short_timeout {
             Some(timeout) => config.short_reset_bound(timeout, timing),
             None => config.reset_bound(timing.clock_drift),
         };
-        if mutant::is_active(Mutant::WatchdogBoundWithoutPatience) {
+        if mutant::is_active(Mutant::OmitGraceFeedingFromWatchdogBound) {
             return time_to_reset;
         }
         let allowance = timing.clock_drift.add_margin(timing.watchdog_grace());

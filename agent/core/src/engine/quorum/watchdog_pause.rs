@@ -130,7 +130,7 @@ impl Engine {
         };
         self.is_admitted()
             && (self.electorate.living_voters().all(has_echoed)
-                || mutant::is_active(Mutant::WatchdogChangesUnheard))
+                || mutant::is_active(Mutant::ApplyUnconfirmedWatchdogChange))
     }
 
     /// Stops the device. The state is saved first, so that a restarted agent does not announce a bound for a

@@ -39,7 +39,7 @@ impl Engine {
         let quorate_since = self.quorum.held_since?;
         let mut bound = self.known_watchdog_bound(absent);
         let mut armed_since = self.peers.get(absent.host).and_then(|peer| peer.armed_since);
-        if mutant::is_active(Mutant::WatchdogNeverArmed) {
+        if mutant::is_active(Mutant::AssumeWatchdogIsArmed) {
             let own_bound =
                 self.cluster.watchdog.as_ref().map(|config| config.reset_bound(self.timing().clock_drift));
             bound = bound.or(own_bound);
@@ -53,7 +53,9 @@ impl Engine {
         let silent_since = self.last_accepted(absent.host).map_or(armed_since, |last| last.received_at);
         let start = quorate_since.max(outside_since).max(armed_since).max(silent_since);
         match &self.cluster.watchdog {
-            Some(config) if mutant::is_active(Mutant::WatchdogBoundOnce) => Some((start, config.timeout)),
+            Some(config) if mutant::is_active(Mutant::UseSingleTimeoutAsWatchdogBound) => {
+                Some((start, config.timeout))
+            }
             Some(_) | None => Some((start, bound)),
         }
     }
@@ -73,7 +75,7 @@ impl Engine {
         // the check.
         let first_seq = self.watchdog.first_seq;
         let was_sent_after_process_start = first_seq == 0 || echoes_seq(heartbeat, self.me, first_seq);
-        if was_sent_after_process_start || mutant::is_active(Mutant::WatchdogOldBoundCounts) {
+        if was_sent_after_process_start || mutant::is_active(Mutant::AcceptOutdatedWatchdogBound) {
             return Some(announced_bound);
         }
 

@@ -158,7 +158,7 @@ impl Engine {
         // A sole member has a quorum without the witness, but requests its vote anyway. This keeps the vote
         // from going to a host that is still running although it was confirmed off.
         if self.electorate.living_voters().all(|voter| voter == self.me)
-            && !mutant::is_active(Mutant::SurvivorLeavesVote)
+            && !mutant::is_active(Mutant::SkipWitnessVoteAsSoleMember)
         {
             return true;
         }
@@ -206,18 +206,19 @@ impl Engine {
             self.last_accepted(member.host).is_none_or(|last| last.received_at < self.quorum.view_since)
         };
         self.quorum.view.iter().any(|member| is_remote(member) && is_unheard(member))
-            && !mutant::is_active(Mutant::SiteSpanAsksAtOnce)
+            && !mutant::is_active(Mutant::SkipWitnessDelayForCrossSiteGroup)
     }
 
     /// Whether `member` is past its *silent period*, the time after the start of its agent in which it gives
     /// no votes.
     fn is_able_to_vote(&self, member: Incarnation) -> bool {
         if member == self.me {
-            !self.voter.is_silent(self.now) || mutant::is_active(Mutant::SilentCountAsVoters)
+            !self.voter.is_silent(self.now) || mutant::is_active(Mutant::ExpectVotesDuringSilentPeriod)
         } else {
             self.heartbeat_of(member).is_some_and(|heartbeat| {
                 heartbeat.presence == MemberPresence::Admitted
-                    && (!heartbeat.in_silent_period || mutant::is_active(Mutant::SilentCountAsVoters))
+                    && (!heartbeat.in_silent_period
+                        || mutant::is_active(Mutant::ExpectVotesDuringSilentPeriod))
             })
         }
     }

@@ -31,7 +31,7 @@ const KEEPER_START_GRACE: Duration = Duration::secs(30);
 /// Returns the successors for the first sync set of a generation. The set is empty, because no other replica
 /// has the new data yet.
 pub(super) fn first_successors(previous: &SyncSet) -> SuccessorSet {
-    if mutant::is_active(Mutant::OldGenerationSucceeds) {
+    if mutant::is_active(Mutant::AllowLossyTakeoverByOldGeneration) {
         previous.successors
     } else {
         SuccessorSet::default()
@@ -182,7 +182,7 @@ impl Engine {
         let generations = self.next_generations(id, nonce);
         let Some(replica) = self.workloads.replicas.get_mut(&id) else { return };
         replica.is_declared_origin = false;
-        if mutant::is_active(Mutant::GenerationIgnored) {
+        if mutant::is_active(Mutant::KeepGenerationWhenDataReplaced) {
             return;
         }
         // Only a takeover increments the term. An unchanged term shows that the workload has not run with the
@@ -246,7 +246,7 @@ impl Engine {
         // If the data has never been replaced, there is no older generation that a replica could hold.
         if replica.known_sync_set.contains_host(host)
             || replica.known_sync_set.generation().is_none()
-            || mutant::is_active(Mutant::OldGenerationSucceeds)
+            || mutant::is_active(Mutant::AllowLossyTakeoverByOldGeneration)
         {
             return true;
         }

@@ -156,7 +156,8 @@ impl Engine {
         let open_state = replica.open_state;
         let phase = self.workloads.local_phases().get(&id).copied();
         let is_invited = self.is_invited(id, replica)
-            || (open_state != StandbyOpenState::Closed && mutant::is_active(Mutant::CopyStaysOpen));
+            || (open_state != StandbyOpenState::Closed
+                && mutant::is_active(Mutant::KeepReplicaOpenAfterInvitation));
         match (phase, open_state) {
             // The guest is active here, so the migration no longer controls the replica. Either this host
             // becomes the primary, or the driver closes the replica when it stops the guest.
@@ -209,7 +210,7 @@ impl Engine {
         if !needs_takeover
             || !self.is_local_primary(id)
             || !self.has_current_replica_notices(id)
-            || mutant::is_active(Mutant::CopyArrivalUntaken)
+            || mutant::is_active(Mutant::SkipTakeoverAfterMigration)
         {
             return;
         }

@@ -265,7 +265,7 @@ impl Engine {
             .replicas
             .get(&id)
             .is_some_and(|replica| replica.stored_sync_set.written_by == Some(self.me));
-        if was_primary && !mutant::is_active(Mutant::TwiceOverwrites) {
+        if was_primary && !mutant::is_active(Mutant::OverwriteReplicaAfterDoubleRun) {
             self.workloads.disputed_workloads.insert(id);
             self.save_state();
         }
@@ -372,9 +372,9 @@ impl Engine {
     /// A delayed heartbeat from a dead host is ignored. Nothing is adopted before this host is a member,
     /// because a primary could remove a non-member from the sync set without waiting for its confirmation.
     pub(in crate::engine) fn merge_sync_sets(&mut self, heartbeat: &Heartbeat) {
-        let is_member = self.is_admitted() || mutant::is_active(Mutant::CopyNewcomerTakes);
-        let is_living =
-            self.electorate.is_living_voter(heartbeat.from) || mutant::is_active(Mutant::CopyDeadSpeak);
+        let is_member = self.is_admitted() || mutant::is_active(Mutant::AdoptSyncSetBeforeAdmission);
+        let is_living = self.electorate.is_living_voter(heartbeat.from)
+            || mutant::is_active(Mutant::AcceptSyncSetFromDeadHost);
         if !is_member || !is_living || heartbeat.lineage != self.membership.cold_start_id() {
             return;
         }
@@ -389,7 +389,9 @@ impl Engine {
             let Some(replica) = self.workloads.replicas.get_mut(&notice.workload) else {
                 continue;
             };
-            if replica.open_state == StandbyOpenState::Closed || mutant::is_active(Mutant::CopyOpenLearns) {
+            if replica.open_state == StandbyOpenState::Closed
+                || mutant::is_active(Mutant::AdoptSyncSetWhileReplicaOpen)
+            {
                 let before = std::mem::replace(&mut replica.known_sync_set, notice.sync_set.clone());
                 if !before.descends_from(&replica.known_sync_set) {
                     // A new generation has begun, so the measured lag refers to obsolete data. The replica
@@ -398,7 +400,7 @@ impl Engine {
                     replica.followed_primary = None;
                 }
                 self.has_unsent_changes = true;
-                if mutant::is_active(Mutant::CopyMembersStore) {
+                if mutant::is_active(Mutant::StoreReceivedSyncSetsWithReplica) {
                     let sync_set = replica.known_sync_set.clone();
                     self.store_sync_set(notice.workload, sync_set);
                 }
@@ -432,7 +434,7 @@ impl Engine {
             replica.is_some_and(|replica| {
                 lists_as_successor(&replica.stored_sync_set) || lists_as_successor(&replica.known_sync_set)
             }) && (self.heartbeat_of(*member).is_none() || self.hears_older_agent(SUCCESSORS_VERSION))
-                && !mutant::is_active(Mutant::CopySuccessorUnheard)
+                && !mutant::is_active(Mutant::DropSuccessorNotHeardSinceRestart)
         };
         let others = self.electorate.living_voters().filter(|member| *member != self.me);
         others
@@ -459,7 +461,8 @@ impl Engine {
     /// Whether every other living member with a replica has confirmed this host's sync set. If so, none of
     /// them can take over on the basis of an older sync set.
     fn is_sync_set_in_force(&self, id: WorkloadId) -> bool {
-        mutant::is_active(Mutant::CopyUnconfirmed) || self.members_unaware_of_sync_set(id).next().is_none()
+        mutant::is_active(Mutant::ApplyUnconfirmedSyncSet)
+            || self.members_unaware_of_sync_set(id).next().is_none()
     }
 
     /// Returns the other living members with a replica that have not confirmed this host's sync set.

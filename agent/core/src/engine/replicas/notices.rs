@@ -211,7 +211,7 @@ impl Engine {
             let heard = self.workloads.notice_rotation.heard.get(&(heartbeat.from.host, id));
             notice_age(heartbeat, id).is_none() || heard.is_some_and(|heard| heard.holds_at == heartbeat.seq)
         };
-        mutant::is_active(Mutant::CopyOldNoticeCounts)
+        mutant::is_active(Mutant::AcceptOutdatedReplicaNotice)
             || self.electorate.living_voters().filter_map(|member| self.heartbeat_of(member)).all(is_current)
     }
 

@@ -56,7 +56,7 @@ impl StandbyPromiseState {
 
     fn has_expired(&self, now: Time) -> bool {
         now >= self.saved.renewed_at.after(self.saved.timeout)
-            && !mutant::is_active(Mutant::StandbyNeverExpires)
+            && !mutant::is_active(Mutant::NeverExpireStandby)
     }
 }
 
@@ -188,7 +188,7 @@ impl Engine {
         let Some(heartbeat) = known.written_by.and_then(|writer| self.heartbeat_of(writer)) else {
             return false;
         };
-        (echoes_seq(heartbeat, self.me, seq) || mutant::is_active(Mutant::StandbyTrustsOldHeartbeat))
+        (echoes_seq(heartbeat, self.me, seq) || mutant::is_active(Mutant::RenewStandbyOnOldHeartbeat))
             && self.electorate.is_living_voter(heartbeat.from)
             && self.has_current_replica_notices(id)
             && self.last_replica_notice(heartbeat, id).is_some_and(|notice| notice.sync_set == *known)
@@ -257,7 +257,7 @@ impl Engine {
         {
             return None;
         }
-        if mutant::is_active(Mutant::StandbyUnpromised) {
+        if mutant::is_active(Mutant::AssumeUnannouncedStandbyTimeout) {
             return Some(configured);
         }
         Some(self.last_replica_notice(self.heartbeat_of(member)?, id)?.standby_timeout?.max(configured))

@@ -118,7 +118,7 @@ impl Engine {
         // Once the primary has dropped this replica, no host relies on its data, so it is safe to overwrite.
         let is_dropped =
             !replica.known_sync_set.contains_host(self.me.host) && notice.sync_set == replica.known_sync_set;
-        let may_reinitialise = is_dropped || mutant::is_active(Mutant::CopyRemadeWhileNamed);
+        let may_reinitialise = is_dropped || mutant::is_active(Mutant::RebuildReplicaWhileInSyncSet);
         let Some(host) = replica.known_sync_set.written_by.map(|writer| writer.host) else { return };
         // A rebuilt replica has no stored sync set, and is reported as absent until it gets one. Storing the
         // current sync set is safe, because the primary has stored it too, so no older one can take effect
@@ -197,7 +197,7 @@ impl Engine {
             // of them. The only entry that it may remove is an old incarnation of a host whose new
             // incarnation is listed too.
             let depends_on_standbys =
-                replica.has_failed_disk() && !mutant::is_active(Mutant::CopyDisklessLeavesOut);
+                replica.has_failed_disk() && !mutant::is_active(Mutant::DropStandbyDespiteFailedDisk);
             let is_replaced = |old: &Incarnation| {
                 let mut listed = replica.known_sync_set.complete_replicas.iter();
                 listed.any(|new| new.host == old.host && new != old && self.electorate.is_living_voter(*new))
@@ -245,7 +245,7 @@ impl Engine {
         self.watch_silent_standbys(id);
         if self.is_sync_set_in_force(id)
             || self.have_unaware_members_expired(id)
-            || mutant::is_active(Mutant::CopyRemovalStoredFirst)
+            || mutant::is_active(Mutant::SaveReplicaRemovalBeforeConfirmation)
         {
             self.store_known_sync_set(id);
         }
@@ -259,7 +259,7 @@ impl Engine {
             && self.is_local_primary(id)
             && self.is_quorate(self.now)
             && self.cluster.workload(id).is_some_and(|workload| self.has_destination(workload))
-            && !mutant::is_active(Mutant::CopyDisklessStays)
+            && !mutant::is_active(Mutant::KeepWorkloadDespiteFailedDisk)
         {
             let reason = format!("the disk with its data has failed on {}", self.host_name(self.me.host));
             self.stop_workload(id, WorkloadChangeReason::Evacuated { reason, drained: false });
@@ -274,7 +274,7 @@ impl Engine {
     fn should_wait_for_replica(&self, id: WorkloadId, host: HostId) -> bool {
         self.cluster.workload(id).is_some_and(|workload| {
             let is_powering_down =
-                self.is_powering_down() && !mutant::is_active(Mutant::PowerDownLosesWrites);
+                self.is_powering_down() && !mutant::is_active(Mutant::SkipReplicaCatchUpInPowerDown);
             let is_async_remote =
                 workload.replicates_async && self.cluster.are_at_different_sites(self.me.host, host);
             workload.hosts.contains(&host)
@@ -330,8 +330,8 @@ impl Engine {
         if let Some(replica) = self.workloads.replicas.get_mut(&id) {
             replica.catching_up_standby = joining;
         }
-        let is_waiting =
-            self.ensure_waiting_for_standbys(id) || mutant::is_active(Mutant::CopyCountsUnwaited);
+        let is_waiting = self.ensure_waiting_for_standbys(id)
+            || mutant::is_active(Mutant::AddReplicaBeforePrimaryWaitsForIt);
         if is_waiting
             && let Some((member, None)) = joining
             && let Some(replica) = self.workloads.replicas.get_mut(&id)
@@ -340,7 +340,7 @@ impl Engine {
             replica.catching_up_standby = Some((member, Some(order_number)));
             let order = ReplicaOrder::AwaitCatchUp { host: member.host, order_number };
             self.actions.push_back(EngineAction::Replica { id, order });
-            if mutant::is_active(Mutant::CopyCountsBehind) {
+            if mutant::is_active(Mutant::AddLaggingReplicaToSyncSet) {
                 self.add_to_sync_set(id, member);
             }
         }
@@ -369,7 +369,7 @@ impl Engine {
             ..replica.known_sync_set.clone()
         };
         replica.catching_up_standby = None;
-        if mutant::is_active(Mutant::CopyToldFirst) {
+        if mutant::is_active(Mutant::AnnounceAddedReplicaBeforeSaving) {
             return self.write_sync_set(id, sync_set);
         }
         self.store_sync_set(id, sync_set);
@@ -379,14 +379,14 @@ impl Engine {
     /// confirmed the order.
     pub(super) fn ensure_waiting_for_standbys(&mut self, id: WorkloadId) -> bool {
         let me = self.me;
-        if mutant::is_active(Mutant::CopyRemovalStoredFirst) && !self.is_sync_set_in_force(id) {
+        if mutant::is_active(Mutant::SaveReplicaRemovalBeforeConfirmation) && !self.is_sync_set_in_force(id) {
             return false;
         }
         let Some(replica) = self.workloads.replicas.get_mut(&id) else { return true };
         // Keep waiting for the replicas in the stored sync set too. After a power failure of all hosts, only
         // the stored sync set remains, and any replica in it could become the primary.
-        let is_stored_by_this_primary =
-            replica.stored_sync_set.written_by == Some(me) && !mutant::is_active(Mutant::CopyReleasedEarly);
+        let is_stored_by_this_primary = replica.stored_sync_set.written_by == Some(me)
+            && !mutant::is_active(Mutant::StopWaitingForReplicaEarly);
         let stored: &[Incarnation] =
             if is_stored_by_this_primary { &replica.stored_sync_set.complete_replicas } else { &[] };
         let storing = replica.storing_sync_set.iter().flat_map(|storing| &storing.complete_replicas);

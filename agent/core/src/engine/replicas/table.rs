@@ -30,7 +30,7 @@ impl ReplicaTable {
                 replicas.insert(workload.id, LocalReplica::default());
             }
         }
-        if !mutant::is_active(Mutant::CopyRestartForgets) {
+        if !mutant::is_active(Mutant::ForgetKnownSyncSetsOnRestart) {
             for (id, sync_set) in &saved.sync_sets {
                 replicas.insert(
                     *id,
@@ -38,7 +38,7 @@ impl ReplicaTable {
                 );
             }
         }
-        if !mutant::is_active(Mutant::StandbyRestartRenews) {
+        if !mutant::is_active(Mutant::ResetStandbyTimeoutOnRestart) {
             for (id, promise) in &saved.standby_promises {
                 replicas.entry(*id).or_default().standby_promise =
                     Some(StandbyPromiseState::new(promise.clone()));

@@ -83,7 +83,7 @@ impl Engine {
             self.other_replica_holders(id).filter_map(|(member, notice)| Some((member, notice?))).collect();
         let mut newest = &replica.known_sync_set;
         for (_, notice) in &notices {
-            if notice.sync_set.is_newer(newest) && !mutant::is_active(Mutant::CopyOthersIgnored) {
+            if notice.sync_set.is_newer(newest) && !mutant::is_active(Mutant::IgnorePeerSyncSetsOnTakeover) {
                 newest = &notice.sync_set;
             }
         }
@@ -108,9 +108,10 @@ impl Engine {
 
         let lists_as_complete = |sync_set: &SyncSet, member: Incarnation| {
             let is_current =
-                sync_set.descends_from(newest) || mutant::is_active(Mutant::OldGenerationTakesOver);
+                sync_set.descends_from(newest) || mutant::is_active(Mutant::AllowTakeoverByOldGeneration);
             let is_listed = sync_set.complete_replicas.contains(&member)
-                || (mutant::is_active(Mutant::CopyLivesAreOne) && sync_set.contains_host(member.host));
+                || (mutant::is_active(Mutant::IgnoreIncarnationInSyncSet)
+                    && sync_set.contains_host(member.host));
             is_current && is_listed
         };
         // First case: the sync set lists this incarnation. A primary would have needed this host's
@@ -122,7 +123,10 @@ impl Engine {
             .filter(|(_, notice)| notice.is_disk_unread)
             .map(|(member, _)| member.host)
             .collect();
-        if !is_in_sync_set && !unreported_hosts.is_empty() && !mutant::is_active(Mutant::UnreadCopyIsAbsent) {
+        if !is_in_sync_set
+            && !unreported_hosts.is_empty()
+            && !mutant::is_active(Mutant::TreatUnreadReplicaAsAbsent)
+        {
             return Err(MissingWritesReason::KeepersNotReported(unreported_hosts));
         }
 
@@ -130,10 +134,10 @@ impl Engine {
         // and have not done so.
         let is_present = |host: HostId| {
             let has_disk = |notice: &ReplicaNotice| {
-                notice.state != ReplicaState::Absent || mutant::is_active(Mutant::CopyEmptyCounts)
+                notice.state != ReplicaState::Absent || mutant::is_active(Mutant::TrustPeerWithoutReplica)
             };
             host == self.me.host
-                || mutant::is_active(Mutant::CopyColdAlone)
+                || mutant::is_active(Mutant::PromoteBeforeCompleteReplicasReturn)
                 || notices.iter().any(|(member, notice)| member.host == host && has_disk(notice))
         };
         // Any successor may have taken over with a loss, even if the configuration has changed since. Older
@@ -142,10 +146,10 @@ impl Engine {
         let configured_successors =
             hosts.iter().copied().filter(|_| max_loss > Duration(0) && newest.written_by.is_some());
         let listed_successors =
-            newest.successors.iter().filter(|_| !mutant::is_active(Mutant::CopySuccessorForgotten));
+            newest.successors.iter().filter(|_| !mutant::is_active(Mutant::IgnoreUnconfiguredSuccessors));
         let successors = configured_successors
             .chain(listed_successors)
-            .filter(|_| !mutant::is_active(Mutant::CopyGivenUpStarts));
+            .filter(|_| !mutant::is_active(Mutant::RestartPrimaryWithoutSuccessors));
         let knows_newest = |host: HostId| {
             notices.iter().any(|(member, notice)| member.host == host && notice.sync_set == *newest)
         };
@@ -156,10 +160,10 @@ impl Engine {
         // SAFE-13: a replica without a stored sync set counts as absent, because this host may itself have
         // written a newer sync set before the replica was rebuilt.
         let has_sync_set = replica.advertised_state() != ReplicaState::Absent
-            || mutant::is_active(Mutant::CopyOwnEmptyCounts);
+            || mutant::is_active(Mutant::TrustPeerSyncSetWithoutLocalOne);
         let all_are_present = has_sync_set && newest.contains_host(self.me.host) && missing_hosts.is_empty();
 
-        if !is_in_sync_set && !all_are_present && !mutant::is_active(Mutant::CopyAnyStarts) {
+        if !is_in_sync_set && !all_are_present && !mutant::is_active(Mutant::PromoteReplicaOutsideSyncSet) {
             let other_is_complete = complete_hosts().all(is_present)
                 || notices.iter().any(|(member, notice)| lists_as_complete(&notice.sync_set, *member));
             if !other_is_complete
@@ -232,7 +236,7 @@ impl Engine {
             let mut others = self.electorate.living_voters().filter(|member| member.host != self.me.host);
             self.electorate.is_dead(primary)
                 || others.any(|member| member.host == primary.host)
-                || mutant::is_active(Mutant::CopyLossAfterBoot)
+                || mutant::is_active(Mutant::AcceptDataLossAfterBootingAlone)
         };
         let is_primary_lost = replica.known_sync_set.written_by.is_some_and(|primary| {
             !self.electorate.is_living_voter(primary) && has_current_configuration(primary)
@@ -248,7 +252,7 @@ impl Engine {
         let has_better_replica = notices
             .iter()
             .any(|(_, notice)| notice.state == ReplicaState::Usable && notice.max_lag.is_some_and(is_better));
-        let is_within_limit = loss_window <= max_loss || mutant::is_active(Mutant::CopyLossUnlimited);
+        let is_within_limit = loss_window <= max_loss || mutant::is_active(Mutant::IgnoreMaxLoss);
         // SAFE-13: only a successor may take over with a loss. A returning primary checks only its successors
         // for newer writes, so it would miss a takeover by any other host.
         let is_successor = replica.known_sync_set.successors.contains(self.me.host);
@@ -301,12 +305,12 @@ impl Engine {
             else {
                 return false;
             };
-            let (term, version) = if mutant::is_active(Mutant::CopyPlainCounter) {
+            let (term, version) = if mutant::is_active(Mutant::KeepTermOnTakeover) {
                 (newest.term, newest.version + 1)
             } else {
                 (newest.term + 1, 0)
             };
-            if generations != newest.generations && !mutant::is_active(Mutant::CopyLossUntold) {
+            if generations != newest.generations && !mutant::is_active(Mutant::SkipRecordingDataLoss) {
                 self.record_data_loss(id, &newest);
             }
             complete.sort_unstable();
@@ -340,12 +344,13 @@ impl Engine {
         }
 
         if !self.is_sync_set_in_force(id) {
-            if mutant::is_active(Mutant::CopyTakeoverStoredFirst) {
+            if mutant::is_active(Mutant::SaveTakeoverBeforeConfirmation) {
                 self.store_known_sync_set(id);
             }
             return false;
         }
         self.store_known_sync_set(id)
-            && (self.ensure_waiting_for_standbys(id) || mutant::is_active(Mutant::CopyStartsUnwaited))
+            && (self.ensure_waiting_for_standbys(id)
+                || mutant::is_active(Mutant::StartPrimaryWithoutWaitingForReplicas))
     }
 }

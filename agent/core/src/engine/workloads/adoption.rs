@@ -56,7 +56,7 @@ impl Engine {
             WorkloadRunState::Running | WorkloadRunState::Paused | WorkloadRunState::PartlyRunning(_) => true,
             WorkloadRunState::Stopped | WorkloadRunState::Unknown(_) => false,
         };
-        if !is_found || !self.may_adopt(id) || mutant::is_active(Mutant::UnmanagedNotAdopted) {
+        if !is_found || !self.may_adopt(id) || mutant::is_active(Mutant::SkipAdoptingUnmanagedWorkload) {
             return false;
         }
 
@@ -86,7 +86,8 @@ impl Engine {
                 .heartbeats_of_possible_runners(id)
                 .any(|heartbeat| heartbeat.busy_workloads.contains(id));
             let is_in_contact = self.is_admitted() || self.has_recently_heard_member();
-            return is_in_contact && (!is_busy_elsewhere || mutant::is_active(Mutant::AdoptedBesideClaim));
+            return is_in_contact
+                && (!is_busy_elsewhere || mutant::is_active(Mutant::AdoptWorkloadClaimedElsewhere));
         }
 
         // When a workload becomes managed again, all of its hosts are busy while they poll it. So only a host
@@ -148,7 +149,7 @@ impl Engine {
         }
 
         if self.membership.presence() == MemberPresence::Joining
-            && !mutant::is_active(Mutant::JoiningKeepsAdopted)
+            && !mutant::is_active(Mutant::KeepAdoptedWorkloadWhileJoining)
         {
             for id in adopted.iter() {
                 self.kill_adopted_if_unsafe(id);
@@ -162,7 +163,7 @@ impl Engine {
         if self.workloads.is_held_locally(id) || self.runs_on_another_host(id) || !self.can_keep_adopted(id) {
             return;
         }
-        if !mutant::is_active(Mutant::HandedBackUnseen) {
+        if !mutant::is_active(Mutant::SkipWorkloadCheckWhenManagedAgain) {
             self.workloads.adoptions.workloads.insert(id);
             self.check_for_workload(id);
         }
@@ -213,7 +214,7 @@ impl Engine {
     /// That is possible if the host reports the workload as busy, or still considers it unmanaged. If the
     /// host falls silent, its last heartbeat counts until the host has had enough time to kill the workload.
     pub(super) fn may_run_on_joining_host(&self, id: WorkloadId) -> bool {
-        if mutant::is_active(Mutant::JoiningHostIgnored) {
+        if mutant::is_active(Mutant::IgnoreWorkloadsOfJoiningHost) {
             return false;
         }
         let silence_limit = self.timing().grace_after_last_feed().times(2);

@@ -145,7 +145,7 @@ impl Engine {
             self.heartbeat_of(other).is_some_and(|heartbeat| echoes_seq(heartbeat, self.me, awaited_echo));
         if self.now < double_run.detected_at.after(delay)
             || !is_confirmed
-            || mutant::is_active(Mutant::TwiceGoesOn)
+            || mutant::is_active(Mutant::IgnoreDoubleRun)
         {
             return;
         }

@@ -145,7 +145,7 @@ impl Engine {
         if self.workloads.local_phases.contains_key(&id) {
             return is_already_allowed;
         }
-        if self.is_any_host_busy(id) || mutant::is_active(Mutant::FailedStaysBarred) {
+        if self.is_any_host_busy(id) || mutant::is_active(Mutant::NeverRetryFailedWorkload) {
             return false;
         }
         let Some(retry_at) = self.next_retry_at(id) else { return is_already_allowed };

@@ -39,7 +39,7 @@ impl Engine {
         let quorum_since = self.quorum.held_since();
         let mut hosts = std::mem::take(&mut self.workloads.last_runs.hosts);
         if quorum_since != self.workloads.last_runs.quorum_since
-            && !mutant::is_active(Mutant::LastRunOutlivesQuorum)
+            && !mutant::is_active(Mutant::KeepLastRunAfterQuorumLoss)
         {
             hosts.clear();
         }
@@ -64,7 +64,7 @@ impl Engine {
     /// without a quorum, so it is then unknown where the guest last ran.
     fn may_have_migrated_away(&self, id: WorkloadId) -> bool {
         let is_migrating = self.outgoing_migration(id).is_some();
-        (is_migrating || self.is_outside_control(id)) && !mutant::is_active(Mutant::LastRunOutlivesMigration)
+        (is_migrating || self.is_outside_control(id)) && !mutant::is_active(Mutant::KeepLastRunAfterMigration)
     }
 
     fn last_ran_on(&self, id: WorkloadId) -> Option<Incarnation> {
@@ -85,8 +85,8 @@ impl Engine {
     fn is_absent_and_idle(&self, member: Incarnation, id: WorkloadId) -> bool {
         // This host may already have answered the member's claim. The member would then start the workload as
         // soon as it has a quorum again.
-        let has_claim =
-            self.is_busy_with_workload(member, id) && !mutant::is_active(Mutant::LastRunIgnoresClaim);
+        let has_claim = self.is_busy_with_workload(member, id)
+            && !mutant::is_active(Mutant::TrustLastRunDespitePeerClaim);
         !self.quorum.view().contains(&member) && !has_claim && !self.may_have_replica(member, id)
     }
 
@@ -130,7 +130,9 @@ impl Engine {
 fn runs_under_claim(phase: WorkloadPhase) -> bool {
     match phase {
         WorkloadPhase::Starting | WorkloadPhase::Running | WorkloadPhase::PartRestartPending(_) => true,
-        WorkloadPhase::Stopping { is_kill, .. } => !is_kill || mutant::is_active(Mutant::LastRunCountsStray),
+        WorkloadPhase::Stopping { is_kill, .. } => {
+            !is_kill || mutant::is_active(Mutant::RecordUnclaimedWorkloadAsLastRun)
+        }
         WorkloadPhase::NotCheckedYet | WorkloadPhase::Claimed(_) | WorkloadPhase::AwaitingJournal(..) => {
             false
         }

@@ -64,7 +64,7 @@ impl Engine {
             let is_heard = self.heard_peers().any(|accepted| accepted.heartbeat.from.host == *host);
             let is_off = !is_heard && self.is_presumed_off(*host);
             let may_still_have_address = !is_off && !is_heard && !self.has_left(*host);
-            if may_still_have_address && !mutant::is_active(Mutant::SilentHasNoAddress) {
+            if may_still_have_address && !mutant::is_active(Mutant::AssumeSilentHostReleasedAddress) {
                 return None;
             }
 

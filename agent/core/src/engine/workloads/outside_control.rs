@@ -42,7 +42,7 @@ impl Engine {
 
     /// Keeps reporting a workload as busy after it was removed from the configuration while it was running.
     pub(super) fn hold_removed_workload(&mut self, id: WorkloadId) {
-        if !mutant::is_active(Mutant::RemovedUnclaimed) {
+        if !mutant::is_active(Mutant::DropClaimOfRemovedWorkload) {
             self.workloads.outside_control.insert(id, OutsideControlReason::RemovedFromConfig);
         }
     }
@@ -55,7 +55,10 @@ impl Engine {
         // migration that is no longer relevant.
         let was_running_here = self.membership.presence() != MemberPresence::Joining
             && matches!(self.workloads.phase(id), Some(Running | PartRestartPending(_) | Stopping { .. }));
-        if was_running_here && !self.has_begun_migration(id) && !mutant::is_active(Mutant::MigratedRestarts) {
+        if was_running_here
+            && !self.has_begun_migration(id)
+            && !mutant::is_active(Mutant::RestartVmMigratedToUnknownHost)
+        {
             self.workloads.outside_control.insert(id, OutsideControlReason::MigratedByHand(self.now));
         }
     }
@@ -72,7 +75,7 @@ impl Engine {
     /// Marks all workloads that are outside the agent's control as stopped, just before this host leaves the
     /// cluster.
     pub(in crate::engine) fn stop_outside_workloads(&mut self) {
-        if mutant::is_active(Mutant::OutsideLeftBehind) {
+        if mutant::is_active(Mutant::LeaveWhileRemovedWorkloadRuns) {
             self.workloads.outside_control.clear();
             return;
         }

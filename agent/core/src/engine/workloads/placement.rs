@@ -117,7 +117,7 @@ impl Engine {
 
     fn choose_host_for_start(&self, workload: &Workload) -> Option<HostChoice> {
         let is_eligible = |member: &Incarnation| self.may_place(workload, *member);
-        let restart_host = if mutant::is_active(Mutant::LastRunNotPreferred) {
+        let restart_host = if mutant::is_active(Mutant::IgnoreLastRunInPlacement) {
             None
         } else {
             self.sole_restart_host(workload)

@@ -58,14 +58,15 @@ impl Engine {
         memory_left: Option<u64>,
     ) -> impl Iterator<Item = StartRefusal> + use<> {
         let id = workload.id;
-        let is_powering_down = self.is_powering_down() && !mutant::is_active(Mutant::PowerDownTakesWork);
+        let is_powering_down =
+            self.is_powering_down() && !mutant::is_active(Mutant::AcceptWorkloadsDuringPowerDown);
         let is_leaving =
             self.exit_state.has_begun() || is_powering_down || self.workloads.guests.is_evacuating;
         let may_autostart = self.may_start_by_itself(id) || !self.health.must_not_arm_reasons().is_empty();
         // A drained or unhealthy host still accepts a workload that no other host can run.
         let can_run_elsewhere = !self.health.stuck_workloads().contains(id);
-        let has_unsafe_setting =
-            self.cluster.workload_hazard(id).is_some() && !mutant::is_active(Mutant::SharedAddressStarts);
+        let has_unsafe_setting = self.cluster.workload_hazard(id).is_some()
+            && !mutant::is_active(Mutant::StartDespiteDuplicateAddress);
         let lacks_prerequisite =
             self.workloads.missing_parts.contains_key(&id) || self.guest_start_obstacle(id).is_some();
 

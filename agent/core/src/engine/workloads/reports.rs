@@ -195,7 +195,7 @@ impl Engine {
     /// Escalates a failed stop to a kill, and raises an alarm about a failed kill.
     fn apply_stop_failure(&mut self, id: WorkloadId, error: &str) {
         let Some(WorkloadPhase::Stopping { is_kill, .. }) = self.workloads.phase(id) else { return };
-        if mutant::is_active(Mutant::HalfStopCounts) {
+        if mutant::is_active(Mutant::TreatPartialStopAsStopped) {
             self.apply_ended(id, error);
             return;
         }
@@ -222,7 +222,7 @@ impl Engine {
         if self.workloads.is_running_locally(id)
             && self.is_unmanaged(id)
             && !self.is_outside_control(id)
-            && !mutant::is_active(Mutant::UnmanagedRestarts)
+            && !mutant::is_active(Mutant::TreatUnmanagedExitAsFailure)
         {
             return;
         }

@@ -211,7 +211,7 @@ impl Engine {
         self.workloads.is_running_locally(id)
             && should_keep_running
             && !may_have_external_cause
-            && (self.is_quorate(self.now) || mutant::is_active(Mutant::HungStartsAlone))
+            && (self.is_quorate(self.now) || mutant::is_active(Mutant::RestartHungServiceWithoutQuorum))
     }
 
     fn recover_hung_service(&mut self, hung: &HungService) {
@@ -288,7 +288,7 @@ impl Engine {
             backoff.tries = backoff.tries.saturating_add(1).min(MAX_DOUBLINGS);
             backoff.next_restart_at = self.now.after(Duration(INITIAL_RETRY_DELAY.0 << backoff.tries));
         }
-        if mutant::is_active(Mutant::HungStartsUnintended) {
+        if mutant::is_active(Mutant::RestartHungServiceBeforeJournaling) {
             self.on_part_start_durable(ticket);
         }
     }
@@ -328,7 +328,7 @@ impl Engine {
     /// SAFE-1: as for any start, no other host may be busy with the workload. Earlier failures of the
     /// workload do not prevent the restart.
     pub(in crate::engine) fn restart_clearance(&self, workload: &Workload) -> Option<String> {
-        if mutant::is_active(Mutant::HungStartsAlone) {
+        if mutant::is_active(Mutant::RestartHungServiceWithoutQuorum) {
             return Some(String::new());
         }
         if self.exit_state.has_begun()

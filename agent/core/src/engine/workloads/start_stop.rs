@@ -52,7 +52,7 @@ impl Engine {
             Some(WorkloadPhase::Claimed(_) | WorkloadPhase::AwaitingJournal(..)) => {
                 self.withdraw_claim(id, &reason.to_string());
             }
-            Some(WorkloadPhase::Starting) if mutant::is_active(Mutant::StoppedStartForgotten) => {
+            Some(WorkloadPhase::Starting) if mutant::is_active(Mutant::TreatInterruptedStartAsStopped) => {
                 self.workloads.local_phases.remove(&id);
                 self.push_workload_action(id, WorkloadAction::Stop);
             }
@@ -80,7 +80,7 @@ impl Engine {
                 WorkloadPhase::Claimed(_) | WorkloadPhase::AwaitingJournal(..) => {
                     self.withdraw_claim(id, "this host may no longer run workloads");
                 }
-                WorkloadPhase::Running if mutant::is_active(Mutant::LoserStopsGently) => {
+                WorkloadPhase::Running if mutant::is_active(Mutant::StopGracefullyAfterQuorumLoss) => {
                     self.stop_workload(id, WorkloadChangeReason::HostLeaves);
                 }
                 WorkloadPhase::NotCheckedYet

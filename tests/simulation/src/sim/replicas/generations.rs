@@ -135,7 +135,7 @@ impl SimWorld {
             && self.machines.iter().all(|one| !one.workload_runs.contains_key(&REPLICATED_WORKLOAD));
         // The mutant stands for a product without generations, whose command would not wait for one either.
         let is_generation_missing = !copies.has_generation_after(command.generation_before)
-            && !mutant::is_active(Mutant::GenerationIgnored);
+            && !mutant::is_active(Mutant::KeepGenerationWhenDataReplaced);
         match command.step {
             Step::Stopping
                 if is_stopped && command.how == DataReplacement::Setup && self.may_set_up(host) =>

@@ -131,7 +131,9 @@ impl Engine {
         self.fences.power.peer_reports.retain(|report| {
             self.now < report.may_act_until || report.pending_power_offs.power_on_owed_mask != 0
         });
-        if self.expects_power_off(self.me.host) && !mutant::is_active(Mutant::OffIgnored) {
+        if self.expects_power_off(self.me.host)
+            && !mutant::is_active(Mutant::StayMemberDespitePendingPowerOff)
+        {
             self.leave_for_power_off();
         }
         let orders: Vec<LocalPowerOff> = self.own_power_off_orders().copied().collect();
@@ -257,7 +259,9 @@ impl Engine {
 impl Engine {
     /// Returns the field `pending_power_offs` of this host's heartbeat.
     pub(in crate::engine) fn advertised_power_offs(&self) -> PendingPowerOffs {
-        if self.knows_older_agent(POWER_OFFS_VERSION) || mutant::is_active(Mutant::OffUntold) {
+        if self.knows_older_agent(POWER_OFFS_VERSION)
+            || mutant::is_active(Mutant::OmitPendingPowerOffsFromHeartbeat)
+        {
             return PendingPowerOffs::default();
         }
 
@@ -279,7 +283,7 @@ impl Engine {
                 advertised.confirmed_off_mask |= host_bit(*host);
             } else if power.is_power_on_owed()
                 && !self.is_quarantined(*host)
-                && !mutant::is_active(Mutant::OwedUntold)
+                && !mutant::is_active(Mutant::SkipInheritingPendingPowerOns)
             {
                 advertised.power_on_owed_mask |= host_bit(*host);
             }

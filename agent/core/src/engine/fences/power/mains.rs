@@ -27,7 +27,7 @@ impl Engine {
         let is_on_battery =
             self.unhealthy_probes().any(|(probe, unhealthy)| probe.is_mains_failure(&unhealthy.reason))
                 || self.heartbeat_of(member).is_some_and(|last| self.reports_failed_ups(last));
-        if went_off && (is_on_battery || mutant::is_active(Mutant::ShutDownPoweredOn)) {
+        if went_off && (is_on_battery || mutant::is_active(Mutant::PowerOnDeliberatelyShutDownHost)) {
             self.power_on_when_mains_return(member.host);
         }
     }

@@ -51,11 +51,11 @@ impl PowerStates {
     pub(super) fn restore(saved: &PersistedState) -> Self {
         let mut power =
             Self { lost_before_restart: saved.lost_members_not_fenced_by_peers.clone(), ..Self::default() };
-        if !mutant::is_active(Mutant::OffUnwritten) {
+        if !mutant::is_active(Mutant::ForgetPowerOffOrdersOnRestart) {
             power.restore_orders(&saved.power_offs);
         }
         for (host, due_at) in &saved.owed_power_ons {
-            if mutant::is_active(Mutant::OwedUnwritten) {
+            if mutant::is_active(Mutant::ForgetPendingPowerOnsOnRestart) {
                 power.host_mut(*host).cancel_owed_power_on();
             } else if *due_at == STORED_AWAITS_MAINS {
                 power.host_mut(*host).await_mains();

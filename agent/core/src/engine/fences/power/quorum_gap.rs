@@ -146,7 +146,7 @@ impl Engine {
         // from now therefore makes that check cover the votes from now on.
         let latest_start = self.now.after(self.timing().voter_lease());
         if let Some(gap) = &mut self.fences.power.quorum_gap
-            && !mutant::is_active(Mutant::RestartHoldOutlastsReturn)
+            && !mutant::is_active(Mutant::TrustRestartHoldAfterReturn)
         {
             gap.start = gap.start.min(latest_start);
         }
@@ -207,7 +207,8 @@ impl Engine {
     /// Whether an order to power `member` off is pending, or cannot be ruled out after a gap of that member.
     pub(super) fn may_lose_power(&self, member: Incarnation) -> bool {
         let has_unresolved_gap = if member == self.me {
-            self.fences.power.quorum_gap.is_some() && !mutant::is_active(Mutant::OffAfterGap)
+            self.fences.power.quorum_gap.is_some()
+                && !mutant::is_active(Mutant::SkipPowerOffWaitAfterQuorumGap)
         } else {
             self.heartbeat_of(member)
                 .is_some_and(|heartbeat| heartbeat.pending_power_offs.is_possible(member.host))
@@ -248,8 +249,8 @@ impl Engine {
         // between.
         let is_electorate_unchanged =
             voters == self.electorate.voters() && self.quorum.site_change().former_site_layouts().is_empty();
-        if (!is_electorate_unchanged && !mutant::is_active(Mutant::VotersOfAnotherElectorate))
-            || mutant::is_active(Mutant::VotersUnasked)
+        if (!is_electorate_unchanged && !mutant::is_active(Mutant::TrustVoterHistoryAfterElectorateChange))
+            || mutant::is_active(Mutant::IgnoreVoterHistoryAfterQuorumGap)
         {
             return false;
         }
@@ -259,7 +260,7 @@ impl Engine {
         let reaches_far_enough = |received_at: Time, reported_history: Duration| {
             let required = Duration(required_history(received_at).0.saturating_add(timing.voter_lease().0));
             reported_history > timing.clock_drift.add_margin(required)
-                || mutant::is_active(Mutant::VotesUndated)
+                || mutant::is_active(Mutant::AcceptTooShortVoterHistory)
         };
         let reporting_peers = self.heard_peers().filter(|last| {
             let heartbeat = &last.heartbeat;

@@ -122,7 +122,9 @@ impl HostPower {
     pub(super) fn end_order(&mut self, device: DeviceId, now: Time) {
         let Some(order) = self.take_order(device) else { return };
         self.extend_late_power_off_window(&order);
-        if (order.cuts_power && !mutant::is_active(Mutant::OwedOnlyByProof)) || self.is_power_on_owed() {
+        if (order.cuts_power && !mutant::is_active(Mutant::SkipPowerOnAfterUnprovenFence))
+            || self.is_power_on_owed()
+        {
             self.schedule_power_on(now);
         }
     }
