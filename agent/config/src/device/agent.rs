@@ -1,4 +1,7 @@
-//! `agent`: whatever a fence agent of ClusterLabs can switch. It is checked as far as it can be before the agent itself is asked.
+//! The device kind `agent`, which runs a ClusterLabs fence agent such as `fence_apc`.
+//!
+//! Only the fence agent knows which options it supports. This module checks that the options can be passed to
+//! it safely, and that no secret is written in the configuration file.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,11 +22,12 @@ use crate::secret::{RawSecret, SecretRef};
 use crate::secret_detection::{is_secret_name, is_secret_option};
 use crate::setting::Setting;
 
-/// Where Debian puts them.
-const FOLDER: &str = "/usr/sbin";
+/// The directory in which Debian installs fence agents.
+const FENCE_AGENT_DIR: &str = "/usr/sbin";
 
-/// The fence agents that ask a BMC, a blade chassis or a hypervisor, by the beginning of their names after `fence_`. These report the state
-/// of the host itself. Any other agent may switch an outlet, and waiting for it in vain costs only a few seconds.
+/// Name prefixes, after `fence_`, of the fence agents that query a BMC, a blade chassis or a hypervisor, and
+/// so report the state of the host itself. Any other agent is assumed to switch a power outlet. If that
+/// assumption is wrong, a fence only takes a few seconds longer.
 const AGENTS_WITHOUT_OUTLET: &str = "aliyun alom amt aws azure bladecenter cisco_ucs docker drac dummy ecloud gce hds_cb hetzner hpblade ibm \
     idrac ilo imm intelmodular ipmi ironic kdump kubevirt ldom lpar nutanix openstack ovh pve redfish rhevm rsa rsb sbd skalar vbox virsh \
     virt vmware xenapi xvm zvm";
@@ -34,12 +38,12 @@ const AGENTS_WITHOUT_OUTLET: &str = "aliyun alom amt aws azure bladecenter cisco
 pub struct FenceAgent {
     /// The program's absolute path.
     pub program: PathBuf,
-    /// The options for the program, except `action`. Each option fits on one line. Only these options select the plug, blade or domain of
-    /// the fenced host.
+    /// The options for the program, except `action`. Each option fits on one line. Only these options select
+    /// the plug, blade or domain of the fenced host.
     pub options: BTreeMap<String, String>,
     /// Where the secret options are stored.
     pub secrets: BTreeMap<String, SecretRef>,
-    /// The effect of the agent's action `off`, as the setting `proof` says.
+    /// The effect of the agent's action `off`, as declared by the setting `proof`.
     pub effect: FenceEffect,
 }
 
@@ -51,8 +55,9 @@ impl DeviceProperties for FenceAgent {
     fn cuts_mains(&self) -> bool {
         let program = self.program.file_name().unwrap_or_default().to_string_lossy();
         let name = program.strip_prefix("fence_").unwrap_or_default();
-        let asks_host = AGENTS_WITHOUT_OUTLET.split_whitespace().any(|known| name.starts_with(known));
-        self.effect == FenceEffect::Power && !asks_host
+        let reports_host_state =
+            AGENTS_WITHOUT_OUTLET.split_whitespace().any(|prefix| name.starts_with(prefix));
+        self.effect == FenceEffect::Power && !reports_host_state
     }
 
     /// The library of ClusterLabs' fence agents waits for the new state (`fence_action` in fencing.py).
@@ -81,7 +86,7 @@ impl DeviceProperties for FenceAgent {
         self.secrets.iter().map(|(name, secret)| (name.as_str(), secret)).collect()
     }
 
-    /// `proof` says so, and nothing else can.
+    /// Palisade cannot tell what the fence agent blocks, so it trusts the setting `proof`.
     fn blocks_clients(&self) -> bool {
         self.effect == FenceEffect::Network
     }
@@ -90,7 +95,7 @@ impl DeviceProperties for FenceAgent {
         false
     }
 
-    /// It logs in for each command.
+    /// The fence agent is a new process with a new login for each command.
     fn keeps_session(&self) -> bool {
         false
     }
@@ -99,7 +104,7 @@ impl DeviceProperties for FenceAgent {
 /// The value of an option for a fence agent.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "an option of the fence agent must be text, a whole number, true or false")]
-enum RawValue {
+enum RawOptionValue {
     Text(String),
     Number(i64),
     Flag(bool),
@@ -109,7 +114,7 @@ enum RawValue {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Raw {
     agent: Option<SpannedText>,
-    options: Option<Spanned<BTreeMap<SpannedText, RawValue>>>,
+    options: Option<Spanned<BTreeMap<SpannedText, RawOptionValue>>>,
     secrets: Option<Spanned<BTreeMap<SpannedText, Spanned<RawSecret>>>>,
     proof: Option<SpannedText>,
 }
@@ -136,18 +141,18 @@ impl DeviceDefinition for FenceAgent {
         )
         .with_description("what the fence agent's action `off` does: power the host off, or block it from its storage or network"),
     ];
-    /// Agents wait by themselves until the power is off, and their interpreters take their time.
+    /// A fence agent waits until the power is off before it exits, and its interpreter is slow to start.
     const DEADLINE: Duration = Duration::secs(9);
     const RETRIES: u32 = 2;
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let choices = [FenceEffect::Power, FenceEffect::Storage, FenceEffect::Network]
             .map(|effect| (effect.proof_kind().name(), effect));
-        let effect = raw.proof.as_ref().map(|text| at.read_choice(text, "`proof`", &choices));
+        let effect = raw.proof.as_ref().map(|text| context.read_choice(text, "`proof`", &choices));
         let effect = effect.transpose()?.unwrap_or(FenceEffect::Power);
-        at.fence_agent(raw, effect)
+        context.read_fence_agent(raw, effect)
     }
 
     fn write_digest(&self, canonical: &mut CanonicalHasher) {
@@ -177,52 +182,23 @@ impl DeviceDefinition for FenceAgent {
 }
 
 impl CheckContext<'_> {
-    fn fence_agent(&self, raw: &Raw, effect: FenceEffect) -> Result<FenceAgent, ConfigError> {
-        let program = self.fence_agent_program(self.require("agent", &raw.agent)?)?;
+    fn read_fence_agent(&self, raw: &Raw, effect: FenceEffect) -> Result<FenceAgent, ConfigError> {
+        let program = self.read_fence_agent_program(self.require("agent", &raw.agent)?)?;
+
         let mut options = BTreeMap::new();
         for (name, value) in raw.options.iter().flat_map(Spanned::get_ref) {
-            self.option_name(name, &program)?;
-            if is_secret_name(name.get_ref()) {
-                // SAFE-6
-                let what = format!(
-                    "`{}` is a secret, which must not be written in the configuration file",
-                    printable(name.get_ref())
-                );
-                let help = format!(
-                    "write the secret into a file, and name this file in `secrets`: {} = {{ file = \"/path\" }}",
-                    printable(name.get_ref())
-                );
-                return Err(self.error(name.span(), what, help));
-            }
-            let value = match value {
-                RawValue::Text(text) => text.clone(),
-                RawValue::Number(number) => number.to_string(),
-                RawValue::Flag(flag) => flag.to_string(),
-            };
-            if is_secret_option(name.get_ref(), &value) {
-                let what = format!("the value of `{}` contains a password", printable(name.get_ref()));
-                let help = "write the value into a file, and name this file in `secrets`";
-                self.defer_error(self.error(name.span(), what, help).without_excerpt());
-            }
-            if value.chars().any(char::is_control) {
-                let what =
-                    format!("the value of `{}` contains a control character", printable(name.get_ref()));
-                return Err(self.error(
-                    name.span(),
-                    what,
-                    "remove the control character, because a fence agent reads one option per line",
-                ));
-            }
-            options.insert(name.get_ref().clone(), value);
+            self.check_option_name(name, &program)?;
+            options.insert(name.get_ref().clone(), self.read_option_value(name, value)?);
         }
+
         let mut secrets: BTreeMap<String, SecretRef> = BTreeMap::new();
         for (name, reference) in raw.secrets.iter().flat_map(Spanned::get_ref) {
-            self.option_name(name, &program)?;
+            self.check_option_name(name, &program)?;
             if options.contains_key(name.get_ref()) {
-                let what = format!("`{}` is set in `options` and in `secrets`", printable(name.get_ref()));
+                let message = format!("`{}` is set in `options` and in `secrets`", printable(name.get_ref()));
                 return Err(self.error(
                     name.span(),
-                    what,
+                    message,
                     "remove the option from `options` or from `secrets`",
                 ));
             }
@@ -230,35 +206,68 @@ impl CheckContext<'_> {
         }
         Ok(FenceAgent { program, options, secrets, effect })
     }
+
+    fn read_option_value(&self, name: &SpannedText, value: &RawOptionValue) -> Result<String, ConfigError> {
+        // SAFE-6: the configuration file is not private, so it must not contain secrets.
+        if is_secret_name(name.get_ref()) {
+            let message = format!(
+                "`{}` is a secret, which must not be written in the configuration file",
+                printable(name.get_ref())
+            );
+            let help = format!(
+                "write the secret into a file, and name this file in `secrets`: {} = {{ file = \"/path\" }}",
+                printable(name.get_ref())
+            );
+            return Err(self.error(name.span(), message, help));
+        }
+
+        let value = match value {
+            RawOptionValue::Text(text) => text.clone(),
+            RawOptionValue::Number(number) => number.to_string(),
+            RawOptionValue::Flag(flag) => flag.to_string(),
+        };
+        if is_secret_option(name.get_ref(), &value) {
+            let message = format!("the value of `{}` contains a password", printable(name.get_ref()));
+            let help = "write the value into a file, and name this file in `secrets`";
+            self.defer_error(self.error(name.span(), message, help).without_excerpt());
+        }
+        if value.chars().any(char::is_control) {
+            let message =
+                format!("the value of `{}` contains a control character", printable(name.get_ref()));
+            let help = "remove the control character, because a fence agent reads one option per line";
+            return Err(self.error(name.span(), message, help));
+        }
+        Ok(value)
+    }
 }
 
 impl ConfigReader<'_> {
-    fn fence_agent_program(&self, text: &SpannedText) -> Result<PathBuf, ConfigError> {
+    fn read_fence_agent_program(&self, text: &SpannedText) -> Result<PathBuf, ConfigError> {
         if text.get_ref().starts_with('/') {
             return self.read_program_path(text);
         }
-        Ok(PathBuf::from(FOLDER).join(self.read_safe_name(text, "fence agent")?))
+        Ok(PathBuf::from(FENCE_AGENT_DIR).join(self.read_safe_name(text, "fence agent")?))
     }
 
-    fn option_name(&self, name: &SpannedText, program: &Path) -> Result<(), ConfigError> {
-        // `fence_azure_arm` has `resourceGroup`.
-        let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
-        let written = name.get_ref();
-        if ["action", "option"].iter().any(|own| written.eq_ignore_ascii_case(own)) {
-            let what = format!("`{written}` cannot be set for a fence agent");
+    fn check_option_name(&self, name: &SpannedText, program: &Path) -> Result<(), ConfigError> {
+        // Upper case is allowed, because `fence_azure_arm` has the option `resourceGroup`.
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
+        let option = name.get_ref();
+        if ["action", "option"].iter().any(|reserved| option.eq_ignore_ascii_case(reserved)) {
+            let message = format!("`{option}` cannot be set for a fence agent");
             return Err(self.error(
                 name.span(),
-                what,
+                message,
                 format!(
-                    "remove the option `{written}`, because Palisade itself sends `off`, `on` or `status`"
+                    "remove the option `{option}`, because Palisade itself sends `off`, `on` or `status`"
                 ),
             ));
         }
-        if written.is_empty() || !written.bytes().all(plain) {
-            let what = format!("`{}` is not a valid option of a fence agent", printable(written));
+        if option.is_empty() || !option.bytes().all(is_allowed) {
+            let message = format!("`{}` is not a valid option of a fence agent", printable(option));
             return Err(self.error(
                 name.span(),
-                what,
+                message,
                 format!("run `{} -o metadata` for the valid options", program.display()),
             ));
         }

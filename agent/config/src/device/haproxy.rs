@@ -1,4 +1,4 @@
-//! `haproxy`: a load balancer in front of a host.
+//! The device kind `haproxy`, which isolates a host by disabling its server in an HAProxy load balancer.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +15,7 @@ use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::setting::Setting;
 
-/// Longer than any name in use.
+/// The longest name of a backend or server. Real names are much shorter.
 const NAME_MAX: usize = 255;
 
 /// A host's server in a load balancer.
@@ -26,7 +26,8 @@ pub struct HaProxy {
     pub socket: HaProxySocket,
     /// The backend's name, which has no character that would end a command of the runtime API.
     pub backend: String,
-    /// The server's name in the backend, as safe as the backend's name. No two hosts have the same server.
+    /// The server's name in the backend, with the same restriction on characters. No two hosts have the same
+    /// server.
     pub server: String,
     /// The server's address, which identifies the server. No two hosts have the same address.
     pub server_address: IpAddr,
@@ -35,9 +36,9 @@ pub struct HaProxy {
 /// Where the runtime API of a load balancer listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HaProxySocket {
-    /// At an absolute path of this host (`stats socket PATH level admin`).
+    /// A Unix socket on this host (`stats socket PATH level admin`).
     Path(PathBuf),
-    /// At a TCP address (`stats socket ipv4@ADDRESS level admin`), which needs no login.
+    /// A TCP address (`stats socket ipv4@ADDRESS level admin`), which needs no login.
     Address(SocketAddr),
 }
 
@@ -93,17 +94,19 @@ impl DeviceDefinition for HaProxy {
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        let socket = at.require("socket", &raw.socket)?;
-        let socket = match socket.get_ref().starts_with('/') {
-            true => HaProxySocket::Path(at.read_absolute_path(socket)?),
-            false => HaProxySocket::Address(at.read_address(socket, "address of HAProxy's runtime API")?),
+    fn from_raw(raw: &Raw, context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let socket = context.require("socket", &raw.socket)?;
+        let socket = if socket.get_ref().starts_with('/') {
+            HaProxySocket::Path(context.read_absolute_path(socket)?)
+        } else {
+            HaProxySocket::Address(context.read_address(socket, "address of HAProxy's runtime API")?)
         };
         Ok(Self {
             socket,
-            backend: at.haproxy_name(at.require("backend", &raw.backend)?)?,
-            server: at.haproxy_name(at.require("server", &raw.server)?)?,
-            server_address: at.server_address(at.require("server_address", &raw.server_address)?)?,
+            backend: context.read_haproxy_name(context.require("backend", &raw.backend)?)?,
+            server: context.read_haproxy_name(context.require("server", &raw.server)?)?,
+            server_address: context
+                .read_server_address(context.require("server_address", &raw.server_address)?)?,
         })
     }
 
@@ -122,9 +125,11 @@ impl DeviceDefinition for HaProxy {
                 pair.duplicate_conflict("server", "correct `server`, or remove one of the two equal devices"),
             );
         }
-        let same = self.server_address == earlier.server_address;
+        if self.server_address != earlier.server_address {
+            return None;
+        }
         let help = "write the address from the fenced host's `server` line in haproxy.cfg";
-        same.then(|| pair.shared_target_conflict("server address", "server_address", help)).flatten()
+        pair.shared_target_conflict("server address", "server_address", help)
     }
 
     fn warning(&self) -> Option<String> {
@@ -132,7 +137,7 @@ impl DeviceDefinition for HaProxy {
             HaProxySocket::Address(address) => format!(
                 "HAProxy's runtime API has no login over TCP, so anyone who reaches {address} controls HAProxy. Let only the hosts of the cluster reach this address"
             ),
-            // Which HAProxy is read off depends on which host reads.
+            // With a local socket, the result of a fence depends on which host carries it out.
             HaProxySocket::Path(path) => format!(
                 "`socket` is a path ({}), so Palisade uses the HAProxy on the host that carries out the fence. If several hosts run HAProxy, write one device for each HAProxy, with the TCP address of its socket",
                 path.display()
@@ -142,24 +147,24 @@ impl DeviceDefinition for HaProxy {
 }
 
 impl ConfigReader<'_> {
-    /// As HAProxy itself has them (configuration manual, section 2.2).
-    fn haproxy_name(&self, text: &SpannedText) -> Result<String, ConfigError> {
+    /// Reads the name of a backend or server, as defined in section 2.2 of HAProxy's configuration manual.
+    fn read_haproxy_name(&self, text: &SpannedText) -> Result<String, ConfigError> {
         let name = text.get_ref();
-        let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte);
-        if (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(plain) {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte);
+        if (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(is_allowed) {
             return Ok(name.clone());
         }
-        let what = format!("`{}` is not a valid HAProxy name", printable(name));
-        Err(self.error(text.span(), what, "write the name as in haproxy.cfg: letters, digits and -_.:"))
+        let message = format!("`{}` is not a valid HAProxy name", printable(name));
+        Err(self.error(text.span(), message, "write the name as in haproxy.cfg: letters, digits and -_.:"))
     }
 
-    fn server_address(&self, text: &SpannedText) -> Result<IpAddr, ConfigError> {
+    fn read_server_address(&self, text: &SpannedText) -> Result<IpAddr, ConfigError> {
         match text.get_ref().parse::<IpAddr>() {
             Ok(address) if !address.is_unspecified() && !address.is_multicast() => Ok(address),
             Ok(_) | Err(_) => {
-                let what = format!("`{}` is not a valid server address", printable(text.get_ref()));
+                let message = format!("`{}` is not a valid server address", printable(text.get_ref()));
                 let help = "write the numeric address that the server has in haproxy.cfg, without the port";
-                Err(self.error(text.span(), what, help))
+                Err(self.error(text.span(), message, help))
             }
         }
     }

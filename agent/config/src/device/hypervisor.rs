@@ -1,4 +1,5 @@
-//! `hypervisor`: what runs a host that is a virtual machine.
+//! The device kind `hypervisor`, for a host that is itself a virtual machine. The host is powered off through
+//! QEMU's monitor protocol (QMP) or through libvirt.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -18,25 +19,27 @@ use crate::setting::Setting;
 /// Longer than any URI that libvirt documents.
 const URI_MAX: usize = 512;
 
-/// The hypervisor below a host that is a virtual machine.
+/// The hypervisor that runs a virtual host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Hypervisor {
     /// How to reach the hypervisor.
     pub transport: HypervisorTransport,
-    /// The virtual machine's UUID, which identifies the machine: 32 lower-case hexadecimal digits, as the machine reads its own DMI
-    /// product UUID. It is never a default value, and no two hosts have the same UUID.
+    /// The UUID that identifies the virtual machine, as 32 lower-case hexadecimal digits. The machine sees
+    /// the same value as its DMI product UUID. Factory defaults are rejected, and no two hosts have the same
+    /// UUID.
     pub uuid: DeviceIdentity,
 }
 
 /// How to reach a hypervisor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HypervisorTransport {
-    /// QEMU's monitor of this one machine, at an absolute path of this host (`-qmp unix:PATH,server=on,wait=off`).
+    /// The virtual machine's QEMU monitor, on a local Unix socket (`-qmp unix:PATH,server=on,wait=off`).
     QmpSocket(PathBuf),
-    /// QEMU's monitor of this one machine, at a TCP address, which needs no login (`-qmp tcp:ADDRESS,server=on,wait=off`).
+    /// The virtual machine's QEMU monitor, on a TCP address without a login (`-qmp
+    /// tcp:ADDRESS,server=on,wait=off`).
     QmpAddress(SocketAddr),
-    /// libvirt, at this URI, which `virsh` never takes for an option.
+    /// A libvirt URI. Validation ensures that `virsh` cannot mistake it for an option.
     Libvirt(String),
 }
 
@@ -98,26 +101,26 @@ impl DeviceDefinition for Hypervisor {
         Setting::new("uuid", "UUID", "the host's `machine`", "\"4c4c4544-0051-3510-8052-b4c04f4d3132\"")
             .with_description("the virtual machine's UUID, as the hypervisor reports it"),
     ];
-    /// By ssh a look and an order are three logins.
+    /// With libvirt over SSH, reading the state and switching the power take three logins.
     const DEADLINE: Duration = Duration::secs(6);
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let transport = match (&raw.qmp, &raw.libvirt) {
-            (Some(qmp), None) => at.monitor(qmp)?,
-            (None, Some(uri)) => HypervisorTransport::Libvirt(at.libvirt_uri(uri)?),
+            (Some(qmp), None) => context.read_qmp_monitor(qmp)?,
+            (None, Some(uri)) => HypervisorTransport::Libvirt(context.read_libvirt_uri(uri)?),
             (Some(_), Some(uri)) => {
-                let what = "`qmp` and `libvirt` cannot be used together";
+                let message = "`qmp` and `libvirt` cannot be used together";
                 let help = "remove `qmp` if libvirt runs the virtual machine. Otherwise, remove `libvirt`";
-                return Err(at.error(uri.span(), what, help));
+                return Err(context.error(uri.span(), message, help));
             }
             (None, None) => {
                 let help = "add `qmp` (the QMP monitor of the virtual machine) or `libvirt` (the URI of the libvirt that runs the virtual machine)";
-                return Err(at.missing_settings_error(&["qmp", "libvirt"], help));
+                return Err(context.missing_settings_error(&["qmp", "libvirt"], help));
             }
         };
-        Ok(Self { transport, uuid: at.read_machine_uuid(raw.uuid.as_ref())? })
+        Ok(Self { transport, uuid: context.read_machine_uuid(raw.uuid.as_ref())? })
     }
 
     fn write_digest(&self, canonical: &mut CanonicalHasher) {
@@ -134,10 +137,14 @@ impl DeviceDefinition for Hypervisor {
         if self.uuid == earlier.uuid {
             return pair.shared_target_conflict("machine UUID", "uuid", "write the UUID of the fenced host");
         }
-        let same =
+        // One libvirt can run several hosts, but a QEMU monitor belongs to a single virtual machine.
+        let shares_monitor =
             self.transport == earlier.transport && !matches!(self.transport, HypervisorTransport::Libvirt(_));
+        if !shares_monitor {
+            return None;
+        }
         let help = "write the path or address of the fenced host's QMP monitor";
-        same.then(|| pair.shared_target_conflict("monitor", "qmp", help)).flatten()
+        pair.shared_target_conflict("monitor", "qmp", help)
     }
 
     fn warning(&self) -> Option<String> {
@@ -149,32 +156,33 @@ impl DeviceDefinition for Hypervisor {
 }
 
 impl ConfigReader<'_> {
-    fn monitor(&self, text: &SpannedText) -> Result<HypervisorTransport, ConfigError> {
+    fn read_qmp_monitor(&self, text: &SpannedText) -> Result<HypervisorTransport, ConfigError> {
         if text.get_ref().starts_with('/') {
             return Ok(HypervisorTransport::QmpSocket(self.read_absolute_path(text)?));
         }
         Ok(HypervisorTransport::QmpAddress(self.read_address(text, "address of a QEMU monitor")?))
     }
 
-    fn libvirt_uri(&self, text: &SpannedText) -> Result<String, ConfigError> {
+    fn read_libvirt_uri(&self, text: &SpannedText) -> Result<String, ConfigError> {
         let uri = text.get_ref();
         let authority =
             uri.split_once("://").map_or("", |(_, rest)| rest.split('/').next().unwrap_or_default());
         if authority.rsplit_once('@').is_some_and(|(user, _)| user.contains(':')) {
-            // SAFE-6: the URI stands in the arguments of virsh, for everybody to read. It is not repeated here either.
+            // SAFE-6: the URI is passed as an argument to `virsh`, where every local user can read it.
             let help = "remove the password, and let virsh log in with an SSH key or a certificate";
             return Err(self.error(text.span(), "the libvirt URI contains a password", help));
         }
+
         let scheme = uri.split_once(':').map_or("", |(scheme, _)| scheme);
-        let letter = |byte: u8| byte.is_ascii_lowercase() || b"+".contains(&byte);
+        let is_scheme_byte = |byte: u8| byte.is_ascii_lowercase() || b"+".contains(&byte);
         if scheme.starts_with(|first: char| first.is_ascii_lowercase())
-            && scheme.bytes().all(letter)
+            && scheme.bytes().all(is_scheme_byte)
             && uri.len() <= URI_MAX
             && uri.bytes().all(|byte| byte.is_ascii_graphic())
         {
             return Ok(uri.clone());
         }
-        let what = format!("`{}` is not a valid libvirt URI", printable(uri));
-        Err(self.error(text.span(), what, "write a URI such as \"qemu+ssh://palisade@10.77.1.9/system\""))
+        let message = format!("`{}` is not a valid libvirt URI", printable(uri));
+        Err(self.error(text.span(), message, "write a URI such as \"qemu+ssh://palisade@10.77.1.9/system\""))
     }
 }

@@ -1,4 +1,8 @@
-//! `ipmi`: a BMC by IPMI over LAN.
+//! The device kind `ipmi`, which switches a host's power through its baseboard management controller (BMC),
+//! using IPMI 2.0 over LAN.
+//!
+//! Each device records the GUID or MAC address of its BMC, so that a wrong IP address cannot power off the
+//! wrong host.
 
 use std::net::SocketAddr;
 
@@ -21,7 +25,7 @@ use crate::setting::Setting;
 /// The longest user name (IPMI 2.0 section 22.28), in bytes.
 const USER_MAX: usize = 16;
 
-/// A BMC by IPMI over LAN.
+/// The settings of a BMC that is reached by IPMI over LAN.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Ipmi {
@@ -33,7 +37,7 @@ pub struct Ipmi {
     pub password: SecretRef,
     /// Where the BMC key Kg is stored, for BMCs that have one set.
     pub kg: Option<SecretRef>,
-    /// The only cipher suite that is used. Another one that the BMC offers is rejected.
+    /// The cipher suite to use. There is no fallback to other suites that the BMC offers.
     pub cipher_suite: CipherSuite,
     /// The privilege to log in with.
     pub privilege: Privilege,
@@ -41,12 +45,14 @@ pub struct Ipmi {
     pub identity: IpmiIdentity,
 }
 
-/// What binds a BMC to its host (SAFE-4). In a checked configuration it is never a default value, and no two hosts have the same one.
+/// The value that proves that a BMC belongs to the intended host (SAFE-4). Factory defaults are rejected, and
+/// no two hosts have the same identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IpmiIdentity {
-    /// The system GUID: 32 lower-case hexadecimal digits in the order of the protocol.
+    /// The system GUID: 32 lower-case hexadecimal digits in the byte order of the IPMI response.
     Guid(DeviceIdentity),
-    /// The MAC address of the BMC's network port, for a BMC whose GUID is blank or not unique: 12 lower-case hexadecimal digits.
+    /// The MAC address of the BMC's network port, for a BMC whose GUID is blank or not unique: 12 lower-case
+    /// hexadecimal digits.
     Mac(DeviceIdentity),
 }
 
@@ -68,7 +74,7 @@ impl IpmiIdentity {
         }
     }
 
-    /// The line of `cluster.toml` with this identity.
+    /// Formats this identity as a line of `cluster.toml`.
     #[must_use]
     pub fn to_toml(&self) -> String {
         format!("{} = \"{}\"", self.setting_name(), self.digits())
@@ -76,12 +82,13 @@ impl IpmiIdentity {
 }
 
 impl Ipmi {
-    /// The longest password and the longest Kg (IPMI 2.0 sections 22.30 and 13.31), in bytes. A BMC would compare only a part of a
-    /// longer one.
+    /// The longest password and the longest BMC key Kg (IPMI 2.0 sections 22.30 and 13.31), in bytes. A BMC
+    /// would silently truncate a longer secret.
     pub const SECRET_MAX: usize = 20;
 }
 
-/// The IPMI 2.0 cipher suites that authenticate and encrypt (section 22.15.2, table 22-20). No other suite is ever used.
+/// The IPMI 2.0 cipher suites that authenticate and encrypt (section 22.15.2, table 22-20). No other suite is
+/// ever used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CipherSuite {
     /// HMAC-SHA1, HMAC-SHA1-96, AES-CBC-128.
@@ -92,7 +99,7 @@ pub enum CipherSuite {
 }
 
 impl CipherSuite {
-    /// Its number in the standard.
+    /// The suite's ID in the IPMI specification.
     #[must_use]
     pub fn number(self) -> u8 {
         match self {
@@ -113,7 +120,7 @@ pub enum Privilege {
 }
 
 impl Privilege {
-    /// Its number in the standard.
+    /// The level's number in the IPMI specification.
     #[must_use]
     pub fn number(self) -> u8 {
         match self {
@@ -122,7 +129,7 @@ impl Privilege {
         }
     }
 
-    /// Its name in the configuration.
+    /// The value of the setting `privilege`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -155,7 +162,11 @@ impl DeviceProperties for Ipmi {
     }
 
     fn secrets(&self) -> Vec<(&str, &SecretRef)> {
-        [("password", &self.password)].into_iter().chain(self.kg.as_ref().map(|kg| ("Kg", kg))).collect()
+        let mut secrets = vec![("password", &self.password)];
+        if let Some(kg) = &self.kg {
+            secrets.push(("Kg", kg));
+        }
+        secrets
     }
 
     fn max_password_bytes(&self) -> Option<usize> {
@@ -219,38 +230,40 @@ impl DeviceDefinition for Ipmi {
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        let written_user = at.require("user", &raw.user)?;
-        let user = written_user.get_ref();
+    fn from_raw(raw: &Raw, context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let raw_user = context.require("user", &raw.user)?;
+        let user = raw_user.get_ref();
         if !(1..=USER_MAX).contains(&user.len()) || !user.bytes().all(|byte| byte.is_ascii_graphic()) {
-            let what = format!("`{}` is not a valid IPMI user name", printable(user));
-            return Err(at.error(written_user.span(), what, "use 1 to 16 printable ASCII characters"));
+            let message = format!("`{}` is not a valid IPMI user name", printable(user));
+            return Err(context.error(raw_user.span(), message, "use 1 to 16 printable ASCII characters"));
         }
+
         let cipher_suite = match raw.cipher_suite.as_ref().map(|suite| (*suite.get_ref(), suite.span())) {
             None | Some((17, _)) => CipherSuite::Suite17,
             Some((3, _)) => CipherSuite::Suite3,
             Some((other, span)) => {
                 let help = "write cipher suite 17 (SHA-256), or cipher suite 3 (SHA-1) if the BMC does not support 17";
-                return Err(at.error(span, format!("cipher suite {other} is not supported"), help));
+                return Err(context.error(span, format!("cipher suite {other} is not supported"), help));
             }
         };
+
         let choices = [Privilege::Operator, Privilege::Administrator].map(|level| (level.name(), level));
-        let privilege = raw.privilege.as_ref().map(|text| at.read_choice(text, "privilege", &choices));
+        let privilege = raw.privilege.as_ref().map(|text| context.read_choice(text, "privilege", &choices));
         Ok(Self {
-            address: at.read_address(at.require("address", &raw.address)?, "BMC address")?,
+            address: context.read_address(context.require("address", &raw.address)?, "BMC address")?,
             user: user.clone(),
-            password: at.read_secret(at.require("password", &raw.password)?)?,
-            kg: raw.kg.as_ref().map(|kg| at.read_secret(kg)).transpose()?,
+            password: context.read_secret(context.require("password", &raw.password)?)?,
+            kg: raw.kg.as_ref().map(|kg| context.read_secret(kg)).transpose()?,
             cipher_suite,
             privilege: privilege.transpose()?.unwrap_or_default(),
-            identity: at.ipmi_identity(raw)?,
+            identity: context.read_ipmi_identity(raw)?,
         })
     }
 
     fn write_digest(&self, canonical: &mut CanonicalHasher) {
         canonical.write_text(Self::NAME);
         canonical.write_text(&self.address.to_string());
-        // The length tells a GUID from a MAC address.
+        // A GUID and a MAC address differ in length, so the digest needs no tag for the kind of identity.
         canonical.write_text(&self.identity.digits().0);
         canonical.write_number(u64::from(self.cipher_suite.number()));
         canonical.write_number(u64::from(self.privilege.number()));
@@ -269,19 +282,18 @@ impl DeviceDefinition for Ipmi {
                 }
             };
         }
-        // Two BMCs behind one forwarding address differ in their ports.
-        let same = self.address == earlier.address;
-        same.then(|| {
-            pair.shared_target_conflict("address", "address", "write the address of the fenced host's BMC")
-        })
-        .flatten()
+        // The port is compared too, because several BMCs may share one IP address through port forwarding.
+        if self.address != earlier.address {
+            return None;
+        }
+        pair.shared_target_conflict("address", "address", "write the address of the fenced host's BMC")
     }
 }
 
 impl CheckContext<'_> {
-    fn ipmi_identity(&self, raw: &Raw) -> Result<IpmiIdentity, ConfigError> {
+    fn read_ipmi_identity(&self, raw: &Raw) -> Result<IpmiIdentity, ConfigError> {
         let Some(mac) = &raw.mac else {
-            return Ok(IpmiIdentity::Guid(self.guid(self.require("guid", &raw.guid)?)?));
+            return Ok(IpmiIdentity::Guid(self.read_bmc_guid(self.require("guid", &raw.guid)?)?));
         };
         if raw.guid.is_some() {
             return Err(self.error(
@@ -292,7 +304,7 @@ impl CheckContext<'_> {
         }
         let help = "write the MAC address that `ipmitool lan print` shows on the BMC's host";
         let digits = self.read_mac(mac, help)?;
-        // SAFE-4: a BMC reports such an address if it has none.
+        // SAFE-4: a BMC without a MAC address reports a blank one, which any other such BMC would match.
         if digits.is_blank() {
             return Err(self.error(mac.span(), "this MAC address does not identify a BMC", help));
         }
@@ -301,30 +313,30 @@ impl CheckContext<'_> {
 }
 
 impl ConfigReader<'_> {
-    /// A MAC address as 12 lower-case hexadecimal digits.
+    /// Reads a MAC address, and returns it as 12 lower-case hexadecimal digits.
     pub(super) fn read_mac(&self, text: &SpannedText, help: &str) -> Result<DeviceIdentity, ConfigError> {
         let digits = text.get_ref().replace([':', '-'], "").to_ascii_lowercase();
         if digits.len() != 12 || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            let what = format!("`{}` is not a valid MAC address", printable(text.get_ref()));
-            return Err(self.error(text.span(), what, help));
+            let message = format!("`{}` is not a valid MAC address", printable(text.get_ref()));
+            return Err(self.error(text.span(), message, help));
         }
         Ok(DeviceIdentity(digits))
     }
 
-    fn guid(&self, text: &SpannedText) -> Result<DeviceIdentity, ConfigError> {
+    fn read_bmc_guid(&self, text: &SpannedText) -> Result<DeviceIdentity, ConfigError> {
         let written = text.get_ref();
-        // As `ipmitool mc guid` prints it, and as `ipmitool raw 6 0x37` does.
+        // `ipmitool mc guid` separates the digits with hyphens, and `ipmitool raw 6 0x37` with spaces.
         let digits = written.replace([' ', '-'], "");
         let Some(bytes) = parse_hex(&digits) else {
-            let what = format!("`{}` is not a valid BMC GUID", printable(written));
+            let message = format!("`{}` is not a valid BMC GUID", printable(written));
             let help = "write the 32 hexadecimal digits that `ipmitool mc guid` prints";
-            return Err(self.error(text.span(), what, help));
+            return Err(self.error(text.span(), message, help));
         };
-        // SAFE-4: an identity that says nothing cannot be bound to a host.
+        // SAFE-4: a factory default would also match the BMCs of other hosts.
         if is_blank_uuid(&bytes) {
-            let what = "many BMCs ship with this GUID, so the GUID does not identify the BMC";
+            let message = "many BMCs ship with this GUID, so the GUID does not identify the BMC";
             let help = "replace `guid` with `mac`, the MAC address that `ipmitool lan print` shows on the BMC's host";
-            return Err(self.error(text.span(), what, help));
+            return Err(self.error(text.span(), message, help));
         }
         Ok(DeviceIdentity(digits.to_ascii_lowercase()))
     }

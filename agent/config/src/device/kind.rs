@@ -1,4 +1,7 @@
 //! The traits that each kind of fence device implements.
+//!
+//! [`DeviceDefinition`] parses and validates the settings of a kind. [`DeviceProperties`] lets the rest of
+//! Palisade use a validated device without knowing its kind.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -21,18 +24,18 @@ pub trait DeviceProperties {
     /// Whether the device takes power, storage or the network from its host.
     fn effect(&self) -> FenceEffect;
 
-    /// The device's address or place, for users.
+    /// The device's address or path, for display.
     fn location(&self) -> String;
 
     /// The hints for users if the device does not work.
     fn hints(&self) -> DeviceHints;
 
-    /// The secrets for the login to the device, each with the name of its setting.
+    /// The secrets needed to log in to the device, each with the name of its setting.
     fn secrets(&self) -> Vec<(&str, &SecretRef)> {
         self.ssh().map(|ssh| ("identity", &ssh.identity_file)).into_iter().collect()
     }
 
-    /// The most bytes that the device's password can have.
+    /// The maximum length of the device's password, in bytes.
     fn max_password_bytes(&self) -> Option<usize> {
         None
     }
@@ -47,7 +50,7 @@ pub trait DeviceProperties {
         None
     }
 
-    /// Where the BMC listens. Other devices may fence many hosts at one address, so they have no address here.
+    /// Where the BMC listens. `None` for other kinds of device, which may serve many hosts at one address.
     fn address(&self) -> Option<SocketAddr> {
         None
     }
@@ -57,7 +60,7 @@ pub trait DeviceProperties {
         Vec::new()
     }
 
-    /// Whether no client reaches the host either, by whatever address, once this device has cut its network.
+    /// Whether the device also cuts the host off from all clients, whichever address they use.
     fn blocks_clients(&self) -> bool {
         false
     }
@@ -67,17 +70,19 @@ pub trait DeviceProperties {
         None
     }
 
-    /// Whether a reading comes soon enough to go before an off. An ssh client or another program would be killed while it reads.
+    /// Whether the state can be read quickly enough to do so before sending `off`. A driver that has to start
+    /// an SSH client or another program is too slow for that.
     fn has_fast_read(&self) -> bool {
         self.ssh().is_none()
     }
 
-    /// The longest reading that a fence waits for, if the driver can tell a slow device from a dead one by its connection.
+    /// How long a fence waits for a reading while the connection stays open. `None` if the driver cannot tell
+    /// a slow device from a dead one.
     fn slowest_reading(&self) -> Option<Duration> {
         None
     }
 
-    /// How long the device may take to power off, unless written. Its `deadline` counts if that is longer.
+    /// The default of the setting `power_timeout`. The device's `deadline` is used instead if it is longer.
     fn power_timeout(&self) -> Duration {
         Duration(0)
     }
@@ -87,7 +92,7 @@ pub trait DeviceProperties {
         false
     }
 
-    /// Whether it answers an order only after it has read the new state itself.
+    /// Whether the device answers a command only after it has itself confirmed the new state.
     fn verifies_own_commands(&self) -> bool {
         false
     }
@@ -97,18 +102,20 @@ pub trait DeviceProperties {
         true
     }
 
-    /// Whether each host blocks the fenced host in its own firewall. The coordinator orders this through the heartbeats.
+    /// Whether each host blocks the fenced host in its own firewall. The coordinator (the host that runs the
+    /// fence) requests this in its heartbeats.
     fn is_peer_firewall(&self) -> bool {
         false
     }
 
-    /// Whether a host itself gives back its access, once, before it becomes a member (PROTOCOL, "Isolation"). For other kinds, the
-    /// coordinator does this.
+    /// Whether a fenced host restores its own access before it rejoins the cluster. For other kinds, the
+    /// coordinator restores it. See "Isolation" in `witness/proto/PROTOCOL.md`.
     fn is_unfenced_by_own_host(&self) -> bool {
         false
     }
 
-    /// Why only the agents can use it, and `palisade fence --direct` cannot.
+    /// If only a running agent can use the device, the reason that `palisade fence --direct` shows for
+    /// refusing.
     fn agent_only_reason(&self) -> Option<&'static str> {
         None
     }
@@ -123,30 +130,31 @@ pub struct DeviceHints {
     pub wrong_identity: &'static str,
     /// The hint if the login lacks the permission to fence.
     pub no_permission: &'static str,
-    /// The result if the device works. The device's identity follows it.
+    /// The message if the device works. The caller appends the device's identity.
     pub success_message: &'static str,
 }
 
 /// The BMCs of servers need up to 20 s to power off.
 pub(super) const BMC_POWER_TIMEOUT: Duration = Duration::secs(30);
 
-/// A kind's settings: how they are read and checked.
+/// Describes one kind of device: its settings, their defaults and their validation.
 pub(crate) trait DeviceDefinition: DeviceProperties + Sized {
     /// The value of the setting `kind`.
     const NAME: &'static str;
-    /// Its own settings, beyond those that every device has.
+    /// The settings of this kind, apart from those that every device has.
     const SETTINGS: &'static [Setting];
-    /// How long one command may take, unless written.
+    /// The default of `deadline`: how long one command may take.
     const DEADLINE: Duration;
-    /// The most tries of one command, unless written.
+    /// The default of `retries`: the maximum number of attempts for one command.
     const RETRIES: u32 = 3;
 
-    /// The settings as they are written.
+    /// The settings before validation.
     type Raw: DeserializeOwned;
 
-    fn from_raw(raw: &Self::Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError>;
+    fn from_raw(raw: &Self::Raw, context: &CheckContext<'_>) -> Result<Self, ConfigError>;
 
-    /// Adds the settings that must be the same on all hosts of the cluster. A secret, and the place of a secret, are not among them.
+    /// Adds the settings that must be the same on all hosts to the digest that the hosts compare. Secrets and
+    /// their locations are left out.
     fn write_digest(&self, canonical: &mut CanonicalHasher);
 
     /// SAFE-4: finds settings with which two devices of this kind would switch the same thing.
@@ -154,28 +162,29 @@ pub(crate) trait DeviceDefinition: DeviceProperties + Sized {
         None
     }
 
-    /// Warns of settings that are valid but risky. The text follows "device `NAME`: ".
+    /// Returns a warning about settings that are valid but risky. The caller prefixes it with the device's
+    /// name.
     fn warning(&self) -> Option<String> {
         None
     }
 
-    fn read(own: ValueDeserializer<'_>, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        let raw = Self::Raw::deserialize(own).map_err(|error| at.toml_error(&error))?;
-        Self::from_raw(&raw, at)
+    fn read(kind_settings: ValueDeserializer<'_>, context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let raw = Self::Raw::deserialize(kind_settings).map_err(|error| context.toml_error(&error))?;
+        Self::from_raw(&raw, context)
     }
 }
 
-/// Two devices, the later of which is being read.
+/// Two devices that are being compared. "Earlier" and "later" refer to their order in the file.
 pub(crate) struct DevicePair<'a> {
-    /// The names of both.
     pub(crate) earlier_name: &'a str,
     pub(crate) later_name: &'a str,
-    /// The host that the earlier one fences.
+    /// The name of the host that the earlier device fences.
     pub(crate) earlier_host: &'a str,
+    /// Whether both devices fence the same host.
     pub(crate) is_same_host: bool,
 }
 
-/// A fault that the configuration of two devices has together.
+/// A configuration error that involves two devices.
 pub(crate) struct DeviceConflict {
     /// The setting of the later device that the user has to correct.
     pub(crate) setting: &'static str,
@@ -184,22 +193,27 @@ pub(crate) struct DeviceConflict {
 }
 
 impl DevicePair<'_> {
-    /// The fault that a device of another host has the same `what`.
+    /// Returns the conflict for two devices that share a `property`, such as an address. Returns `None` if
+    /// both fence the same host, because sharing is then allowed.
     pub(crate) fn shared_target_conflict(
         &self,
-        what: &str,
+        property: &str,
         setting: &'static str,
         help: &'static str,
     ) -> Option<DeviceConflict> {
-        let (device, earlier, other) = (self.later_name, self.earlier_name, self.earlier_host);
-        let what =
-            format!("device `{device}` has the same {what} as `{earlier}`, which fences host `{other}`");
-        (!self.is_same_host).then_some(DeviceConflict { setting, message: what, help })
+        let Self { earlier_name, later_name, earlier_host, is_same_host } = *self;
+        if is_same_host {
+            return None;
+        }
+        let message = format!(
+            "device `{later_name}` has the same {property} as `{earlier_name}`, which fences host `{earlier_host}`"
+        );
+        Some(DeviceConflict { setting, message, help })
     }
 
-    /// The fault that the same device is configured twice.
+    /// Returns the conflict for a device that is configured twice.
     pub(crate) fn duplicate_conflict(&self, setting: &'static str, help: &'static str) -> DeviceConflict {
-        let what = format!("device `{}` is the same as `{}`", self.later_name, self.earlier_name);
-        DeviceConflict { setting, message: what, help }
+        let message = format!("device `{}` is the same as `{}`", self.later_name, self.earlier_name);
+        DeviceConflict { setting, message, help }
     }
 }

@@ -1,4 +1,5 @@
-//! `lun`: a host's LUNs, taken away at the iSCSI target that serves them.
+//! The device kind `lun`, which isolates a host from shared storage. Palisade logs in to the iSCSI target
+//! over SSH, and revokes the host's access to its logical units (LUNs).
 
 use palisade_ladder::FenceEffect;
 use palisade_proto::Duration;
@@ -12,7 +13,7 @@ use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::setting::Setting;
 
-/// Of a name in iSCSI (RFC 3720, section 3.2.6.1).
+/// The longest iSCSI name (RFC 3720, section 3.2.6.1).
 const NAME_MAX: usize = 223;
 
 /// The LUNs that one initiator reaches at one iSCSI target.
@@ -23,7 +24,8 @@ pub struct Lun {
     pub ssh: SshSettings,
     /// The software that serves the LUNs.
     pub target: LunTarget,
-    /// The target's iSCSI name, in lower case. Like the initiator's name, it has no character that a shell would interpret.
+    /// The target's iSCSI name, in lower case. Like the initiator's name, it has no character that a shell
+    /// would interpret.
     pub iqn: String,
     /// The iSCSI name of the host's initiator, in lower case. No two hosts have the same name.
     pub initiator: String,
@@ -39,7 +41,7 @@ pub enum LunTarget {
 }
 
 impl LunTarget {
-    /// Its name in the configuration.
+    /// The value of the setting `target`.
     const fn name(self) -> &'static str {
         match self {
             Self::Tgt => "tgt",
@@ -94,24 +96,25 @@ impl DeviceDefinition for Lun {
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let login = RawSsh { ssh: &raw.ssh, identity: &raw.identity, known_hosts: &raw.known_hosts };
-        let ssh = at.read_ssh(&login)?;
+        let ssh = context.read_ssh(&login)?;
         let targets = [LunTarget::Tgt, LunTarget::Lio].map(|target| (target.name(), target));
-        let target = at.read_choice(at.require("target", &raw.target)?, "kind of iSCSI target", &targets)?;
-        let iqn = at.iscsi_name(at.require("iqn", &raw.iqn)?)?;
-        let initiator = at.require("initiator", &raw.initiator)?;
-        let name = at.iscsi_name(initiator)?;
-        if name == iqn {
+        let target =
+            context.read_choice(context.require("target", &raw.target)?, "kind of iSCSI target", &targets)?;
+        let iqn = context.read_iscsi_name(context.require("iqn", &raw.iqn)?)?;
+        let raw_initiator = context.require("initiator", &raw.initiator)?;
+        let initiator = context.read_iscsi_name(raw_initiator)?;
+        if initiator == iqn {
             let help =
                 "write the fenced host's iSCSI name, which is in /etc/iscsi/initiatorname.iscsi on that host";
-            return Err(at.error(
-                initiator.span(),
+            return Err(context.error(
+                raw_initiator.span(),
                 "`initiator` is the same as `iqn`, but must be the iSCSI name of the fenced host",
                 help,
             ));
         }
-        Ok(Self { ssh, target, iqn, initiator: name })
+        Ok(Self { ssh, target, iqn, initiator })
     }
 
     fn write_digest(&self, canonical: &mut CanonicalHasher) {
@@ -122,30 +125,36 @@ impl DeviceDefinition for Lun {
         }
     }
 
-    /// An initiator is one host's, at whatever target.
+    /// An initiator name belongs to a single host, even across different targets.
     fn conflict_with(&self, earlier: &Self, pair: &DevicePair<'_>) -> Option<DeviceConflict> {
-        if !pair.is_same_host {
-            let same = self.initiator == earlier.initiator;
-            let help = "write the initiator of the fenced host";
-            return same.then(|| pair.shared_target_conflict("initiator", "initiator", help)).flatten();
+        if !pair.is_same_host && self.initiator == earlier.initiator {
+            return pair.shared_target_conflict(
+                "initiator",
+                "initiator",
+                "write the initiator of the fenced host",
+            );
         }
-        let again = self.ssh.address == earlier.ssh.address && self.iqn == earlier.iqn;
-        again.then(|| {
-            pair.duplicate_conflict("initiator", "correct `iqn`, or remove one of the two equal devices")
-        })
+        let is_same_target = self.ssh.address == earlier.ssh.address && self.iqn == earlier.iqn;
+        if pair.is_same_host && is_same_target {
+            let help = "correct `iqn`, or remove one of the two equal devices";
+            return Some(pair.duplicate_conflict("initiator", help));
+        }
+        None
     }
 }
 
 impl ConfigReader<'_> {
-    fn iscsi_name(&self, text: &SpannedText) -> Result<String, ConfigError> {
+    fn read_iscsi_name(&self, text: &SpannedText) -> Result<String, ConfigError> {
         let name = text.get_ref();
-        let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-:".contains(&byte);
-        let kind =
-            ["iqn.", "eui.", "naa."].iter().any(|kind| name.len() > kind.len() && name.starts_with(kind));
-        if kind && name.len() <= NAME_MAX && name.bytes().all(plain) {
+        let is_allowed =
+            |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-:".contains(&byte);
+        let has_type_prefix = ["iqn.", "eui.", "naa."]
+            .iter()
+            .any(|prefix| name.len() > prefix.len() && name.starts_with(prefix));
+        if has_type_prefix && name.len() <= NAME_MAX && name.bytes().all(is_allowed) {
             return Ok(name.clone());
         }
-        let what = format!("`{}` is not a valid iSCSI name", printable(name));
-        Err(self.error(text.span(), what, "write a name such as \"iqn.2026-01.example:b\", in lower case"))
+        let message = format!("`{}` is not a valid iSCSI name", printable(name));
+        Err(self.error(text.span(), message, "write a name such as \"iqn.2026-01.example:b\", in lower case"))
     }
 }

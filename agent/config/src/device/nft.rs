@@ -1,4 +1,7 @@
-//! `nft`: a host's network, cut by nftables on another host, or on every other host of the cluster.
+//! The device kind `nft`, which isolates a host by blocking its addresses with nftables.
+//!
+//! The rules are added either on one machine outside the cluster, which is reached over SSH, or, with `on =
+//! "survivors"`, on every other host of the cluster.
 
 use std::net::IpAddr;
 
@@ -15,15 +18,18 @@ use crate::config_reader::SpannedText;
 use crate::error::ConfigError;
 use crate::setting::Setting;
 
-const WITHOUT_ON: &str = "needed without `on`";
+/// Shown in the reference in place of a default value.
+const NEEDED_WITHOUT_ON: &str = "needed without `on`";
 
-/// The addresses that a firewall blocks.
+/// The settings of a firewall that blocks a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Nft {
-    /// The machine whose firewall blocks the host. `None`: every other host of the cluster blocks the host in its own firewall.
+    /// The machine whose firewall blocks the host. `None`: every other host of the cluster blocks the host in
+    /// its own firewall.
     pub ssh: Option<SshSettings>,
-    /// The blocked addresses: sorted, at least one, each of a single host. No two hosts have the same address.
+    /// The addresses to block: a sorted, non-empty list of unicast addresses. No two hosts have the same
+    /// address.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -61,7 +67,11 @@ impl DeviceProperties for Nft {
     }
 
     fn agent_only_reason(&self) -> Option<&'static str> {
-        self.is_peer_firewall().then_some("only the agents of the other hosts can use this device")
+        if self.is_peer_firewall() {
+            Some("only the agents of the other hosts can use this device")
+        } else {
+            None
+        }
     }
 }
 
@@ -82,33 +92,34 @@ impl DeviceDefinition for Nft {
             .with_description(
                 "with \"survivors\", all other hosts block the fenced host in their own firewalls",
             ),
-        ssh::SSH.optional(WITHOUT_ON),
-        ssh::IDENTITY.optional(WITHOUT_ON),
-        ssh::KNOWN_HOSTS.optional(WITHOUT_ON),
+        ssh::SSH.optional(NEEDED_WITHOUT_ON),
+        ssh::IDENTITY.optional(NEEDED_WITHOUT_ON),
+        ssh::KNOWN_HOSTS.optional(NEEDED_WITHOUT_ON),
         ssh::ADDRESSES,
     ];
-    /// One login, which a busy host takes seconds for.
+    /// An SSH login to a busy machine can take several seconds.
     const DEADLINE: Duration = Duration::secs(6);
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let login = RawSsh { ssh: &raw.ssh, identity: &raw.identity, known_hosts: &raw.known_hosts };
         let ssh = match &raw.on {
-            None => Some(at.read_ssh(&login)?),
+            None => Some(context.read_ssh(&login)?),
             Some(on) => {
-                at.read_choice(on, "`on`", &[("survivors", ())])?;
-                if let Some(written) =
+                context.read_choice(on, "`on`", &[("survivors", ())])?;
+                if let Some(ssh_setting) =
                     [&raw.ssh, &raw.identity, &raw.known_hosts].into_iter().flatten().next()
                 {
-                    let what = "`ssh`, `identity` and `known_hosts` cannot be used with on = \"survivors\"";
+                    let message =
+                        "`ssh`, `identity` and `known_hosts` cannot be used with on = \"survivors\"";
                     let help = "remove `ssh`, `identity` and `known_hosts`, or remove `on` to use the firewall of the host in `ssh`";
-                    return Err(at.error(written.span(), what, help));
+                    return Err(context.error(ssh_setting.span(), message, help));
                 }
                 None
             }
         };
-        let addresses = at.read_blocked_addresses(&raw.addresses, ssh.as_ref())?;
+        let addresses = context.read_blocked_addresses(&raw.addresses, ssh.as_ref())?;
         Ok(Self { ssh, addresses })
     }
 
@@ -123,12 +134,10 @@ impl DeviceDefinition for Nft {
     }
 
     fn conflict_with(&self, earlier: &Self, pair: &DevicePair<'_>) -> Option<DeviceConflict> {
-        let both = earlier.is_peer_firewall() && self.is_peer_firewall();
-        (both && pair.is_same_host).then(|| {
-            pair.duplicate_conflict(
-                "on",
-                "write all addresses of the host in one device, and remove the other device",
-            )
-        })
+        if !(pair.is_same_host && earlier.is_peer_firewall() && self.is_peer_firewall()) {
+            return None;
+        }
+        let help = "write all addresses of the host in one device, and remove the other device";
+        Some(pair.duplicate_conflict("on", help))
     }
 }

@@ -1,4 +1,5 @@
-//! `plug`: a power socket on the network, switched over HTTP.
+//! The device kind `plug`, which switches a host's mains power with a Shelly or Tasmota smart plug, over
+//! HTTP.
 
 use std::net::SocketAddr;
 
@@ -15,7 +16,7 @@ use crate::error::ConfigError;
 use crate::secret::{RawSecret, SecretRef};
 use crate::setting::Setting;
 
-/// The power socket of a host.
+/// The settings of the smart plug that powers a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Plug {
@@ -25,7 +26,7 @@ pub struct Plug {
     pub address: SocketAddr,
     /// The plug's MAC address, which identifies the plug: 12 lower-case hexadecimal digits.
     pub mac: DeviceIdentity,
-    /// Which of the plug's outlets: 1 to 8.
+    /// The number of the host's outlet, from 1 to 8.
     pub outlet: u8,
     /// Where the password is stored, if the plug has one.
     pub password: Option<SecretRef>,
@@ -34,11 +35,11 @@ pub struct Plug {
 /// The type of a plug, which decides its HTTP requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlugModel {
-    /// Shelly devices from their second generation on.
+    /// Shelly devices of the second generation or later.
     Shelly,
     /// Shelly devices of the first generation.
     ShellyGen1,
-    /// Devices with the firmware Tasmota.
+    /// Devices with Tasmota firmware.
     Tasmota,
 }
 
@@ -96,21 +97,22 @@ impl DeviceDefinition for Plug {
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let models = [
             ("shelly", PlugModel::Shelly),
             ("shelly_gen1", PlugModel::ShellyGen1),
             ("tasmota", PlugModel::Tasmota),
         ];
         let help = "write the MAC address on the plug's label or in its web page";
-        let mac = at.read_mac(at.require("mac", &raw.mac)?, help)?;
-        let outlet = raw.outlet.as_ref().map(|outlet| at.read_number(outlet, 1..=8, "outlet")).transpose()?;
+        let mac = context.read_mac(context.require("mac", &raw.mac)?, help)?;
+        let outlet =
+            raw.outlet.as_ref().map(|outlet| context.read_number(outlet, 1..=8, "outlet")).transpose()?;
         Ok(Self {
-            model: at.read_choice(at.require("model", &raw.model)?, "plug model", &models)?,
-            address: at.read_address(at.require("address", &raw.address)?, "plug address")?,
+            model: context.read_choice(context.require("model", &raw.model)?, "plug model", &models)?,
+            address: context.read_address(context.require("address", &raw.address)?, "plug address")?,
             mac,
             outlet: outlet.unwrap_or(1),
-            password: raw.password.as_ref().map(|password| at.read_secret(password)).transpose()?,
+            password: raw.password.as_ref().map(|password| context.read_secret(password)).transpose()?,
         })
     }
 
@@ -122,16 +124,21 @@ impl DeviceDefinition for Plug {
     }
 
     fn conflict_with(&self, earlier: &Self, pair: &DevicePair<'_>) -> Option<DeviceConflict> {
-        let same = (&self.mac, self.outlet) == (&earlier.mac, earlier.outlet);
-        let again =
-            || pair.duplicate_conflict("outlet", "correct `outlet`, or remove one of the two equal devices");
-        let help = "write the outlet of the fenced host";
-        same.then(|| pair.shared_target_conflict("outlet", "outlet", help).unwrap_or_else(again))
+        if self.mac != earlier.mac || self.outlet != earlier.outlet {
+            return None;
+        }
+        if pair.is_same_host {
+            let help = "correct `outlet`, or remove one of the two equal devices";
+            return Some(pair.duplicate_conflict("outlet", help));
+        }
+        pair.shared_target_conflict("outlet", "outlet", "write the outlet of the fenced host")
     }
 
     fn warning(&self) -> Option<String> {
-        (self.model != PlugModel::Shelly && self.password.is_some()).then(|| {
-            "the plug's password is sent unencrypted, so anyone who can read the traffic can switch the host off. Connect the plug to a separate network".to_owned()
-        })
+        // Only the newer Shelly devices use digest authentication.
+        if self.model == PlugModel::Shelly || self.password.is_none() {
+            return None;
+        }
+        Some("the plug's password is sent unencrypted, so anyone who can read the traffic can switch the host off. Connect the plug to a separate network".to_owned())
     }
 }

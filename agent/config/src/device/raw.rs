@@ -1,4 +1,5 @@
-//! `[[device]]` as it is written: what every kind has, and what the settings of a kind are checked against.
+//! The settings that every `[[device]]` table has, before validation, and the context in which each kind of
+//! device validates its own settings.
 
 use std::ops::{Deref, Range};
 
@@ -12,7 +13,7 @@ use crate::kind_table::RawTableWithKind;
 use crate::setting::{Setting, SettingsTable};
 use crate::storage::Storage;
 
-/// The table of all kinds.
+/// The description of `[[device]]` in the reference of the settings.
 pub(crate) const TABLE: SettingsTable =
     SettingsTable::new("[[device]]", "A fence device. Each kind also has its own settings, below.", SETTINGS);
 
@@ -59,22 +60,22 @@ pub(crate) struct CommonDeviceSettings {
     pub(crate) storage: Vec<SpannedText>,
 }
 
-/// A device as it is written: `kind` says who reads its own settings.
+/// An unvalidated `[[device]]` table. The settings that depend on its `kind` are still TOML.
 pub(crate) type RawDevice<'t> = RawTableWithKind<'t, CommonDeviceSettings>;
 
 impl RawDevice<'_> {
-    /// Where one of its own settings stands, or else its name.
+    /// Returns the byte range of a kind-specific setting, or of the device's name if the setting is absent.
     pub(crate) fn span_or_name(&self, setting: &str) -> Range<usize> {
         self.setting_span(setting).unwrap_or_else(|| self.common.name.span())
     }
 
-    /// The host that it fences.
+    /// The name of the host that the device fences.
     pub(crate) fn target_host(&self) -> &str {
         self.common.fences.get_ref()
     }
 }
 
-/// The rest of the configuration, for the checks of a kind's settings.
+/// The parts of the configuration that a kind of device needs to validate its settings.
 pub(crate) struct CheckContext<'a> {
     pub(crate) reader: ConfigReader<'a>,
     pub(crate) common: &'a CommonDeviceSettings,
@@ -93,6 +94,7 @@ impl<'a> Deref for CheckContext<'a> {
 }
 
 impl CheckContext<'_> {
+    /// Returns the value of the required setting `name`, or an error if it is absent.
     pub(crate) fn require<'r, T>(&self, name: &str, value: &'r Option<T>) -> Result<&'r T, ConfigError> {
         value.as_ref().ok_or_else(|| {
             let help =
@@ -101,13 +103,14 @@ impl CheckContext<'_> {
         })
     }
 
-    /// An error at the device's name.
+    /// Returns an error, located at the device's name, that says that none of `settings` is present.
     pub(crate) fn missing_settings_error(&self, settings: &[&str], help: impl Into<String>) -> ConfigError {
-        let (name, settings) = (&self.common.name, settings.join("` and no `"));
+        let name = &self.common.name;
+        let settings = settings.join("` and no `");
         self.error(name.span(), format!("device `{}` has no `{settings}`", printable(name.get_ref())), help)
     }
 
-    /// The storages that it takes away, as they are written.
+    /// The unvalidated names of the storages from which the device blocks the host.
     pub(crate) fn storage_names(&self) -> &[SpannedText] {
         &self.common.storage
     }

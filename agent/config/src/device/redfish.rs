@@ -1,4 +1,8 @@
-//! `redfish`: a BMC by Redfish.
+//! The device kind `redfish`, which switches a host's power through the Redfish HTTP API (DMTF DSP0266) of
+//! its baseboard management controller (BMC).
+//!
+//! Each device records the UUID or serial number of its system, so that a wrong address cannot power off the
+//! wrong host.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -19,7 +23,7 @@ use crate::machine::{hex_digits, is_blank_uuid, parse_hex};
 use crate::secret::{RawSecret, SecretRef};
 use crate::setting::Setting;
 
-/// More than any service knows.
+/// The longest user name. Real services have lower limits.
 const USER_MAX: usize = 256;
 /// The longest host name (RFC 1035 section 2.3.4).
 const NAME_MAX: usize = 253;
@@ -28,15 +32,17 @@ const SERIAL_MAX: usize = 64;
 /// The longest path of a system.
 const PATH_MAX: usize = 512;
 
-/// A BMC by Redfish.
+/// The settings of a BMC that is reached by Redfish.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Redfish {
     /// Where the service listens.
     pub address: SocketAddr,
-    /// How the service proves that it is the right one. `None`: plain HTTP, for which the configuration must ask explicitly.
+    /// How the service's certificate is verified. `None` means plain HTTP, which needs `insecure_http =
+    /// true`.
     pub tls: Option<RedfishTls>,
-    /// The user name, which has no colon, because a colon separates the name from the password (RFC 7617, section 2).
+    /// The user name, which has no colon, because a colon separates the name from the password (RFC 7617,
+    /// section 2).
     pub user: String,
     /// Where the user's password is stored.
     pub password: SecretRef,
@@ -44,15 +50,16 @@ pub struct Redfish {
     pub auth: RedfishAuth,
     /// The path of the ComputerSystem, for services that have several systems with the same UUID.
     pub system: Option<String>,
-    /// ComputerSystem.UUID, which identifies the system: 32 lower-case hexadecimal digits. The default is the UUID of the host's
-    /// machine.
+    /// ComputerSystem.UUID, which identifies the system: 32 lower-case hexadecimal digits. The default is the
+    /// UUID of the host's machine.
     pub uuid: DeviceIdentity,
     /// ComputerSystem.SerialNumber. If it is given, it identifies the system instead of the UUID.
     pub serial: Option<DeviceIdentity>,
 }
 
 impl Redfish {
-    /// The longest reading that Palisade waits for. sushy and libredfish allow the same time.
+    /// How long Palisade waits for the power state at most. The clients sushy and libredfish use the same
+    /// limit.
     pub const SLOWEST_READING: Duration = Duration::secs(60);
 }
 
@@ -69,8 +76,8 @@ pub struct RedfishTls {
 /// How to log in to a Redfish service (DSP0266 section 13.3).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RedfishAuth {
-    /// With a session, whose token is kept between commands. A service that has no session to give gets user and password in each
-    /// request.
+    /// With a session, whose token is kept between commands. If the service cannot create a session, the
+    /// driver falls back to `Basic`.
     #[default]
     Session,
     /// With user and password in each request, for services without sessions.
@@ -153,47 +160,36 @@ impl DeviceDefinition for Redfish {
             .with_description("the system's UUID, as the Redfish service reports it. If the system has none: the UUID of the service"),
         Setting::new("serial", "text", "none", "\"HA19070097\"").with_description("the system's serial number, which then identifies it instead of a UUID"),
     ];
-    /// TLS, a login, a reading and the order take some BMCs seconds.
+    /// On some BMCs, the TLS handshake, the login, the state query and the command take several seconds in
+    /// total.
     const DEADLINE: Duration = Duration::secs(6);
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        let address = at.read_address(at.require("address", &raw.address)?, "Redfish address")?;
-        let written_user = at.require("user", &raw.user)?;
-        let user = written_user.get_ref();
-        // RFC 7617, section 2: a name with a colon cannot be told from the password.
-        if !(1..=USER_MAX).contains(&user.len())
-            || user.chars().any(|character| character == ':' || character.is_control())
-        {
-            let what = format!("`{}` is not a valid Redfish user name", printable(user));
-            let help = "use 1 to 256 characters without a colon";
-            return Err(at.error(written_user.span(), what, help));
-        }
-        let ways = [("session", RedfishAuth::Session), ("basic", RedfishAuth::Basic)];
-        let auth = raw.auth.as_ref().map(|text| at.read_choice(text, "`auth`", &ways)).transpose()?;
+    fn from_raw(raw: &Raw, context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let address = context.read_address(context.require("address", &raw.address)?, "Redfish address")?;
+        let user = context.read_redfish_user(context.require("user", &raw.user)?)?;
+        let auth_methods = [("session", RedfishAuth::Session), ("basic", RedfishAuth::Basic)];
+        let auth =
+            raw.auth.as_ref().map(|text| context.read_choice(text, "`auth`", &auth_methods)).transpose()?;
         let system = match &raw.system {
             Some(text) if !is_service_path(text.get_ref()) => {
-                let what = format!("`{}` is not a valid path of a Redfish system", printable(text.get_ref()));
+                let message =
+                    format!("`{}` is not a valid path of a Redfish system", printable(text.get_ref()));
                 let help = "write the system's @odata.id, such as \"/redfish/v1/Systems/1\"";
-                return Err(at.error(text.span(), what, help));
+                return Err(context.error(text.span(), message, help));
             }
             system => system.as_ref().map(|text| text.get_ref().clone()),
         };
-        let uuid = at.read_machine_uuid(raw.uuid.as_ref())?;
-        let serial = raw.serial.as_ref().map(|text| at.serial(text, raw.uuid.is_some())).transpose()?;
-        let tls = at.tls(raw, address)?;
-        let password = at.read_secret(at.require("password", &raw.password)?)?;
-        Ok(Self {
-            address,
-            tls,
-            user: user.clone(),
-            password,
-            auth: auth.unwrap_or_default(),
-            system,
-            uuid,
-            serial,
-        })
+        let uuid = context.read_machine_uuid(raw.uuid.as_ref())?;
+        let serial = raw
+            .serial
+            .as_ref()
+            .map(|text| context.read_serial_number(text, raw.uuid.is_some()))
+            .transpose()?;
+        let tls = context.read_redfish_tls(raw, address)?;
+        let password = context.read_secret(context.require("password", &raw.password)?)?;
+        Ok(Self { address, tls, user, password, auth: auth.unwrap_or_default(), system, uuid, serial })
     }
 
     fn write_digest(&self, canonical: &mut CanonicalHasher) {
@@ -206,10 +202,12 @@ impl DeviceDefinition for Redfish {
             RedfishAuth::Session => 0,
             RedfishAuth::Basic => 1,
         });
-        self.serial.iter().for_each(|serial| canonical.write_text(&serial.0));
+        if let Some(serial) = &self.serial {
+            canonical.write_text(&serial.0);
+        }
     }
 
-    /// A chassis of several systems has one service; the UUID tells them apart.
+    /// Addresses are not compared, because all systems of a chassis share one service.
     fn conflict_with(&self, earlier: &Self, pair: &DevicePair<'_>) -> Option<DeviceConflict> {
         if self.serial.is_some() && self.serial == earlier.serial {
             return pair.shared_target_conflict(
@@ -218,35 +216,33 @@ impl DeviceDefinition for Redfish {
                 "write the serial number of the fenced host's system",
             );
         }
-        let same = self.uuid.is_same_uuid(&earlier.uuid);
-        same.then(|| {
-            pair.shared_target_conflict("system UUID", "uuid", "write the UUID of the fenced host's system")
-        })
-        .flatten()
+        if !self.uuid.is_same_uuid(&earlier.uuid) {
+            return None;
+        }
+        pair.shared_target_conflict("system UUID", "uuid", "write the UUID of the fenced host's system")
     }
 
     fn warning(&self) -> Option<String> {
-        let plain = self.tls.is_none();
-        plain.then(|| {
-            "the BMC's password is sent over plain HTTP, so anyone who can read the traffic can switch the host off. Write `ca` instead of `insecure_http` if the BMC supports TLS"
-                .to_owned()
-        })
+        if self.tls.is_some() {
+            return None;
+        }
+        Some("the BMC's password is sent over plain HTTP, so anyone who can read the traffic can switch the host off. Write `ca` instead of `insecure_http` if the BMC supports TLS".to_owned())
     }
 }
 
 impl CheckContext<'_> {
-    fn tls(&self, raw: &Raw, address: SocketAddr) -> Result<Option<RedfishTls>, ConfigError> {
-        let plain = raw.insecure_http.as_ref().filter(|plain| *plain.get_ref());
-        match (&raw.ca, plain) {
+    fn read_redfish_tls(&self, raw: &Raw, address: SocketAddr) -> Result<Option<RedfishTls>, ConfigError> {
+        let insecure_http = raw.insecure_http.as_ref().filter(|flag| *flag.get_ref());
+        match (&raw.ca, insecure_http) {
             (Some(ca), None) => {
-                let name = raw.tls_name.as_ref().map(|name| self.tls_name(name)).transpose()?;
+                let name = raw.tls_name.as_ref().map(|name| self.read_tls_name(name)).transpose()?;
                 let name = name.unwrap_or_else(|| address.ip().to_string());
                 Ok(Some(RedfishTls { ca: self.read_absolute_path(ca)?, server_name: name }))
             }
             (None, Some(_)) => Ok(None),
-            (Some(_), Some(plain)) => {
-                let what = "`ca` and `insecure_http` cannot be used together";
-                Err(self.error(plain.span(), what, "remove `insecure_http`"))
+            (Some(_), Some(insecure_http)) => {
+                let message = "`ca` and `insecure_http` cannot be used together";
+                Err(self.error(insecure_http.span(), message, "remove `insecure_http`"))
             }
             (None, None) => {
                 let help = "add `ca`, the PEM file of the CA that signed the BMC's certificate. If the BMC has no TLS, add `insecure_http = true`: the \
@@ -256,33 +252,46 @@ impl CheckContext<'_> {
         }
     }
 
-    /// As the device calls the host's machine: by the UUID that the machine reads of itself, unless another is written.
+    /// Reads the UUID by which the device knows the fenced host. The default is the host's setting `machine`.
     pub(super) fn read_machine_uuid(
         &self,
-        written: Option<&SpannedText>,
+        text: Option<&SpannedText>,
     ) -> Result<DeviceIdentity, ConfigError> {
-        let written = written.map(|text| self.system_uuid(text)).transpose()?;
-        Ok(written.unwrap_or_else(|| DeviceIdentity(hex_digits(self.host.machine_id.bytes()))))
+        match text {
+            Some(text) => self.read_system_uuid(text),
+            None => Ok(DeviceIdentity(hex_digits(self.host.machine_id.bytes()))),
+        }
     }
 }
 
 impl ConfigReader<'_> {
-    /// A host name (RFC 1123 section 2.1) or an address.
-    fn tls_name(&self, text: &SpannedText) -> Result<String, ConfigError> {
+    fn read_redfish_user(&self, text: &SpannedText) -> Result<String, ConfigError> {
+        let user = text.get_ref();
+        // In basic authentication, a colon separates the name from the password (RFC 7617, section 2).
+        let is_forbidden = |character: char| character == ':' || character.is_control();
+        if !(1..=USER_MAX).contains(&user.len()) || user.contains(is_forbidden) {
+            let message = format!("`{}` is not a valid Redfish user name", printable(user));
+            return Err(self.error(text.span(), message, "use 1 to 256 characters without a colon"));
+        }
+        Ok(user.clone())
+    }
+
+    /// Reads a host name (RFC 1123 section 2.1) or an IP address.
+    fn read_tls_name(&self, text: &SpannedText) -> Result<String, ConfigError> {
         let name = text.get_ref();
-        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-:".contains(&byte);
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-:".contains(&byte);
         let is_address = name.parse::<std::net::IpAddr>().is_ok();
         if (1..=NAME_MAX).contains(&name.len())
-            && name.bytes().all(allowed)
+            && name.bytes().all(is_allowed)
             && (is_address || !name.contains(':'))
         {
             return Ok(name.clone());
         }
-        let what = format!("`{}` is not a valid host name", printable(name));
-        Err(self.error(text.span(), what, "write a host name, or an address without a port"))
+        let message = format!("`{}` is not a valid host name", printable(name));
+        Err(self.error(text.span(), message, "write a host name, or an address without a port"))
     }
 
-    fn serial(&self, text: &SpannedText, has_uuid: bool) -> Result<DeviceIdentity, ConfigError> {
+    fn read_serial_number(&self, text: &SpannedText, has_uuid: bool) -> Result<DeviceIdentity, ConfigError> {
         let serial = text.get_ref().trim();
         if has_uuid {
             return Err(self.error(
@@ -291,32 +300,33 @@ impl ConfigReader<'_> {
                 "remove one of them",
             ));
         }
-        // Boards that have none say `To be filled by O.E.M.`, `Default string`, `0` or `0123456789`.
-        let is_placeholder =
-            !serial.contains(|letter: char| ('1'..='9').contains(&letter)) || "01234567890".contains(serial);
+        // Mainboards without a serial number report `To be filled by O.E.M.`, `Default string`, `0` or
+        // `0123456789`.
+        let is_placeholder = !serial.contains(|character: char| ('1'..='9').contains(&character))
+            || "01234567890".contains(serial);
         if is_placeholder || serial.len() > SERIAL_MAX || serial.contains(char::is_control) {
-            let what = format!("`{}` is not a serial number that only one system has", printable(serial));
+            let message = format!("`{}` is not a serial number that only one system has", printable(serial));
             return Err(self.error(
                 text.span(),
-                what,
+                message,
                 "write the SerialNumber that the Redfish service reports for the system, or use `uuid`",
             ));
         }
         Ok(DeviceIdentity(serial.to_owned()))
     }
 
-    fn system_uuid(&self, text: &SpannedText) -> Result<DeviceIdentity, ConfigError> {
+    fn read_system_uuid(&self, text: &SpannedText) -> Result<DeviceIdentity, ConfigError> {
         let bytes = parse_hex(&text.get_ref().replace('-', "")).filter(|bytes| !is_blank_uuid(bytes));
         bytes.map(|bytes| DeviceIdentity(hex_digits(bytes))).ok_or_else(|| {
-            let what = format!("`{}` is not a valid system UUID", printable(text.get_ref()));
+            let message = format!("`{}` is not a valid system UUID", printable(text.get_ref()));
             let help = "write the UUID that the device reports for the host. A UUID that many mainboards share (all zeros, all ones, 03000200-...) cannot be used";
-            self.error(text.span(), what, help)
+            self.error(text.span(), message, help)
         })
     }
 }
 
-/// Whether it is an absolute path that HTTP carries as it is.
+/// Whether `text` is an absolute path that can be used in an HTTP request without escaping.
 fn is_service_path(text: &str) -> bool {
-    let plain = |byte: u8| byte.is_ascii_graphic() && !b"\"#\\<>?".contains(&byte);
-    text.starts_with('/') && !text.starts_with("//") && text.len() <= PATH_MAX && text.bytes().all(plain)
+    let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"\"#\\<>?".contains(&byte);
+    text.starts_with('/') && !text.starts_with("//") && text.len() <= PATH_MAX && text.bytes().all(is_allowed)
 }

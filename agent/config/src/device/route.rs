@@ -1,4 +1,5 @@
-//! `route`: a host's network, cut by the routes of another host.
+//! The device kind `route`, which isolates a host by changing the routes of a machine between the host and
+//! its shared resources. That machine is reached over SSH, and only IPv4 addresses can be blocked.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -21,8 +22,8 @@ use crate::setting::Setting;
 pub struct Route {
     /// The machine whose routes block the host.
     pub ssh: SshSettings,
-    /// The blocked addresses: sorted, at least one, each of a single host. No two hosts have the same address. The kernel checks the
-    /// source of packets only for IPv4.
+    /// The addresses to block: a sorted, non-empty list of unicast addresses. No two hosts have the same
+    /// address.
     pub addresses: Vec<Ipv4Addr>,
 }
 
@@ -64,25 +65,27 @@ impl DeviceDefinition for Route {
 
     type Raw = Raw;
 
-    /// SAFE-4: what comes from an address is stopped by the check of its source, which IPv6 has not.
-    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let login = RawSsh { ssh: &raw.ssh, identity: &raw.identity, known_hosts: &raw.known_hosts };
-        let ssh = at.read_ssh(&login)?;
-        let addresses = at.read_blocked_addresses(&raw.addresses, Some(&ssh))?;
-        let mut written = raw.addresses.iter().flat_map(Spanned::get_ref);
-        if let Some(text) = written.find(|text| text.get_ref().contains(':')) {
-            let what = format!(
+        let ssh = context.read_ssh(&login)?;
+        let addresses = context.read_blocked_addresses(&raw.addresses, Some(&ssh))?;
+
+        // SAFE-4: a route stops incoming packets only through the kernel's reverse path filter, which does
+        // not exist for IPv6.
+        let mut raw_addresses = raw.addresses.iter().flat_map(Spanned::get_ref);
+        if let Some(text) = raw_addresses.find(|text| text.get_ref().contains(':')) {
+            let message = format!(
                 "a device of kind \"route\" cannot block the IPv6 address {}",
                 printable(text.get_ref())
             );
-            return Err(at.error(text.span(), what, "write kind = \"nft\""));
+            return Err(context.error(text.span(), message, "write kind = \"nft\""));
         }
-        let v4 = |address| match address {
+        let as_ipv4 = |address| match address {
             IpAddr::V4(address) => Some(address),
-            // Every IPv6 address has a colon.
+            // The check above has rejected these, because every IPv6 address contains a colon.
             IpAddr::V6(_) => None,
         };
-        Ok(Self { ssh, addresses: addresses.into_iter().filter_map(v4).collect() })
+        Ok(Self { ssh, addresses: addresses.into_iter().filter_map(as_ipv4).collect() })
     }
 
     fn write_digest(&self, canonical: &mut CanonicalHasher) {

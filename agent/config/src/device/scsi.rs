@@ -1,4 +1,5 @@
-//! `scsi`: reservations on shared logical units, from which a host is cut by its keys.
+//! The device kind `scsi`, which isolates a host from shared disks by removing its keys from their SCSI-3 or
+//! NVMe persistent reservations.
 
 use palisade_ladder::FenceEffect;
 use palisade_proto::Duration;
@@ -10,12 +11,12 @@ use crate::canonical::CanonicalHasher;
 use crate::error::ConfigError;
 use crate::setting::Setting;
 
-/// The logical units from which a host is blocked by taking away its reservation keys.
+/// The logical units (LUNs) from which the host's reservation keys are removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Scsi {
-    /// The logical units of each storage that the device blocks: at least one. They are named in lower case as in the kernel's `wwid`:
-    /// `naa.` or `eui.` with hexadecimal digits, or `uuid.` with a UUID.
+    /// The logical units of each storage that the device blocks: at least one. They are named in lower case
+    /// as in the kernel's `wwid`: `naa.` or `eui.` with hexadecimal digits, or `uuid.` with a UUID.
     pub luns: Vec<String>,
 }
 
@@ -46,7 +47,8 @@ impl DeviceProperties for Scsi {
     }
 }
 
-/// No settings of its own: every device can have `storage`, and the storage names its logical units.
+/// This kind has no settings of its own. The logical units come from the `[[storage]]` tables that the common
+/// setting `storage` refers to.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Raw {}
@@ -54,23 +56,24 @@ pub(crate) struct Raw {}
 impl DeviceDefinition for Scsi {
     const NAME: &'static str = "scsi";
     const SETTINGS: &'static [Setting] = &[];
-    /// A target that aborts what is under way on a slow disk takes its time.
+    /// The storage target first aborts the host's pending commands, which takes a while on a slow disk.
     const DEADLINE: Duration = Duration::secs(5);
 
     type Raw = Raw;
 
-    fn from_raw(_: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(_: &Raw, context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let mut luns: Vec<String> = Vec::new();
-        for text in at.storage_names() {
-            let storage = at.resolve_name(text, "storage", at.storages, |storage| storage.name.as_str())?;
+        for text in context.storage_names() {
+            let storage =
+                context.resolve_name(text, "storage", context.storages, |storage| storage.name.as_str())?;
             if storage.luns.is_empty() {
-                let what = format!("storage `{}` has no `luns`", storage.name);
+                let message = format!("storage `{}` has no `luns`", storage.name);
                 let help = "add the logical units to the [[storage]]: luns = [\"naa...\"], or for NVMe luns = [\"uuid...\"]";
-                return Err(at.error(text.span(), what, help));
+                return Err(context.error(text.span(), message, help));
             }
-            let new = storage.luns.iter().filter(|lun| !luns.contains(lun));
-            let new: Vec<String> = new.cloned().collect();
-            luns.extend(new);
+            let new_luns = storage.luns.iter().filter(|lun| !luns.contains(lun));
+            let new_luns: Vec<String> = new_luns.cloned().collect();
+            luns.extend(new_luns);
         }
         Ok(Self { luns })
     }

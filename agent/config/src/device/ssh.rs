@@ -1,4 +1,5 @@
-//! The common settings of `nft`, `route` and `lun`: a login on the machine that isolates a host.
+//! The settings that the device kinds `nft`, `route` and `lun` share: the SSH login to the machine that
+//! isolates a host, and the addresses to block there.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -14,12 +15,11 @@ use crate::error::ConfigError;
 use crate::secret::SecretRef;
 use crate::setting::Setting;
 
-/// The most addresses of one host.
+/// The maximum number of blocked addresses for one host.
 const ADDRESSES_MAX: usize = 64;
-/// Longer than any name that useradd takes.
+/// The longest user name that `useradd` accepts.
 const USER_MAX: usize = 32;
-/// Where an sshd listens unless it is told otherwise.
-const PORT: u16 = 22;
+const DEFAULT_PORT: u16 = 22;
 
 pub(super) const SSH: Setting = Setting::required("ssh", "USER@ADDRESS", "\"palisade@10.0.0.9\"")
     .with_description("the SSH account and address of the machine that blocks the fenced host, such as a router or a storage server");
@@ -42,19 +42,20 @@ pub(super) const HINTS: DeviceHints = DeviceHints {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SshSettings {
-    /// The user name, which the ssh client never takes for an option.
+    /// The user name. Validation ensures that the SSH client cannot mistake it for an option.
     pub user: String,
     /// Where the machine's sshd listens.
     pub address: SocketAddr,
     /// The file of the private key. It is always a file, because the ssh client itself reads the key.
     pub identity_file: SecretRef,
-    /// The file with the machine's host key. The ssh client splits its options at spaces, and replaces some characters in them, so the
-    /// path has only characters that stay as they are.
+    /// The file with the machine's host key. The path contains no spaces or other characters that the SSH
+    /// client would interpret in an option.
     pub known_hosts: PathBuf,
 }
 
 impl SshSettings {
-    /// Which host enforces, and for whom; not how one logs in there.
+    /// Adds the machine's address and the blocked addresses to the configuration digest. The user and the key
+    /// files are left out, because they may differ between hosts.
     pub(crate) fn write_digest(&self, kind: &str, addresses: &[IpAddr], canonical: &mut CanonicalHasher) {
         canonical.write_text(kind);
         canonical.write_text(&self.address.to_string());
@@ -65,7 +66,7 @@ impl SshSettings {
     #[must_use]
     pub fn known_hosts_name(&self) -> String {
         match (self.address.port(), self.address.ip()) {
-            (PORT, ip) => ip.to_string(),
+            (DEFAULT_PORT, ip) => ip.to_string(),
             (port, ip) => format!("[{ip}]:{port}"),
         }
     }
@@ -77,7 +78,7 @@ impl fmt::Display for SshSettings {
     }
 }
 
-/// A login as it is written.
+/// The SSH settings before validation.
 pub(super) struct RawSsh<'a> {
     pub(super) ssh: &'a Option<SpannedText>,
     pub(super) identity: &'a Option<SpannedText>,
@@ -86,9 +87,9 @@ pub(super) struct RawSsh<'a> {
 
 impl CheckContext<'_> {
     pub(super) fn read_ssh(&self, raw: &RawSsh<'_>) -> Result<SshSettings, ConfigError> {
-        let (user, address) = self.ssh_login(self.require("ssh", raw.ssh)?)?;
-        let identity = SecretRef::File(self.plain_path(self.require("identity", raw.identity)?)?);
-        let known_hosts = self.plain_path(self.require("known_hosts", raw.known_hosts)?)?;
+        let (user, address) = self.read_ssh_login(self.require("ssh", raw.ssh)?)?;
+        let identity = SecretRef::File(self.read_ssh_path(self.require("identity", raw.identity)?)?);
+        let known_hosts = self.read_ssh_path(self.require("known_hosts", raw.known_hosts)?)?;
         Ok(SshSettings { user, address, identity_file: identity, known_hosts })
     }
 
@@ -97,33 +98,37 @@ impl CheckContext<'_> {
         raw: &Option<Spanned<Vec<SpannedText>>>,
         ssh: Option<&SshSettings>,
     ) -> Result<Vec<IpAddr>, ConfigError> {
-        // Not the links unless written: a host may reach its storage by other addresses, and then a cut of these is none.
+        // The host's heartbeat addresses would be an unsafe default: the host may reach its storage through
+        // other addresses, which would stay open.
         let list = self.require("addresses", raw)?;
         if !(1..=ADDRESSES_MAX).contains(&list.get_ref().len()) {
-            let what = format!("`addresses` has {} entries", list.get_ref().len());
+            let message = format!("`addresses` has {} entries", list.get_ref().len());
             let help = format!(
                 "write 1 to {ADDRESSES_MAX} addresses: all addresses of the fenced host and its guests that must be blocked"
             );
-            return Err(self.error(list.span(), what, help));
+            return Err(self.error(list.span(), message, help));
         }
+
         let mut addresses = Vec::new();
+        let fenced_host = &self.host.name;
         let help = "write the addresses of the host that this device fences";
         for text in list.get_ref() {
-            let address = self.cut_address(text)?;
+            let address = self.read_blocked_address(text)?;
             let mut others = self.hosts.iter().filter(|other| other.id != self.host.id);
             if let Some(other) =
                 others.find(|other| other.link_addresses.iter().any(|link| link.ip() == address))
             {
-                let (other, ours) = (&other.name, &self.host.name);
-                let what =
-                    format!("{address} belongs to host `{other}`, but this device fences host `{ours}`");
-                return Err(self.error(text.span(), what, help));
+                let other = &other.name;
+                let message = format!(
+                    "{address} belongs to host `{other}`, but this device fences host `{fenced_host}`"
+                );
+                return Err(self.error(text.span(), message, help));
             }
             if ssh.is_some_and(|ssh| ssh.address.ip() == address) {
-                let ours = &self.host.name;
-                let what =
-                    format!("{address} belongs to the host in `ssh`, but this device fences host `{ours}`");
-                return Err(self.error(text.span(), what, help));
+                let message = format!(
+                    "{address} belongs to the host in `ssh`, but this device fences host `{fenced_host}`"
+                );
+                return Err(self.error(text.span(), message, help));
             }
             addresses.push(address);
         }
@@ -134,59 +139,64 @@ impl CheckContext<'_> {
 }
 
 impl ConfigReader<'_> {
-    fn ssh_login(&self, text: &SpannedText) -> Result<(String, SocketAddr), ConfigError> {
-        let written = text.get_ref();
-        let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"_.-".contains(&byte);
-        let first = |first: u8| first.is_ascii_lowercase() || first == b'_';
-        let parts = written.split_once('@').filter(|(user, _)| {
-            user.bytes().next().is_some_and(first) && user.bytes().all(plain) && user.len() <= USER_MAX
-        });
-        let address = |text: &str| {
-            let alone = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
-            let alone = alone.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT));
-            alone.ok().or_else(|| text.parse().ok())
-        };
-        match parts.and_then(|(user, rest)| Some((user, address(rest)?))) {
-            Some((user, address))
-                if !address.ip().is_unspecified()
-                    && !address.ip().is_multicast()
-                    && address.port() != 0
-                    // The client would take the address without it.
-                    && !matches!(address, SocketAddr::V6(address) if address.scope_id() != 0) =>
-            {
-                Ok((user.to_owned(), address))
-            }
-            Some(_) | None => {
-                let what = format!("`{}` is not a valid SSH login", printable(written));
-                let help = "write a user and a numeric address, such as \"palisade@10.77.1.9\" or \"palisade@[fd00::9]:2222\"";
-                Err(self.error(text.span(), what, help))
-            }
+    fn read_ssh_login(&self, text: &SpannedText) -> Result<(String, SocketAddr), ConfigError> {
+        let login = text.get_ref();
+        if let Some((user, address)) = login.split_once('@')
+            && is_valid_user(user)
+            && let Some(address) = parse_ssh_address(address)
+        {
+            return Ok((user.to_owned(), address));
         }
+        let message = format!("`{}` is not a valid SSH login", printable(login));
+        let help = "write a user and a numeric address, such as \"palisade@10.77.1.9\" or \"palisade@[fd00::9]:2222\"";
+        Err(self.error(text.span(), message, help))
     }
 
-    /// One that the ssh client takes as it is.
-    fn plain_path(&self, text: &SpannedText) -> Result<PathBuf, ConfigError> {
+    /// Reads an absolute path without characters that the SSH client would interpret.
+    fn read_ssh_path(&self, text: &SpannedText) -> Result<PathBuf, ConfigError> {
         let path = self.read_absolute_path(text)?;
         if text.get_ref().bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte)) {
             return Ok(path);
         }
-        let what = format!(
+        let message = format!(
             "the path `{}` contains characters that the SSH client would interpret",
             printable(text.get_ref())
         );
-        Err(self.error(text.span(), what, "use letters, digits, slashes, dots, hyphens and underscores"))
+        Err(self.error(text.span(), message, "use letters, digits, slashes, dots, hyphens and underscores"))
     }
 
-    fn cut_address(&self, text: &SpannedText) -> Result<IpAddr, ConfigError> {
+    fn read_blocked_address(&self, text: &SpannedText) -> Result<IpAddr, ConfigError> {
         let address: Option<IpAddr> = text.get_ref().parse().ok();
-        let single = |address: &IpAddr| {
-            let broadcast = matches!(address, IpAddr::V4(address) if address.is_broadcast());
-            let unspecific = address.is_unspecified() || address.is_multicast() || address.is_loopback();
-            !unspecific && !broadcast && address.to_canonical() == *address
+        let is_single_host = |address: &IpAddr| {
+            let is_broadcast = matches!(address, IpAddr::V4(address) if address.is_broadcast());
+            let is_special = address.is_unspecified() || address.is_multicast() || address.is_loopback();
+            !is_special && !is_broadcast && address.to_canonical() == *address
         };
-        address.filter(single).ok_or_else(|| {
-            let what = format!("`{}` is not a valid host address", printable(text.get_ref()));
-            self.error(text.span(), what, "write numeric addresses of single hosts, such as \"10.0.0.2\"")
+        address.filter(is_single_host).ok_or_else(|| {
+            let message = format!("`{}` is not a valid host address", printable(text.get_ref()));
+            self.error(text.span(), message, "write numeric addresses of single hosts, such as \"10.0.0.2\"")
         })
     }
+}
+
+fn is_valid_user(user: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"_.-".contains(&byte);
+    user.starts_with(|first: char| first.is_ascii_lowercase() || first == '_')
+        && user.bytes().all(is_allowed)
+        && user.len() <= USER_MAX
+}
+
+/// Parses a unicast IP address with an optional port.
+fn parse_ssh_address(text: &str) -> Option<SocketAddr> {
+    let without_brackets = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
+    let address = match without_brackets.parse::<IpAddr>() {
+        Ok(ip) => SocketAddr::new(ip, DEFAULT_PORT),
+        Err(_) => text.parse().ok()?,
+    };
+    // An IPv6 scope ID would be lost when the address is passed to the SSH client.
+    let has_scope_id = matches!(address, SocketAddr::V6(address) if address.scope_id() != 0);
+    if address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0 || has_scope_id {
+        return None;
+    }
+    Some(address)
 }

@@ -1,4 +1,7 @@
-//! `switch`: the port of a managed switch that connects a host, by SNMP.
+//! The device kind `switch`, which isolates a host by disabling its port on a managed switch, over SNMP.
+//!
+//! The port's description (ifAlias) must match the configuration, so that a wrong port name cannot cut off
+//! the wrong host.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -16,7 +19,7 @@ use crate::error::ConfigError;
 use crate::secret::{RawSecret, SecretRef};
 use crate::setting::Setting;
 
-/// RFC 2863: ifName and ifAlias; RFC 3411: a user's name. In bytes.
+// The maximum lengths, in bytes, of ifName and ifAlias (RFC 2863), and of a user name (RFC 3411).
 const NAME_MAX: usize = 255;
 const ALIAS_MAX: usize = 64;
 const SNMP_USER_MAX: usize = 32;
@@ -27,9 +30,10 @@ const SNMP_USER_MAX: usize = 32;
 pub struct Switch {
     /// Where the switch's SNMP agent listens.
     pub address: SocketAddr,
-    /// Which port of the switch. No two hosts have the same port.
+    /// The host's port. No two hosts have the same port.
     pub port: SwitchPort,
-    /// The port's ifAlias, which identifies the port: 1 to 64 bytes. The default is the host's name. No two hosts have the same alias.
+    /// The port's ifAlias, which identifies the port: 1 to 64 bytes. The default is the host's name. No two
+    /// hosts have the same alias.
     pub alias: DeviceIdentity,
     /// How to log in to the switch.
     pub login: SnmpLogin,
@@ -126,7 +130,7 @@ pub(crate) struct Raw {
     priv_password: Option<Spanned<RawSecret>>,
 }
 
-/// A port of a switch: by its name, or by its index.
+/// A port's name or index, before validation.
 #[derive(Deserialize)]
 #[serde(
     untagged,
@@ -169,24 +173,25 @@ impl DeviceDefinition for Switch {
         )
         .with_description("the privacy password of the SNMPv3 user"),
     ];
-    /// Some switches tell a port's new status some seconds late; and an order that goes unanswered is sent up to four times.
+    /// Some switches report a port's new status only after a few seconds, and an unanswered request is sent
+    /// up to four times.
     const DEADLINE: Duration = Duration::secs(6);
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        let address = at.read_address(at.require("address", &raw.address)?, "switch address")?;
-        let port = at.switch_port(at.require("port", &raw.port)?)?;
+    fn from_raw(raw: &Raw, context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let address = context.read_address(context.require("address", &raw.address)?, "switch address")?;
+        let port = context.read_switch_port(context.require("port", &raw.port)?)?;
         let alias = match &raw.alias {
-            Some(text) if !is_plain(text.get_ref(), ALIAS_MAX) => {
-                let what = format!("`{}` is not a valid port alias", printable(text.get_ref()));
+            Some(text) if !is_valid_name(text.get_ref(), ALIAS_MAX) => {
+                let message = format!("`{}` is not a valid port alias", printable(text.get_ref()));
                 let help = "write the description (ifAlias) that the port has on the switch: 1 to 64 bytes";
-                return Err(at.error(text.span(), what, help));
+                return Err(context.error(text.span(), message, help));
             }
             Some(text) => text.get_ref().clone(),
-            None => at.host.name.clone(),
+            None => context.host.name.clone(),
         };
-        Ok(Self { address, port, alias: DeviceIdentity(alias), login: at.snmp_login(raw)? })
+        Ok(Self { address, port, alias: DeviceIdentity(alias), login: context.read_snmp_login(raw)? })
     }
 
     fn write_digest(&self, canonical: &mut CanonicalHasher) {
@@ -207,46 +212,48 @@ impl DeviceDefinition for Switch {
                 pair.duplicate_conflict("port", "correct `port`, or remove one of the two equal devices"),
             );
         }
+        if self.alias != earlier.alias {
+            return None;
+        }
         let help = "on the switch, give the fenced host's port another ifAlias, and write the new ifAlias in `alias`";
-        (self.alias == earlier.alias)
-            .then(|| pair.shared_target_conflict("port alias", "alias", help))
-            .flatten()
+        pair.shared_target_conflict("port alias", "alias", help)
     }
 
     fn warning(&self) -> Option<String> {
-        matches!(self.login, SnmpLogin::Community(_)).then(|| {
+        let SnmpLogin::Community(_) = self.login else { return None };
+        Some(
             "SNMPv2c is not encrypted, so anyone who can read the traffic can switch ports. Write `user` if the switch supports \
              SNMPv3"
-                .to_owned()
-        })
+                .to_owned(),
+        )
     }
 }
 
 impl CheckContext<'_> {
-    fn snmp_login(&self, raw: &Raw) -> Result<SnmpLogin, ConfigError> {
-        let of_a_user = [
+    fn read_snmp_login(&self, raw: &Raw) -> Result<SnmpLogin, ConfigError> {
+        let snmpv3_setting_spans = [
             raw.auth_protocol.as_ref().map(Spanned::span),
             raw.auth_password.as_ref().map(Spanned::span),
             raw.priv_protocol.as_ref().map(Spanned::span),
             raw.priv_password.as_ref().map(Spanned::span),
         ];
         match (&raw.community, &raw.user) {
-            (Some(community), None) => match of_a_user.into_iter().flatten().next() {
+            (Some(community), None) => match snmpv3_setting_spans.into_iter().flatten().next() {
                 None => Ok(SnmpLogin::Community(self.read_secret(community)?)),
-                Some(place) => {
-                    let what = "a setting for SNMPv3 cannot be used with `community` (SNMPv2c)";
+                Some(span) => {
+                    let message = "a setting for SNMPv3 cannot be used with `community` (SNMPv2c)";
                     Err(self.error(
-                        place,
-                        what,
+                        span,
+                        message,
                         "remove the setting for SNMPv3, or write `user` instead of `community`",
                     ))
                 }
             },
             (Some(community), Some(_)) => {
-                let what = "`community` (SNMPv2c) and `user` (SNMPv3) cannot be used together";
+                let message = "`community` (SNMPv2c) and `user` (SNMPv3) cannot be used together";
                 Err(self.error(
                     community.span(),
-                    what,
+                    message,
                     "remove `community` if the switch supports SNMPv3. Otherwise, remove `user`",
                 ))
             }
@@ -255,40 +262,43 @@ impl CheckContext<'_> {
                     "add `user`, `auth_password` and `priv_password` (SNMPv3), or `community` (SNMPv2c)";
                 Err(self.missing_settings_error(&["user", "community"], help))
             }
-            (None, Some(user)) => {
-                if !is_plain(user.get_ref(), SNMP_USER_MAX) {
-                    let what = format!("`{}` is not a valid SNMP user name", printable(user.get_ref()));
-                    return Err(self.error(
-                        user.span(),
-                        what,
-                        "use 1 to 32 bytes without control characters",
-                    ));
-                }
-                let auths = [("sha256", SnmpAuth::Sha256), ("sha1", SnmpAuth::Sha1)];
-                let auth = raw.auth_protocol.as_ref();
-                let auth = auth
-                    .map_or(Ok(SnmpAuth::Sha256), |text| self.read_choice(text, "`auth_protocol`", &auths))?;
-                if let Some(text) = &raw.priv_protocol {
-                    self.read_choice(text, "`priv_protocol`", &[("aes128", ())])?;
-                }
-                // A login that cuts hosts off must be neither read nor forged: a user without both is refused.
-                let auth_password = self.require("auth_password", &raw.auth_password)?;
-                let priv_password = self.require("priv_password", &raw.priv_password)?;
-                Ok(SnmpLogin::User {
-                    user: user.get_ref().clone(),
-                    auth,
-                    auth_password: self.read_secret(auth_password)?,
-                    priv_password: self.read_secret(priv_password)?,
-                })
-            }
+            (None, Some(user)) => self.read_snmpv3_login(user, raw),
         }
+    }
+
+    fn read_snmpv3_login(&self, user: &SpannedText, raw: &Raw) -> Result<SnmpLogin, ConfigError> {
+        if !is_valid_name(user.get_ref(), SNMP_USER_MAX) {
+            let message = format!("`{}` is not a valid SNMP user name", printable(user.get_ref()));
+            return Err(self.error(user.span(), message, "use 1 to 32 bytes without control characters"));
+        }
+
+        let auth_protocols = [("sha256", SnmpAuth::Sha256), ("sha1", SnmpAuth::Sha1)];
+        let auth = match &raw.auth_protocol {
+            Some(text) => self.read_choice(text, "`auth_protocol`", &auth_protocols)?,
+            None => SnmpAuth::Sha256,
+        };
+        if let Some(text) = &raw.priv_protocol {
+            self.read_choice(text, "`priv_protocol`", &[("aes128", ())])?;
+        }
+
+        // This login can disconnect hosts, so both authentication and encryption are required.
+        let auth_password = self.require("auth_password", &raw.auth_password)?;
+        let priv_password = self.require("priv_password", &raw.priv_password)?;
+        Ok(SnmpLogin::User {
+            user: user.get_ref().clone(),
+            auth,
+            auth_password: self.read_secret(auth_password)?,
+            priv_password: self.read_secret(priv_password)?,
+        })
     }
 }
 
 impl ConfigReader<'_> {
-    fn switch_port(&self, port: &Spanned<RawPort>) -> Result<SwitchPort, ConfigError> {
-        let written = match port.get_ref() {
-            RawPort::Name(name) if is_plain(name, NAME_MAX) => return Ok(SwitchPort::Name(name.clone())),
+    fn read_switch_port(&self, port: &Spanned<RawPort>) -> Result<SwitchPort, ConfigError> {
+        let invalid_port = match port.get_ref() {
+            RawPort::Name(name) if is_valid_name(name, NAME_MAX) => {
+                return Ok(SwitchPort::Name(name.clone()));
+            }
             RawPort::Index(index) => match u32::try_from(*index) {
                 Ok(index @ 1..=0x7fff_ffff) => return Ok(SwitchPort::Index(index)),
                 Ok(_) | Err(_) => index.to_string(),
@@ -296,10 +306,10 @@ impl ConfigReader<'_> {
             RawPort::Name(name) => printable(name),
         };
         let help = "write the port's ifName, such as \"Gi1/0/12\", or its ifIndex, such as 10112";
-        Err(self.error(port.span(), format!("`{written}` is not a valid switch port"), help))
+        Err(self.error(port.span(), format!("`{invalid_port}` is not a valid switch port"), help))
     }
 }
 
-fn is_plain(text: &str, len_max: usize) -> bool {
-    (1..=len_max).contains(&text.len()) && !text.chars().any(char::is_control)
+fn is_valid_name(text: &str, max_len: usize) -> bool {
+    (1..=max_len).contains(&text.len()) && !text.chars().any(char::is_control)
 }
