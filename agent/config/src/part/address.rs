@@ -1,4 +1,5 @@
-//! `address`: an IP address that clients use, on the host that runs the workload.
+//! The part kind `address`: a virtual IP, which is added to whichever host runs the workload, so that clients
+//! can keep using one address.
 
 use std::net::IpAddr;
 
@@ -11,19 +12,20 @@ use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::host::Host;
 
-/// The most characters of an interface's name (`IFNAMSIZ` without its end).
+/// The longest name of an interface: `IFNAMSIZ` without the terminating NUL.
 const INTERFACE_MAX: usize = 15;
-const HELP: &str =
+const CIDR_HELP: &str =
     "write the address with the prefix length of its network, such as \"10.0.0.50/24\" or \"fd00::50/64\"";
 
-/// An address, which only one host has at a time.
+/// A virtual IP, which only one host has at a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
     /// The address itself.
     pub ip: IpAddr,
-    /// Of its network.
+    /// The prefix length of the address's network.
     pub prefix_len: u8,
-    /// Where it is added; `None`: where the host has another address of its network.
+    /// The interface to add the address to. With `None`, the interface that already has an address in the
+    /// same network is used.
     pub interface: Option<String>,
 }
 
@@ -43,95 +45,108 @@ impl PartDefinition for Address {
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
-        let wrong = |why: &str, help| {
-            source.error(raw.ip.span(), format!("`{}` {why}", printable(raw.ip.get_ref())), help)
+    fn from_raw(raw: &Raw, reader: &ConfigReader<'_>) -> Result<Self, ConfigError> {
+        let invalid_ip = |problem: &str, help| {
+            reader.error(raw.ip.span(), format!("`{}` {problem}", printable(raw.ip.get_ref())), help)
         };
-        let (ip, prefix) =
-            network(raw.ip.get_ref()).ok_or_else(|| wrong("is not a valid address of a workload", HELP))?;
-        if !is_of_a_host(ip, prefix) {
-            let why = "cannot be the address of a workload. It is a network, broadcast, multicast, loopback or link-local address";
-            return Err(wrong(why, "write a free address of the clients' network"));
+        let (ip, prefix_len) = parse_cidr(raw.ip.get_ref())
+            .ok_or_else(|| invalid_ip("is not a valid address of a workload", CIDR_HELP))?;
+        if !is_assignable(ip, prefix_len) {
+            let problem = "cannot be the address of a workload. It is a network, broadcast, multicast, loopback or link-local address";
+            return Err(invalid_ip(problem, "write a free address of the clients' network"));
         }
-        let interface = raw.interface.as_ref().map(|text| interface(text, source)).transpose()?;
-        Ok(Self { ip, prefix_len: prefix, interface })
+        let interface = raw.interface.as_ref().map(|text| read_interface_name(text, reader)).transpose()?;
+        Ok(Self { ip, prefix_len, interface })
     }
 
     fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
         let ip = raw.ip.get_ref().trim();
-        let thing = ExclusiveResource::address(ip.split('/').next().unwrap_or(ip));
-        ExclusiveResources { span: raw.ip.span(), resources: vec![thing] }
+        let resource = ExclusiveResource::address(ip.split('/').next().unwrap_or(ip));
+        ExclusiveResources { span: raw.ip.span(), resources: vec![resource] }
     }
 
-    /// Clients reach it wherever the storage is.
+    /// Clients can still reach the address on a host that has lost its storage.
     fn is_harmful_without_storage(&self) -> bool {
         true
     }
 }
 
-/// An address with the prefix length of its network.
-fn network(text: &str) -> Option<(IpAddr, u8)> {
-    let (ip, prefix) = text.trim().split_once('/')?;
-    let (ip, prefix): (IpAddr, u8) = (ip.parse().ok()?, prefix.parse().ok()?);
-    let longest = if ip.is_ipv4() { 32 } else { 128 };
-    (1..=longest).contains(&prefix).then_some((ip, prefix))
+/// Parses `ADDRESS/PREFIX_LENGTH`.
+fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
+    let (ip, prefix_len) = text.trim().split_once('/')?;
+    let ip: IpAddr = ip.parse().ok()?;
+    let prefix_len: u8 = prefix_len.parse().ok()?;
+    let max_prefix_len = if ip.is_ipv4() { 32 } else { 128 };
+    if (1..=max_prefix_len).contains(&prefix_len) { Some((ip, prefix_len)) } else { None }
 }
 
-/// Whether one machine can have the address, so that clients in other networks reach it.
-fn is_of_a_host(ip: IpAddr, prefix: u8) -> bool {
-    let is_single = match ip {
+/// Whether `ip` is a routable unicast address, which can be assigned to a host.
+fn is_assignable(ip: IpAddr, prefix_len: u8) -> bool {
+    let is_unicast = match ip {
         IpAddr::V4(ip) => {
-            let hosts = u32::MAX.checked_shr(prefix.into()).unwrap_or(0);
-            let host = ip.to_bits() & hosts;
-            // A network of two addresses, or of one, has neither its own nor one for all (RFC 3021).
-            (prefix >= 31 || (host != 0 && host != hosts)) && !ip.is_link_local() && !ip.is_broadcast()
+            let host_mask = u32::MAX.checked_shr(prefix_len.into()).unwrap_or(0);
+            let host_bits = ip.to_bits() & host_mask;
+            // A /31 or /32 has no network address and no broadcast address (RFC 3021).
+            let is_reserved = prefix_len < 31 && (host_bits == 0 || host_bits == host_mask);
+            !is_reserved && !ip.is_link_local() && !ip.is_broadcast()
         }
         IpAddr::V6(ip) => !ip.is_unicast_link_local() && ip.to_ipv4_mapped().is_none(),
     };
-    is_single && !ip.is_unspecified() && !ip.is_multicast() && !ip.is_loopback()
+    is_unicast && !ip.is_unspecified() && !ip.is_multicast() && !ip.is_loopback()
 }
 
-fn interface(text: &SpannedText, source: &ConfigReader<'_>) -> Result<String, ConfigError> {
+fn read_interface_name(text: &SpannedText, reader: &ConfigReader<'_>) -> Result<String, ConfigError> {
     let name = text.get_ref();
-    let allowed = |byte: u8| byte.is_ascii_graphic() && byte != b'/' && byte != b':';
-    if (1..=INTERFACE_MAX).contains(&name.len()) && name.bytes().all(allowed) && !name.starts_with(['-', '.'])
+    let is_allowed = |byte: u8| byte.is_ascii_graphic() && byte != b'/' && byte != b':';
+    if (1..=INTERFACE_MAX).contains(&name.len())
+        && name.bytes().all(is_allowed)
+        && !name.starts_with(['-', '.'])
     {
         return Ok(name.clone());
     }
-    let what = format!("`{}` is not a valid name of an interface", printable(name));
-    Err(source.error(text.span(), what, "write a name that `ip link` shows, such as \"br0\""))
+    let message = format!("`{}` is not a valid name of an interface", printable(name));
+    Err(reader.error(text.span(), message, "write a name that `ip link` shows, such as \"br0\""))
 }
 
 impl ConfigReader<'_> {
-    /// An address of a workload that a host or a fence device has would be taken from it. A resource agent with such an address is a hazard,
-    /// because an earlier release accepted it.
+    /// Rejects an `address` part whose IP already belongs to a host or a fence device.
+    ///
+    /// OCF resource agents can add addresses too. An earlier release accepted a conflict there, so it is
+    /// reported elsewhere, as a hazard that does not prevent the agent from starting.
     pub(crate) fn refuse_taken_addresses(
         &self,
         parts: &[Vec<RawPart<'_>>],
         hosts: &[Host],
         devices: &[Device],
     ) -> Result<(), ConfigError> {
-        let own = parts.iter().flatten().filter(|part| part.is_kind(Address::NAME));
-        own.filter_map(|part| self.taken_address_error(part, hosts, devices)).next().map_or(Ok(()), Err)
+        for part in parts.iter().flatten().filter(|part| part.is_kind(Address::NAME)) {
+            if let Some(error) = self.taken_address_error(part, hosts, devices) {
+                return Err(error);
+            }
+        }
+        Ok(())
     }
 
+    /// Returns an error if `part` adds an IP address that already belongs to a host or a fence device.
     pub(crate) fn taken_address_error(
         &self,
         part: &RawPart<'_>,
         hosts: &[Host],
         devices: &[Device],
     ) -> Option<ConfigError> {
-        let ExclusiveResources { span, resources: things } = part.read(self).ok()?.1;
-        let (what, ip) = things.iter().find_map(|thing| Some((&thing.description, thing.ip()?)))?;
+        let (_, ExclusiveResources { span, resources }) = part.read(self).ok()?;
+        let (description, ip) =
+            resources.iter().find_map(|resource| Some((&resource.description, resource.ip()?)))?;
         let host = hosts.iter().find(|host| host.link_addresses.iter().any(|link| link.ip() == ip));
-        let device = devices.iter().find(|device| device.kind.address().is_some_and(|at| at.ip() == ip));
-        let of = match (host, device) {
+        let device =
+            devices.iter().find(|device| device.kind.address().is_some_and(|address| address.ip() == ip));
+        let owner = match (host, device) {
             (Some(host), _) => format!("host `{}`", host.name),
             (None, Some(device)) => format!("device `{}`", device.name),
             (None, None) => return None,
         };
         let help = "write an address that no machine uses";
-        Some(self.error(span, format!("{what} is already the address of {of}"), help))
+        Some(self.error(span, format!("{description} is already the address of {owner}"), help))
     }
 }
 
@@ -141,11 +156,11 @@ mod tests {
     use crate::{Cluster, PartKind};
 
     #[test]
-    fn an_address_is_one_that_a_host_can_have() {
+    fn only_routable_unicast_addresses_are_accepted() {
         for text in
             ["10.0.0.50/24", "10.0.0.1/31", "10.0.0.1/32", "fd00::50/64", " 10.0.0.50/24 ", "2001:db8::1/128"]
         {
-            assert!(network(text).is_some_and(|(ip, prefix)| is_of_a_host(ip, prefix)), "{text}");
+            assert!(parse_cidr(text).is_some_and(|(ip, prefix_len)| is_assignable(ip, prefix_len)), "{text}");
         }
         for text in [
             "",
@@ -167,11 +182,11 @@ mod tests {
             "fd00::1/129",
             "a/24",
         ] {
-            assert!(network(text).is_none_or(|(ip, prefix)| !is_of_a_host(ip, prefix)), "{text}");
+            assert!(parse_cidr(text).is_none_or(|(ip, prefix_len)| !is_assignable(ip, prefix_len)), "{text}");
         }
     }
 
-    fn parsed(parts: &str) -> Result<Cluster, ConfigError> {
+    fn parse_workload(parts: &str) -> Result<Cluster, ConfigError> {
         let host = |id: u8, name: &str| {
             format!(
                 "[[host]]\nid = {id}\nname = \"{name}\"\nmachine = \"4c4c4544-0051-3510-8052-b4c04f4d313{id}\"\nlinks = [\"10.0.0.{}:1\"]\n",
@@ -189,8 +204,8 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_listed_in_the_order_of_their_start() {
-        let shop = parsed(
+    fn parts_keep_their_order_and_settings() {
+        let shop = parse_workload(
             "storage = [\"images\"]\nstart_timeout = \"20s\"\nparts = [ { systemd = \"db.service\", start_timeout = \"5min\" }, \
              { podman = { container = \"web\" } }, { address = \"10.0.0.50/24\", interface = \"br0\" } ]",
         )
@@ -202,17 +217,18 @@ mod tests {
         let expected =
             Address { ip: "10.0.0.50".parse().unwrap(), prefix_len: 24, interface: Some("br0".to_owned()) };
         assert_eq!(address.kind, PartKind::Address(expected));
-        let starts = [db, web, address].map(|part| part.start_timeout.unwrap().0);
-        assert_eq!(starts, [300_000, 20_000, 20_000]);
-        // SAFE-1: without its disks, a lost host still answers clients.
+        let start_timeouts = [db, web, address].map(|part| part.start_timeout.unwrap().0);
+        assert_eq!(start_timeouts, [300_000, 20_000, 20_000]);
+        // SAFE-1: storage isolation is not enough, because the isolated host would still answer on the
+        // virtual IP.
         assert_eq!(shop.accepted_isolation, []);
-        assert!(parsed("address = \"10.0.0.50/24\"").is_ok(), "an address alone");
+        assert!(parse_workload("address = \"10.0.0.50/24\"").is_ok(), "an address alone");
     }
 
-    /// Two hosts that disagree could take one address for two workloads.
+    /// Hosts with different addresses in their files could assign one address to two workloads.
     #[test]
     fn the_digest_covers_the_addresses_of_workloads() {
-        let digest = |address: &str| parsed(&format!("address = {address}")).unwrap().digest();
+        let digest = |address: &str| parse_workload(&format!("address = {address}")).unwrap().digest();
         let golden = digest("\"10.0.0.50/24\"");
         assert_eq!(golden, [192, 151, 89, 156, 88, 23, 44, 130]);
         assert_eq!(
@@ -224,8 +240,8 @@ mod tests {
     }
 
     #[test]
-    fn parts_that_cannot_be_are_refused_with_the_way_out() {
-        for (parts, what) in [
+    fn invalid_parts_are_rejected_with_a_hint() {
+        for (parts, expected) in [
             ("parts = []", "needs exactly one of"),
             ("parts = \"db.service\"", "`parts` must be a list"),
             ("parts = [ \"db.service\" ]", "an entry of `parts` is not a table"),
@@ -259,11 +275,12 @@ mod tests {
                 "is not a valid name of an interface",
             ),
         ] {
-            let error = parsed(parts).unwrap_err().to_string();
-            assert!(error.contains(what) && error.contains("  fix: "), "{parts}: {error}");
+            let error = parse_workload(parts).unwrap_err().to_string();
+            assert!(error.contains(expected) && error.contains("  fix: "), "{parts}: {error}");
         }
-        let twice =
-            parsed("parts = [ { address = \"10.0.0.50/24\" }, { address = \"10.0.0.50/16\" } ]").unwrap();
-        assert_eq!(twice.hazards.len(), 1);
+        let with_duplicate =
+            parse_workload("parts = [ { address = \"10.0.0.50/24\" }, { address = \"10.0.0.50/16\" } ]")
+                .unwrap();
+        assert_eq!(with_duplicate.hazards.len(), 1);
     }
 }

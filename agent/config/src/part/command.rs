@@ -1,4 +1,5 @@
-//! `command`: three programs, for what has neither a unit nor a domain.
+//! The part kind `command`: a service that is controlled by the administrator's own programs, because no
+//! other kind of part fits it.
 
 use serde::Deserialize;
 use toml::Spanned;
@@ -7,14 +8,14 @@ use super::{ExclusiveResource, ExclusiveResources, PartDefinition};
 use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
 
-/// Three programs, each by its absolute path with its arguments.
+/// The commands that control a service. Each is the absolute path of a program, followed by its arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
-    /// Exit 0: started.
+    /// Starts the service, and exits with 0 on success.
     pub start: Vec<String>,
-    /// Exit 0: stopped.
+    /// Stops the service, and exits with 0 on success.
     pub stop: Vec<String>,
-    /// Exit 0: running; 3: stopped; anything else: unknown.
+    /// Exits with 0 if the service is running, and with 3 if it is stopped. Any other status means "unknown".
     pub status: Vec<String>,
 }
 
@@ -33,22 +34,22 @@ impl PartDefinition for Command {
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, reader: &ConfigReader<'_>) -> Result<Self, ConfigError> {
         Ok(Self {
-            start: source.read_command(&raw.start)?,
-            stop: source.read_command(&raw.stop)?,
-            status: source.read_command(&raw.status)?,
+            start: reader.read_command(&raw.start)?,
+            stop: reader.read_command(&raw.stop)?,
+            status: reader.read_command(&raw.status)?,
         })
     }
 
     fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
         let words = raw.start.get_ref().iter().map(|word| word.get_ref().clone());
-        let thing = ExclusiveResource {
+        let resource = ExclusiveResource {
             identity: [Self::NAME.to_owned()].into_iter().chain(words).collect(),
             description: "this start command".to_owned(),
             kind_name: "command",
             is_host_local: false,
         };
-        ExclusiveResources { span: raw.start.span(), resources: vec![thing] }
+        ExclusiveResources { span: raw.start.span(), resources: vec![resource] }
     }
 }

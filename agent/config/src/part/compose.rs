@@ -1,4 +1,4 @@
-//! `compose`: a Compose project whose file exists on each host.
+//! The part kind `compose`: a Docker or Podman Compose project, whose Compose file exists on each host.
 
 use std::path::{Path, PathBuf};
 
@@ -10,12 +10,13 @@ use super::{ContainerEngine, ExclusiveResource, ExclusiveResources, HandOverInst
 use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
 
-/// A Compose project of root.
+/// A Compose project that runs as root.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compose {
     /// The absolute path of the Compose file.
     pub file: PathBuf,
-    /// The name of the project. The containers are found by this name, so they can be stopped even if the file is damaged or missing.
+    /// The name of the project. The containers are found by this name, so they can be stopped even if the
+    /// file is damaged or missing.
     pub project: String,
     /// The engine that runs the containers.
     pub engine: ContainerEngine,
@@ -45,31 +46,32 @@ impl PartDefinition for Compose {
     const EXAMPLE: &'static str =
         "{ file = \"/opt/wiki/compose.yaml\", project = \"wiki\", engine = \"docker\" }";
     const DESCRIPTION: &'static str = "a Compose project whose `file` exists on each host in `hosts`. `project` is its name, as `docker compose ls` shows it. `engine` is \"docker\" (the default) or \"podman\". The agent turns the restart policies off";
-    /// A start may download images and wait for the health checks of containers. Each container has its own time-out for a stop.
+    /// A start may download images and wait for the health checks of containers. Each container has its own
+    /// stop timeout.
     const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [Some(Duration::secs(300)), None];
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, reader: &ConfigReader<'_>) -> Result<Self, ConfigError> {
         let engines =
             [ContainerEngine::Docker, ContainerEngine::Podman].map(|engine| (engine.command(), engine));
         let engine = match &raw.engine {
-            Some(text) => source.read_choice(text, "engine", &engines)?,
+            Some(text) => reader.read_choice(text, "engine", &engines)?,
             None => ContainerEngine::Docker,
         };
-        let project = read_container_name(&raw.project, "project", source)?;
-        Ok(Self { file: source.read_absolute_path(&raw.file)?, project, engine })
+        let project = read_container_name(&raw.project, "project", reader)?;
+        Ok(Self { file: reader.read_absolute_path(&raw.file)?, project, engine })
     }
 
     fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
         let project = raw.project.get_ref();
-        let thing = ExclusiveResource::new(
+        let resource = ExclusiveResource::new(
             Self::NAME,
             project,
             format!("Compose project `{project}`"),
             "project name",
         );
-        ExclusiveResources { span: raw.project.span(), resources: vec![thing] }
+        ExclusiveResources { span: raw.project.span(), resources: vec![resource] }
     }
 
     fn title(&self) -> String {
@@ -79,7 +81,7 @@ impl PartDefinition for Compose {
     fn hand_over_instructions(&self) -> Option<HandOverInstructions> {
         let project = &self.project;
         let label = Self::PROJECT_LABEL;
-        let (format, end) = match self.engine {
+        let (format, stop_command) = match self.engine {
             ContainerEngine::Docker => {
                 (format!("{{{{.Label \"{label}\"}}}}"), format!("docker compose -p {project} stop"))
             }
@@ -88,7 +90,12 @@ impl PartDefinition for Compose {
                 format!("podman stop --filter label={label}={project}"),
             ),
         };
-        Some(self.engine.hand_over_instructions(format!("Compose project {project}"), &format, project, end))
+        Some(self.engine.hand_over_instructions(
+            format!("Compose project {project}"),
+            &format,
+            project,
+            stop_command,
+        ))
     }
 }
 
@@ -110,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_project_has_a_file_a_name_and_one_workload() {
+    fn compose_settings_are_parsed_and_validated() {
         let wiki = "file = '/opt/wiki/compose.yaml', project = 'wiki'";
         let expected = Compose {
             file: "/opt/wiki/compose.yaml".into(),
@@ -118,16 +125,18 @@ mod tests {
             engine: ContainerEngine::Docker,
         };
         assert_eq!(parse(&[wiki]).unwrap().workloads[0].parts[0].kind, PartKind::Compose(expected));
-        let twice = parse(&[wiki, "file = '/srv/wiki/compose.yaml', project = 'wiki'"]).unwrap();
-        assert!(twice.hazards[0].error().message().starts_with("Compose project `wiki` is already used"));
-        for (table, named) in [
+        let with_duplicate = parse(&[wiki, "file = '/srv/wiki/compose.yaml', project = 'wiki'"]).unwrap();
+        assert!(
+            with_duplicate.hazards[0].error().message().starts_with("Compose project `wiki` is already used")
+        );
+        for (table, expected_text) in [
             ("file = 'compose.yaml', project = 'wiki'", "absolute"),
             ("file = '/compose.yaml'", "project"),
             ("file = '/compose.yaml', project = '-f'", "not a valid project name"),
             ("file = '/compose.yaml', project = 'wiki', engine = 'lxc'", "lxc"),
         ] {
             let error = parse(&[table]).unwrap_err().to_string();
-            assert!(error.contains(named), "{table}: {error}");
+            assert!(error.contains(expected_text), "{table}: {error}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! `podman` and `docker`: a container that exists on each host, by its name. Also the terms that these kinds share with `compose`.
+//! The part kinds `podman` and `docker`: a container that exists under the same name on each host. This
+//! module also has the types that these kinds share with `compose`.
 
 use std::fmt;
 
@@ -9,20 +10,20 @@ use super::{Compose, ExclusiveResource, ExclusiveResources, HandOverInstructions
 use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
 
-/// A container has its own time-out for a stop (`--stop-timeout`).
-const TIME_OUTS: [Option<Duration>; 2] = [Some(Duration::secs(30)), None];
+/// The default start and stop timeouts. A container has its own stop timeout (`--stop-timeout`).
+const CONTAINER_TIMEOUTS: [Option<Duration>; 2] = [Some(Duration::secs(30)), None];
 
-/// The program that runs the containers of root.
+/// The program that runs the containers, as root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ContainerEngine {
     /// Docker, which has a daemon.
     Docker,
-    /// Podman, which has none.
+    /// Podman, which has no daemon.
     Podman,
 }
 
 impl ContainerEngine {
-    /// The name of its command, which is also its name in the configuration.
+    /// The engine's command, which is also its name in the configuration.
     #[must_use]
     pub fn command(self) -> &'static str {
         match self {
@@ -31,31 +32,33 @@ impl ContainerEngine {
         }
     }
 
-    /// A part runs if `ps` prints the line `runs` in this format. Unlike `inspect`, `ps` fails only if the engine cannot answer.
+    /// Builds the instructions for finding and stopping containers that were started without the agent. The
+    /// containers run if `ps --format <ps_format>` prints the line `running_output`. Unlike `inspect`, `ps`
+    /// fails only if the engine cannot answer.
     pub(super) fn hand_over_instructions(
         self,
-        what: String,
-        format: &str,
-        runs: &str,
-        end: String,
+        description: String,
+        ps_format: &str,
+        running_output: &str,
+        stop_command: String,
     ) -> HandOverInstructions {
-        let file = match self {
+        let running_file = match self {
             Self::Docker => Some("/run/docker.pid".to_owned()),
             Self::Podman => None,
         };
-        let ask = [self.command(), "ps", "--format", format].map(str::to_owned).to_vec();
+        let status_command = [self.command(), "ps", "--format", ps_format].map(str::to_owned).to_vec();
         HandOverInstructions {
-            description: what,
-            status_command: ask,
-            running_output: runs.to_owned(),
-            running_file: file,
-            stop_command: end,
+            description,
+            status_command,
+            running_output: running_output.to_owned(),
+            running_file,
+            stop_command,
         }
     }
 
     fn hand_over_container(self, name: &str) -> HandOverInstructions {
-        let end = format!("{} stop {name}", self.command());
-        self.hand_over_instructions(format!("container {name}"), "{{.Names}}", name, end)
+        let stop_command = format!("{} stop {name}", self.command());
+        self.hand_over_instructions(format!("container {name}"), "{{.Names}}", name, stop_command)
     }
 }
 
@@ -117,17 +120,17 @@ impl PartKind {
     }
 }
 
-/// A container of root's Podman.
+/// A Podman container that runs as root.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Podman {
-    /// Its name: `[a-zA-Z0-9][a-zA-Z0-9_.-]*`.
+    /// The container's name: `[a-zA-Z0-9][a-zA-Z0-9_.-]*`.
     pub container: String,
 }
 
-/// A container of root's Docker.
+/// A Docker container that runs as root.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Docker {
-    /// Its name: `[a-zA-Z0-9][a-zA-Z0-9_.-]*`.
+    /// The container's name: `[a-zA-Z0-9][a-zA-Z0-9_.-]*`.
     pub container: String,
 }
 
@@ -137,16 +140,17 @@ pub(crate) struct Raw {
     container: SpannedText,
 }
 
-/// Checks the name of a container or a project. The engine would take a name that begins with a hyphen for an option.
+/// Reads the name of a container or a project. The engine would mistake a name that begins with a hyphen for
+/// an option.
 pub(super) fn read_container_name(
     text: &SpannedText,
-    what: &str,
-    source: &ConfigReader<'_>,
+    subject: &str,
+    reader: &ConfigReader<'_>,
 ) -> Result<String, ConfigError> {
-    let name = source.read_safe_name(text, what)?;
+    let name = reader.read_safe_name(text, subject)?;
     if !name.starts_with(|first: char| first.is_ascii_alphanumeric()) {
-        let what = format!("`{name}` is not a valid {what} name");
-        return Err(source.error(text.span(), what, "begin the name with a letter or a digit"));
+        let message = format!("`{name}` is not a valid {subject} name");
+        return Err(reader.error(text.span(), message, "begin the name with a letter or a digit"));
     }
     Ok(name)
 }
@@ -157,17 +161,17 @@ impl PartDefinition for Podman {
     const EXAMPLE: &'static str = "{ container = \"web\" }";
     const DESCRIPTION: &'static str =
         "a Podman container that exists on each host in `hosts`. The agent turns its restart policy off";
-    const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = TIME_OUTS;
+    const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = CONTAINER_TIMEOUTS;
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
-        Ok(Self { container: read_container_name(&raw.container, "container", source)? })
+    fn from_raw(raw: &Raw, reader: &ConfigReader<'_>) -> Result<Self, ConfigError> {
+        Ok(Self { container: read_container_name(&raw.container, "container", reader)? })
     }
 
     fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
-        let thing = ExclusiveResource::container(Self::NAME, raw.container.get_ref());
-        ExclusiveResources { span: raw.container.span(), resources: vec![thing] }
+        let resource = ExclusiveResource::container(Self::NAME, raw.container.get_ref());
+        ExclusiveResources { span: raw.container.span(), resources: vec![resource] }
     }
 
     fn title(&self) -> String {
@@ -185,17 +189,17 @@ impl PartDefinition for Docker {
     const EXAMPLE: &'static str = "{ container = \"web\" }";
     const DESCRIPTION: &'static str =
         "a Docker container that exists on each host in `hosts`. The agent turns its restart policy off";
-    const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = TIME_OUTS;
+    const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = CONTAINER_TIMEOUTS;
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
-        Ok(Self { container: read_container_name(&raw.container, "container", source)? })
+    fn from_raw(raw: &Raw, reader: &ConfigReader<'_>) -> Result<Self, ConfigError> {
+        Ok(Self { container: read_container_name(&raw.container, "container", reader)? })
     }
 
     fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
-        let thing = ExclusiveResource::container(Self::NAME, raw.container.get_ref());
-        ExclusiveResources { span: raw.container.span(), resources: vec![thing] }
+        let resource = ExclusiveResource::container(Self::NAME, raw.container.get_ref());
+        ExclusiveResources { span: raw.container.span(), resources: vec![resource] }
     }
 
     fn title(&self) -> String {
@@ -211,25 +215,30 @@ impl PartDefinition for Docker {
 mod tests {
     use crate::Cluster;
 
-    const HOST: &str = "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\n[[host]]\nid = 0\nname = \"a\"\n\
+    const BASE_CONFIG: &str = "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\n[[host]]\nid = 0\nname = \"a\"\n\
         machine = \"4c4c4544-0051-3510-8052-b4c04f4d3130\"\nlinks = [\"10.0.0.1:1\"]\n";
 
     #[test]
-    fn a_container_has_a_name_that_podman_accepts_and_one_workload() {
-        let parsed = |names: &[&str]| {
+    fn container_names_must_be_valid_and_unique() {
+        let parse = |names: &[&str]| {
             let workload = |(id, name): (usize, &&str)| {
                 format!(
                     "[[workload]]\nid = {id}\nname = \"w{id}\"\nhosts = [\"a\"]\npodman = {{ container = \"{name}\" }}\n"
                 )
             };
             let workloads: String = names.iter().enumerate().map(workload).collect();
-            Cluster::parse(&format!("{HOST}{workloads}"), "x")
+            Cluster::parse(&format!("{BASE_CONFIG}{workloads}"), "x")
         };
-        assert!(parsed(&["web", "db_1.a-b"]).unwrap().hazards.is_empty());
-        let twice = parsed(&["web", "web"]).unwrap();
-        assert!(twice.hazards[0].error().message().starts_with("container `web` is already used in line"));
+        assert!(parse(&["web", "db_1.a-b"]).unwrap().hazards.is_empty());
+        let with_duplicate = parse(&["web", "web"]).unwrap();
+        assert!(
+            with_duplicate.hazards[0]
+                .error()
+                .message()
+                .starts_with("container `web` is already used in line")
+        );
         for name in ["", "--all", ".web", "a b", "a/b", "a\u{e9}"] {
-            let error = parsed(&[name]).unwrap_err();
+            let error = parse(&[name]).unwrap_err();
             assert!(error.message().contains("is not a valid container name"), "{name}: {error}");
         }
     }

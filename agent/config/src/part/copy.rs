@@ -1,4 +1,6 @@
-//! `copy`: data that an administrator's own programs copy between the hosts.
+//! The part kind `copy`: data that the administrator's own programs replicate between the hosts.
+//!
+//! The host that runs the workload is the primary, and accepts writes. The other hosts follow it.
 
 use palisade_proto::Duration;
 use serde::{Deserialize, Serialize};
@@ -8,20 +10,22 @@ use super::{ExclusiveResource, ExclusiveResources, PartDefinition};
 use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
 
-/// Data with programs of its own, each by its absolute path with its arguments. The program that keeps the copy gets this as a JSON text.
+/// The commands that manage a replica. Each is the absolute path of a program, followed by its arguments. The
+/// process that manages the replica on a host receives these settings as JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CustomReplica {
-    /// A folder on the disk with the data. A file in it says what the copy is worth, so another disk is noticed.
+    /// A directory on the same disk as the data. Palisade stores the replica's state in a file there, so that
+    /// it notices if the disk is replaced.
     pub folder: String,
-    /// Lets the data accept writes on this host.
+    /// Makes this host the primary.
     pub promote: Vec<String>,
-    /// Copies the data of the primary, or begins to.
+    /// Copies the data from the primary, or starts continuous replication.
     pub follow: Vec<String>,
     /// Ends all writes on this host.
     pub stop: Vec<String>,
-    /// Exit 0: the data accepts writes on this host; 3: it does not; anything else: unknown.
+    /// Exits with 0 if this host accepts writes, and with 3 if it does not. Any other status means "unknown".
     pub state: Vec<String>,
-    /// How often `follow` runs. `None`: once for each primary.
+    /// How often `follow` runs. With `None`, it runs once for each new primary.
     #[serde(rename = "every")]
     pub follow_interval: Option<Duration>,
 }
@@ -46,22 +50,22 @@ impl PartDefinition for CustomReplica {
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, reader: &ConfigReader<'_>) -> Result<Self, ConfigError> {
         Ok(Self {
-            folder: source.read_absolute_path(&raw.folder)?.display().to_string(),
-            promote: source.read_command(&raw.promote)?,
-            follow: source.read_command(&raw.follow)?,
-            stop: source.read_command(&raw.stop)?,
-            state: source.read_command(&raw.state)?,
-            follow_interval: raw.every.as_ref().map(|every| source.read_duration(every)).transpose()?,
+            folder: reader.read_absolute_path(&raw.folder)?.display().to_string(),
+            promote: reader.read_command(&raw.promote)?,
+            follow: reader.read_command(&raw.follow)?,
+            stop: reader.read_command(&raw.stop)?,
+            state: reader.read_command(&raw.state)?,
+            follow_interval: raw.every.as_ref().map(|every| reader.read_duration(every)).transpose()?,
         })
     }
 
     fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
         let folder = raw.folder.get_ref();
-        let thing =
+        let resource =
             ExclusiveResource::new(Self::NAME, folder, format!("replicated folder `{folder}`"), "folder");
-        ExclusiveResources { span: raw.folder.span(), resources: vec![thing] }
+        ExclusiveResources { span: raw.folder.span(), resources: vec![resource] }
     }
 
     fn title(&self) -> String {
@@ -77,34 +81,34 @@ impl PartDefinition for CustomReplica {
 mod tests {
     use crate::{Cluster, PartKind};
 
-    const HOST: &str = "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\n[[host]]\nid = 0\nname = \"a\"\n\
+    const BASE_CONFIG: &str = "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\n[[host]]\nid = 0\nname = \"a\"\n\
         machine = \"4c4c4544-0051-3510-8052-b4c04f4d3130\"\nlinks = [\"10.0.0.1:1\"]\n";
 
     #[test]
-    fn own_programs_are_read_and_checked() {
-        let parsed = |more: &str| {
+    fn replication_commands_are_parsed_and_validated() {
+        let parse = |settings: &str| {
             let workload = "[[workload]]\nid = 1\nname = \"shop\"\nhosts = [\"a\"]\nmax_loss = \"1min\"\n";
             let programs = "promote = [\"/x\", \"promote\"], follow = [\"/x\"], state = [\"/x\"]";
             Cluster::parse(
-                &format!("{HOST}{workload}parts = [ {{ copy = {{ {programs}, {more} }} }} ]\n"),
+                &format!("{BASE_CONFIG}{workload}parts = [ {{ copy = {{ {programs}, {settings} }} }} ]\n"),
                 "x",
             )
         };
-        let cluster = parsed("folder = \"/srv/x\", stop = [\"/x\"], every = \"1min\"").unwrap();
+        let cluster = parse("folder = \"/srv/x\", stop = [\"/x\"], every = \"1min\"").unwrap();
         assert!(cluster.workloads[0].is_replicated() && !cluster.workloads[0].can_migrate());
         let kind = &cluster.workloads[0].parts[0].kind;
         assert_eq!(kind.title(), "copy /srv/x");
         let PartKind::CustomReplica(copy) = kind else { panic!("{kind:?}") };
         assert_eq!((copy.promote.len(), copy.follow_interval.map(|every| every.0)), (2, Some(60_000)));
-        for (more, why) in [
+        for (settings, expected) in [
             ("folder = \"srv\", stop = [\"/x\"]", "srv"),
             ("folder = \"/srv\", stop = []", "the command is empty"),
             ("folder = \"/srv\", stop = [\"x\"]", "x"),
             ("folder = \"/srv\"", "`stop` is missing"),
             ("stop = [\"/x\"]", "`folder` is missing"),
         ] {
-            let error = parsed(more).unwrap_err().to_string();
-            assert!(error.contains(why), "{more}: {error}");
+            let error = parse(settings).unwrap_err().to_string();
+            assert!(error.contains(expected), "{settings}: {error}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `drbd`: a DRBD resource, which keeps the same disk on two hosts.
+//! The part kind `drbd`: a DRBD resource, which mirrors a block device between two hosts.
 
 use palisade_proto::Duration;
 use serde::Deserialize;
@@ -7,10 +7,11 @@ use super::{ExclusiveResource, ExclusiveResources, HandOverInstructions, PartDef
 use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
 
-/// A DRBD resource. It is primary where the workload runs, so only there the later parts can use its device.
+/// A DRBD resource. The host that runs the workload is the primary, and the workload's later parts use the
+/// device there.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Drbd {
-    /// Its name in the configuration of DRBD.
+    /// The resource's name in DRBD's configuration.
     pub resource: String,
 }
 
@@ -25,19 +26,19 @@ impl PartDefinition for Drbd {
     const SHORTHAND_SETTING: Option<&'static str> = Some("resource");
     const EXAMPLE: &'static str = "{ resource = \"shop\" }";
     const DESCRIPTION: &'static str = "a DRBD resource, which keeps the same disk on two hosts. The resource is primary on the host that runs the workload, so write the parts that use its device after this part";
-    /// A start may have to wait until the other copy is proven lost.
+    /// A start may have to wait until the host of the other replica has been fenced.
     const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [Some(Duration::secs(60)), Some(Duration::secs(30))];
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
-        let resource = source.read_safe_name(&raw.resource, "DRBD resource")?;
-        // `drbdadm` takes such a name for an option, or for all resources.
+    fn from_raw(raw: &Raw, reader: &ConfigReader<'_>) -> Result<Self, ConfigError> {
+        let resource = reader.read_safe_name(&raw.resource, "DRBD resource")?;
+        // `drbdadm` would interpret these names as an option, or as all resources.
         if resource.starts_with('-') || resource == "all" {
-            let what = format!("`{resource}` is not a valid DRBD resource name");
-            return Err(source.error(
+            let message = format!("`{resource}` is not a valid DRBD resource name");
+            return Err(reader.error(
                 raw.resource.span(),
-                what,
+                message,
                 "write the name of one resource in /etc/drbd.d",
             ));
         }
@@ -46,13 +47,13 @@ impl PartDefinition for Drbd {
 
     fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
         let resource = raw.resource.get_ref();
-        let thing = ExclusiveResource::new(
+        let exclusive = ExclusiveResource::new(
             Self::NAME,
             resource,
             format!("DRBD resource `{resource}`"),
             "DRBD resource",
         );
-        ExclusiveResources { span: raw.resource.span(), resources: vec![thing] }
+        ExclusiveResources { span: raw.resource.span(), resources: vec![exclusive] }
     }
 
     fn title(&self) -> String {
@@ -80,43 +81,49 @@ impl PartDefinition for Drbd {
 mod tests {
     use crate::Cluster;
 
-    const HOST: &str = "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\n[[host]]\nid = 0\nname = \"a\"\n\
+    const BASE_CONFIG: &str = "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\n[[host]]\nid = 0\nname = \"a\"\n\
         machine = \"4c4c4544-0051-3510-8052-b4c04f4d3130\"\nlinks = [\"10.0.0.1:1\"]\n";
 
     const WORKLOAD: &str = "[[workload]]\nid = 1\nname = \"shop\"\nhosts = [\"a\"]\n";
 
     #[test]
-    fn parts_that_do_not_work_beside_a_resource_are_named() {
-        for (second, is_held_back, is_warned) in [
+    fn parts_incompatible_with_drbd_are_reported() {
+        for (second_part, expect_hazard, expect_warning) in [
             ("drbd = \"data\"", true, false),
             ("postgres = \"15/main\"", true, false),
             ("libvirt = { domain = \"shop\", migrate = true }", false, false),
             ("libvirt = { domain = \"shop\", migrate = true } }, { systemd = \"x.service\"", false, true),
             ("libvirt = { domain = \"shop\" }", false, false),
         ] {
-            let text = format!("{HOST}{WORKLOAD}parts = [\n{{ drbd = \"shop\" }},\n{{ {second} }},\n]\n");
+            let text = format!(
+                "{BASE_CONFIG}{WORKLOAD}parts = [\n{{ drbd = \"shop\" }},\n{{ {second_part} }},\n]\n"
+            );
             let cluster = Cluster::parse(&text, "x").unwrap();
-            let held =
+            let hazard_text =
                 cluster.workload_hazard(cluster.workloads[0].id).map(|hazard| hazard.error().to_string());
-            let is_named =
-                |said: String| said.contains("x:15:") && said.contains("more than one part that replicates");
-            assert_eq!(held.map(is_named), is_held_back.then_some(true), "{second}");
-            let warns =
+            let blames_second_part =
+                |text: String| text.contains("x:15:") && text.contains("more than one part that replicates");
+            assert_eq!(
+                hazard_text.map(blames_second_part),
+                if expect_hazard { Some(true) } else { None },
+                "{second_part}"
+            );
+            let has_warning =
                 cluster.warnings().iter().any(|warning| warning.contains("`migrate = true` has no effect"));
-            assert_eq!(warns, is_warned, "{second}");
+            assert_eq!(has_warning, expect_warning, "{second_part}");
         }
     }
 
     #[test]
-    fn a_resource_has_a_name_that_drbdadm_takes_for_no_option() {
-        let parsed = |name: &str| {
-            Cluster::parse(&format!("{HOST}{WORKLOAD}parts = [ {{ drbd = \"{name}\" }} ]\n"), "x")
+    fn resource_name_must_be_safe_for_drbdadm() {
+        let parse = |name: &str| {
+            Cluster::parse(&format!("{BASE_CONFIG}{WORKLOAD}parts = [ {{ drbd = \"{name}\" }} ]\n"), "x")
         };
-        let cluster = parsed("shop.1").unwrap();
+        let cluster = parse("shop.1").unwrap();
         assert!(cluster.workloads[0].is_replicated() && !cluster.workloads[0].can_migrate());
         assert_eq!(cluster.workloads[0].parts[0].kind.title(), "drbd shop.1");
         for name in ["", "--force", "all", "a b", "shop/0"] {
-            let error = parsed(name).unwrap_err();
+            let error = parse(name).unwrap_err();
             assert!(error.message().contains("is not a valid DRBD resource name"), "{name}: {error}");
         }
     }

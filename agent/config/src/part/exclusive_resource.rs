@@ -1,35 +1,40 @@
-//! The things that parts start, use or have, so that no two hosts have one of them at once (SAFE-1). Parts of two kinds can have the same
-//! thing: an address is added by `address` and by the resource agent `IPaddr2`.
+//! Identifies the resources that only one host may use at a time, such as a unit, a virtual IP or a file
+//! system.
+//!
+//! Two workloads can run on different hosts, so they must not start the same resource (SAFE-1). Resources are
+//! compared independently of the kind of part, because different kinds can claim the same one. For example,
+//! both an `address` part and the OCF resource agent `IPaddr2` add an IP address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::Range;
 
-/// The things of one part.
+/// The exclusive resources of one part.
 pub(crate) struct ExclusiveResources {
-    /// Where they are written.
+    /// The byte range of the setting that errors point at.
     pub(crate) span: Range<usize>,
     pub(crate) resources: Vec<ExclusiveResource>,
 }
 
-/// One of them.
+/// A resource that only one host may use at a time.
 pub(crate) struct ExclusiveResource {
-    /// Alike in both parts.
+    /// The key by which resources are compared: the type of the resource, followed by its name.
     pub(crate) identity: Vec<String>,
-    /// For people.
+    /// The description in error messages.
     pub(crate) description: String,
-    /// The kind of thing of which each workload needs one of its own.
+    /// The type of the resource, as it is called in the hint that each workload needs its own.
     pub(crate) kind_name: &'static str,
-    /// Another host may have another thing of this name, and parts of one workload may share it. An example is a disk.
+    /// Whether the name may refer to different resources on different hosts, as a device path may. Parts of
+    /// one workload may share such a resource.
     pub(crate) is_host_local: bool,
 }
 
 impl ExclusiveResource {
-    pub(crate) fn new(kind: &str, name: &str, what: String, own: &'static str) -> Self {
+    pub(crate) fn new(kind: &str, name: &str, description: String, kind_name: &'static str) -> Self {
         Self {
             identity: vec![kind.to_owned(), name.to_owned()],
-            description: what,
-            kind_name: own,
+            description,
+            kind_name,
             is_host_local: false,
         }
     }
@@ -39,7 +44,7 @@ impl ExclusiveResource {
         Self::new("address", &ip, format!("address `{ip}`"), "address")
     }
 
-    /// Of an address.
+    /// Returns the IP address, if this resource is one.
     pub(crate) fn ip(&self) -> Option<IpAddr> {
         match self.identity.as_slice() {
             [kind, ip] if kind == "address" => ip.parse().ok(),
@@ -51,43 +56,44 @@ impl ExclusiveResource {
         Self::new(engine, name, format!("container `{name}`"), "container")
     }
 
-    /// A virtual machine by the file that describes it.
+    /// A virtual machine, identified by the path of its XML definition.
     pub(crate) fn from_guest_xml(xml: &str) -> Self {
-        let thing = Self::new("xml", xml, format!("virtual machine `{xml}`"), "virtual machine");
-        Self { is_host_local: true, ..thing }
+        let resource = Self::new("xml", xml, format!("virtual machine `{xml}`"), "virtual machine");
+        Self { is_host_local: true, ..resource }
     }
 
-    /// The thing that a resource agent of ClusterLabs takes for itself, whatever its other options are.
+    /// Returns the resource that one of ClusterLabs' well-known resource agents claims with these options.
     pub(crate) fn from_ocf_agent(agent: &str, options: &BTreeMap<String, String>) -> Option<Self> {
         let option =
             |name: &str| options.get(name).map(|value| value.trim()).filter(|value| !value.is_empty());
-        let of_host = |kind: &str, name: &str, own| {
-            let thing = Self::new(kind, name, format!("{own} `{name}`"), own);
-            Self { is_host_local: true, ..thing }
+        let host_local = |kind: &str, name: &str, kind_name| {
+            let resource = Self::new(kind, name, format!("{kind_name} `{name}`"), kind_name);
+            Self { is_host_local: true, ..resource }
         };
         match agent {
             "IPaddr2" | "IPaddr" => option("ip").map(Self::address),
             "IPv6addr" => option("ipv6addr")?.split('/').next().map(Self::address),
             "podman" | "docker" => option("name").map(|name| Self::container(agent, name)),
             "VirtualDomain" => option("config").map(Self::from_guest_xml),
-            "Filesystem" if is_of_one_host(option("fstype"), option("options")) => {
-                option("device").map(|device| of_host("file system", device, "file system"))
+            "Filesystem" if needs_exclusive_mount(option("fstype"), option("options")) => {
+                option("device").map(|device| host_local("file system", device, "file system"))
             }
             "LVM-activate" if option("activation_mode") != Some("shared") => {
                 let name =
                     [option("vgname"), option("lvname")].into_iter().flatten().collect::<Vec<_>>().join("/");
-                (!name.is_empty()).then(|| of_host("volume", &name, "volume"))
+                if name.is_empty() { None } else { Some(host_local("volume", &name, "volume")) }
             }
-            "LVM" => option("volgrpname").map(|group| of_host("volume", group, "volume")),
-            "ZFS" => option("pool").map(|pool| of_host("pool", pool, "pool")),
+            "LVM" => option("volgrpname").map(|group| host_local("volume", group, "volume")),
+            "ZFS" => option("pool").map(|pool| host_local("pool", pool, "pool")),
             _ => None,
         }
     }
 }
 
-/// Whether two hosts that mount this file system at once destroy it. The agent itself knows the same types as safe.
-fn is_of_one_host(kind: Option<&str>, options: Option<&str>) -> bool {
-    const SHARED: [&str; 17] = [
+/// Whether mounting this file system on two hosts at once would corrupt it. The resource agent `Filesystem`
+/// considers the same types safe.
+fn needs_exclusive_mount(fstype: Option<&str>, options: Option<&str>) -> bool {
+    const SHAREABLE_TYPES: [&str; 17] = [
         "nfs",
         "nfs4",
         "efs",
@@ -106,7 +112,7 @@ fn is_of_one_host(kind: Option<&str>, options: Option<&str>) -> bool {
         "lustre",
         "zfs",
     ];
-    let harmless = |option: &str| ["ro", "bind", "rbind", "loop"].contains(&option.trim());
-    !kind.is_some_and(|kind| SHARED.contains(&kind))
-        && !options.is_some_and(|options| options.split(',').any(harmless))
+    let allows_sharing = |option: &str| ["ro", "bind", "rbind", "loop"].contains(&option.trim());
+    !fstype.is_some_and(|fstype| SHAREABLE_TYPES.contains(&fstype))
+        && !options.is_some_and(|options| options.split(',').any(allows_sharing))
 }

@@ -1,4 +1,4 @@
-//! `libvirt`: a virtual machine.
+//! The part kind `libvirt`: a virtual machine, which libvirt calls a domain.
 
 use std::path::PathBuf;
 
@@ -9,37 +9,41 @@ use super::{ExclusiveResource, ExclusiveResources, HandOverInstructions, PartDef
 use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 
-/// QEMU slows a busy guest down step by step, and needs about this long until that helps.
+/// The default of `migrate_timeout`. QEMU throttles a busy guest in steps, and needs about this long before
+/// the migration converges.
 const MIGRATE_TIMEOUT: Duration = Duration::secs(120);
-/// As long as libvirt-guests waits by default (`SHUTDOWN_TIMEOUT`). Windows may install updates while it shuts down.
+/// The default stop timeout, which matches `SHUTDOWN_TIMEOUT` of libvirt-guests. Windows may install updates
+/// while it shuts down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::secs(300);
 const NAME_MAX: usize = 128;
 
-/// A libvirt domain, never an autostarted one (SAFE-9).
+/// A libvirt domain. Autostart must be off, because only the agent may start it (SAFE-9).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Libvirt {
     /// The domain's name.
     pub domain: String,
-    /// The absolute path of a file with its definition. `None`: the definition in libvirt counts, and travels with the guest.
+    /// The absolute path of the domain's XML definition. With `None`, the definition stored in libvirt is
+    /// used, and moves with the VM.
     pub xml: Option<PathBuf>,
-    /// The shared folder, or the volume of DRBD, for its state. `None`: beside its first disk.
+    /// The shared directory or DRBD volume for the VM's definition, UEFI variables and TPM state. With
+    /// `None`, they are stored next to its first disk.
     pub state_path: Option<PathBuf>,
-    /// Whether a planned move migrates it live.
+    /// Whether a planned move uses live migration.
     pub migrates_live: bool,
-    /// A migration ends if it makes no progress for so long.
+    /// A migration is aborted if it makes no progress for this long.
     pub migrate_timeout: Duration,
-    /// Whether it stays off after a shutdown from inside.
+    /// Whether the VM stays off after the guest has shut itself down.
     pub stays_off_after_shutdown: bool,
 }
 
 impl Libvirt {
-    /// The domain's name as one word of a command that a person types.
+    /// The domain's name, quoted for a shell command.
     #[must_use]
     pub fn shell_quoted_domain(&self) -> String {
         palisade_libvirt::quote_for_shell(&self.domain)
     }
 
-    /// The domain of this name, with the default settings.
+    /// Returns the default settings for the domain with this name.
     #[must_use]
     pub fn named(domain: &str) -> Self {
         let domain = domain.to_owned();
@@ -66,17 +70,18 @@ pub(crate) struct Raw {
     on_shutdown: Option<SpannedText>,
 }
 
-/// libvirt makes file names of it, and `virsh` prints it in lines that are read without the spaces around them.
-fn domain_name(text: &SpannedText, source: &ConfigReader<'_>) -> Result<String, ConfigError> {
+/// Reads a domain's name. Slashes are rejected because libvirt uses the name in file names, and surrounding
+/// spaces because the output of `virsh` is trimmed.
+fn read_domain_name(text: &SpannedText, reader: &ConfigReader<'_>) -> Result<String, ConfigError> {
     let name = text.get_ref();
-    let is_odd = |letter: char| letter.is_control() || "/\\".contains(letter);
-    if (1..=NAME_MAX).contains(&name.len()) && name.trim() == name && !name.contains(is_odd) {
+    let is_forbidden = |character: char| character.is_control() || "/\\".contains(character);
+    if (1..=NAME_MAX).contains(&name.len()) && name.trim() == name && !name.contains(is_forbidden) {
         return Ok(name.clone());
     }
     let help = format!(
         "use 1 to {NAME_MAX} bytes without a slash or a backslash, and without spaces around them. `virsh domrename` renames a guest"
     );
-    Err(source.error(text.span(), format!("`{}` is not a valid domain name", printable(name)), help))
+    Err(reader.error(text.span(), format!("`{}` is not a valid domain name", printable(name)), help))
 }
 
 impl PartDefinition for Libvirt {
@@ -87,27 +92,28 @@ impl PartDefinition for Libvirt {
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(raw: &Raw, reader: &ConfigReader<'_>) -> Result<Self, ConfigError> {
         let path = |text: &Option<SpannedText>| {
-            text.as_ref().map(|text| source.read_absolute_path(text)).transpose()
+            text.as_ref().map(|text| reader.read_absolute_path(text)).transpose()
         };
-        let mut guest = Self::named(&domain_name(&raw.domain, source)?);
-        (guest.xml, guest.state_path, guest.migrates_live) =
-            (path(&raw.xml)?, path(&raw.state)?, raw.migrate);
+        let mut guest = Self::named(&read_domain_name(&raw.domain, reader)?);
+        guest.xml = path(&raw.xml)?;
+        guest.state_path = path(&raw.state)?;
+        guest.migrates_live = raw.migrate;
         if let Some(text) = &raw.migrate_timeout {
-            guest.migrate_timeout = source.read_duration(text)?;
+            guest.migrate_timeout = reader.read_duration(text)?;
         }
         if let Some(text) = &raw.on_shutdown {
-            guest.stays_off_after_shutdown = source.read_choice(
+            guest.stays_off_after_shutdown = reader.read_choice(
                 text,
                 "value of `on_shutdown`",
                 &[("restart", false), ("stay_off", true)],
             )?;
             if guest.stays_off_after_shutdown && guest.xml.is_some() {
-                let what =
+                let message =
                     "libvirt does not report why a guest with `xml` has ended, so the guest cannot stay off";
                 let help = format!("run `palisade guest add {}` first, which removes `xml`", guest.domain);
-                return Err(source.error(text.span(), what, help));
+                return Err(reader.error(text.span(), message, help));
             }
         }
         Ok(guest)
@@ -115,9 +121,12 @@ impl PartDefinition for Libvirt {
 
     fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
         let domain = raw.domain.get_ref();
-        let thing = ExclusiveResource::new(Self::NAME, domain, format!("domain `{domain}`"), "domain");
-        let file = raw.xml.iter().map(|xml| ExclusiveResource::from_guest_xml(xml.get_ref()));
-        ExclusiveResources { span: raw.domain.span(), resources: [thing].into_iter().chain(file).collect() }
+        let mut resources =
+            vec![ExclusiveResource::new(Self::NAME, domain, format!("domain `{domain}`"), "domain")];
+        if let Some(xml) = &raw.xml {
+            resources.push(ExclusiveResource::from_guest_xml(xml.get_ref()));
+        }
+        ExclusiveResources { span: raw.domain.span(), resources }
     }
 
     fn can_migrate(&self) -> bool {

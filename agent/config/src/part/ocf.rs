@@ -1,4 +1,5 @@
-//! `ocf`: a resource agent of the OCF Resource Agent API 1.1, such as those of ClusterLabs.
+//! The part kind `ocf`: a resource that is controlled by a resource agent, the kind of script that Pacemaker
+//! uses (OCF Resource Agent API 1.1).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,10 +12,10 @@ use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::secret_detection::is_secret_option;
 
-/// Where the API looks for agents, in a folder for each provider.
-const AGENTS: &str = "/usr/lib/ocf/resource.d";
+/// The standard location of resource agents, with a subdirectory for each provider.
+const RESOURCE_AGENT_DIR: &str = "/usr/lib/ocf/resource.d";
 
-/// A resource with its options. Never a promotable one.
+/// A resource agent and its options. Promotable resources are not supported.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ocf {
     /// Who provides the agent, such as `heartbeat`.
@@ -29,7 +30,7 @@ impl Ocf {
     /// The agent's program.
     #[must_use]
     pub fn program(&self) -> PathBuf {
-        Path::new(AGENTS).join(&self.provider).join(&self.agent)
+        Path::new(RESOURCE_AGENT_DIR).join(&self.provider).join(&self.agent)
     }
 }
 
@@ -38,19 +39,20 @@ impl Ocf {
 pub(crate) struct Raw {
     agent: SpannedText,
     #[serde(default)]
-    options: BTreeMap<SpannedText, Value>,
+    options: BTreeMap<SpannedText, RawOptionValue>,
 }
 
-/// Agents know texts alone; people write numbers without quotes.
+/// The value of an option. Resource agents receive only strings, but users may write numbers and booleans
+/// without quotes.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "an option of a resource agent must be text, a whole number, true or false")]
-enum Value {
+enum RawOptionValue {
     Text(String),
     Number(i64),
     Flag(bool),
 }
 
-impl Value {
+impl RawOptionValue {
     fn text(&self) -> String {
         match self {
             Self::Text(text) => text.clone(),
@@ -71,44 +73,32 @@ impl PartDefinition for Ocf {
     const SHORTHAND_SETTING: Option<&'static str> = Some("agent");
     const EXAMPLE: &'static str = "{ agent = \"heartbeat:Filesystem\", options = { device = \"/dev/sdb1\", directory = \"/srv/www\", fstype = \"ext4\" } }";
     const DESCRIPTION: &'static str = "a resource agent (OCF), as Pacemaker uses them, with its options. The agent must be installed on each host in `hosts`, for example with the package resource-agents";
-    /// Agents say how long they need: a volume group takes longer than a link.
+    /// Each resource agent declares its own timeouts in its metadata.
     const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [None, None];
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
-        let written = raw.agent.get_ref();
-        let parts: Vec<&str> = written.split(':').collect();
+    fn from_raw(raw: &Raw, reader: &ConfigReader<'_>) -> Result<Self, ConfigError> {
+        let full_name = raw.agent.get_ref();
+        let parts: Vec<&str> = full_name.split(':').collect();
         let (provider, agent) = match parts.as_slice() {
             ["ocf", provider, agent] | [provider, agent] => (*provider, *agent),
             _ => ("", ""),
         };
-        let is_name = |name: &str| {
-            let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-            name.starts_with(|first: char| first.is_ascii_alphanumeric()) && name.bytes().all(allowed)
+        let is_valid_name = |name: &str| {
+            let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+            name.starts_with(|first: char| first.is_ascii_alphanumeric()) && name.bytes().all(is_allowed)
         };
-        if !is_name(provider) || !is_name(agent) {
-            let what = format!("`{}` is not a valid resource agent", printable(written));
-            return Err(source.error(
+        if !is_valid_name(provider) || !is_valid_name(agent) {
+            let message = format!("`{}` is not a valid resource agent", printable(full_name));
+            return Err(reader.error(
                 raw.agent.span(),
-                what,
+                message,
                 "write its provider and its name, such as \"heartbeat:Filesystem\"",
             ));
         }
         for (name, value) in &raw.options {
-            let (written, value) = (name.get_ref(), value.text());
-            let is_option = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
-            if written.is_empty() || !written.bytes().all(is_option) || value.contains('\0') {
-                let what = format!("`{}` is not a valid option of a resource agent", printable(written));
-                return Err(source.error(name.span(), what, format!("write an option that `crm_resource --show-metadata ocf:{provider}:{agent}` or the agent's manual page names")));
-            }
-            if is_secret_option(written, &value) {
-                // SAFE-6
-                let what =
-                    format!("`{written}` is a secret, which must not be written in the configuration file");
-                let help = "write the secret into a file that only root can read, and give the resource agent an option that names this file. If the agent has no such option, start the program by `command`";
-                source.defer_error(source.error(name.span(), what, help).without_excerpt());
-            }
+            check_option(name, &value.text(), provider, agent, reader)?;
         }
         Ok(Self { provider: provider.to_owned(), agent: agent.to_owned(), options: raw.options() })
     }
@@ -117,41 +107,69 @@ impl PartDefinition for Ocf {
         let agent = raw.agent.get_ref();
         let agent = agent.strip_prefix("ocf:").unwrap_or(agent);
         let options = raw.options();
-        let written = options.iter().map(|(name, value)| format!("{name}={value}"));
-        let same = ExclusiveResource {
-            identity: [Self::NAME.to_owned(), agent.to_owned()].into_iter().chain(written).collect(),
+        let assignments = options.iter().map(|(name, value)| format!("{name}={value}"));
+        let invocation = ExclusiveResource {
+            identity: [Self::NAME.to_owned(), agent.to_owned()].into_iter().chain(assignments).collect(),
             description: format!("resource agent `{agent}` with the same options"),
             kind_name: "resource",
             is_host_local: false,
         };
-        let taken = agent
+        let claimed = agent
             .strip_prefix("heartbeat:")
             .and_then(|agent| ExclusiveResource::from_ocf_agent(agent, &options));
-        ExclusiveResources { span: raw.agent.span(), resources: taken.into_iter().chain([same]).collect() }
+        ExclusiveResources {
+            span: raw.agent.span(),
+            resources: claimed.into_iter().chain([invocation]).collect(),
+        }
     }
 
     fn title(&self) -> String {
         format!("{}:{}", self.provider, self.agent)
     }
 
-    /// Agents that add addresses: IPaddr2, IPv6addr and their like.
+    /// True for the resource agents that add IP addresses, such as `IPaddr2` and `IPv6addr`.
     fn is_harmful_without_storage(&self) -> bool {
         self.agent.starts_with("IP")
     }
+}
+
+fn check_option(
+    name: &SpannedText,
+    value: &str,
+    provider: &str,
+    agent: &str,
+    reader: &ConfigReader<'_>,
+) -> Result<(), ConfigError> {
+    let option = name.get_ref();
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
+    if option.is_empty() || !option.bytes().all(is_allowed) || value.contains('\0') {
+        let message = format!("`{}` is not a valid option of a resource agent", printable(option));
+        let help = format!(
+            "write an option that `crm_resource --show-metadata ocf:{provider}:{agent}` or the agent's manual page names"
+        );
+        return Err(reader.error(name.span(), message, help));
+    }
+    // SAFE-6: the configuration file is not private, so it must not contain secrets.
+    if is_secret_option(option, value) {
+        let message = format!("`{option}` is a secret, which must not be written in the configuration file");
+        let help = "write the secret into a file that only root can read, and give the resource agent an option that names this file. If the agent has no such option, start the program by `command`";
+        reader.defer_error(reader.error(name.span(), message, help).without_excerpt());
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use crate::{Cluster, PartKind};
 
-    const HOST: &str = "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\n[[host]]\nid = 0\nname = \"a\"\n\
+    const BASE_CONFIG: &str = "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\n[[host]]\nid = 0\nname = \"a\"\n\
         machine = \"4c4c4544-0051-3510-8052-b4c04f4d3130\"\nlinks = [\"10.0.0.1:1\"]\n\
         [[workload]]\nid = 1\nname = \"w\"\nhosts = [\"a\"]\n";
 
     #[test]
-    fn a_resource_agent_has_a_provider_a_name_and_options() {
-        let parsed = |part: &str| Cluster::parse(&format!("{HOST}parts = [ {part} ]"), "x");
-        let cluster = parsed("{ ocf = \"ocf:heartbeat:Filesystem\", options = { directory = \"/srv\", force_unmount = true, x = 5 } }").unwrap();
+    fn resource_agent_and_options_are_parsed_and_validated() {
+        let parse = |part: &str| Cluster::parse(&format!("{BASE_CONFIG}parts = [ {part} ]"), "x");
+        let cluster = parse("{ ocf = \"ocf:heartbeat:Filesystem\", options = { directory = \"/srv\", force_unmount = true, x = 5 } }").unwrap();
         let PartKind::Ocf(ocf) = &cluster.workloads[0].parts[0].kind else { panic!("a resource") };
         assert_eq!(ocf.program().to_str(), Some("/usr/lib/ocf/resource.d/heartbeat/Filesystem"));
         let options: Vec<&str> = ocf.options.values().map(String::as_str).collect();
@@ -163,10 +181,10 @@ mod tests {
             "{ ocf = \"lsb:a:b\" }",
             "{ ocf = \"\" }",
         ] {
-            let error = parsed(part).unwrap_err();
+            let error = parse(part).unwrap_err();
             assert!(error.message().contains("is not a valid resource agent"), "{part}: {error}");
         }
-        let error = parsed("{ ocf = \"heartbeat:Dummy\", options = { \"a b\" = \"\" } }").unwrap_err();
+        let error = parse("{ ocf = \"heartbeat:Dummy\", options = { \"a b\" = \"\" } }").unwrap_err();
         assert!(error.message().contains("is not a valid option"), "{error}");
     }
 }

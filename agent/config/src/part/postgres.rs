@@ -1,4 +1,5 @@
-//! `postgres`: a PostgreSQL cluster of Debian, of which each host of the workload keeps a copy.
+//! The part kind `postgres`: a PostgreSQL cluster, in Debian's sense of one server instance, that is
+//! replicated to each host of the workload.
 
 use palisade_proto::Duration;
 use serde::Deserialize;
@@ -7,7 +8,8 @@ use super::{ExclusiveResource, ExclusiveResources, HandOverInstructions, PartDef
 use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
 
-/// A PostgreSQL cluster as `pg_lsclusters` lists it. It accepts writes where the workload runs, and follows them on the other hosts.
+/// A PostgreSQL cluster as `pg_lsclusters` lists it. The host that runs the workload has the primary, and the
+/// other hosts have standbys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Postgres {
     /// The major version, such as `15`.
@@ -16,9 +18,10 @@ pub struct Postgres {
     pub name: String,
     /// Whether writes wait whenever no other host can store them.
     pub synchronous_strict: bool,
-    /// How long the primary may write nothing before it is killed.
+    /// How long the primary may be unable to write before it is killed.
     pub hang_timeout: Duration,
-    /// After this time, a primary with a quorum goes on without a silent standby that is not confirmed off. `None`: it waits.
+    /// How long a primary that has quorum waits for an unreachable standby that has not been fenced. With
+    /// `None`, it waits indefinitely.
     pub standby_timeout: Option<Duration>,
 }
 
@@ -32,15 +35,16 @@ pub(crate) struct Raw {
     standby_timeout: Option<SpannedText>,
 }
 
-/// The oldest version of a supported Debian.
-const OLDEST: u32 = 15;
+/// The PostgreSQL version in the oldest supported Debian release.
+const MIN_VERSION: u32 = 15;
 
 impl Postgres {
     /// The default of `hang_timeout`.
     pub const DEFAULT_HANG_TIMEOUT: Duration = Duration::secs(10);
-    /// The test write comes once a second, and its login may take 3 s.
+    /// The primary is tested with one write per second, and the login for that write may take 3 s.
     const HANG_TIMEOUT_MIN: Duration = Duration::secs(5);
-    /// When its primary dies, a standby can be without a quorum for some seconds. It must still take over then.
+    /// When the primary dies, a standby can lack quorum for a few seconds. A shorter timeout would expire in
+    /// that time, and prevent the standby from taking over.
     const STANDBY_TIMEOUT_MIN: Duration = Duration::secs(10);
 }
 
@@ -54,50 +58,57 @@ impl PartDefinition for Postgres {
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
-        let hang_timeout = source.read_duration_or(raw.hang_timeout.as_ref(), Self::DEFAULT_HANG_TIMEOUT)?;
-        if let Some(text) = raw.hang_timeout.as_ref().filter(|_| hang_timeout < Self::HANG_TIMEOUT_MIN) {
-            let what = format!("a `hang_timeout` of {hang_timeout} would kill a database that is only busy");
-            return Err(source.error(text.span(), what, "write at least \"5s\""));
+    fn from_raw(raw: &Raw, reader: &ConfigReader<'_>) -> Result<Self, ConfigError> {
+        let hang_timeout = reader.read_duration_or(raw.hang_timeout.as_ref(), Self::DEFAULT_HANG_TIMEOUT)?;
+        if let Some(text) = &raw.hang_timeout
+            && hang_timeout < Self::HANG_TIMEOUT_MIN
+        {
+            let message =
+                format!("a `hang_timeout` of {hang_timeout} would kill a database that is only busy");
+            return Err(reader.error(text.span(), message, "write at least \"5s\""));
         }
-        let standby_timeout = read_standby_timeout(raw.standby_timeout.as_ref(), source)?;
-        let written = raw.cluster.get_ref();
-        let parts = written.split_once('/').and_then(|(version, name)| Some((version.parse().ok()?, name)));
-        let is_name = |name: &str| {
+        let standby_timeout = read_standby_timeout(raw.standby_timeout.as_ref(), reader)?;
+
+        let cluster = raw.cluster.get_ref();
+        let version_and_name =
+            cluster.split_once('/').and_then(|(version, name)| Some((version.parse().ok()?, name)));
+        let is_valid_name = |name: &str| {
             !name.is_empty()
-                && name.chars().all(|one| one.is_ascii_alphanumeric() || one == '_' || one == '-')
+                && name.chars().all(|character| {
+                    character.is_ascii_alphanumeric() || character == '_' || character == '-'
+                })
                 && !name.starts_with('-')
         };
-        match parts {
-            Some((version, name)) if version >= OLDEST && is_name(name) => Ok(Self {
+        match version_and_name {
+            Some((version, name)) if version >= MIN_VERSION && is_valid_name(name) => Ok(Self {
                 version,
                 name: name.to_owned(),
                 synchronous_strict: raw.synchronous_strict,
                 hang_timeout,
                 standby_timeout,
             }),
-            Some((version, name)) if is_name(name) => {
-                let what =
-                    format!("PostgreSQL {version} is too old: Palisade needs version {OLDEST} or newer");
-                Err(source.error(raw.cluster.span(), what, "upgrade the cluster with `pg_upgradecluster`"))
+            Some((version, name)) if is_valid_name(name) => {
+                let message =
+                    format!("PostgreSQL {version} is too old: Palisade needs version {MIN_VERSION} or newer");
+                Err(reader.error(raw.cluster.span(), message, "upgrade the cluster with `pg_upgradecluster`"))
             }
             Some(_) | None => {
-                let what = format!("`{written}` is not a valid PostgreSQL cluster");
+                let message = format!("`{cluster}` is not a valid PostgreSQL cluster");
                 let help = "write the version and the name that `pg_lsclusters` prints, such as \"15/main\"";
-                Err(source.error(raw.cluster.span(), what, help))
+                Err(reader.error(raw.cluster.span(), message, help))
             }
         }
     }
 
     fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
         let cluster = raw.cluster.get_ref();
-        let thing = ExclusiveResource::new(
+        let resource = ExclusiveResource::new(
             Self::NAME,
             cluster,
             format!("PostgreSQL cluster `{cluster}`"),
             "PostgreSQL cluster",
         );
-        ExclusiveResources { span: raw.cluster.span(), resources: vec![thing] }
+        ExclusiveResources { span: raw.cluster.span(), resources: vec![resource] }
     }
 
     fn title(&self) -> String {
@@ -123,14 +134,14 @@ impl PartDefinition for Postgres {
 
 fn read_standby_timeout(
     text: Option<&SpannedText>,
-    source: &ConfigReader<'_>,
+    reader: &ConfigReader<'_>,
 ) -> Result<Option<Duration>, ConfigError> {
     let Some(text) = text else { return Ok(None) };
-    let timeout = source.read_duration(text)?;
+    let timeout = reader.read_duration(text)?;
     if timeout < Postgres::STANDBY_TIMEOUT_MIN {
-        let what =
+        let message =
             format!("a `standby_timeout` of {timeout} could keep the standby from an ordinary failover");
-        return Err(source.error(text.span(), what, "write at least \"10s\", or remove the setting"));
+        return Err(reader.error(text.span(), message, "write at least \"10s\", or remove the setting"));
     }
     Ok(Some(timeout))
 }

@@ -1,4 +1,7 @@
-//! Parts as they are written: one kind's setting in the workload itself, or a list `parts` of tables with one kind each.
+//! Extracts the parts of each workload from the TOML document, and validates them.
+//!
+//! A workload with a single part can have it as a setting, such as `systemd = "db.service"`. Otherwise, the
+//! workload has a list `parts`, with one table for each part.
 
 use std::borrow::Cow;
 
@@ -13,104 +16,126 @@ use crate::error::ConfigError;
 use crate::probe::{CHECK_KEY, Probe};
 use crate::workload::RawWorkload;
 
-/// The list of parts in a workload.
+/// The key of the list of parts in a workload.
 pub(crate) const PARTS_KEY: &str = "parts";
-/// The most parts of one workload.
+/// The maximum number of parts in one workload.
 pub(crate) const PARTS_MAX: usize = 16;
-/// The settings that a part in a list may have beside its kind.
-const OPTIONAL: [&str; 4] = ["start_timeout", "stop_timeout", CHECK_KEY, "site"];
-const HELP: &str = "write each part as a table, such as parts = [ { systemd = \"db.service\" }, { address = \"10.0.0.50/24\" } ]";
+/// The settings that any entry of `parts` may have in addition to its kind.
+const COMMON_SETTINGS: [&str; 4] = ["start_timeout", "stop_timeout", CHECK_KEY, "site"];
+const PARTS_HELP: &str = "write each part as a table, such as parts = [ { systemd = \"db.service\" }, { address = \"10.0.0.50/24\" } ]";
 
-/// One part.
+/// One part before validation.
 pub(crate) struct RawPart<'t> {
     entry: &'static PartKindEntry,
     table: Spanned<DeValue<'t>>,
-    /// Of a listed one: its own times for a start and a stop.
-    listed: Option<[Option<SpannedText>; 2]>,
+    /// Whether the part is an entry of `parts`, and not a setting of the workload itself.
+    is_list_entry: bool,
+    start_timeout: Option<SpannedText>,
+    stop_timeout: Option<SpannedText>,
     check: Option<Probe>,
     pub(crate) site: Option<SpannedText>,
-    /// A listed one whose settings stand beside its kind: `{ address = "10.0.0.50/24", interface = "br0" }`.
-    is_short: bool,
+    /// Whether this entry of `parts` has no nested table for its kind, as in `{ address = "10.0.0.50/24",
+    /// interface = "br0" }`.
+    is_shorthand: bool,
 }
 
 impl<'t> RawPart<'t> {
-    /// Takes the parts out of each workload of a file.
+    /// Removes the parts from `document`, and returns one list for each workload.
     pub(crate) fn take_all(
         document: &mut DeTable<'t>,
-        source: ConfigReader<'_>,
+        reader: ConfigReader<'_>,
     ) -> Result<Vec<Vec<Self>>, ConfigError> {
         let Some(DeValue::Array(workloads)) = document.get_mut("workload").map(Spanned::get_mut) else {
             return Ok(Vec::new());
         };
-        let parts = |workload: &mut Spanned<DeValue<'t>>| {
-            // A value that is not a table is refused with the rest of the file.
+        let take_parts = |workload: &mut Spanned<DeValue<'t>>| {
+            // A value that is not a table is rejected when the rest of the document is deserialised.
             let DeValue::Table(table) = workload.get_mut() else { return Ok(Vec::new()) };
-            Self::of_workload(table, source)
+            Self::take_from_workload(table, reader)
         };
-        workloads.iter_mut().map(parts).collect()
+        workloads.iter_mut().map(take_parts).collect()
     }
 
-    fn of_workload(table: &mut DeTable<'t>, source: ConfigReader<'_>) -> Result<Vec<Self>, ConfigError> {
+    fn take_from_workload(
+        table: &mut DeTable<'t>,
+        reader: ConfigReader<'_>,
+    ) -> Result<Vec<Self>, ConfigError> {
         let mut parts = Vec::new();
         for entry in KINDS {
             if let Some(value) = table.remove(entry.name) {
-                let table = whole(entry, value, DeTable::new(), source)?;
-                parts.push(Self { entry, table, listed: None, check: None, site: None, is_short: false });
+                let table = expand_shorthand(entry, value, DeTable::new(), reader)?;
+                parts.push(Self {
+                    entry,
+                    table,
+                    is_list_entry: false,
+                    start_timeout: None,
+                    stop_timeout: None,
+                    check: None,
+                    site: None,
+                    is_shorthand: false,
+                });
             }
         }
+
         let Some(list) = table.remove(PARTS_KEY) else { return Ok(parts) };
         let span = list.span();
-        if let Some(alone) = parts.first() {
-            let name = alone.entry.name;
+        if let Some(single_part) = parts.first() {
+            let name = single_part.entry.name;
             let help = format!("write `{name}` into `parts` too");
-            return Err(source.error(
+            return Err(reader.error(
                 span,
                 format!("a workload cannot have both `{name}` and `parts`"),
                 help,
             ));
         }
         let DeValue::Array(list) = list.into_inner() else {
-            return Err(source.error(span, "`parts` is not a list", HELP));
+            return Err(reader.error(span, "`parts` is not a list", PARTS_HELP));
         };
         if list.len() > PARTS_MAX {
             let help = "split the parts among several workloads";
-            return Err(source.error(span, format!("the workload has more than {PARTS_MAX} parts"), help));
+            return Err(reader.error(span, format!("the workload has more than {PARTS_MAX} parts"), help));
         }
-        list.into_iter().map(|part| Self::of_list(part, source)).collect()
+        list.into_iter().map(|part| Self::from_list_entry(part, reader)).collect()
     }
 
-    fn of_list(part: Spanned<DeValue<'t>>, source: ConfigReader<'_>) -> Result<Self, ConfigError> {
+    fn from_list_entry(part: Spanned<DeValue<'t>>, reader: ConfigReader<'_>) -> Result<Self, ConfigError> {
         let span = part.span();
         let DeValue::Table(mut rest) = part.into_inner() else {
-            return Err(source.error(span, "an entry of `parts` is not a table", HELP));
+            return Err(reader.error(span, "an entry of `parts` is not a table", PARTS_HELP));
         };
-        let mut text = |name| {
-            let written =
+        let mut take_text = |name| {
+            let parsed =
                 rest.remove(name).map(|value| SpannedText::deserialize(ValueDeserializer::from(value)));
-            written.transpose().map_err(|error| source.toml_error(&error))
+            parsed.transpose().map_err(|error| reader.toml_error(&error))
         };
-        let limits = [text(OPTIONAL[0])?, text(OPTIONAL[1])?];
-        let site = text(OPTIONAL[3])?;
-        let check = source.take_check(&mut rest)?;
-        let mut found = KINDS.iter().filter_map(|entry| Some((entry, rest.remove(entry.name)?)));
-        let (Some((entry, value)), None) = (found.next(), found.next()) else {
-            let known: Vec<&str> = KINDS.iter().map(|entry| entry.name).chain(OPTIONAL).collect();
-            if let Some(slip) = rest.keys().find(|key| !known.contains(&key.get_ref().as_ref())) {
-                return Err(source.unknown_nested_key_error(slip.span(), slip.get_ref(), &known));
+        let [start_timeout_key, stop_timeout_key, _, site_key] = COMMON_SETTINGS;
+        let start_timeout = take_text(start_timeout_key)?;
+        let stop_timeout = take_text(stop_timeout_key)?;
+        let site = take_text(site_key)?;
+        let check = reader.take_check(&mut rest)?;
+
+        let mut kinds = KINDS.iter().filter_map(|entry| Some((entry, rest.remove(entry.name)?)));
+        let (Some((entry, value)), None) = (kinds.next(), kinds.next()) else {
+            let known: Vec<&str> = KINDS.iter().map(|entry| entry.name).chain(COMMON_SETTINGS).collect();
+            if let Some(unknown) = rest.keys().find(|key| !known.contains(&key.get_ref().as_ref())) {
+                return Err(reader.unknown_nested_key_error(unknown.span(), unknown.get_ref(), &known));
             }
             let names: Vec<String> = KINDS.iter().map(|entry| format!("`{}`", entry.name)).collect();
-            let what = format!("an entry of `parts` needs exactly one of {}", names.join(", "));
-            return Err(source.error(span, what, HELP));
+            let message = format!("an entry of `parts` needs exactly one of {}", names.join(", "));
+            return Err(reader.error(span, message, PARTS_HELP));
         };
-        drop(found);
-        let is_short = matches!(value.get_ref(), DeValue::String(_));
+        drop(kinds);
+
+        let is_shorthand = matches!(value.get_ref(), DeValue::String(_));
         Ok(Self {
             entry,
-            table: whole(entry, value, rest, source)?,
-            listed: Some(limits),
+            table: expand_shorthand(entry, value, rest, reader)?,
+            is_list_entry: true,
+            start_timeout,
+            stop_timeout,
             check,
             site,
-            is_short,
+            is_shorthand,
         })
     }
 
@@ -120,66 +145,71 @@ impl<'t> RawPart<'t> {
 
     pub(crate) fn read(
         &self,
-        source: &ConfigReader<'_>,
+        reader: &ConfigReader<'_>,
     ) -> Result<(PartKind, ExclusiveResources), ConfigError> {
-        // The table of a short part is that of the list, too.
-        let beside = if self.is_short { &OPTIONAL[..] } else { &[] };
+        // The shorthand form mixes the kind's settings with the common ones, so a hint may suggest either.
+        let sibling_settings = if self.is_shorthand { &COMMON_SETTINGS[..] } else { &[] };
         (self.entry.read)(
             ValueDeserializer::from(self.table.clone()),
-            &ConfigReader { sibling_settings: beside, ..*source },
+            &ConfigReader { sibling_settings, ..*reader },
         )
     }
 }
 
-/// The kind's table, also where it is shortened to one value, with `rest` beside it.
-fn whole<'t>(
+/// Returns the table with the settings of the part's kind. A shorthand such as `address = "10.0.0.50/24"` is
+/// expanded into a table, which also receives the remaining settings in `rest`. Without a shorthand, `rest`
+/// must be empty.
+fn expand_shorthand<'t>(
     entry: &PartKindEntry,
     value: Spanned<DeValue<'t>>,
     mut rest: DeTable<'t>,
-    source: ConfigReader<'_>,
+    reader: ConfigReader<'_>,
 ) -> Result<Spanned<DeValue<'t>>, ConfigError> {
     let span = value.span();
-    if let (Some(short), DeValue::String(_)) = (entry.shorthand_setting, value.get_ref()) {
-        rest.insert(Spanned::new(span.clone(), Cow::Borrowed(short)), value);
+    if let (Some(shorthand_key), DeValue::String(_)) = (entry.shorthand_setting, value.get_ref()) {
+        rest.insert(Spanned::new(span.clone(), Cow::Borrowed(shorthand_key)), value);
         return Ok(Spanned::new(span, DeValue::Table(rest)));
     }
     match rest.keys().next() {
-        Some(unknown) => Err(source.unknown_nested_key_error(unknown.span(), unknown.get_ref(), &OPTIONAL)),
+        Some(unknown) => {
+            Err(reader.unknown_nested_key_error(unknown.span(), unknown.get_ref(), &COMMON_SETTINGS))
+        }
         None => Ok(value),
     }
 }
 
 impl ConfigReader<'_> {
-    /// The parts of a workload.
+    /// Validates the parts of one workload.
     pub(crate) fn read_parts(
         &self,
         raw: &RawWorkload,
         parts: &[RawPart<'_>],
     ) -> Result<Vec<Part>, ConfigError> {
-        if parts.is_empty() || (parts.len() > 1 && parts.iter().any(|part| part.listed.is_none())) {
+        if parts.is_empty() || (parts.len() > 1 && parts.iter().any(|part| !part.is_list_entry)) {
             let name = raw.name.get_ref();
             let names: Vec<String> = KINDS.iter().map(|entry| format!("`{}`", entry.name)).collect();
-            let what = format!("workload `{name}` needs exactly one of {}", names.join(", "));
+            let message = format!("workload `{name}` needs exactly one of {}", names.join(", "));
             return Err(self.error(
                 raw.name.span(),
-                what,
+                message,
                 "write exactly one of the settings that define how the workload is started. To combine several of these settings, write them into `parts`",
             ));
         }
-        parts.iter().map(|part| self.part(raw, part)).collect()
+        parts.iter().map(|part| self.read_part(raw, part)).collect()
     }
 
-    fn part(&self, raw: &RawWorkload, part: &RawPart<'_>) -> Result<Part, ConfigError> {
-        let [start, stop] = part.entry.default_timeouts;
-        let [own_start, own_stop] =
-            part.listed.as_ref().map_or([None, None], |[start, stop]| [start.as_ref(), stop.as_ref()]);
-        let limit = |own: Option<&SpannedText>, all: Option<&SpannedText>, otherwise: Option<Duration>| {
-            own.or(all).map_or(Ok(otherwise), |text| self.read_duration(text).map(Some))
+    fn read_part(&self, workload: &RawWorkload, part: &RawPart<'_>) -> Result<Part, ConfigError> {
+        let [default_start_timeout, default_stop_timeout] = part.entry.default_timeouts;
+        let start_timeout = part.start_timeout.as_ref().or(workload.start_timeout.as_ref());
+        let stop_timeout = part.stop_timeout.as_ref().or(workload.stop_timeout.as_ref());
+        let read_timeout = |text: Option<&SpannedText>, default: Option<Duration>| match text {
+            Some(text) => self.read_duration(text).map(Some),
+            None => Ok(default),
         };
         Ok(Part {
-            start_timeout: limit(own_start, raw.start_timeout.as_ref(), start)?,
-            stop_timeout: limit(own_stop, raw.stop_timeout.as_ref(), stop)?,
-            has_explicit_stop_timeout: own_stop.is_some() || raw.stop_timeout.is_some(),
+            start_timeout: read_timeout(start_timeout, default_start_timeout)?,
+            stop_timeout: read_timeout(stop_timeout, default_stop_timeout)?,
+            has_explicit_stop_timeout: stop_timeout.is_some(),
             kind: part.read(self)?.0,
             check: part.check.clone(),
             site: part.site.as_ref().map(|site| site.get_ref().clone()),

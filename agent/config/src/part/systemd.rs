@@ -1,4 +1,4 @@
-//! `systemd`: a unit, over D-Bus.
+//! The part kind `systemd`: a service unit, which the agent controls over D-Bus.
 
 use palisade_proto::Duration;
 use serde::Deserialize;
@@ -7,10 +7,10 @@ use super::{ExclusiveResource, ExclusiveResources, HandOverInstructions, PartDef
 use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
 
-/// A systemd unit, never an enabled one (SAFE-9).
+/// A systemd unit. The unit must be disabled, because only the agent may start it (SAFE-9).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Systemd {
-    /// Its full name, such as `db.service`.
+    /// The unit's full name, such as `db.service`.
     pub unit: String,
 }
 
@@ -26,19 +26,20 @@ impl PartDefinition for Systemd {
     const EXAMPLE: &'static str = "{ unit = \"postgresql@15-main.service\" }";
     const DESCRIPTION: &'static str =
         "a systemd unit, which must stay disabled, because the agent starts the unit";
-    /// The unit's own fit it: a database that recovers after a fence needs minutes.
+    /// The unit's own timeouts apply. No single default would fit, because a database can need minutes to
+    /// recover from a crash.
     const DEFAULT_TIMEOUTS: [Option<Duration>; 2] = [None, None];
 
     type Raw = Raw;
 
-    fn from_raw(raw: &Raw, source: &ConfigReader<'_>) -> Result<Self, ConfigError> {
-        Ok(Self { unit: source.read_unit_name(&raw.unit)? })
+    fn from_raw(raw: &Raw, reader: &ConfigReader<'_>) -> Result<Self, ConfigError> {
+        Ok(Self { unit: reader.read_unit_name(&raw.unit)? })
     }
 
     fn exclusive_resources(raw: &Raw) -> ExclusiveResources {
         let unit = raw.unit.get_ref();
-        let thing = ExclusiveResource::new(Self::NAME, unit, format!("unit `{unit}`"), "unit");
-        ExclusiveResources { span: raw.unit.span(), resources: vec![thing] }
+        let resource = ExclusiveResource::new(Self::NAME, unit, format!("unit `{unit}`"), "unit");
+        ExclusiveResources { span: raw.unit.span(), resources: vec![resource] }
     }
 
     fn title(&self) -> String {

@@ -1,63 +1,74 @@
-//! Which changes of its parts a workload can take while it runs.
+//! Decides whether a change to a workload's parts can be applied while the workload is running.
 
 use super::Workload;
 use crate::part::{Part, PartKind};
 
 impl PartKind {
-    /// Whether both start the same thing. The other settings of a database or a guest take effect while it runs.
+    /// Whether both parts start the same resource. For a database or a VM, only the name and version are
+    /// compared, because its other settings can change while it runs.
     #[must_use]
     pub fn starts_same_resource(&self, other: &Self) -> bool {
-        if let (Self::Postgres(one), Self::Postgres(other)) = (self, other) {
-            return (one.version, &one.name) == (other.version, &other.name);
+        if let (Self::Postgres(this), Self::Postgres(other)) = (self, other) {
+            return (this.version, &this.name) == (other.version, &other.name);
         }
-        if let (Self::Libvirt(one), Self::Libvirt(other)) = (self, other) {
-            return one.domain == other.domain;
+        if let (Self::Libvirt(this), Self::Libvirt(other)) = (self, other) {
+            return this.domain == other.domain;
         }
         self == other
     }
 }
 
 impl Workload {
-    /// Whether both start the same things, whatever else is written of them.
+    /// Whether both workloads start the same resources in the same order, regardless of their other settings.
     #[must_use]
     pub fn starts_same_resources(&self, other: &Self) -> bool {
         self.parts.len() == other.parts.len() && self.kept_parts(other) == self.parts.len()
     }
 
-    /// How many parts at the beginning are the same in both.
+    /// Returns the number of leading parts that start the same resources in both workloads.
     #[must_use]
     pub fn kept_parts(&self, other: &Self) -> usize {
-        self.parts.iter().zip(&other.parts).take_while(|(one, other)| is_same(one, other)).count()
+        self.parts
+            .iter()
+            .zip(&other.parts)
+            .take_while(|(this, other)| starts_same_resource(this, other))
+            .count()
     }
 
-    /// Whether the `running` workload can become this one. The [kept parts](Self::kept_parts) go on, the others stop, and the new ones start.
-    /// Only an address may be replaced, because a changed setting of another part must not restart a service unasked.
+    /// Whether the `running` workload can be changed into this one without a full restart.
+    ///
+    /// The [kept parts](Self::kept_parts) keep running, the remaining old parts stop, and the remaining new
+    /// parts start. Parts may be added or removed, but only an address may be replaced, because editing a
+    /// setting must not unexpectedly restart a service.
     #[must_use]
     pub fn can_replace_running(&self, running: &Self) -> bool {
         let kept = self.kept_parts(running);
         let [old, new] = [running, self].map(|workload| -> Vec<&Part> {
-            let later = workload.parts.iter().skip(kept);
-            later.filter(|part| !matches!(part.kind, PartKind::Address(_))).collect()
+            let remaining = workload.parts.iter().skip(kept);
+            remaining.filter(|part| !matches!(part.kind, PartKind::Address(_))).collect()
         });
-        let (fewer, more) = if old.len() < new.len() { (&old, &new) } else { (&new, &old) };
-        let mut rest = more.iter();
-        let only_adds_or_removes = fewer.iter().all(|part| rest.any(|other| is_same(part, other)));
-        let restarts_guest = fewer.iter().any(|part| matches!(part.kind, PartKind::Libvirt(_)));
-        // SAFE-13: copied data starts only with a takeover, which asks the other copies.
-        let touches_data = more.iter().any(|part| part.kind.is_replicated());
-        kept > 0 && only_adds_or_removes && !restarts_guest && !touches_data
+        let (shorter, longer) = if old.len() < new.len() { (&old, &new) } else { (&new, &old) };
+        let mut rest = longer.iter();
+        let only_adds_or_removes =
+            shorter.iter().all(|part| rest.any(|other| starts_same_resource(part, other)));
+        let restarts_guest = shorter.iter().any(|part| matches!(part.kind, PartKind::Libvirt(_)));
+        // SAFE-13: a replicated part may only start through a full start of the workload, which first checks
+        // that no other replica has newer data.
+        let affects_replicated_part = longer.iter().any(|part| part.kind.is_replicated());
+        kept > 0 && only_adds_or_removes && !restarts_guest && !affects_replicated_part
     }
 }
 
-fn is_same(one: &Part, other: &Part) -> bool {
-    one.kind.starts_same_resource(&other.kind)
+fn starts_same_resource(this: &Part, other: &Part) -> bool {
+    this.kind.starts_same_resource(&other.kind)
 }
 
 #[cfg(test)]
 mod tests {
     use crate::{Cluster, Workload};
 
-    /// A letter for each part.
+    /// Builds a workload with one part for each character: `p` and `P` are one database with different
+    /// settings, `v` is a VM, a digit is an address, and any other letter is a systemd unit.
     fn workload(letters: &str) -> Workload {
         let part = |letter| match letter {
             'p' => "{ postgres = \"15/main\" }".to_owned(),
@@ -82,8 +93,8 @@ mod tests {
     }
 
     #[test]
-    fn a_running_workload_gains_and_loses_parts_after_its_data() {
-        for (one, other, may) in [
+    fn only_safe_changes_apply_to_a_running_workload() {
+        for (first_parts, second_parts, is_allowed) in [
             ("p", "p1", true),
             ("p1", "p2", true),
             ("p1", "Pa1", true),
@@ -98,11 +109,12 @@ mod tests {
             ("abc", "acb", false),
             ("a1", "b1", false),
         ] {
-            let (first, second) = (workload(one), workload(other));
+            let first = workload(first_parts);
+            let second = workload(second_parts);
             assert_eq!(
                 [first.can_replace_running(&second), second.can_replace_running(&first)],
-                [may; 2],
-                "{one} {other}"
+                [is_allowed; 2],
+                "{first_parts} {second_parts}"
             );
         }
         assert!(workload("p1").starts_same_resources(&workload("P1")));

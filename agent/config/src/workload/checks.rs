@@ -1,4 +1,5 @@
-//! The checks of a workload, and which of its parts restart when one fails.
+//! Derives a workload's health checks from its settings: which parts are restarted when a check fails, and
+//! how long a start or a stop may take.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,48 +9,51 @@ use super::Workload;
 use crate::part::{Part, PartKind};
 use crate::probe::{HttpServer, Probe, ProbeKind};
 
-/// The time for a first answer where only the unit limits the start: systemd's own default.
-const BY_ITS_UNIT: Duration = Duration::secs(90);
-/// The time in which a service that hangs has to stop, unless it has a `stop_timeout`. Docker and Podman give a container as long.
-const HUNG_STOP: Duration = Duration::secs(10);
-/// The time in which a virtual machine that hangs has to stop. Only one of its services may hang, while the others need their time.
-const HUNG_SHUTDOWN: Duration = Duration::secs(60);
-/// These resource agents give a service its storage or its address, and answer no client themselves.
+/// The startup grace period of a part without a `start_timeout`. This is systemd's default start timeout.
+const DEFAULT_STARTUP_GRACE: Duration = Duration::secs(90);
+/// How long a hung service may take to stop, unless it has a `stop_timeout`. Docker and Podman use the same
+/// default.
+const HUNG_SERVICE_STOP_TIMEOUT: Duration = Duration::secs(10);
+/// How long a hung virtual machine may take to shut down. This is longer, because only one service in the VM
+/// may be hung, and the others need time to stop cleanly.
+const HUNG_VM_STOP_TIMEOUT: Duration = Duration::secs(60);
+/// The OCF resource agents that provide storage or an address, and do not answer clients themselves.
 const PASSIVE_AGENTS: [&str; 3] = ["Filesystem", "LVM-activate", "IPaddr2"];
 
-/// The check whether a workload, or one of its parts, answers.
+/// A health check of a workload or of one of its parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WorkloadCheck<'a> {
     /// The probe, which says what is tested and how often.
     pub probe: &'a Probe,
-    /// The place of the first part that starts again if the check fails.
+    /// The index of the first part that is restarted if the check fails.
     pub first_part_to_restart: usize,
-    /// After a start there may be no answer for so long.
+    /// How long after a start a failed check is tolerated.
     pub startup_grace: Duration,
 }
 
 impl Workload {
-    /// The checks whether it answers.
+    /// Returns the check of the whole workload, if any, followed by the checks of its parts.
     pub fn checks(&self) -> impl Iterator<Item = WorkloadCheck<'_>> {
-        let within = |part: &Part| part.start_timeout.unwrap_or(BY_ITS_UNIT);
-        let longest = self.parts.iter().map(within).max().unwrap_or(BY_ITS_UNIT);
-        let from = self.parts.iter().position(may_hang).unwrap_or(0);
-        let of_all = self.check.iter().map(move |probe| WorkloadCheck {
+        let startup_grace = |part: &Part| part.start_timeout.unwrap_or(DEFAULT_STARTUP_GRACE);
+        let longest_grace = self.parts.iter().map(startup_grace).max().unwrap_or(DEFAULT_STARTUP_GRACE);
+        let first_part_to_restart = self.parts.iter().position(may_hang).unwrap_or(0);
+        let workload_check = self.check.iter().map(move |probe| WorkloadCheck {
             probe,
-            first_part_to_restart: from,
-            startup_grace: longest,
+            first_part_to_restart,
+            startup_grace: longest_grace,
         });
-        let of_parts = self.parts.iter().enumerate().filter_map(move |(from, part)| {
+        let part_checks = self.parts.iter().enumerate().filter_map(move |(index, part)| {
             Some(WorkloadCheck {
                 probe: part.check.as_ref()?,
-                first_part_to_restart: from,
-                startup_grace: within(part),
+                first_part_to_restart: index,
+                startup_grace: startup_grace(part),
             })
         });
-        of_all.chain(of_parts)
+        workload_check.chain(part_checks)
     }
 
-    /// The ports on the virtual IPs that the checks name. Other hosts connect to these, as clients do.
+    /// Returns the checked ports on the workload's virtual IPs. Other hosts connect to these ports, to test
+    /// them as a client would.
     #[must_use]
     pub fn client_ports(&self) -> Vec<SocketAddr> {
         let mut ports = Vec::new();
@@ -63,26 +67,28 @@ impl Workload {
         ports
     }
 
-    /// How long the part at this position may take to stop when a check has failed. `None`: as long as usual, because another part may be
-    /// the one that hangs. The driver of the part may know a further reason to wait.
+    /// Returns how long the part at `index` may take to stop after a failed check. Returns `None` if its
+    /// normal stop timeout applies, for example because another part may be the one that hangs. The part's
+    /// driver may still decide to wait longer.
     #[must_use]
-    pub fn hung_stop_timeout(&self, from: usize) -> Option<Duration> {
-        let part = self.parts.get(from).filter(|part| may_hang(part))?;
+    pub fn hung_stop_timeout(&self, index: usize) -> Option<Duration> {
+        let part = self.parts.get(index).filter(|part| may_hang(part))?;
         if matches!(part.kind, PartKind::Libvirt(_)) && !part.has_explicit_stop_timeout {
-            return Some(HUNG_SHUTDOWN);
+            return Some(HUNG_VM_STOP_TIMEOUT);
         }
         if part.stop_timeout.is_some() {
             return None;
         }
-        let is_only = self.parts.iter().filter(|part| may_hang(part)).count() == 1;
-        (is_only || part.check.is_some() && self.check.is_none()).then_some(HUNG_STOP)
+        let is_only_suspect = self.parts.iter().filter(|part| may_hang(part)).count() == 1;
+        let failed_own_check = part.check.is_some() && self.check.is_none();
+        if is_only_suspect || failed_own_check { Some(HUNG_SERVICE_STOP_TIMEOUT) } else { None }
     }
 }
 
-/// The port of a check on this virtual IP, if the check has one.
+/// Returns the address on the virtual IP `ip` at which other hosts can repeat this check, if there is one.
 ///
-/// A TCP check at the loopback address stays on its host, because some servers, such as MariaDB, block a remote client that connects without
-/// logging in. Web servers do not.
+/// A TCP check of the loopback address is not repeated remotely, because some servers, such as MariaDB, block
+/// a remote client that connects without logging in. Web servers do not.
 fn client_port(probe: &Probe, ip: IpAddr) -> Option<SocketAddr> {
     if let ProbeKind::Tcp(tcp) = &probe.kind {
         return Some(tcp.address).filter(|address| address.ip() == ip);
@@ -97,7 +103,7 @@ fn client_port(probe: &Probe, ip: IpAddr) -> Option<SocketAddr> {
     }
 }
 
-/// Whether a part can be the one that does not answer a check of its workload.
+/// Whether this part could be the cause of a failed check of its workload.
 fn may_hang(part: &Part) -> bool {
     match &part.kind {
         PartKind::Address(_) | PartKind::Drbd(_) => false,

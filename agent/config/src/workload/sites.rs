@@ -1,4 +1,5 @@
-//! The settings of a workload that are about two sites.
+//! The workload settings for a cluster that spans two sites: parts that exist at only one site, asynchronous
+//! replication, and whether the workload may fail over to the other site automatically.
 
 use palisade_proto::Duration;
 use toml::Spanned;
@@ -10,6 +11,7 @@ use crate::part::{Part, PartKind, RawPart};
 use crate::site::Site;
 
 impl Workload {
+    /// Moves the parts that do not exist at `site` to `other_site_parts`.
     pub(crate) fn retain_parts_at(&mut self, site: &str) {
         self.other_site_parts.extend(self.parts.extract_if(.., |part| !part.exists_at(site)));
     }
@@ -17,7 +19,7 @@ impl Workload {
 
 impl Part {
     fn exists_at(&self, site: &str) -> bool {
-        self.site.as_ref().is_none_or(|own| own == site)
+        self.site.as_ref().is_none_or(|part_site| part_site == site)
     }
 }
 
@@ -34,56 +36,69 @@ impl ConfigReader<'_> {
             let Some(workload) = workloads.iter_mut().find(|workload| workload.id == raw.id()) else {
                 continue;
             };
-            self.parts_at_sites(parts, workload, sites)?;
-            workload.replicates_async = self.is_async(raw, workload, sites)?;
-            workload.stays_at_home_site = self.stays_at_home(raw, workload, sites)?;
+            self.check_part_sites(parts, workload, sites)?;
+            workload.replicates_async = self.read_is_async(raw, workload, sites)?;
+            workload.stays_at_home_site = self.read_stays_at_home_site(raw, workload, sites)?;
         }
         Ok(workloads)
     }
 
-    fn parts_at_sites(
+    /// Checks that no replicated part is limited to one site, and that the workload has a part at each site
+    /// where it may run.
+    fn check_part_sites(
         &self,
         raw: &[RawPart<'_>],
         workload: &Workload,
         sites: &[Site],
     ) -> Result<(), ConfigError> {
         let name = &workload.name;
-        for (written, part) in raw.iter().zip(&workload.parts) {
-            self.require_sites("site", written.site.as_ref(), sites)?;
-            let Some(text) = &written.site else { continue };
+        for (raw_part, part) in raw.iter().zip(&workload.parts) {
+            self.require_sites("site", raw_part.site.as_ref(), sites)?;
+            let Some(text) = &raw_part.site else { continue };
             self.resolve_name(text, "site", sites, |site| &site.name)?;
             if part.kind.is_replicated() {
-                let what = format!("the data of workload `{name}` must be replicated to each of its hosts");
-                return Err(self.error(text.span(), what, "remove `site` from this part"));
+                let message =
+                    format!("the data of workload `{name}` must be replicated to each of its hosts");
+                return Err(self.error(text.span(), message, "remove `site` from this part"));
             }
-            let is_used = |site: &&Site| workload.hosts.iter().any(|host| site.contains(*host));
-            let is_empty = |site: &&Site| !workload.parts.iter().any(|part| part.exists_at(&site.name));
-            if let Some(Site { name: site, .. }) = sites.iter().filter(is_used).find(is_empty) {
-                let what = format!("workload `{name}` may run at site `{site}`, but has no part there");
+            let may_run_at = |site: &&Site| workload.hosts.iter().any(|host| site.contains(*host));
+            let has_no_part_at = |site: &&Site| !workload.parts.iter().any(|part| part.exists_at(&site.name));
+            if let Some(Site { name: site, .. }) = sites.iter().filter(may_run_at).find(has_no_part_at) {
+                let message = format!("workload `{name}` may run at site `{site}`, but has no part there");
                 let help = format!(
                     "add a part with site = \"{site}\", or remove the hosts of that site from `hosts`"
                 );
-                return Err(self.error(text.span(), what, help));
+                return Err(self.error(text.span(), message, help));
             }
         }
         Ok(())
     }
 
-    fn is_async(&self, raw: &RawWorkload, workload: &Workload, sites: &[Site]) -> Result<bool, ConfigError> {
+    /// Reads the setting `replication`, and returns whether it is `async`.
+    fn read_is_async(
+        &self,
+        raw: &RawWorkload,
+        workload: &Workload,
+        sites: &[Site],
+    ) -> Result<bool, ConfigError> {
         let Some(text) = &raw.replication else { return Ok(false) };
         let is_async = self.read_choice(text, "`replication`", &[("sync", false), ("async", true)])?;
         self.require_sites("replication", Some(text), sites)?;
         if !workload.parts.iter().any(|part| matches!(part.kind, PartKind::Postgres(_))) {
-            let what = format!("workload `{}` has `replication`, but no part `postgres`", workload.name);
+            let message = format!("workload `{}` has `replication`, but no part `postgres`", workload.name);
             let help =
                 "remove `replication`. A part `drbd` is always synchronous, and a part `copy` never is";
-            return Err(self.error(text.span(), what, help));
+            return Err(self.error(text.span(), message, help));
         }
         Ok(is_async)
     }
 
-    /// SAFE-13: a copy that writes do not wait for takes over only within `max_loss`.
-    fn stays_at_home(
+    /// Reads the setting `other_site`, and returns whether only an operator may start the workload at the
+    /// other site.
+    ///
+    /// SAFE-13: an asynchronous replica may lack acknowledged writes, so it may only take over automatically
+    /// if `max_loss` allows some loss.
+    fn read_stays_at_home_site(
         &self,
         raw: &RawWorkload,
         workload: &Workload,
@@ -94,11 +109,11 @@ impl ConfigReader<'_> {
         let stays = self.read_choice(text, "`other_site`", &[("auto", false), ("operator", true)])?;
         self.require_sites("other_site", Some(text), sites)?;
         if may_lose_writes && !stays {
-            let what = format!(
+            let message = format!(
                 "workload `{}` cannot start at the other site by itself, because the replica there may lack the last writes",
                 workload.name
             );
-            return Err(self.error(text.span(), what, "set `max_loss`, or remove `other_site`"));
+            return Err(self.error(text.span(), message, "set `max_loss`, or remove `other_site`"));
         }
         Ok(stays)
     }
