@@ -1,8 +1,10 @@
-//! `bmc`: this host's BMC answers, and calls none of its sensors critical.
+//! The probe kind `bmc`, which checks that this host's management controller (BMC) answers and reports no
+//! critical sensor.
 
 use super::{CheckContext, ConfigError, ProbeDefinition, digest};
 
-/// This host's BMC answers, and calls none of its sensors critical. Each host reads its BMC anyway. The probe only adds a reaction.
+/// Checks this host's BMC. Every host monitors its BMC even without this probe, which only makes the reaction
+/// to a failure configurable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bmc;
 
@@ -13,7 +15,8 @@ impl ProbeDefinition for Bmc {
         Ok(Self)
     }
 
-    /// A BMC that is gone is the others' trouble, when they have to fence this host.
+    /// A failed BMC does not affect this host's workloads. It only matters when other hosts need to fence
+    /// this host.
     fn is_report_only(&self) -> bool {
         true
     }

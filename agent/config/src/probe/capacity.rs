@@ -1,4 +1,5 @@
-//! `capacity`: processor, memory, pressure, disk space and temperature.
+//! The probe kind `capacity`, which checks the host's memory use, disk space, temperatures and pressure stall
+//! information (the share of time that tasks wait for a resource).
 
 use std::path::PathBuf;
 
@@ -9,18 +10,18 @@ use super::{
 use crate::config_reader::{SpannedNumber, SpannedText};
 use crate::sample::is_plausible_temperature;
 
-/// From where on a host has too little left. In 1/1000.
+/// The limits above which a host is short of capacity, in thousandths.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Capacity {
-    /// More memory taken is `Degraded`.
+    /// The probe is degraded if more of the memory is in use.
     pub memory: u32,
-    /// More time spent waiting for any of processor, memory and disk is `Degraded`.
+    /// The probe is degraded if tasks spend more of their time waiting for the CPU, memory or I/O.
     pub pressure: u32,
-    /// More space taken is `Degraded`.
+    /// The probe is degraded if more of a file system is in use.
     pub disk_degraded_permille: u32,
-    /// More space taken is `Failed`.
+    /// The probe fails if more of a file system is in use.
     pub disk_failed_permille: u32,
-    /// The file systems looked at, by a path on each.
+    /// A path on each file system to check.
     pub disks: Vec<PathBuf>,
 }
 
@@ -46,7 +47,7 @@ impl ProbeDefinition for Capacity {
             .with_description("the file systems to check"),
     ];
 
-    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         let mut limits = Self::default();
         for (setting, limit) in [
             ("memory", &mut limits.memory),
@@ -54,12 +55,13 @@ impl ProbeDefinition for Capacity {
             ("disk", &mut limits.disk_degraded_permille),
             ("disk_full", &mut limits.disk_failed_permille),
         ] {
-            if let Some(number) = at.optional_setting::<SpannedNumber>(setting)? {
-                *limit = at.read_number::<u32>(&number, 1..=100, setting)? * 10;
+            if let Some(number) = context.optional_setting::<SpannedNumber>(setting)? {
+                *limit = context.read_number::<u32>(&number, 1..=100, setting)? * 10;
             }
         }
-        if let Some(disks) = at.optional_setting::<Vec<SpannedText>>("disks")? {
-            limits.disks = disks.iter().map(|disk| at.read_absolute_path(disk)).collect::<Result<_, _>>()?;
+        if let Some(disks) = context.optional_setting::<Vec<SpannedText>>("disks")? {
+            limits.disks =
+                disks.iter().map(|disk| context.read_absolute_path(disk)).collect::<Result<_, _>>()?;
         }
         Ok(limits)
     }
@@ -82,30 +84,33 @@ impl ProbeDefinition for Capacity {
     }
 
     fn grade(&self, sample: &ProbeSample) -> ProbeFinding {
-        let ProbeSample::Capacity(seen) = sample else { return sample.grade() };
+        let ProbeSample::Capacity(usage) = sample else { return sample.grade() };
         let percent = |permille: u32| format!("{}.{} %", permille / 10, permille % 10);
-        let (mut degraded, mut failed) = (Vec::new(), Vec::new());
-        if let Some(memory) = seen.memory_permille.filter(|memory| *memory > self.memory) {
+        let mut degraded = Vec::new();
+        let mut failed = Vec::new();
+        if let Some(memory) = usage.memory_permille.filter(|memory| *memory > self.memory) {
             degraded.push(format!("{} of memory is in use", percent(memory)));
         }
-        for (what, waited) in seen.pressure_permille.iter().filter(|(_, waited)| **waited > self.pressure) {
-            degraded.push(format!("tasks waited for {what} {} of the time", percent(*waited)));
+        for (resource, waited) in
+            usage.pressure_permille.iter().filter(|(_, waited)| **waited > self.pressure)
+        {
+            degraded.push(format!("tasks waited for {resource} {} of the time", percent(*waited)));
         }
-        for (disk, taken) in &seen.disk_permille {
-            let what = format!("{} of {disk} is in use", percent(*taken));
-            if *taken > self.disk_failed_permille {
-                failed.push(what);
-            } else if *taken > self.disk_degraded_permille {
-                degraded.push(what);
+        for (disk, used) in &usage.disk_permille {
+            let message = format!("{} of {disk} is in use", percent(*used));
+            if *used > self.disk_failed_permille {
+                failed.push(message);
+            } else if *used > self.disk_degraded_permille {
+                degraded.push(message);
             }
         }
-        for (sensor, (now, critical)) in &seen.temperature_millicelsius {
+        for (sensor, (temperature, critical)) in &usage.temperature_millicelsius {
             // Some drivers report a limit of 0 °C or less if the chip has none.
-            let is_critical = critical.is_some_and(|critical| critical > 0 && *now >= critical);
-            if is_critical && is_plausible_temperature(*now as f64 / 1000.0) {
+            let is_critical = critical.is_some_and(|critical| critical > 0 && *temperature >= critical);
+            if is_critical && is_plausible_temperature(*temperature as f64 / 1000.0) {
                 failed.push(format!(
                     "{sensor} is at {} °C, which is critical according to the manufacturer",
-                    now / 1000
+                    temperature / 1000
                 ));
             }
         }
@@ -113,12 +118,12 @@ impl ProbeDefinition for Capacity {
     }
 
     fn misleading_settings(&self) -> Option<MisleadingSettings> {
-        let (disk, full) = (self.disk_degraded_permille / 10, self.disk_failed_permille / 10);
-        let what = format!("`disk_full` ({full} %) is less than `disk` ({disk} %)");
-        (disk > full).then_some((
-            ["disk_full", "disk"],
-            what,
-            "write a higher percentage for `disk_full` than for `disk`",
-        ))
+        let disk = self.disk_degraded_permille / 10;
+        let disk_full = self.disk_failed_permille / 10;
+        if disk <= disk_full {
+            return None;
+        }
+        let message = format!("`disk_full` ({disk_full} %) is less than `disk` ({disk} %)");
+        Some((["disk_full", "disk"], message, "write a higher percentage for `disk_full` than for `disk`"))
     }
 }

@@ -1,4 +1,4 @@
-//! `clock`: the host's clock is disciplined.
+//! The probe kind `clock`, which checks that a time service keeps the host's clock synchronised.
 
 use palisade_proto::Duration;
 
@@ -7,14 +7,15 @@ use super::{
     digest,
 };
 
-/// The kernel adds 500 µs a second to the error of its clock until the time service has asked again, which systemd-timesyncd does every
-/// 2048 s at most, and chrony and ntpd every 1024 s.
-const BETWEEN_POLLS: Duration = Duration::ms(2048 / 2);
+/// The allowance for the normal growth of the kernel's error estimate. The kernel adds 500 µs per second to
+/// the estimate until the time service polls again. The longest poll interval is 2048 s for
+/// systemd-timesyncd, and 1024 s for chrony and ntpd.
+const ERROR_GROWTH_BETWEEN_POLLS: Duration = Duration::ms(2048 / 2);
 
-/// The host's clock is disciplined.
+/// Checks that the host's clock is synchronised.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Clock {
-    /// It may be off by so much.
+    /// The largest acceptable error of the clock.
     pub within: Duration,
 }
 
@@ -29,9 +30,10 @@ impl ProbeDefinition for Clock {
     const SETTINGS: &'static [Setting] = &[Setting::new("within", "time", "500ms", "\"100ms\"")
         .with_description("how large the error of the host's clock may be")];
 
-    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
+    fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
         Ok(Self {
-            within: at.read_duration_or(at.optional_setting("within")?.as_ref(), Self::default().within)?,
+            within: context
+                .read_duration_or(context.optional_setting("within")?.as_ref(), Self::default().within)?,
         })
     }
 
@@ -52,10 +54,11 @@ impl ProbeDefinition for Clock {
                 "no time service synchronises this host's clock: install or repair chrony or systemd-timesyncd",
             );
         }
-        let (ms, within) = (error_us / 1000, self.within);
-        if ms > within.0.saturating_add(BETWEEN_POLLS.0) {
+        let error_ms = error_us / 1000;
+        let within = self.within;
+        if error_ms > within.0.saturating_add(ERROR_GROWTH_BETWEEN_POLLS.0) {
             return ProbeFinding::degraded(format!(
-                "this host's clock may be off by {ms} ms, more than {within}"
+                "this host's clock may be off by {error_ms} ms, more than {within}"
             ));
         }
         ProbeFinding::healthy()

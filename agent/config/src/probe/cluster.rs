@@ -1,25 +1,26 @@
-//! `fit`, `quorum`, `fence-paths`, `witness` and `configuration`: what this host's engine knows of the cluster.
+//! The probe kinds `fit`, `quorum`, `fence-paths`, `witness` and `configuration`, which check the cluster as
+//! a whole. They measure nothing themselves, and are graded from the agent's view of the cluster.
 
 use super::{CheckContext, ConfigError, ProbeDefinition, ProbeLevel, ProbeTargets};
 use crate::health::FailurePolicy;
 
-/// A question about the cluster that the engine's own status answers. Every host asks it anyway; it leads to nothing but a report.
+/// A check of the cluster's state. Every host runs these by default, and a failure only raises an alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterProbe {
-    /// Whether others can take what this host runs if it is lost: N-1.
+    /// Whether the other hosts could take over this host's workloads (N+1 redundancy).
     FailoverCapacity,
-    /// How many hosts more may be lost.
+    /// How many more hosts may fail before quorum is lost.
     QuorumMargin,
-    /// Whether this host has proven every fence path to the others, and lately.
+    /// Whether this host has recently tested the fence devices of all other hosts with success.
     FencePaths,
     /// Whether the witness answers.
     Witness,
-    /// Whether every host that is heard has the configuration of this one.
+    /// Whether all reachable hosts have the same configuration as this one.
     ConfigurationMatch,
 }
 
 impl ClusterProbe {
-    /// All of them, by level.
+    /// All cluster probes, ordered by their [`ProbeLevel`].
     pub const ALL: [Self; 5] = [
         Self::FailoverCapacity,
         Self::QuorumMargin,
@@ -28,13 +29,14 @@ impl ClusterProbe {
         Self::ConfigurationMatch,
     ];
 
-    /// The name of the probe that every host has.
+    /// The name of the default probe of this kind.
     #[must_use]
     pub fn label(self) -> &'static str {
         Self::NAMES.get(self as usize).copied().unwrap_or_default()
     }
 
-    /// Whether the engine sounds an alarm of its own for what makes this one fail, with more in it.
+    /// Whether the agent already raises a separate, more detailed alarm for the problem that this probe
+    /// detects.
     #[must_use]
     pub fn has_engine_alarm(self) -> bool {
         match self {
@@ -49,25 +51,29 @@ impl ProbeDefinition for ClusterProbe {
     const NAMES: &'static [&'static str] = &["fit", "quorum", "fence-paths", "witness", "configuration"];
 
     /// A fault of the cluster is not a reason to move workloads away from this host.
-    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        if let Some(cause) = &at.common().cause {
-            let what = "a probe that checks the cluster cannot have a `cause`";
-            return Err(at.probe_error(cause.span(), what, "remove `cause`"));
+    fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        if let Some(cause) = &context.common().cause {
+            let message = "a probe that checks the cluster cannot have a `cause`";
+            return Err(context.probe_error(cause.span(), message, "remove `cause`"));
         }
-        if let Some(text) = &at.common().on_failure
-            && at.read_failure_policy(text)? > FailurePolicy::Report
+        if let Some(text) = &context.common().on_failure
+            && context.read_failure_policy(text)? > FailurePolicy::Report
         {
-            let what = "the `on_failure` of a probe that checks the cluster can only be \"report\"";
-            return Err(at.probe_error(text.span(), what, "remove `on_failure`"));
+            let message = "the `on_failure` of a probe that checks the cluster can only be \"report\"";
+            return Err(context.probe_error(text.span(), message, "remove `on_failure`"));
         }
-        at.read_choice(&at.common().kind, "kind of probe", &Self::ALL.map(|asked| (asked.name(), asked)))
+        context.read_choice(
+            &context.common().kind,
+            "kind of probe",
+            &Self::ALL.map(|probe| (probe.name(), probe)),
+        )
     }
 
-    fn default_probes(has: &ProbeTargets<'_>) -> Vec<Self> {
-        let applies = |asked: &Self| match asked {
-            Self::FailoverCapacity => has.has_workloads,
-            Self::Witness => has.has_witness,
-            Self::FencePaths => has.has_devices,
+    fn default_probes(targets: &ProbeTargets<'_>) -> Vec<Self> {
+        let applies = |probe: &Self| match probe {
+            Self::FailoverCapacity => targets.has_workloads,
+            Self::Witness => targets.has_witness,
+            Self::FencePaths => targets.has_devices,
             Self::QuorumMargin | Self::ConfigurationMatch => true,
         };
         Self::ALL.into_iter().filter(applies).collect()

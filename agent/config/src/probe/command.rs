@@ -1,11 +1,11 @@
-//! `command`: a program says how the thing is, as monitoring plug-ins do.
+//! The probe kind `command`, which runs a program that follows the conventions of Nagios plugins.
 
 use super::{CheckContext, ConfigError, ProbeDefinition, Setting, digest};
 
-/// A program ends with status 0; with 1 it calls the thing degraded (as monitoring plug-ins do), with 3 unknown.
+/// Runs a program. Exit status 0 means healthy, 1 degraded, 3 unknown, and any other status failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
-    /// Its absolute path and its arguments.
+    /// The program's absolute path, followed by its arguments.
     pub command: Vec<String>,
 }
 
@@ -17,8 +17,8 @@ impl ProbeDefinition for Command {
             "the program to run: exit status 0 is healthy, 1 degraded, 3 unknown, and any other failed",
         )];
 
-    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        Ok(Self { command: at.read_command(&at.required_setting("command")?)? })
+    fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        Ok(Self { command: context.read_command(&context.required_setting("command")?)? })
     }
 
     fn digest_text(&self) -> String {

@@ -1,10 +1,10 @@
-//! `exec`: a program succeeds.
+//! The probe kind `exec`, which runs a program and only distinguishes success from failure.
 
 use super::{
     CheckContext, Command, ConfigError, ProbeDefinition, ProbeFinding, ProbeSample, Setting, digest,
 };
 
-/// A program ends with status 0. Any other status is a failure.
+/// Runs a program. Exit status 0 means healthy, and any other status failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exec(pub Command);
 
@@ -15,16 +15,16 @@ impl ProbeDefinition for Exec {
         &[Setting::required("command", "list", "[\"/usr/bin/pg_isready\", \"-q\"]")
             .with_description("the program to run: exit status 0 is healthy, and any other failed")];
 
-    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        Command::from_raw(at).map(Self)
+    fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        Command::from_raw(context).map(Self)
     }
 
     fn grade(&self, sample: &ProbeSample) -> ProbeFinding {
-        let found = sample.grade();
+        let finding = sample.grade();
         if matches!(sample, ProbeSample::Exit { code: Some(1..), .. }) {
-            ProbeFinding::failed(found.reason)
+            ProbeFinding::failed(finding.reason)
         } else {
-            found
+            finding
         }
     }
 

@@ -1,14 +1,14 @@
-//! `gateway`: a neighbour answers an echo (ICMP).
+//! The probe kind `gateway`, which checks that a machine on the network, such as a router, answers a ping.
 
 use std::net::IpAddr;
 
 use super::{CheckContext, ConfigError, ProbeDefinition, Setting, digest};
 use crate::config_reader::{SpannedText, printable};
 
-/// A neighbour answers an echo (ICMP).
+/// Checks that an address answers an ICMP echo request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gateway {
-    /// Whose address.
+    /// The address to ping.
     pub address: IpAddr,
 }
 
@@ -17,11 +17,11 @@ impl ProbeDefinition for Gateway {
     const SETTINGS: &'static [Setting] = &[Setting::required("address", "address", "\"10.0.0.1\"")
         .with_description("the address that must answer a ping")];
 
-    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        let address: SpannedText = at.required_setting("address")?;
+    fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let address: SpannedText = context.required_setting("address")?;
         let parsed = address.get_ref().parse().map_err(|_| {
-            let what = format!("`{}` is not a valid address", printable(address.get_ref()));
-            at.error(address.span(), what, "write a numeric address, such as \"10.0.0.1\"")
+            let message = format!("`{}` is not a valid address", printable(address.get_ref()));
+            context.error(address.span(), message, "write a numeric address, such as \"10.0.0.1\"")
         });
         Ok(Self { address: parsed? })
     }

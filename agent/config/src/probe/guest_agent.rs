@@ -1,8 +1,8 @@
-//! `guest_agent`: the QEMU guest agent in a virtual machine answers.
+//! The probe kind `guest_agent`, which checks that the QEMU guest agent in a virtual machine answers.
 
 use super::{CheckContext, ConfigError, ProbeDefinition, Setting, digest};
 
-/// The guest agent answers `guest-ping`. The guest is the one of the workload that has this check.
+/// Sends `guest-ping` to the virtual machine of the workload that has this check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GuestAgent;
 
@@ -13,11 +13,11 @@ impl ProbeDefinition for GuestAgent {
         "only for a workload with a part `libvirt`, written as `check = { guest_agent = true }`",
     )];
 
-    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        let wanted = at.required_setting::<toml::Spanned<bool>>("ping")?;
-        if !wanted.get_ref() {
-            return Err(at.error(
-                wanted.span(),
+    fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let enabled = context.required_setting::<toml::Spanned<bool>>("ping")?;
+        if !enabled.get_ref() {
+            return Err(context.error(
+                enabled.span(),
                 "`guest_agent = false` checks nothing",
                 "write `true`, or remove the check",
             ));

@@ -1,4 +1,4 @@
-//! `http`: an HTTP resource answers with 2xx.
+//! The probe kind `http`, which checks that a URL answers with a 2xx status.
 
 use core::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -12,12 +12,12 @@ const URL_PATH_MAX: usize = 512;
 const NAME_MAX: usize = 253;
 const LABEL_MAX: usize = 63;
 
-/// `http[s]://SERVER[:PORT]/PATH` answers with 2xx.
+/// Checks a URL of the form `http[s]://SERVER[:PORT]/PATH`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Http {
     /// Whether the URL begins with `https`.
     pub is_tls: bool,
-    /// Where.
+    /// The server to connect to.
     pub server: HttpServer,
     /// The path of the request, from the first slash.
     pub path: String,
@@ -42,16 +42,17 @@ impl fmt::Display for HttpServer {
 }
 
 impl Http {
-    /// The header `Host`. A name has no port there if that is the usual one, as in a browser's request.
+    /// Returns the value of the `Host` header. As in a browser, the default port is omitted after a host
+    /// name.
     #[must_use]
     pub fn authority(&self) -> String {
         match &self.server {
-            HttpServer::Name(name, port) if *port == usual_port(self.is_tls) => name.clone(),
+            HttpServer::Name(name, port) if *port == default_port(self.is_tls) => name.clone(),
             HttpServer::Name(..) | HttpServer::Address(_) => self.server.to_string(),
         }
     }
 
-    /// Its address, if a request needs neither a name server nor TLS.
+    /// Returns the server's address if a request needs neither DNS nor TLS.
     #[must_use]
     pub fn plain_address(&self) -> Option<SocketAddr> {
         match self.server {
@@ -70,19 +71,19 @@ impl ProbeDefinition for Http {
                 "the URL that must answer with a status of 2xx. The server's certificate is not checked",
             )];
 
-    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        let url: SpannedText = at.required_setting("url")?;
-        read(url.get_ref()).ok_or_else(|| {
+    fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let url: SpannedText = context.required_setting("url")?;
+        parse_url(url.get_ref()).ok_or_else(|| {
             let written = url.get_ref().trim();
-            let what = format!("`{}` is not a valid URL for a probe", printable(written));
+            let message = format!("`{}` is not a valid URL for a probe", printable(written));
             let (scheme, rest) = written.split_once("://").unwrap_or(("http", written));
             let corrected = format!("{}://{rest}", scheme.to_ascii_lowercase());
-            let help = if read(&corrected).is_some() {
+            let help = if parse_url(&corrected).is_some() {
                 format!("write \"{}\"", printable(&corrected))
             } else {
                 "write a URL such as \"http://127.0.0.1:8080/healthz\", without user or password".to_owned()
             };
-            at.error(url.span(), what, help)
+            context.error(url.span(), message, help)
         })
     }
 
@@ -93,11 +94,11 @@ impl ProbeDefinition for Http {
     }
 }
 
-fn usual_port(is_tls: bool) -> u16 {
+fn default_port(is_tls: bool) -> u16 {
     if is_tls { 443 } else { 80 }
 }
 
-fn read(url: &str) -> Option<Http> {
+fn parse_url(url: &str) -> Option<Http> {
     let (is_tls, rest) = match url.split_once("://")? {
         ("http", rest) => (false, rest),
         ("https", rest) => (true, rest),
@@ -108,29 +109,34 @@ fn read(url: &str) -> Option<Http> {
     if path.len() > URL_PATH_MAX || !path.bytes().all(|byte| byte.is_ascii_graphic()) {
         return None;
     }
-    Some(Http { is_tls, server: server(authority, usual_port(is_tls))?, path: path.to_owned() })
+    Some(Http { is_tls, server: parse_server(authority, default_port(is_tls))?, path: path.to_owned() })
 }
 
-fn server(authority: &str, usual_port: u16) -> Option<HttpServer> {
+fn parse_server(authority: &str, default_port: u16) -> Option<HttpServer> {
     let without_port =
-        || authority.trim_matches(['[', ']']).parse::<IpAddr>().map(|ip| (ip, usual_port).into());
+        || authority.trim_matches(['[', ']']).parse::<IpAddr>().map(|ip| (ip, default_port).into());
     if let Ok(address) = authority.parse().or_else(|_| without_port()) {
         return Some(HttpServer::Address(address));
     }
+
     let (name, port) = match authority.split_once(':') {
         Some((name, port)) => (name, port.parse().ok().filter(|port| *port > 0)?),
-        None => (authority, usual_port),
+        None => (authority, default_port),
     };
-    let is_label = |label: &str| {
+    let is_valid_label = |label: &str| {
         (1..=LABEL_MAX).contains(&label.len())
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
     let mut labels = name.strip_suffix('.').unwrap_or(name).rsplit('.');
-    // A last label of digits is a mistyped address.
-    let is_name = labels.clone().all(is_label) && !labels.next()?.bytes().all(|byte| byte.is_ascii_digit());
-    (is_name && name.len() <= NAME_MAX).then(|| HttpServer::Name(name.to_ascii_lowercase(), port))
+    // A name whose last label is numeric is a mistyped IP address, such as `10.0.0.300`.
+    let is_valid_name =
+        labels.clone().all(is_valid_label) && !labels.next()?.bytes().all(|byte| byte.is_ascii_digit());
+    if !is_valid_name || name.len() > NAME_MAX {
+        return None;
+    }
+    Some(HttpServer::Name(name.to_ascii_lowercase(), port))
 }
 
 #[cfg(test)]
@@ -146,14 +152,14 @@ mod tests {
             ("https://10.0.0.50", "10.0.0.50:443", "10.0.0.50:443"),
             ("https://[fd00::1]:8443/", "[fd00::1]:8443", "[fd00::1]:8443"),
         ] {
-            let http = read(url).unwrap();
+            let http = parse_url(url).unwrap();
             assert_eq!((http.server.to_string().as_str(), http.authority().as_str()), (server, authority));
         }
         for server in
             ["", "10.0.0", "10.0.0.300", "u:p@shop", "shop:0", "shop:x", "a..b", "-a", "sh op", "shop?x"]
         {
-            assert_eq!(read(&format!("https://{server}/")), None, "{server}");
+            assert_eq!(parse_url(&format!("https://{server}/")), None, "{server}");
         }
-        assert_eq!(read("ftp://shop/"), None);
+        assert_eq!(parse_url("ftp://shop/"), None);
     }
 }

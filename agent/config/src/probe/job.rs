@@ -1,4 +1,5 @@
-//! `job`: the last run of a job of `palisade-jobs`.
+//! The probe kind `job`, which checks that a scheduled job of `palisade-jobs`, such as a backup, runs
+//! regularly and succeeds.
 
 use super::{
     CheckContext, ConfigError, ProbeDefinition, ProbeFinding, ProbeSample, ProbeTargets, Setting, digest,
@@ -6,17 +7,18 @@ use super::{
 use crate::config_reader::{SpannedText, printable};
 use crate::sample::{JobSample, ProbeVerdict};
 
-/// So many intervals may pass without a successful run: a run may take longer than its interval, or be repeated.
-const INTERVALS_MAX: u64 = 3;
-/// An alarm names so many further jobs of guests.
-const NAMED_MAX: usize = 5;
+/// How many intervals may pass without a successful run. One would be too few, because a run may take longer
+/// than its interval, or be retried.
+const MAX_INTERVALS_WITHOUT_SUCCESS: u64 = 3;
+/// How many additional affected jobs an alarm lists by name.
+const MAX_LISTED_JOBS: usize = 5;
 
-/// A job, such as a backup, has run when it should, and its last run succeeded.
+/// Checks that a job has run on schedule, and that its last run succeeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Job {
-    /// Its name, such as `backup-shop`.
+    /// The job's name, such as `backup-shop`.
     pub name: String,
-    /// If it is a job of the backup with `guests = true`: the jobs that run in its place, one for each guest.
+    /// For a backup with `guests = true`, the separate job of each virtual machine. Otherwise empty.
     pub guest_jobs: Vec<String>,
 }
 
@@ -25,21 +27,18 @@ impl Job {
         Self { name: job, guest_jobs: Vec::new() }
     }
 
-    /// The worst finding among the jobs of the guests, with the names of the jobs that are as bad.
+    /// Returns the worst finding among `guest_jobs`, which have one sample each. The reason also lists the
+    /// other jobs with the same verdict.
     fn grade_guests(&self, samples: &[ProbeSample]) -> ProbeFinding {
         let findings: Vec<ProbeFinding> = samples.iter().map(|sample| self.grade(sample)).collect();
-        for grade in [ProbeVerdict::Failed, ProbeVerdict::Degraded, ProbeVerdict::Unknown] {
-            let mut found = self.guest_jobs.iter().zip(&findings).filter(|(_, found)| found.verdict == grade);
-            let Some((job, first)) = found.next() else { continue };
-            let named: Vec<&str> = found.by_ref().take(NAMED_MAX).map(|(job, _)| job.as_str()).collect();
-            let others = match (named.join(", "), found.count()) {
-                (named, _) if named.is_empty() => named,
-                (named, 0) => format!(". `palisade backup list` also shows trouble with {named}"),
-                (named, more) => {
-                    format!(". `palisade backup list` also shows trouble with {named} and {more} more")
-                }
-            };
-            return ProbeFinding { verdict: grade, reason: format!("{job}: {}{others}", first.reason) };
+        for verdict in [ProbeVerdict::Failed, ProbeVerdict::Degraded, ProbeVerdict::Unknown] {
+            let mut affected =
+                self.guest_jobs.iter().zip(&findings).filter(|(_, finding)| finding.verdict == verdict);
+            let Some((job, finding)) = affected.next() else { continue };
+            let listed: Vec<&str> =
+                affected.by_ref().take(MAX_LISTED_JOBS).map(|(job, _)| job.as_str()).collect();
+            let others = describe_other_jobs(&listed, affected.count());
+            return ProbeFinding { verdict, reason: format!("{job}: {}{others}", finding.reason) };
         }
         ProbeFinding::healthy()
     }
@@ -51,21 +50,21 @@ impl ProbeDefinition for Job {
         "the name of a job, such as `backup-` with the name of a [[backup]]. Every host has this probe for each job",
     )];
 
-    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        let job: SpannedText = at.required_setting("job")?;
-        at.targets.jobs.iter().find(|known| known.name == *job.get_ref()).cloned().ok_or_else(|| {
-            let names: Vec<&str> = at.targets.jobs.iter().map(|known| known.name.as_str()).collect();
-            let what = format!("there is no job `{}`", printable(job.get_ref()));
+    fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let job: SpannedText = context.required_setting("job")?;
+        context.targets.jobs.iter().find(|known| known.name == *job.get_ref()).cloned().ok_or_else(|| {
+            let names: Vec<&str> = context.targets.jobs.iter().map(|known| known.name.as_str()).collect();
+            let message = format!("there is no job `{}`", printable(job.get_ref()));
             let help = match names.as_slice() {
                 [] => "add a [[backup]], whose job is called `backup-` and its name".to_owned(),
                 jobs => format!("write one of: {}", jobs.join(", ")),
             };
-            at.probe_error(job.span(), &what, help)
+            context.probe_error(job.span(), &message, help)
         })
     }
 
-    fn default_probes(has: &ProbeTargets<'_>) -> Vec<Self> {
-        has.jobs.to_vec()
+    fn default_probes(targets: &ProbeTargets<'_>) -> Vec<Self> {
+        targets.jobs.to_vec()
     }
 
     fn default_name(&self) -> String {
@@ -81,12 +80,12 @@ impl ProbeDefinition for Job {
         if let ProbeSample::GuestJobs(samples) = sample {
             return self.grade_guests(samples);
         }
-        let ProbeSample::Job(JobSample { has_scheduler: is_scheduled, status: job }) = sample else {
+        let ProbeSample::Job(JobSample { has_scheduler, status: job }) = sample else {
             return sample.grade();
         };
-        if !is_scheduled {
-            let what = "no jobs run on this host, because palisade-jobs is not running. Run `systemctl start palisade-jobs`";
-            return ProbeFinding::failed(what);
+        if !has_scheduler {
+            let message = "no jobs run on this host, because palisade-jobs is not running. Run `systemctl start palisade-jobs`";
+            return ProbeFinding::failed(message);
         }
         if job.not_run_here_reason.is_some() {
             return ProbeFinding::healthy();
@@ -97,34 +96,49 @@ impl ProbeDefinition for Job {
         if let Some(ms) = job.stalled_ms() {
             return ProbeFinding::failed(format!(
                 "the run has made no progress for {}. Check the repository and the network to it. `systemctl stop palisade-job@{}` ends the run",
-                in_words(ms),
+                format_duration(ms),
                 job.name
             ));
         }
         match (job.last_success_ago_ms, &job.warning) {
-            // A host that has taken over a workload still has the result from the last time that it ran the workload.
-            (Some(ms), _) if ms > job.interval_ms.saturating_mul(INTERVALS_MAX) && job.progress.is_none() => {
+            // A run in progress suppresses this failure. A host that has just taken over a workload still has
+            // the old result from the last time that it ran the workload.
+            (Some(ms), _)
+                if ms > job.interval_ms.saturating_mul(MAX_INTERVALS_WITHOUT_SUCCESS)
+                    && job.progress.is_none() =>
+            {
                 ProbeFinding::failed(format!(
                     "the last successful run began {} ago, but the job should run every {}",
-                    in_words(ms),
-                    in_words(job.interval_ms)
+                    format_duration(ms),
+                    format_duration(job.interval_ms)
                 ))
             }
             (_, Some(warning)) => ProbeFinding::degraded(warning),
-            // Without any result, the first run is under way or about to begin.
+            // This includes a job without any result, whose first run is in progress or about to begin.
             (Some(_) | None, None) => ProbeFinding::healthy(),
         }
     }
 
     fn digest_text(&self) -> String {
-        // The guests come and go without a change of the digest.
+        // `guest_jobs` is left out, so that adding or removing a virtual machine does not change the digest.
         let Self { name: job, guest_jobs: _ } = self;
         digest::format_struct("Job", &[("job", digest::format_string(job))])
     }
 }
 
-/// Minutes, or hours from two hours on.
-fn in_words(ms: u64) -> String {
+fn describe_other_jobs(listed: &[&str], unlisted_count: usize) -> String {
+    let names = listed.join(", ");
+    if names.is_empty() {
+        String::new()
+    } else if unlisted_count == 0 {
+        format!(". `palisade backup list` also shows trouble with {names}")
+    } else {
+        format!(". `palisade backup list` also shows trouble with {names} and {unlisted_count} more")
+    }
+}
+
+/// Formats a duration in whole minutes, or in whole hours if it is at least two hours.
+fn format_duration(ms: u64) -> String {
     let minutes = ms / 60_000;
     if minutes < 120 { format!("{minutes} min") } else { format!("{} h", minutes / 60) }
 }

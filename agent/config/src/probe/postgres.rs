@@ -1,12 +1,12 @@
-//! `postgres`: a PostgreSQL database accepts a new connection, and writes.
+//! The probe kind `postgres`, which checks that a PostgreSQL database accepts new connections and writes.
 
 use super::{CheckContext, ConfigError, ProbeDefinition, Setting, digest};
 use crate::config_reader::{SpannedText, printable};
 
-/// A new connection can write something.
+/// Connects to a database, and performs a test write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Postgres {
-    /// How `psql` connects.
+    /// The connection string or URI for `psql`.
     pub connection: String,
 }
 
@@ -18,22 +18,24 @@ impl ProbeDefinition for Postgres {
             "how `psql` connects to the database. The role needs no rights, and its password can be in /root/.pgpass",
         )];
 
-    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        let connection = at.required_setting::<SpannedText>("connection")?;
-        let written = connection.get_ref();
-        // `psql` takes a text without `=` and `://` as the name of a database, and a text with a dash as an option.
-        if !written.contains('=') && !written.contains("://") || written.starts_with('-') {
-            let what = format!("`{}` does not say how to connect", printable(written));
+    fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let connection = context.required_setting::<SpannedText>("connection")?;
+        let text = connection.get_ref();
+        // `psql` treats a string without `=` or `://` as a database name, and one that starts with a hyphen
+        // as an option.
+        let is_database_name = !text.contains('=') && !text.contains("://");
+        if is_database_name || text.starts_with('-') {
+            let message = format!("`{}` does not say how to connect", printable(text));
             let help = "write it as `psql` accepts it, such as \"host=127.0.0.1 dbname=shop user=check\"";
-            return Err(at.error(connection.span(), what, help));
+            return Err(context.error(connection.span(), message, help));
         }
-        if has_password(written) {
+        if has_password(text) {
             // SAFE-6: every user can read the configuration, and the arguments of `psql`.
             let help = "remove the password here, and write it into /root/.pgpass on each host. Also change the password, because others may have read it";
-            let what = "the connection to PostgreSQL contains a password";
-            at.defer_error(at.error(connection.span(), what, help).without_excerpt());
+            let message = "the connection to PostgreSQL contains a password";
+            context.defer_error(context.error(connection.span(), message, help).without_excerpt());
         }
-        Ok(Self { connection: written.clone() })
+        Ok(Self { connection: text.clone() })
     }
 
     fn digest_text(&self) -> String {
@@ -42,13 +44,14 @@ impl ProbeDefinition for Postgres {
     }
 }
 
-/// As `password=` or `sslpassword=`, or in the login of a URL. A user's name alone is not secret.
+/// Whether a connection string contains a password, either as `user:password@` in a URI, or as a parameter.
 fn has_password(connection: &str) -> bool {
     let login = connection.split_once("://").and_then(|(_, rest)| rest.split('/').next()?.rsplit_once('@'));
-    let is_its_name = |before: &str| {
-        let name = before.trim_end().rsplit([' ', '\t', '?', '&']).next();
-        name.is_some_and(|name| ["password", "sslpassword"].contains(&name))
-    };
-    let mut befores = connection.match_indices('=').filter_map(|(at, _)| connection.get(..at));
-    login.is_some_and(|(login, _)| login.contains(':')) || befores.any(is_its_name)
+    if login.is_some_and(|(login, _)| login.contains(':')) {
+        return true;
+    }
+    connection
+        .match_indices('=')
+        .filter_map(|(index, _)| connection.get(..index)?.trim_end().rsplit([' ', '\t', '?', '&']).next())
+        .any(|parameter| ["password", "sslpassword"].contains(&parameter))
 }

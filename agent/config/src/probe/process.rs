@@ -1,15 +1,15 @@
-//! `process`: at least one process has a name.
+//! The probe kind `process`, which checks that a process with a given name is running.
 
 use super::{CheckContext, ConfigError, ProbeDefinition, ProbeLevel, Setting, digest};
 use crate::config_reader::{SpannedText, printable};
 
-/// The longest name of a process that the kernel keeps (`TASK_COMM_LEN` less its end).
+/// The longest process name that the kernel stores: `TASK_COMM_LEN` without the terminating NUL.
 const COMM_MAX: usize = 15;
 
-/// At least one process has this name (`/proc/PID/comm`).
+/// Checks that at least one process has the given name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Process {
-    /// At most 15 bytes: what the kernel keeps.
+    /// The name as it appears in `/proc/PID/comm`: at most 15 bytes.
     pub name: String,
 }
 
@@ -18,13 +18,13 @@ impl ProbeDefinition for Process {
     const SETTINGS: &'static [Setting] = &[Setting::required("process", "1 to 15 bytes", "\"mysqld\"")
         .with_description("the name of a process that must be running")];
 
-    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        let process: SpannedText = at.required_setting("process")?;
+    fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let process: SpannedText = context.required_setting("process")?;
         let name = process.get_ref();
         if name.is_empty() || name.len() > COMM_MAX || name.contains(char::is_control) {
-            let what = format!("`{}` is not a valid process name", printable(name));
+            let message = format!("`{}` is not a valid process name", printable(name));
             let help = "write the output of `cat /proc/PID/comm`: 1 to 15 bytes";
-            return Err(at.error(process.span(), what, help));
+            return Err(context.error(process.span(), message, help));
         }
         Ok(Self { name: name.clone() })
     }

@@ -1,4 +1,5 @@
-//! `[[probe]]`: what every kind has, checked; and the probes that every host has without it.
+//! Validates the settings that every `[[probe]]` table has, and adds the default probes that each host runs
+//! without being configured.
 
 use core::ops::{Deref, Range};
 
@@ -16,10 +17,11 @@ use crate::kind_table::RawTableWithKind;
 use crate::setting::{Setting, SettingsTable};
 use crate::storage::Storage;
 
-/// The most probes of one host (SAFE-12): each has its task, its last sample and its baselines.
+/// The maximum number of probes in the file. Each probe needs a task and stored samples, and the agent's
+/// memory must stay bounded (SAFE-12).
 pub(crate) const PROBES_MAX: usize = 128;
 
-/// The table of all kinds.
+/// The description of `[[probe]]` in the reference of the settings.
 pub(crate) const TABLE: SettingsTable = SettingsTable::new(
     "[[probe]]",
     "A check that each host runs. Each kind of probe also has its own settings, below.",
@@ -52,7 +54,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
-pub(crate) struct Common {
+pub(crate) struct CommonProbeSettings {
     name: SpannedText,
     pub(crate) kind: SpannedText,
     level: Option<SpannedText>,
@@ -66,8 +68,8 @@ pub(crate) struct Common {
     pub(crate) on_failure: Option<SpannedText>,
 }
 
-/// A probe as it is written: `kind` says who reads its own settings.
-pub(crate) type RawProbe<'t> = RawTableWithKind<'t, Common>;
+/// An unvalidated `[[probe]]` table. The settings that depend on its `kind` are still TOML.
+pub(crate) type RawProbe<'t> = RawTableWithKind<'t, CommonProbeSettings>;
 
 /// The parts of a cluster that a probe can test.
 #[derive(Default)]
@@ -80,9 +82,9 @@ pub(crate) struct ProbeTargets<'a> {
     pub(crate) has_devices: bool,
 }
 
-/// The rest of the configuration, for the checks of a kind's settings.
+/// The parts of the configuration that a kind of probe needs to validate its settings.
 pub(crate) struct CheckContext<'a> {
-    source: ConfigReader<'a>,
+    reader: ConfigReader<'a>,
     raw: &'a RawProbe<'a>,
     entry: &'static ProbeKindEntry,
     pub(crate) targets: &'a ProbeTargets<'a>,
@@ -92,111 +94,115 @@ impl<'a> Deref for CheckContext<'a> {
     type Target = ConfigReader<'a>;
 
     fn deref(&self) -> &ConfigReader<'a> {
-        &self.source
+        &self.reader
     }
 }
 
 impl CheckContext<'_> {
     /// The settings that every probe has.
-    pub(crate) fn common(&self) -> &Common {
+    pub(crate) fn common(&self) -> &CommonProbeSettings {
         &self.raw.common
     }
 
-    /// One of the kind's own settings, if it is written.
+    /// Deserialises a kind-specific setting, if it is present.
     pub(crate) fn optional_setting<T: DeserializeOwned>(
         &self,
         setting: &str,
     ) -> Result<Option<T>, ConfigError> {
         let value = self.raw.kind_settings.get_ref().get(setting).cloned();
-        let read = value.map(|value| T::deserialize(ValueDeserializer::from(value))).transpose();
-        read.map_err(|error| self.toml_error(&error))
+        let parsed = value.map(|value| T::deserialize(ValueDeserializer::from(value))).transpose();
+        parsed.map_err(|error| self.toml_error(&error))
     }
 
-    /// One of the kind's own settings, which must be written.
+    /// Deserialises a kind-specific setting, and fails if it is absent.
     pub(crate) fn required_setting<T: DeserializeOwned>(&self, setting: &str) -> Result<T, ConfigError> {
         self.optional_setting(setting)?.ok_or_else(|| {
             let kind = &self.common().kind;
-            let what = format!("a probe of kind `{}` needs `{setting}`", kind.get_ref());
+            let message = format!("a probe of kind `{}` needs `{setting}`", kind.get_ref());
             let example = self.entry.settings.iter().find(|known| known.name == setting);
             let example = example.map_or("...", |known| known.example);
-            self.probe_error(kind.span(), &what, format!("add {setting} = {example}"))
+            self.probe_error(kind.span(), &message, format!("add {setting} = {example}"))
         })
     }
 
-    /// An error that begins with the probe's name.
-    pub(crate) fn probe_error(&self, span: Range<usize>, what: &str, help: impl Into<String>) -> ConfigError {
-        self.error(span, format!("probe `{}`: {what}", self.common().name.get_ref()), help)
+    /// Returns an error whose message is prefixed with the probe's name.
+    pub(crate) fn probe_error(
+        &self,
+        span: Range<usize>,
+        message: &str,
+        help: impl Into<String>,
+    ) -> ConfigError {
+        self.error(span, format!("probe `{}`: {message}", self.common().name.get_ref()), help)
     }
 }
 
 impl ConfigReader<'_> {
-    /// The probes of the file, and those that every host has unless the file has its own.
+    /// Returns the probes in the file, followed by the default probes that they do not replace.
     pub(crate) fn read_probes(
         &self,
         raw: &[RawProbe<'_>],
         health: &HealthSettings,
         hosts: &[Host],
-        has: &ProbeTargets<'_>,
+        targets: &ProbeTargets<'_>,
     ) -> Result<Vec<Probe>, ConfigError> {
         if let Some(probe) = raw.get(PROBES_MAX) {
-            let what = format!("the file has more than {PROBES_MAX} probes");
+            let message = format!("the file has more than {PROBES_MAX} probes");
             return Err(self.error(
                 probe.kind_settings.span(),
-                what,
+                message,
                 "remove some probes: check only what the workloads need",
             ));
         }
-        let (mut names, mut ids) = (SeenValues::new(), SeenValues::new());
+
+        let mut names = SeenValues::new();
+        let mut ids = SeenValues::new();
         let mut probes = Vec::with_capacity(raw.len());
-        for raw in raw {
-            let name = &raw.common.name;
-            let label = self.read_safe_name(name, "probe")?;
+        for raw_probe in raw {
+            let span = raw_probe.common.name.span();
+            let name = self.read_safe_name(&raw_probe.common.name, "probe")?;
             let help = "write another name";
-            self.check_unique(&mut names, label.clone(), name.span(), &format!("probe `{label}`"), help)?;
-            let what = format!("the hash that identifies probe `{label}`");
+            self.check_unique(&mut names, name.clone(), span.clone(), &format!("probe `{name}`"), help)?;
+            let subject = format!("the hash that identifies probe `{name}`");
             let help = "rename one of the two probes, because the hash is made from the name";
-            self.check_unique(&mut ids, ProbeId::from_name(&label), name.span(), &what, help)?;
-            probes.push(self.read_probe(raw, label, health, hosts, has)?);
+            self.check_unique(&mut ids, ProbeId::from_name(&name), span, &subject, help)?;
+            probes.push(self.read_probe(raw_probe, name, health, hosts, targets)?);
         }
-        for kind in KINDS.iter().flat_map(|entry| (entry.default_probes)(has)) {
-            let mut usual = Probe::with_defaults(kind.default_name(), None, kind, health, hosts);
-            // Further looks would only read the same result of the same run.
-            if matches!(usual.kind, ProbeKind::Job(_)) {
-                usual.recovery_threshold = 1;
-            }
-            let of = |probe: &Probe| (probe.kind.name(), probe.kind.default_name());
-            let same = |probe: &Probe| of(probe) == of(&usual);
-            if !probes.iter().any(same) {
-                probes.push(usual);
-            }
-        }
-        for (at, probe) in probes.iter().enumerate() {
-            if probes.iter().skip(at + 1).any(|other| other.id == probe.id) {
-                let what = format!(
-                    "probe `{}` has the same name as a built-in probe, or a name with the same hash",
-                    probe.name
-                );
-                return Err(self.error_without_span(what, "rename your probe"));
-            }
-        }
-        self.causes(raw, &probes)?;
+
+        add_default_probes(&mut probes, health, hosts, targets);
+        self.check_default_probe_ids(&probes)?;
+        self.check_cause_ids(raw, &probes)?;
         Ok(probes)
     }
 
-    /// Heartbeats name causes and probes alike.
-    fn causes(&self, raw: &[RawProbe<'_>], probes: &[Probe]) -> Result<(), ConfigError> {
+    /// Checks that no probe has the same id as one of the default probes at the end of `probes`.
+    fn check_default_probe_ids(&self, probes: &[Probe]) -> Result<(), ConfigError> {
+        for (index, probe) in probes.iter().enumerate() {
+            if probes.iter().skip(index + 1).any(|other| other.id == probe.id) {
+                let message = format!(
+                    "probe `{}` has the same name as a built-in probe, or a name with the same hash",
+                    probe.name
+                );
+                return Err(self.error_without_span(message, "rename your probe"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the id of each `cause` differs from those of all probes and other causes. Heartbeats use
+    /// the same ids for causes and probes, so a collision would confuse them.
+    fn check_cause_ids(&self, raw: &[RawProbe<'_>], probes: &[Probe]) -> Result<(), ConfigError> {
         let causes: Vec<(&str, Range<usize>)> = raw
             .iter()
             .filter_map(|raw| raw.common.cause.as_ref())
             .map(|cause| (cause.get_ref().as_str(), cause.span()))
             .collect();
-        for (at, (cause, span)) in causes.iter().enumerate() {
+        for (index, (cause, span)) in causes.iter().enumerate() {
             let id = ProbeId::from_name(cause);
-            let of_probe =
-                probes.iter().map(|probe| probe.name.as_str()).find(|name| ProbeId::from_name(name) == id);
-            let others = causes.iter().take(at).map(|(other, _)| *other).filter(|other| other != cause);
-            let of_cause = || others.into_iter().find(|other| ProbeId::from_name(other) == id);
-            let what = match of_probe.or_else(of_cause) {
+            let probe_names = probes.iter().map(|probe| probe.name.as_str());
+            let other_causes =
+                causes.iter().take(index).map(|(other, _)| *other).filter(|other| other != cause);
+            let colliding_name = probe_names.chain(other_causes).find(|name| ProbeId::from_name(name) == id);
+            let message = match colliding_name {
                 None => continue,
                 Some(name) if name == *cause => {
                     format!(
@@ -207,7 +213,7 @@ impl ConfigReader<'_> {
                     "the name `{cause}` in the setting `cause` cannot be used together with the name `{name}`, because both names have the same hash"
                 ),
             };
-            return Err(self.error(span.clone(), what, "write another name in the setting `cause`"));
+            return Err(self.error(span.clone(), message, "write another name in the setting `cause`"));
         }
         Ok(())
     }
@@ -218,18 +224,29 @@ impl ConfigReader<'_> {
         name: String,
         health: &HealthSettings,
         hosts: &[Host],
-        has: &ProbeTargets<'_>,
+        targets: &ProbeTargets<'_>,
     ) -> Result<Probe, ConfigError> {
         let common = &raw.common;
-        let named = |entry: &'static ProbeKindEntry| entry.names.iter().map(move |name| (*name, entry));
-        let kinds: Vec<_> = KINDS.iter().flat_map(named).collect();
+        let choices_of = |entry: &'static ProbeKindEntry| entry.names.iter().map(move |name| (*name, entry));
+        let kinds: Vec<_> = KINDS.iter().flat_map(choices_of).collect();
         let entry = self.read_choice(&common.kind, "kind of probe", &kinds)?;
-        self.only_of_its_kind(entry, raw)?;
-        let kind = (entry.read)(&CheckContext { source: *self, raw, entry, targets: has })?;
+        self.reject_settings_of_other_kinds(entry, raw)?;
+        let kind = (entry.read)(&CheckContext { reader: *self, raw, entry, targets })?;
+
         let levels = ProbeLevel::ALL.map(|level| (level.name(), level));
         let level = common.level.as_ref().map(|text| self.read_choice(text, "level", &levels)).transpose()?;
         let mut probe = Probe::with_defaults(name, level, kind, health, hosts);
         probe.is_explicit = true;
+        self.apply_probe_timing(raw, &mut probe)?;
+        self.apply_probe_thresholds(common, &mut probe)?;
+        self.apply_probe_hosts(raw, hosts, &mut probe)?;
+        self.apply_probe_reaction(common, health, &mut probe)?;
+        Ok(probe)
+    }
+
+    /// Applies the settings `every`, `timeout` and `slow`.
+    fn apply_probe_timing(&self, raw: &RawProbe<'_>, probe: &mut Probe) -> Result<(), ConfigError> {
+        let common = &raw.common;
         if let Some(text) = &common.every {
             probe.interval = self.read_interval(text)?;
             probe.timeout = default_timeout(probe.interval);
@@ -237,43 +254,73 @@ impl ConfigReader<'_> {
         if let Some(text) = &common.timeout {
             probe.timeout = self.read_duration(text)?;
         }
-        let Probe { name, interval: every, timeout, .. } = &probe;
+
+        let Probe { name, interval: every, timeout, .. } = &*probe;
+        // A fault that affects all hosts must become visible on all of them before one host acts on it. A
+        // timeout longer than the interval could delay that.
         if timeout > every {
-            // A cause common to all must show on every host before it makes a verdict on one.
             let span = common.timeout.as_ref().map_or_else(|| raw.kind_settings.span(), Spanned::span);
-            let what =
+            let message =
                 format!("the `timeout` of probe `{name}` ({timeout}) is longer than its `every` ({every})");
-            return Err(self.error(span, what, "write a shorter `timeout`, or a longer `every`"));
+            return Err(self.error(span, message, "write a shorter `timeout`, or a longer `every`"));
         }
         if let Some(text) = &common.slow {
             let slow = self.read_duration(text)?;
             if slow >= *timeout {
-                let what = format!("the `slow` of probe `{name}` is not shorter than its `timeout`");
-                return Err(self.error(text.span(), what, format!("write less than {timeout}")));
+                let message = format!("the `slow` of probe `{name}` is not shorter than its `timeout`");
+                return Err(self.error(text.span(), message, format!("write less than {timeout}")));
             }
             probe.slow_threshold = Some(slow);
         }
-        for (number, field, what) in [
+        Ok(())
+    }
+
+    /// Applies the settings `after` and `back`.
+    fn apply_probe_thresholds(
+        &self,
+        common: &CommonProbeSettings,
+        probe: &mut Probe,
+    ) -> Result<(), ConfigError> {
+        for (number, field, setting) in [
             (&common.after, &mut probe.failure_threshold, "after"),
             (&common.back, &mut probe.recovery_threshold, "back"),
         ] {
             if let Some(number) = number {
-                *field = self.read_number(number, 1..=100, what)?;
+                *field = self.read_number(number, 1..=100, setting)?;
             }
         }
-        if let Some(on) = &common.on {
-            if let Some(storage) = probe.storage() {
-                let what = format!(
-                    "probe `{}` must run on all hosts, because workloads with storage `{storage}` start only on hosts that probe this storage",
-                    probe.name
-                );
-                return Err(self.error(raw.kind_settings.span(), what, "remove `on`"));
-            }
-            let host = |text: &SpannedText| {
-                self.resolve_name(text, "host", hosts, |host| host.name.as_str()).map(|host| host.id)
-            };
-            probe.hosts = on.iter().map(host).collect::<Result<_, _>>()?;
+        Ok(())
+    }
+
+    /// Applies the setting `on`.
+    fn apply_probe_hosts(
+        &self,
+        raw: &RawProbe<'_>,
+        hosts: &[Host],
+        probe: &mut Probe,
+    ) -> Result<(), ConfigError> {
+        let Some(host_names) = &raw.common.on else { return Ok(()) };
+        if let Some(storage) = probe.storage() {
+            let message = format!(
+                "probe `{}` must run on all hosts, because workloads with storage `{storage}` start only on hosts that probe this storage",
+                probe.name
+            );
+            return Err(self.error(raw.kind_settings.span(), message, "remove `on`"));
         }
+        let resolve_host = |text: &SpannedText| {
+            self.resolve_name(text, "host", hosts, |host| host.name.as_str()).map(|host| host.id)
+        };
+        probe.hosts = host_names.iter().map(resolve_host).collect::<Result<_, _>>()?;
+        Ok(())
+    }
+
+    /// Applies the settings `cause` and `on_failure`.
+    fn apply_probe_reaction(
+        &self,
+        common: &CommonProbeSettings,
+        health: &HealthSettings,
+        probe: &mut Probe,
+    ) -> Result<(), ConfigError> {
         if let Some(text) = &common.cause {
             let cause = self.read_safe_name(text, "cause")?;
             probe.announced_id = ProbeId::from_name(&cause);
@@ -282,31 +329,58 @@ impl ConfigReader<'_> {
         match &common.on_failure {
             Some(text) => probe.on_failure = self.read_failure_policy(text)?,
             None if matches!(probe.kind, ProbeKind::Bmc(_)) => {
+                // The first release took this default from `[health]`, and the digest must not change.
                 probe.digest_policy = Some(probe.level.select(health.on_failure));
             }
             None => {}
         }
-        Ok(probe)
+        Ok(())
     }
 
-    /// A setting that means nothing for this kind is a mistake, not a wish.
-    fn only_of_its_kind(&self, entry: &ProbeKindEntry, raw: &RawProbe<'_>) -> Result<(), ConfigError> {
-        let has =
+    /// Rejects settings that belong to another kind of probe, because they would silently have no effect.
+    fn reject_settings_of_other_kinds(
+        &self,
+        entry: &ProbeKindEntry,
+        raw: &RawProbe<'_>,
+    ) -> Result<(), ConfigError> {
+        let has_setting =
             |entry: &ProbeKindEntry, key: &str| entry.settings.iter().any(|setting| setting.name == key);
-        let Some(key) = raw.kind_settings.get_ref().keys().find(|key| !has(entry, key.get_ref())) else {
+        let Some(key) = raw.kind_settings.get_ref().keys().find(|key| !has_setting(entry, key.get_ref()))
+        else {
             return Ok(());
         };
-        let kinds = KINDS.iter().filter(|other| has(other, key.get_ref())).flat_map(|other| other.names);
+        let kinds =
+            KINDS.iter().filter(|other| has_setting(other, key.get_ref())).flat_map(|other| other.names);
         let kinds: Vec<&str> = kinds.copied().collect();
-        let what = format!(
+        let message = format!(
             "`{}` cannot be used with a probe of kind `{}`",
             key.get_ref(),
             raw.common.kind.get_ref()
         );
         Err(self.error(
             key.span(),
-            what,
+            message,
             format!("remove `{}`, which is only for probes of kind {}", key.get_ref(), kinds.join(" and ")),
         ))
+    }
+}
+
+/// Appends each default probe, unless `probes` already has a probe of the same kind for the same target.
+fn add_default_probes(
+    probes: &mut Vec<Probe>,
+    health: &HealthSettings,
+    hosts: &[Host],
+    targets: &ProbeTargets<'_>,
+) {
+    let kind_and_target = |probe: &Probe| (probe.kind.name(), probe.kind.default_name());
+    for kind in KINDS.iter().flat_map(|entry| (entry.default_probes)(targets)) {
+        let mut default = Probe::with_defaults(kind.default_name(), None, kind, health, hosts);
+        // One good sample is enough for a job, because further samples would only read the same result again.
+        if matches!(default.kind, ProbeKind::Job(_)) {
+            default.recovery_threshold = 1;
+        }
+        if !probes.iter().any(|probe| kind_and_target(probe) == kind_and_target(&default)) {
+            probes.push(default);
+        }
     }
 }

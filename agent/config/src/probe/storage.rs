@@ -1,21 +1,22 @@
-//! `storage`: a small file can be written and synced.
+//! The probe kind `storage`, which checks that a small file can be written and synced to a storage or
+//! directory.
 
 use std::path::PathBuf;
 
 use super::{CheckContext, ConfigError, ProbeDefinition, ProbeTargets, Setting, digest};
 use crate::config_reader::SpannedText;
 
-/// A small file can be written and synced.
+/// Writes and syncs a small test file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Storage {
-    /// The storage of the configuration, if it is one.
+    /// The name of the `[[storage]]` to test. `None` if the probe was configured with a path.
     pub storage: Option<String>,
-    /// The directory.
+    /// The directory for the test file.
     pub path: PathBuf,
 }
 
 impl Storage {
-    fn of(storage: &crate::Storage) -> Self {
+    fn for_storage(storage: &crate::Storage) -> Self {
         Self { storage: Some(storage.name.clone()), path: storage.path.clone() }
     }
 }
@@ -29,24 +30,28 @@ impl ProbeDefinition for Storage {
             .with_description("the directory to which the probe writes a test file"),
     ];
 
-    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        match (at.optional_setting::<SpannedText>("storage")?, at.optional_setting::<SpannedText>("path")?) {
-            (Some(storage), None) => {
-                Ok(Self::of(at.resolve_name(&storage, "storage", at.targets.storages, |storage| {
-                    storage.name.as_str()
-                })?))
-            }
-            (None, Some(path)) => Ok(Self { storage: None, path: at.read_absolute_path(&path)? }),
-            (Some(_), Some(_)) | (None, None) => Err(at.probe_error(
-                at.common().kind.span(),
+    fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        match (
+            context.optional_setting::<SpannedText>("storage")?,
+            context.optional_setting::<SpannedText>("path")?,
+        ) {
+            (Some(storage), None) => Ok(Self::for_storage(context.resolve_name(
+                &storage,
+                "storage",
+                context.targets.storages,
+                |storage| storage.name.as_str(),
+            )?)),
+            (None, Some(path)) => Ok(Self { storage: None, path: context.read_absolute_path(&path)? }),
+            (Some(_), Some(_)) | (None, None) => Err(context.probe_error(
+                context.common().kind.span(),
                 "a probe of kind `storage` needs exactly one of `storage` and `path`",
                 "write either `storage` with the name of a [[storage]], or `path` with a directory",
             )),
         }
     }
 
-    fn default_probes(has: &ProbeTargets<'_>) -> Vec<Self> {
-        has.storages.iter().map(Self::of).collect()
+    fn default_probes(targets: &ProbeTargets<'_>) -> Vec<Self> {
+        targets.storages.iter().map(Self::for_storage).collect()
     }
 
     fn default_name(&self) -> String {

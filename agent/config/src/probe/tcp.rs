@@ -1,13 +1,13 @@
-//! `tcp`: something accepts connections.
+//! The probe kind `tcp`, which checks that an address accepts TCP connections.
 
 use std::net::SocketAddr;
 
 use super::{CheckContext, ConfigError, ProbeDefinition, Setting, digest};
 
-/// Something accepts connections.
+/// Opens a TCP connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tcp {
-    /// Where.
+    /// The address to connect to.
     pub address: SocketAddr,
 }
 
@@ -18,8 +18,8 @@ impl ProbeDefinition for Tcp {
         &[Setting::required("address", "address with port", "\"10.0.0.9:3260\"")
             .with_description("the address that must accept connections")];
 
-    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        Ok(Self { address: at.read_address(&at.required_setting("address")?, "address")? })
+    fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        Ok(Self { address: context.read_address(&context.required_setting("address")?, "address")? })
     }
 
     fn digest_text(&self) -> String {

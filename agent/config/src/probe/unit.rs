@@ -1,11 +1,11 @@
-//! `unit`: a systemd unit is active.
+//! The probe kind `unit`, which checks that a systemd unit is active.
 
 use super::{CheckContext, ConfigError, ProbeDefinition, ProbeLevel, Setting, digest};
 
-/// A systemd unit is active.
+/// Checks that a systemd unit is active.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unit {
-    /// Its full name.
+    /// The unit's full name, such as `nginx.service`.
     pub unit: String,
 }
 
@@ -14,8 +14,8 @@ impl ProbeDefinition for Unit {
     const SETTINGS: &'static [Setting] = &[Setting::required("unit", "unit", "\"nginx.service\"")
         .with_description("a systemd unit that must be active")];
 
-    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        Ok(Self { unit: at.read_unit_name(&at.required_setting("unit")?)? })
+    fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        Ok(Self { unit: context.read_unit_name(&context.required_setting("unit")?)? })
     }
 
     fn level(&self) -> ProbeLevel {

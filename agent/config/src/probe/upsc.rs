@@ -1,4 +1,8 @@
-//! `upsc`: a UPS has mains and a charged battery, as Network UPS Tools reports.
+//! The probe kind `upsc`, which checks that a UPS has mains power and a charged battery, using the program
+//! `upsc` of Network UPS Tools (NUT).
+//!
+//! NUT reports the status as a list of flags, such as `OL` (on line), `OB` (on battery), `LB` (low battery),
+//! `CAL` (calibrating) and `FSD` (forced shutdown).
 
 use palisade_proto::Duration;
 
@@ -7,13 +11,13 @@ use crate::config_reader::{SpannedText, printable};
 
 const ON_BATTERY: &str = "the UPS runs on battery";
 const CUTS_POWER: &str = "the UPS is about to cut the power";
-/// The reasons that tell of a power failure.
+/// The reasons in a finding that indicate a power failure.
 pub(super) const NO_MAINS_REASONS: [&str; 2] = [ON_BATTERY, CUTS_POWER];
 
-/// The words of `ups.status` that say that the mains reach the outlets, directly or corrected.
-const MAINS: [&str; 5] = ["OL", "BYPASS", "TRIM", "BOOST", "ECO"];
-/// The words that only degrade the probe. `CHRG` is harmless, and so is `CAL`.
-const DEGRADED: [(&str, &str); 6] = [
+/// The status flags that mean that mains power reaches the outlets, with or without voltage correction.
+const MAINS_FLAGS: [&str; 5] = ["OL", "BYPASS", "TRIM", "BOOST", "ECO"];
+/// The status flags that degrade the probe without failing it, each with its reason.
+const DEGRADED_FLAGS: [(&str, &str); 6] = [
     ("OB", ON_BATTERY),
     ("HB", "the voltage of the UPS's battery is too high"),
     ("RB", "the battery of the UPS must be replaced"),
@@ -27,47 +31,49 @@ const DEGRADED: [(&str, &str); 6] = [
 pub struct UpsStatus<'a>(pub &'a str);
 
 impl UpsStatus<'_> {
-    fn has(self, word: &str) -> bool {
-        self.0.split_whitespace().any(|one| one == word)
+    fn has_flag(self, flag: &str) -> bool {
+        self.0.split_whitespace().any(|present| present == flag)
     }
 
-    /// The UPS empties its battery to measure it, and returns to mains by itself.
-    fn calibrates(self) -> bool {
-        self.has("CAL")
+    /// Whether the UPS is discharging its battery on purpose, to measure it. The UPS returns to mains power
+    /// by itself afterwards.
+    fn is_calibrating(self) -> bool {
+        self.has_flag("CAL")
     }
 
-    /// The reasons why a host cannot count on this UPS any longer.
+    /// Returns the reasons, if any, why a host can no longer rely on this UPS.
     pub fn failures(self) -> impl Iterator<Item = &'static str> {
-        // A low battery counts only without mains: after a power cut, it is charged again.
-        let is_empty = self.has("OB") && self.has("LB") && !self.calibrates();
-        let all = [
-            (self.has("FSD"), CUTS_POWER),
-            (self.has("OFF"), "the output of the UPS is off"),
+        // A low battery is ignored while there is mains power, because it is normal during recharging.
+        let is_empty = self.has_flag("OB") && self.has_flag("LB") && !self.is_calibrating();
+        let conditions = [
+            (self.has_flag("FSD"), CUTS_POWER),
+            (self.has_flag("OFF"), "the output of the UPS is off"),
             (is_empty, "the battery of the UPS is low"),
         ];
-        all.into_iter().filter_map(|(is_so, why)| is_so.then_some(why))
+        conditions.into_iter().filter(|(applies, _)| *applies).map(|(_, reason)| reason)
     }
 
-    /// Whether the mains reach its outlets.
+    /// Whether mains power reaches the outlets.
     #[must_use]
     pub fn has_mains(self) -> bool {
-        MAINS.iter().any(|word| self.has(word)) && !self.has("OB") && !self.has("OFF")
+        MAINS_FLAGS.iter().any(|flag| self.has_flag(flag)) && !self.has_flag("OB") && !self.has_flag("OFF")
     }
 
-    /// Some models report `OL DISCHRG` on battery (`onlinedischarge` in usbhid-ups(8)), and `upsmon` then never shuts down.
-    fn drains_unnoticed(self) -> bool {
-        self.has("DISCHRG") && !self.has("OB") && !self.calibrates()
+    /// Whether the battery discharges although the UPS does not report `OB`. Some models report `OL DISCHRG`
+    /// on battery (see `onlinedischarge` in usbhid-ups(8)), and `upsmon` then never shuts the host down.
+    fn is_discharging_unnoticed(self) -> bool {
+        self.has_flag("DISCHRG") && !self.has_flag("OB") && !self.is_calibrating()
     }
 }
 
-/// A UPS has mains and a charged battery, as `upsc` says.
+/// Checks the status and the battery of a UPS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Upsc {
-    /// As `upsc` takes it: `NAME[@HOST[:PORT]]`.
+    /// The UPS's name for `upsc`: `NAME[@HOST[:PORT]]`.
     pub ups: String,
-    /// It fails with less charge, in percent.
+    /// The probe fails if the battery's charge is lower.
     pub min_charge_percent: Option<u32>,
-    /// It fails if the battery lasts for less.
+    /// The probe fails if the battery's remaining runtime is shorter.
     pub min_runtime: Option<Duration>,
 }
 
@@ -76,7 +82,7 @@ const CHARGE: &str = "battery.charge";
 const RUNTIME: &str = "battery.runtime";
 
 impl Upsc {
-    /// The variables that count: a UPS has some fifty.
+    /// The variables that the probe needs, out of about fifty that a UPS reports.
     pub const VARIABLES: [&str; 3] = [CHARGE, RUNTIME, STATUS];
 }
 
@@ -91,64 +97,69 @@ impl ProbeDefinition for Upsc {
             .with_description("the probe fails if the battery can supply power for less than this time"),
     ];
 
-    fn from_raw(at: &CheckContext<'_>) -> Result<Self, ConfigError> {
-        let ups: SpannedText = at.required_setting("ups")?;
+    fn from_raw(context: &CheckContext<'_>) -> Result<Self, ConfigError> {
+        let ups: SpannedText = context.required_setting("ups")?;
         let name = ups.get_ref();
-        let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-@:[]".contains(&byte);
-        if name.is_empty() || name.starts_with('-') || !name.bytes().all(plain) {
-            let what = format!("`{}` is not a valid UPS name", printable(name));
-            return Err(at.error(
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-@:[]".contains(&byte);
+        if name.is_empty() || name.starts_with('-') || !name.bytes().all(is_allowed) {
+            let message = format!("`{}` is not a valid UPS name", printable(name));
+            return Err(context.error(
                 ups.span(),
-                what,
+                message,
                 "write the UPS name as for the command `upsc`, such as \"myups@localhost\"",
             ));
         }
         Ok(Self {
             ups: name.clone(),
-            min_charge_percent: at
+            min_charge_percent: context
                 .optional_setting("charge")?
-                .map(|charge| at.read_number(&charge, 1..=100, "charge"))
+                .map(|charge| context.read_number(&charge, 1..=100, "charge"))
                 .transpose()?,
-            min_runtime: at
+            min_runtime: context
                 .optional_setting("runtime")?
-                .map(|runtime| at.read_duration(&runtime))
+                .map(|runtime| context.read_duration(&runtime))
                 .transpose()?,
         })
     }
 
-    /// `said` has what counts of the variables of the UPS: `battery.charge: 97, ups.status: OL CHRG`.
+    /// The sample's `first_line` has the relevant variables: `battery.charge: 97, ups.status: OL CHRG`.
     fn grade(&self, sample: &ProbeSample) -> ProbeFinding {
-        let ProbeSample::Exit { code, first_line: said, .. } = sample else { return sample.grade() };
+        let ProbeSample::Exit { code, first_line: output, .. } = sample else { return sample.grade() };
         let value =
-            |variable| said.split(", ").find_map(|said| said.strip_prefix(variable)?.strip_prefix(": "));
-        // The UPS may well be sound: it is Network UPS Tools that does not say.
-        let Some(status) = value(STATUS).filter(|_| *code == Some(0)) else {
-            return ProbeFinding::unknown(format!("upsc did not report the status of the UPS: {said}"));
+            |variable| output.split(", ").find_map(|entry| entry.strip_prefix(variable)?.strip_prefix(": "));
+        let (Some(0), Some(status)) = (*code, value(STATUS)) else {
+            // A failure of NUT says nothing about the UPS itself.
+            return ProbeFinding::unknown(format!("upsc did not report the status of the UPS: {output}"));
         };
+
         let ups = UpsStatus(status);
         let mut failed: Vec<String> = ups.failures().map(str::to_owned).collect();
-        let degraded = DEGRADED.iter().filter(|(word, _)| ups.has(word));
-        let mut degraded: Vec<String> = degraded.map(|(_, what)| (*what).to_owned()).collect();
-        degraded.extend(
-            ups.drains_unnoticed()
-                .then(|| "the battery of the UPS discharges, although the UPS reports mains".to_owned()),
-        );
-        for (variable, least, unit) in [
+        let mut degraded: Vec<String> = DEGRADED_FLAGS
+            .iter()
+            .filter(|(flag, _)| ups.has_flag(flag))
+            .map(|(_, reason)| (*reason).to_owned())
+            .collect();
+        if ups.is_discharging_unnoticed() {
+            degraded.push("the battery of the UPS discharges, although the UPS reports mains".to_owned());
+        }
+
+        for (variable, minimum, unit) in [
             (CHARGE, self.min_charge_percent.map(f64::from), "%"),
             // The cast is exact: a setting has at most a day.
             (RUNTIME, self.min_runtime.map(|runtime| runtime.0 as f64 / 1000.0), "s"),
         ] {
-            let Some(least) = least else { continue };
+            let Some(minimum) = minimum else { continue };
             match value(variable).and_then(|value| value.parse::<f64>().ok()) {
-                Some(now) if now < least && ups.calibrates() => {}
-                Some(now) if now < least => {
-                    failed.push(format!("{variable} is {now} {unit}, less than {least} {unit}"))
+                Some(current) if current < minimum && ups.is_calibrating() => {}
+                Some(current) if current < minimum => {
+                    failed.push(format!("{variable} is {current} {unit}, less than {minimum} {unit}"))
                 }
                 Some(_) => {}
                 None => degraded
                     .push(format!("the UPS does not report {variable}, for which the probe has a limit")),
             }
         }
+
         if failed.is_empty() && degraded.is_empty() && !ups.has_mains() {
             return ProbeFinding::unknown(format!("the status of the UPS is `{status}`"));
         }
@@ -174,9 +185,12 @@ mod tests {
     use crate::sample::ProbeVerdict::{self, Degraded, Failed, Healthy, Unknown};
 
     #[test]
-    fn mains_and_a_charged_battery_are_healthy() {
-        let (charge, runtime) = (Some(30), Some(Duration::secs(300)));
-        let ups = Upsc { ups: "ups".to_owned(), min_charge_percent: charge, min_runtime: runtime };
+    fn ups_status_and_battery_are_graded() {
+        let ups = Upsc {
+            ups: "ups".to_owned(),
+            min_charge_percent: Some(30),
+            min_runtime: Some(Duration::secs(300)),
+        };
         let full = "battery.charge: 97, battery.runtime: 1500, ups.status: ";
         let table: [(i32, String, ProbeVerdict, &str); 18] = [
             (0, format!("{full}OL CHRG"), Healthy, ""),
@@ -228,9 +242,9 @@ mod tests {
                 "upsc did not report the status of the UPS: battery.charge: 97, battery.runtime: 1500, ups.status: OL",
             ),
         ];
-        for (code, said, verdict, why) in table {
-            let sample = ProbeSample::Exit { code: Some(code), took_us: 5, first_line: said };
-            assert_eq!(ups.grade(&sample), ProbeFinding { verdict, reason: why.to_owned() }, "{sample:?}");
+        for (code, first_line, verdict, reason) in table {
+            let sample = ProbeSample::Exit { code: Some(code), took_us: 5, first_line };
+            assert_eq!(ups.grade(&sample), ProbeFinding { verdict, reason: reason.to_owned() }, "{sample:?}");
         }
     }
 }
