@@ -1,4 +1,5 @@
-//! The places where a `[[backup]]` is stored.
+//! Validates the repositories in which a `[[backup]]` is stored. A backup has one or two, and their valid
+//! locations and settings depend on the backup tool.
 
 use std::path::Path;
 
@@ -10,48 +11,52 @@ use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::secret::{RawSecret, SecretRef};
 
-/// The kinds of places that restic knows ("Preparing a new repository" in its manual). A path is one without such a word.
-const OF_RESTIC: [&str; 10] =
+/// The prefixes of the repository locations that restic supports. See "Preparing a new repository" in its
+/// manual.
+const RESTIC_PREFIXES: [&str; 10] =
     ["/", "local:/", "sftp:", "rest:", "s3:", "swift:", "b2:", "azure:", "gs:", "rclone:"];
-/// The values of pgBackRest's option `repo-type` for which the database's own host can make the backup.
-const OF_PGBACKREST: [&str; 4] = ["/", "s3:/", "azure:/", "gcs:/"];
+/// The prefixes of the pgBackRest repository types (`repo-type`) that the database's own host can write to.
+const PGBACKREST_PREFIXES: [&str; 4] = ["/", "s3:/", "azure:/", "gcs:/"];
 
 /// A place where backups are stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Repository {
-    /// The tool that writes it, as [`BackupTool::name`] calls it.
+    /// The [name](BackupTool::name) of the tool that writes to the repository.
     pub tool: &'static str,
-    /// As the tool takes it; without a password (SAFE-6).
+    /// The location to pass to the tool. It never contains a password (SAFE-6).
     pub location: String,
-    /// The place as the file has it. With `guests = true`, the repositories are below it.
+    /// The location in the configuration file. With `guests = true`, each repository is in a subdirectory of
+    /// it.
     pub configured_location: String,
-    /// The folder below that place.
+    /// The subdirectory of `configured_location`, if any.
     pub(super) folder: Option<String>,
     /// The password that encrypts the repository. restic always has one.
     pub password: Option<SecretRef>,
-    /// A file with variables for the tool, by which it logs in to some kinds of servers.
+    /// A file with environment variables for the tool, such as the credentials for an object store.
     pub environment_file: Option<SecretRef>,
-    /// The server lets no host delete a backup.
+    /// Whether the server prevents hosts from deleting backups.
     pub append_only: bool,
 }
 
 impl Repository {
-    /// The directory of the repository, if it is one on this host.
+    /// Returns the repository's directory, if the location is a local path.
     #[must_use]
     pub fn local_directory(&self) -> Option<&Path> {
         let path = self.location.strip_prefix("local:").unwrap_or(&self.location);
-        path.starts_with('/').then(|| Path::new(path))
+        if path.starts_with('/') { Some(Path::new(path)) } else { None }
     }
 
-    /// Its address, given another spelling of the written place, such as one with a login.
+    /// Appends the repository's subdirectory, if any, to `base`. `base` is the configured location, or an
+    /// equivalent that includes a login.
     #[must_use]
-    pub fn address_from_location(&self, written: &str) -> String {
+    pub fn address_from_location(&self, base: &str) -> String {
         match &self.folder {
-            None => written.to_owned(),
-            // After the colon of `sftp:HOST:`, a slash would leave the home directory.
-            Some(folder) if written.ends_with([':', '/']) => format!("{written}{folder}"),
-            Some(folder) => format!("{written}/{folder}"),
+            None => base.to_owned(),
+            // A slash after `sftp:HOST:` would make the path absolute, instead of relative to the home
+            // directory.
+            Some(folder) if base.ends_with([':', '/']) => format!("{base}{folder}"),
+            Some(folder) => format!("{base}/{folder}"),
         }
     }
 
@@ -88,6 +93,8 @@ impl RawRepository {
 }
 
 impl ConfigReader<'_> {
+    /// Reads the repositories of the backup `name`. The second inherits the password of the first unless it
+    /// has its own.
     pub(super) fn read_repositories(
         &self,
         name: &str,
@@ -95,14 +102,14 @@ impl ConfigReader<'_> {
         first: &RawRepository,
         second: Option<&RawRepository>,
     ) -> Result<Vec<Repository>, ConfigError> {
-        let first = self.repository(name, tool, first)?;
+        let first = self.read_repository(name, tool, first)?;
         let Some(raw) = second else { return Ok(vec![first]) };
-        let second = self.repository(name, tool, raw)?;
+        let second = self.read_repository(name, tool, raw)?;
         if second.location == first.location {
-            let what = format!("both repositories of backup `{name}` are the same");
+            let message = format!("both repositories of backup `{name}` are the same");
             return Err(self.error(
                 raw.repository.span(),
-                what,
+                message,
                 "write another place, best on another machine",
             ));
         }
@@ -110,7 +117,7 @@ impl ConfigReader<'_> {
         Ok(vec![first, Repository { password, ..second }])
     }
 
-    fn repository(
+    fn read_repository(
         &self,
         name: &str,
         tool: &BackupTool,
@@ -118,20 +125,21 @@ impl ConfigReader<'_> {
     ) -> Result<Repository, ConfigError> {
         let secret =
             |raw: &Option<Spanned<RawSecret>>| raw.as_ref().map(|file| self.read_secret(file)).transpose();
-        let place = self.place(tool, &raw.repository)?;
+        let location = self.read_repository_location(tool, &raw.repository)?;
         let repository = Repository {
             tool: tool.name(),
-            configured_location: place.clone(),
-            location: place,
+            configured_location: location.clone(),
+            location,
             folder: None,
             password: secret(&raw.password)?,
             environment_file: secret(&raw.environment)?,
             append_only: raw.append_only,
         };
-        let wrong = |what: String, help: &str| Err(self.error(raw.repository.span(), what, help));
+
+        let reject = |message: String, help: &str| Err(self.error(raw.repository.span(), message, help));
         let is_restic = matches!(tool, BackupTool::Restic { .. } | BackupTool::ResticGuest { .. });
         let encrypts = is_restic || matches!(tool, BackupTool::PgBackRest { .. });
-        for (setting, is_unused) in [
+        for (setting, is_unsupported) in [
             ("append_only", repository.append_only && !is_restic),
             ("password", repository.password.is_some() && !encrypts),
             (
@@ -139,54 +147,56 @@ impl ConfigReader<'_> {
                 repository.environment_file.is_some() && matches!(tool, BackupTool::VirtNbdBackup { .. }),
             ),
         ] {
-            if is_unused {
-                return wrong(
+            if is_unsupported {
+                return reject(
                     format!("a repository of `{}` cannot have `{setting}`", tool.name()),
                     &format!("remove `{setting}`"),
                 );
             }
         }
-        let is_inside = |path: &&std::path::PathBuf| {
-            repository.local_directory().is_some_and(|own| own.starts_with(path))
+
+        let contains_repository = |path: &&std::path::PathBuf| {
+            repository.local_directory().is_some_and(|directory| directory.starts_with(path))
         };
-        if let Some(path) = tool.paths().iter().find(is_inside) {
-            let what = format!(
+        if let Some(path) = tool.paths().iter().find(contains_repository) {
+            let message = format!(
                 "the repository of backup `{name}` is inside of `{}`, which the backup saves",
                 path.display()
             );
-            return wrong(what, "write a repository on another disk, or better on another machine");
+            return reject(message, "write a repository on another disk, or better on another machine");
         }
         Ok(repository)
     }
 
-    fn place(&self, tool: &BackupTool, text: &SpannedText) -> Result<String, ConfigError> {
-        let written = text.get_ref();
-        // SAFE-6: the configuration is copied to recordings, and the address stands in the arguments of programs.
-        let login = written.split_once("://").and_then(|(_, rest)| rest.split('/').next()?.rsplit_once('@'));
+    fn read_repository_location(&self, tool: &BackupTool, text: &SpannedText) -> Result<String, ConfigError> {
+        let location = text.get_ref();
+        // SAFE-6: the configuration is copied into diagnostic recordings, and the location is passed as a
+        // program argument, so it must not contain a password.
+        let login = location.split_once("://").and_then(|(_, rest)| rest.split('/').next()?.rsplit_once('@'));
         if login.is_some_and(|(login, _)| login.contains(':')) {
-            let what = "the address of the repository contains a password";
+            let message = "the address of the repository contains a password";
             let help = "write the whole address as RESTIC_REPOSITORY=... into a file that `environment` names, and leave the user and the password out here. Also change the password, because others may have read it";
-            return Err(self.error(text.span(), what, help).without_excerpt());
+            return Err(self.error(text.span(), message, help).without_excerpt());
         }
-        let (begins, help): (&[&str], _) = match tool {
+        let (prefixes, help): (&[&str], _) = match tool {
             BackupTool::Restic { .. } | BackupTool::ResticGuest { .. } => (
-                &OF_RESTIC,
+                &RESTIC_PREFIXES,
                 "write an absolute path, or an address such as \"sftp:backup@10.0.0.9:/shop\", \"rest:https://backup.lan/shop\" or \"s3:https://s3.lan/shop\"",
             ),
             BackupTool::PgBackRest { .. } => (
-                &OF_PGBACKREST,
+                &PGBACKREST_PREFIXES,
                 "write a directory that all hosts have mounted, or \"s3:/PATH\", \"azure:/PATH\" or \"gcs:/PATH\". A repository host (`repo1-host`) is not possible, because only that host could make the backups",
             ),
             BackupTool::VirtNbdBackup { .. } => (&["/"], "write a directory that all hosts have mounted"),
             BackupTool::Command(_) => (&[""], "write the name by which your programs know the repository"),
         };
-        if written.is_empty()
-            || written.contains(char::is_control)
-            || !begins.iter().any(|begin| written.starts_with(begin))
+        if location.is_empty()
+            || location.contains(char::is_control)
+            || !prefixes.iter().any(|prefix| location.starts_with(prefix))
         {
-            let what = format!("`{}` is not a valid repository of {}", printable(written), tool.name());
-            return Err(self.error(text.span(), what, help));
+            let message = format!("`{}` is not a valid repository of {}", printable(location), tool.name());
+            return Err(self.error(text.span(), message, help));
         }
-        Ok(written.clone())
+        Ok(location.clone())
     }
 }

@@ -4,7 +4,8 @@ use super::{ConfigEditor, table_end};
 use crate::quote_toml;
 
 impl ConfigEditor<'_> {
-    /// Adds a `[[backup]]` with `guests = true`, which runs each night. `password` and `environment` are paths.
+    /// Adds a nightly `[[backup]]` with `guests = true`. `password` and `environment` are the paths of the
+    /// files with these secrets.
     pub fn add_guest_backup(
         &mut self,
         repository: &str,

@@ -4,13 +4,16 @@ use super::{ConfigEditor, field};
 use crate::quote_toml;
 
 impl ConfigEditor<'_> {
-    /// Lets the part `postgres` of a workload name another cluster, such as `17/main`. Its other settings stay.
+    /// Sets the `postgres` part of `workload` to another cluster, such as `17/main`, and keeps its other
+    /// settings.
     pub fn set_database(&mut self, workload: &str, cluster: &str) {
         let Some(table) = self.table_named("workload", workload) else { return };
         let parts = field(table, "parts").and_then(|parts| parts.get_ref().as_array());
         let part = parts.into_iter().flatten().chain([table]).find_map(|part| field(part, "postgres"));
-        let place = part.map(|part| field(part, "cluster").unwrap_or(part).span());
-        self.changes.extend(place.map(|place| (place, quote_toml(cluster))));
+        let Some(part) = part else { return };
+        // In the shorthand form, the part's value is the cluster itself.
+        let span = field(part, "cluster").unwrap_or(part).span();
+        self.changes.push((span, quote_toml(cluster)));
     }
 }
 
@@ -19,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_cluster_changes_however_the_part_is_written() {
+    fn only_the_cluster_changes_in_every_toml_syntax() {
         for part in [
             "postgres = \"15/main\" # the shop\n",
             "postgres = { cluster = \"15/main\", synchronous_strict = true }\n",

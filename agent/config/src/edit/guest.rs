@@ -7,19 +7,20 @@ use super::{ConfigEditor, field, text_of};
 impl ConfigEditor<'_> {
     /// Removes a workload's table.
     pub fn remove_workload(&mut self, workload: &str) {
-        let places = self.item_removal_spans(self.tables("workload"), |table| {
+        let spans = self.item_removal_spans(self.tables("workload"), |table| {
             text_of(field(table, "name")) == Some(workload)
         });
-        self.changes.extend(places.into_iter().map(|place| (place, String::new())));
+        self.changes.extend(spans.into_iter().map(|span| (span, String::new())));
     }
 
     /// Removes `xml` from the part `libvirt` that has this domain.
     pub fn remove_xml(&mut self, workload: &str, domain: &str) {
-        let place = self.place_of_xml(workload, domain);
-        self.changes.extend(place.map(|place| (place, String::new())));
+        if let Some(span) = self.xml_removal_span(workload, domain) {
+            self.changes.push((span, String::new()));
+        }
     }
 
-    fn place_of_xml(&self, workload: &str, domain: &str) -> Option<Range<usize>> {
+    fn xml_removal_span(&self, workload: &str, domain: &str) -> Option<Range<usize>> {
         let table = self.table_named("workload", workload)?;
         let parts = field(table, "parts").and_then(|parts| parts.get_ref().as_array());
         let mut guests = parts.into_iter().flatten().chain([table]).filter_map(|part| field(part, "libvirt"));
@@ -34,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_xml_goes_however_the_part_is_written() {
+    fn only_xml_is_removed_in_every_toml_syntax() {
         for (before, after) in [
             (
                 "libvirt = { domain = \"vm\", xml = \"/x\" } # kept\n",

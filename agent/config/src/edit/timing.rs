@@ -3,7 +3,8 @@
 use super::ConfigEditor;
 
 impl ConfigEditor<'_> {
-    /// Adds `independent_links = false` after `fence_delay`, without which it has no effect. The file must not have the setting yet.
+    /// Adds `independent_links = false` after `fence_delay`. Does nothing if `fence_delay` is absent, because
+    /// the new setting would then have no effect. The file must not have `independent_links` yet.
     pub fn mark_links_dependent(&mut self) {
         let Some(timing) = self.root.get("timing") else { return };
         let Some(table) = timing.get_ref().as_table() else { return };
@@ -12,7 +13,8 @@ impl ConfigEditor<'_> {
             let end = delay.span().end;
             (end..end, ", independent_links = false".to_owned())
         } else {
-            // The key begins with `timing.` if the table has no header.
+            // Copy the text before the key, which is `timing.` if the file uses dotted keys instead of a
+            // header.
             let prefix =
                 self.text.get(self.line_start(key.span().start)..key.span().start).unwrap_or_default();
             let end = self.line_end(delay.span().end);

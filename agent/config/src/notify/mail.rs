@@ -1,4 +1,4 @@
-//! A channel that sends mail.
+//! The settings of a notification channel that sends mail, through the host's `sendmail` or an SMTP relay.
 
 use std::path::PathBuf;
 
@@ -9,30 +9,30 @@ use crate::broker::Login;
 use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 
-/// The most recipients of one mail. A header line has at most 998 characters (RFC 5322).
+/// The maximum number of recipients of one mail. A header line has at most 998 characters (RFC 5322).
 const RECIPIENTS_MAX: usize = 32;
 /// The longest mail address (RFC 5321).
 const ADDRESS_MAX: usize = 254;
 
-/// Where mails go, and by which way.
+/// The recipients, sender and transport of a mail channel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mail {
     /// The recipients; never empty.
     pub to: Vec<String>,
-    /// The sender. A relay always has one.
+    /// The sender's address, which is required if there is a relay.
     pub from: Option<String>,
-    /// `None`: the host's `sendmail` takes the mail.
+    /// The SMTP relay. With `None`, the host's `sendmail` is used.
     pub relay: Option<SmtpRelay>,
 }
 
-/// A server that takes mail by SMTP.
+/// A server that accepts mail over SMTP.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SmtpRelay {
-    /// `smtp://` or `smtps://`, the host, and perhaps the port.
+    /// `smtp://HOST[:PORT]` or `smtps://HOST[:PORT]`.
     pub url: String,
-    /// It is never sent without TLS.
+    /// The credentials, which are only ever sent over TLS.
     pub login: Option<Login>,
-    /// `None`: the certificates of the system count.
+    /// The file with the trusted CA certificates. With `None`, the system's certificates are used.
     pub ca: Option<PathBuf>,
 }
 
@@ -43,23 +43,23 @@ impl ConfigReader<'_> {
         raw: &RawChannel,
     ) -> Result<Mail, ConfigError> {
         if !(1..=RECIPIENTS_MAX).contains(&to.get_ref().len()) {
-            let what = format!("`mail` has {} addresses", to.get_ref().len());
-            return Err(self.error(to.span(), what, format!("write 1 to {RECIPIENTS_MAX} addresses")));
+            let message = format!("`mail` has {} addresses", to.get_ref().len());
+            return Err(self.error(to.span(), message, format!("write 1 to {RECIPIENTS_MAX} addresses")));
         }
         Ok(Mail {
-            to: to.get_ref().iter().map(|to| self.mail_address(to)).collect::<Result<_, _>>()?,
-            from: raw.from.as_ref().map(|from| self.mail_address(from)).transpose()?,
-            relay: raw.smtp.as_ref().map(|smtp| self.relay(smtp, raw)).transpose()?,
+            to: to.get_ref().iter().map(|to| self.read_mail_address(to)).collect::<Result<_, _>>()?,
+            from: raw.from.as_ref().map(|from| self.read_mail_address(from)).transpose()?,
+            relay: raw.smtp.as_ref().map(|smtp| self.read_smtp_relay(smtp, raw)).transpose()?,
         })
     }
 
-    fn relay(&self, smtp: &SpannedText, raw: &RawChannel) -> Result<SmtpRelay, ConfigError> {
+    fn read_smtp_relay(&self, smtp: &SpannedText, raw: &RawChannel) -> Result<SmtpRelay, ConfigError> {
         let url = smtp.get_ref().trim().trim_end_matches('/').to_ascii_lowercase();
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte);
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte);
         let server = url.strip_prefix("smtp://").or(url.strip_prefix("smtps://"));
-        if !server.is_some_and(|server| !server.is_empty() && server.bytes().all(is_plain)) {
+        if !server.is_some_and(|server| !server.is_empty() && server.bytes().all(is_allowed)) {
             let help = "write \"smtp://HOST:587\" or \"smtps://HOST\". A login belongs into `username` and `password`";
-            // SAFE-6: it may contain a password.
+            // SAFE-6: the URL may contain a password, so the error does not quote it.
             return Err(self
                 .error(smtp.span(), "`smtp` is not the address of a relay", help)
                 .without_excerpt());
@@ -78,18 +78,21 @@ impl ConfigReader<'_> {
         })
     }
 
-    /// A local name such as `root` is an address too. None can be taken for an option, or end a header.
-    fn mail_address(&self, text: &SpannedText) -> Result<String, ConfigError> {
+    /// Reads a mail address, or a local user name such as `root`. The restrictions ensure that the address
+    /// cannot be mistaken for an option of `sendmail`, or inject a header.
+    fn read_mail_address(&self, text: &SpannedText) -> Result<String, ConfigError> {
         let address = text.get_ref().trim();
-        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"@.-_+=%'".contains(&byte);
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"@.-_+=%'".contains(&byte);
         let is_valid = (1..=ADDRESS_MAX).contains(&address.len())
-            && address.bytes().all(allowed)
+            && address.bytes().all(is_allowed)
             && !address.starts_with(['-', '@'])
             && !address.ends_with('@')
             && address.matches('@').count() <= 1;
-        is_valid.then(|| address.to_owned()).ok_or_else(|| {
-            let what = format!("`{}` is not a valid mail address", printable(text.get_ref()));
-            self.error(text.span(), what, "write one address without a name, such as \"ops@example.org\"")
-        })
+        if !is_valid {
+            let message = format!("`{}` is not a valid mail address", printable(text.get_ref()));
+            let help = "write one address without a name, such as \"ops@example.org\"";
+            return Err(self.error(text.span(), message, help));
+        }
+        Ok(address.to_owned())
     }
 }

@@ -1,4 +1,8 @@
-//! A channel that makes HTTP requests.
+//! The settings of a notification channel that sends HTTP requests.
+//!
+//! The request body is either in the format of a known service, such as Slack, or built from the user's
+//! template. URLs and headers often contain tokens, so they can be read from secret files, and errors do not
+//! quote them.
 
 use std::path::PathBuf;
 
@@ -10,10 +14,10 @@ use crate::config_reader::{ConfigReader, SpannedText, printable};
 use crate::error::ConfigError;
 use crate::secret::SecretRef;
 
-/// The fields of a message that a template can name.
+/// The fields of a notification that a template can refer to, as in `{{subject}}`.
 const PLACEHOLDERS: [&str; 6] = ["id", "cluster", "state", "event", "subject", "text"];
 
-/// The link must leave room for the rest of a message.
+/// The longest `web_url`. Notifications include this link, which must leave room for their text.
 const WEB_URL_MAX: usize = 200;
 
 const FORMATS: [(&str, WebhookFormat); 8] = [
@@ -27,38 +31,38 @@ const FORMATS: [(&str, WebhookFormat); 8] = [
     ("alertmanager", WebhookFormat::Alertmanager),
 ];
 
-/// The requests of a channel.
+/// The settings of a webhook.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Webhook {
-    /// Where they go.
+    /// The URL to send requests to.
     pub url: MaybeSecret,
-    /// `None`: the URL tells.
+    /// The format of the body. With `None`, it is derived from the other settings.
     pub format: Option<WebhookFormat>,
-    /// The body, instead of a format. Empty: there is no template.
+    /// The template for the body, which replaces `format`. Empty if there is none.
     pub template: Vec<TemplatePiece>,
     /// PagerDuty's integration key.
     pub routing_key: Option<SecretRef>,
-    /// More headers, each with its name.
+    /// Additional headers, as names and values.
     pub headers: Vec<(String, MaybeSecret)>,
     /// The URL of the proxy.
     pub proxy: Option<String>,
-    /// `None`: the certificates of the system count.
+    /// The file with the trusted CA certificates. With `None`, the system's certificates are used.
     pub ca: Option<PathBuf>,
 }
 
-/// A text that may be secret.
+/// A value that is either written in the configuration or stored as a secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MaybeSecret {
-    /// It stands in the configuration.
+    /// The value itself.
     Plain(String),
-    /// It lies there.
+    /// The location of the secret value.
     Secret(SecretRef),
 }
 
 /// A piece of a template.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TemplatePiece {
-    /// It is sent as it is.
+    /// Literal text.
     Text(String),
     /// A placeholder, such as `subject`.
     Field(&'static str),
@@ -67,7 +71,7 @@ pub enum TemplatePiece {
 /// The service behind a webhook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WebhookFormat {
-    /// A server that takes Palisade's own JSON.
+    /// Any server that accepts Palisade's own JSON.
     Json,
     /// An incoming webhook of Slack.
     Slack,
@@ -86,46 +90,58 @@ pub enum WebhookFormat {
 }
 
 impl WebhookFormat {
-    /// The service that a URL belongs to. Only URLs at which Palisade's own JSON shows nothing are known here: Slack, Telegram and ntfy take it.
+    /// Guesses the format from a URL. Slack, Telegram and ntfy need no detection, because they can display
+    /// Palisade's own JSON.
     #[must_use]
     pub fn from_url(url: &str) -> Self {
         let url = url.to_ascii_lowercase();
-        let (place, _) = url.split_once('?').unwrap_or((&url, ""));
-        let host = place.split('/').nth(2).unwrap_or_default().split(':').next().unwrap_or_default();
-        let is_at = |domains: &[&str]| {
+        let (without_query, _) = url.split_once('?').unwrap_or((&url, ""));
+        let host = without_query.split('/').nth(2).unwrap_or_default().split(':').next().unwrap_or_default();
+        let is_in_domain = |domains: &[&str]| {
             domains.iter().any(|domain| host == *domain || host.ends_with(&format!(".{domain}")))
         };
-        match () {
-            () if is_at(&["discord.com", "discordapp.com"]) && !place.ends_with("/slack") => Self::Discord,
-            () if is_at(&["api.powerplatform.com"]) => Self::Teams,
-            () if is_at(&["pagerduty.com"]) && place.ends_with("/v2/enqueue") => Self::PagerDuty,
-            () if place.ends_with("/api/v2/alerts") => Self::Alertmanager,
-            () => Self::Json,
+        if is_in_domain(&["discord.com", "discordapp.com"]) && !without_query.ends_with("/slack") {
+            Self::Discord
+        } else if is_in_domain(&["api.powerplatform.com"]) {
+            Self::Teams
+        } else if is_in_domain(&["pagerduty.com"]) && without_query.ends_with("/v2/enqueue") {
+            Self::PagerDuty
+        } else if without_query.ends_with("/api/v2/alerts") {
+            Self::Alertmanager
+        } else {
+            Self::Json
         }
     }
 }
 
 impl Webhook {
-    /// Its format, as far as the configuration tells it. The URL may be in a file.
+    /// Returns the format of the body. Returns `None` if there is a template, or if the format depends on a
+    /// URL that is stored as a secret.
     #[must_use]
     pub fn known_format(&self) -> Option<WebhookFormat> {
+        if !self.template.is_empty() {
+            return None;
+        }
         let by_url =
             if let MaybeSecret::Plain(url) = &self.url { Some(WebhookFormat::from_url(url)) } else { None };
         let by_key = self.routing_key.as_ref().map(|_| WebhookFormat::PagerDuty);
-        self.format.or(by_key).or(by_url).filter(|_| self.template.is_empty())
+        self.format.or(by_key).or(by_url)
     }
 
     pub(super) fn secrets(&self) -> Vec<(String, &SecretRef)> {
-        let key = self.routing_key.iter().map(|key| ("routing key".to_owned(), key));
-        let headers =
-            self.headers.iter().filter_map(|(name, value)| Some((format!("header {name}"), value.secret()?)));
-        self.url
-            .secret()
-            .map(|url| ("webhook".to_owned(), url))
-            .into_iter()
-            .chain(key)
-            .chain(headers)
-            .collect()
+        let mut secrets = Vec::new();
+        if let Some(url) = self.url.secret() {
+            secrets.push(("webhook".to_owned(), url));
+        }
+        if let Some(key) = &self.routing_key {
+            secrets.push(("routing key".to_owned(), key));
+        }
+        for (name, value) in &self.headers {
+            if let Some(secret) = value.secret() {
+                secrets.push((format!("header {name}"), secret));
+            }
+        }
+        secrets
     }
 
     /// The media type of a template's body, in lower case.
@@ -135,23 +151,37 @@ impl Webhook {
             Some((_, MaybeSecret::Plain(value))) => {
                 value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
             }
-            None if matches!(self.template.first(), Some(TemplatePiece::Text(text)) if !text.trim_start().starts_with(['{', '[', '"'])) => {
-                "text/plain".to_owned()
-            }
+            None if self.template_is_plain_text() => "text/plain".to_owned(),
             Some((_, MaybeSecret::Secret(_))) | None => "application/json".to_owned(),
         }
+    }
+
+    /// Whether there is a template that does not begin like JSON.
+    fn template_is_plain_text(&self) -> bool {
+        let Some(TemplatePiece::Text(text)) = self.template.first() else { return false };
+        !text.trim_start().starts_with(['{', '[', '"'])
+    }
+
+    /// Whether the template is valid JSON once its placeholders are filled in.
+    fn template_is_valid_json(&self) -> bool {
+        let sample: String = self
+            .template
+            .iter()
+            .map(|piece| if let TemplatePiece::Text(text) = piece { text } else { "x" })
+            .collect();
+        serde_json::from_str::<serde::de::IgnoredAny>(&sample).is_ok()
     }
 }
 
 impl MaybeSecret {
-    /// Where it lies, if it is secret.
+    /// Returns the location of the value, if it is a secret.
     #[must_use]
     pub fn secret(&self) -> Option<&SecretRef> {
         if let Self::Secret(secret) = self { Some(secret) } else { None }
     }
 }
 
-/// Whether a webhook can have this URL.
+/// Whether `url` is an HTTP or HTTPS URL without spaces or non-ASCII characters.
 #[must_use]
 pub fn is_webhook_url(url: &str) -> bool {
     let rest = url
@@ -180,40 +210,45 @@ impl ConfigReader<'_> {
     ) -> Result<Webhook, ConfigError> {
         let headers = raw.headers.iter().flat_map(Spanned::get_ref);
         let webhook = Webhook {
-            url: self.url(url)?,
+            url: self.read_webhook_url(url)?,
             format: raw
                 .format
                 .as_ref()
                 .map(|text| self.read_choice(text, "`format`", &FORMATS))
                 .transpose()?,
-            template: raw.template.as_ref().map(|text| self.template(text)).transpose()?.unwrap_or_default(),
+            template: raw
+                .template
+                .as_ref()
+                .map(|text| self.read_template(text))
+                .transpose()?
+                .unwrap_or_default(),
             routing_key: raw.routing_key.as_ref().map(|key| self.read_secret(key)).transpose()?,
-            headers: headers.map(|(name, value)| self.header(name, value)).collect::<Result<_, _>>()?,
-            proxy: raw.proxy.as_ref().map(|proxy| self.proxy(proxy)).transpose()?,
+            headers: headers.map(|(name, value)| self.read_header(name, value)).collect::<Result<_, _>>()?,
+            proxy: raw.proxy.as_ref().map(|proxy| self.read_proxy_url(proxy)).transpose()?,
             ca: raw.ca.as_ref().map(|ca| self.read_absolute_path(ca)).transpose()?,
         };
-        match contradiction(&webhook) {
-            Some((what, help)) => {
-                Err(self.error(raw.name.span(), format!("channel `{}` {what}", raw.name.get_ref()), help))
+        match find_contradiction(&webhook) {
+            Some((message, help)) => {
+                Err(self.error(raw.name.span(), format!("channel `{}` {message}", raw.name.get_ref()), help))
             }
             None => Ok(webhook),
         }
     }
 
-    fn url(&self, raw: &Spanned<RawWebhook>) -> Result<MaybeSecret, ConfigError> {
+    fn read_webhook_url(&self, raw: &Spanned<RawWebhook>) -> Result<MaybeSecret, ConfigError> {
         let help = "write { url = \"https://...\" }. If the URL contains a secret, write it into a file with mode 0600, and write { file = \"/path\" }";
         // SAFE-6: a URL may contain a secret, so these errors do not repeat it.
-        let wrong = |what| Err(self.error(raw.span(), what, help).without_excerpt());
+        let reject = |message| Err(self.error(raw.span(), message, help).without_excerpt());
         match raw.get_ref() {
             RawWebhook { url: Some(url), file: None, credential: None } => match url.get_ref().trim() {
-                url if !is_webhook_url(url) => wrong("`url` is not a valid URL for a webhook"),
-                url if has_login(url) => wrong("`url` contains a login"),
+                url if !is_webhook_url(url) => reject("`url` is not a valid URL for a webhook"),
+                url if has_login(url) => reject("`url` contains a login"),
                 url => Ok(MaybeSecret::Plain(url.to_owned())),
             },
             RawWebhook { url: None, file, credential } if file.is_some() != credential.is_some() => {
                 self.read_secret_ref(raw.span(), file.as_ref(), credential.as_ref()).map(MaybeSecret::Secret)
             }
-            RawWebhook { .. } => wrong("`webhook` needs exactly one of `url`, `file` and `credential`"),
+            RawWebhook { .. } => reject("`webhook` needs exactly one of `url`, `file` and `credential`"),
         }
     }
 
@@ -228,37 +263,42 @@ impl ConfigReader<'_> {
         Err(self.error(text.span(), "`web_url` is not a valid URL", help).without_excerpt())
     }
 
-    fn proxy(&self, text: &SpannedText) -> Result<String, ConfigError> {
+    fn read_proxy_url(&self, text: &SpannedText) -> Result<String, ConfigError> {
         let url = text.get_ref().trim();
         let scheme = url.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
-        let is_known =
+        let has_known_scheme =
             scheme.is_some_and(|scheme| ["http", "https", "socks5", "socks5h"].contains(&&*scheme));
-        if is_known && !has_login(url) && url.bytes().all(|byte| byte.is_ascii_graphic()) {
+        if has_known_scheme && !has_login(url) && url.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Ok(url.to_owned());
         }
         let help = "write it without a login, such as \"http://proxy.lan:3128\". A login belongs into the header Proxy-Authorization";
         Err(self.error(text.span(), "`proxy` is not the URL of a proxy", help).without_excerpt())
     }
 
-    fn header(&self, name: &str, value: &Spanned<toml::Value>) -> Result<(String, MaybeSecret), ConfigError> {
+    fn read_header(
+        &self,
+        name: &str,
+        value: &Spanned<toml::Value>,
+    ) -> Result<(String, MaybeSecret), ConfigError> {
         // SAFE-6: the line may contain a secret.
-        let wrong = |what: String, help: &str| Err(self.error(value.span(), what, help).without_excerpt());
+        let reject =
+            |message: String, help: &str| Err(self.error(value.span(), message, help).without_excerpt());
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
         {
-            return wrong(
+            return reject(
                 format!("`{}` is not the name of a header", printable(name)),
                 "use letters, digits and hyphens",
             );
         }
-        let in_file = "write the whole value into a file with mode 0600, and write { file = \"/path\" }";
+        let secret_help = "write the whole value into a file with mode 0600, and write { file = \"/path\" }";
         let field =
             |key: &str| Some(Spanned::new(value.span(), value.get_ref().get(key)?.as_str()?.to_owned()));
-        let worded = match value.get_ref() {
+        let header_value = match value.get_ref() {
             toml::Value::String(text) if text.contains(char::is_control) => {
-                return wrong(format!("the header {name} is not one line"), "remove line ends and tabs");
+                return reject(format!("the header {name} is not one line"), "remove line ends and tabs");
             }
             toml::Value::String(_) if name.to_ascii_lowercase().ends_with("authorization") => {
-                return wrong(format!("the header {name} is a secret"), in_file);
+                return reject(format!("the header {name} is a secret"), secret_help);
             }
             toml::Value::String(text) => MaybeSecret::Plain(text.clone()),
             toml::Value::Table(table) if table.len() == 1 => MaybeSecret::Secret(self.read_secret_ref(
@@ -272,26 +312,31 @@ impl ConfigReader<'_> {
             | toml::Value::Float(_)
             | toml::Value::Boolean(_)
             | toml::Value::Datetime(_) => {
-                return wrong(format!("the header {name} is neither a text nor a secret"), in_file);
+                return reject(format!("the header {name} is neither a text nor a secret"), secret_help);
             }
         };
-        Ok((name.to_owned(), worded))
+        Ok((name.to_owned(), header_value))
     }
 
-    fn template(&self, text: &SpannedText) -> Result<Vec<TemplatePiece>, ConfigError> {
-        let (mut pieces, mut rest) = (Vec::new(), text.get_ref().as_str());
-        // The last `{{` before a `}}`, because JSON has braces of its own.
+    fn read_template(&self, text: &SpannedText) -> Result<Vec<TemplatePiece>, ConfigError> {
+        let mut pieces = Vec::new();
+        let mut rest = text.get_ref().as_str();
+        // A placeholder begins at the last `{{` before a `}}`, because the surrounding JSON has braces too.
         while let Some((before, after)) = rest.split_once("}}") {
             match before.rsplit_once("{{") {
-                Some((plain, name)) => {
+                Some((literal, name)) => {
                     let field = PLACEHOLDERS
                         .into_iter()
                         .find(|known| known.eq_ignore_ascii_case(name.trim()))
                         .ok_or_else(|| {
-                            let what = format!("a template has no field `{}`", printable(name.trim()));
-                            self.error(text.span(), what, format!("write one of {}", PLACEHOLDERS.join(", ")))
+                            let message = format!("a template has no field `{}`", printable(name.trim()));
+                            self.error(
+                                text.span(),
+                                message,
+                                format!("write one of {}", PLACEHOLDERS.join(", ")),
+                            )
                         })?;
-                    pieces.extend([TemplatePiece::Text(plain.to_owned()), TemplatePiece::Field(field)]);
+                    pieces.extend([TemplatePiece::Text(literal.to_owned()), TemplatePiece::Field(field)]);
                 }
                 None => pieces.push(TemplatePiece::Text(format!("{before}}}}}"))),
             }
@@ -302,40 +347,33 @@ impl ConfigReader<'_> {
     }
 }
 
-/// What is wrong, and the way out.
-fn contradiction(webhook: &Webhook) -> Option<(&'static str, &'static str)> {
-    let (has_template, has_key) = (!webhook.template.is_empty(), webhook.routing_key.is_some());
-    let sample = || {
-        webhook
-            .template
-            .iter()
-            .map(|piece| if let TemplatePiece::Text(text) = piece { text } else { "x" })
-            .collect::<String>()
-    };
-    Some(match webhook.format {
-        Some(_) if has_template => ("has both `format` and `template`", "remove one of them"),
-        Some(WebhookFormat::PagerDuty) if !has_key => (
-            "needs `routing_key`",
-            "write the integration key into a file with mode 0600, and add routing_key = { file = \"/path\" }",
-        ),
-        format
-            if has_key
-                && (has_template || format.is_some_and(|format| format != WebhookFormat::PagerDuty)) =>
-        {
-            ("has a `routing_key`, which is only for PagerDuty", "remove it")
-        }
-        Some(WebhookFormat::Telegram) if matches!(&webhook.url, MaybeSecret::Plain(url) if !url.contains("chat_id=")) => {
-            ("names no chat of Telegram", "end the URL with /sendMessage?chat_id=NUMBER")
-        }
-        None if has_template
-            && webhook.media_type().ends_with("json")
-            && serde_json::from_str::<serde::de::IgnoredAny>(&sample()).is_err() =>
-        {
-            (
-                "has a `template` that is not valid JSON",
-                "put each field into quotation marks, such as \"{{text}}\". For another kind of body, add the header Content-Type",
-            )
-        }
-        Some(_) | None => return None,
-    })
+/// Returns the problem and the suggested fix if the webhook's settings do not fit together.
+fn find_contradiction(webhook: &Webhook) -> Option<(&'static str, &'static str)> {
+    let has_template = !webhook.template.is_empty();
+    let has_key = webhook.routing_key.is_some();
+    if webhook.format.is_some() && has_template {
+        return Some(("has both `format` and `template`", "remove one of them"));
+    }
+
+    if webhook.format == Some(WebhookFormat::PagerDuty) && !has_key {
+        let help = "write the integration key into a file with mode 0600, and add routing_key = { file = \"/path\" }";
+        return Some(("needs `routing_key`", help));
+    }
+    let has_other_format = webhook.format.is_some_and(|format| format != WebhookFormat::PagerDuty);
+    if has_key && (has_template || has_other_format) {
+        return Some(("has a `routing_key`, which is only for PagerDuty", "remove it"));
+    }
+
+    if webhook.format == Some(WebhookFormat::Telegram)
+        && let MaybeSecret::Plain(url) = &webhook.url
+        && !url.contains("chat_id=")
+    {
+        return Some(("names no chat of Telegram", "end the URL with /sendMessage?chat_id=NUMBER"));
+    }
+
+    if has_template && webhook.media_type().ends_with("json") && !webhook.template_is_valid_json() {
+        let help = "put each field into quotation marks, such as \"{{text}}\". For another kind of body, add the header Content-Type";
+        return Some(("has a `template` that is not valid JSON", help));
+    }
+    None
 }

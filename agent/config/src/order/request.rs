@@ -1,15 +1,22 @@
-//! The orders as the engine gets them, with ids instead of names.
+//! The requests by which operators control the cluster, such as fencing a host or moving a workload.
+//!
+//! By the time a request reaches the engine, which makes the cluster's decisions, the names of hosts and
+//! workloads have been resolved to ids. [`OrderRequest::to_order`] converts a request into the flat form that
+//! is stored in the audit log.
 
 use palisade_proto::{Duration, HostId, WorkloadId};
 use serde::{Deserialize, Serialize};
 
 use super::{OrderArguments, OrderKind};
 
-/// A request to the engine. Recordings keep the variants by their position: a new variant comes last, and no variant gets another field.
+/// An operator's request to the engine.
+///
+/// Recordings of the engine's input store variants and fields by position. Add new variants at the end, and
+/// never add a field to an existing variant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(
     missing_docs,
-    reason = "`reason` has the operator's words, and `by` the local user or the operators who signed"
+    reason = "`reason` is the operator's explanation, and `ordered_by` the local user or the signers"
 )]
 pub enum OrderRequest {
     /// Fence a host now.
@@ -19,7 +26,7 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// Stop a workload for good, or start it again.
+    /// Stop a workload and keep it stopped, or start it again.
     #[serde(rename = "Desire")]
     SetDesiredState {
         workload: WorkloadId,
@@ -29,7 +36,7 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// Have this host give a workload to another one. Without `target_host`, the coordinator places it.
+    /// Move a workload from this host to another one. Without `target_host`, the cluster chooses the host.
     Move {
         workload: WorkloadId,
         #[serde(rename = "to")]
@@ -38,7 +45,8 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// State that a host is dead. An error in `statement` says why the statement is not valid, as clock and signature tell.
+    /// Confirm that a host is powered off. `statement` is an error if the operator's statement has expired or
+    /// has a bad signature.
     #[serde(rename = "Confirm")]
     ConfirmDead {
         host: HostId,
@@ -47,7 +55,7 @@ pub enum OrderRequest {
         ordered_by: String,
         statement: Result<Option<VerifiedStatement>, String>,
     },
-    /// Have a host give its workloads away and take none, or let it run some again.
+    /// Move all workloads off a host and keep them off, or allow workloads on it again.
     #[serde(rename = "Drain")]
     SetDrain {
         host: HostId,
@@ -56,7 +64,7 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// Stop all automatic fencing for a while. After zero, it goes on.
+    /// Suspend automatic fencing for `disarm_for`. A duration of zero resumes it.
     #[serde(rename = "Arm")]
     SetDisarm {
         #[serde(rename = "disarmed")]
@@ -65,14 +73,14 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// Let a host return that is kept out: give it its power and paths back, and end its quarantine.
+    /// Let a fenced host return: restore its power, storage and network, and end its quarantine.
     Unfence {
         host: HostId,
         reason: String,
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// Have a host leave and stay out for about `duration`. `None` ends that.
+    /// Take a host out of the cluster for about `duration`. `None` ends the maintenance.
     #[serde(rename = "Maintain")]
     SetMaintenance {
         host: HostId,
@@ -82,7 +90,9 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// Start a workload with this host's copy, which may lack acknowledged writes. `generation_nonce` is a new random number, which names their loss.
+    /// Start a workload from this host's replica, although it may lack acknowledged writes.
+    /// `generation_nonce` is a new random number that distinguishes the data after this loss from the data
+    /// before it.
     AcceptLoss {
         workload: WorkloadId,
         #[serde(rename = "loss")]
@@ -91,7 +101,8 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// Remove the copy of a workload's data on a host, and make it anew. Without `host`, it is the host that takes the order.
+    /// Delete a host's replica of a workload's data, and copy the data again. `host` defaults to the host
+    /// that receives the request.
     #[serde(rename = "RebuildCopy")]
     RebuildReplica {
         workload: WorkloadId,
@@ -101,7 +112,8 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// For `duration`, a fence of the present life of a host counts neither in the budget nor towards a quarantine. Zero ends that.
+    /// For `duration`, or until the host restarts, do not count a fence of the host towards the limit on
+    /// fences or towards a quarantine. A duration of zero ends the exemption.
     #[serde(rename = "Exempt")]
     ExemptFromFenceBudget {
         host: HostId,
@@ -111,7 +123,7 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// Kill a workload on this host. The coordinator places it anew.
+    /// Kill a workload on this host. The cluster then chooses a host to restart it on.
     Kill {
         workload: WorkloadId,
         reason: String,
@@ -128,7 +140,7 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// Do something with the database server of the copy on a host. Without `host`, it is the host that takes the order.
+    /// Run a task on the database server of a replica. `host` defaults to the host that receives the request.
     #[serde(rename = "CopyTask")]
     RunReplicaTask {
         workload: WorkloadId,
@@ -138,7 +150,7 @@ pub enum OrderRequest {
         reason: String,
         by: String,
     },
-    /// As [`Self::Move`]. A guest that cannot be migrated live is shut down, and starts on the other host.
+    /// Like [`Self::Move`], but a VM that cannot be migrated live is shut down and started on the other host.
     MoveOrRestart {
         workload: WorkloadId,
         #[serde(rename = "to")]
@@ -147,7 +159,7 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// This host takes no workloads, and stops its own within this time. Zero ends that.
+    /// Stop this host's workloads within `timeout`, and accept no new ones. A timeout of zero cancels this.
     PowerDown {
         #[serde(rename = "within")]
         timeout: Duration,
@@ -155,7 +167,7 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// Leave a workload alone for about `duration`. `None` ends that.
+    /// Suspend the checks, restarts and moves of a workload for about `duration`. `None` resumes them.
     #[serde(rename = "Unmanage")]
     SetUnmanaged {
         workload: WorkloadId,
@@ -165,7 +177,8 @@ pub enum OrderRequest {
         #[serde(rename = "by")]
         ordered_by: String,
     },
-    /// The data on a host supersedes all other copies. Without `host`, it is the host that takes the order.
+    /// Declare that the data on `host` supersedes all other replicas. `host` defaults to the host that
+    /// receives the request.
     NewGeneration {
         workload: WorkloadId,
         #[serde(rename = "on")]
@@ -176,124 +189,132 @@ pub enum OrderRequest {
     },
 }
 
-/// An operator's statement. The shell has read it: it is about that host and its life, made just now, and the signature is good.
+/// An operator's statement that a host is off. The daemon has verified that the statement is recent, refers
+/// to the host's current incarnation, and has a valid signature if it is signed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifiedStatement {
-    /// Word by word, with the signature under it if there is one: for the record.
+    /// The full text and any signature, for the audit log.
     pub text: String,
     /// The evidence that the operator looked at.
     #[serde(rename = "checked")]
     pub evidence: String,
-    /// Which of the configured operators has signed it.
+    /// The name of the operator who signed the statement.
     pub signer: Option<String>,
 }
 
 impl OrderRequest {
-    /// The site that the order is about.
+    /// The site that the request applies to, if any.
     #[must_use]
     pub fn site(&self) -> Option<&str> {
         if let Self::SetSiteDrain { site, .. } = self { Some(site) } else { None }
     }
 
-    /// The request for its record: which order it is, the host or the workload that it is about, and the rest.
+    /// Returns the request as it is recorded: its kind, the host or workload that it applies to, and its
+    /// other arguments.
     #[must_use]
     pub fn to_order(&self) -> (OrderKind, Option<HostId>, Option<WorkloadId>, OrderArguments) {
-        let given = |reason: &str, by: &str| {
-            let (reason, by) = (reason.to_owned(), by.to_owned());
-            OrderArguments { target_host: None, duration: Duration(0), reason, ordered_by: by }
-        };
-        let host = |verb, host: &HostId, given| (verb, Some(*host), None, given);
-        let workload = |verb, workload: &WorkloadId, given| (verb, None, Some(*workload), given);
+        let on_cluster = |kind, arguments| (kind, None, None, arguments);
+        let on_host = |kind, host: &HostId, arguments| (kind, Some(*host), None, arguments);
+        let on_workload = |kind, workload: &WorkloadId, arguments| (kind, None, Some(*workload), arguments);
         match self {
-            Self::Fence { host: id, reason, ordered_by: by } => host(OrderKind::Fence, id, given(reason, by)),
-            Self::Unfence { host: id, reason, ordered_by: by } => {
-                host(OrderKind::Unfence, id, given(reason, by))
+            Self::Fence { host, reason, ordered_by } => {
+                on_host(OrderKind::Fence, host, arguments(reason, ordered_by))
             }
-            Self::ConfirmDead { host: id, reason, ordered_by: by, statement: Ok(Some(stated)) } => {
-                let reason = format!("{reason}; checked: {}", stated.evidence);
-                let signed = stated.signer.as_ref().map(|signer| format!("{signer} (signed) and {by}"));
-                host(OrderKind::Confirm, id, given(&reason, signed.as_ref().unwrap_or(by)))
+            Self::Unfence { host, reason, ordered_by } => {
+                on_host(OrderKind::Unfence, host, arguments(reason, ordered_by))
             }
-            Self::ConfirmDead { host: id, reason, ordered_by: by, .. } => {
-                host(OrderKind::Confirm, id, given(reason, by))
+            Self::ConfirmDead { host, reason, ordered_by, statement: Ok(Some(statement)) } => {
+                let reason = format!("{reason}; checked: {}", statement.evidence);
+                let with_signer =
+                    statement.signer.as_ref().map(|signer| format!("{signer} (signed) and {ordered_by}"));
+                on_host(
+                    OrderKind::Confirm,
+                    host,
+                    arguments(&reason, with_signer.as_ref().unwrap_or(ordered_by)),
+                )
             }
-            Self::SetDrain { host: id, drain: true, reason, ordered_by: by } => {
-                host(OrderKind::Drain, id, given(reason, by))
+            Self::ConfirmDead { host, reason, ordered_by, .. } => {
+                on_host(OrderKind::Confirm, host, arguments(reason, ordered_by))
             }
-            Self::SetDrain { host: id, drain: false, reason, ordered_by: by } => {
-                host(OrderKind::Undrain, id, given(reason, by))
+            Self::SetDrain { host, drain, reason, ordered_by } => {
+                let kind = if *drain { OrderKind::Drain } else { OrderKind::Undrain };
+                on_host(kind, host, arguments(reason, ordered_by))
             }
-            Self::SetMaintenance { host: id, duration: Some(length), reason, ordered_by: by } => {
-                host(OrderKind::MaintenanceOn, id, OrderArguments { duration: *length, ..given(reason, by) })
+            Self::SetMaintenance { host, duration: Some(duration), reason, ordered_by } => {
+                on_host(OrderKind::MaintenanceOn, host, with_duration(*duration, reason, ordered_by))
             }
-            Self::SetMaintenance { host: id, duration: None, reason, ordered_by: by } => {
-                host(OrderKind::MaintenanceOff, id, given(reason, by))
+            Self::SetMaintenance { host, duration: None, reason, ordered_by } => {
+                on_host(OrderKind::MaintenanceOff, host, arguments(reason, ordered_by))
             }
-            Self::SetDisarm { disarm_for: Duration(0), reason, ordered_by: by } => {
-                (OrderKind::Arm, None, None, given(reason, by))
+            Self::ExemptFromFenceBudget { host, duration, reason, ordered_by } => {
+                let kind = if *duration == Duration(0) { OrderKind::EndExempt } else { OrderKind::Exempt };
+                on_host(kind, host, with_duration(*duration, reason, ordered_by))
             }
-            Self::SetDisarm { disarm_for: disarmed, reason, ordered_by: by } => {
-                (OrderKind::Disarm, None, None, OrderArguments { duration: *disarmed, ..given(reason, by) })
+
+            Self::SetDisarm { disarm_for, reason, ordered_by } => {
+                let kind = if *disarm_for == Duration(0) { OrderKind::Arm } else { OrderKind::Disarm };
+                on_cluster(kind, with_duration(*disarm_for, reason, ordered_by))
             }
-            Self::SetDesiredState { workload: id, should_run: true, reason, ordered_by: by } => {
-                workload(OrderKind::Start, id, given(reason, by))
+            Self::PowerDown { timeout, reason, ordered_by } => {
+                let kind =
+                    if *timeout == Duration(0) { OrderKind::EndPowerDown } else { OrderKind::PowerDown };
+                on_cluster(kind, with_duration(*timeout, reason, ordered_by))
             }
-            Self::SetDesiredState { workload: id, should_run: false, reason, ordered_by: by } => {
-                workload(OrderKind::Stop, id, given(reason, by))
+            Self::SetSiteDrain { drain, reason, ordered_by, .. } => {
+                let kind = if *drain { OrderKind::SiteAway } else { OrderKind::SiteBack };
+                on_cluster(kind, arguments(reason, ordered_by))
             }
-            Self::Move { workload: id, target_host: to, reason, ordered_by: by } => {
-                workload(OrderKind::Move, id, OrderArguments { target_host: *to, ..given(reason, by) })
+
+            Self::SetDesiredState { workload, should_run, reason, ordered_by } => {
+                let kind = if *should_run { OrderKind::Start } else { OrderKind::Stop };
+                on_workload(kind, workload, arguments(reason, ordered_by))
             }
-            Self::MoveOrRestart { workload: id, target_host: to, reason, ordered_by: by } => workload(
-                OrderKind::MoveOrRestart,
-                id,
-                OrderArguments { target_host: *to, ..given(reason, by) },
-            ),
-            Self::AcceptLoss { workload: id, reason, ordered_by: by, .. } => {
-                workload(OrderKind::AcceptLoss, id, given(reason, by))
+            Self::Move { workload, target_host, reason, ordered_by } => {
+                on_workload(OrderKind::Move, workload, with_target(*target_host, reason, ordered_by))
             }
-            Self::ExemptFromFenceBudget { host: id, duration: Duration(0), reason, ordered_by: by } => {
-                host(OrderKind::EndExempt, id, given(reason, by))
+            Self::MoveOrRestart { workload, target_host, reason, ordered_by } => {
+                on_workload(OrderKind::MoveOrRestart, workload, with_target(*target_host, reason, ordered_by))
             }
-            Self::ExemptFromFenceBudget { host: id, duration: length, reason, ordered_by: by } => {
-                host(OrderKind::Exempt, id, OrderArguments { duration: *length, ..given(reason, by) })
+            Self::AcceptLoss { workload, reason, ordered_by, .. } => {
+                on_workload(OrderKind::AcceptLoss, workload, arguments(reason, ordered_by))
             }
-            Self::PowerDown { timeout: Duration(0), reason, ordered_by: by } => {
-                (OrderKind::EndPowerDown, None, None, given(reason, by))
+            Self::SetUnmanaged { workload, duration: Some(duration), reason, ordered_by } => {
+                on_workload(OrderKind::Unmanage, workload, with_duration(*duration, reason, ordered_by))
             }
-            Self::PowerDown { timeout: within, reason, ordered_by: by } => {
-                (OrderKind::PowerDown, None, None, OrderArguments { duration: *within, ..given(reason, by) })
+            Self::SetUnmanaged { workload, duration: None, reason, ordered_by } => {
+                on_workload(OrderKind::Manage, workload, arguments(reason, ordered_by))
             }
-            Self::SetUnmanaged { workload: id, duration: Some(length), reason, ordered_by: by } => {
-                workload(OrderKind::Unmanage, id, OrderArguments { duration: *length, ..given(reason, by) })
+            Self::Kill { workload, reason, ordered_by } => {
+                on_workload(OrderKind::Kill, workload, arguments(reason, ordered_by))
             }
-            Self::SetUnmanaged { workload: id, duration: None, reason, ordered_by: by } => {
-                workload(OrderKind::Manage, id, given(reason, by))
+            Self::RunReplicaTask { workload, host, task, reason, by } => {
+                on_workload(task.verb(), workload, with_target(*host, reason, by))
             }
-            Self::SetSiteDrain { drain: true, reason, ordered_by: by, .. } => {
-                (OrderKind::SiteAway, None, None, given(reason, by))
+            Self::NewGeneration { workload, host, reason, ordered_by } => {
+                on_workload(OrderKind::NewGeneration, workload, with_target(*host, reason, ordered_by))
             }
-            Self::SetSiteDrain { drain: false, reason, ordered_by: by, .. } => {
-                (OrderKind::SiteBack, None, None, given(reason, by))
+            Self::RebuildReplica { workload, host, reason, ordered_by } => {
+                on_workload(OrderKind::RebuildReplica, workload, with_target(*host, reason, ordered_by))
             }
-            Self::Kill { workload: id, reason, ordered_by: by } => {
-                workload(OrderKind::Kill, id, given(reason, by))
-            }
-            Self::RunReplicaTask { workload: id, host: on, task, reason, by } => {
-                workload(task.verb(), id, OrderArguments { target_host: *on, ..given(reason, by) })
-            }
-            Self::NewGeneration { workload: id, host: on, reason, ordered_by: by } => workload(
-                OrderKind::NewGeneration,
-                id,
-                OrderArguments { target_host: *on, ..given(reason, by) },
-            ),
-            Self::RebuildReplica { workload: id, host: on, reason, ordered_by: by } => workload(
-                OrderKind::RebuildReplica,
-                id,
-                OrderArguments { target_host: *on, ..given(reason, by) },
-            ),
         }
     }
+}
+
+fn arguments(reason: &str, ordered_by: &str) -> OrderArguments {
+    OrderArguments {
+        target_host: None,
+        duration: Duration(0),
+        reason: reason.to_owned(),
+        ordered_by: ordered_by.to_owned(),
+    }
+}
+
+fn with_duration(duration: Duration, reason: &str, ordered_by: &str) -> OrderArguments {
+    OrderArguments { duration, ..arguments(reason, ordered_by) }
+}
+
+fn with_target(target_host: Option<HostId>, reason: &str, ordered_by: &str) -> OrderArguments {
+    OrderArguments { target_host, ..arguments(reason, ordered_by) }
 }
 
 /// A step of `palisade copy restart` or `palisade copy reload`.
@@ -310,7 +331,7 @@ pub enum ReplicaTask {
 }
 
 impl ReplicaTask {
-    /// The order for it.
+    /// The kind of order that requests this task.
     #[must_use]
     pub fn verb(self) -> OrderKind {
         match self {
@@ -324,8 +345,8 @@ impl ReplicaTask {
     pub(super) fn into_request(
         self,
         workload: WorkloadId,
-        OrderArguments { target_host: to, reason, ordered_by: by, .. }: OrderArguments,
+        OrderArguments { target_host, reason, ordered_by, .. }: OrderArguments,
     ) -> OrderRequest {
-        OrderRequest::RunReplicaTask { workload, host: to, task: self, reason, by }
+        OrderRequest::RunReplicaTask { workload, host: target_host, task: self, reason, by: ordered_by }
     }
 }

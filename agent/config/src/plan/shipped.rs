@@ -1,67 +1,94 @@
-//! The plans that every cluster has. They are made from its configuration.
+//! Generates the built-in plans (runbooks that the cluster executes) from the cluster's configuration.
+
+use std::cmp::Reverse;
 
 use super::{POWER_DOWN_PLAN, Plan, PlanStep, update, upgrade};
 use crate::cluster::Cluster;
 use crate::workload::Workload;
 
 pub(super) fn shipped_plans(cluster: &Cluster) -> Vec<Plan> {
-    let plan = |name: String, about: String, steps| Plan { name, description: about, steps };
-    let order = start_order(cluster);
-    let starts = order.iter().map(|workload| PlanStep::WaitUnlessStopped(workload.name.clone()));
-    let mut plans = vec![
-        plan(
-            POWER_DOWN_PLAN.to_owned(),
-            "Stops the workloads and shuts down the hosts. When the hosts are back, the workloads start in order".to_owned(),
-            [PlanStep::PowerOff].into_iter().chain(starts).collect(),
-        ),
-        plan("rotate-keys".to_owned(), "Changes all keys while the cluster keeps running".to_owned(), vec![PlanStep::RotateKeys]),
-        plan("protect-guests".to_owned(), "Protects the guests that run, without a restart".to_owned(), vec![PlanStep::ProtectGuests]),
-    ];
+    let mut plans = vec![power_down_plan(cluster), rotate_keys_plan(), protect_guests_plan()];
     for backup in &cluster.backups {
-        let Some(workload) = backup.workload.and_then(|id| cluster.workload(id)) else { continue };
-        let (name, workload) = (&backup.name, &workload.name);
-        // The restore itself stops the workload as late as it can, and brings the previous data back if the workload does not answer.
-        // Release 0.3 has other steps, so its hosts halt this run, and never restore the newest data in place of the chosen data.
-        let steps = vec![
-            PlanStep::AskRestoreTime(name.clone()),
-            PlanStep::RestoreChosen(name.clone()),
-            PlanStep::Start(workload.clone()),
-            PlanStep::AskOperator(format!("Does {workload} have the data that you expect?")),
-        ];
-        plans.push(plan(
-            format!("restore-{name}"),
-            format!("Restores {workload} to the time that you choose, and verifies it"),
-            steps,
-        ));
+        if let Some(workload) = backup.workload.and_then(|id| cluster.workload(id)) {
+            plans.push(restore_plan(&backup.name, &workload.name));
+        }
     }
     plans.extend(cluster.workloads.iter().filter_map(|workload| upgrade::upgrade_plan(cluster, workload)));
-    for name in cluster.hosts.iter().map(|host| &host.name) {
-        let steps = vec![
-            PlanStep::AskOperator(format!(
-                "Does the repaired {name} have its previous addresses, the package palisade and the programs of its workloads, and can root log in by ssh?"
-            )),
-            PlanStep::ReplaceHost(name.clone()),
-        ];
-        plans.push(plan(
-            format!("rebuild-{name}"),
-            format!("Takes host {name} back after it was repaired or reinstalled"),
-            steps,
-        ));
-    }
+    plans.extend(cluster.hosts.iter().map(|host| rebuild_plan(&host.name)));
     plans.extend(update::update_plans(cluster));
     plans
 }
 
-/// Each workload comes after those of its `start_after`. Otherwise, the higher priority comes first.
+fn power_down_plan(cluster: &Cluster) -> Plan {
+    let mut steps = vec![PlanStep::PowerOff];
+    for workload in start_order(cluster) {
+        steps.push(PlanStep::WaitUnlessStopped(workload.name.clone()));
+    }
+    let description =
+        "Stops the workloads and shuts down the hosts. When the hosts are back, the workloads start in order";
+    Plan { name: POWER_DOWN_PLAN.to_owned(), description: description.to_owned(), steps }
+}
+
+fn rotate_keys_plan() -> Plan {
+    Plan {
+        name: "rotate-keys".to_owned(),
+        description: "Changes all keys while the cluster keeps running".to_owned(),
+        steps: vec![PlanStep::RotateKeys],
+    }
+}
+
+fn protect_guests_plan() -> Plan {
+    Plan {
+        name: "protect-guests".to_owned(),
+        description: "Protects the guests that run, without a restart".to_owned(),
+        steps: vec![PlanStep::ProtectGuests],
+    }
+}
+
+/// Builds the plan that restores a workload. No step stops the workload, because the restore itself does
+/// that as late as possible, and rolls back if the workload does not answer afterwards.
+fn restore_plan(backup: &str, workload: &str) -> Plan {
+    // These steps differ from those of release 0.3 on purpose. A host with that release therefore halts the
+    // run, instead of restoring the newest backup in place of the chosen one.
+    let steps = vec![
+        PlanStep::AskRestoreTime(backup.to_owned()),
+        PlanStep::RestoreChosen(backup.to_owned()),
+        PlanStep::Start(workload.to_owned()),
+        PlanStep::AskOperator(format!("Does {workload} have the data that you expect?")),
+    ];
+    Plan {
+        name: format!("restore-{backup}"),
+        description: format!("Restores {workload} to the time that you choose, and verifies it"),
+        steps,
+    }
+}
+
+fn rebuild_plan(host: &str) -> Plan {
+    let steps = vec![
+        PlanStep::AskOperator(format!(
+            "Does the repaired {host} have its previous addresses, the package palisade and the programs of its workloads, and can root log in by ssh?"
+        )),
+        PlanStep::ReplaceHost(host.to_owned()),
+    ];
+    Plan {
+        name: format!("rebuild-{host}"),
+        description: format!("Takes host {host} back after it was repaired or reinstalled"),
+        steps,
+    }
+}
+
+/// Sorts the workloads so that each comes after those in its `start_after`, and otherwise by descending
+/// priority.
 fn start_order(cluster: &Cluster) -> Vec<&Workload> {
-    let mut left: Vec<&Workload> = cluster.workloads.iter().collect();
-    left.sort_by_key(|workload| std::cmp::Reverse(workload.priority));
+    let mut remaining: Vec<&Workload> = cluster.workloads.iter().collect();
+    remaining.sort_by_key(|workload| Reverse(workload.priority));
     let mut order: Vec<&Workload> = Vec::new();
-    while let Some(at) = left
-        .iter()
-        .position(|next| next.start_after.iter().all(|id| order.iter().any(|earlier| earlier.id == *id)))
-    {
-        order.push(left.remove(at));
+    while let Some(index) = remaining.iter().position(|workload| can_start_after(workload, &order)) {
+        order.push(remaining.remove(index));
     }
     order
+}
+
+fn can_start_after(workload: &Workload, started: &[&Workload]) -> bool {
+    workload.start_after.iter().all(|id| started.iter().any(|earlier| earlier.id == *id))
 }

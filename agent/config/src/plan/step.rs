@@ -1,4 +1,5 @@
-//! The kinds of steps of a plan: how each is written, what it says, and the command that does the same by hand.
+//! The steps of a plan (a runbook that the cluster executes): their syntax in the configuration, their
+//! descriptions, and the commands that carry them out.
 
 use std::fmt;
 
@@ -10,19 +11,22 @@ use super::{PlanContext, UpdateStep, UpgradeStep};
 use crate::config_reader::{ConfigReader, SpannedText};
 use crate::error::ConfigError;
 
-/// How long a program may take, unless its step says otherwise.
-const TIMEOUT: Duration = Duration::secs(3600);
+/// How long a program may run if its step has no `timeout`.
+const DEFAULT_PROGRAM_TIMEOUT: Duration = Duration::secs(3600);
 /// The longest question or message, in characters.
 const LINE_MAX: usize = 300;
 
-/// One step. It names a workload, a host or a backup by its name.
+/// One step of a plan. Workloads, hosts and backups are identified by name.
+///
+/// The variants marked "built-in" occur only in the plans that Palisade generates, and cannot be written in
+/// the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlanStep {
     /// Stop a workload.
     Stop(String),
     /// Start a workload.
     Start(String),
-    /// Wait until a workload answers, unless an operator has stopped it. Only shipped plans have it.
+    /// Wait until a workload answers, unless an operator has stopped it (built-in).
     WaitUnlessStopped(String),
     /// Move a workload to a host.
     Move(String, String),
@@ -32,13 +36,13 @@ pub enum PlanStep {
     Undrain(String),
     /// Make a backup.
     Backup(String),
-    /// Prove a backup by restoring it into a scratch folder.
+    /// Test a backup by restoring it into a scratch directory.
     RestoreTest(String),
-    /// Replace the live data by the newest backup.
+    /// Replace the live data with the newest backup.
     Restore(String),
-    /// Wait until an operator has chosen which data of a backup the next step restores. Only shipped plans have it.
+    /// Wait until an operator has chosen the point in time that the next step restores (built-in).
     AskRestoreTime(String),
-    /// Replace the live data by the chosen data. Only shipped plans have it.
+    /// Replace the live data with the backup from the chosen time (built-in).
     RestoreChosen(String),
     /// Run a program.
     RunProgram(ProgramStep),
@@ -46,40 +50,42 @@ pub enum PlanStep {
     AskOperator(String),
     /// Send a message.
     Notify(String),
-    /// Stop the workloads and shut down hosts. The plan goes on when a host has a quorum without their present lives. Only shipped plans have it.
+    /// Stop the workloads and shut down the hosts. The plan continues once hosts have booted again and
+    /// regained quorum (built-in).
     PowerOff,
-    /// Change the keys of the cluster and the witness. Only shipped plans have it.
+    /// Change the keys of the cluster and the witness (built-in).
     RotateKeys,
-    /// Protect all running guests. Only shipped plans have it.
+    /// Add all running virtual machines as workloads (built-in).
     ProtectGuests,
-    /// Take a repaired host back. Only shipped plans have it.
+    /// Add a repaired host back to the cluster (built-in).
     ReplaceHost(String),
-    /// A step of the major upgrade of a workload's PostgreSQL. Only shipped plans have it.
+    /// A step of a major upgrade of a workload's PostgreSQL (built-in).
     UpgradePostgres(String, UpgradeStep),
-    /// A step of the update of a host. Only shipped plans have it.
+    /// A step of a host's software update (built-in).
     UpdateHost(String, UpdateStep),
 }
 
-/// A program of the administrator's own.
+/// A step that runs the administrator's own program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ProgramStep {
-    /// It does the work.
+    /// The command that does the work.
     pub run: Vec<String>,
-    /// It succeeds if the work is done.
+    /// A command that succeeds if the work has already been done.
     pub done_check: Option<Vec<String>>,
-    /// It takes the work back.
+    /// A command that reverts the work.
     pub undo: Option<Vec<String>>,
-    /// How long each of them may take.
+    /// How long each of the commands may take.
     pub timeout: Duration,
-    /// The host that runs them.
+    /// The host on which the commands run.
     pub host: Option<String>,
-    /// They run on the host of this workload.
+    /// The workload on whose current host the commands run. Never set together with `host`.
     pub on_host_of_workload: Option<String>,
 }
 
 impl PlanStep {
-    /// Tells the step from other steps in a stored run. Unlike its words, this never changes.
+    /// Returns the key that identifies this step in the saved state of a running plan. Unlike the
+    /// description, the key must never change between releases.
     #[must_use]
     pub fn storage_key(&self) -> String {
         let parts: &[&str] = match self {
@@ -94,11 +100,11 @@ impl PlanStep {
             Self::Restore(name) => &["restore", name],
             Self::AskRestoreTime(name) => &["ask-time", name],
             Self::RestoreChosen(name) => &["restore-chosen", name],
-            Self::RunProgram(ProgramStep { run, host: on, on_host_of_workload: beside, .. }) => &[
+            Self::RunProgram(ProgramStep { run, host, on_host_of_workload, .. }) => &[
                 "run",
                 run.first().map_or("", String::as_str),
-                on.as_deref().unwrap_or_default(),
-                beside.as_deref().unwrap_or_default(),
+                host.as_deref().unwrap_or_default(),
+                on_host_of_workload.as_deref().unwrap_or_default(),
             ],
             Self::AskOperator(_) => &["ask"],
             Self::Notify(_) => &["notify"],
@@ -112,7 +118,8 @@ impl PlanStep {
         parts.join(":")
     }
 
-    /// The program that does the step, with its arguments. `reason` is for the journal. `None`: no program is needed.
+    /// Returns the command that carries out the step, or `None` if there is no such command. `reason` is
+    /// recorded in the audit log.
     #[must_use]
     pub fn command(&self, reason: &str) -> Option<Vec<String>> {
         let words: &[&str] = match self {
@@ -171,10 +178,15 @@ impl fmt::Display for PlanStep {
             Self::RestoreChosen(name) => {
                 write!(f, "restore the chosen data of the backup {name} in place of the live data")
             }
-            Self::RunProgram(ProgramStep { run, host: on, on_host_of_workload: beside, .. }) => {
+            Self::RunProgram(ProgramStep { run, host, on_host_of_workload, .. }) => {
                 write!(f, "run {}", run.first().map_or("", String::as_str))?;
-                on.iter().try_for_each(|host| write!(f, " on {host}"))?;
-                beside.iter().try_for_each(|workload| write!(f, " on the host of {workload}"))
+                if let Some(host) = host {
+                    write!(f, " on {host}")?;
+                }
+                if let Some(workload) = on_host_of_workload {
+                    write!(f, " on the host of {workload}")?;
+                }
+                Ok(())
             }
             Self::AskOperator(question) => write!(f, "ask: {question}"),
             Self::Notify(message) => write!(f, "notify: {message}"),
@@ -217,82 +229,97 @@ impl ConfigReader<'_> {
     pub(super) fn read_step(
         &self,
         spanned: &Spanned<RawStep>,
-        named: &PlanContext<'_>,
+        context: &PlanContext<'_>,
     ) -> Result<PlanStep, ConfigError> {
         let raw = spanned.get_ref();
-        let wrong = |what: &str, help: &str| self.error(spanned.span(), what, help);
-        let workload =
-            |text| Ok(self.resolve_name(text, "workload", named.workloads, |one| &one.name)?.name.clone());
-        let host = |text| Ok(self.resolve_name(text, "host", named.hosts, |one| &one.name)?.name.clone());
-        let backup = |text| self.resolve_name(text, "backup", named.backups, |one| &one.name);
-        let words = |words: &Option<_>| words.as_ref().map(|words| self.read_command(words)).transpose();
-        let kinds = [
-            raw.stop.as_ref().map(|text| workload(text).map(PlanStep::Stop)),
-            raw.start.as_ref().map(|text| workload(text).map(PlanStep::Start)),
+        let step_error = |message: &str, help: &str| self.error(spanned.span(), message, help);
+        let resolve_workload = |text| {
+            Ok(self
+                .resolve_name(text, "workload", context.workloads, |workload| &workload.name)?
+                .name
+                .clone())
+        };
+        let resolve_host =
+            |text| Ok(self.resolve_name(text, "host", context.hosts, |host| &host.name)?.name.clone());
+        let resolve_backup = |text| self.resolve_name(text, "backup", context.backups, |backup| &backup.name);
+        let read_optional_command =
+            |words: &Option<_>| words.as_ref().map(|words| self.read_command(words)).transpose();
+
+        // There is one entry for each key that selects a kind of step. Exactly one of the keys must be
+        // present.
+        let candidates = [
+            raw.stop.as_ref().map(|text| resolve_workload(text).map(PlanStep::Stop)),
+            raw.start.as_ref().map(|text| resolve_workload(text).map(PlanStep::Start)),
             raw.moved.as_ref().map(|text| {
                 let to = raw
                     .to
                     .as_ref()
-                    .ok_or_else(|| wrong("`move` needs `to`", "add the host, such as to = \"b\""))?;
-                Ok(PlanStep::Move(workload(text)?, host(to)?))
+                    .ok_or_else(|| step_error("`move` needs `to`", "add the host, such as to = \"b\""))?;
+                Ok(PlanStep::Move(resolve_workload(text)?, resolve_host(to)?))
             }),
-            raw.drain.as_ref().map(|text| host(text).map(PlanStep::Drain)),
-            raw.undrain.as_ref().map(|text| host(text).map(PlanStep::Undrain)),
-            raw.backup.as_ref().map(|text| Ok(PlanStep::Backup(backup(text)?.name.clone()))),
-            raw.prove.as_ref().map(|text| match backup(text)? {
+            raw.drain.as_ref().map(|text| resolve_host(text).map(PlanStep::Drain)),
+            raw.undrain.as_ref().map(|text| resolve_host(text).map(PlanStep::Undrain)),
+            raw.backup.as_ref().map(|text| Ok(PlanStep::Backup(resolve_backup(text)?.name.clone()))),
+            raw.prove.as_ref().map(|text| match resolve_backup(text)? {
                 backup if backup.restore_test.is_some() => Ok(PlanStep::RestoreTest(backup.name.clone())),
-                _ => Err(wrong(
+                _ => Err(step_error(
                     "this backup has no restore test",
                     "remove `every = \"never\"` from its `prove`",
                 )),
             }),
-            raw.restore.as_ref().map(|text| match backup(text)? {
+            raw.restore.as_ref().map(|text| match resolve_backup(text)? {
                 backup if backup.workload.is_some() => Ok(PlanStep::Restore(backup.name.clone())),
-                _ => Err(wrong(
+                _ => Err(step_error(
                     "a plan can restore only the backup of a workload",
                     "write a backup that has `workload`",
                 )),
             }),
             raw.run.as_ref().map(|run| {
                 if raw.on.is_some() && raw.beside.is_some() {
-                    return Err(wrong("a step cannot have both `on` and `beside`", "remove one of them"));
+                    return Err(step_error(
+                        "a step cannot have both `on` and `beside`",
+                        "remove one of them",
+                    ));
                 }
                 Ok(PlanStep::RunProgram(ProgramStep {
                     run: self.read_command(run)?,
-                    done_check: words(&raw.done)?,
-                    undo: words(&raw.undo)?,
-                    timeout: self.read_duration_or(raw.timeout.as_ref(), TIMEOUT)?,
-                    host: raw.on.as_ref().map(host).transpose()?,
-                    on_host_of_workload: raw.beside.as_ref().map(workload).transpose()?,
+                    done_check: read_optional_command(&raw.done)?,
+                    undo: read_optional_command(&raw.undo)?,
+                    timeout: self.read_duration_or(raw.timeout.as_ref(), DEFAULT_PROGRAM_TIMEOUT)?,
+                    host: raw.on.as_ref().map(resolve_host).transpose()?,
+                    on_host_of_workload: raw.beside.as_ref().map(resolve_workload).transpose()?,
                 }))
             }),
             raw.ask.as_ref().map(|text| self.read_single_line(text).map(PlanStep::AskOperator)),
-            raw.notify.as_ref().map(|text| match named.has_channel {
-                true => self.read_single_line(text).map(PlanStep::Notify),
-                false => Err(wrong(
-                    "this message would reach no channel",
-                    "add a [[notify]] that gets the event `plan`",
-                )),
+            raw.notify.as_ref().map(|text| {
+                if !context.has_channel {
+                    return Err(step_error(
+                        "this message would reach no channel",
+                        "add a [[notify]] that gets the event `plan`",
+                    ));
+                }
+                self.read_single_line(text).map(PlanStep::Notify)
             }),
         ];
-        let mut kinds = kinds.into_iter().flatten();
-        let (Some(step), None) = (kinds.next(), kinds.next()) else {
-            let what = "a step needs exactly one of `stop`, `start`, `move`, `drain`, `undrain`, `backup`, `prove`, `restore`, `run`, `ask` and `notify`";
-            return Err(wrong(what, "write one table for each step"));
+        let mut candidates = candidates.into_iter().flatten();
+        let (Some(step), None) = (candidates.next(), candidates.next()) else {
+            let message = "a step needs exactly one of `stop`, `start`, `move`, `drain`, `undrain`, `backup`, `prove`, `restore`, `run`, `ask` and `notify`";
+            return Err(step_error(message, "write one table for each step"));
         };
-        let of_program = raw.done.is_some()
+
+        let has_program_setting = raw.done.is_some()
             || raw.undo.is_some()
             || raw.timeout.is_some()
             || raw.on.is_some()
             || raw.beside.is_some();
-        if (of_program && raw.run.is_none()) || (raw.to.is_some() && raw.moved.is_none()) {
-            let what = "only `run` can have `done`, `undo`, `timeout`, `on` and `beside`, and only `move` can have `to`";
-            return Err(wrong(what, "remove the setting from this step"));
+        if (has_program_setting && raw.run.is_none()) || (raw.to.is_some() && raw.moved.is_none()) {
+            let message = "only `run` can have `done`, `undo`, `timeout`, `on` and `beside`, and only `move` can have `to`";
+            return Err(step_error(message, "remove the setting from this step"));
         }
         step
     }
 
-    /// A sentence for people.
+    /// Reads a question, message or description, which must fit on one line.
     pub(super) fn read_single_line(&self, text: &SpannedText) -> Result<String, ConfigError> {
         let line = text.get_ref().trim();
         if (1..=LINE_MAX).contains(&line.chars().count()) && !line.chars().any(char::is_control) {

@@ -1,4 +1,5 @@
-//! The shipped plans `update-all` and `update-host-HOST`, which `palisade host update` runs.
+//! The built-in plans `update-all` and `update-host-HOST`, which `palisade host update` runs. They install
+//! software updates on one host at a time, while its workloads run elsewhere.
 
 use std::cmp::Reverse;
 
@@ -6,26 +7,27 @@ use super::{Plan, PlanStep};
 use crate::cluster::Cluster;
 use crate::host::Host;
 
-/// A step of the update of one host. Each of them can be repeated without harm.
+/// A step of one host's update. Every step is idempotent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpdateStep {
-    /// Ask the forecast whether the host may leave, and see that the cluster works.
+    /// Check that the cluster is healthy, and can do without the host.
     Check,
-    /// Move its workloads away.
+    /// Move the host's workloads away.
     Drain,
-    /// Repeat [`Self::Check`], while the hosts that were updated before run these workloads.
+    /// Repeat [`Self::Check`], now that the workloads run on other hosts, which may already have been
+    /// updated.
     Recheck,
     /// Install the updates.
     Install,
     /// Reboot the host, if that is needed.
     Reboot,
-    /// Wait until it is a member.
+    /// Wait until the host has rejoined the cluster.
     AwaitRejoin,
-    /// Wait until it could run each of its workloads.
+    /// Wait until the host could run each of its workloads.
     Verify,
-    /// End its drain.
+    /// Allow workloads on the host again.
     Undrain,
-    /// Move the workloads back that are at home on it.
+    /// Move back the workloads that prefer this host.
     MoveWorkloadsHome,
 }
 
@@ -71,7 +73,7 @@ impl UpdateStep {
     }
 }
 
-/// The name of the plan that updates this host, or all hosts.
+/// Returns the name of the plan that updates `host`, or all hosts if `host` is `None`.
 #[must_use]
 pub fn update_plan_name(host: Option<&str>) -> String {
     host.map_or_else(|| "update-all".to_owned(), |host| format!("update-host-{host}"))
@@ -79,20 +81,21 @@ pub fn update_plan_name(host: Option<&str>) -> String {
 
 pub(super) fn update_plans(cluster: &Cluster) -> Vec<Plan> {
     let steps = |host: &Host| UpdateStep::ALL.map(|step| PlanStep::UpdateHost(host.name.clone(), step));
-    // The host with the most workloads shows best whether they work after the update, before another host is touched.
+    // Update the host with the most workloads first. If the update breaks a workload, that is then most
+    // likely to be noticed before other hosts are changed.
     let mut hosts: Vec<&Host> = cluster.hosts.iter().collect();
     hosts.sort_by_cached_key(|host| {
-        Reverse(cluster.workloads.iter().filter(|one| one.hosts.first() == Some(&host.id)).count())
+        Reverse(cluster.workloads.iter().filter(|workload| workload.hosts.first() == Some(&host.id)).count())
     });
-    let all = Plan {
+    let all_hosts_plan = Plan {
         name: update_plan_name(None),
         description: "Updates one host after the other, and reboots it if that is needed".to_owned(),
         steps: hosts.into_iter().flat_map(steps).collect(),
     };
-    let one = |host: &Host| Plan {
+    let single_host_plan = |host: &Host| Plan {
         name: update_plan_name(Some(&host.name)),
         description: format!("Updates host {}, and reboots it if that is needed", host.name),
         steps: steps(host).to_vec(),
     };
-    [all].into_iter().chain(cluster.hosts.iter().map(one)).collect()
+    [all_hosts_plan].into_iter().chain(cluster.hosts.iter().map(single_host_plan)).collect()
 }

@@ -1,31 +1,32 @@
-//! The shipped plan `upgrade-WORKLOAD`, which takes a copied PostgreSQL database to a new major version.
+//! The built-in plan `upgrade-WORKLOAD`, which upgrades a replicated PostgreSQL database to a new major
+//! version. As in PostgreSQL's own documentation, "cluster" here means a database instance.
 
 use super::{Plan, PlanStep};
 use crate::cluster::Cluster;
 use crate::part::PartKind;
 use crate::workload::Workload;
 
-/// What `palisade copy upgrade` does. Each of them can be repeated without harm.
+/// A subcommand of `palisade copy upgrade`. Every step is idempotent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpgradeStep {
     /// Check all hosts, and create an empty cluster of the new version on each.
     Prepare,
-    /// Name the new cluster in `cluster.toml`.
+    /// Change `cluster.toml` to use the new version.
     Switch,
     /// Run `pg_upgrade`.
     Convert,
-    /// Upgrade the stanzas of pgBackRest.
+    /// Upgrade the stanzas (per-database configurations) of the backup tool pgBackRest.
     Stanza,
-    /// Gather statistics, and wait for the other copies.
+    /// Gather planner statistics, and wait for the other replicas.
     Finish,
-    /// Take [`Self::Switch`] back.
+    /// Undo [`Self::Switch`].
     Back,
-    /// Take [`Self::Prepare`] back.
+    /// Undo [`Self::Prepare`].
     Discard,
 }
 
 impl UpgradeStep {
-    /// The step that takes this one back.
+    /// Returns the step that undoes this one, if there is one.
     #[must_use]
     pub fn inverse(self) -> Option<Self> {
         match self {
@@ -62,14 +63,19 @@ impl UpgradeStep {
     }
 }
 
-/// `None`: the workload has no part `postgres`. The steps name no version, because the configuration changes while the plan runs.
+/// Builds the upgrade plan, or returns `None` if the workload has no `postgres` part. The steps do not
+/// include a version, because the configured version changes while the plan runs.
 pub(super) fn upgrade_plan(cluster: &Cluster, workload: &Workload) -> Option<Plan> {
-    workload.parts.iter().find(|part| matches!(part.kind, PartKind::Postgres(_)))?;
+    if !workload.parts.iter().any(|part| matches!(part.kind, PartKind::Postgres(_))) {
+        return None;
+    }
     let name = &workload.name;
     let step = |step| PlanStep::UpgradePostgres(name.clone(), step);
     let backup =
         cluster.backups.iter().find(|backup| backup.workload == Some(workload.id) && backup.archives_wal());
-    // SAFE-13: the switch comes before pg_upgrade. From then on, the previous version cannot accept a write that the new one would lack.
+
+    // SAFE-13: `Switch` comes before `Convert`, so that the old version cannot start again and accept writes
+    // that the converted data would lack.
     let mut steps = vec![
         step(UpgradeStep::Prepare),
         PlanStep::Stop(name.clone()),
@@ -77,11 +83,16 @@ pub(super) fn upgrade_plan(cluster: &Cluster, workload: &Workload) -> Option<Pla
         step(UpgradeStep::Convert),
         PlanStep::Start(name.clone()),
     ];
-    steps.extend(backup.map(|_| step(UpgradeStep::Stanza)));
+    if backup.is_some() {
+        steps.push(step(UpgradeStep::Stanza));
+    }
     steps.push(step(UpgradeStep::Finish));
-    steps.extend(backup.map(|backup| PlanStep::Backup(backup.name.clone())));
-    let about = format!(
+    if let Some(backup) = backup {
+        steps.push(PlanStep::Backup(backup.name.clone()));
+    }
+
+    let description = format!(
         "Upgrades the PostgreSQL of {name} to the newest installed major version, and keeps the previous data"
     );
-    Some(Plan { name: format!("upgrade-{name}"), description: about, steps })
+    Some(Plan { name: format!("upgrade-{name}"), description, steps })
 }
