@@ -36,7 +36,7 @@ fn enforcing_changes_only_the_value_of_mode() {
         ("fencing.mode = \"enforce\"", "fencing.mode = \"enforce\""),
         ("# mode = \"shadow\"", "# mode = \"shadow\""),
     ] {
-        let rest = SOUND.replacen("[fencing]\nbudget = 2\n", "", 1);
+        let rest = VALID_CONFIG.replacen("[fencing]\nbudget = 2\n", "", 1);
         // Top-level keys come first.
         let file = |part: &str| {
             if part.starts_with('[') { format!("{rest}\n{part}") } else { format!("{part}\n{rest}") }
@@ -48,7 +48,7 @@ fn enforcing_changes_only_the_value_of_mode() {
 }
 
 /// A valid configuration of three hosts that uses most settings.
-const SOUND: &str = r#"
+const VALID_CONFIG: &str = r#"
 [cluster]
 name = "edge-a"
 keys = [ { id = 1, file = "/etc/palisade/cluster.key" } ]
@@ -133,13 +133,13 @@ stop = ["/usr/local/bin/db", "stop"]
 status = ["/usr/local/bin/db", "status"]
 "#;
 
-fn sound() -> Cluster {
-    Cluster::parse(SOUND, "cluster.toml").unwrap_or_else(|error| panic!("{error}"))
+fn valid_cluster() -> Cluster {
+    Cluster::parse(VALID_CONFIG, "cluster.toml").unwrap_or_else(|error| panic!("{error}"))
 }
 
 #[test]
 fn valid_file_is_parsed_with_its_values_and_defaults() {
-    let cluster = sound();
+    let cluster = valid_cluster();
     assert_eq!(cluster.name, "edge-a");
     assert_eq!(cluster.hosts.len(), 3);
     assert_eq!(cluster.host_named("c").map(|host| host.id), HostId::new(2));
@@ -175,10 +175,12 @@ fn valid_file_is_parsed_with_its_values_and_defaults() {
 #[test]
 fn the_digest_covers_safety_and_nothing_else() {
     let digest_after_edit = |from: &str, to: &str| {
-        assert!(SOUND.contains(from), "the sound text has no {from:?}");
-        Cluster::parse(&SOUND.replacen(from, to, 1), "").unwrap_or_else(|error| panic!("{error}")).digest()
+        assert!(VALID_CONFIG.contains(from), "the sound text has no {from:?}");
+        Cluster::parse(&VALID_CONFIG.replacen(from, to, 1), "")
+            .unwrap_or_else(|error| panic!("{error}"))
+            .digest()
     };
-    let original = sound().digest();
+    let original = valid_cluster().digest();
     for (from, to) in [
         ("[cluster]", "# a comment\n[cluster]"),
         ("name = \"edge-a\"", "profile = \"default\"\nname = \"edge-a\""),
@@ -220,7 +222,7 @@ fn safe_1_two_workloads_that_start_the_same_thing_are_a_hazard() {
                 part.replace('#', &id.to_string())
             )
         };
-        Cluster::parse(&format!("{SOUND}{}{}", workload_table(20), workload_table(21)), "x")
+        Cluster::parse(&format!("{VALID_CONFIG}{}{}", workload_table(20), workload_table(21)), "x")
             .unwrap_or_else(|error| panic!("{error}"))
     };
     for (part, expected) in [
@@ -253,8 +255,8 @@ fn device_of_another_host_and_misleading_settings_are_hazards() {
         host.replace('-', "")
     };
     let guid = "a123456789abcdefa123456789abcde1";
-    let uuid_of_a = machine(SOUND, "a");
-    let uuid_of_b = machine(SOUND, "b");
+    let uuid_of_a = machine(VALID_CONFIG, "a");
+    let uuid_of_b = machine(VALID_CONFIG, "b");
     for (from, to, expected) in [
         (guid, uuid_of_b.as_str(), Some("device `bmc-a` fences host `a`, but has the UUID of host `b`")),
         (guid, uuid_of_a.as_str(), None),
@@ -269,8 +271,11 @@ fn device_of_another_host_and_misleading_settings_are_hazards() {
             Some("`disk_full` (90 %) is less than `disk` (95 %)"),
         ),
     ] {
-        let text =
-            if to == "name = \"A\"" { SOUND.replace("\"b\"", "\"A\"") } else { SOUND.replacen(from, to, 1) };
+        let text = if to == "name = \"A\"" {
+            VALID_CONFIG.replace("\"b\"", "\"A\"")
+        } else {
+            VALID_CONFIG.replacen(from, to, 1)
+        };
         let cluster = Cluster::parse(&text, "").unwrap_or_else(|error| panic!("{error}"));
         let messages: Vec<&str> = cluster.hazards.iter().map(|hazard| hazard.error().message()).collect();
         assert_eq!(messages.len(), usize::from(expected.is_some()), "{to}: {messages:?}");
@@ -288,7 +293,7 @@ fn witness_broker_on_a_cluster_host_gets_a_warning() {
     for (broker, host) in
         [("10.77.1.2", Some("b")), ("c.lan", Some("c")), ("b", Some("b")), ("10.77.1.9", None)]
     {
-        let text = SOUND.replacen("10.0.0.9:1883", broker, 1);
+        let text = VALID_CONFIG.replacen("10.0.0.9:1883", broker, 1);
         let cluster = Cluster::parse(&text, "").unwrap_or_else(|error| panic!("{error}"));
         let expected = host.map(|host| format!("the witness's broker runs on host `{host}`"));
         let warning = cluster.warnings().into_iter().find(|warning| warning.contains("broker runs on"));
@@ -299,12 +304,10 @@ fn witness_broker_on_a_cluster_host_gets_a_warning() {
 
 #[test]
 fn two_hosts_without_a_witness_get_a_warning() {
-    let start = SOUND.find("[[host]]\nid = 2").unwrap();
-    let text = format!("{}{}", &SOUND[..start], &SOUND[SOUND.find("[[device]]").unwrap()..]).replacen(
-        "hosts = [\"a\", \"b\", \"c\"]",
-        "hosts = [\"a\"]",
-        1,
-    );
+    let start = VALID_CONFIG.find("[[host]]\nid = 2").unwrap();
+    let text =
+        format!("{}{}", &VALID_CONFIG[..start], &VALID_CONFIG[VALID_CONFIG.find("[[device]]").unwrap()..])
+            .replacen("hosts = [\"a\", \"b\", \"c\"]", "hosts = [\"a\"]", 1);
     let witness = &text[text.find("[witness]").unwrap()..text.find("[fencing]").unwrap()];
     let cluster =
         Cluster::parse(&text.replacen(witness, "", 1), "").unwrap_or_else(|error| panic!("{error}"));
@@ -326,7 +329,7 @@ proptest! {
     /// Replaces a short piece of a valid file, which is what most real mistakes look like.
     #[test]
     fn edited_valid_file_does_not_panic(from in 0..2000usize, len in 0..40usize, piece in "[\\PC\\n]{0,12}") {
-        let mut characters: Vec<char> = SOUND.chars().collect();
+        let mut characters: Vec<char> = VALID_CONFIG.chars().collect();
         let from = from.min(characters.len());
         let to = (from + len).min(characters.len());
         characters.splice(from..to, piece.chars());

@@ -1,4 +1,4 @@
-//! `[[backup]]`: what a file gives, and every mistake with its message.
+//! Tests of `[[backup]]`: the parsed settings, the probes that watch the backup jobs, and the error messages.
 
 mod guests;
 
@@ -7,7 +7,7 @@ use crate::job::{JobProgress, JobStatus};
 use crate::sample::JobSample;
 use crate::sample::{ProbeSample, ProbeVerdict};
 
-/// A backup for the sound file.
+/// A backup table that can be appended to [`VALID_CONFIG`].
 pub(super) const BACKUP: &str = r#"
 [[backup]]
 name = "shop"
@@ -17,13 +17,14 @@ every = "1h"
 keep = { last = 3, daily = 30 }
 "#;
 
-fn with(from: &str, to: &str) -> Result<Cluster, String> {
+/// Parses the valid configuration with [`BACKUP`], in which `from` is replaced by `to`.
+fn parse_with_edit(from: &str, to: &str) -> Result<Cluster, String> {
     assert!(BACKUP.contains(from), "{from}");
-    Cluster::parse(&format!("{SOUND}{}", BACKUP.replacen(from, to, 1)), "x")
+    Cluster::parse(&format!("{VALID_CONFIG}{}", BACKUP.replacen(from, to, 1)), "x")
         .map_err(|error| error.to_string())
 }
 
-fn probes_of_jobs(cluster: &Cluster) -> Vec<&str> {
+fn job_probe_names(cluster: &Cluster) -> Vec<&str> {
     cluster
         .probes
         .iter()
@@ -33,19 +34,23 @@ fn probes_of_jobs(cluster: &Cluster) -> Vec<&str> {
 }
 
 #[test]
-fn a_backup_has_a_probe_and_leaves_the_digest_as_it_was() {
-    let cluster = with("\"/srv/shop/\"", "\"/srv/shop/uploads\", \"/srv/shop/\"").unwrap();
+fn backup_adds_probes_without_changing_the_digest() {
+    let cluster = parse_with_edit("\"/srv/shop/\"", "\"/srv/shop/uploads\", \"/srv/shop/\"").unwrap();
     let [backup] = cluster.backups.as_slice() else { panic!("{:?}", cluster.backups) };
     let paths = vec!["/srv/shop".into()];
     assert_eq!((backup.workload, &backup.tool), (Some(WorkloadId(1)), &BackupTool::Restic { paths }));
-    let jobs = |cluster: &Cluster| probes_of_jobs(cluster).join(" ");
+    let jobs = |cluster: &Cluster| job_probe_names(cluster).join(" ");
     assert_eq!(jobs(&cluster), "backup-shop prove-shop verify-shop ready-for-backups clean-up");
     let probe = cluster.probes.iter().find(|probe| probe.name == "backup-shop").unwrap();
     assert_eq!(probe.recovery_threshold, 1, "one good run ends the alarm");
-    let plain = with("every = \"1h\"", "prove = { every = \"Never\" }\nverify = false").unwrap();
-    assert_eq!(jobs(&plain), "backup-shop ready-for-backups clean-up");
-    let two = with("every = \"1h\"", "second = { repository = \"/mnt/shop\" }").unwrap();
-    let [first, second] = two.backups[0].repositories.as_slice() else { panic!("{:?}", two.backups) };
+    let without_tests =
+        parse_with_edit("every = \"1h\"", "prove = { every = \"Never\" }\nverify = false").unwrap();
+    assert_eq!(jobs(&without_tests), "backup-shop ready-for-backups clean-up");
+    let with_second_repository =
+        parse_with_edit("every = \"1h\"", "second = { repository = \"/mnt/shop\" }").unwrap();
+    let [first, second] = with_second_repository.backups[0].repositories.as_slice() else {
+        panic!("{:?}", with_second_repository.backups)
+    };
     assert_eq!(second.password, first.password);
     assert_eq!(
         (backup.schedule.longest_gap(), backup.timeout),
@@ -55,13 +60,13 @@ fn a_backup_has_a_probe_and_leaves_the_digest_as_it_was() {
     assert_eq!(kept, [("last", 3), ("daily", 30)]);
     let probe = cluster.probes.iter().find(|probe| probe.name == "backup-shop").unwrap();
     assert_eq!((probe.on_failure, probe.affects_host_health()), (FailurePolicy::Report, false));
-    // Hosts with and without it form one cluster.
-    assert_eq!(cluster.digest(), sound().digest());
+    // A backup does not affect the digest, so hosts with and without it can form one cluster.
+    assert_eq!(cluster.digest(), valid_cluster().digest());
 }
 
 #[test]
-fn a_schedule_is_said_back_in_words() {
-    for (settings, words, longest_h) in [
+fn schedule_is_displayed_in_words() {
+    for (settings, description, longest_h) in [
         ("every = \"90min\"", "every 90 minutes", 1),
         ("at = \"2:00\"", "every day at 02:00", 24),
         (
@@ -71,19 +76,23 @@ fn a_schedule_is_said_back_in_words() {
         ),
         ("at = \"02:00\"\nevery = \"28d\"", "every 28 days at 02:00", 672),
     ] {
-        let schedule = with("every = \"1h\"", settings).unwrap().backups.remove(0).schedule;
-        assert_eq!((schedule.to_string().as_str(), schedule.longest_gap().0 / 3_600_000), (words, longest_h));
+        let schedule = parse_with_edit("every = \"1h\"", settings).unwrap().backups.remove(0).schedule;
+        assert_eq!(
+            (schedule.to_string().as_str(), schedule.longest_gap().0 / 3_600_000),
+            (description, longest_h)
+        );
     }
 }
 
 #[test]
-fn a_backup_that_would_save_nothing_or_tell_a_secret_is_refused() {
+fn invalid_backup_settings_are_rejected() {
     const RESTIC: &str = r#"restic = { repository = "rest:https://backup.lan/shop", paths = ["/srv/shop/"], password = { file = "/etc/palisade/shop.pass" } }"#;
     const COMMAND: &str = r#"command = { repository = "tape", paths = ["/srv"], save = ["/x"], list = ["/x"], restore = ["/x"] }"#;
     const DATABASE: &str = "[[workload]]\nid = 9\nname = \"pg\"\nhosts = [\"a\"]\npostgres = \"15/main\"\n";
-    let of_database =
-        |place: &str, more: &str| format!("\"pg\"\npgbackrest = {{ repository = \"{place}\" }}\n{more}");
-    for (from, to, said) in [
+    let database_backup = |repository: &str, extra: &str| {
+        format!("\"pg\"\npgbackrest = {{ repository = \"{repository}\" }}\n{extra}")
+    };
+    for (from, to, expected) in [
         ("workload = \"db\"", "workload = \"dbb\"", "there is no workload `dbb`"),
         ("workload = \"db\"", "", "needs exactly one of `workload`, `guests = true` and `cluster = true`"),
         ("workload = \"db\"", "workload = \"db\"\ncluster = true", "needs exactly one of"),
@@ -142,17 +151,17 @@ fn a_backup_that_would_save_nothing_or_tell_a_secret_is_refused() {
         ),
         (
             &format!("\"db\"\n{RESTIC}"),
-            &of_database("backup.lan:/shop", ""),
+            &database_backup("backup.lan:/shop", ""),
             "only that host could make the backups",
         ),
         (
             &format!("\"db\"\n{RESTIC}"),
-            &of_database("/mnt", "second = { repository = \"/other\", append_only = true }"),
+            &database_backup("/mnt", "second = { repository = \"/other\", append_only = true }"),
             "a repository of `pgbackrest` cannot have `append_only`",
         ),
         (
             &format!("\"db\"\n{RESTIC}"),
-            &of_database(
+            &database_backup(
                 "/mnt",
                 "[[backup]]\nname = \"again\"\nworkload = \"pg\"\npgbackrest = { repository = \"/other\" }",
             ),
@@ -177,60 +186,62 @@ fn a_backup_that_would_save_nothing_or_tell_a_secret_is_refused() {
             "there is no job `shop`",
         ),
     ] {
-        let text = format!("{SOUND}{DATABASE}{}", BACKUP.replacen(from, to, 1));
-        let told = Cluster::parse(&text, "x").err().map(|error| error.to_string()).unwrap_or_default();
-        assert!(told.contains(said) && told.contains("fix: ") && !told.contains("hunter2"), "{to}: {told}");
+        let text = format!("{VALID_CONFIG}{DATABASE}{}", BACKUP.replacen(from, to, 1));
+        let error_text = Cluster::parse(&text, "x").err().map(|error| error.to_string()).unwrap_or_default();
+        assert!(
+            error_text.contains(expected) && error_text.contains("fix: ") && !error_text.contains("hunter2"),
+            "{to}: {error_text}"
+        );
     }
 }
 
 #[test]
-fn a_job_is_as_good_as_its_last_run() {
-    let cluster = with("", "").unwrap();
+fn job_probe_grades_the_last_run() {
+    let cluster = parse_with_edit("", "").unwrap();
     let probe = cluster.probes.iter().find(|probe| probe.name == "backup-shop").unwrap();
     const HOUR: u64 = 3_600_000;
-    let sound = JobStatus {
+    let healthy = JobStatus {
         name: "backup-shop".to_owned(),
         interval_ms: HOUR,
         last_success_ago_ms: Some(HOUR),
         ..JobStatus::default()
     };
-    let no = || Some("no".to_owned());
-    let still =
+    let some_reason = || Some("no".to_owned());
+    let stalled_for =
         |minutes: u64| Some(JobProgress { unchanged_ms: Some(minutes * 60_000), ..JobProgress::default() });
-    let old = JobStatus { last_success_ago_ms: Some(4 * HOUR), ..sound.clone() };
-    for (job, is_scheduled, verdict, why) in [
-        (sound.clone(), true, ProbeVerdict::Healthy, ""),
-        (JobStatus { last_success_ago_ms: None, ..sound.clone() }, true, ProbeVerdict::Healthy, ""),
-        (JobStatus { failure: no(), ..sound.clone() }, true, ProbeVerdict::Failed, "no"),
-        (JobStatus { warning: no(), ..sound.clone() }, true, ProbeVerdict::Degraded, "no"),
+    let overdue = JobStatus { last_success_ago_ms: Some(4 * HOUR), ..healthy.clone() };
+    for (job, has_scheduler, verdict, reason) in [
+        (healthy.clone(), true, ProbeVerdict::Healthy, ""),
+        (JobStatus { last_success_ago_ms: None, ..healthy.clone() }, true, ProbeVerdict::Healthy, ""),
+        (JobStatus { failure: some_reason(), ..healthy.clone() }, true, ProbeVerdict::Failed, "no"),
+        (JobStatus { warning: some_reason(), ..healthy.clone() }, true, ProbeVerdict::Degraded, "no"),
         (
-            JobStatus { not_run_here_reason: no(), failure: no(), ..sound.clone() },
+            JobStatus { not_run_here_reason: some_reason(), failure: some_reason(), ..healthy.clone() },
             true,
             ProbeVerdict::Healthy,
             "",
         ),
         (
-            old.clone(),
+            overdue.clone(),
             true,
             ProbeVerdict::Failed,
             "the last successful run began 4 h ago, but the job should run every 60 min",
         ),
-        (JobStatus { progress: still(14), ..old }, true, ProbeVerdict::Healthy, ""),
+        (JobStatus { progress: stalled_for(14), ..overdue }, true, ProbeVerdict::Healthy, ""),
         (
-            JobStatus { progress: still(15), ..sound.clone() },
+            JobStatus { progress: stalled_for(15), ..healthy.clone() },
             true,
             ProbeVerdict::Failed,
             "the run has made no progress for 15 min",
         ),
         (
-            JobStatus { not_run_here_reason: no(), ..sound },
+            JobStatus { not_run_here_reason: some_reason(), ..healthy },
             false,
             ProbeVerdict::Failed,
             "no jobs run on this host, because palisade-jobs is not running",
         ),
     ] {
-        let found =
-            probe.grade(&ProbeSample::Job(JobSample { has_scheduler: is_scheduled, status: Box::new(job) }));
-        assert_eq!((found.verdict, found.reason.split(". ").next()), (verdict, Some(why)));
+        let finding = probe.grade(&ProbeSample::Job(JobSample { has_scheduler, status: Box::new(job) }));
+        assert_eq!((finding.verdict, finding.reason.split(". ").next()), (verdict, Some(reason)));
     }
 }

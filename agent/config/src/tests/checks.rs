@@ -1,38 +1,39 @@
-//! `check` of a workload or of one of its parts.
+//! Tests of the health checks and timeouts of workloads and their parts.
 
 use super::*;
 use crate::sample::{ProbeSample, ProbeVerdict};
 
-/// The sound text with this line in the workload `db`.
-fn with(line: &str) -> Result<Cluster, String> {
-    let text = SOUND.replacen("priority = 10\n", &format!("priority = 10\n{line}\n"), 1);
+/// Parses the valid configuration with `line` added to the workload `db`.
+fn parse_with_line(line: &str) -> Result<Cluster, String> {
+    let text = VALID_CONFIG.replacen("priority = 10\n", &format!("priority = 10\n{line}\n"), 1);
     Cluster::parse(&text, "f").map_err(|error| error.to_string())
 }
 
 #[test]
-fn a_check_is_a_probe_of_what_a_workload_serves() {
-    let whole = |line: &str| with(line).unwrap_or_else(|error| panic!("{line}: {error}"));
-    let cluster =
-        whole("check = { http = \"http://10.0.0.50/ready\", every = \"2s\", timeout = \"1s\", after = 2 }");
+fn check_is_parsed_as_a_probe() {
+    let parse_valid = |line: &str| parse_with_line(line).unwrap_or_else(|error| panic!("{line}: {error}"));
+    let cluster = parse_valid(
+        "check = { http = \"http://10.0.0.50/ready\", every = \"2s\", timeout = \"1s\", after = 2 }",
+    );
     let db = cluster.workload(WorkloadId(1)).unwrap();
     let [check] = db.checks().collect::<Vec<_>>()[..] else { panic!("one check") };
     let Probe { interval: every, timeout, failure_threshold: after, kind, .. } = check.probe;
     assert_eq!((*every, *timeout, *after, kind.name()), (Duration::secs(2), Duration::secs(1), 2, "http"));
     assert_eq!((check.first_part_to_restart, check.startup_grace), (0, Duration::secs(30)));
-    // A redirect answers, an error does not.
+    // A redirect counts as healthy, and an error status does not.
     let http = |status| check.probe.grade_as_check(&ProbeSample::Http { status, took_us: 1 }).verdict;
     assert_eq!(
         [204, 301, 404, 503].map(http),
         [ProbeVerdict::Healthy, ProbeVerdict::Healthy, ProbeVerdict::Failed, ProbeVerdict::Failed]
     );
-    // The service is the same, and so is the part of the configuration that hosts must have alike.
-    assert!(db.starts_same_resources(sound().workload(WorkloadId(1)).unwrap()));
-    assert_eq!(cluster.digest(), sound().digest());
+    // Adding a check changes neither the workload's resources nor the digest.
+    assert!(db.starts_same_resources(valid_cluster().workload(WorkloadId(1)).unwrap()));
+    assert_eq!(cluster.digest(), valid_cluster().digest());
     for line in [
         "check = { tcp = \"10.0.0.50:80\" }",
         "check = { command = [\"/usr/bin/curl\", \"https://db.lan\"] }",
     ] {
-        let cluster = whole(line);
+        let cluster = parse_valid(line);
         let check = cluster.workload(WorkloadId(1)).and_then(|db| db.checks().next()).unwrap().probe;
         assert_eq!(
             (check.interval, check.timeout, check.failure_threshold),
@@ -43,7 +44,7 @@ fn a_check_is_a_probe_of_what_a_workload_serves() {
 
 #[test]
 fn parts_have_checks_of_their_own() {
-    let text = SOUND.replacen(
+    let text = VALID_CONFIG.replacen(
         "[workload.systemd]\nunit = \"dns.service\"\n",
         "start_timeout = \"5min\"\nparts = [\n\
         { systemd = \"db.service\" },\n\
@@ -60,37 +61,44 @@ fn parts_have_checks_of_their_own() {
     assert_eq!(checks.collect::<Vec<_>>(), [(0, Duration::secs(300)), (1, Duration::secs(20))]);
 }
 
+/// The short stop timeout applies only if the failed check identifies the hung service. Storage and addresses
+/// that start before that service are not restarted.
 #[test]
-fn only_a_service_that_is_known_to_hang_is_killed_early_and_its_storage_stays() {
+fn only_an_identified_hung_service_is_stopped_early() {
     let check = "check = { tcp = \"127.0.0.1:80\" }";
-    let (mount, address) = ("{ ocf = \"heartbeat:Filesystem\" }", "{ address = \"10.0.0.50/24\" }");
-    let (db, web) = ("{ systemd = \"db.service\" }", "{ systemd = \"web.service\" }");
-    let checked = format!("{{ systemd = \"web.service\", {check} }}");
-    for (parts, more, from, limit) in [
+    let mount = "{ ocf = \"heartbeat:Filesystem\" }";
+    let address = "{ address = \"10.0.0.50/24\" }";
+    let db = "{ systemd = \"db.service\" }";
+    let web = "{ systemd = \"web.service\" }";
+    let web_with_check = format!("{{ systemd = \"web.service\", {check} }}");
+    for (parts, extra, first_restarted, stop_timeout_ms) in [
         (vec![mount, address, web], check.to_owned(), 2, Some(10_000)),
         (vec![mount, web], format!("{check}\nstop_timeout = \"5min\""), 1, None),
         (vec![mount, db, web], check.to_owned(), 1, None),
-        (vec![db, &checked], String::new(), 1, Some(10_000)),
-        (vec![&checked, db], check.to_owned(), 0, None),
+        (vec![db, &web_with_check], String::new(), 1, Some(10_000)),
+        (vec![&web_with_check, db], check.to_owned(), 0, None),
         (vec![mount, address], check.to_owned(), 0, None),
     ] {
-        let workload = format!("parts = [{}]\n{more}\n", parts.join(", "));
-        let text = SOUND.replacen("[workload.systemd]\nunit = \"dns.service\"\n", &workload, 1);
+        let workload = format!("parts = [{}]\n{extra}\n", parts.join(", "));
+        let text = VALID_CONFIG.replacen("[workload.systemd]\nunit = \"dns.service\"\n", &workload, 1);
         let cluster = Cluster::parse(&text, "f").unwrap_or_else(|error| panic!("{error}"));
         let dns = cluster.workload(WorkloadId(7)).unwrap();
-        let found = (
+        let actual = (
             dns.checks().next().unwrap().first_part_to_restart,
-            dns.hung_stop_timeout(from).map(|limit| limit.0),
+            dns.hung_stop_timeout(first_restarted).map(|stop_timeout_ms| stop_timeout_ms.0),
         );
-        assert_eq!(found, (from, limit), "{workload}");
+        assert_eq!(actual, (first_restarted, stop_timeout_ms), "{workload}");
     }
 }
 
 #[test]
-fn a_guest_has_five_minutes_to_shut_down_and_one_if_it_hangs() {
-    let parsed = |workload: &str| {
-        let text =
-            SOUND.replacen("[workload.systemd]\nunit = \"dns.service\"\n", &format!("{workload}\n"), 1);
+fn hung_vm_gets_a_shorter_default_stop_timeout() {
+    let parse = |workload: &str| {
+        let text = VALID_CONFIG.replacen(
+            "[workload.systemd]\nunit = \"dns.service\"\n",
+            &format!("{workload}\n"),
+            1,
+        );
         Cluster::parse(&text, "f").unwrap_or_else(|error| panic!("{error}"))
     };
     for (workload, stop_s, hung_s) in [
@@ -98,17 +106,17 @@ fn a_guest_has_five_minutes_to_shut_down_and_one_if_it_hangs() {
         ("libvirt = { domain = \"win\" }\nstop_timeout = \"5min\"", 300, None),
         ("parts = [{ libvirt = { domain = \"win\" }, stop_timeout = \"20s\" }]", 20, None),
     ] {
-        let cluster = parsed(workload);
+        let cluster = parse(workload);
         let win = cluster.workload(WorkloadId(7)).unwrap();
         let expected = (Some(Duration::secs(stop_s)), hung_s.map(Duration::secs));
         assert_eq!((win.parts[0].stop_timeout, win.hung_stop_timeout(0)), expected, "{workload}");
-        assert_eq!(cluster.digest(), sound().digest(), "hosts with another default form one cluster");
+        assert_eq!(cluster.digest(), valid_cluster().digest(), "hosts with another default form one cluster");
     }
 }
 
 #[test]
-fn a_check_that_says_too_little_or_too_much_is_refused() {
-    for (line, what) in [
+fn invalid_checks_are_rejected() {
+    for (line, expected) in [
         ("check = \"http://10.0.0.50\"", "`check` must be a table"),
         ("check = { every = \"2s\" }", "`check` needs exactly one of `tcp`, `http`, `postgres`, `command`"),
         ("check = { tcp = \"10.0.0.50:80\", http = \"http://10.0.0.50\" }", "`check` needs exactly one of"),
@@ -124,8 +132,8 @@ fn a_check_that_says_too_little_or_too_much_is_refused() {
             "is longer than its `every` (2 s)",
         ),
     ] {
-        let error = with(line).unwrap_err();
-        assert!(error.contains(what), "{line}: {error}");
+        let error = parse_with_line(line).unwrap_err();
+        assert!(error.contains(expected), "{line}: {error}");
     }
 }
 
@@ -133,7 +141,7 @@ fn a_check_that_says_too_little_or_too_much_is_refused() {
 fn a_standby_timeout_is_optional_and_at_least_ten_seconds() {
     let timeout = |setting: &str| {
         let workload = "[[workload]]\nid = 99\nname = \"shop\"\nhosts = [\"a\", \"b\"]";
-        let text = format!("{SOUND}\n{workload}\npostgres = {{ cluster = \"15/main\"{setting} }}\n");
+        let text = format!("{VALID_CONFIG}\n{workload}\npostgres = {{ cluster = \"15/main\"{setting} }}\n");
         let cluster = Cluster::parse(&text, "f").map_err(|error| error.to_string())?;
         let kind = &cluster.workload(WorkloadId(99)).unwrap().parts[0].kind;
         let crate::PartKind::Postgres(postgres) = kind else { panic!("{kind:?}") };
@@ -145,10 +153,10 @@ fn a_standby_timeout_is_optional_and_at_least_ten_seconds() {
 }
 
 #[test]
-fn a_database_has_at_least_five_seconds_before_it_counts_as_hung() {
+fn hang_timeout_is_at_least_five_seconds() {
     let timeout = |setting: &str| {
         let workload = "[[workload]]\nid = 99\nname = \"shop\"\nhosts = [\"a\", \"b\"]";
-        let text = format!("{SOUND}\n{workload}\npostgres = {{ cluster = \"15/main\"{setting} }}\n");
+        let text = format!("{VALID_CONFIG}\n{workload}\npostgres = {{ cluster = \"15/main\"{setting} }}\n");
         let cluster = Cluster::parse(&text, "f").map_err(|error| error.to_string())?;
         let kind = &cluster.workload(WorkloadId(99)).unwrap().parts[0].kind;
         let crate::PartKind::Postgres(postgres) = kind else { panic!("{kind:?}") };

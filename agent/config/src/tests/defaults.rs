@@ -12,7 +12,7 @@ mod entries;
 
 use toml::{Table, Value};
 
-use super::manual::{load, with};
+use super::manual::{load, merged_with};
 use crate::Cluster;
 use crate::reference::{self, Setting};
 
@@ -189,13 +189,13 @@ fn check(
 fn parse(table: &reference::SettingsTable, context: &str, line: &str) -> Result<Cluster, String> {
     let text = format!("{line}\n{}", context.replace("; ", "\n"));
     let (own_lines, other_tables) = text.split_at(text.find("\n[").unwrap_or(text.len()));
-    let mut tested = with(&Table::new(), own_lines);
+    let mut tested = merged_with(&Table::new(), own_lines);
     if let Some(kind) = table.applies_to_kinds.first() {
         tested.insert("kind".to_owned(), Value::from(*kind));
     }
     add_required_settings(&mut tested, table.header);
 
-    let mut file = with(&with(&Table::new(), BASE), other_tables);
+    let mut file = merged_with(&merged_with(&Table::new(), BASE), other_tables);
     let name = table.header.trim_matches(['[', ']']);
     if table.header.starts_with("[[") {
         // The table under test comes first, and replaces the one with the same name.
@@ -217,7 +217,7 @@ fn add_required_settings(tested: &mut Table, header: &str) {
         }
         for setting in table.settings {
             if setting.default.is_none() && !tested.contains_key(setting.name) {
-                *tested = with(tested, &format!("{} = {}", setting.name, setting.example));
+                *tested = merged_with(tested, &format!("{} = {}", setting.name, setting.example));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Fence devices, one file a kind: what a sound one gives, and each mistake.
+//! Tests of the fence devices. Each submodule checks valid and invalid settings for some kinds of device.
 
 mod agent;
 mod haproxy;

@@ -1,4 +1,5 @@
-//! `cluster.toml` after a host was added, changed or removed: all other letters stay.
+//! Tests of [`ConfigEditor`], which changes `cluster.toml` while preserving all other text, including
+//! comments and formatting.
 
 use crate::{Cluster, ConfigEditor};
 
@@ -6,13 +7,14 @@ const HOST: &str = "# Host d\n[[host]]\nid = 3\nname = \"d\"\nmachine = \"000000
 const DEVICE: &str = "[[device]]\nname = \"bmc-d\"\nkind = \"ipmi\"\nfences = \"d\"\naddress = \"10.0.1.4:623\"\nuser = \"u\"\n\
     password = { file = \"/d.pass\" }\nguid = \"a123456789abcdefa123456789abcde4\"\n";
 
+/// Applies `change` to `text`, and returns the edited text and the diff.
 fn edited(text: &str, change: impl Fn(&mut ConfigEditor<'_>)) -> (String, String) {
     let mut edit = ConfigEditor::parse(text).unwrap();
     change(&mut edit);
     (edit.edited_text(), edit.diff())
 }
 
-/// A host is named by its letter, which is part of its UUID, its link and its BMC.
+/// Returns the tables of a host and its BMC. The id, UUID and addresses are derived from the letter `name`.
 fn host(name: char) -> String {
     let number = u32::from(name) - u32::from('a') + 1;
     let tables = format!("{HOST}\n{DEVICE}")
@@ -26,10 +28,11 @@ fn host(name: char) -> String {
         .replace("e4\"", &format!("e{number}\""))
 }
 
-const HEAD: &str = "# Ours.\n[cluster]\nname = 'x'   # short\nkeys = [ { id = 1, file = \"/k\" } ]\n\n";
+const CLUSTER_TABLE: &str =
+    "# Ours.\n[cluster]\nname = 'x'   # short\nkeys = [ { id = 1, file = \"/k\" } ]\n\n";
 
 #[test]
-fn a_host_is_added_and_removed_as_the_file_is_written() {
+fn adding_and_removing_a_host_preserves_formatting() {
     let [a, b, d] = ['a', 'b', 'd'].map(host);
     let workload = |hosts: &str| {
         format!(
@@ -43,62 +46,63 @@ fn a_host_is_added_and_removed_as_the_file_is_written() {
         ("[\n  \"a\",\n  \"b\"   # spare\n]", "[\n  \"a\",\n  \"b\",   # spare\n  \"d\",\n]"),
         ("[\n  \"a\",\n  \"b\",\n]", "[\n  \"a\",\n  \"b\",\n  \"d\",\n]"),
     ] {
-        let (before, after) = (workload(before), workload(after));
-        let text = format!("{HEAD}{a}\n{b}{before}");
-        let (new, lines) = edited(&text, |edit| {
+        let before = workload(before);
+        let after = workload(after);
+        let text = format!("{CLUSTER_TABLE}{a}\n{b}{before}");
+        let (new, diff) = edited(&text, |edit| {
             assert_eq!(edit.free_host_id(), Some(2));
             edit.add_host(HOST, DEVICE);
             edit.allow_on_host("db", "d");
         });
-        assert_eq!(new, format!("{HEAD}{a}\n{b}\n{d}{after}"));
+        assert_eq!(new, format!("{CLUSTER_TABLE}{a}\n{b}\n{d}{after}"));
         let cluster = Cluster::parse(&new, "x").unwrap_or_else(|error| panic!("{error}"));
         assert_eq!((cluster.hosts.len(), cluster.devices.len(), cluster.workloads[0].hosts.len()), (3, 3, 3));
         assert!(
-            lines.starts_with("+\n+ # Host d\n+ [[host]]\n+ id = 3\n") && !lines.contains("cluster"),
-            "{lines}"
+            diff.starts_with("+\n+ # Host d\n+ [[host]]\n+ id = 3\n") && !diff.contains("cluster"),
+            "{diff}"
         );
         let crlf = edited(&text.replace('\n', "\r\n"), |edit| edit.add_host(HOST, DEVICE)).0;
         assert!(!crlf.replace("\r\n", "").contains('\n'), "{crlf:?}");
 
-        let (old, lines) = edited(&new, |edit| edit.remove_hosts(&["d"]));
-        // A comma may stay behind the last host of a list.
-        let expected = format!("{HEAD}{a}\n{b}\n{note}{before}");
+        let (after_removal, diff) = edited(&new, |edit| edit.remove_hosts(&["d"]));
+        // The removal may leave a trailing comma in the list, which the comparison ignores.
+        let expected = format!("{CLUSTER_TABLE}{a}\n{b}\n{note}{before}");
         assert_eq!(
-            old.replace("b\",   #", "b\"   #").replace("'b',]", "'b']"),
+            after_removal.replace("b\",   #", "b\"   #").replace("'b',]", "'b']"),
             expected.replace("'b',]", "'b']")
         );
-        assert!(lines.contains("- fences = \"d\"\n") && lines.contains(&format!("+ {note}")), "{lines}");
-        let cluster = Cluster::parse(&old, "x").unwrap_or_else(|error| panic!("{error}"));
+        assert!(diff.contains("- fences = \"d\"\n") && diff.contains(&format!("+ {note}")), "{diff}");
+        let cluster = Cluster::parse(&after_removal, "x").unwrap_or_else(|error| panic!("{error}"));
         assert_eq!((cluster.hosts.len(), cluster.devices.len(), cluster.workloads[0].hosts.len()), (2, 2, 2));
-        assert_eq!(ConfigEditor::parse(&old).unwrap().free_host_id(), Some(2));
+        assert_eq!(ConfigEditor::parse(&after_removal).unwrap().free_host_id(), Some(2));
     }
 }
 
 #[test]
-fn hosts_and_devices_that_stand_apart_stay_apart() {
+fn grouped_hosts_and_devices_stay_grouped() {
     let split = |name: char| {
         let tables = host(name);
         let (host, device) = tables.split_once("\n\n").unwrap();
         (host.trim_start_matches(|char| char != '[').to_owned(), device.to_owned())
     };
     let [(a, bmc_a), (b, bmc_b), (_, bmc_d)] = ['a', 'b', 'd'].map(split);
-    let text = format!("{HEAD}# All hosts.\n{a}\n\n{b}\n\n# All BMCs.\n{bmc_a}\n{bmc_b}");
+    let text = format!("{CLUSTER_TABLE}# All hosts.\n{a}\n\n{b}\n\n# All BMCs.\n{bmc_a}\n{bmc_b}");
     let (new, _) = edited(&text, |edit| edit.add_host(HOST, DEVICE));
     assert_eq!(
         new,
-        format!("{HEAD}# All hosts.\n{a}\n\n{b}\n\n{HOST}\n# All BMCs.\n{bmc_a}\n{bmc_b}\n{bmc_d}")
+        format!("{CLUSTER_TABLE}# All hosts.\n{a}\n\n{b}\n\n{HOST}\n# All BMCs.\n{bmc_a}\n{bmc_b}\n{bmc_d}")
     );
-    // The comments above the first host and the first BMC are about all of them.
+    // The comments above the first host and the first BMC describe the whole group, so they are kept.
     let (new, _) = edited(&text, |edit| edit.remove_hosts(&["a"]));
     let note = "# The id 0 belonged to host a. Do not give this id to another host.\n";
-    assert_eq!(new, format!("{HEAD}# All hosts.\n{note}\n{b}\n\n# All BMCs.\n{bmc_b}"));
+    assert_eq!(new, format!("{CLUSTER_TABLE}# All hosts.\n{note}\n{b}\n\n# All BMCs.\n{bmc_b}"));
     assert_eq!(ConfigEditor::parse(&new).unwrap().free_host_id(), Some(2));
 }
 
 #[test]
-fn a_setting_gets_another_value_in_its_place() {
-    let text = format!("{HEAD}{}", host('a')).replace("\nmachine = \"", "\nmachine    =  \"");
-    let (new, lines) = edited(&text, |edit| {
+fn a_value_is_changed_in_place() {
+    let text = format!("{CLUSTER_TABLE}{}", host('a')).replace("\nmachine = \"", "\nmachine    =  \"");
+    let (new, diff) = edited(&text, |edit| {
         edit.set_value("host", "a", "machine", "\"00000009-0000-0000-0000-000000000001\"");
         edit.set_value("host", "a", "id", "0");
         edit.set_value("device", "bmc-a", "cipher_suite", "3");
@@ -110,30 +114,31 @@ fn a_setting_gets_another_value_in_its_place() {
             .replace("name = \"bmc-a\"\n", "name = \"bmc-a\"\ncipher_suite = 3\n")
     );
     assert_eq!(
-        lines,
+        diff,
         "- machine    =  \"00000001-0000-0000-0000-000000000001\"\n+ machine    =  \"00000009-0000-0000-0000-000000000001\"\n+ cipher_suite = 3\n"
     );
 }
 
-/// A probe that runs on the removed host alone goes with it, and the last host of a list may be any of them.
+/// Removing a host removes it from every list, and removes any probe that ran only on that host.
 #[test]
 fn no_list_keeps_a_removed_host() {
     let [a, b] = ['a', 'b'].map(host);
     let probe = |name: &str, on: &str| {
         format!("\n[[probe]]\nname = \"{name}\"\nkind = \"tcp\"\naddress = \"10.0.0.9:80\"\non = {on}\n")
     };
-    let text = format!("{HEAD}{a}\n{b}{}{}", probe("one", "[\"a\"]"), probe("two", "[\"a\", \"b\"]"));
+    let text =
+        format!("{CLUSTER_TABLE}{a}\n{b}{}{}", probe("one", "[\"a\"]"), probe("two", "[\"a\", \"b\"]"));
     Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}"));
     let (new, _) = edited(&text, |edit| edit.remove_hosts(&["a"]));
     let note = "# The id 0 belonged to host a. Do not give this id to another host.\n";
-    assert_eq!(new, format!("{HEAD}{note}\n{b}{}", probe("two", "[\"b\"]")));
+    assert_eq!(new, format!("{CLUSTER_TABLE}{note}\n{b}{}", probe("two", "[\"b\"]")));
     let inline = "host = [ { id = 0, name = \"a\" }, { id = 1, name = \"b\" } ]\n";
     let (new, _) = edited(inline, |edit| edit.remove_hosts(&["b"]));
     assert_eq!(new, "host = [ { id = 0, name = \"a\" } ]\n");
 }
 
 #[test]
-fn a_part_becomes_another_one_where_it_stands() {
+fn a_part_is_replaced_in_place() {
     let unit = ("systemd", "pg.service");
     let hosts = [host('a'), host('b')].join("\n");
     for (before, after) in [
@@ -144,7 +149,9 @@ fn a_part_becomes_another_one_where_it_stands() {
         ),
     ] {
         let workload = |part: &str| {
-            format!("{HEAD}{hosts}\n[[workload]]\nid = 1\nname = \"db\"\nhosts = [\"a\", \"b\"]\n{part}\n")
+            format!(
+                "{CLUSTER_TABLE}{hosts}\n[[workload]]\nid = 1\nname = \"db\"\nhosts = [\"a\", \"b\"]\n{part}\n"
+            )
         };
         let (new, _) = edited(&workload(before), |edit| {
             assert!(edit.replace_part("db", unit, "postgres = \"15/main\""));
@@ -153,15 +160,15 @@ fn a_part_becomes_another_one_where_it_stands() {
         assert_eq!(new, workload(after));
         Cluster::parse(&new, "x").unwrap_or_else(|error| panic!("{error}"));
     }
-    let apart = format!(
-        "{HEAD}{hosts}\n[[workload]]\nid = 1\nname = \"db\"\nhosts = [\"a\"]\n[workload.systemd]\nunit = \"pg.service\"\n"
+    let with_sub_table = format!(
+        "{CLUSTER_TABLE}{hosts}\n[[workload]]\nid = 1\nname = \"db\"\nhosts = [\"a\"]\n[workload.systemd]\nunit = \"pg.service\"\n"
     );
-    let (new, _) = edited(&apart, |edit| assert!(!edit.replace_part("db", unit, "")));
-    assert_eq!(new, apart);
-    let (new, lines) = edited(&apart, |edit| {
+    let (new, _) = edited(&with_sub_table, |edit| assert!(!edit.replace_part("db", unit, "")));
+    assert_eq!(new, with_sub_table);
+    let (new, diff) = edited(&with_sub_table, |edit| {
         edit.add_workload("name = \"shop\"\nhosts = [\"a\", \"b\"]\npostgres = \"15/main\"\n")
     });
-    assert!(lines.starts_with("+\n+ [[workload]]\n+ id = 2\n+ name = \"shop\"\n"), "{lines}");
+    assert!(diff.starts_with("+\n+ [[workload]]\n+ id = 2\n+ name = \"shop\"\n"), "{diff}");
     assert_eq!(Cluster::parse(&new, "x").unwrap_or_else(|error| panic!("{error}")).workloads.len(), 2);
 }
 
@@ -169,7 +176,9 @@ fn a_part_becomes_another_one_where_it_stands() {
 fn a_part_is_added_after_one_that_is_replaced() {
     let hosts = [host('a'), host('b')].join("\n");
     let workload = |part: &str| {
-        format!("{HEAD}{hosts}\n[[workload]]\nid = 1\nname = \"db\"\nhosts = [\"a\", \"b\"]\n{part}\n")
+        format!(
+            "{CLUSTER_TABLE}{hosts}\n[[workload]]\nid = 1\nname = \"db\"\nhosts = [\"a\", \"b\"]\n{part}\n"
+        )
     };
     let address = "address = \"10.0.0.50/24\"";
     for before in ["systemd = 'pg.service'", "parts = [ { systemd = 'pg.service' } ]"] {
@@ -179,13 +188,15 @@ fn a_part_is_added_after_one_that_is_replaced() {
         });
         assert_eq!(new, workload(&format!("parts = [ {{ postgres = \"15/main\" }}, {{ {address} }} ]")));
     }
-    for apart in ["[workload.systemd]\nunit = 'pg.service'", "[[workload.parts]]\nsystemd = 'pg.service'"] {
-        edited(&workload(apart), |edit| assert!(!edit.add_part("db", "systemd", address)));
+    for with_sub_table in
+        ["[workload.systemd]\nunit = 'pg.service'", "[[workload.parts]]\nsystemd = 'pg.service'"]
+    {
+        edited(&workload(with_sub_table), |edit| assert!(!edit.add_part("db", "systemd", address)));
     }
 }
 
 #[test]
-fn the_revision_is_set_however_the_table_is_written() {
+fn the_revision_is_set_in_every_toml_syntax() {
     let note = " # A host that has missed a change has a lower one, and cannot join.";
     for (before, after) in [
         (

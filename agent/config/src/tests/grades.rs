@@ -1,13 +1,13 @@
-//! The verdicts that follow from samples of each kind of probe.
+//! Tests of how each kind of probe grades its samples as healthy, degraded, failed or unknown.
 
 use std::collections::BTreeMap;
 
 use super::*;
 use crate::sample::{CapacitySample, ProbeFinding, ProbeSample, ProbeVerdict};
 
-/// A probe of each kind, by its name.
+/// Returns the test probes and the default probes, keyed by their kind.
 fn probes() -> BTreeMap<String, Probe> {
-    let written = [
+    let kind_settings = [
         "process\"\nprocess = \"x\"",
         "unit\"\nunit = \"x.service\"",
         "tcp\"\naddress = \"127.0.0.1:3\"",
@@ -18,35 +18,37 @@ fn probes() -> BTreeMap<String, Probe> {
         "libvirt\"\nuri = \"qemu:///system\"",
         "postgres\"\nconnection = \"host=127.0.0.1\"",
     ];
-    let probe = |(at, kind)| format!("[[probe]]\nname = \"p{at}\"\nslow = \"100ms\"\nkind = \"{kind}\n");
-    let text: String = written.iter().enumerate().map(probe).collect();
-    let cluster = Cluster::parse(&format!("{SOUND}{text}"), "t").unwrap_or_else(|error| panic!("{error}"));
+    let probe =
+        |(index, kind)| format!("[[probe]]\nname = \"p{index}\"\nslow = \"100ms\"\nkind = \"{kind}\n");
+    let text: String = kind_settings.iter().enumerate().map(probe).collect();
+    let cluster =
+        Cluster::parse(&format!("{VALID_CONFIG}{text}"), "t").unwrap_or_else(|error| panic!("{error}"));
     cluster.probes.into_iter().map(|probe| (probe.kind.name().to_owned(), probe)).collect()
 }
 
 fn grade(kind: &str, sample: &ProbeSample) -> (ProbeVerdict, String) {
-    let ProbeFinding { verdict: grade, reason: why } = probes()[kind].grade(sample);
-    (grade, why)
+    let ProbeFinding { verdict, reason } = probes()[kind].grade(sample);
+    (verdict, reason)
 }
 
 #[test]
-fn only_a_command_says_by_3_that_it_does_not_know() {
+fn exit_status_3_means_unavailable_only_for_command_probes() {
     let exit = |code| ProbeSample::Exit { code: Some(code), took_us: 5, first_line: String::new() };
-    for (kind, sample, lacking) in [
+    for (kind, sample, is_unavailable) in [
         ("command", exit(3), true),
         ("command", exit(2), false),
         ("libvirt", exit(3), false),
         ("libvirt", ProbeSample::NotMeasurable("no virsh".to_owned()), true),
         ("tcp", ProbeSample::Refused("refused".to_owned()), false),
     ] {
-        assert_eq!(probes()[kind].is_unavailable(&sample), lacking, "{kind}: {sample:?}");
+        assert_eq!(probes()[kind].is_unavailable(&sample), is_unavailable, "{kind}: {sample:?}");
     }
 }
 
 #[test]
-fn each_kind_has_a_sample_that_is_healthy_and_one_that_is_not() {
+fn samples_of_each_kind_are_graded() {
     use ProbeVerdict::{Degraded, Failed, Healthy, Unknown};
-    let exit = |code, said: &str| ProbeSample::Exit { code, took_us: 5, first_line: said.to_owned() };
+    let exit = |code, output: &str| ProbeSample::Exit { code, took_us: 5, first_line: output.to_owned() };
     let unit = |state: &str| ProbeSample::UnitState { state: state.to_owned() };
     let http = |status| ProbeSample::Http { status, took_us: 7 };
     let clock = |synchronised, error_us| ProbeSample::Clock { synchronised, max_error_us: error_us };
@@ -92,7 +94,8 @@ fn each_kind_has_a_sample_that_is_healthy_and_one_that_is_not() {
         ("libvirt", exit(Some(0), ""), Healthy, ""),
         ("libvirt", exit(Some(1), "gone"), Failed, "the hypervisor does not answer: gone"),
         ("clock", clock(true, 20), Healthy, ""),
-        // systemd-timesyncd has found an error of 500 ms, and asks again only now, 2048 s later.
+        // An error of 500 ms, plus the 500 µs per second that the kernel adds during the longest poll
+        // interval of systemd-timesyncd (2048 s), is still healthy.
         ("clock", clock(true, 500_000 + 2048 * 500), Healthy, ""),
         (
             "clock",
@@ -114,14 +117,14 @@ fn each_kind_has_a_sample_that_is_healthy_and_one_that_is_not() {
             "no time service synchronises this host's clock: install or repair chrony or systemd-timesyncd",
         ),
     ];
-    for (kind, sample, verdict, why) in table {
-        assert_eq!(grade(kind, &sample), (verdict, why.to_owned()), "{kind}: {sample:?}");
+    for (kind, sample, verdict, reason) in table {
+        assert_eq!(grade(kind, &sample), (verdict, reason.to_owned()), "{kind}: {sample:?}");
     }
 }
 
 #[test]
-fn what_is_short_is_told_together() {
-    let full = |disk, memory| {
+fn capacity_probe_reports_every_exceeded_limit() {
+    let usage = |disk, memory| {
         ProbeSample::Capacity(CapacitySample {
             memory_permille: Some(memory),
             disk_permille: [("/".to_owned(), disk)].into(),
@@ -131,21 +134,25 @@ fn what_is_short_is_told_together() {
         })
     };
     let waited = "tasks waited for io 70.0 % of the time";
-    assert_eq!(grade("capacity", &full(100, 100)), (ProbeVerdict::Degraded, waited.to_owned()));
-    let both = format!("99.9 % of / is in use, 95.1 % of memory is in use, {waited}");
-    assert_eq!(grade("capacity", &full(999, 951)), (ProbeVerdict::Failed, both));
+    assert_eq!(grade("capacity", &usage(100, 100)), (ProbeVerdict::Degraded, waited.to_owned()));
+    let all_reasons = format!("99.9 % of / is in use, 95.1 % of memory is in use, {waited}");
+    assert_eq!(grade("capacity", &usage(999, 951)), (ProbeVerdict::Failed, all_reasons));
     let hot = CapacitySample {
         temperature_millicelsius: [("cpu".to_owned(), (95_000, Some(90_000)))].into(),
         ..CapacitySample::default()
     };
-    let why = "cpu is at 95 °C, which is critical according to the manufacturer".to_owned();
-    assert_eq!(grade("capacity", &ProbeSample::Capacity(hot)), (ProbeVerdict::Failed, why));
-    for (now, critical) in [(127_000, 90_000), (255_000, 90_000), (40_000, 0)] {
+    let reason = "cpu is at 95 °C, which is critical according to the manufacturer".to_owned();
+    assert_eq!(grade("capacity", &ProbeSample::Capacity(hot)), (ProbeVerdict::Failed, reason));
+    for (temperature, critical) in [(127_000, 90_000), (255_000, 90_000), (40_000, 0)] {
         let broken = CapacitySample {
-            temperature_millicelsius: [("cpu".to_owned(), (now, Some(critical)))].into(),
+            temperature_millicelsius: [("cpu".to_owned(), (temperature, Some(critical)))].into(),
             ..CapacitySample::default()
         };
-        assert_eq!(grade("capacity", &ProbeSample::Capacity(broken)).0, ProbeVerdict::Healthy, "{now}");
+        assert_eq!(
+            grade("capacity", &ProbeSample::Capacity(broken)).0,
+            ProbeVerdict::Healthy,
+            "{temperature}"
+        );
     }
     assert_eq!(grade("capacity", &ProbeSample::Capacity(CapacitySample::default())).0, ProbeVerdict::Healthy);
 }

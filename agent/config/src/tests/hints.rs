@@ -1,4 +1,6 @@
-//! Times, sizes and days as people write them, and hints that an administrator can follow.
+//! Tests that common spellings of durations, sizes and days are accepted, and that the hint in an error tells
+//! the user what to write instead. `geheim` (German for "secret") is a password that must never appear in a
+//! message.
 
 use super::*;
 
@@ -10,19 +12,19 @@ const PLAN: &str = "[[plan]]\nname = \"p\"\n";
 const WORKLOAD: &str =
     "[[workload]]\nid = 20\nname = \"w\"\nhosts = [\"a\", \"b\"]\nsystemd = \"w.service\"\n";
 
-fn with(table: &str, line: &str) -> Result<Cluster, ConfigError> {
-    Cluster::parse(&format!("{SOUND}{table}{line}\n"), "f")
+fn parse_with(table: &str, line: &str) -> Result<Cluster, ConfigError> {
+    Cluster::parse(&format!("{VALID_CONFIG}{table}{line}\n"), "f")
 }
 
-fn accepted(table: &str, line: &str) -> Cluster {
-    let cluster = with(table, line).unwrap_or_else(|error| panic!("{error}"));
+fn parse_valid(table: &str, line: &str) -> Cluster {
+    let cluster = parse_with(table, line).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(cluster.hazards, [], "{line}");
     cluster
 }
 
 #[test]
-fn times_sizes_and_days_are_read_as_people_write_them() {
-    for (table, written, plain) in [
+fn common_spellings_of_times_sizes_and_days_are_accepted() {
+    for (table, written, canonical) in [
         (BACKUP, "every = \"1 week\"", "every = \"7d\""),
         (BACKUP, "every = \"2W\"", "every = \"14d\""),
         (BACKUP, "every = \"1 hr 30 mins\"", "every = \"90min\""),
@@ -33,13 +35,13 @@ fn times_sizes_and_days_are_read_as_people_write_them() {
         (DRILLS, "days = [\"Monday\", \"SATURDAY\"]", "days = [\"mon\", \"sat\"]"),
         ("[drills]\n", "hours = \"2:00 to 4:00\"", "hours = \"02:00-04:00\""),
     ] {
-        assert_eq!(accepted(table, written), accepted(table, plain), "{written}");
+        assert_eq!(parse_valid(table, written), parse_valid(table, canonical), "{written}");
     }
 }
 
 #[test]
-fn a_hint_leads_to_what_was_meant() {
-    let mut faults = Vec::new();
+fn hints_suggest_the_intended_setting() {
+    let mut failures = Vec::new();
     for (table, line, hint) in [
         (NOTIFY, "repeat = \"15\"", "such as \"15min\""),
         (NOTIFY, "repeat = 15", "such as repeat = \"15min\""),
@@ -91,17 +93,18 @@ fn a_hint_leads_to_what_was_meant() {
         (PLAN, "stop = \"db\"", "move it into `steps`"),
         ("[[site]]\n", "name = \"north\"", "write site = \"north\" in each [[host]]"),
     ] {
-        let said = with(table, line).err().map(|error| error.to_string()).unwrap_or_default();
-        if !said.contains(hint) || said.contains("geheim") || said.contains("invalid type") {
-            faults.push(format!("{line}: no {hint} in\n{said}"));
+        let error_text = parse_with(table, line).err().map(|error| error.to_string()).unwrap_or_default();
+        if !error_text.contains(hint) || error_text.contains("geheim") || error_text.contains("invalid type")
+        {
+            failures.push(format!("{line}: no {hint} in\n{error_text}"));
         }
     }
-    assert!(faults.is_empty(), "{}", faults.join("\n\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
 #[test]
-fn a_site_is_not_a_table() {
-    let text = SOUND
+fn unknown_site_hint_suggests_existing_sites() {
+    let text = VALID_CONFIG
         .replace("name = \"a\"\n", "name = \"a\"\nsite = \"north\"\n")
         .replace("name = \"b\"\n", "name = \"b\"\nsite = \"south\"\n")
         .replace("name = \"c\"\n", "name = \"c\"\nsite = \"south\"\n");
@@ -109,16 +112,17 @@ fn a_site_is_not_a_table() {
         [("North", "fix: did you mean `north`?"), ("west", "fix: write one of: north, south")]
     {
         let text = text.replace("[timing]", &format!("preferred_site = \"{written}\"\n[timing]"));
-        let said = Cluster::parse(&text, "f").unwrap_err().to_string();
-        assert!(said.ends_with(hint), "{said}");
+        let error_text = Cluster::parse(&text, "f").unwrap_err().to_string();
+        assert!(error_text.ends_with(hint), "{error_text}");
     }
 }
 
-/// An agent starts with these, as it did before.
+/// An earlier release accepted these settings, so they are hazards: an agent still starts with them, but
+/// `check config` and a reload reject them.
 #[test]
-fn minutes_for_months_and_a_password_in_a_check_are_rejected_before_they_are_used() {
+fn ambiguous_units_and_passwords_in_checks_are_hazards() {
     let check = |connection: &str| format!("check = {{ postgres = \"{connection}\" }}");
-    for (table, line, what) in [
+    for (table, line, expected) in [
         (DRILLS, "every = \"3m\"".to_owned(), "`3m` is 3 minutes"),
         ("[reminders]\n", "keys = \"12m\"".to_owned(), "`12m` is 12 minutes"),
         (BACKUP, "prove = { every = \"1 m\" }".to_owned(), "`1 m` is 1 minute"),
@@ -127,30 +131,33 @@ fn minutes_for_months_and_a_password_in_a_check_are_rejected_before_they_are_use
         (WORKLOAD, check("postgresql://check:geheim@db/shop"), "contains a password"),
         (WORKLOAD, check("postgresql://db/shop?user=check&password=geheim"), "contains a password"),
     ] {
-        let hazards = with(table, &line).unwrap().hazards;
+        let hazards = parse_with(table, &line).unwrap().hazards;
         let [hazard] = hazards.as_slice() else { panic!("{line}: {hazards:?}") };
-        let said = hazard.error().to_string();
-        assert!(hazard.blocks_nothing() && said.contains(what) && !said.contains("geheim"), "{said}");
+        let error_text = hazard.error().to_string();
+        assert!(
+            hazard.blocks_nothing() && error_text.contains(expected) && !error_text.contains("geheim"),
+            "{error_text}"
+        );
     }
     for connection in
         ["postgresql://check@db:5432/shop", "host=db passfile=/root/password", "dbname=password"]
     {
-        accepted(WORKLOAD, &check(connection));
+        parse_valid(WORKLOAD, &check(connection));
     }
-    accepted(DRILLS, "every = \"3min\"\nannounce = \"10m\"");
+    parse_valid(DRILLS, "every = \"3min\"\nannounce = \"10m\"");
 }
 
 #[test]
-fn a_copy_that_is_usually_older_than_max_loss_is_warned_of() {
-    let is_warned = |max_loss: &str| {
+fn replication_slower_than_max_loss_gets_a_warning() {
+    let has_warning = |max_loss: &str| {
         let copy = "copy = { folder = \"/tank\", every = \"1min\", promote = [\"/x\"], follow = [\"/x\"], stop = [\"/x\"], state = [\"/x\"] }";
-        let cluster = accepted(
+        let cluster = parse_valid(
             &WORKLOAD.replace("systemd = \"w.service\"", copy),
             &format!("max_loss = \"{max_loss}\""),
         );
         cluster.warnings().iter().any(|warning| warning.contains("is replicated only every minute"))
     };
-    assert_eq!(["10s", "1min", "5min", "0s"].map(is_warned), [true, true, false, false]);
+    assert_eq!(["10s", "1min", "5min", "0s"].map(has_warning), [true, true, false, false]);
 }
 
 #[test]

@@ -1,4 +1,7 @@
-//! `independent_links`: whether two links on each host shorten `grace`.
+//! Tests of the setting `independent_links`.
+//!
+//! `grace` is how long a host keeps its workloads running after it has lost quorum. The default is shorter if
+//! each host has a watchdog and two network links that cannot fail together.
 
 use super::*;
 use crate::ConfigEditor;
@@ -6,7 +9,7 @@ use crate::ConfigEditor;
 const DELAY: &str = "[timing]\nfence_delay = \"10s\"\n";
 const WATCHDOG: &str = "[watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\n";
 
-/// Three hosts with this number of links each.
+/// Returns a configuration of three hosts with this number of links each.
 fn host_tables(links: usize) -> String {
     let mut text = "[cluster]\nname = \"t\"\nkeys = [ { id = 1, file = \"/k\" } ]\n".to_owned();
     for id in 1..=3 {
@@ -60,7 +63,7 @@ fn the_digest_changes_only_with_the_timing() {
 }
 
 #[test]
-fn a_change_that_shortens_grace_without_a_choice_is_a_loss() {
+fn implicitly_shortening_grace_is_reported_as_a_protection_loss() {
     let assumed = cluster(2, WATCHDOG, "");
     for before in [cluster(2, "", ""), cluster(1, WATCHDOG, "")] {
         let losses = before.protection_losses(&assumed);
@@ -72,7 +75,7 @@ fn a_change_that_shortens_grace_without_a_choice_is_a_loss() {
 }
 
 #[test]
-fn the_setting_is_added_to_each_spelling_of_the_table() {
+fn the_editor_adds_the_setting_in_every_toml_syntax() {
     let rest = host_tables(2) + WATCHDOG;
     for text in [
         format!("{DELAY}{rest}"),

@@ -1,10 +1,10 @@
-//! The losses of protection by a changed configuration, an example of each kind.
+//! Tests that a configuration change is reported if it leaves the cluster less protected against failures.
 
 use super::*;
 
-/// The sound configuration after these changes.
-fn changed(changes: &[(&str, &str)]) -> Cluster {
-    let mut text = SOUND.to_owned();
+/// Parses the valid configuration after replacing the first text of each pair with the second.
+fn parse_with_edits(changes: &[(&str, &str)]) -> Cluster {
+    let mut text = VALID_CONFIG.to_owned();
     for (from, to) in changes {
         assert!(text.contains(from), "the sound text has no {from:?}");
         text = text.replacen(from, to, 1);
@@ -12,15 +12,18 @@ fn changed(changes: &[(&str, &str)]) -> Cluster {
     Cluster::parse(&text, "").unwrap_or_else(|error| panic!("{error}"))
 }
 
+/// Returns the part of the valid configuration from `start` up to, but not including, `end`.
+fn section(start: &str, end: &str) -> &'static str {
+    VALID_CONFIG.get(VALID_CONFIG.find(start).unwrap()..VALID_CONFIG.find(end).unwrap()).unwrap()
+}
+
 #[test]
-fn a_change_that_takes_protection_away_is_told() {
-    let device_b = SOUND.find("[[device]]\nname = \"bmc-b\"").zip(SOUND.find("[[storage]]"));
-    let device_b = device_b.and_then(|(from, to)| SOUND.get(from..to)).unwrap();
-    let host_c = SOUND.find("[[host]]\nid = 2").zip(SOUND.find("[[device]]")).unwrap();
-    let host_c = SOUND.get(host_c.0..host_c.1).unwrap();
-    let witness = SOUND.find("[witness]").zip(SOUND.find("[fencing]")).unwrap();
-    let witness = SOUND.get(witness.0..witness.1).unwrap();
-    for (changes, told) in [
+fn each_kind_of_protection_loss_is_reported() {
+    let device_b = section("[[device]]\nname = \"bmc-b\"", "[[storage]]");
+    let host_c = section("[[host]]\nid = 2", "[[device]]");
+    let witness = section("[witness]", "[fencing]");
+    // An empty expectation means that no loss is reported.
+    for (changes, expected) in [
         (&[("budget = 2", "mode = \"shadow\"")][..], "shadow mode begins: "),
         (&[("runs_while_frozen = true", "runs_while_frozen = false")], "the watchdogs no longer prove "),
         (
@@ -29,7 +32,7 @@ fn a_change_that_takes_protection_away_is_told() {
         ),
         (&[(device_b, "")], "b can no longer be fenced. "),
         (&[("hosts = [\"b\", \"a\"]", "hosts = [\"b\"]")], "workload dns can run only on b. "),
-        // Of two hosts without a witness, none may fail.
+        // Two hosts without a witness lose quorum if either fails.
         (
             &[(host_c, ""), (witness, ""), ("hosts = [\"a\", \"b\", \"c\"]", "hosts = [\"a\", \"b\"]")],
             "the hosts lose their quorum if more than 0 of them fail",
@@ -37,10 +40,10 @@ fn a_change_that_takes_protection_away_is_told() {
         (&[("priority = 10", "priority = 11")], ""),
         (&[(host_c, ""), ("hosts = [\"a\", \"b\", \"c\"]", "hosts = [\"a\", \"b\"]")], ""),
     ] {
-        let new = changed(changes);
-        let losses = sound().protection_losses(&new);
-        assert!(losses.len() == usize::from(!told.is_empty()), "{losses:?}");
-        assert!(losses.iter().all(|loss| loss.starts_with(told)), "{losses:?}");
-        assert_eq!(new.protection_losses(&sound()), Vec::<String>::new());
+        let new = parse_with_edits(changes);
+        let losses = valid_cluster().protection_losses(&new);
+        assert!(losses.len() == usize::from(!expected.is_empty()), "{losses:?}");
+        assert!(losses.iter().all(|loss| loss.starts_with(expected)), "{losses:?}");
+        assert_eq!(new.protection_losses(&valid_cluster()), Vec::<String>::new());
     }
 }

@@ -1,4 +1,7 @@
-//! Every setting that the manual shows can be written into a cluster as `palisade init` makes it.
+//! Checks that the configuration examples in the manual are valid.
+//!
+//! Most examples are fragments. Each is merged into a base configuration in every plausible way, and passes
+//! if at least one of the results loads.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +10,7 @@ use toml::{Table, Value};
 
 use super::*;
 
-/// It has what the examples refer to. An example replaces the entry with its `name` if it has an `id`, and otherwise adds to it.
+/// The base configuration, with the hosts, workloads and devices that the examples refer to.
 const BASE: &str = r#"
 cluster = { name = "x", keys = [ { id = 1, file = "/k" } ] }
 timing = { fence_delay = "10s" }
@@ -30,7 +33,7 @@ device = [
 probe = [ { name = "ready", kind = "http", url = "http://10.0.0.9/" } ]
 "#;
 
-/// What only some examples need, and others cannot have.
+/// Extensions of [`BASE`] that some examples need, but that would conflict with other examples.
 const ADDITIONS: [&str; 2] = [
     r#"
 telemetry = { broker = "mqtt://10.0.0.9" }
@@ -52,10 +55,12 @@ fn pages() -> Vec<(PathBuf, String)> {
     files.map(|path| (path.clone(), fs::read_to_string(path).unwrap())).collect()
 }
 
-fn blocks(page: &str) -> impl Iterator<Item = &str> {
+fn toml_blocks(page: &str) -> impl Iterator<Item = &str> {
     page.split("```toml\n").skip(1).map(|rest| rest.split_once("```").unwrap().0)
 }
 
+/// Merges `example` into `file`. In a list of tables, an entry with an `id` replaces the entry with the same
+/// `name`, and an entry without an `id` adds its settings to it.
 fn merge(file: &mut Table, example: Table) {
     for (key, new) in example {
         match (file.get_mut(&key), new) {
@@ -74,35 +79,42 @@ fn merge(file: &mut Table, example: Table) {
     }
 }
 
-/// As `palisade check config` judges it.
+/// Parses `file` as strictly as `palisade check config` does, which also rejects settings that the agent only
+/// tolerates for compatibility (hazards).
 pub(super) fn load(file: &Table) -> Result<Cluster, String> {
-    let cluster = Cluster::parse(&settings(file).join("\n"), "").map_err(|error| error.to_string())?;
+    let cluster = Cluster::parse(&toml_lines(file).join("\n"), "").map_err(|error| error.to_string())?;
     let hazard = cluster.hazards.first().map(|hazard| hazard.error().to_string());
-    hazard.map_or(Ok(cluster), Err)
+    match hazard {
+        Some(error) => Err(error),
+        None => Ok(cluster),
+    }
 }
 
-fn settings(table: &Table) -> Vec<String> {
-    table.iter().map(|(key, value)| format!("{key} = {}", written(value))).collect()
+fn toml_lines(table: &Table) -> Vec<String> {
+    table.iter().map(|(key, value)| format!("{key} = {}", to_inline_toml(value))).collect()
 }
 
-fn written(value: &Value) -> String {
+fn to_inline_toml(value: &Value) -> String {
     match value {
-        Value::Table(table) => format!("{{ {} }}", settings(table).join(", ")),
-        Value::Array(values) => format!("[{}]", values.iter().map(written).collect::<Vec<_>>().join(", ")),
+        Value::Table(table) => format!("{{ {} }}", toml_lines(table).join(", ")),
+        Value::Array(values) => {
+            format!("[{}]", values.iter().map(to_inline_toml).collect::<Vec<_>>().join(", "))
+        }
         Value::String(_) | Value::Integer(_) | Value::Float(_) | Value::Boolean(_) | Value::Datetime(_) => {
             serde_json::to_string(value).unwrap()
         }
     }
 }
 
-pub(super) fn with(file: &Table, example: &str) -> Table {
+pub(super) fn merged_with(file: &Table, example: &str) -> Table {
     let mut file = file.clone();
     merge(&mut file, example.parse().unwrap_or_else(|error| panic!("{example}: {error}")));
     file
 }
 
-/// The files that result if settings are written into each table that has this header. They may take the place of one other setting.
-fn placed(file: &Table, header: &str, example: &Table) -> Vec<Table> {
+/// Returns every file that results from adding the settings `example` to one table with this header, either
+/// as they are or in place of one existing setting.
+fn files_with_settings(file: &Table, header: &str, example: &Table) -> Vec<Table> {
     let name = header.trim_matches(['[', ']']);
     let mut file = file.clone();
     let Some(Value::Array(entries)) = file.get(name) else {
@@ -110,10 +122,10 @@ fn placed(file: &Table, header: &str, example: &Table) -> Vec<Table> {
         return vec![file];
     };
     let mut files = Vec::new();
-    for (at, entry) in entries.iter().enumerate() {
+    for (index, entry) in entries.iter().enumerate() {
         for replaced in [""].into_iter().chain(entry.as_table().unwrap().keys().map(String::as_str)) {
             let mut file = file.clone();
-            let entry = file[name][at].as_table_mut().unwrap();
+            let entry = file[name][index].as_table_mut().unwrap();
             entry.remove(replaced);
             entry.extend(example.clone());
             files.push(file);
@@ -122,99 +134,102 @@ fn placed(file: &Table, header: &str, example: &Table) -> Vec<Table> {
     files
 }
 
-/// Why none of these files loads.
+/// Returns the error of each file, or `None` if at least one file loads.
 fn errors(files: &[Table]) -> Option<Vec<String>> {
     files.iter().map(|file| load(file).err()).collect()
 }
 
-/// The files that an example can stand for: a whole file, whole tables, or lines for a table of `BASE` or of an earlier example.
-fn readings(example: &str, earlier: &[Table]) -> Vec<Table> {
+/// Returns the files that `example` could be meant to produce. An example is a whole file, whole tables to
+/// add to one of the `earlier` files, or single settings for one of their tables.
+fn candidate_files(example: &str, earlier: &[Table]) -> Vec<Table> {
     let is_parts = example.trim_start().starts_with('{');
     let example = if is_parts { format!("parts = [\n{example}]") } else { example.to_owned() };
-    let table = with(&Table::new(), &example);
+    let table = merged_with(&Table::new(), &example);
     if example.lines().find(|line| !line.starts_with('#')).unwrap().starts_with('[') {
-        return earlier.iter().map(|file| with(file, &example)).chain([table]).collect();
+        return earlier.iter().map(|file| merged_with(file, &example)).chain([table]).collect();
     }
     let headers = reference::tables_with_setting(table.keys().next().unwrap());
-    earlier.iter().flat_map(|file| headers.iter().flat_map(|header| placed(file, header, &table))).collect()
+    earlier
+        .iter()
+        .flat_map(|file| headers.iter().flat_map(|header| files_with_settings(file, header, &table)))
+        .collect()
 }
 
 #[test]
 fn every_example_of_the_manual_loads() {
-    let (mut count, mut faults) = (0, Vec::new());
+    let mut count = 0;
+    let mut failures = Vec::new();
     for (path, page) in pages() {
-        let base = with(&Table::new(), BASE);
+        let base = merged_with(&Table::new(), BASE);
         let mut earlier = vec![base.clone()];
-        earlier.extend(ADDITIONS.map(|more| with(&base, more)));
-        for example in blocks(&page) {
+        earlier.extend(ADDITIONS.map(|addition| merged_with(&base, addition)));
+        for example in toml_blocks(&page) {
             count += 1;
-            let files = readings(example, &earlier);
+            let files = candidate_files(example, &earlier);
             if let Some(errors) = errors(&files) {
-                faults.push(format!("{}:\n{example}{:?}", path.display(), errors.first()));
+                failures.push(format!("{}:\n{example}{:?}", path.display(), errors.first()));
             }
             earlier.extend(files.into_iter().find(|file| load(file).is_ok()));
         }
     }
-    assert!(count > 50 && faults.is_empty(), "{}", faults.join("\n\n"));
+    assert!(count > 50 && failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
-/// A sentence that names tables names the one to which each of its settings belongs.
+/// Checks inline settings such as `budget = 2`. If the sentence mentions table headers, the setting must be
+/// valid in one of those tables.
 #[test]
 fn every_setting_in_a_sentence_of_the_manual_loads() {
     let pages = pages();
-    let base = with(&Table::new(), BASE);
-    let examples = pages.iter().flat_map(|(_, page)| blocks(page));
+    let base = merged_with(&Table::new(), BASE);
+    let examples = pages.iter().flat_map(|(_, page)| toml_blocks(page));
     let examples = examples.flat_map(|example| {
-        readings(example, std::slice::from_ref(&base)).into_iter().find(|file| load(file).is_ok())
+        candidate_files(example, std::slice::from_ref(&base)).into_iter().find(|file| load(file).is_ok())
     });
     let files: Vec<Table> = [base.clone()].into_iter().chain(examples).collect();
-    let (mut count, mut faults) = (0, Vec::new());
+    let mut count = 0;
+    let mut failures = Vec::new();
     for (path, page) in pages.iter().filter(|(path, _)| !path.ends_with("settings.md")) {
         let prose = page.split("```").step_by(2).collect::<String>().replace(".\n", ". ");
         for sentence in prose.split(". ").flat_map(|text| text.split('|')) {
             let spans: Vec<&str> = sentence.split('`').skip(1).step_by(2).collect();
             let is_header = |span: &&str| reference::tables().any(|table| table.header == *span);
-            let named: Vec<&str> = spans.iter().copied().filter(is_header).collect();
+            let mentioned_headers: Vec<&str> = spans.iter().copied().filter(is_header).collect();
             for span in &spans {
-                // The others are settings of other programs, or stand inside a setting.
-                let Some(mut headers) =
-                    span.split_once(" = ").map(|(key, _)| reference::tables_with_setting(key))
-                else {
-                    continue;
-                };
-                if headers.is_empty()
-                    || span.contains("NAME")
-                    || span.contains("HOST")
-                    || span.contains("...")
-                {
+                let Some((key, _)) = span.split_once(" = ") else { continue };
+                let mut headers = reference::tables_with_setting(key);
+                // A key without a table belongs to another program, or is nested in a setting.
+                let has_placeholder = span.contains("NAME") || span.contains("HOST") || span.contains("...");
+                if headers.is_empty() || has_placeholder {
                     continue;
                 }
                 count += 1;
-                headers.retain(|header| named.is_empty() || named.contains(header));
-                let setting = with(&Table::new(), span);
-                let mut tried = files
-                    .iter()
-                    .flat_map(|file| headers.iter().flat_map(|header| placed(file, header, &setting)));
-                if !tried.any(|file| load(&file).is_ok()) {
-                    faults.push(format!("{}: `{span}` in {headers:?}", path.display()));
+                headers.retain(|header| mentioned_headers.is_empty() || mentioned_headers.contains(header));
+                let setting = merged_with(&Table::new(), span);
+                let mut candidates = files.iter().flat_map(|file| {
+                    headers.iter().flat_map(|header| files_with_settings(file, header, &setting))
+                });
+                if !candidates.any(|file| load(&file).is_ok()) {
+                    failures.push(format!("{}: `{span}` in {headers:?}", path.display()));
                 }
             }
         }
     }
-    assert!(count > 30 && faults.is_empty(), "{}", faults.join("\n"));
+    assert!(count > 30 && failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[test]
-fn the_quickest_watchdogs_of_the_manual_have_their_bounds() {
+fn watchdog_examples_have_the_expected_reset_bounds() {
     let page = include_str!("../../../manual/reference/watchdogs.md");
     let bound_ms = |example: &str| {
-        let cluster = load(&with(&with(&Table::new(), BASE), example)).unwrap();
+        let cluster = load(&merged_with(&merged_with(&Table::new(), BASE), example)).unwrap();
         let watchdog = cluster.watchdog.as_ref().unwrap();
         watchdog.short_reset_bound(watchdog.short_timeout().unwrap(), &cluster.timing).0
             + cluster.watchdog_grace().0
     };
-    let with_1_s = |example: &str| example.replace("device_timeout = \"3s\"", "device_timeout = \"1s\"");
-    let bounds: Vec<_> =
-        blocks(page).map(|example| (bound_ms(example), bound_ms(&with_1_s(example)))).collect();
+    let with_one_second_timeout =
+        |example: &str| example.replace("device_timeout = \"3s\"", "device_timeout = \"1s\"");
+    let bounds: Vec<_> = toml_blocks(page)
+        .map(|example| (bound_ms(example), bound_ms(&with_one_second_timeout(example))))
+        .collect();
     assert_eq!(bounds, [(11_656, 7616), (12_565, 8525)]);
 }

@@ -1,19 +1,23 @@
-//! Settings that an earlier release accepted, and that mean another thing than they seem to say. An agent starts with them, `check config`
-//! and a reload reject them.
+//! Tests of hazards: settings that an earlier release accepted, but that are unsafe or do not mean what they
+//! seem to. An agent still starts with them, but `check config` and a reload reject them.
+//!
+//! `geheim` (German for "secret") is a password that must never appear in a message.
 
 use super::*;
 
-const W: WorkloadId = WorkloadId(20);
-const OTHER: WorkloadId = WorkloadId(21);
+const FIRST: WorkloadId = WorkloadId(20);
+const SECOND: WorkloadId = WorkloadId(21);
 
-/// Two workloads with these parts, on hosts `a` and `b`.
-fn two(first: &str, second: &str) -> Cluster {
-    on([(first, "\"a\", \"b\""), (second, "\"b\", \"a\"")])
+/// Returns a cluster with two additional workloads that have these parts, and can both run on hosts `a` and
+/// `b`.
+fn with_two_workloads(first: &str, second: &str) -> Cluster {
+    with_workloads([(first, "\"a\", \"b\""), (second, "\"b\", \"a\"")])
 }
 
-fn on(workloads: [(&str, &str); 2]) -> Cluster {
-    let mut text = SOUND.to_owned();
-    for ((parts, hosts), id) in workloads.iter().zip([W.0, OTHER.0]) {
+/// Returns a cluster with two additional workloads, each given by its parts and its hosts.
+fn with_workloads(workloads: [(&str, &str); 2]) -> Cluster {
+    let mut text = VALID_CONFIG.to_owned();
+    for ((parts, hosts), id) in workloads.iter().zip([FIRST.0, SECOND.0]) {
         text += &format!("[[workload]]\nid = {id}\nname = \"w{id}\"\nhosts = [{hosts}]\n{parts}\n");
     }
     Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}"))
@@ -24,13 +28,13 @@ fn agent(agent: &str, options: &str) -> String {
 }
 
 #[test]
-fn safe_1_one_thing_that_two_workloads_write_in_two_ways_is_a_hazard() {
+fn safe_1_one_resource_in_two_notations_is_a_hazard() {
     let disk = "device = \"/dev/sdb1\", directory = \"/srv\", fstype = \"ext4\"";
     let filesystem = |options: &str| agent("heartbeat:Filesystem", options);
     let shared =
         |fstype: &str| format!("device = \"10.0.0.9:/srv\", directory = \"/srv\", fstype = \"{fstype}\"");
     let address = "address = \"10.0.0.50/24\"".to_owned();
-    for (first, second, what) in [
+    for (first, second, expected) in [
         (filesystem(disk), agent("ocf:heartbeat:Filesystem", disk), Some("file system `/dev/sdb1`")),
         (filesystem(disk), filesystem(&disk.replace("/srv", "/mnt")), Some("file system `/dev/sdb1`")),
         (filesystem(disk), filesystem(&disk.replace("sdb1", "sdb2")), None),
@@ -63,37 +67,44 @@ fn safe_1_one_thing_that_two_workloads_write_in_two_ways_is_a_hazard() {
             Some("volume `v`"),
         ),
     ] {
-        let cluster = two(&first, &second);
-        let Some(what) = what else {
+        let cluster = with_two_workloads(&first, &second);
+        let Some(expected) = expected else {
             assert_eq!(cluster.hazards, [], "{first} {second}");
             continue;
         };
         let [hazard] = cluster.hazards.as_slice() else { panic!("{first} {second}: {:?}", cluster.hazards) };
-        let said = hazard.error().to_string();
+        let reported = hazard.error().to_string();
         assert!(
-            said.contains(&format!("{what} is already used in line 88")) && said.contains("x:93:"),
-            "{said}"
+            reported.contains(&format!("{expected} is already used in line 88"))
+                && reported.contains("x:93:"),
+            "{reported}"
         );
-        assert!([W, OTHER].iter().all(|id| cluster.workload_hazard(*id).is_some()));
+        assert!([FIRST, SECOND].iter().all(|id| cluster.workload_hazard(*id).is_some()));
     }
-    // Each host has a disk of this name, and one workload may mount a disk twice.
+    // A device path may mean a different disk on each host, and one workload may mount a disk twice.
     let local = |directory: &str| filesystem(&disk.replace("/srv", directory));
-    assert_eq!(on([(&local("/srv"), "\"a\""), (&local("/mnt"), "\"b\"")]).hazards, []);
-    let listed = |directory: &str| {
+    assert_eq!(with_workloads([(&local("/srv"), "\"a\""), (&local("/mnt"), "\"b\"")]).hazards, []);
+    let list_entry = |directory: &str| {
         format!("{{ ocf = \"heartbeat:Filesystem\", options = {{ {} }} }}", disk.replace("/srv", directory))
     };
-    let twice = format!("parts = [ {}, {} ]", listed("/srv"), listed("/mnt"));
-    assert_eq!(two(&twice, "systemd = \"x.service\"").hazards, []);
-    // SAFE-1: the address of a host.
-    let taken = two(&agent("heartbeat:IPaddr2", "ip = \"10.77.1.2\""), "systemd = \"x.service\"");
+    let mounted_twice = format!("parts = [ {}, {} ]", list_entry("/srv"), list_entry("/mnt"));
+    assert_eq!(with_two_workloads(&mounted_twice, "systemd = \"x.service\"").hazards, []);
+    // SAFE-1: a resource agent must not add an address that already belongs to a host.
+    let with_host_address =
+        with_two_workloads(&agent("heartbeat:IPaddr2", "ip = \"10.77.1.2\""), "systemd = \"x.service\"");
     assert!(
-        taken.workload_hazard(W).unwrap().error().message().contains("is already the address of host `b`")
+        with_host_address
+            .workload_hazard(FIRST)
+            .unwrap()
+            .error()
+            .message()
+            .contains("is already the address of host `b`")
     );
 }
 
-/// Nothing is held back: the cluster does what it did before the upgrade.
+/// These hazards block no workload, so that an upgrade does not change what the cluster runs.
 #[test]
-fn what_does_another_thing_than_it_says_is_rejected_before_it_is_used() {
+fn unsplit_commands_and_inline_secrets_are_hazards() {
     let command = |start: &str| {
         format!("command = {{ start = [{start}], stop = [\"/s\", \"stop\"], status = [\"/s\", \"status\"] }}")
     };
@@ -102,7 +113,7 @@ fn what_does_another_thing_than_it_says_is_rejected_before_it_is_used() {
     let probe =
         |command: &str| format!("[[probe]]\nname = \"p\"\nkind = \"command\"\ncommand = [{command}]\n");
     let device = "[[device]]\nname = \"pdu\"\nkind = \"agent\"\nfences = \"a\"\n";
-    for (more, what) in [
+    for (tables, expected) in [
         (
             workload(&command("\"/usr/bin/db start\"")),
             Some("the program /usr/bin/db and its arguments are written as one text"),
@@ -131,24 +142,26 @@ fn what_does_another_thing_than_it_says_is_rejected_before_it_is_used() {
         (workload(&agent("heartbeat:crypt", "key_file = \"/etc/x.key\"")), None),
     ] {
         let cluster =
-            Cluster::parse(&format!("{SOUND}{more}"), "x").unwrap_or_else(|error| panic!("{error}"));
-        let said: Vec<String> = cluster.hazards.iter().map(|hazard| hazard.error().to_string()).collect();
-        assert_eq!(said.len(), usize::from(what.is_some()), "{more}: {said:?}");
-        // SAFE-6
+            Cluster::parse(&format!("{VALID_CONFIG}{tables}"), "x").unwrap_or_else(|error| panic!("{error}"));
+        let reported: Vec<String> = cluster.hazards.iter().map(|hazard| hazard.error().to_string()).collect();
+        assert_eq!(reported.len(), usize::from(expected.is_some()), "{tables}: {reported:?}");
+        // SAFE-6: the message must not quote the password.
         assert!(
-            said.iter().all(|said| what.is_some_and(|what| said.contains(what)) && !said.contains("geheim")),
-            "{said:?}"
+            reported.iter().all(|message| expected.is_some_and(|expected| message.contains(expected))
+                && !message.contains("geheim")),
+            "{reported:?}"
         );
         assert!(cluster.hazards.iter().all(ConfigHazard::blocks_nothing));
     }
 }
 
 #[test]
-fn a_link_that_the_other_hosts_cannot_reach_is_rejected() {
-    let with = |from: &str, to: &str| Cluster::parse(&SOUND.replace(from, to), "x").unwrap().hazards;
-    let [hazard] = &*with("10.77.1.2", "127.0.0.1") else { panic!("one hazard") };
+fn a_loopback_link_is_a_hazard() {
+    let hazards_after_edit =
+        |from: &str, to: &str| Cluster::parse(&VALID_CONFIG.replace(from, to), "x").unwrap().hazards;
+    let [hazard] = &*hazards_after_edit("10.77.1.2", "127.0.0.1") else { panic!("one hazard") };
     assert_eq!(hazard.error().message(), "the other hosts cannot reach host `b` at 127.0.0.1:7411");
     assert!(hazard.blocks_nothing() && hazard.error().line_column() == Some((33, 10)));
-    // All hosts on one machine, for a trial.
-    assert_eq!(with("\"10.77.1.", "\"127.0.0."), []);
+    // Loopback addresses are fine if all hosts use them, as in a trial on one machine.
+    assert_eq!(hazards_after_edit("\"10.77.1.", "\"127.0.0."), []);
 }

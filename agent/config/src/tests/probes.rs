@@ -1,91 +1,102 @@
-//! Probes: what a file gives, and every mistake with its message.
+//! Tests of `[[probe]]`: the default probes, the parsed settings, and the error messages.
+//!
+//! Several tests check the digest, the hash of the safety-relevant settings. Hosts only form a cluster if
+//! their digests are equal.
 
 use super::*;
 
-fn parse(more: &str) -> Result<Cluster, String> {
-    Cluster::parse(&format!("{SOUND}{more}"), "cluster.toml").map_err(|error| error.to_string())
+fn parse(settings: &str) -> Result<Cluster, String> {
+    Cluster::parse(&format!("{VALID_CONFIG}{settings}"), "cluster.toml").map_err(|error| error.to_string())
 }
 
-fn probe(more: &str) -> String {
-    format!("[[probe]]\nname = \"x\"\n{more}\n")
+fn probe(settings: &str) -> String {
+    format!("[[probe]]\nname = \"x\"\n{settings}\n")
 }
 
 #[test]
-fn what_every_host_looks_at() {
+fn every_host_has_the_default_probes() {
     let cluster = parse("").unwrap();
-    let told: Vec<_> = cluster
+    let actual: Vec<_> = cluster
         .probes
         .iter()
         .map(|probe| (probe.name.as_str(), probe.level, probe.on_failure, probe.interval, probe.timeout))
         .collect();
-    let (drain, report) = (FailurePolicy::Drain, FailurePolicy::Report);
-    let (ten, thirty) = (Duration::secs(10), Duration::secs(30));
+    let drain = FailurePolicy::Drain;
+    let report = FailurePolicy::Report;
+    let ten_seconds = Duration::secs(10);
+    let thirty_seconds = Duration::secs(30);
     let storages =
         cluster.storages.iter().map(|storage| format!("storage-{}", storage.name)).collect::<Vec<_>>();
-    let mut expected: Vec<_> =
-        storages.iter().map(|name| (name.as_str(), ProbeLevel::Readiness, drain, thirty, ten)).collect();
-    expected.push(("capacity", ProbeLevel::Capacity, report, Duration::secs(60), ten));
-    expected.push(("clock", ProbeLevel::Cluster, report, Duration::secs(300), ten));
-    expected.push(("fit", ProbeLevel::Capacity, report, Duration::secs(60), ten));
-    let of_cluster = ["quorum", "fence-paths", "witness", "configuration"];
-    expected.extend(of_cluster.map(|name| (name, ProbeLevel::Cluster, report, Duration::secs(300), ten)));
-    assert_eq!(told, expected);
+    let mut expected: Vec<_> = storages
+        .iter()
+        .map(|name| (name.as_str(), ProbeLevel::Readiness, drain, thirty_seconds, ten_seconds))
+        .collect();
+    expected.push(("capacity", ProbeLevel::Capacity, report, Duration::secs(60), ten_seconds));
+    expected.push(("clock", ProbeLevel::Cluster, report, Duration::secs(300), ten_seconds));
+    expected.push(("fit", ProbeLevel::Capacity, report, Duration::secs(60), ten_seconds));
+    let cluster_probes = ["quorum", "fence-paths", "witness", "configuration"];
+    expected.extend(
+        cluster_probes.map(|name| (name, ProbeLevel::Cluster, report, Duration::secs(300), ten_seconds)),
+    );
+    assert_eq!(actual, expected);
     assert!(cluster.probes.iter().all(|probe| cluster.hosts.iter().all(|host| probe.runs_on(host.id))));
     assert_eq!(cluster.probes[0].max_time_to_verdict(), Duration::secs(100));
 }
 
 #[test]
-fn a_probe_says_what_differs_from_its_level() {
+fn probe_settings_override_the_defaults_of_its_level() {
     let health = "[health]\nafter = 5\nback = 2\nl2 = \"1s\"\non_l2 = \"report\"\n";
     let cluster = parse(&format!("{health}{}", probe("kind = \"tcp\"\naddress = \"10.0.0.1:80\""))).unwrap();
-    let x = &cluster.probes[0];
+    let parsed = &cluster.probes[0];
     assert_eq!(
-        (x.failure_threshold, x.recovery_threshold, x.interval, x.timeout),
+        (parsed.failure_threshold, parsed.recovery_threshold, parsed.interval, parsed.timeout),
         (5, 2, Duration::secs(1), Duration::secs(1))
     );
     assert_eq!(
-        (x.on_failure, x.level, x.slow_threshold),
+        (parsed.on_failure, parsed.level, parsed.slow_threshold),
         (FailurePolicy::Report, ProbeLevel::Readiness, None)
     );
-    let own = "kind = \"tcp\"\naddress = \"10.0.0.1:80\"\nlevel = \"l1\"\non = [\"b\"]\nevery = \"2s\"\ntimeout = \"500ms\"\n\
+    let custom = "kind = \"tcp\"\naddress = \"10.0.0.1:80\"\nlevel = \"l1\"\non = [\"b\"]\nevery = \"2s\"\ntimeout = \"500ms\"\n\
                slow = \"100ms\"\nafter = 1\nback = 7\non_failure = \"fence\"";
-    let cluster = parse(&format!("{health}{}", probe(own))).unwrap();
-    let x = &cluster.probes[0];
+    let cluster = parse(&format!("{health}{}", probe(custom))).unwrap();
+    let parsed = &cluster.probes[0];
     assert_eq!(
-        (x.failure_threshold, x.recovery_threshold, x.interval, x.timeout),
+        (parsed.failure_threshold, parsed.recovery_threshold, parsed.interval, parsed.timeout),
         (1, 7, Duration::secs(2), Duration::ms(500))
     );
     assert_eq!(
-        (x.on_failure, x.level, x.slow_threshold),
+        (parsed.on_failure, parsed.level, parsed.slow_threshold),
         (FailurePolicy::SelfFence, ProbeLevel::Liveness, Some(Duration::ms(100)))
     );
-    let on: Vec<bool> = cluster.hosts.iter().map(|host| x.runs_on(host.id)).collect();
+    let on: Vec<bool> = cluster.hosts.iter().map(|host| parsed.runs_on(host.id)).collect();
     assert_eq!(on, [false, true, false]);
 }
 
-/// Hosts that look at other things, or draw other conclusions, say so: they do not vouch for one another. What leads to nothing, and
-/// what every host has anyway, is nobody's business.
+/// Hosts must agree on the probes that can drain or fence a host. A probe that only reports may differ
+/// between hosts.
 #[test]
-fn what_leads_to_something_is_in_the_digest() {
-    let digest = |more: &str| parse(more).unwrap().digest();
-    let gate = |more: &str| probe(&format!("kind = \"gateway\"\naddress = \"10.0.0.1\"\n{more}"));
-    let plain = digest("");
-    assert_eq!(digest(&gate("on_failure = \"report\"")), plain);
-    let acting = [
-        digest(&gate("")),
-        digest(&gate("on_failure = \"fence\"")),
-        digest(&gate("every = \"9s\"\ntimeout = \"5s\"")),
-        digest(&gate("on = [\"a\"]")),
-        digest(&gate("").replace("10.0.0.1", "10.0.0.2")),
+fn only_probes_that_act_change_the_digest() {
+    let digest = |settings: &str| parse(settings).unwrap().digest();
+    let gateway_probe =
+        |settings: &str| probe(&format!("kind = \"gateway\"\naddress = \"10.0.0.1\"\n{settings}"));
+    let without_probe = digest("");
+    assert_eq!(digest(&gateway_probe("on_failure = \"report\"")), without_probe);
+    let digests = [
+        digest(&gateway_probe("")),
+        digest(&gateway_probe("on_failure = \"fence\"")),
+        digest(&gateway_probe("every = \"9s\"\ntimeout = \"5s\"")),
+        digest(&gateway_probe("on = [\"a\"]")),
+        digest(&gateway_probe("").replace("10.0.0.1", "10.0.0.2")),
         digest("[health]\nafter = 4\n"),
-        plain,
+        without_probe,
     ];
-    for (at, one) in acting.iter().enumerate() {
-        assert!(!acting[at + 1..].contains(one), "{at}");
+    for (index, digest) in digests.iter().enumerate() {
+        assert!(!digests[index + 1..].contains(digest), "{index}");
     }
 }
 
-/// Golden: hosts of several releases are one cluster, and each kind of probe is in the digest with all of its settings.
+/// The digest of these probes must never change, because hosts with different releases have to form one
+/// cluster.
 #[test]
 fn every_kind_keeps_its_digest() {
     let kinds = [
@@ -102,49 +113,58 @@ fn every_kind_keeps_its_digest() {
         "kind = \"clock\"\nwithin = \"50ms\"\non_failure = \"fence\"",
         "kind = \"bmc\"",
     ];
-    let all = kinds.iter().enumerate().map(|(at, kind)| format!("[[probe]]\nname = \"p{at}\"\n{kind}\n"));
+    let all =
+        kinds.iter().enumerate().map(|(index, kind)| format!("[[probe]]\nname = \"p{index}\"\n{kind}\n"));
     let text = format!("[health]\non_l1 = \"drain\"\n{}", all.collect::<String>());
     assert_eq!(parse(&text).unwrap().digest(), [19, 155, 23, 3, 241, 153, 220, 115]);
 }
 
-/// One thing by several addresses: whoever counts the others' failures has to know which belong together, also of those that report
-/// alone.
+/// Probes with the same `cause` announce their failures under one id, so that a host can recognise a fault
+/// that also affects other hosts. This includes probes that only report.
 #[test]
-fn probes_of_one_cause_are_told_as_one() {
-    let of = |on: &str, more: &str| {
+fn probes_with_one_cause_share_an_announced_id() {
+    let array_probe = |on: &str, settings: &str| {
         format!(
-            "[[probe]]\nname = \"array-{on}\"\nkind = \"tcp\"\naddress = \"10.0.0.1:3260\"\non = [\"{on}\"]\n{more}\n"
+            "[[probe]]\nname = \"array-{on}\"\nkind = \"tcp\"\naddress = \"10.0.0.1:3260\"\non = [\"{on}\"]\n{settings}\n"
         )
     };
-    let (cause, reports) = ("cause = \"array\"", "cause = \"array\"\non_failure = \"report\"");
-    let cluster = parse(&format!("{}{}{}", of("a", cause), of("b", reports), of("c", ""))).unwrap();
-    let told: Vec<_> =
+    let cause = "cause = \"array\"";
+    let cause_and_report = "cause = \"array\"\non_failure = \"report\"";
+    let cluster = parse(&format!(
+        "{}{}{}",
+        array_probe("a", cause),
+        array_probe("b", cause_and_report),
+        array_probe("c", "")
+    ))
+    .unwrap();
+    let actual: Vec<_> =
         cluster.probes.iter().take(3).map(|probe| (probe.announced_id, probe.is_announced())).collect();
     let array = (ProbeId::from_name("array"), true);
-    assert_eq!(told, [array, array, (ProbeId::from_name("array-c"), true)]);
+    assert_eq!(actual, [array, array, (ProbeId::from_name("array-c"), true)]);
     assert!(!cluster.warnings().iter().any(|warning| warning.contains("cause")));
     let digests = [
-        format!("{}{}", of("a", cause), of("b", cause)),
-        format!("{}{}", of("a", cause), of("b", reports)),
-        format!("{}{}", of("a", cause), of("b", "cause = \"rack\"")),
-        format!("{}{}", of("a", cause), of("b", "")),
-        format!("{}{}", of("a", ""), of("b", "")),
+        format!("{}{}", array_probe("a", cause), array_probe("b", cause)),
+        format!("{}{}", array_probe("a", cause), array_probe("b", cause_and_report)),
+        format!("{}{}", array_probe("a", cause), array_probe("b", "cause = \"rack\"")),
+        format!("{}{}", array_probe("a", cause), array_probe("b", "")),
+        format!("{}{}", array_probe("a", ""), array_probe("b", "")),
     ]
     .map(|text| parse(&text).unwrap().digest());
-    for (at, one) in digests.iter().enumerate() {
-        assert!(!digests[at + 1..].contains(one), "{at}");
+    for (index, digest) in digests.iter().enumerate() {
+        assert!(!digests[index + 1..].contains(digest), "{index}");
     }
-    let misspelt = parse(&format!("{}{}", of("a", cause), of("b", "cause = \"aray\""))).unwrap();
-    let warned = |cause: &str| misspelt.warnings().iter().any(|warning| warning.contains(cause));
+    let misspelt =
+        parse(&format!("{}{}", array_probe("a", cause), array_probe("b", "cause = \"aray\""))).unwrap();
+    let has_warning = |cause: &str| misspelt.warnings().iter().any(|warning| warning.contains(cause));
     assert!(
-        warned("`array-b` is the only probe with the cause `aray`")
-            && warned("`array-a` is the only probe with the cause `array`")
+        has_warning("`array-b` is the only probe with the cause `aray`")
+            && has_warning("`array-a` is the only probe with the cause `array`")
     );
 }
 
-/// In the words that the digest has of it.
+/// The parsed settings are compared in the form in which they enter the digest.
 #[test]
-fn each_kind_is_read() {
+fn settings_of_each_kind_are_parsed() {
     for (written, kind) in [
         ("process\"\nprocess = \"libvirtd\"", r#"Process { name: "libvirtd" }"#),
         ("unit\"\nunit = \"nfs.service\"", r#"Unit { unit: "nfs.service" }"#),
@@ -174,46 +194,49 @@ fn each_kind_is_read() {
         let cluster = parse(&probe(&format!("kind = \"{written}"))).unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(cluster.probes[0].kind.digest_text(), kind);
     }
-    let own = parse(&probe("kind = \"capacity\"")).unwrap();
-    // In place of the one that every host has.
-    assert!(!own.probes.iter().any(|probe| probe.name == "capacity"));
+    let custom = parse(&probe("kind = \"capacity\"")).unwrap();
+    // A configured probe replaces the default probe of the same kind.
+    assert!(!custom.probes.iter().any(|probe| probe.name == "capacity"));
 }
 
-/// Each kind takes the examples of the reference and reads all of its settings: a table is the value of none.
+/// Each example in the reference must be valid. An invalid value, a table, must be rejected, which proves
+/// that the setting is really read.
 #[test]
-fn the_examples_of_each_kind_can_be_written() {
+fn reference_examples_of_each_kind_are_valid() {
     for kind in crate::probe::KINDS {
         for setting in kind.settings {
             let others =
                 kind.settings.iter().filter(|other| other.default.is_none() && other.name != setting.name);
             let others: String =
                 others.map(|other| format!("{} = {}\n", other.name, other.example)).collect();
-            let with = |value| {
+            let parse_with = |value| {
                 let probe =
                     probe(&format!("kind = \"{}\"\n{others}{} = {value}", kind.names[0], setting.name));
                 parse(&format!("{}{probe}", backups::BACKUP))
             };
-            assert_eq!(with(setting.example).err(), None);
-            assert!(with("{ a = 1 }").is_err(), "{} reads no `{}`", kind.names[0], setting.name);
+            assert_eq!(parse_with(setting.example).err(), None);
+            assert!(parse_with("{ a = 1 }").is_err(), "{} reads no `{}`", kind.names[0], setting.name);
         }
     }
 }
 
-/// The first release drained a host for its own BMC. Hosts of both releases are one cluster, so the digest stays.
+/// In the first release, a failed BMC probe drained the host by default. The default is now to report, but
+/// the digest must stay the same so that both releases can form one cluster.
 #[test]
 fn a_probe_of_the_bmc_reports_and_keeps_its_digest() {
-    let of = |more: &str| parse(&probe(&format!("kind = \"bmc\"{more}"))).unwrap();
-    let (silent, drains) = (of(""), of("\non_failure = \"drain\""));
+    let with_bmc_probe = |settings: &str| parse(&probe(&format!("kind = \"bmc\"{settings}"))).unwrap();
+    let by_default = with_bmc_probe("");
+    let drains = with_bmc_probe("\non_failure = \"drain\"");
     assert_eq!(
-        [&silent, &drains].map(|cluster| cluster.probes[0].on_failure),
+        [&by_default, &drains].map(|cluster| cluster.probes[0].on_failure),
         [FailurePolicy::Report, FailurePolicy::Drain]
     );
-    assert_eq!(silent.digest(), drains.digest());
-    assert_ne!(silent.digest(), of("\non_failure = \"report\"").digest());
+    assert_eq!(by_default.digest(), drains.digest());
+    assert_ne!(by_default.digest(), with_bmc_probe("\non_failure = \"report\"").digest());
 }
 
 #[test]
-fn each_mistake_is_named() {
+fn invalid_probe_settings_are_rejected() {
     let tcp = "kind = \"tcp\"\naddress = \"10.0.0.1:80\"";
     for (text, message) in [
         (probe("kind = \"ping\""), "`ping` is not a valid kind of probe"),
@@ -278,41 +301,42 @@ fn each_mistake_is_named() {
             "probe `clock` has the same name as a built-in probe, or a name with the same hash",
         ),
     ] {
-        let said = parse(&text).expect_err(&text);
-        assert!(said.contains(message), "{text}\n{said}");
+        let error_text = parse(&text).expect_err(&text);
+        assert!(error_text.contains(message), "{text}\n{error_text}");
     }
 }
 
-/// A problem of the whole cluster moves no workload, whatever the level is set to. Nothing is asked about parts that are not configured.
+/// A problem of the whole cluster must not move workloads, whatever `[health]` says. There are no default
+/// probes for features that are not configured.
 #[test]
-fn questions_about_the_cluster_lead_to_reports() {
+fn cluster_probes_only_report() {
     let cluster = parse("[health]\non_l3 = \"drain\"\non_l4 = \"fence\"\n").unwrap();
-    let asked: Vec<_> =
+    let cluster_probes: Vec<_> =
         cluster.probes.iter().filter(|probe| matches!(&probe.kind, ProbeKind::ClusterProbe(_))).collect();
-    assert_eq!(asked.len(), ClusterProbe::ALL.len());
-    assert!(asked.iter().all(|probe| probe.on_failure == FailurePolicy::Report));
-    let own = parse(&probe("kind = \"quorum\"\nevery = \"1s\"")).unwrap();
+    assert_eq!(cluster_probes.len(), ClusterProbe::ALL.len());
+    assert!(cluster_probes.iter().all(|probe| probe.on_failure == FailurePolicy::Report));
+    let custom = parse(&probe("kind = \"quorum\"\nevery = \"1s\"")).unwrap();
     let is_quorum = |probe: &&Probe| probe.kind == ProbeKind::ClusterProbe(ClusterProbe::QuorumMargin);
-    let quorum: Vec<&str> = own.probes.iter().filter(is_quorum).map(|probe| probe.name.as_str()).collect();
+    let quorum: Vec<&str> = custom.probes.iter().filter(is_quorum).map(|probe| probe.name.as_str()).collect();
     assert_eq!(quorum, ["x"], "in place of the one that every host has");
-    let bare = "[cluster]\nname = \"t\"\nkeys = [ { id = 1, file = \"/k\" } ]\n\
+    let minimal = "[cluster]\nname = \"t\"\nkeys = [ { id = 1, file = \"/k\" } ]\n\
         [[host]]\nid = 0\nname = \"a\"\nmachine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:1\"]\n\
         [[host]]\nid = 1\nname = \"b\"\nmachine = \"00000002-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:2\"]\n";
-    let bare = Cluster::parse(bare, "t").unwrap();
-    let names: Vec<&str> = bare.probes.iter().map(|probe| probe.name.as_str()).collect();
+    let minimal = Cluster::parse(minimal, "t").unwrap();
+    let names: Vec<&str> = minimal.probes.iter().map(|probe| probe.name.as_str()).collect();
     assert_eq!(names, ["capacity", "clock", "quorum", "configuration"]);
 }
 
-/// Memory is written in whole units. Without a value, it is not counted.
+/// A memory size needs a unit, and is `None` if the setting is absent.
 #[test]
 fn memory_is_read() {
-    let with = |host: &str, workload: &str| {
-        let text = SOUND
+    let parse_with = |host: &str, workload: &str| {
+        let text = VALID_CONFIG
             .replacen("links = [\"10.77.1.1:7411\"]", &format!("links = [\"10.77.1.1:7411\"]\n{host}"), 1)
             .replacen("[[workload]]", &format!("[[workload]]\n{workload}"), 1);
         Cluster::parse(&text, "cluster.toml").map_err(|error| error.to_string())
     };
-    let cluster = with("memory = \"64GiB\"", "memory = \"512MiB\"").unwrap();
+    let cluster = parse_with("memory = \"64GiB\"", "memory = \"512MiB\"").unwrap();
     assert_eq!(
         (cluster.hosts[0].workload_memory_bytes, cluster.hosts[1].workload_memory_bytes),
         (Some(64 << 30), None)
@@ -321,12 +345,12 @@ fn memory_is_read() {
         cluster.workloads.iter().filter_map(|workload| workload.memory_bytes).collect::<Vec<_>>(),
         [512 << 20]
     );
-    assert!(with("memory = \"64\"", "").unwrap_err().contains("`64` is not a valid size"));
-    assert!(with("", "memory = \"1KiB\"").unwrap_err().contains("`1KiB` is out of range"));
+    assert!(parse_with("memory = \"64\"", "").unwrap_err().contains("`64` is not a valid size"));
+    assert!(parse_with("", "memory = \"1KiB\"").unwrap_err().contains("`1KiB` is out of range"));
 }
 
-/// Packets name them by it: it is never to change.
+/// Probe ids are sent in heartbeats, so they must never change.
 #[test]
-fn a_short_name_is_what_it_always_was() {
+fn probe_ids_are_stable() {
     assert_eq!(ProbeId::from_name("gateway"), ProbeId(0x4ea5_ee68));
 }

@@ -1,4 +1,5 @@
-//! Every mistake with its exact message: here of whole files, and a file for each part of one.
+//! Checks the exact error messages for invalid configurations. This file covers TOML syntax and the file as a
+//! whole, and the submodules cover individual tables.
 
 mod devices;
 mod hosts;
@@ -8,12 +9,13 @@ mod workloads;
 
 use std::fmt::Write as _;
 
-use super::{super::Cluster, SOUND};
+use super::{super::Cluster, VALID_CONFIG};
 
-/// The message for the sound text with one place changed.
-fn refused(from: &str, to: &str) -> String {
-    assert!(SOUND.contains(from), "the sound text has no {from:?}");
-    match Cluster::parse(&SOUND.replacen(from, to, 1), "cluster.toml") {
+/// Returns the error for the valid configuration with `from` replaced by `to`, or "accepted" if there is
+/// none.
+fn parse_outcome(from: &str, to: &str) -> String {
+    assert!(VALID_CONFIG.contains(from), "the sound text has no {from:?}");
+    match Cluster::parse(&VALID_CONFIG.replacen(from, to, 1), "cluster.toml") {
         Ok(_) => "accepted".to_owned(),
         Err(error) => error.to_string(),
     }
@@ -21,30 +23,31 @@ fn refused(from: &str, to: &str) -> String {
 
 #[track_caller]
 fn assert_refused(from: &str, to: &str, message: &str) {
-    let said = refused(from, to);
-    assert_eq!(said, message.trim_matches('\n'), "\n--- said:\n{said}\n---");
+    let actual = parse_outcome(from, to);
+    assert_eq!(actual, message.trim_matches('\n'), "\n--- said:\n{actual}\n---");
 }
 
-/// Slips of people who know what they mean: the reader's own words would have them delete a host.
+/// The TOML parser's own messages for these mistakes are misleading. For `[host]`, the user might even
+/// conclude that a host has to be deleted.
 #[test]
-fn what_toml_misunderstands_is_told_as_it_was_meant() {
-    const SPACE: &str = "the line has a special space (U+00A0), which looks like an ordinary one\n";
-    for (from, to, said) in [
+fn common_toml_mistakes_get_specific_messages() {
+    const SPECIAL_SPACE: &str = "the line has a special space (U+00A0), which looks like an ordinary one\n";
+    for (from, to, expected) in [
         ("[[host]]", "[host]", "`[host]` can be written only once, but the file has several\n"),
         ("name = \"edge-a\"", "name = \u{201c}edge-a\u{201d}", "the line has typographic quotation marks\n"),
         ("hosts = [\"b\", \"a\"]", "hosts = \"a\"", "`hosts` must be a list in brackets\n"),
-        ("name = \"edge-a\"", "name =\u{a0}\"edge-a\"", SPACE),
-        ("name = \"edge-a\"", "name\u{a0}= \"edge-a\"", SPACE),
-        ("name = \"edge-a\"", "\u{a0}name = \"edge-a\"", SPACE),
-        ("name = \"edge-a\"", "name = \"edge-a\"\u{a0}", SPACE),
+        ("name = \"edge-a\"", "name =\u{a0}\"edge-a\"", SPECIAL_SPACE),
+        ("name = \"edge-a\"", "name\u{a0}= \"edge-a\"", SPECIAL_SPACE),
+        ("name = \"edge-a\"", "\u{a0}name = \"edge-a\"", SPECIAL_SPACE),
+        ("name = \"edge-a\"", "name = \"edge-a\"\u{a0}", SPECIAL_SPACE),
     ] {
-        let told = refused(from, to);
-        assert!(told.contains(said) && told.contains("fix: "), "{told}");
+        let error = parse_outcome(from, to);
+        assert!(error.contains(expected) && error.contains("fix: "), "{error}");
     }
 }
 
 #[test]
-fn what_is_not_toml_or_not_known_is_named() {
+fn syntax_errors_and_unknown_keys_are_rejected() {
     assert_refused(
         "budget = 2",
         "bugdet = 2",
@@ -128,7 +131,7 @@ cluster.toml:2:2: `claster` is not a valid table
 }
 
 #[test]
-fn whole_files_that_cannot_be() {
+fn invalid_cluster_settings_and_oversized_files_are_rejected() {
     assert_refused(
         "name = \"edge-a\"",
         "name = \"Edge A\"",
@@ -149,7 +152,7 @@ cluster.toml:4:11: `slow` is not a valid profile
   fix: write "default" or "fast" or "wan"
 "#,
     );
-    // SAFE-3: `keep` arms no watchdog.
+    // SAFE-3: a watchdog resets a host that has lost quorum, which contradicts keeping its workloads running.
     assert_refused(
         "name = \"edge-a\"",
         "name = \"edge-a\"\non_quorum_loss = \"keep\"",
@@ -200,34 +203,37 @@ cluster.toml:18:12: `username` needs a `password`
   fix: add password = { file = "..." }
 "#,
     );
-    let one = "[cluster]\nname=\"x\"\nkeys=[{id=1,file=\"/k\"}]\n";
+    let without_hosts = "[cluster]\nname=\"x\"\nkeys=[{id=1,file=\"/k\"}]\n";
     assert_eq!(
-        Cluster::parse(one, "f").unwrap_err().to_string(),
+        Cluster::parse(without_hosts, "f").unwrap_err().to_string(),
         "f: the file has no [[host]]\n  fix: add a [[host]] for each host"
     );
-    let mut many = one.to_owned();
+    let mut oversized = without_hosts.to_owned();
     for id in 0..33 {
         let machine = format!("4c4c4544-0051-3510-8052-b4c04f4d{id:04x}");
         write!(
-            many,
+            oversized,
             "[[host]]\nid={id}\nname=\"h{id}\"\nmachine=\"{machine}\"\nlinks=[\"10.0.0.{}:1\"]\n",
             id + 1
         )
         .unwrap();
     }
     assert_eq!(
-        Cluster::parse(&many, "f").unwrap_err().to_string(),
+        Cluster::parse(&oversized, "f").unwrap_err().to_string(),
         "f:164:1: the file has more than 32 hosts\n164 | [[host]]\n    | ^^^^^^^^\n  fix: split the hosts into several clusters"
     );
-    let mut many = SOUND.to_owned();
+    let mut oversized = VALID_CONFIG.to_owned();
     for id in 0..255 {
         write!(
-            many,
+            oversized,
             "[[workload]]\nid={id}\nname=\"w{id}\"\nhosts=[\"a\"]\nlibvirt={{domain=\"d\",xml=\"/x\"}}\n"
         )
         .unwrap();
     }
-    assert_eq!(Cluster::parse(&many, "f").unwrap_err().message(), "the file has more than 256 workloads");
+    assert_eq!(
+        Cluster::parse(&oversized, "f").unwrap_err().message(),
+        "the file has more than 256 workloads"
+    );
     assert_eq!(
         Cluster::parse(&" ".repeat(1 << 21), "f").unwrap_err().to_string(),
         "f: the file has 2097152 bytes, more than 1048576\n  fix: check that the path of the configuration file is correct"

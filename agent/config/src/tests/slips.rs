@@ -1,4 +1,7 @@
-//! Typing slips, made of every table, setting and word of the reference. Each message names the line, and offers the right word first.
+//! Generates typos from every table, setting and value in the reference of the settings, and checks that each
+//! error points at the right line and suggests the correct spelling.
+//!
+//! `geheim` (German for "secret") is a password that must never appear in a message.
 
 use std::collections::BTreeSet;
 
@@ -7,39 +10,41 @@ use crate::reference::{Setting, SettingsTable, tables};
 
 const CLUSTER: &str = "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\n";
 const HOST: &str = "[[host]]\nid = 0\nname = \"b\"\nmachine = \"4c4c4544-0051-3510-8052-b4c04f4d3130\"\nlinks = [\"10.0.0.2:1\"]\n";
-/// The words of the TOML reader, which mean nothing to an administrator.
-const READERS: [&str; 8] =
+/// Jargon of the TOML parser, which would mean nothing to an administrator.
+const PARSER_JARGON: [&str; 8] =
     ["invalid type", "sequence", "map", "i64", "literal string", "expected", "basic string", "untagged"];
 
-/// A word with one slip: in turn a letter is missing, is doubled, is swapped with the next one, or is that of a neighbouring key.
-fn slips(word: &str) -> BTreeSet<String> {
+/// Returns misspellings of `word`. Each position gets one of four typos in turn: the letter is dropped,
+/// doubled, swapped with the next one, or replaced by a neighbour on the keyboard. Variants in case,
+/// separators and plural are added too.
+fn typos(word: &str) -> BTreeSet<String> {
     let letters: Vec<char> = word.chars().collect();
     let keys = ["qwertyuiop", "asdfghjkl", "zxcvbnm", "1234567890"];
     let neighbour = |letter: char| {
         let row = keys.iter().find(|row| row.contains(letter))?;
-        let at = row.find(letter)?;
-        row.chars().nth(if at == 0 { 1 } else { at - 1 })
+        let index = row.find(letter)?;
+        row.chars().nth(if index == 0 { 1 } else { index - 1 })
     };
-    let mut slips = BTreeSet::new();
-    for (at, letter) in letters.iter().copied().enumerate() {
+    let mut typos = BTreeSet::new();
+    for (index, letter) in letters.iter().copied().enumerate() {
         let mut other = letters.clone();
-        match (at + word.len()) % 4 {
-            0 => drop(other.remove(at)),
-            1 => other.insert(at, letter),
-            2 if at + 1 < letters.len() => other.swap(at, at + 1),
-            _ => other[at] = neighbour(letter).unwrap_or('x'),
+        match (index + word.len()) % 4 {
+            0 => drop(other.remove(index)),
+            1 => other.insert(index, letter),
+            2 if index + 1 < letters.len() => other.swap(index, index + 1),
+            _ => other[index] = neighbour(letter).unwrap_or('x'),
         }
-        slips.insert(other.into_iter().collect());
+        typos.insert(other.into_iter().collect());
     }
-    slips.insert(word.to_uppercase());
-    slips.insert(word.replace('_', "-"));
-    slips.insert(word.replace('_', ""));
-    slips.insert(word.strip_suffix('s').map_or_else(|| format!("{word}s"), str::to_owned));
-    slips.retain(|slip| !slip.is_empty() && slip != word);
-    slips
+    typos.insert(word.to_uppercase());
+    typos.insert(word.replace('_', "-"));
+    typos.insert(word.replace('_', ""));
+    typos.insert(word.strip_suffix('s').map_or_else(|| format!("{word}s"), str::to_owned));
+    typos.retain(|typo| !typo.is_empty() && typo != word);
+    typos
 }
 
-/// A file with one line in a table, and the number of that line.
+/// Returns a configuration that has `line` in `table`, and the number of that line.
 fn with_line(table: &SettingsTable, line: &str) -> (String, usize) {
     let mut text = String::new();
     if table.header != "[cluster]" {
@@ -57,8 +62,9 @@ fn with_line(table: &SettingsTable, line: &str) -> (String, usize) {
     (text, number)
 }
 
-/// What is wrong with a message about a slip, if anything.
-fn fault(text: &str, line: usize, right: &[&str]) -> Option<String> {
+/// Parses `text`, and describes the problem unless the error points at `line` and suggests one of
+/// `suggestions`.
+fn error_problem(text: &str, line: usize, suggestions: &[&str]) -> Option<String> {
     let error = match Cluster::parse(text, "f") {
         Err(error) => error,
         Ok(cluster) => match cluster.hazards.first() {
@@ -66,29 +72,29 @@ fn fault(text: &str, line: usize, right: &[&str]) -> Option<String> {
             None => return Some(format!("accepted:\n{text}")),
         },
     };
-    let said = error.to_string();
-    let help = said.split("fix: ").last().unwrap_or_default();
-    // A list of all possible words does not help.
-    let first = help.split("valid settings").next().unwrap_or_default();
-    let is_right = error.line_column().is_some_and(|(at, _)| at == line)
-        && right.iter().any(|right| first.contains(right))
-        && !READERS.iter().any(|word| error.message().contains(word))
-        && !said.contains("geheim");
-    (!is_right).then(|| format!("line {line}, {right:?}, not:\n{said}"))
+    let error_text = error.to_string();
+    let help = error_text.split("fix: ").last().unwrap_or_default();
+    // The list of all valid settings contains the right one too, but does not count as a suggestion.
+    let suggestion_text = help.split("valid settings").next().unwrap_or_default();
+    let is_helpful = error.line_column().is_some_and(|(error_line, _)| error_line == line)
+        && suggestions.iter().any(|suggestion| suggestion_text.contains(suggestion))
+        && !PARSER_JARGON.iter().any(|word| error.message().contains(word))
+        && !error_text.contains("geheim");
+    if is_helpful { None } else { Some(format!("line {line}, {suggestions:?}, not:\n{error_text}")) }
 }
 
 #[track_caller]
-fn assert_none(faults: Vec<String>) {
-    let count = faults.len();
-    let shown: Vec<String> = faults.into_iter().take(SHOWN).collect();
+fn assert_no_failures(failures: Vec<String>) {
+    let count = failures.len();
+    let shown: Vec<String> = failures.into_iter().take(MAX_SHOWN_FAILURES).collect();
     assert!(count == 0, "{count} messages:\n\n{}", shown.join("\n\n"));
 }
 
-const SHOWN: usize = 40;
+const MAX_SHOWN_FAILURES: usize = 40;
 
 #[test]
-fn a_setting_with_a_slip_is_named_with_the_right_word() {
-    let mut faults = Vec::new();
+fn misspelt_setting_gets_a_suggestion() {
+    let mut failures = Vec::new();
     for table in tables() {
         let known: Vec<&str> = tables()
             .filter(|other| other.header == table.header)
@@ -96,16 +102,16 @@ fn a_setting_with_a_slip_is_named_with_the_right_word() {
             .map(|setting| setting.name)
             .collect();
         for setting in table.settings {
-            for slip in slips(setting.name).into_iter().filter(|slip| !known.contains(&slip.as_str())) {
-                let (text, line) = with_line(&table, &format!("{slip} = {}", setting.example));
-                faults.extend(fault(&text, line, &[&format!("`{}`", setting.name)]));
+            for typo in typos(setting.name).into_iter().filter(|typo| !known.contains(&typo.as_str())) {
+                let (text, line) = with_line(&table, &format!("{typo} = {}", setting.example));
+                failures.extend(error_problem(&text, line, &[&format!("`{}`", setting.name)]));
             }
         }
     }
-    assert_none(faults);
+    assert_no_failures(failures);
 }
 
-/// The words that can be written for a setting.
+/// Returns the keywords that a setting accepts, or nothing if its value is not a keyword.
 fn choices(setting: &Setting) -> Vec<&str> {
     let words: Vec<&str> = setting
         .allowed_values
@@ -117,11 +123,12 @@ fn choices(setting: &Setting) -> Vec<&str> {
 }
 
 #[test]
-fn a_word_with_a_slip_is_named_with_the_right_one() {
-    let (mut faults, mut words) = (Vec::new(), 0);
+fn misspelt_keyword_gets_a_suggestion() {
+    let mut failures = Vec::new();
+    let mut words = 0;
     for table in tables() {
-        // Those of every kind, and then those of this kind.
-        let of_table: Vec<Setting> = tables()
+        // The settings that all kinds share, followed by those of this kind.
+        let table_settings: Vec<Setting> = tables()
             .filter(|other| {
                 other.header == table.header
                     && [&[][..], table.applies_to_kinds].contains(&other.applies_to_kinds)
@@ -129,13 +136,13 @@ fn a_word_with_a_slip_is_named_with_the_right_one() {
             .flat_map(|other| other.settings.to_vec())
             .collect();
         for setting in table.settings {
-            let is_needed =
+            let is_required =
                 |other: &&Setting| other.default.is_none() && !["kind", setting.name].contains(&other.name);
-            let needed = of_table.iter().filter(is_needed);
-            let mut above: String =
-                needed.map(|other| format!("{} = {}\n", other.name, other.example)).collect();
-            above = above.replace("hosts = [\"a\", \"b\"]", "hosts = [\"b\"]");
-            above += match setting.name {
+            let required = table_settings.iter().filter(is_required);
+            let mut required_lines: String =
+                required.map(|other| format!("{} = {}\n", other.name, other.example)).collect();
+            required_lines = required_lines.replace("hosts = [\"a\", \"b\"]", "hosts = [\"b\"]");
+            required_lines += match setting.name {
                 "format" if table.header == "[[notify]]" => "webhook = { file = \"/u\" }\n",
                 "on_failure" => "kind = \"clock\"\n",
                 "proofs" | "other_site" | "replication" => "systemd = \"x.service\"\n",
@@ -147,27 +154,32 @@ fn a_word_with_a_slip_is_named_with_the_right_one() {
             let kinds = || {
                 tables().filter(|other| other.header == table.header).flat_map(|other| other.applies_to_kinds)
             };
-            let words_of = if setting.name == "kind" { kinds().copied().collect() } else { choices(setting) };
-            for word in words_of {
-                for slip in slips(word) {
+            let keywords = if setting.name == "kind" { kinds().copied().collect() } else { choices(setting) };
+            for word in keywords {
+                for typo in typos(word) {
                     let value = if setting.example.starts_with('[') {
-                        format!("[\"{slip}\"]")
+                        format!("[\"{typo}\"]")
                     } else {
-                        format!("\"{slip}\"")
+                        format!("\"{typo}\"")
                     };
-                    let (text, line) = with_line(&table, &format!("{above}{} = {value}", setting.name));
-                    faults.extend(fault(&text, line, &[&format!("\"{word}\""), &format!("`{word}`")]));
+                    let (text, line) =
+                        with_line(&table, &format!("{required_lines}{} = {value}", setting.name));
+                    failures.extend(error_problem(
+                        &text,
+                        line,
+                        &[&format!("\"{word}\""), &format!("`{word}`")],
+                    ));
                     words += 1;
                 }
             }
         }
     }
     assert!(words > 200, "{words}");
-    assert_none(faults);
+    assert_no_failures(failures);
 }
 
-/// Ways to write a value that people mean as the example.
-fn misspelt(Setting { name, example, .. }: &Setting) -> Vec<String> {
+/// Returns malformed ways to write the setting's example, such as with missing quotes or brackets.
+fn malformed_lines(Setting { name, example, .. }: &Setting) -> Vec<String> {
     let bare = example.trim_matches('"');
     let mut lines =
         vec![format!("{name}: {example}"), format!("{name} {example}"), format!("{name} = {example};")];
@@ -201,30 +213,30 @@ fn misspelt(Setting { name, example, .. }: &Setting) -> Vec<String> {
 }
 
 #[test]
-fn a_value_in_a_wrong_form_is_shown_in_the_right_one() {
-    let mut faults = Vec::new();
+fn malformed_value_gets_a_suggestion() {
+    let mut failures = Vec::new();
     for table in tables() {
         for setting in table.settings {
             // `at` can be a list too.
-            for written in misspelt(setting).into_iter().filter(|line| !line.starts_with("at = [")) {
-                let (text, line) = with_line(&table, &written);
-                faults.extend(
-                    fault(&text, line, &[&format!("{} = {}", setting.name, setting.example)])
-                        .map(|fault| format!("{written}\n{fault}")),
+            for malformed in malformed_lines(setting).into_iter().filter(|line| !line.starts_with("at = [")) {
+                let (text, line) = with_line(&table, &malformed);
+                failures.extend(
+                    error_problem(&text, line, &[&format!("{} = {}", setting.name, setting.example)])
+                        .map(|problem| format!("{malformed}\n{problem}")),
                 );
             }
         }
     }
-    assert_none(faults);
+    assert_no_failures(failures);
 }
 
 #[test]
 fn the_name_and_the_brackets_of_a_table_are_corrected() {
-    let mut faults = Vec::new();
+    let mut failures = Vec::new();
     for table in tables().filter(|table| table.applies_to_kinds.is_empty()) {
         let name = table.header.trim_matches(['[', ']']);
         let (open, close) = if table.header.starts_with("[[") { ("[[", "]]") } else { ("[", "]") };
-        let names = slips(name).into_iter().map(|slip| format!("{open}{slip}{close}"));
+        let names = typos(name).into_iter().map(|typo| format!("{open}{typo}{close}"));
         let brackets = [
             "[{}]", "[[{}]]", "[{}", "{}]", "[[{}]", "[{}]]", "{}", "{}:", "[{}]:", "({})", "[ [{}] ]",
             "{{}}",
@@ -232,23 +244,26 @@ fn the_name_and_the_brackets_of_a_table_are_corrected() {
         for header in
             names.chain(brackets.map(|form| form.replace("{}", name))).filter(|header| header != table.header)
         {
-            let first = &table.settings[0];
-            let (text, line) = with_line(&table, &format!("{} = {}", first.name, first.example));
+            let suggestion_text = &table.settings[0];
+            let (text, line) =
+                with_line(&table, &format!("{} = {}", suggestion_text.name, suggestion_text.example));
             let text = text.replacen(&format!("{}\n", table.header), &format!("{header}\n"), 1);
-            faults.extend(fault(&text, line - 1, &[table.header]).map(|fault| format!("{header}\n{fault}")));
+            failures.extend(
+                error_problem(&text, line - 1, &[table.header]).map(|problem| format!("{header}\n{problem}")),
+            );
         }
     }
-    assert_none(faults);
+    assert_no_failures(failures);
 }
 
-/// In the tables within a table, and in values of several lines.
+/// Covers nested tables, and values that span several lines.
 #[test]
-fn a_slip_within_a_value_is_named_with_its_own_line() {
+fn typo_in_a_nested_value_is_reported_at_its_line() {
     const UNIT: &str = "[workload.systemd]\nunit = \"dns.service\"";
     const START: &str = "start = [\"/usr/local/bin/db\", \"start\"]";
     const HOSTS: &str = "hosts = [\"b\", \"a\"]";
-    let mut faults = Vec::new();
-    for (from, to, line, right) in [
+    let mut failures = Vec::new();
+    for (from, to, line, suggestion) in [
         (UNIT, "sytemd = \"dns.service\"", 69, "`systemd`"),
         (
             UNIT,
@@ -316,28 +331,28 @@ fn a_slip_within_a_value_is_named_with_its_own_line() {
         ("[cluster]\n", "", 2, "such as [cluster]"),
         ("[cluster]\n", "; a comment\n[cluster]\n", 2, "`#`"),
     ] {
-        assert!(super::SOUND.contains(from), "{from}");
-        let text = super::SOUND.replacen(from, to, 1);
-        faults.extend(fault(&text, line, &[right]).map(|fault| format!("{to}\n{fault}")));
+        assert!(super::VALID_CONFIG.contains(from), "{from}");
+        let text = super::VALID_CONFIG.replacen(from, to, 1);
+        failures.extend(error_problem(&text, line, &[suggestion]).map(|problem| format!("{to}\n{problem}")));
     }
-    assert_none(faults);
+    assert_no_failures(failures);
 }
 
-/// SAFE-6
+/// SAFE-6: an error about a malformed secret must not quote the secret.
 #[test]
-fn no_slip_has_a_secret_repeated() {
-    let mut faults = Vec::new();
+fn errors_never_quote_a_secret() {
+    let mut failures = Vec::new();
     for table in tables() {
         for setting in table.settings.iter().filter(|setting| setting.example.contains("file = \"")) {
             // A Compose file is not a secret.
             if setting.name == "compose" {
                 continue;
             }
-            // The secret of a backup is one of several settings of its table `restic`.
+            // A backup's password is nested in its table `restic`.
             let is_nested = setting.name == "restic";
             let name = if is_nested { "password" } else { setting.name };
-            let slip = slips(name).pop_first().unwrap();
-            for written in [
+            let typo = typos(name).pop_first().unwrap();
+            for malformed in [
                 format!("{name} = \"geheim\""),
                 format!("{name} = geheim"),
                 format!("{name} = \"geheim"),
@@ -347,33 +362,33 @@ fn no_slip_has_a_secret_repeated() {
                 format!("{name} = [\"geheim\"]"),
                 format!("{name}: geheim"),
                 format!("{name} geheim"),
-                format!("{slip} = \"geheim\""),
-                format!("{slip} = geheim"),
+                format!("{typo} = \"geheim\""),
+                format!("{typo} = geheim"),
             ] {
-                let written = if is_nested { format!("restic = {{ {written} }}") } else { written };
-                let (text, line) = with_line(&table, &written);
-                let said = Cluster::parse(&text, "f").unwrap_err().to_string();
-                if said.contains("geheim") {
-                    faults.push(format!("{line}: {written}\n{said}"));
+                let malformed = if is_nested { format!("restic = {{ {malformed} }}") } else { malformed };
+                let (text, line) = with_line(&table, &malformed);
+                let error_text = Cluster::parse(&text, "f").unwrap_err().to_string();
+                if error_text.contains("geheim") {
+                    failures.push(format!("{line}: {malformed}\n{error_text}"));
                 }
             }
         }
     }
-    assert_none(faults);
+    assert_no_failures(failures);
 }
 
-/// As Windows and editors save it.
+/// Differences between editors and operating systems, such as line endings, must not matter.
 #[test]
-fn a_file_means_the_same_however_it_is_saved() {
-    let clean = Cluster::parse(super::SOUND, "f").unwrap();
+fn whitespace_and_encoding_variants_parse_identically() {
+    let clean = Cluster::parse(super::VALID_CONFIG, "f").unwrap();
     for (saved, text) in [
-        ("with a byte-order mark", format!("\u{feff}{}", super::SOUND)),
-        ("with CRLF", super::SOUND.replace('\n', "\r\n")),
-        ("with tabs", super::SOUND.replace(" = ", "\t=\t").replace("\n", "\t\n")),
-        ("indented", super::SOUND.replace('\n', "\n    ")),
-        ("without spaces", super::SOUND.replace(" = ", "=")),
-        ("with single quotation marks", super::SOUND.replace('"', "'")),
-        ("without a last newline", super::SOUND.trim_end().to_owned()),
+        ("with a byte-order mark", format!("\u{feff}{}", super::VALID_CONFIG)),
+        ("with CRLF", super::VALID_CONFIG.replace('\n', "\r\n")),
+        ("with tabs", super::VALID_CONFIG.replace(" = ", "\t=\t").replace("\n", "\t\n")),
+        ("indented", super::VALID_CONFIG.replace('\n', "\n    ")),
+        ("without spaces", super::VALID_CONFIG.replace(" = ", "=")),
+        ("with single quotation marks", super::VALID_CONFIG.replace('"', "'")),
+        ("without a last newline", super::VALID_CONFIG.trim_end().to_owned()),
     ] {
         let read = Cluster::parse(&text, "f").unwrap_or_else(|error| panic!("{saved}: {error}"));
         assert_eq!(read, clean, "{saved}");

@@ -1,11 +1,12 @@
-//! Timings: defaults, and what follows from what is written.
+//! Tests of `[timing]`: the defaults, the values that are derived from other settings, and risky
+//! combinations.
 
 use super::*;
 
 #[test]
-fn the_defaults_of_both_profiles_agree_with_themselves() {
+fn defaults_of_each_profile_are_consistent() {
     for profile in ["default", "fast"] {
-        let text = SOUND
+        let text = VALID_CONFIG
             .replacen("name = \"edge-a\"", &format!("name = \"edge-a\"\nprofile = \"{profile}\""), 1)
             .replacen("lease = \"1s\"\nsuspect = \"1020ms\"\ngrace = \"3s\"", "", 1);
         let cluster = Cluster::parse(&text, "cluster.toml").unwrap_or_else(|error| panic!("{error}"));
@@ -15,8 +16,9 @@ fn the_defaults_of_both_profiles_agree_with_themselves() {
 }
 
 #[test]
-fn another_lease_moves_the_suspicion_with_it() {
-    let text = SOUND.replacen("suspect = \"1020ms\"", "", 1).replacen("lease = \"1s\"", "lease = \"2s\"", 1);
+fn default_suspect_follows_lease_and_drift() {
+    let text =
+        VALID_CONFIG.replacen("suspect = \"1020ms\"", "", 1).replacen("lease = \"1s\"", "lease = \"2s\"", 1);
     assert_eq!(Cluster::parse(&text, "").unwrap().timing.suspect_after, Duration::ms(2040));
     let text = text.replacen("[watchdog]", "drift = \"5%\"\n[watchdog]", 1);
     assert_eq!(Cluster::parse(&text, "").unwrap().timing.suspect_after, Duration::ms(2101));
@@ -24,7 +26,7 @@ fn another_lease_moves_the_suspicion_with_it() {
 
 #[test]
 fn without_a_watchdog_its_inequalities_do_not_apply() {
-    let text = SOUND.replacen(
+    let text = VALID_CONFIG.replacen(
         "[watchdog]\ndevice = \"/dev/watchdog0\"\ntimeout = \"10s\"\nruns_while_frozen = true\n",
         "restart_hold = \"30s\"\n",
         1,
@@ -32,15 +34,16 @@ fn without_a_watchdog_its_inequalities_do_not_apply() {
     assert!(Cluster::parse(&text, "").is_ok());
 }
 
-/// SAFE-10: what an earlier release accepted, and costs healthy hosts their workloads or their power. The agent starts with it.
+/// SAFE-10: these timeouts could stop the workloads of a healthy host, or get it fenced. An earlier release
+/// accepted them, so they are hazards: an agent still starts with them, but `check config` rejects them.
 #[test]
 fn times_that_harm_healthy_hosts_are_hazards() {
-    let no_witness = "[witness]\nbroker = \"mqtt://10.0.0.9:1883\"\nkeys = [ { id = 1, file = \"/etc/palisade/witness.key\" } ]\n";
-    let slow = "timing.suspect (3500 ms) must be less than timing.lease + timing.grace - 3*timing.heartbeat - timing.broker_round_trip = 3200 ms";
-    for (from, to, what) in [
+    let witness_table = "[witness]\nbroker = \"mqtt://10.0.0.9:1883\"\nkeys = [ { id = 1, file = \"/etc/palisade/witness.key\" } ]\n";
+    let slow_suspect_message = "timing.suspect (3500 ms) must be less than timing.lease + timing.grace - 3*timing.heartbeat - timing.broker_round_trip = 3200 ms";
+    for (from, to, expected) in [
         ("suspect = \"1020ms\"", "suspect = \"3s\"", None),
-        ("suspect = \"1020ms\"", "suspect = \"3500ms\"", Some(slow)),
-        (no_witness, "", None),
+        ("suspect = \"1020ms\"", "suspect = \"3500ms\"", Some(slow_suspect_message)),
+        (witness_table, "", None),
         (
             "grace = \"3s\"",
             "join_timeout = \"1s\"",
@@ -55,9 +58,9 @@ fn times_that_harm_healthy_hosts_are_hazards() {
         ),
     ] {
         let cluster =
-            Cluster::parse(&SOUND.replacen(from, to, 1), "").unwrap_or_else(|error| panic!("{error}"));
-        let said: Vec<&str> = cluster.hazards.iter().map(|hazard| hazard.error().message()).collect();
-        assert_eq!(said, what.into_iter().collect::<Vec<_>>(), "{to}");
+            Cluster::parse(&VALID_CONFIG.replacen(from, to, 1), "").unwrap_or_else(|error| panic!("{error}"));
+        let messages: Vec<&str> = cluster.hazards.iter().map(|hazard| hazard.error().message()).collect();
+        assert_eq!(messages, expected.into_iter().collect::<Vec<_>>(), "{to}");
         assert!(
             cluster
                 .hazards
@@ -65,8 +68,8 @@ fn times_that_harm_healthy_hosts_are_hazards() {
                 .all(|hazard| hazard.blocks_nothing() && hazard.error().line_column().is_some())
         );
     }
-    // A host that keeps its workloads without a quorum does not kill them.
-    let keeps = SOUND
+    // With `on_quorum_loss = "keep"`, a host never kills its workloads, so a long `suspect` is harmless.
+    let keeps_workloads = VALID_CONFIG
         .replacen("name = \"edge-a\"", "name = \"edge-a\"\non_quorum_loss = \"keep\"", 1)
         .replacen(
             "[watchdog]\ndevice = \"/dev/watchdog0\"\ntimeout = \"10s\"\nruns_while_frozen = true\n",
@@ -74,28 +77,33 @@ fn times_that_harm_healthy_hosts_are_hazards() {
             1,
         )
         .replacen("suspect = \"1020ms\"", "suspect = \"4s\"", 1);
-    assert_eq!(Cluster::parse(&keeps, "").unwrap().hazards, []);
-    // The watchdog was last fed a quarter of its time-out before the quorum was lost.
-    let long = SOUND.replacen("timeout = \"10s\"", "timeout = \"60s\"", 1).replacen(
+    assert_eq!(Cluster::parse(&keeps_workloads, "").unwrap().hazards, []);
+    // The watchdog may last have been fed a quarter of its timeout before quorum was lost, so only three
+    // quarters of the timeout can be relied on.
+    let long_timeouts = VALID_CONFIG.replacen("timeout = \"10s\"", "timeout = \"60s\"", 1).replacen(
         "suspect = \"1020ms\"\ngrace = \"3s\"",
         "suspect = \"48s\"\ngrace = \"50s\"\nrejoin_hold = \"50s\"\nrestart_hold = \"50s\"",
         1,
     );
-    let long = Cluster::parse(&long, "").unwrap_or_else(|error| panic!("{error}"));
-    assert_eq!(long.hazards.len(), 1);
-    assert!(long.hazards[0].error().message().contains("3/4*watchdog.timeout"), "{:?}", long.hazards);
+    let long_timeouts = Cluster::parse(&long_timeouts, "").unwrap_or_else(|error| panic!("{error}"));
+    assert_eq!(long_timeouts.hazards.len(), 1);
+    assert!(
+        long_timeouts.hazards[0].error().message().contains("3/4*watchdog.timeout"),
+        "{:?}",
+        long_timeouts.hazards
+    );
 }
 
 #[test]
-fn fence_delay_changes_the_defaults_and_what_is_borne() {
+fn fence_delay_changes_the_tolerated_outages() {
     let watchdog = "[watchdog]\ndevice = \"/dev/watchdog0\"\ntimeout = \"10s\"\nruns_while_frozen = true\n";
-    let isolates = "[[device]]\nname = \"n\"\nkind = \"nft\"\non = \"survivors\"\nfences = \"h0\"\naddresses = [\"10.0.0.1\"]\n";
+    let isolating_device = "[[device]]\nname = \"n\"\nkind = \"nft\"\non = \"survivors\"\nfences = \"h0\"\naddresses = [\"10.0.0.1\"]\n";
     let delay = "fence_delay = \"10s\"\n";
-    for (timing, tables, links, cable, network, patience) in [
+    for (timing, tables, links, one_host_outage_ms, all_hosts_outage_ms, watchdog_grace_ms) in [
         ("", "", 1, 420, Some(2_000), 0),
         ("fence_delay = \"0s\"\n", watchdog, 1, 420, Some(2_000), 0),
         (delay, "", 1, 10_000, None, 0),
-        (delay, isolates, 1, 10_000, Some(62_000), 0),
+        (delay, isolating_device, 1, 10_000, Some(62_000), 0),
         (delay, watchdog, 1, 10_000, Some(62_000), 60_000),
         (delay, watchdog, 2, 2_000, Some(2_000), 0),
         ("fence_delay = \"10s\"\ngrace = \"20s\"\n", watchdog, 2, 10_000, Some(19_000), 17_000),
@@ -110,14 +118,18 @@ fn fence_delay_changes_the_defaults_and_what_is_borne() {
             );
         }
         let cluster = Cluster::parse(&text, "").unwrap_or_else(|error| panic!("{error}"));
-        let bears = cluster.outage_tolerance();
-        let found = (
-            bears.one_host_cut_off.0,
-            bears.all_hosts_cut_off.map(|time| time.0),
+        let tolerance = cluster.outage_tolerance();
+        let actual = (
+            tolerance.one_host_cut_off.0,
+            tolerance.all_hosts_cut_off.map(|time| time.0),
             cluster.watchdog_grace().0,
         );
-        assert_eq!(found, (cable, network, patience), "{text}");
-        assert_eq!(bears.to_string().contains("A second link"), patience > 0 && links == 1, "{bears}");
+        assert_eq!(actual, (one_host_outage_ms, all_hosts_outage_ms, watchdog_grace_ms), "{text}");
+        assert_eq!(
+            tolerance.to_string().contains("A second link"),
+            watchdog_grace_ms > 0 && links == 1,
+            "{tolerance}"
+        );
         let assumes_independent_links = timing == delay && links == 2;
         assert_eq!(
             cluster.tolerance_advice().is_some(),

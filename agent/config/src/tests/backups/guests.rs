@@ -1,4 +1,5 @@
-//! The `[[backup]]` with `guests = true`.
+//! Tests of the `[[backup]]` with `guests = true`, which expands into one backup for each virtual machine
+//! (guest).
 
 use super::*;
 use crate::ConfigEditor;
@@ -10,8 +11,9 @@ guests = true
 restic = { repository = "/mnt/vms", password = { file = "/p" } }
 "#;
 
-/// Two hosts, and a workload for each name. Its guest has that name in capitals.
-fn file(guests: &[&str]) -> String {
+/// Returns a configuration with two hosts and one workload for each name. The workload's libvirt domain has
+/// the same name in upper case.
+fn config_text(guests: &[&str]) -> String {
     let host = |id: u8| {
         format!(
             "[[host]]\nid = {id}\nname = \"h{id}\"\nmachine = \"4c4c4544-0051-3510-8052-b4c04f4d313{id}\"\nlinks = [\"10.0.0.{id}:1\"]\n"
@@ -31,12 +33,17 @@ fn file(guests: &[&str]) -> String {
     )
 }
 
-fn parsed(guests: &[&str], tables: &str) -> Cluster {
-    Cluster::parse(&(file(guests) + tables), "x").unwrap_or_else(|error| panic!("{error}"))
+fn parse(guests: &[&str], tables: &str) -> Cluster {
+    Cluster::parse(&(config_text(guests) + tables), "x").unwrap_or_else(|error| panic!("{error}"))
 }
 
-fn places(cluster: &Cluster) -> Vec<&str> {
-    cluster.backups.iter().flat_map(|backup| &backup.repositories).map(|one| one.location.as_str()).collect()
+fn repository_locations(cluster: &Cluster) -> Vec<&str> {
+    cluster
+        .backups
+        .iter()
+        .flat_map(|backup| &backup.repositories)
+        .map(|repository| repository.location.as_str())
+        .collect()
 }
 
 #[test]
@@ -59,8 +66,8 @@ name = "pair"
 hosts = ["h1"]
 parts = [{ libvirt = { domain = "one" } }, { libvirt = { domain = "two" } }]
 "#;
-    let cluster = parsed(&["erp", "scratch", "test", "mail", "web"], &format!("{TABLE}{others}"));
-    assert_eq!(places(&cluster), ["/mnt/own", "/mnt/vms/erp", "/mnt/vms/web"]);
+    let cluster = parse(&["erp", "scratch", "test", "mail", "web"], &format!("{TABLE}{others}"));
+    assert_eq!(repository_locations(&cluster), ["/mnt/own", "/mnt/vms/erp", "/mnt/vms/web"]);
     let web = &cluster.backups[2];
     let tool = BackupTool::ResticGuest { domain: "WEB".to_owned() };
     assert_eq!((web.name.as_str(), web.workload, &web.tool), ("web", Some(WorkloadId(4)), &tool));
@@ -75,39 +82,41 @@ parts = [{ libvirt = { domain = "one" } }, { libvirt = { domain = "two" } }]
 }
 
 #[test]
-fn the_repository_of_a_guest_is_below_the_written_place() {
-    for (written, place) in [
+fn guest_repository_is_a_subdirectory_of_the_configured_location() {
+    for (configured, expected) in [
         ("/mnt/vms/", "/mnt/vms/erp"),
         ("sftp:backup@nas:", "sftp:backup@nas:erp"),
         ("rest:https://nas/vms", "rest:https://nas/vms/erp"),
     ] {
-        let table = TABLE.replace("/mnt/vms", written) + "second = { repository = \"/usb\" }";
-        assert_eq!(places(&parsed(&["erp"], &table)), [place, "/usb/erp"]);
+        let table = TABLE.replace("/mnt/vms", configured) + "second = { repository = \"/usb\" }";
+        assert_eq!(repository_locations(&parse(&["erp"], &table)), [expected, "/usb/erp"]);
     }
 }
 
 #[test]
-fn the_most_guests_need_no_more_probes_or_secrets_than_one() {
+fn probes_and_secrets_do_not_grow_with_the_number_of_guests() {
     let names: Vec<String> = (0..palisade_proto::MAX_WORKLOADS).map(|number| format!("vm{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let cluster = parsed(&names, TABLE);
+    let cluster = parse(&names, TABLE);
     assert_eq!(cluster.backups.len(), names.len());
     let probes = ["ready-for-backups", "clean-up", "backup-all", "prove-all", "verify-all"];
-    assert_eq!(probes_of_jobs(&cluster), probes);
-    assert_eq!(cluster.digest(), parsed(&names, "").digest());
+    assert_eq!(job_probe_names(&cluster), probes);
+    assert_eq!(cluster.digest(), parse(&names, "").digest());
     // Every host has the password before the first guest is added.
-    for cluster in [cluster, parsed(&[], TABLE)] {
-        let secrets: Vec<String> =
-            crate::referenced_files::all_secrets(&cluster).into_iter().map(|(whose, ..)| whose).collect();
+    for cluster in [cluster, parse(&[], TABLE)] {
+        let secrets: Vec<String> = crate::referenced_files::all_secrets(&cluster)
+            .into_iter()
+            .map(|(description, ..)| description)
+            .collect();
         assert_eq!(secrets, ["cluster key 1", "password of backup `all`"]);
     }
 }
 
 #[test]
-fn one_probe_names_the_guests_whose_jobs_are_worst() {
-    let cluster = parsed(&["a", "b", "c", "d", "e", "f", "g", "h"], TABLE);
+fn probe_lists_the_guests_with_the_worst_verdict() {
+    let cluster = parse(&["a", "b", "c", "d", "e", "f", "g", "h"], TABLE);
     let probe = cluster.probes.iter().find(|probe| probe.name == "backup-all").unwrap();
-    // A letter for each guest: its job has failed, warns, is unknown, or is well.
+    // Each character stands for one guest's job: `f` failed, `w` warning, `u` unknown, and `.` healthy.
     let sample = |letter| {
         let job = match letter {
             'f' => JobStatus { failure: Some("no room".to_owned()), ..JobStatus::default() },
@@ -117,27 +126,27 @@ fn one_probe_names_the_guests_whose_jobs_are_worst() {
         };
         ProbeSample::Job(JobSample { has_scheduler: true, status: Box::new(job) })
     };
-    let also = "backup-a: no room. `palisade backup list` also shows trouble with backup-b";
-    for (letters, grade, why) in [
+    let two_failures = "backup-a: no room. `palisade backup list` also shows trouble with backup-b";
+    for (letters, verdict, reason) in [
         ("........", ProbeVerdict::Healthy, String::new()),
         ("..u.....", ProbeVerdict::Unknown, "backup-c: unread".to_owned()),
         ("u..w....", ProbeVerdict::Degraded, "backup-d: shrunk".to_owned()),
         ("uw.....f", ProbeVerdict::Failed, "backup-h: no room".to_owned()),
-        ("ff......", ProbeVerdict::Failed, also.to_owned()),
+        ("ff......", ProbeVerdict::Failed, two_failures.to_owned()),
         (
             "ffffffff",
             ProbeVerdict::Failed,
-            format!("{also}, backup-c, backup-d, backup-e, backup-f and 2 more"),
+            format!("{two_failures}, backup-c, backup-d, backup-e, backup-f and 2 more"),
         ),
     ] {
-        let found = probe.grade(&ProbeSample::GuestJobs(letters.chars().map(sample).collect()));
-        assert_eq!((found.verdict, found.reason), (grade, why), "{letters}");
+        let finding = probe.grade(&ProbeSample::GuestJobs(letters.chars().map(sample).collect()));
+        assert_eq!((finding.verdict, finding.reason), (verdict, reason), "{letters}");
     }
 }
 
 #[test]
-fn a_mistake_in_the_table_is_named() {
-    for (tables, what) in [
+fn invalid_guest_backup_is_rejected() {
+    for (tables, expected) in [
         (format!("{TABLE}workload = \"erp\""), "needs exactly one of `workload`, `guests = true` and"),
         (format!("{TABLE}cluster = true"), "needs exactly one of `workload`, `guests = true` and"),
         (format!("{TABLE}exclude = [\"*.tmp\"]"), "cannot have `exclude`"),
@@ -150,17 +159,17 @@ fn a_mistake_in_the_table_is_named() {
         (TABLE.replace("all", "other") + TABLE, "`guests = true`"),
         (TABLE.replace("all", "erp").replace("guests", "cluster") + TABLE, "guest `erp` needs this name"),
     ] {
-        let error = Cluster::parse(&(file(&["erp"]) + &tables), "x").unwrap_err().to_string();
-        assert!(error.contains(what), "{tables}\n{error}");
+        let error = Cluster::parse(&(config_text(&["erp"]) + &tables), "x").unwrap_err().to_string();
+        assert!(error.contains(expected), "{tables}\n{error}");
     }
 }
 
 #[test]
-fn the_added_table_loads() {
-    let text = file(&["erp", "scratch"]);
+fn table_added_by_the_editor_is_valid() {
+    let text = config_text(&["erp", "scratch"]);
     let mut edit = ConfigEditor::parse(&text).unwrap();
     edit.add_guest_backup("/mnt/\"all\" vms", "/p", Some("/e"), &["scratch".to_owned()]);
     let cluster = Cluster::parse(&edit.edited_text(), "x").unwrap();
-    assert_eq!(places(&cluster), ["/mnt/\"all\" vms/erp"]);
+    assert_eq!(repository_locations(&cluster), ["/mnt/\"all\" vms/erp"]);
     assert!(cluster.backups[0].repositories[0].environment_file.is_some());
 }

@@ -109,12 +109,12 @@ pub(super) fn for_section(section: &str) -> Vec<Entry> {
         "cluster" => cluster(),
         "timing" => timing(),
         "witness" => broker(
-            |c| c.witness.as_ref().unwrap().broker.tls.as_ref().unwrap().client_cert_and_key.is_none(),
-            |c| c.witness.as_ref().unwrap().login.is_none(),
+            |cluster| cluster.witness.as_ref().unwrap().broker.tls.as_ref().unwrap().client_cert_and_key.is_none(),
+            |cluster| cluster.witness.as_ref().unwrap().login.is_none(),
         ),
         "telemetry" => broker(
-            |c| c.telemetry.as_ref().unwrap().broker.tls.as_ref().unwrap().client_cert_and_key.is_none(),
-            |c| c.telemetry.as_ref().unwrap().login.is_none(),
+            |cluster| cluster.telemetry.as_ref().unwrap().broker.tls.as_ref().unwrap().client_cert_and_key.is_none(),
+            |cluster| cluster.telemetry.as_ref().unwrap().login.is_none(),
         ),
         "fencing" => vec![
             Entry::new("budget", "half of the hosts")
@@ -123,20 +123,20 @@ pub(super) fn for_section(section: &str) -> Vec<Entry> {
                 .same_as(&more_hosts(3), "2"),
         ],
         "host" => vec![
-            none("replication_address").holds("", |c| c.hosts[0].replication_address.is_none()),
-            Entry::new("memory", "not counted").holds("", |c| c.hosts[0].workload_memory_bytes.is_none()),
-            none("site").holds("", |c| c.hosts[0].site.is_none()),
+            none("replication_address").holds("", |cluster| cluster.hosts[0].replication_address.is_none()),
+            Entry::new("memory", "not counted").holds("", |cluster| cluster.hosts[0].workload_memory_bytes.is_none()),
+            none("site").holds("", |cluster| cluster.hosts[0].site.is_none()),
         ],
         "device" => device(),
         "device.ipmi" => vec![
-            none("kg").holds("", |c| matches!(device_kind(c), DeviceKind::Ipmi(bmc) if bmc.kg.is_none())),
-            none("mac").holds("", |c| device_kind(c).uuid().is_some()),
+            none("kg").holds("", |cluster| matches!(device_kind(cluster), DeviceKind::Ipmi(bmc) if bmc.kg.is_none())),
+            none("mac").holds("", |cluster| device_kind(cluster).uuid().is_some()),
         ],
         "device.redfish" => redfish(),
         "device.hypervisor" => hypervisor(),
         "device.switch" => switch(),
         "device.agent" => vec![none("options").same_as("", "{}"), none("secrets").same_as("", "{}")],
-        "device.plug" => vec![none("password").holds("", |c| device_kind(c).secrets().is_empty())],
+        "device.plug" => vec![none("password").holds("", |cluster| device_kind(cluster).secrets().is_empty())],
         "device.nft" => nft(),
         "storage" => vec![none("luns").same_as("", "[]")],
         "workload" => workload(),
@@ -144,18 +144,18 @@ pub(super) fn for_section(section: &str) -> Vec<Entry> {
         "notify" => notify(),
         "drills" => drills(),
         "plan" => {
-            vec![none("about").holds("steps = [{ stop = 'shop' }, { start = 'shop' }]", |c| {
-                c.plans[0].description.is_empty()
+            vec![none("about").holds("steps = [{ stop = 'shop' }, { start = 'shop' }]", |cluster| {
+                cluster.plans[0].description.is_empty()
             })]
         }
         "update" => vec![
             // The update job chooses the package manager.
-            Entry::new("program", "apt or dnf").holds("", |c| c.update.update_command.is_none()),
-            none("check").holds("", |c| c.update.check_command.is_none()),
+            Entry::new("program", "apt or dnf").holds("", |cluster| cluster.update.update_command.is_none()),
+            none("check").holds("", |cluster| cluster.update.check_command.is_none()),
         ],
         "reminders" => vec![
-            Entry::new("keys", "no reminder").holds("", |c| c.reminders.max_key_age.is_none()),
-            Entry::new("passwords", "no reminder").holds("", |c| c.reminders.max_password_age.is_none()),
+            Entry::new("keys", "no reminder").holds("", |cluster| cluster.reminders.max_key_age.is_none()),
+            Entry::new("passwords", "no reminder").holds("", |cluster| cluster.reminders.max_password_age.is_none()),
         ],
         "probe" => probe(),
         "probe.storage" => vec![
@@ -165,11 +165,11 @@ pub(super) fn for_section(section: &str) -> Vec<Entry> {
         "probe.upsc" => vec![
             none("charge").holds(
                 "",
-                |c| matches!(&c.probes[0].kind, ProbeKind::Upsc(ups) if ups.min_charge_percent.is_none()),
+                |cluster| matches!(&cluster.probes[0].kind, ProbeKind::Upsc(ups) if ups.min_charge_percent.is_none()),
             ),
             none("runtime").holds(
                 "",
-                |c| matches!(&c.probes[0].kind, ProbeKind::Upsc(ups) if ups.min_runtime.is_none()),
+                |cluster| matches!(&cluster.probes[0].kind, ProbeKind::Upsc(ups) if ups.min_runtime.is_none()),
             ),
         ],
         "probe.capacity" => vec![Entry::new("disks", "/ and /var").same_as("", "['/', '/var']")],
@@ -201,8 +201,9 @@ fn cluster() -> Vec<Entry> {
             .same_as(delay, "'keep'")
             .same_as(&format!("{delay}; {WATCHDOG}"), "'stop'")
             .same_as(&format!("{delay}; {isolation}"), "'stop'"),
-        none("preferred_site").holds(TWO_SITES, |c| c.sites.iter().all(|site| !site.is_preferred)),
-        none("web_url").holds("", |c| c.web_url.is_none()),
+        none("preferred_site")
+            .holds(TWO_SITES, |cluster| cluster.sites.iter().all(|site| !site.is_preferred)),
+        none("web_url").holds("", |cluster| cluster.web_url.is_none()),
     ]
 }
 
@@ -220,7 +221,7 @@ fn timing() -> Vec<Entry> {
             .same_as("", "'1s'")
             .same_as(WAN, "'2s'")
             // Writing `lease` in this profile also changes the default of `suspect`.
-            .holds(FAST, |c| c.timing.lease.0 == 250),
+            .holds(FAST, |cluster| cluster.timing.lease.0 == 250),
         by_profile(
             Entry::new(
                 "suspect",
@@ -230,7 +231,7 @@ fn timing() -> Vec<Entry> {
         )
         .same_as("lease = '1500ms'", "'1530ms'")
         .same_as(&format!("lease = '250ms'; {FAST}"), "'255ms'")
-        .holds("drift = '5%'", |c| c.timing.suspect_after.0 > 1020),
+        .holds("drift = '5%'", |cluster| cluster.timing.suspect_after.0 > 1020),
         Entry::new("fence_delay", "0s (`palisade init` writes 10s)").same_as("", "'0s'"),
         Entry::new("grace", "3s, plus 6 times `fence_delay`")
             .same_as("", "'3s'")
@@ -305,11 +306,15 @@ fn redfish() -> Vec<Entry> {
     vec![
         Entry::new("tls_name", "the address").same_as("address = '10.0.0.12:443'", "'10.0.0.12'"),
         // The driver searches for the system.
-        Entry::new("system", "the system that has the host's UUID")
-            .holds("", |c| matches!(device_kind(c), DeviceKind::Redfish(bmc) if bmc.system.is_none())),
+        Entry::new("system", "the system that has the host's UUID").holds(
+            "",
+            |cluster| matches!(device_kind(cluster), DeviceKind::Redfish(bmc) if bmc.system.is_none()),
+        ),
         machine_uuid(""),
-        none("serial")
-            .holds("", |c| matches!(device_kind(c), DeviceKind::Redfish(bmc) if bmc.serial.is_none())),
+        none("serial").holds(
+            "",
+            |cluster| matches!(device_kind(cluster), DeviceKind::Redfish(bmc) if bmc.serial.is_none()),
+        ),
     ]
 }
 
@@ -321,7 +326,7 @@ fn hypervisor() -> Vec<Entry> {
     let qmp = minimal_context("device.hypervisor");
     vec![
         none("qmp").holds("libvirt = 'qemu:///system'", uses_libvirt).required_with(""),
-        none("libvirt").holds(qmp, |c| !uses_libvirt(c)).required_with(""),
+        none("libvirt").holds(qmp, |cluster| !uses_libvirt(cluster)).required_with(""),
         machine_uuid(qmp),
     ]
 }
@@ -333,7 +338,7 @@ fn switch() -> Vec<Entry> {
     }
     vec![
         Entry::new("alias", "the host's name").same_as(SNMP_V2, "'b'"),
-        none("community").holds(SNMP_V3, |c| !uses_community(c)),
+        none("community").holds(SNMP_V3, |cluster| !uses_community(cluster)),
         none("user").holds(SNMP_V2, uses_community),
         Entry::new("auth_password", "needed with `user`")
             .required_with("user = 'u'; priv_password = { file = '/p' }"),
@@ -343,10 +348,14 @@ fn switch() -> Vec<Entry> {
 }
 
 fn nft() -> Vec<Entry> {
-    let (ssh, identity, known_hosts) = ("ssh = 'root@10.0.0.9'", "identity = '/i'", "known_hosts = '/h'");
+    let ssh = "ssh = 'root@10.0.0.9'";
+    let identity = "identity = '/i'";
+    let known_hosts = "known_hosts = '/h'";
     vec![
         Entry::new("on", "the machine in `ssh` blocks the host")
-            .holds(&format!("{ssh}; {identity}; {known_hosts}"), |c| device_kind(c).ssh().is_some()),
+            .holds(&format!("{ssh}; {identity}; {known_hosts}"), |cluster| {
+                device_kind(cluster).ssh().is_some()
+            }),
         Entry::new("ssh", "needed without `on`").required_with(&format!("{identity}; {known_hosts}")),
         Entry::new("identity", "needed without `on`").required_with(&format!("{ssh}; {known_hosts}")),
         Entry::new("known_hosts", "needed without `on`").required_with(&format!("{ssh}; {identity}")),
@@ -357,34 +366,36 @@ fn workload() -> Vec<Entry> {
     let failback = format!("{SERVICE}; failback = '10min'");
     let replicated = format!("{DATABASE}; {TWO_SITES}");
     let mut entries = vec![
-        none("check").holds(SERVICE, |c| c.workloads[0].check.is_none()),
+        none("check").holds(SERVICE, |cluster| cluster.workloads[0].check.is_none()),
         none("start_after").same_as(SERVICE, "[]"),
-        none("anti_affinity").holds(SERVICE, |c| c.workloads[0].anti_affinity.is_none()),
-        none("affinity").holds(SERVICE, |c| c.workloads[0].affinity.is_none()),
+        none("anti_affinity").holds(SERVICE, |cluster| cluster.workloads[0].anti_affinity.is_none()),
+        none("affinity").holds(SERVICE, |cluster| cluster.workloads[0].affinity.is_none()),
         none("storage").same_as(SERVICE, "[]"),
         Entry::new("proofs", "storage_revoked if the workload has `storage` and no address, otherwise none")
             .same_as(&format!("{SERVICE}; storage = ['images']"), "['storage_revoked']")
             .same_as("address = '10.0.0.50/24'; storage = ['images']", "[]")
             .same_as(SERVICE, "[]"),
-        none("failback").holds(SERVICE, |c| c.workloads[0].failback.is_none()),
+        none("failback").holds(SERVICE, |cluster| cluster.workloads[0].failback.is_none()),
         Entry::new("failback_hours", "at any time").same_as(&failback, "'00:00-24:00'"),
-        Entry::new("failback_days", "every day").holds(&failback, |c| {
-            (0..7).all(|day| c.workloads[0].failback.as_ref().unwrap().time_window.contains(day, 0))
+        Entry::new("failback_days", "every day").holds(&failback, |cluster| {
+            (0..7).all(|day| cluster.workloads[0].failback.as_ref().unwrap().time_window.contains(day, 0))
         }),
         Entry::new("other_site", "auto. With `replication = \"async\"` and without `max_loss`: operator")
             .same_as(&replicated, "'auto'")
             .same_as(&format!("replication = 'async'; {replicated}"), "'operator'")
             .same_as(&format!("replication = 'async'; max_loss = '1min'; {replicated}"), "'auto'"),
         Entry::new("replication", "sync").same_as(&replicated, "'sync'"),
-        none("reads_from").holds(SERVICE, |c| c.workloads[0].reads_from_database.is_none()),
-        none("target").holds(SERVICE, |c| c.workloads[0].recovery_target == crate::RecoveryTarget::default()),
+        none("reads_from").holds(SERVICE, |cluster| cluster.workloads[0].reads_from_database.is_none()),
+        none("target").holds(SERVICE, |cluster| {
+            cluster.workloads[0].recovery_target == crate::RecoveryTarget::default()
+        }),
         // The agent asks libvirt for the memory of the guests.
         Entry::new("memory", "that of its guests, otherwise not counted")
-            .holds(SERVICE, |c| c.workloads[0].memory_bytes.is_none()),
+            .holds(SERVICE, |cluster| cluster.workloads[0].memory_bytes.is_none()),
     ];
     for name in part::KINDS.iter().map(|kind| kind.name).chain([part::PARTS_KEY]) {
         let another_part = if name == "systemd" { DATABASE } else { SERVICE };
-        entries.push(none(name).holds(another_part, |c| c.workloads[0].parts.len() == 1));
+        entries.push(none(name).holds(another_part, |cluster| cluster.workloads[0].parts.len() == 1));
     }
     entries.extend(part_timeouts());
     entries
@@ -415,11 +426,11 @@ fn part_timeouts() -> [Entry; 2] {
         let context = format!("{} = {}", kind.name, kind.setting.example);
         start = match expected_start {
             Some(value) => start.same_as(&context, value),
-            None => start.holds(&context, |c| c.workloads[0].parts[0].start_timeout.is_none()),
+            None => start.holds(&context, |cluster| cluster.workloads[0].parts[0].start_timeout.is_none()),
         };
         stop = match expected_stop {
             Some(value) => stop.same_as(&context, value),
-            None => stop.holds(&context, |c| c.workloads[0].parts[0].stop_timeout.is_none()),
+            None => stop.holds(&context, |cluster| cluster.workloads[0].parts[0].stop_timeout.is_none()),
         };
     }
     [start, stop]
@@ -437,20 +448,26 @@ fn backup() -> Vec<Entry> {
         tool("pgbackrest", "workload = 'shop'"),
         tool("virtnbdbackup", "workload = 'guest'"),
         tool("command", "workload = 'shop'"),
-        Entry::new("second", "only one repository").holds(RESTIC, |c| c.backups[0].repositories.len() == 1),
-        Entry::new("exclude", "everything is saved").holds(RESTIC, |c| c.backups[0].exclude.is_empty()),
-        Entry::new("bandwidth", "no limit").holds(RESTIC, |c| c.backups[0].bandwidth_limit.is_none()),
+        Entry::new("second", "only one repository")
+            .holds(RESTIC, |cluster| cluster.backups[0].repositories.len() == 1),
+        Entry::new("exclude", "everything is saved")
+            .holds(RESTIC, |cluster| cluster.backups[0].exclude.is_empty()),
+        Entry::new("bandwidth", "no limit")
+            .holds(RESTIC, |cluster| cluster.backups[0].bandwidth_limit.is_none()),
         Entry::new("processes", "as the tool chooses")
-            .holds(RESTIC, |c| c.backups[0].process_count.is_none()),
-        Entry::new("before", "no program").holds(RESTIC, |c| c.backups[0].pre_command.is_none()),
-        Entry::new("after", "no program").holds(RESTIC, |c| c.backups[0].post_command.is_none()),
-        Entry::new("at", "by `every`").holds(RESTIC, |c| matches!(c.backups[0].schedule, Schedule::Every(_))),
+            .holds(RESTIC, |cluster| cluster.backups[0].process_count.is_none()),
+        Entry::new("before", "no program").holds(RESTIC, |cluster| cluster.backups[0].pre_command.is_none()),
+        Entry::new("after", "no program").holds(RESTIC, |cluster| cluster.backups[0].post_command.is_none()),
+        Entry::new("at", "by `every`")
+            .holds(RESTIC, |cluster| matches!(cluster.backups[0].schedule, Schedule::Every(_))),
         Entry::new("days", "every day")
             .same_as(&format!("{RESTIC}; at = '02:00'"), "['mon', 'tue', 'wed', 'thu', 'fri', 'sat', 'sun']"),
-        Entry::new("keep", "all backups are kept").holds(RESTIC, |c| c.backups[0].retention.is_none()),
+        Entry::new("keep", "all backups are kept")
+            .holds(RESTIC, |cluster| cluster.backups[0].retention.is_none()),
         Entry::new("prove", "every 7 days, with up to 20GiB")
             .same_as(RESTIC, "{ every = '7d', space = '20GiB' }"),
-        Entry::new("scrub", "the live data is not checked").holds(RESTIC, |c| c.backups[0].scrub.is_none()),
+        Entry::new("scrub", "the live data is not checked")
+            .holds(RESTIC, |cluster| cluster.backups[0].scrub.is_none()),
     ]
 }
 
@@ -465,29 +482,29 @@ fn notify() -> Vec<Entry> {
         cluster.notify_channels[0].webhook().unwrap()
     }
     let relay = format!("{MAIL}; from = 'a@example.org'; smtp = 'smtp://mail.example.org'");
-    let way = |name| Entry::new(name, "needed without another way").required_with("");
+    let transport = |name| Entry::new(name, "needed without another way").required_with("");
     vec![
-        way("mail"),
-        way("webhook"),
-        way("ping"),
-        way("command"),
-        Entry::new("from", "chosen by `sendmail`").holds(MAIL, |c| mail(c).from.is_none()),
-        none("smtp").holds(MAIL, |c| mail(c).relay.is_none()),
-        none("username").holds(&relay, |c| mail(c).relay.as_ref().unwrap().login.is_none()),
+        transport("mail"),
+        transport("webhook"),
+        transport("ping"),
+        transport("command"),
+        Entry::new("from", "chosen by `sendmail`").holds(MAIL, |cluster| mail(cluster).from.is_none()),
+        none("smtp").holds(MAIL, |cluster| mail(cluster).relay.is_none()),
+        none("username").holds(&relay, |cluster| mail(cluster).relay.as_ref().unwrap().login.is_none()),
         Entry::new("password", "needed with username").required_with(&format!("{relay}; username = 'u'")),
         Entry::new("format", "by the URL, or else json")
-            .holds(WEBHOOK, |c| webhook(c).known_format() == Some(WebhookFormat::Json))
-            .holds("webhook = { url = 'https://alerts.example.org/api/v2/alerts' }", |c| {
-                webhook(c).known_format() == Some(WebhookFormat::Alertmanager)
+            .holds(WEBHOOK, |cluster| webhook(cluster).known_format() == Some(WebhookFormat::Json))
+            .holds("webhook = { url = 'https://alerts.example.org/api/v2/alerts' }", |cluster| {
+                webhook(cluster).known_format() == Some(WebhookFormat::Alertmanager)
             }),
         Entry::new("routing_key", "needed for pagerduty")
             .required_with(&format!("{WEBHOOK}; format = 'pagerduty'")),
-        none("template").holds(WEBHOOK, |c| webhook(c).template.is_empty()),
+        none("template").holds(WEBHOOK, |cluster| webhook(cluster).template.is_empty()),
         none("headers").same_as(WEBHOOK, "{}"),
-        none("proxy").holds(WEBHOOK, |c| webhook(c).proxy.is_none()),
+        none("proxy").holds(WEBHOOK, |cluster| webhook(cluster).proxy.is_none()),
         Entry::new("ca", "those of the system")
-            .holds(WEBHOOK, |c| c.notify_channels[0].ca().is_none())
-            .holds(&relay, |c| c.notify_channels[0].ca().is_none()),
+            .holds(WEBHOOK, |cluster| cluster.notify_channels[0].ca().is_none())
+            .holds(&relay, |cluster| cluster.notify_channels[0].ca().is_none()),
         Entry::new("events", "all, or down for a ping")
             .same_as(MAIL, "['down', 'lost', 'alarm', 'drill', 'plan']")
             .same_as(PING, "['down']"),
@@ -498,10 +515,11 @@ fn notify() -> Vec<Entry> {
 fn drills() -> Vec<Entry> {
     vec![
         Entry::new("hours", "at any time").same_as("", "'00:00-24:00'"),
-        Entry::new("days", "every day").holds("", |c| (0..7).all(|day| c.drills.hours.contains(day, 0))),
-        Entry::new("every", "no schedule").holds("", |c| c.drills.schedule.is_none()),
+        Entry::new("days", "every day")
+            .holds("", |cluster| (0..7).all(|day| cluster.drills.hours.contains(day, 0))),
+        Entry::new("every", "no schedule").holds("", |cluster| cluster.drills.schedule.is_none()),
         Entry::new("clients_on", "the host that leads the drill")
-            .holds("", |c| c.drills.client_machine.is_none()),
+            .holds("", |cluster| cluster.drills.client_machine.is_none()),
     ]
 }
 
@@ -537,12 +555,12 @@ fn probe() -> Vec<Entry> {
         level,
         on_failure,
         Entry::new("on", "all hosts").same_as("", "['a', 'b']"),
-        none("cause").holds("", |c| c.probes[0].common_cause.is_none()),
+        none("cause").holds("", |cluster| cluster.probes[0].common_cause.is_none()),
         Entry::new("every", "as [health] says").same_as(health, "'20s'"),
         Entry::new("timeout", "`every`, at most 10s")
             .same_as("every = '5s'", "'5s'")
             .same_as("every = '1min'", "'10s'"),
-        none("slow").holds("", |c| c.probes[0].slow_threshold.is_none()),
+        none("slow").holds("", |cluster| cluster.probes[0].slow_threshold.is_none()),
         Entry::new("after", "as [health] says").same_as(health, "5"),
         Entry::new("back", "as [health] says").same_as(health, "7"),
     ]

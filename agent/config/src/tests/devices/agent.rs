@@ -1,38 +1,38 @@
-//! Devices of kind `agent`.
+//! Tests of the device kind `agent`, which runs a ClusterLabs fence agent.
 
 use super::*;
 
-/// The sound file with the second BMC as a fence agent that is set so.
+/// Parses the valid configuration, with host b's BMC replaced by a fence agent that has these settings.
 fn with_agent(settings: &str) -> Result<Cluster, ConfigError> {
-    let start = SOUND.find("[[device]]\nname = \"bmc-b\"").unwrap();
-    let end = start + SOUND[start..].find("[[storage]]").unwrap();
+    let start = VALID_CONFIG.find("[[device]]\nname = \"bmc-b\"").unwrap();
+    let end = start + VALID_CONFIG[start..].find("[[storage]]").unwrap();
     let device = format!("[[device]]\nname = \"pdu-b\"\nkind = \"agent\"\nfences = \"b\"\n{settings}\n\n");
-    Cluster::parse(&SOUND.replacen(&SOUND[start..end], &device, 1), "cluster.toml")
+    Cluster::parse(&VALID_CONFIG.replacen(&VALID_CONFIG[start..end], &device, 1), "cluster.toml")
 }
 
 #[test]
-fn a_fence_agent_is_told_what_is_written() {
+fn fence_agent_settings_are_parsed() {
     let settings = "agent = \"fence_apc\"\noptions = { ip = \"10.0.0.5\", plug = 7, ssh = true, passwd_script = \"/x\" }\n\
                     secrets = { password = { file = \"/etc/palisade/pdu.pass\" } }";
     let cluster = with_agent(settings).unwrap_or_else(|error| panic!("{error}"));
     let device = cluster.devices_of(cluster.host_named("b").unwrap().id).next().unwrap();
     let DeviceKind::FenceAgent(agent) = &device.kind else { panic!("a fence agent") };
     assert_eq!(agent.program.to_str(), Some("/usr/sbin/fence_apc"));
-    let told: Vec<_> = agent.options.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    assert_eq!(told, ["ip=10.0.0.5", "passwd_script=/x", "plug=7", "ssh=true"]);
+    let options: Vec<_> = agent.options.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    assert_eq!(options, ["ip=10.0.0.5", "passwd_script=/x", "plug=7", "ssh=true"]);
     let secrets: Vec<_> = agent.secrets.iter().map(|(name, secret)| format!("{name}: {secret}")).collect();
     assert_eq!(secrets, ["password: file /etc/palisade/pdu.pass"]);
     assert_eq!((device.answer_timeout, device.max_tries), (Duration::secs(9), 2));
     assert_ne!(cluster.digest(), with_agent(&settings.replace('7', "8")).unwrap().digest());
-    let own = with_agent("agent = \"/opt/fence_x\"").unwrap_or_else(|error| panic!("{error}"));
-    let device = own.devices_of(own.host_named("b").unwrap().id).next().unwrap();
+    let with_custom_path = with_agent("agent = \"/opt/fence_x\"").unwrap_or_else(|error| panic!("{error}"));
+    let device = with_custom_path.devices_of(with_custom_path.host_named("b").unwrap().id).next().unwrap();
     assert!(
         matches!(&device.kind, DeviceKind::FenceAgent(agent) if agent.program.to_str() == Some("/opt/fence_x"))
     );
 }
 
 #[test]
-fn a_fence_agent_that_is_set_wrongly_is_refused() {
+fn invalid_fence_agent_settings_are_rejected() {
     let table = [
         ("", "device `pdu-b` has no `agent`"),
         ("agent = \"../fence_x\"", "is not a valid fence agent name"),
@@ -45,7 +45,7 @@ fn a_fence_agent_that_is_set_wrongly_is_refused() {
             "an option of the fence agent must be text, a whole number, true or false",
         ),
         ("agent = \"fence_x\"\noptions = { plug = \"1\\naction=on\" }", "contains a control character"),
-        // SAFE-6
+        // SAFE-6: secrets are rejected, and the error does not quote them.
         ("agent = \"fence_x\"\noptions = { password = \"hunter2\" }", "`password` is a secret"),
         (
             "agent = \"fence_x\"\noptions = { snmp_priv_passwd = \"hunter2\" }",
@@ -67,41 +67,45 @@ fn a_fence_agent_that_is_set_wrongly_is_refused() {
     }
 }
 
-/// An agent reads one option per line, and obeys any `action` that it finds there.
+/// A fence agent reads one option per line, and would obey an injected `action`.
 #[test]
-fn an_option_is_one_line_and_no_order() {
-    let refused = |name: &str, value: &str| {
+fn options_cannot_inject_an_action() {
+    let error_for = |name: &str, value: &str| {
         let settings = format!("agent = \"fence_x\"\noptions = {{ \"{name}\" = \"{value}\" }}");
         with_agent(&settings).unwrap_err().to_string()
     };
     for name in ["action", "option", "Action"] {
-        assert!(refused(name, "off").contains(&format!("`{name}` cannot be set for a fence agent")));
+        assert!(error_for(name, "off").contains(&format!("`{name}` cannot be set for a fence agent")));
     }
     for name in ["", "a b", "a=b", "a\\nb"] {
-        let error = refused(name, "1");
+        let error = error_for(name, "1");
         assert!(error.contains("is not a valid option of a fence agent"), "{name}: {error}");
     }
     for value in ["1\\naction=on", "1\\r", "\\u0000"] {
-        let error = refused("plug", value);
+        let error = error_for("plug", value);
         assert!(error.contains("the value of `plug` contains a control character"), "{value}: {error}");
     }
 }
 
-/// SAFE-4: the options alone tell one host's plug from another's.
+/// SAFE-4: only the options distinguish one host's outlet from another's.
 #[test]
-fn one_plug_fences_one_host() {
-    let of = |host: &str, plug: u8| {
+fn two_hosts_cannot_share_an_outlet() {
+    let pdu_table = |host: &str, plug: u8| {
         format!(
             "[[device]]\nname = \"pdu-{host}\"\nkind = \"agent\"\nfences = \"{host}\"\nagent = \"fence_apc\"\n\
              options = {{ ip = \"10.0.0.5\", plug = {plug} }}\nlevel = 2\n\n"
         )
     };
-    let with = |a: u8, b: u8| {
-        let text = SOUND.replacen("[[storage]]", &format!("{}{}[[storage]]", of("a", a), of("b", b)), 1);
+    let parse_with_plugs = |plug_of_a: u8, plug_of_b: u8| {
+        let text = VALID_CONFIG.replacen(
+            "[[storage]]",
+            &format!("{}{}[[storage]]", pdu_table("a", plug_of_a), pdu_table("b", plug_of_b)),
+            1,
+        );
         Cluster::parse(&text, "cluster.toml")
     };
-    assert!(with(1, 2).is_ok());
-    let error = with(1, 1).unwrap_err().to_string();
+    assert!(parse_with_plugs(1, 2).is_ok());
+    let error = parse_with_plugs(1, 1).unwrap_err().to_string();
     assert!(error.contains("device `pdu-b` has the same agent and options as `pdu-a`"), "{error}");
 }
 

@@ -1,24 +1,24 @@
-//! Devices of kind `redfish`.
+//! Tests of the device kind `redfish`, which powers off a host through its management controller (BMC).
 
 use super::*;
 
-/// The sound file with the second BMC as a Redfish service that is set so.
+/// Parses the valid configuration, with host b's BMC replaced by a Redfish device that has these settings.
 fn with_redfish(settings: &str) -> Result<Cluster, ConfigError> {
     Cluster::parse(&with_redfish_text(settings), "cluster.toml")
 }
 
 fn with_redfish_text(settings: &str) -> String {
-    let start = SOUND.find("[[device]]\nname = \"bmc-b\"").unwrap();
-    let end = start + SOUND[start..].find("[[storage]]").unwrap();
+    let start = VALID_CONFIG.find("[[device]]\nname = \"bmc-b\"").unwrap();
+    let end = start + VALID_CONFIG[start..].find("[[storage]]").unwrap();
     let device = format!(
         "[[device]]\nname = \"bmc-b\"\nkind = \"redfish\"\nfences = \"b\"\naddress = \"10.77.1.102:443\"\n\
          user = \"admin\"\npassword = {{ credential = \"bmc-b\" }}\n{settings}\n\n"
     );
-    SOUND.replacen(&SOUND[start..end], &device, 1)
+    VALID_CONFIG.replacen(&VALID_CONFIG[start..end], &device, 1)
 }
 
 #[test]
-fn a_redfish_service_is_bound_to_its_host_by_the_machines_uuid() {
+fn redfish_settings_and_defaults_are_parsed() {
     let cluster = with_redfish("ca = \"/etc/palisade/bmc-ca.pem\"").unwrap_or_else(|error| panic!("{error}"));
     let host = cluster.host_named("b").unwrap();
     let device = cluster.devices_of(host.id).next().unwrap();
@@ -33,8 +33,8 @@ fn a_redfish_service_is_bound_to_its_host_by_the_machines_uuid() {
     assert_eq!((redfish.auth, redfish.system.as_deref()), (RedfishAuth::Session, None));
     assert_eq!((device.answer_timeout, device.max_tries), (Duration::secs(6), 3));
     for name in ["bmc-b.lab.example", "fd00::66"] {
-        let named = with_redfish(&format!("ca = \"/x\"\ntls_name = \"{name}\"")).unwrap();
-        let device = &named.devices_of(host.id).next().unwrap().kind;
+        let with_tls_name = with_redfish(&format!("ca = \"/x\"\ntls_name = \"{name}\"")).unwrap();
+        let device = &with_tls_name.devices_of(host.id).next().unwrap().kind;
         assert!(
             matches!(device, DeviceKind::Redfish(redfish) if redfish.tls.as_ref().unwrap().server_name == name)
         );
@@ -50,16 +50,16 @@ fn a_redfish_service_is_bound_to_its_host_by_the_machines_uuid() {
     assert!(cluster.warnings().iter().any(|warning| warning.contains("plain HTTP")));
 }
 
-/// SAFE-4: the web service and the IPMI port of one BMC are one BMC.
+/// SAFE-4: a Redfish device and an IPMI device with the same IP address are the same BMC.
 #[test]
-fn a_bmc_of_two_protocols_stands_for_one_host() {
+fn two_hosts_cannot_share_a_bmc_across_protocols() {
     let text = with_redfish_text("ca = \"/x\"").replace("10.77.1.102:443", "10.77.1.101:443");
     let error = Cluster::parse(&text, "cluster.toml").unwrap_err().to_string();
     assert!(error.contains("device `bmc-b` has the same address as `bmc-a`"), "{error}");
 }
 
 #[test]
-fn a_redfish_service_that_is_set_wrongly_is_refused() {
+fn invalid_redfish_settings_are_rejected() {
     let table = [
         ("", "device `bmc-b` has no `ca`"),
         ("insecure_http = false", "device `bmc-b` has no `ca`"),
@@ -79,7 +79,7 @@ fn a_redfish_service_that_is_set_wrongly_is_refused() {
         let error = with_redfish(settings).unwrap_err().to_string();
         assert!(error.contains(expected) && error.contains("  fix: "), "{settings}: {error}");
     }
-    // SAFE-4: a UUID that many machines have identifies none of them.
+    // SAFE-4: a malformed UUID or a factory default cannot identify a machine.
     for uuid in ["", "a1", &"0".repeat(32), &"F".repeat(32), &"g".repeat(32)] {
         let error = with_redfish(&format!("ca = \"/x\"\nuuid = \"{uuid}\"")).unwrap_err().to_string();
         assert!(error.contains("not a valid system UUID"), "{uuid}: {error}");
@@ -95,15 +95,18 @@ fn a_redfish_service_that_is_set_wrongly_is_refused() {
     }
 }
 
+/// SAFE-10: if the host has a fallback device on a later level, a slow BMC must not delay that device by more
+/// than `deadline * retries`.
 #[test]
-fn safe_10_a_slow_reading_does_not_hold_up_a_later_level_beyond_deadline_times_retries() {
+fn safe_10_a_fallback_device_shortens_the_slow_reading_timeout() {
     let plug = "[[device]]\nname = \"plug-b\"\nkind = \"plug\"\nfences = \"b\"\nmodel = \"shelly_gen1\"\n\
                 address = \"10.77.1.9:80\"\nmac = \"a8:03:2a:b6:36:ec\"\nlevel = 2";
-    for (more, seconds) in [(String::new(), 60), (plug.to_owned(), 12), (format!("level = 3\n{plug}"), 60)] {
-        let cluster = with_redfish(&format!("ca = \"/x\"\n{more}")).unwrap_or_else(|error| panic!("{error}"));
+    for (extra, seconds) in [(String::new(), 60), (plug.to_owned(), 12), (format!("level = 3\n{plug}"), 60)] {
+        let cluster =
+            with_redfish(&format!("ca = \"/x\"\n{extra}")).unwrap_or_else(|error| panic!("{error}"));
         for device in &cluster.devices {
             let expected = if device.name == "bmc-b" { seconds } else { 0 };
-            assert_eq!(device.slow_reading_timeout, Duration::secs(expected), "{}: {more}", device.name);
+            assert_eq!(device.slow_reading_timeout, Duration::secs(expected), "{}: {extra}", device.name);
         }
     }
 }

@@ -1,101 +1,106 @@
-//! Devices of kinds `nft`, `route` and `lun`.
+//! Tests of the device kinds `nft`, `route` and `lun`, which isolate a host by changing a firewall, a routing
+//! table or an iSCSI target, usually over SSH.
 
 use super::*;
 
-/// The sound file with what isolates host b over ssh beside its BMC.
-fn with_enforcing(kind: &str, settings: &str) -> Result<Cluster, ConfigError> {
-    Cluster::parse(&enforcing(kind, settings), "cluster.toml")
+/// Parses the valid configuration, with an additional device of this kind that isolates host b over SSH.
+fn with_ssh_device(kind: &str, settings: &str) -> Result<Cluster, ConfigError> {
+    Cluster::parse(&ssh_device_config(kind, settings), "cluster.toml")
 }
 
-/// A file with a device over ssh, which is sound but for the login.
-fn with_enforcing_at(login: &str, identity: &str) -> Result<Cluster, ConfigError> {
-    let text = enforcing("nft", "addresses = [\"10.0.0.2\"]").replacen("palisade@10.77.1.9", login, 1);
+/// Parses a configuration with an `nft` device that has this SSH login and key file.
+fn with_ssh_login(login: &str, identity: &str) -> Result<Cluster, ConfigError> {
+    let text =
+        ssh_device_config("nft", "addresses = [\"10.0.0.2\"]").replacen("palisade@10.77.1.9", login, 1);
     Cluster::parse(&text.replacen("/etc/palisade/id", identity, 1), "cluster.toml")
 }
 
-fn enforcing(kind: &str, settings: &str) -> String {
+fn ssh_device_config(kind: &str, settings: &str) -> String {
     let ssh = "ssh = \"palisade@10.77.1.9\"\nidentity = \"/etc/palisade/id\"\nknown_hosts = \"/etc/palisade/known_hosts\"";
     let device = format!(
         "[[device]]\nname = \"cut-b\"\nkind = \"{kind}\"\nfences = \"b\"\nlevel = 2\nrace = true\n{ssh}\n{settings}\n\n[[storage]]"
     );
-    SOUND.replacen("[[storage]]", &device, 1)
+    VALID_CONFIG.replacen("[[storage]]", &device, 1)
 }
 
 #[test]
-fn a_host_that_enforces_a_cut_is_logged_in_to() {
-    let cluster = with_enforcing("nft", "addresses = [\"fd00::2\", \"10.0.0.2\", \"10.0.0.2\"]").unwrap();
+fn ssh_device_settings_are_parsed() {
+    let cluster = with_ssh_device("nft", "addresses = [\"fd00::2\", \"10.0.0.2\", \"10.0.0.2\"]").unwrap();
     let device = cluster.devices.last().unwrap();
     assert_eq!((device.effect, device.races_with_power, device.level), (FenceEffect::Network, true, 2));
     let DeviceKind::Nft(nft) = &device.kind else { panic!("nftables") };
     assert_eq!(nft.addresses.iter().map(ToString::to_string).collect::<Vec<_>>(), ["10.0.0.2", "fd00::2"]);
     assert_eq!(nft.ssh.as_ref().unwrap().to_string(), "palisade@10.77.1.9:22");
     assert!(device.kind.address().is_none() && !device.kind.has_fast_read());
-    let cluster = with_enforcing("route", "addresses = [\"10.0.0.2\"]").unwrap();
+    let cluster = with_ssh_device("route", "addresses = [\"10.0.0.2\"]").unwrap();
     let device = cluster.devices.last().unwrap();
     assert!(matches!(&device.kind, DeviceKind::Route(_)) && device.effect == FenceEffect::Network);
-    assert_ne!(cluster.digest(), with_enforcing("nft", "addresses = [\"10.0.0.2\"]").unwrap().digest());
-    // Peers must agree on whom it cuts off, not on where a key lies.
-    let changed = |from: &str, to: &str| {
+    assert_ne!(cluster.digest(), with_ssh_device("nft", "addresses = [\"10.0.0.2\"]").unwrap().digest());
+    // All hosts must agree on the blocked addresses, so they are part of the digest.
+    let digest_after_edit = |from: &str, to: &str| {
         let text = "addresses = [\"10.0.0.2\"]".replacen(from, to, 1);
-        with_enforcing("nft", &text).unwrap().digest()
+        with_ssh_device("nft", &text).unwrap().digest()
     };
-    assert_ne!(changed("10.0.0.2", "10.0.0.3"), changed("", ""));
+    assert_ne!(digest_after_edit("10.0.0.2", "10.0.0.3"), digest_after_edit("", ""));
     for (login, shown) in [
         ("root@10.77.1.9:2222", "root@10.77.1.9:2222"),
         ("p@fd00::9", "p@[fd00::9]:22"),
         ("p@[fd00::9]", "p@[fd00::9]:22"),
         ("p@[fd00::9]:2222", "p@[fd00::9]:2222"),
     ] {
-        let cluster = with_enforcing_at(login, "/i").unwrap_or_else(|error| panic!("{error}"));
+        let cluster = with_ssh_login(login, "/i").unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(cluster.devices.last().unwrap().kind.ssh().unwrap().to_string(), shown);
     }
 }
 
-/// The sound file with host b kept out by the others' own firewalls.
-fn with_wall(settings: &str) -> Result<Cluster, ConfigError> {
+/// Parses the valid configuration, with an additional `nft` device for host b that has no SSH settings.
+fn with_firewall(settings: &str) -> Result<Cluster, ConfigError> {
     let device = format!(
         "[[device]]\nname = \"wall-b\"\nkind = \"nft\"\nfences = \"b\"\nlevel = 2\nrace = true\n{settings}\n\n[[storage]]"
     );
-    Cluster::parse(&SOUND.replacen("[[storage]]", &device, 1), "cluster.toml")
+    Cluster::parse(&VALID_CONFIG.replacen("[[storage]]", &device, 1), "cluster.toml")
 }
 
 #[test]
-fn a_host_is_kept_out_by_all_others() {
+fn nft_on_survivors_needs_no_ssh_login() {
     let addresses = "addresses = [\"fd00::2\", \"10.0.0.2\"]";
-    let cluster = with_wall(&format!("on = \"survivors\"\n{addresses}")).unwrap();
+    let cluster = with_firewall(&format!("on = \"survivors\"\n{addresses}")).unwrap();
     let device = cluster.devices.last().unwrap();
     assert_eq!((device.effect, device.races_with_power), (FenceEffect::Network, true));
-    let DeviceKind::Nft(wall) = &device.kind else { panic!("everybody's nftables") };
-    assert_eq!(wall.addresses.iter().map(ToString::to_string).collect::<Vec<_>>(), ["10.0.0.2", "fd00::2"]);
+    let DeviceKind::Nft(nft) = &device.kind else { panic!("everybody's nftables") };
+    assert_eq!(nft.addresses.iter().map(ToString::to_string).collect::<Vec<_>>(), ["10.0.0.2", "fd00::2"]);
     assert!(device.kind.is_peer_firewall() && device.kind.ssh().is_none() && device.kind.has_fast_read());
-    let other = with_wall("on = \"survivors\"\naddresses = [\"10.0.0.2\"]").unwrap();
+    let other = with_firewall("on = \"survivors\"\naddresses = [\"10.0.0.2\"]").unwrap();
     assert_ne!(cluster.digest(), other.digest(), "peers must agree on whom they keep out");
-    let twice = "[[device]]\nname = \"wall-2\"\nkind = \"nft\"\nfences = \"b\"\nlevel = 2\non = \"survivors\"\naddresses = [\"10.0.0.4\"]";
-    for (settings, words) in [
+    let duplicate_device = "[[device]]\nname = \"wall-2\"\nkind = \"nft\"\nfences = \"b\"\nlevel = 2\non = \"survivors\"\naddresses = [\"10.0.0.4\"]";
+    for (settings, expected) in [
         (addresses.to_owned(), "has no `ssh`"),
         (format!("on = \"all\"\n{addresses}"), "`all` is not a valid `on`"),
         ("on = \"survivors\"".to_owned(), "has no `addresses`"),
         ("on = \"survivors\"\naddresses = [\"10.77.1.1\"]".to_owned(), "10.77.1.1 belongs to host `a`"),
         (format!("on = \"survivors\"\nssh = \"root@10.0.0.9\"\n{addresses}"), "cannot be used with on"),
-        (format!("on = \"survivors\"\n{addresses}\n{twice}"), "device `wall-2` is the same as `wall-b`"),
+        (
+            format!("on = \"survivors\"\n{addresses}\n{duplicate_device}"),
+            "device `wall-2` is the same as `wall-b`",
+        ),
     ] {
-        let error = with_wall(&settings).unwrap_err().to_string();
-        assert!(error.contains(words) && error.contains("  fix: "), "{settings}: {error}");
+        let error = with_firewall(&settings).unwrap_err().to_string();
+        assert!(error.contains(expected) && error.contains("  fix: "), "{settings}: {error}");
     }
 }
 
-/// SAFE-4: a wrong address cuts off somebody else, or nobody.
+/// SAFE-4: a wrong address would block another machine, and leave the fenced host running.
 #[test]
-fn a_cut_over_ssh_that_is_set_wrongly_is_refused() {
-    let again = |host: &str, address: &str| {
+fn invalid_blocked_addresses_are_rejected() {
+    let with_second_device = |host: &str, address: &str| {
         format!(
             "addresses = [\"10.0.0.2\"]\n[[device]]\nname = \"cut-2\"\nkind = \"nft\"\nfences = \"{host}\"\nlevel = 2\n\
              ssh = \"palisade@10.77.1.9\"\nidentity = \"/etc/palisade/id\"\nknown_hosts = \"/etc/palisade/known_hosts\"\n\
              addresses = [\"{address}\"]"
         )
     };
-    assert!(with_enforcing("nft", &again("a", "10.0.0.1")).is_ok());
-    for (settings, words) in [
+    assert!(with_ssh_device("nft", &with_second_device("a", "10.0.0.1")).is_ok());
+    for (settings, expected) in [
         (String::new(), "has no `addresses`"),
         ("addresses = []".to_owned(), "`addresses` has 0 entries"),
         ("addresses = [\"b\"]".to_owned(), "`b` is not a valid host address"),
@@ -103,11 +108,14 @@ fn a_cut_over_ssh_that_is_set_wrongly_is_refused() {
         ("addresses = [\"10.77.1.1\"]".to_owned(), "10.77.1.1 belongs to host `a`"),
         ("addresses = [\"10.77.1.9\"]".to_owned(), "10.77.1.9 belongs to the host in `ssh`"),
         (
-            again("a", "10.0.0.2"),
+            with_second_device("a", "10.0.0.2"),
             "devices `cut-2` and `cut-b` fence different hosts, but both block 10.0.0.2",
         ),
-        (again("b", "10.0.0.2"), "device `cut-2` is the same as `cut-b`"),
-        (again("b", "10.0.0.2").replace("palisade@", "root@"), "device `cut-2` is the same as `cut-b`"),
+        (with_second_device("b", "10.0.0.2"), "device `cut-2` is the same as `cut-b`"),
+        (
+            with_second_device("b", "10.0.0.2").replace("palisade@", "root@"),
+            "device `cut-2` is the same as `cut-b`",
+        ),
         (
             "addresses = [\"10.0.0.2\"]\nproof = \"power_off\"".to_owned(),
             "`proof` is not a valid setting of a device of kind \"nft\"",
@@ -121,24 +129,28 @@ fn a_cut_over_ssh_that_is_set_wrongly_is_refused() {
             "does not block the host from storage",
         ),
     ] {
-        let error = with_enforcing("nft", &settings).unwrap_err().to_string();
-        assert!(error.contains(words) && error.contains("  fix: "), "{settings}: {error}");
+        let error = with_ssh_device("nft", &settings).unwrap_err().to_string();
+        assert!(error.contains(expected) && error.contains("  fix: "), "{settings}: {error}");
     }
     for address in ["0.0.0.0", "::", "127.0.0.1", "::1", "224.0.0.1", "255.255.255.255", "::ffff:10.0.0.2"] {
         for kind in ["nft", "route"] {
             let settings = format!("addresses = [\"10.0.0.2\", \"{address}\"]");
-            let error = with_enforcing(kind, &settings).unwrap_err().to_string();
+            let error = with_ssh_device(kind, &settings).unwrap_err().to_string();
             assert!(error.contains(&format!("`{address}` is not a valid host address")), "{kind}: {error}");
         }
     }
-    let many: Vec<String> = (1..=65).map(|last| format!("10.0.0.{last}")).collect();
-    let error = with_enforcing("nft", &format!("addresses = {many:?}")).unwrap_err().to_string();
+    let too_many: Vec<String> = (1..=65).map(|last| format!("10.0.0.{last}")).collect();
+    let error = with_ssh_device("nft", &format!("addresses = {too_many:?}")).unwrap_err().to_string();
     assert!(error.contains("`addresses` has 65 entries"), "{error}");
-    let error = with_enforcing("route", "addresses = [\"10.0.0.2\", \"fd00::2\"]").unwrap_err().to_string();
+    let error = with_ssh_device("route", "addresses = [\"10.0.0.2\", \"fd00::2\"]").unwrap_err().to_string();
     assert!(error.contains("cannot block the IPv6 address fd00::2"), "{error}");
-    let error = with_enforcing("route", &again("a", "10.0.0.2")).unwrap_err().to_string();
+    let error = with_ssh_device("route", &with_second_device("a", "10.0.0.2")).unwrap_err().to_string();
     assert!(error.contains("fence different hosts, but both block 10.0.0.2"), "{error}");
-    assert!(with_enforcing_at("palisade@10.77.1.9", "/etc/palisade/id").is_ok());
+}
+
+#[test]
+fn unsafe_ssh_logins_and_paths_are_rejected() {
+    assert!(with_ssh_login("palisade@10.77.1.9", "/etc/palisade/id").is_ok());
     for login in [
         "10.77.1.9",
         "@10.77.1.9",
@@ -154,23 +166,23 @@ fn a_cut_over_ssh_that_is_set_wrongly_is_refused() {
         "p@[fe80::9%2]:22",
         "p@",
     ] {
-        let error = with_enforcing_at(login, "/etc/palisade/id").unwrap_err().to_string();
+        let error = with_ssh_login(login, "/etc/palisade/id").unwrap_err().to_string();
         assert!(error.contains(&format!("`{login}` is not a valid SSH login")), "{error}");
     }
-    let at = |path: &str| with_enforcing_at("palisade@10.77.1.9", path).unwrap_err().to_string();
-    assert!(at("id").contains("`id` is not an absolute path"));
+    let error_for_key_path = |path: &str| with_ssh_login("palisade@10.77.1.9", path).unwrap_err().to_string();
+    assert!(error_for_key_path("id").contains("`id` is not an absolute path"));
     for path in ["/a b", "/%h", "/~/x", "/${HOME}", "/a\\n", "/a\\\"b"] {
-        let error = at(path);
+        let error = error_for_key_path(path);
         assert!(error.contains("characters that the SSH client would interpret"), "{path}: {error}");
     }
 }
 
 #[test]
-fn a_lun_is_taken_from_one_initiator_at_one_target() {
+fn lun_settings_are_parsed_and_validated() {
     let names =
         "iqn = \"iqn.2026-01.example:store\"\ninitiator = \"iqn.2026-01.example:b\"\nstorage = [\"images\"]";
-    let of = |target: &str| with_enforcing("lun", &format!("target = \"{target}\"\n{names}"));
-    let cluster = of("tgt").unwrap_or_else(|error| panic!("{error}"));
+    let with_target = |target: &str| with_ssh_device("lun", &format!("target = \"{target}\"\n{names}"));
+    let cluster = with_target("tgt").unwrap_or_else(|error| panic!("{error}"));
     let device = cluster.devices.last().unwrap();
     assert_eq!((device.effect, &device.blocked_storages), (FenceEffect::Storage, &vec!["images".to_owned()]));
     let DeviceKind::Lun(lun) = &device.kind else { panic!("a LUN") };
@@ -179,8 +191,8 @@ fn a_lun_is_taken_from_one_initiator_at_one_target() {
         ("iqn.2026-01.example:store", "iqn.2026-01.example:b")
     );
     assert_eq!((lun.target, device.kind.has_fast_read()), (LunTarget::Tgt, false));
-    assert_ne!(cluster.digest(), of("lio").unwrap().digest());
-    let again = |host: &str, iqn: &str| {
+    assert_ne!(cluster.digest(), with_target("lio").unwrap().digest());
+    let with_second_device = |host: &str, iqn: &str| {
         format!(
             "target = \"tgt\"\n{names}\n[[device]]\nname = \"cut-2\"\nkind = \"lun\"\nfences = \"{host}\"\nlevel = 2\n\
              ssh = \"palisade@10.77.1.9\"\nidentity = \"/etc/palisade/id\"\nknown_hosts = \"/etc/palisade/known_hosts\"\n\
@@ -188,8 +200,8 @@ fn a_lun_is_taken_from_one_initiator_at_one_target() {
             names.replace(":store", iqn)
         )
     };
-    assert!(with_enforcing("lun", &again("b", ":store2")).is_ok());
-    for (settings, words) in [
+    assert!(with_ssh_device("lun", &with_second_device("b", ":store2")).is_ok());
+    for (settings, expected) in [
         (names.to_owned(), "has no `target`"),
         (format!("target = \"scst\"\n{names}"), "`scst` is not a valid kind of iSCSI target"),
         (
@@ -201,20 +213,27 @@ fn a_lun_is_taken_from_one_initiator_at_one_target() {
             format!("target = \"tgt\"\n{names}\naddresses = [\"10.0.0.2\"]"),
             "`addresses` is not a valid setting",
         ),
-        // SAFE-4
-        (again("a", ":store2"), "device `cut-2` has the same initiator as `cut-b`, which fences host `b`"),
-        (again("b", ":store"), "device `cut-2` is the same as `cut-b`"),
-        (again("b", ":store").replace("palisade@", "root@"), "device `cut-2` is the same as `cut-b`"),
+        // SAFE-4: an initiator belongs to one host, and a device must not be configured twice.
+        (
+            with_second_device("a", ":store2"),
+            "device `cut-2` has the same initiator as `cut-b`, which fences host `b`",
+        ),
+        (with_second_device("b", ":store"), "device `cut-2` is the same as `cut-b`"),
+        (
+            with_second_device("b", ":store").replace("palisade@", "root@"),
+            "device `cut-2` is the same as `cut-b`",
+        ),
     ] {
-        let error = with_enforcing("lun", &settings).unwrap_err().to_string();
-        assert!(error.contains(words) && error.contains("  fix: "), "{settings}: {error}");
+        let error = with_ssh_device("lun", &settings).unwrap_err().to_string();
+        assert!(error.contains(expected) && error.contains("  fix: "), "{settings}: {error}");
     }
-    // These names become part of shell scripts.
-    let long = format!("iqn.{}", "a".repeat(220));
-    for name in ["", "b", "iqn.", "ALL", "iqn.2026-01.Example:b", "iqn.a b", "iqn.a;b", "iqn.a/..", &long] {
-        for which in ["iqn.2026-01.example:store", "iqn.2026-01.example:b"] {
-            let settings = format!("target = \"tgt\"\n{}", names.replace(which, name));
-            let error = with_enforcing("lun", &settings).unwrap_err().to_string();
+    // These names become part of shell scripts, so they must not contain special characters.
+    let too_long = format!("iqn.{}", "a".repeat(220));
+    for name in ["", "b", "iqn.", "ALL", "iqn.2026-01.Example:b", "iqn.a b", "iqn.a;b", "iqn.a/..", &too_long]
+    {
+        for valid_name in ["iqn.2026-01.example:store", "iqn.2026-01.example:b"] {
+            let settings = format!("target = \"tgt\"\n{}", names.replace(valid_name, name));
+            let error = with_ssh_device("lun", &settings).unwrap_err().to_string();
             assert!(error.contains("is not a valid iSCSI name"), "{name}: {error}");
         }
     }

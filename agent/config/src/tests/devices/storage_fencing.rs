@@ -1,4 +1,5 @@
-//! Which workloads an isolation frees, and the warning about those that it does not free.
+//! Tests of which workloads may fail over once their host has been isolated from its storage or network, and
+//! of the warning about workloads that may not. The messages say that such a device "frees" the workload.
 
 use super::*;
 
@@ -10,7 +11,7 @@ const SERVICE: &str =
     "storage = ['lun']\nparts = [ { systemd = 'db.service' }, { address = '10.0.0.50/24' } ]";
 const ACCEPTED: &str = "proofs = ['storage_revoked']";
 
-/// Three hosts that all have these devices, and one workload with these settings.
+/// Returns a cluster of three hosts that each have these devices, and one workload with these settings.
 fn cluster(devices: &[&str], workload: &str) -> Cluster {
     let mut text = "[cluster]\nname = 't'\nkeys = [ { id = 1, file = '/k' } ]\n\
                     [[storage]]\nname = 'lun'\npath = '/lun'\n[[storage]]\nname = 'nfs'\npath = '/nfs'\n"
@@ -30,7 +31,7 @@ fn cluster(devices: &[&str], workload: &str) -> Cluster {
 }
 
 #[test]
-fn safe_1_storage_fencing_frees_an_address_only_if_the_owner_accepts_it() {
+fn safe_1_storage_fencing_moves_a_virtual_ip_only_if_proofs_allows_it() {
     let default = cluster(&[BMC, SAN], SERVICE);
     let accepted = cluster(&[BMC, SAN], &format!("{SERVICE}\n{ACCEPTED}"));
     let host = default.hosts[0].id;
@@ -41,17 +42,17 @@ fn safe_1_storage_fencing_frees_an_address_only_if_the_owner_accepts_it() {
 }
 
 #[test]
-fn a_workload_that_no_isolation_frees_gets_a_warning_if_the_owner_relies_on_one() {
+fn insufficient_isolation_gets_a_warning() {
     let accepted = format!("{SERVICE}\n{ACCEPTED}");
     let declined = format!("{SERVICE}\nproofs = []");
-    let watched = format!("{SERVICE}\n[watchdog]\ndevice = '/dev/watchdog0'\nruns_while_frozen = true");
+    let with_watchdog = format!("{SERVICE}\n[watchdog]\ndevice = '/dev/watchdog0'\nruns_while_frozen = true");
     let two_storages = accepted.replace("['lun']", "['lun', 'nfs']");
     for (devices, workload, expected) in [
         (&[BMC, SAN][..], SERVICE, Some("write proofs = [\"storage_revoked\"]")),
         (&[BMC, SAN], &two_storages, Some("storage `nfs`")),
         (&[BMC, SAN], &accepted, None),
         (&[BMC, SAN], &declined, None),
-        (&[BMC, SAN], &watched, None),
+        (&[BMC, SAN], &with_watchdog, None),
         (&[BMC, SAN], "systemd = 'db.service'\nstorage = ['lun']", None),
         (&[BMC, SAN], "systemd = 'db.service'\nstorage = ['nfs']", None),
         (&[BMC, SAN], "systemd = 'db.service'", None),

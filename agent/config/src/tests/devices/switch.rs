@@ -1,21 +1,21 @@
-//! Devices of kind `switch`.
+//! Tests of the device kind `switch`, which disables a host's switch port over SNMP.
 
 use super::*;
 
-/// The sound file with a switch port of a host beside its power.
+/// Parses the valid configuration, with an additional switch device for host b that has these settings.
 fn with_switch(settings: &str) -> Result<Cluster, ConfigError> {
     let device = format!(
         "[[device]]\nname = \"port-b\"\nkind = \"switch\"\nfences = \"b\"\nlevel = 2\n{settings}\n\n[[storage]]"
     );
-    Cluster::parse(&SOUND.replacen("[[storage]]", &device, 1), "cluster.toml")
+    Cluster::parse(&VALID_CONFIG.replacen("[[storage]]", &device, 1), "cluster.toml")
 }
 
 #[test]
-fn a_switch_port_is_known_by_its_alias_and_cuts_the_network() {
+fn switch_settings_are_parsed_and_validated() {
     let v2c = "address = \"10.77.1.50:161\"\ncommunity = { file = \"/c\" }\n";
     let passwords = "auth_password = { file = \"/a\" }\npriv_password = { file = \"/p\" }\n";
     let v3 = format!("address = \"10.77.1.50:161\"\nuser = \"palisade\"\n{passwords}");
-    for (settings, port, alias, clear) in [
+    for (settings, port, alias, is_unencrypted) in [
         (format!("{v2c}port = \"Gi1/0/12\""), SwitchPort::Name("Gi1/0/12".to_owned()), "b", true),
         (format!("{v2c}port = 12\nalias = \"rack 3\"\nrace = true"), SwitchPort::Index(12), "rack 3", true),
         (format!("{v3}port = \"12\""), SwitchPort::Name("12".to_owned()), "b", false),
@@ -34,19 +34,24 @@ fn a_switch_port_is_known_by_its_alias_and_cuts_the_network() {
             (device.effect, device.races_with_power),
             (FenceEffect::Network, settings.contains("race"))
         );
-        assert_eq!(cluster.warnings().iter().any(|warning| warning.contains("SNMPv2c")), clear);
-        let sha1 = matches!(switch.login, SnmpLogin::User { auth: SnmpAuth::Sha1, .. });
-        assert_eq!(sha1, settings.contains("sha1"));
-        let more = settings.replace("/c", "/elsewhere").replace("/a\"", "/elsewhere\"");
-        assert_eq!(with_switch(&more).unwrap().digest(), cluster.digest(), "where a secret lies");
-        let other = settings.replace("port = 12", "port = 13").replace("12\"", "13\"");
-        assert_ne!(with_switch(&other).unwrap().digest(), cluster.digest(), "another port");
+        assert_eq!(cluster.warnings().iter().any(|warning| warning.contains("SNMPv2c")), is_unencrypted);
+        let uses_sha1 = matches!(switch.login, SnmpLogin::User { auth: SnmpAuth::Sha1, .. });
+        assert_eq!(uses_sha1, settings.contains("sha1"));
+        let with_moved_secrets = settings.replace("/c", "/elsewhere").replace("/a\"", "/elsewhere\"");
+        assert_eq!(
+            with_switch(&with_moved_secrets).unwrap().digest(),
+            cluster.digest(),
+            "where a secret lies"
+        );
+        let with_other_port = settings.replace("port = 12", "port = 13").replace("12\"", "13\"");
+        assert_ne!(with_switch(&with_other_port).unwrap().digest(), cluster.digest(), "another port");
     }
-    for (settings, words) in [
+
+    for (settings, expected) in [
         (v2c.to_owned(), "has no `port`"),
         (format!("{v2c}port = 0"), "not a valid switch port"),
         (format!("{v2c}port = \"\""), "not a valid switch port"),
-        // SAFE-4: the alias identifies the port.
+        // SAFE-4: the alias identifies the port, so it must be a value that a switch can report.
         (format!("{v2c}port = 1\nalias = \"\""), "not a valid port alias"),
         (format!("{v2c}port = 1\nalias = \"{}\"", "b".repeat(65)), "not a valid port alias"),
         (format!("{}port = 1", v3.replace("\"palisade\"", "\"\"")), "not a valid SNMP user name"),
@@ -77,23 +82,24 @@ fn a_switch_port_is_known_by_its_alias_and_cuts_the_network() {
         (format!("{v2c}port = 1\nstorage = [\"images\"]"), "does not block the host from storage"),
     ] {
         let error = with_switch(&settings).unwrap_err().to_string();
-        assert!(error.contains(words), "{settings}: {error}");
+        assert!(error.contains(expected), "{settings}: {error}");
         assert!(!error.contains("write proof"), "no way out of a switch's: {error}");
     }
-    let second = |fences: &str, rest: &str| {
+
+    let with_second_device = |fences: &str, rest: &str| {
         with_switch(&format!(
             "{v2c}port = 1\n\n[[device]]\nname = \"second\"\nkind = \"switch\"\nfences = \"{fences}\"\nlevel = 2\n{v2c}{rest}"
         ))
     };
-    assert!(second("b", "port = 2").is_ok(), "two links of one host");
-    assert!(second("c", "port = 2").is_ok());
-    // SAFE-4
-    for (fences, rest, words) in [
+    assert!(with_second_device("b", "port = 2").is_ok(), "two links of one host");
+    assert!(with_second_device("c", "port = 2").is_ok());
+    // SAFE-4: two devices must not share a port, and two hosts must not share an alias.
+    for (fences, rest, expected) in [
         ("b", "port = 1", "is the same as"),
         ("c", "port = 1", "is the same as"),
         ("c", "port = 2\nalias = \"b\"", "the same port alias as"),
     ] {
-        let error = second(fences, rest).unwrap_err().to_string();
-        assert!(error.contains(words), "{fences} {rest}: {error}");
+        let error = with_second_device(fences, rest).unwrap_err().to_string();
+        assert!(error.contains(expected), "{fences} {rest}: {error}");
     }
 }

@@ -1,11 +1,11 @@
-//! Devices, and where their secrets lie.
+//! Checks the error messages for invalid fence devices and references to secrets.
 
-use super::{assert_refused, refused};
+use super::{assert_refused, parse_outcome};
 use crate::Cluster;
-use crate::tests::SOUND;
+use crate::tests::VALID_CONFIG;
 
 #[test]
-fn a_device_is_bound_to_its_host() {
+fn invalid_ipmi_devices_are_rejected() {
     assert_refused(
         "fences = \"b\"",
         "fences = \"q\"",
@@ -46,7 +46,8 @@ cluster.toml:48:1: `guid` is not a valid setting of a device of kind "redfish"
   fix: did you mean `uuid`?
 "#,
     );
-    // SAFE-4: an identity that names nobody, or two hosts, proves nothing.
+    // SAFE-4: a GUID that is a factory default, or that two hosts share, cannot prove which host a BMC
+    // controls.
     assert_refused(
         "A123456789ABCDEFA123456789ABCDE2",
         "00000000000000000000000000000000",
@@ -140,21 +141,21 @@ cluster.toml:49:11: device retries 99 is out of range
 }
 
 #[test]
-fn an_ipmi_user_name_is_one_that_a_bmc_can_have() {
-    let with = |user: &str| refused("user = \"admin\"", &format!("user = \"{user}\""));
-    assert_eq!(with(&"u".repeat(16)), "accepted");
+fn ipmi_user_name_is_validated() {
+    let outcome_for_user = |user: &str| parse_outcome("user = \"admin\"", &format!("user = \"{user}\""));
+    assert_eq!(outcome_for_user(&"u".repeat(16)), "accepted");
     for user in ["", "a b", "\u{e9}", &"u".repeat(17)] {
-        let error = with(user);
+        let error = outcome_for_user(user);
         assert!(error.contains("is not a valid IPMI user name"), "{user}: {error}");
     }
 }
 
 #[test]
-fn a_secret_is_a_reference_and_is_not_repeated() {
+fn invalid_secrets_are_rejected_without_being_quoted() {
     // SAFE-6: neither the value nor its line is shown.
     assert_refused(
         "{ file = \"/etc/palisade/bmc-a.pass\" }",
-        // As long as a private key.
+        // The value is as long as a private key.
         &format!("\"{}\"", "hunter2 ".repeat(400)),
         r#"
 cluster.toml:47:12: a secret must not be written in the configuration file
@@ -235,21 +236,21 @@ cluster.toml:4:65: key id 1 is already used in line 4
 
 #[test]
 fn safe_4_a_mac_address_binds_one_bmc_to_one_host() {
-    let parse = |a: &str, b: &str| {
-        let text = SOUND.replacen("guid = \"a123456789abcdefa123456789abcde1\"", a, 1);
-        let text = text.replacen("guid = \"A123456789ABCDEFA123456789ABCDE2\"", b, 1);
+    let parse = |identity_a: &str, identity_b: &str| {
+        let text = VALID_CONFIG.replacen("guid = \"a123456789abcdefa123456789abcde1\"", identity_a, 1);
+        let text = text.replacen("guid = \"A123456789ABCDEFA123456789ABCDE2\"", identity_b, 1);
         Cluster::parse(&text, "cluster.toml").map(drop).map_err(|error| error.to_string())
     };
     let first = "mac = \"3C:EC:EF:12:34:56\"";
     assert_eq!(parse(first, "mac = \"3cecef123457\""), Ok(()));
-    for (second, error) in [
+    for (second, expected) in [
         ("mac = \"3c-ec-ef-12-34-56\"", "has the same MAC address as `bmc-a`"),
         ("mac = \"00:00:00:00:00:00\"", "does not identify a BMC"),
         ("mac = \"3c:ec:ef\"", "is not a valid MAC address"),
         ("mac = \"3cecef123457\"\nguid = \"a123456789abcdefa123456789abcde2\"", "cannot be used together"),
         ("", "`guid`"),
     ] {
-        let said = parse(first, second).unwrap_err();
-        assert!(said.contains(error), "{said}");
+        let error = parse(first, second).unwrap_err();
+        assert!(error.contains(expected), "{error}");
     }
 }

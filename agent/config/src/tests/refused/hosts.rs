@@ -1,9 +1,9 @@
-//! Hosts, and operators.
+//! Checks the error messages for invalid `[[host]]` and `[[operator]]` tables.
 
-use super::{assert_refused, refused};
+use super::{assert_refused, parse_outcome};
 
 #[test]
-fn a_host_is_itself_alone() {
+fn host_identity_must_be_valid_and_unique() {
     assert_refused(
         "id = 2\n",
         "id = 1\n",
@@ -107,16 +107,21 @@ cluster.toml:33:9: host `b` has 0 links
 }
 
 #[test]
-fn operators_have_names_and_keys_of_their_own() {
+fn operator_names_and_keys_must_be_unique() {
     let anna = "[[operator]]\nname = \"anna\"\nkey = \"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIEbhDzOQfy0ZC42T0lRFxLcYUPqhEwjSQxMf9JperkpT\"\n\n";
-    let with = |text: &str| refused("[[storage]]", &format!("{text}[[storage]]"));
-    assert_eq!(with(anna), "accepted");
-    assert!(with(&anna.repeat(2)).contains("operator `anna`"), "{}", with(&anna.repeat(2)));
-    let twice = with(&format!("{anna}{}", anna.replace("\"anna", "\"bert")));
-    assert!(twice.contains("this key") && twice.contains("write the operator's own key"), "{twice}");
-    let none = with(&anna.replace("ssh-ed25519 ", "ssh-rsa "));
+    let outcome_with = |text: &str| parse_outcome("[[storage]]", &format!("{text}[[storage]]"));
+    assert_eq!(outcome_with(anna), "accepted");
+    assert!(outcome_with(&anna.repeat(2)).contains("operator `anna`"), "{}", outcome_with(&anna.repeat(2)));
+    let duplicate_key_error = outcome_with(&format!("{anna}{}", anna.replace("\"anna", "\"bert")));
     assert!(
-        none.contains("the key is not a valid Ed25519 public key of OpenSSH") && none.contains("ssh-keygen"),
-        "{none}"
+        duplicate_key_error.contains("this key")
+            && duplicate_key_error.contains("write the operator's own key"),
+        "{duplicate_key_error}"
+    );
+    let rsa_key_error = outcome_with(&anna.replace("ssh-ed25519 ", "ssh-rsa "));
+    assert!(
+        rsa_key_error.contains("the key is not a valid Ed25519 public key of OpenSSH")
+            && rsa_key_error.contains("ssh-keygen"),
+        "{rsa_key_error}"
     );
 }

@@ -1,12 +1,12 @@
-//! Notifications, drills and plans.
+//! Checks the error messages for invalid notification channels, drills and plans.
 
-use super::refused;
+use super::parse_outcome;
 
 #[test]
-fn a_mistake_in_a_channel_a_drill_or_a_plan_is_named_with_its_way_out() {
+fn invalid_channels_drills_and_plans_are_rejected_with_a_hint() {
     let channel = |rest: &str| format!("[[notify]]\nname = \"x\"\n{rest}");
     let step = |step: &str| format!("[[plan]]\nname = \"x\"\nsteps = [ {step} ]");
-    for (table, said) in [
+    for (table, expected) in [
         (channel(""), "channel `x` needs exactly one of"),
         (channel("mail = [\"root\"]\ncommand = [\"/x\"]"), "channel `x` needs exactly one of"),
         (channel("mail = [\"-oQ/tmp\"]"), "is not a valid mail address"),
@@ -25,9 +25,12 @@ fn a_mistake_in_a_channel_a_drill_or_a_plan_is_named_with_its_way_out() {
         (step("{ run = [\"/x\"], on = \"a\", beside = \"db\" }"), "both `on` and `beside`"),
         (step("{ notify = \"done\" }"), "would reach no channel"),
     ] {
-        let told = refused("[fencing]", &format!("{table}\n[fencing]"));
-        assert!(told.contains(said) && told.contains("fix: ") && !told.contains("s3cret"), "{table}\n{told}");
+        let error = parse_outcome("[fencing]", &format!("{table}\n[fencing]"));
+        assert!(
+            error.contains(expected) && error.contains("fix: ") && !error.contains("s3cret"),
+            "{table}\n{error}"
+        );
     }
-    let in_other_case = "[drills]\nhours = \"2:00 \u{2013} 4:00\"\ndays = [\"Tue\"]\nevery = \"30d\"\nannounce = \"Never\"\n[fencing]";
-    assert_eq!(refused("[fencing]", in_other_case), "accepted");
+    let unusual_spellings = "[drills]\nhours = \"2:00 \u{2013} 4:00\"\ndays = [\"Tue\"]\nevery = \"30d\"\nannounce = \"Never\"\n[fencing]";
+    assert_eq!(parse_outcome("[fencing]", unusual_spellings), "accepted");
 }

@@ -1,9 +1,9 @@
-//! Lengths of time, and their contradictions.
+//! Checks the error messages for invalid durations, and for timeouts that contradict each other.
 
 use super::assert_refused;
 
 #[test]
-fn a_length_of_time_has_its_unit() {
+fn invalid_durations_are_rejected() {
     assert_refused(
         "grace = \"3s\"",
         "grace = \"3\"",
@@ -56,7 +56,8 @@ cluster.toml:13:11: the watchdog's `timeout` of 10.5 s is not a whole number of 
     );
 }
 
-/// SAFE-10: time-outs that contradict one another do not load, and the inequality is printed with both values.
+/// SAFE-10: contradictory timeouts are rejected, and the error shows the violated inequality with both
+/// values.
 #[test]
 fn contradictory_timeouts_are_refused_with_the_inequality() {
     assert_refused(

@@ -1,11 +1,11 @@
-//! Workloads.
+//! Checks the error messages for invalid `[[workload]]` tables.
 
 use super::assert_refused;
 use crate::Cluster;
 use crate::part::KINDS;
 
 #[test]
-fn a_workload_refers_to_what_is_there() {
+fn invalid_workload_settings_are_rejected() {
     assert_refused(
         "id = 7",
         "id = 1",
@@ -152,9 +152,10 @@ cluster.toml:63:8: `srv` is not an absolute path
     );
 }
 
-/// A heartbeat has room for 8 copied workloads with 8 copies each.
+/// The state of all replicas must fit into heartbeats, which limits the number of replicated workloads and
+/// their hosts. `max_loss` and `reads_from` only apply to replicated data.
 #[test]
-fn copies_are_limited() {
+fn replication_settings_are_validated() {
     let text = |hosts: usize, workloads: &[String]| {
         let mut text = "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\n".to_owned();
         for id in 0..hosts {
@@ -170,16 +171,16 @@ fn copies_are_limited() {
         let hosts: Vec<String> = (0..hosts).map(|id| format!("\"h{id}\"")).collect();
         format!("[[workload]]\nid = {id}\nname = \"w{id}\"\nhosts = [{}]\n{kind}\n", hosts.join(", "))
     };
-    let copied = |id: usize| format!("postgres = \"15/w{id}\"\nmax_loss = \"{id}min\"");
-    let all: Vec<String> = (0..129).map(|id| workload(id, 2, &copied(id))).collect();
+    let replicated_part = |id: usize| format!("postgres = \"15/w{id}\"\nmax_loss = \"{id}min\"");
+    let all: Vec<String> = (0..129).map(|id| workload(id, 2, &replicated_part(id))).collect();
     let cluster = Cluster::parse(&text(2, &all[..8]), "f").unwrap();
-    assert_eq!(cluster.workloads.iter().map(|one| one.max_data_loss.0).max(), Some(7 * 60_000));
+    assert_eq!(cluster.workloads.iter().map(|workload| workload.max_data_loss.0).max(), Some(7 * 60_000));
     let other = text(2, &all[..8]).replace("\"7min\"", "\"8min\"");
     assert_ne!(cluster.digest(), Cluster::parse(&other, "f").unwrap().digest());
     for (text, message) in [
         (text(2, &all), "the file has more than 128 workloads whose hosts replicate their data"),
         (
-            text(9, &[workload(0, 9, &copied(0))]),
+            text(9, &[workload(0, 9, &replicated_part(0))]),
             "workload `w0` has more than 8 hosts, and each of them replicates its data",
         ),
         (
