@@ -14,14 +14,15 @@ pub fn format_duration(ms: u64) -> String {
     }
 }
 
-/// Like [`format_duration`], but without fractions of a second, so that a page that refreshes does not flicker.
+/// Like [`format_duration`], but without fractions of a second, so that a page that refreshes does not
+/// flicker.
 #[must_use]
 pub fn format_whole_duration(ms: u64) -> String {
     if ms < 60_000 { format!("{} s", ms / 1000) } else { format_duration(ms) }
 }
 
-/// Formats the time between two events more precisely than [`format_duration`]: `1.42 s`, `5 min 3 s`, `3 h 20 min`.
-/// A negative time counts as zero.
+/// Formats the time between two events more precisely than [`format_duration`]: `1.42 s`, `5 min 3 s`,
+/// `3 h 20 min`. A negative time counts as zero.
 #[must_use]
 pub fn format_precise_duration(ms: i64) -> String {
     let ms = ms.max(0);

@@ -1,81 +1,99 @@
-//! When a workload with `failback` has to move home. Pure.
+//! Decides when a workload with the setting `failback` moves back to its *home*, the first of its `hosts`.
+//!
+//! The home must have been able to run the workload for the whole configured delay, and the current time must
+//! be within the configured window. This module does no I/O.
 
 use std::collections::BTreeMap;
 
 use palisade_config::Cluster;
 
 use crate::home_host::{AwayWorkload, away_workloads};
+use crate::notes::is_plan_or_drill_running;
 use crate::status::{HostHealth, Status};
 
-/// The workloads with `failback` that are away from a home that is a member.
+/// Returns the workloads with `failback` that run away from home, although their home is a reachable member.
 #[must_use]
 pub fn candidates<'a>(cluster: &'a Cluster, status: &'a Status) -> Vec<AwayWorkload<'a>> {
-    let waits = |away: &AwayWorkload<'_>| {
+    let is_candidate = |away: &AwayWorkload<'_>| {
         away.workload.failback.is_some() && status.view.iter().any(|host| host == away.home)
     };
-    away_workloads(cluster, status).into_iter().filter(waits).collect()
+    away_workloads(cluster, status).into_iter().filter(is_candidate).collect()
 }
 
-/// What a run has seen of each workload that is away.
+/// Tracks how long each workload that is away from home has been ready to move back. The key is the
+/// workload's name.
 #[derive(Default)]
-pub struct FailbackTracker(BTreeMap<String, WatchedHome>);
+pub struct FailbackTracker(BTreeMap<String, FailbackState>);
 
-struct WatchedHome {
-    /// The life of its home.
-    life: Option<String>,
-    /// Since when it could move home.
-    fit_since_ms: Option<u64>,
-    /// Each attempt interrupts the workload, so one that has failed is not repeated.
+struct FailbackState {
+    /// Identifies the home's current run. When the home reboots, the state is reset.
+    home_incarnation: Option<String>,
+    /// Since when the workload has been able to move home without interruption.
+    ready_since_ms: Option<u64>,
+    /// Whether an attempt has failed. Each attempt interrupts the workload, so it is not repeated.
     has_failed: bool,
 }
 
+impl FailbackState {
+    fn new(home_incarnation: Option<String>) -> Self {
+        Self { home_incarnation, ready_since_ms: None, has_failed: false }
+    }
+}
+
 impl FailbackTracker {
-    /// The workload that has to move home now. `local` is the day of the week and the minute of the day.
+    /// Updates the tracker from `status`, and returns the workload that should move home now, if any.
+    ///
+    /// `local_time` is the day of the week and the minute of the day.
     pub fn next_due(
         &mut self,
         cluster: &Cluster,
         status: &Status,
         now_ms: u64,
-        local: Option<(u8, u16)>,
+        local_time: Option<(u8, u16)>,
     ) -> Option<String> {
-        let all = candidates(cluster, status);
-        let is_down = |name: &str| status.workload_named(name).is_some_and(|one| one.is_down());
-        self.0.retain(|name, seen| {
-            all.iter().any(|away| away.workload.name == *name) || (seen.has_failed && is_down(name))
+        let candidates = candidates(cluster, status);
+        // A failed move can leave the workload down, and so not a candidate. The failure must still be
+        // remembered when the workload runs again.
+        self.0.retain(|name, state| {
+            let is_candidate = candidates.iter().any(|away| away.workload.name == *name);
+            let is_down = status.workload_named(name).is_some_and(|workload| workload.is_down());
+            is_candidate || (state.has_failed && is_down)
         });
-        let is_busy = status.notes.iter().any(|head| {
-            head.runs_on.is_some() && (head.plan_name().is_some() || head.drill_number().is_some())
-        }) || status.hosts.iter().any(|host| host.state.is_lost());
-        let mut due = None;
-        for away in all {
-            let (name, home) = (&away.workload.name, status.host_named(away.home)?);
-            let new =
-                || WatchedHome { life: home.incarnation.clone(), fit_since_ms: None, has_failed: false };
-            let seen = self.0.entry(name.clone()).or_insert_with(new);
-            if seen.life != home.incarnation {
-                *seen = new();
+
+        let is_cluster_busy =
+            is_plan_or_drill_running(status) || status.hosts.iter().any(|host| host.state.is_lost());
+        let mut due_workload = None;
+        for away in candidates {
+            let name = &away.workload.name;
+            let home = status.host_named(away.home)?;
+            let state =
+                self.0.entry(name.clone()).or_insert_with(|| FailbackState::new(home.incarnation.clone()));
+            if state.home_incarnation != home.incarnation {
+                *state = FailbackState::new(home.incarnation.clone());
             }
-            let is_fit = away.obstacle(status).is_none()
+
+            let is_ready = away.obstacle(status).is_none()
                 && home.health != Some(HostHealth::Failed)
-                && !seen.has_failed;
-            seen.fit_since_ms = is_fit.then(|| seen.fit_since_ms.unwrap_or(now_ms));
+                && !state.has_failed;
+            state.ready_since_ms = if is_ready { state.ready_since_ms.or(Some(now_ms)) } else { None };
+
             let failback = away.workload.failback.as_ref()?;
-            let has_waited =
-                seen.fit_since_ms.is_some_and(|since| now_ms.saturating_sub(since) >= failback.delay.0);
-            if has_waited
-                && !is_busy
-                && local.is_some_and(|(day, minute)| failback.time_window.contains(day, minute))
-            {
-                due = due.or_else(|| Some(name.clone()));
+            let has_delay_passed =
+                state.ready_since_ms.is_some_and(|since| now_ms.saturating_sub(since) >= failback.delay.0);
+            let is_in_window =
+                local_time.is_some_and(|(day, minute)| failback.time_window.contains(day, minute));
+            if due_workload.is_none() && has_delay_passed && is_in_window && !is_cluster_busy {
+                due_workload = Some(name.clone());
             }
         }
-        due
+        due_workload
     }
 
-    /// Takes the result of a move.
+    /// Records the result of an attempt to move the workload `name` home.
     pub fn record_move(&mut self, name: &str, has_succeeded: bool) {
-        if let Some(seen) = self.0.get_mut(name) {
-            (seen.fit_since_ms, seen.has_failed) = (None, !has_succeeded);
+        if let Some(state) = self.0.get_mut(name) {
+            state.ready_since_ms = None;
+            state.has_failed = !has_succeeded;
         }
     }
 }
@@ -98,7 +116,7 @@ mod tests {
         Cluster::parse(text, "t").unwrap()
     }
 
-    /// Both workloads run on b.
+    /// Returns a status in which both workloads run on b, although their home is a.
     fn status() -> Status {
         let host = |name: &str| HostStatus {
             name: name.to_owned(),
@@ -122,8 +140,8 @@ mod tests {
     }
 
     #[test]
-    fn the_time_begins_anew_after_each_trouble_of_the_home() {
-        let troubles: [fn(&mut Status); 6] = [
+    fn the_delay_restarts_after_each_disruption() {
+        let disruptions: [fn(&mut Status); 6] = [
             |status| status.workloads[1].unmanaged_remaining_ms = Some(0),
             |status| status.hosts[0].drained = true,
             |status| status.hosts[0].health = Some(HostHealth::Failed),
@@ -131,30 +149,37 @@ mod tests {
             |status| status.workloads[1].takeover_candidates = Some(Vec::new()),
             |status| drop(status.view.remove(0)),
         ];
-        for (number, trouble) in troubles.into_iter().enumerate() {
-            let (cluster, mut watch, mut troubled) = (cluster(), FailbackTracker::default(), status());
-            trouble(&mut troubled);
-            let looks = [(0, status()), (9, troubled), (10, status()), (19, status()), (20, status())];
-            let due = looks.map(|(minute, status)| watch.next_due(&cluster, &status, minute * MINUTE, NIGHT));
-            assert_eq!(due, [None, None, None, None, Some("db".to_owned())], "{number}");
+        for (index, disrupt) in disruptions.into_iter().enumerate() {
+            let cluster = cluster();
+            let mut tracker = FailbackTracker::default();
+            let mut disrupted = status();
+            disrupt(&mut disrupted);
+            let observations =
+                [(0, status()), (9, disrupted), (10, status()), (19, status()), (20, status())];
+            let due = observations
+                .map(|(minute, status)| tracker.next_due(&cluster, &status, minute * MINUTE, NIGHT));
+            assert_eq!(due, [None, None, None, None, Some("db".to_owned())], "{index}");
         }
     }
 
+    /// A failback also waits for a running plan, and is not repeated after a failure.
     #[test]
-    fn a_failback_waits_for_its_hours_and_for_a_plan_and_is_tried_once() {
-        let (cluster, mut watch, mut busy) = (cluster(), FailbackTracker::default(), status());
+    fn a_failback_waits_for_its_time_window() {
+        let cluster = cluster();
+        let mut tracker = FailbackTracker::default();
+        let mut busy = status();
         busy.notes.push(NoteHead {
             name: "plan-x".to_owned(),
             runs_on: Some("a".to_owned()),
             ..NoteHead::default()
         });
-        assert_eq!(watch.next_due(&cluster, &status(), 0, NIGHT), None);
-        assert_eq!(watch.next_due(&cluster, &status(), 60 * MINUTE, Some((0, 12 * 60))), None);
-        assert_eq!(watch.next_due(&cluster, &busy, 61 * MINUTE, NIGHT), None);
-        assert_eq!(watch.next_due(&cluster, &status(), 62 * MINUTE, NIGHT).as_deref(), Some("db"));
-        watch.record_move("db", false);
+        assert_eq!(tracker.next_due(&cluster, &status(), 0, NIGHT), None);
+        assert_eq!(tracker.next_due(&cluster, &status(), 60 * MINUTE, Some((0, 12 * 60))), None);
+        assert_eq!(tracker.next_due(&cluster, &busy, 61 * MINUTE, NIGHT), None);
+        assert_eq!(tracker.next_due(&cluster, &status(), 62 * MINUTE, NIGHT).as_deref(), Some("db"));
+        tracker.record_move("db", false);
         assert_eq!(
-            [63, 999].map(|minute| watch.next_due(&cluster, &status(), minute * MINUTE, NIGHT)),
+            [63, 999].map(|minute| tracker.next_due(&cluster, &status(), minute * MINUTE, NIGHT)),
             [None, None]
         );
     }

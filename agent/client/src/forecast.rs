@@ -1,32 +1,35 @@
-//! Asks the agent's forecast: what happens if hosts go? The agent asks the other members, and its engine answers.
+//! Asks the agent for a forecast: what would happen if a host or a whole site went away now?
+//!
+//! The agent collects the state of the other members, and computes the answer.
 
 use std::path::Path;
 
 use crate::routes::{self, AgentError};
 use crate::status::{DepartureKind, Forecast};
 
-/// The HTTP status with which an agent of version 0.3 rejects the question.
+/// The HTTP status with which an agent of version 0.3 rejects the request.
 const BAD_QUERY: u16 = 400;
 
-/// The hosts that go.
+/// The hosts whose loss is to be forecast.
 #[derive(Clone, Copy, Debug)]
 pub enum HostsToLose<'a> {
-    /// The host of this name.
+    /// The host with this name.
     Host(&'a str),
-    /// All hosts of the site of this name.
+    /// All hosts of the site with this name.
     Site(&'a str),
 }
 
-/// What happens if these hosts go now.
+/// Requests a forecast of what would happen if `hosts` went away now.
 ///
 /// # Errors
-/// Why there is no forecast, as a sentence. That is never a "yes".
+/// Returns a sentence that explains why there is no forecast. The caller must not take that to mean that the
+/// loss is safe.
 pub fn request_forecast(
     socket: &Path,
-    going: HostsToLose<'_>,
+    hosts: HostsToLose<'_>,
     departure: DepartureKind,
 ) -> Result<Forecast, String> {
-    routes::forecast(going, departure).send(socket).map_err(|error| {
+    routes::forecast(hosts, departure).send(socket).map_err(|error| {
         if error.is_unknown_route() || matches!(error, AgentError::Refused { status: BAD_QUERY, .. }) {
             return "the agent on this host is of an earlier release, and gives no forecast. Run `systemctl restart palisade`".to_owned();
         }

@@ -1,8 +1,10 @@
 //! The versions of stored formats.
 //!
-//! A document names its version in the field `format` of its outermost JSON object. Anything else is version 1, such as a file of release
-//! 0.3.0, a list or plain text. A reader rejects a higher version than its own. The caller must then neither replace nor delete the document,
-//! nor act as if it were absent.
+//! A document states its version in the field `format` of its outermost JSON object. A document without that
+//! field, such as a file of release 0.3.0, a list or plain text, has version 1.
+//!
+//! A reader rejects a version that is higher than its own. The caller must then neither replace nor delete
+//! the document, nor act as if it were absent, because that would lose data of the later release.
 
 use std::path::Path;
 use std::{fmt, fs, io};
@@ -12,33 +14,37 @@ use serde::{Deserialize, Serialize};
 
 /// The last runs of a job, its schedule and its progress.
 pub const JOB_RECORD: Format = Format(1);
-/// What a run has to remove, with the record of a swap. Version 1 is a list, so it has no number.
+/// The list of things to clean up if a job is interrupted. Version 1 is a JSON array, so it has no `format`
+/// field.
 pub const JOB_LEFTOVERS: Format = Format(1);
-/// A note with its content: a run of a plan, a drill, their schedule, the notifications, the ledger of a backup.
+/// A note, which holds a plan run, a drill, their schedule, the notifications or the ledger of a backup.
 pub const NOTE: Format = Format(1);
 /// The JSON of a notification.
 pub const NOTIFICATION: Format = Format(1);
-/// The owner of a stanza of pgBackRest.
+/// The record of who owns a pgBackRest stanza.
 pub const STANZA_OWNER: Format = Format(1);
-/// The files in the repository of a virtual machine.
+/// The files in the backup repository of a virtual machine.
 pub const GUEST_REPOSITORY: Format = Format(1);
-/// `guest.json` in the backup of a virtual machine that restic stores.
+/// `guest.json` in a restic backup of a virtual machine.
 pub const GUEST_ARCHIVE: Format = Format(2);
 /// The record of an unfinished live restore.
 pub const LIVE_RESTORE: Format = Format(1);
-/// The saved state of a virtual machine, and a host's note of its place.
+/// The saved state of a virtual machine, and a host's record of where that state is stored.
 pub const GUEST_STATE: Format = Format(1);
-/// The files beside copied data.
+/// The metadata files next to replicated data.
 pub const REPLICA_FILE: Format = Format(1);
-/// The files beside `postgresql.conf`: what a copy has shared, and the marks of a full copy.
+/// The marker files next to `postgresql.conf`, which record a replica's history and the progress of a full
+/// copy.
 pub const REPLICA_MARKERS: Format = Format(1);
-/// The record of a major upgrade.
+/// The record of a major PostgreSQL upgrade.
 pub const MAJOR_UPGRADE: Format = Format(1);
-/// A line of the journal. Version 1 has no number, because the exact bytes of a line are documented and hashed.
+/// A line of the journal. Version 1 has no `format` field, because the exact bytes of a line are documented
+/// and hashed.
 pub const JOURNAL_LINE: Format = Format(1);
-/// The telemetry spool. Its file `position` has the number for the whole folder.
+/// The telemetry spool. The file `position` holds the version for the whole folder.
 pub const SPOOL: Format = Format(1);
-/// The list of accepted signed orders. Version 1 has no number, because release 0.3.0 rejects unknown fields.
+/// The list of accepted signed orders. Version 1 has no `format` field, because release 0.3.0 rejects unknown
+/// fields.
 pub const ACCEPTED_ORDERS: Format = Format(1);
 /// The result of `palisade check watchdog`.
 pub const WATCHDOG_TEST: Format = Format(1);
@@ -55,7 +61,7 @@ pub const ADDRESS_RECORD: Format = Format(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Format(u32);
 
-/// A later release has written the document.
+/// The error for a document that a later release has written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NewerFormatError {
     found: u64,
@@ -65,13 +71,13 @@ pub struct NewerFormatError {
 /// Why a document cannot be used.
 #[derive(Debug)]
 pub enum DocumentError {
-    /// It must stay as it is.
+    /// A later release has written the document, which must be left untouched.
     Newer(NewerFormatError),
-    /// It is not a document of this format.
+    /// The document is not valid in this format.
     Damaged(serde_json::Error),
 }
 
-/// A value as it is stored: with `format` before its own fields.
+/// A value as it is stored, with the field `format` before the value's own fields.
 #[derive(Debug, Serialize)]
 pub struct Numbered<'a, T> {
     format: Format,
@@ -80,28 +86,28 @@ pub struct Numbered<'a, T> {
 }
 
 #[derive(Deserialize)]
-struct Version {
+struct VersionField {
     format: u64,
 }
 
 impl Format {
-    /// Adds the version to a struct.
+    /// Wraps a struct so that it is serialised with this version.
     pub fn versioned<T: Serialize>(self, value: &T) -> Numbered<'_, T> {
         Numbered { format: self, value }
     }
 
-    /// The JSON of a struct, with the version.
+    /// Serialises a struct as JSON, with this version.
     ///
     /// # Errors
-    /// The value has no JSON, for example because a path is not UTF-8.
+    /// Fails if the value cannot be represented in JSON, for example because a path is not UTF-8.
     pub fn encode<T: Serialize>(self, value: &T) -> serde_json::Result<Vec<u8>> {
         serde_json::to_vec(&self.versioned(value))
     }
 
-    /// Reads a document.
+    /// Parses a document.
     ///
     /// # Errors
-    /// It is newer, or damaged.
+    /// Fails if the document has a newer version, or is damaged.
     pub fn decode<T: DeserializeOwned>(self, bytes: &[u8]) -> Result<T, DocumentError> {
         self.check_version(bytes).map_err(DocumentError::Newer)?;
         serde_json::from_slice(bytes).map_err(DocumentError::Damaged)
@@ -110,56 +116,61 @@ impl Format {
     /// Checks only the version of a document.
     ///
     /// # Errors
-    /// It is newer.
+    /// Fails if the document has a newer version.
     pub fn check_version(self, bytes: &[u8]) -> Result<(), NewerFormatError> {
-        // serde would also take the first item of a list for the field.
-        let object = Some(bytes).filter(|bytes| bytes.trim_ascii_start().starts_with(b"{"));
-        match object.and_then(|object| serde_json::from_slice(object).ok()) {
-            Some(Version { format }) if format > u64::from(self.0) => {
+        // serde would also accept an array, and take its first element for the field `format`.
+        if !bytes.trim_ascii_start().starts_with(b"{") {
+            return Ok(());
+        }
+        match serde_json::from_slice(bytes).ok() {
+            Some(VersionField { format }) if format > u64::from(self.0) => {
                 Err(NewerFormatError { found: format, known: self.0 })
             }
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Checks only the version of a file. A file that cannot be read passes, because its reader or writer reports that.
+    /// Checks only the version of a file. An unreadable file passes, because the subsequent read or write
+    /// reports that problem.
     ///
     /// # Errors
-    /// It is newer. The error names the file.
+    /// Fails if the file has a newer version. The error includes the path.
     pub fn check_file_version(self, path: &Path) -> io::Result<()> {
         self.check_version(&fs::read(path).unwrap_or_default())
             .map_err(|newer| DocumentError::Newer(newer).with_path(path))
     }
 
-    /// Reads a file. `None`: it does not exist.
+    /// Reads a file, or returns `None` if it does not exist.
     ///
     /// # Errors
-    /// It cannot be read, is damaged, or [is newer](is_newer_format). The error names the file.
+    /// Fails if the file cannot be read, is damaged, or [has a newer version](is_newer_format). The error
+    /// includes the path.
     pub fn read<T: DeserializeOwned>(self, path: &Path) -> io::Result<Option<T>> {
         match fs::read(path) {
-            Ok(bytes) => self.decode(&bytes).map(Some).map_err(|why| why.with_path(path)),
+            Ok(bytes) => self.decode(&bytes).map(Some).map_err(|error| error.with_path(path)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
         }
     }
 
-    /// Reads a file that is written anew if it is damaged.
+    /// Like [`Self::read`], but treats a damaged or unreadable file as absent, so that the caller recreates
+    /// it.
     ///
     /// # Errors
-    /// It is newer.
+    /// Fails if the file has a newer version.
     pub fn read_if_intact<T: DeserializeOwned>(self, path: &Path) -> io::Result<Option<T>> {
         self.read(path).or_else(|error| if is_newer_format(&error) { Err(error) } else { Ok(None) })
     }
 }
 
-/// Whether the error of [`Format::read`] is about a file of a later release.
+/// Whether an error from [`Format::read`] means that a later release has written the file.
 #[must_use]
 pub fn is_newer_format(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::Unsupported
 }
 
 impl DocumentError {
-    /// The error with the name of its file.
+    /// Converts this error into an I/O error that includes `path`.
     #[must_use]
     pub fn with_path(self, path: &Path) -> io::Error {
         let kind = match self {
@@ -227,24 +238,28 @@ mod tests {
         palisade_testing::remove_file(path).unwrap();
     }
 
-    /// Golden: nothing of such a document is lost, and only the number is added.
+    /// Reading and rewriting the golden files must keep every field, and add the version.
     #[test]
-    fn the_documents_of_release_0_3_open_whole() {
-        fn whole<T: Serialize + DeserializeOwned>(format: Format, old: &str) {
+    fn documents_of_release_0_3_survive_a_round_trip() {
+        fn assert_round_trip<T: Serialize + DeserializeOwned>(format: Format, old: &str) {
             let new = format.encode(&format.decode::<T>(old.as_bytes()).unwrap()).unwrap();
-            let (mut old, new): (serde_json::Value, serde_json::Value) =
-                (serde_json::from_str(old).unwrap(), serde_json::from_slice(&new).unwrap());
+            let mut old: serde_json::Value = serde_json::from_str(old).unwrap();
+            let new: serde_json::Value = serde_json::from_slice(&new).unwrap();
             old["format"] = 1.into();
-            has(&new, &old);
+            assert_contains(&new, &old);
         }
-        fn has(new: &serde_json::Value, old: &serde_json::Value) {
+        fn assert_contains(new: &serde_json::Value, old: &serde_json::Value) {
             match old.as_object() {
-                Some(fields) => fields.iter().for_each(|(name, value)| has(&new[name], value)),
+                Some(fields) => {
+                    for (name, value) in fields {
+                        assert_contains(&new[name], value);
+                    }
+                }
                 None => assert_eq!(new, old),
             }
         }
-        whole::<JobRecord>(JOB_RECORD, include_str!("golden/job-0.3.0.json"));
-        whole::<Note<Notices>>(NOTE, include_str!("golden/notices-0.3.0.json"));
-        whole::<Note<PlanRun>>(NOTE, include_str!("golden/plan-0.3.0.json"));
+        assert_round_trip::<JobRecord>(JOB_RECORD, include_str!("golden/job-0.3.0.json"));
+        assert_round_trip::<Note<Notices>>(NOTE, include_str!("golden/notices-0.3.0.json"));
+        assert_round_trip::<Note<PlanRun>>(NOTE, include_str!("golden/plan-0.3.0.json"));
     }
 }

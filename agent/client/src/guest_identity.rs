@@ -1,10 +1,11 @@
-//! Finds the name that a protected guest has in this host's libvirt now.
+//! Finds the current libvirt name of a guest (a virtual machine), even if the guest has been renamed.
 //!
-//! The setting `domain` is the name that the guest had when it was added. Its saved state and its backups stay under that name. libvirt
-//! names all its files after the present name, which `virsh domrename` changes. So each host records the UUID from the guest's saved state,
-//! and looks that UUID up in libvirt's files. This needs no answer of libvirt, which may hang.
+//! The setting `domain` is the name that the guest had when it was added to the cluster. Palisade keeps the
+//! guest's saved state and backups under that name. libvirt, however, names its files after the current name,
+//! which `virsh domrename` changes. Each host therefore records the UUID from the guest's saved state, and
+//! searches libvirt's files for that UUID. Reading the files works even if libvirt hangs.
 //!
-//! A guest without a record, such as one with the setting `xml`, is known by its name alone.
+//! A guest without a recorded UUID, such as one with the setting `xml`, is identified by its name alone.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,63 +22,67 @@ use serde::{Deserialize, Serialize};
 
 use crate::format_versions::GUEST_STATE;
 
-/// This host keeps a folder for each guest here, named after the setting `domain`.
+/// The parent of this host's per-guest folders, each of which is named after the setting `domain`.
 pub const LOCAL_STATE_FOLDER: &str = "/var/lib/palisade/guests";
 const RECORD_FILE: &str = "identity.json";
-/// Two changes of a folder within one tick of the kernel's clock leave the same time on it. So a younger time proves nothing.
+/// Two changes within one tick of the kernel's clock give a folder the same modification time. A time that is
+/// more recent than this may therefore stay the same despite a further change.
 const TIMESTAMP_RESOLUTION: Duration = Duration::from_millis(100);
 
-static THIS_HOST: LazyLock<Mutex<GuestLookup>> = LazyLock::new(|| {
+static LOCAL_LOOKUP: LazyLock<Mutex<GuestLookup>> = LazyLock::new(|| {
     Mutex::new(GuestLookup::new(
         LOCAL_STATE_FOLDER.as_ref(),
         [STATUS_FOLDER, DEFINITIONS_FOLDER].map(Path::new),
     ))
 });
 
-/// What the saved state of a guest says about its identity.
+/// The identity of a guest, according to its saved state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestIdentity {
-    /// Its UUID.
+    /// The guest's UUID.
     pub uuid: String,
-    /// Its name in the saved definition.
+    /// The guest's name in the saved definition.
     pub name: String,
-    /// Whether this host has run it last. Only there can an administrator replace it with a new guest of the same name.
+    /// Whether this host was the last to run the guest. An administrator may replace the guest with a new one
+    /// of the same name only on that host.
     pub is_last_host: bool,
 }
 
-/// The name in libvirt of the guest with this setting `domain`. If libvirt does not have the guest, it has no guest with the returned name.
+/// Returns the libvirt name of the guest whose setting is `domain`.
+///
+/// If libvirt does not have the guest, the result is a name that does not refer to an unrelated guest.
 #[must_use]
 pub fn libvirt_name(domain: &str) -> String {
-    lock(&THIS_HOST).libvirt_name(domain)
+    lock(&LOCAL_LOOKUP).libvirt_name(domain)
 }
 
-/// The UUID of the guest that has this name in this host's libvirt.
+/// Returns the UUID of the guest with this name in the local libvirt.
 #[must_use]
 pub fn uuid_of(libvirt_name: &str) -> Option<String> {
-    let mut lookup = lock(&THIS_HOST);
+    let mut lookup = lock(&LOCAL_LOOKUP);
     lookup.refresh();
     lookup.uuid_of(libvirt_name).map(str::to_owned)
 }
 
-/// Records the identity of a guest whose folder below [`LOCAL_STATE_FOLDER`] exists.
+/// Records the identity of a guest. The guest's folder in [`LOCAL_STATE_FOLDER`] must exist.
 ///
 /// # Errors
-/// This host's disk takes no file.
+/// Fails if the file cannot be written.
 pub fn record(domain: &str, identity: &GuestIdentity) -> Result<(), String> {
     let path = record_path(LOCAL_STATE_FOLDER.as_ref(), domain);
     if GUEST_STATE.read(&path).ok().flatten().as_ref() == Some(identity) {
         return Ok(());
     }
     let bytes = GUEST_STATE.encode(identity).map_err(|error| error.to_string())?;
-    // After a power failure, the record is written again before the guest starts.
+    // The record need not survive a power failure, because it is written again before the guest starts.
     file::replace(&path, &bytes, FileAccess::Private, Durability::ProcessCrash)
         .map_err(file::with_path(&path))
 }
 
-/// Removes the record of a guest, which is known by its name from now on.
+/// Removes the record of a guest, which is then identified by its name alone.
 ///
 /// # Errors
-/// The file cannot be removed.
+/// Fails if the file cannot be removed.
 pub fn forget(domain: &str) -> Result<(), String> {
     let path = record_path(LOCAL_STATE_FOLDER.as_ref(), domain);
     PrivateFiles.remove(&path).map_err(file::with_path(&path))
@@ -87,11 +92,14 @@ fn record_path(folder: &Path, domain: &str) -> PathBuf {
     folder.join(domain).join(RECORD_FILE)
 }
 
-/// SAFE-1: what was read last stays in use while a file cannot be read, because a guest that is not found counts as stopped.
+/// A cache of the recorded identities and of libvirt's files.
+///
+/// SAFE-1 (no workload may run twice): a guest that is not found counts as stopped, and could be started
+/// elsewhere. So the cached content stays in use while a file cannot be read.
 struct GuestLookup {
     records_folder: PathBuf,
     records: BTreeMap<String, GuestIdentity>,
-    /// The running guests, and then the defined ones.
+    /// libvirt's folder of running guests, followed by its folder of defined guests.
     folders: [LibvirtFolder; 2],
 }
 
@@ -110,18 +118,24 @@ impl GuestLookup {
 
     fn libvirt_name(&mut self, domain: &str) -> String {
         match GUEST_STATE.read(&record_path(&self.records_folder, domain)) {
-            Ok(Some(identity)) => drop(self.records.insert(domain.to_owned(), identity)),
-            Ok(None) => drop(self.records.remove(domain)),
+            Ok(Some(identity)) => {
+                self.records.insert(domain.to_owned(), identity);
+            }
+            Ok(None) => {
+                self.records.remove(domain);
+            }
+            // Keep the cached record.
             Err(_) => {}
         }
         let Some(identity) = self.records.get(domain).cloned() else { return domain.to_owned() };
+
         self.refresh();
         let mut guests = self.folders.iter().flat_map(|folder| &folder.guests);
         if let Some((name, _)) = guests.find(|(_, guest)| guest.uuid == identity.uuid) {
             return name.clone();
         }
         if self.uuid_of(&identity.name).is_some() && !identity.is_last_host {
-            // Another guest has its name here. The UUID serves as a name that no guest has.
+            // An unrelated guest uses the name on this host. Return the UUID, which is no guest's name.
             return identity.uuid;
         }
         identity.name
@@ -138,19 +152,27 @@ impl GuestLookup {
     }
 }
 
-/// A folder in which libvirt has a file NAME.xml for each guest. libvirt replaces a file to change it, which also changes the folder.
+/// A folder in which libvirt keeps a file NAME.xml for each guest. libvirt changes a file by replacing it,
+/// which also updates the folder's modification time.
 struct LibvirtFolder {
     path: PathBuf,
-    /// The time of the folder's last change, if `guests` is known to include that change.
+    /// The folder's modification time, if `guests` is known to be up to date as of that time.
     modified: Option<SystemTime>,
     guests: BTreeMap<String, GuestFile>,
 }
 
 #[derive(Clone)]
 struct GuestFile {
-    /// The inode, and the time of its last change.
-    stamp: (u64, i64, i64),
+    stamp: FileStamp,
     uuid: String,
+}
+
+/// Identifies one version of a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FileStamp {
+    inode: u64,
+    ctime: i64,
+    ctime_nsec: i64,
 }
 
 impl LibvirtFolder {
@@ -159,27 +181,31 @@ impl LibvirtFolder {
         if modified.is_some() && modified == self.modified {
             return;
         }
-        let is_settled =
+        let is_timestamp_reliable =
             modified.is_some_and(|time| time.elapsed().is_ok_and(|age| age > TIMESTAMP_RESOLUTION));
         let Ok(files) = file::list_names(&self.path) else { return };
         let names = files.iter().filter_map(|file| file.strip_suffix(".xml"));
         self.guests = names.filter_map(|name| Some((name.to_owned(), self.read_file(name)?))).collect();
-        self.modified = if is_settled { modified } else { None };
+        self.modified = if is_timestamp_reliable { modified } else { None };
     }
 
+    /// Reads the file of the guest `name`. Returns the cached content if the file is unchanged or unreadable.
     fn read_file(&self, name: &str) -> Option<GuestFile> {
+        let cached = self.guests.get(name);
+        self.read_if_changed(name, cached).or_else(|| cached.cloned())
+    }
+
+    fn read_if_changed(&self, name: &str, cached: Option<&GuestFile>) -> Option<GuestFile> {
         let path = self.path.join(format!("{name}.xml"));
-        let known = self.guests.get(name);
-        let read = || {
-            let found = fs::metadata(&path).ok()?;
-            let stamp = (found.ino(), found.ctime(), found.ctime_nsec());
-            if known.is_some_and(|known| known.stamp == stamp) {
-                return None;
-            }
-            let uuid = palisade_libvirt::uuid_in_file(&fs::read_to_string(&path).ok()?)?.to_owned();
-            Some(GuestFile { stamp, uuid })
-        };
-        read().or_else(|| known.cloned())
+        let metadata = fs::metadata(&path).ok()?;
+        let stamp =
+            FileStamp { inode: metadata.ino(), ctime: metadata.ctime(), ctime_nsec: metadata.ctime_nsec() };
+        if cached.is_some_and(|cached| cached.stamp == stamp) {
+            return None;
+        }
+        let xml = fs::read_to_string(&path).ok()?;
+        let uuid = palisade_libvirt::uuid_in_file(&xml)?.to_owned();
+        Some(GuestFile { stamp, uuid })
     }
 }
 

@@ -1,5 +1,8 @@
-//! The messages between an agent and `palisade keep-guests`, the program that saves the state of its guests. Each message is one line of JSON
-//! on that program's standard input or output. Both programs come from one package.
+//! The protocol between an agent and its *guest keeper*, and helpers that read libvirt's status files.
+//!
+//! The guest keeper, `palisade keep-guests`, saves the state of the host's guests (virtual machines), so that
+//! another host can start them. Each message is one line of JSON on the keeper's standard input or output.
+//! Both programs come from the same package.
 
 use std::path::{Path, PathBuf};
 
@@ -17,23 +20,24 @@ use crate::{Status, routes};
 /// A guest that this host may run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestSpec {
-    /// The setting `domain`. [`libvirt_name`] gives the name that libvirt has for it now.
+    /// The setting `domain`. [`libvirt_name`] returns the guest's current name in libvirt.
     pub domain: String,
-    /// The name of its workload.
+    /// The name of the guest's workload.
     pub workload: String,
-    /// The file from which it starts, if it has one.
+    /// The XML file from which the guest starts, if one is configured.
     pub xml: Option<PathBuf>,
-    /// The setting `state`.
+    /// The setting `state`: the folder or DRBD volume that holds the guest's saved state.
     #[serde(rename = "state")]
     pub state_setting: Option<PathBuf>,
-    /// The path of its workload's first storage.
+    /// The path of the first storage that the workload requires.
     pub storage: Option<PathBuf>,
-    /// Whether its disks appear only when an earlier part, or another workload, has started on this host.
+    /// Whether the guest's disks appear only after an earlier part or another workload has started on this
+    /// host.
     pub gets_disks_later: bool,
 }
 
 impl GuestSpec {
-    /// Where the setting `state` puts its state.
+    /// Returns the path of the guest's saved state, if the setting `state` is present.
     #[must_use]
     pub fn configured_state_path(&self) -> Option<PathBuf> {
         let state = self.state_setting.as_ref()?;
@@ -41,60 +45,68 @@ impl GuestSpec {
     }
 }
 
-/// libvirt's file for the guest with this setting `domain`. It exists while the guest has a process.
+/// Returns the path of libvirt's status file for a guest. The file exists while the guest has a process.
 #[must_use]
 pub fn status_file(domain: &str) -> PathBuf {
     Path::new(STATUS_FOLDER).join(format!("{}.xml", libvirt_name(domain)))
 }
 
-/// Whether libvirt has noted that a guest arrives, or stands still for the last step of a live migration. Each program that runs meanwhile
-/// takes the processor from libvirt, and so makes the guest wait longer. False is always a safe answer, because the caller then asks libvirt.
+/// Whether libvirt's status file shows the guest as arriving, or as paused for the last step of a live
+/// migration.
+///
+/// Callers use this to avoid starting programs, which would compete with libvirt for CPU time and prolong the
+/// pause. `false` is always safe, because the caller then asks libvirt itself.
 #[must_use]
 pub fn is_waiting_in_migration(domain: &str) -> bool {
     let status = std::fs::read_to_string(status_file(domain));
-    // A libvirt that has ended leaves the file behind.
-    status
-        .is_ok_and(|status| waiting_process(&status).is_some_and(|pid| Path::new("/proc").join(pid).exists()))
+    // If libvirt has exited, the file may be stale, so check that the process still exists.
+    status.is_ok_and(|status| {
+        pid_if_migrating(&status).is_some_and(|pid| Path::new("/proc").join(pid).exists())
+    })
 }
 
-/// Whether libvirt has noted that a migration has brought a guest to this host.
+/// Whether libvirt's status file shows that the guest was migrated to this host.
 #[must_use]
 pub fn has_arrived_by_migration(domain: &str) -> bool {
     let status = std::fs::read_to_string(status_file(domain));
     status.is_ok_and(|status| status.contains("<domstatus state='running' reason='migrated'"))
 }
 
-/// While this file exists, writes of a guest may still reach its storage from this host, also if its process has ended.
+/// Returns the path of a marker file. While the marker exists, the guest's writes may still reach its storage
+/// from this host, even if the guest's process has ended.
 #[must_use]
 pub fn pending_writes_file(domain: &str) -> PathBuf {
     format!("/run/palisade/guest-{domain}.unwritten").into()
 }
 
-/// The element is written by `virDomainObjFormat` in libvirt's source, and the job by `qemuDomainObjPrivateXMLFormatJob`.
-fn waiting_process(status: &str) -> Option<&str> {
+/// Extracts the guest's process id from a status file, if the guest is paused for a migration.
+///
+/// For the format, see `virDomainObjFormat` and `qemuDomainObjPrivateXMLFormatJob` in libvirt's source.
+fn pid_if_migrating(status: &str) -> Option<&str> {
     let (_, rest) = status.split_once("<domstatus state='paused' reason='")?;
     let (reason, rest) = rest.split_once("' pid='")?;
-    let waits = reason == "migration" || (reason == "starting up" && rest.contains(" async='migration in'"));
-    waits.then_some(rest.split_once('\'')?.0)
+    let is_arriving = reason == "starting up" && rest.contains(" async='migration in'");
+    let (pid, _) = rest.split_once('\'')?;
+    if reason == "migration" || is_arriving { Some(pid) } else { None }
 }
 
-/// Whether a guest's state lies on this volume of DRBD, instead of in a folder.
+/// Whether the setting `state` refers to a DRBD volume rather than a folder.
 #[must_use]
 pub fn is_drbd_volume(state: &Path) -> bool {
     let minor = state.to_str().and_then(|path| path.strip_prefix("/dev/drbd"));
     minor.is_some_and(|minor| minor.parse::<u32>().is_ok())
 }
 
-/// The guests that a host may run.
+/// Returns the guests that `host` may run.
 #[must_use]
-pub fn guests_of(cluster: &Cluster, me: HostId) -> Vec<GuestSpec> {
+pub fn guests_of(cluster: &Cluster, host: HostId) -> Vec<GuestSpec> {
     let mut guests = Vec::new();
-    for workload in cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me)) {
+    for workload in cluster.workloads.iter().filter(|workload| workload.hosts.contains(&host)) {
         let storage =
             cluster.storages.iter().find(|storage| workload.required_storages.first() == Some(&storage.name));
-        // A guest does not mount anything for another one.
-        let after = workload.start_after.iter().filter_map(|id| cluster.workload(*id));
-        let mut gets_disks_later = after.into_iter().any(|earlier| !earlier.has_guest());
+        // A workload that starts earlier may mount this guest's disks, unless it is a guest itself.
+        let mut dependencies = workload.start_after.iter().filter_map(|id| cluster.workload(*id));
+        let mut gets_disks_later = dependencies.any(|dependency| !dependency.has_guest());
         for part in &workload.parts {
             if let PartKind::Libvirt(guest) = &part.kind {
                 guests.push(GuestSpec {
@@ -106,25 +118,27 @@ pub fn guests_of(cluster: &Cluster, me: HostId) -> Vec<GuestSpec> {
                     gets_disks_later,
                 });
             }
-            // The devices of a standby are there too, and such a guest needs nothing else from that part.
-            let has_devices = matches!(part.kind, PartKind::Drbd(_))
+            // DRBD's devices also exist on a standby. A guest whose state is on a DRBD volume needs only
+            // those devices, so it does not have to wait for the DRBD part.
+            let has_devices_already = matches!(part.kind, PartKind::Drbd(_))
                 && workload.guests().all(|guest| guest.state_path.as_deref().is_some_and(is_drbd_volume));
             gets_disks_later |=
-                !has_devices && !matches!(part.kind, PartKind::Libvirt(_) | PartKind::Address(_));
+                !has_devices_already && !matches!(part.kind, PartKind::Libvirt(_) | PartKind::Address(_));
         }
     }
     guests
 }
 
-/// The keys that seal the saved states of guests. Each follows from a key of the cluster. The first one seals, and all of them count.
+/// The keys that authenticate the saved states of guests, one for each cluster key. The first key is used for
+/// writing, and all of them are accepted for reading.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestStateKeys(pub Vec<Vec<u8>>);
 
 impl GuestStateKeys {
-    /// `load` reads a key of the cluster.
+    /// Derives the keys from the cluster's keys, which `load` reads.
     ///
     /// # Errors
-    /// The error of `load`.
+    /// Fails if `load` fails.
     pub fn derive(
         cluster: &Cluster,
         load: impl Fn(&SecretRef) -> Result<SecretKey, String>,
@@ -138,34 +152,34 @@ impl GuestStateKeys {
     }
 }
 
-/// SAFE-6: no key is printed.
+/// Omits the keys, because secrets must not appear in logs (SAFE-6).
 impl std::fmt::Debug for GuestStateKeys {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("SealKeys")
     }
 }
 
-/// A message of the agent.
+/// A message from the agent to the guest keeper.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GuestKeeperCommand {
-    /// All guests of this host, instead of the previous ones.
+    /// Replaces the list of this host's guests.
     Configure {
         /// The name of this host.
         host: String,
         /// The guests.
         guests: Vec<GuestSpec>,
-        /// For their states.
+        /// The keys that authenticate the saved states.
         keys: GuestStateKeys,
     },
-    /// A step with one guest.
+    /// Runs one step for one guest.
     #[serde(rename = "Ask")]
     RunStep {
-        /// Quoted in the answer.
+        /// The number that the keeper repeats in its response.
         #[serde(rename = "number")]
         request_number: u64,
-        /// The guest.
+        /// The guest's setting `domain`.
         domain: String,
-        /// The step.
+        /// The step to run.
         step: GuestStep,
         /// After this time the agent no longer waits, and another host may start the guest.
         #[serde(rename = "within_ms")]
@@ -173,21 +187,22 @@ pub enum GuestKeeperCommand {
     },
 }
 
-/// What the agent needs around a start, a stop or a migration.
+/// A task that the keeper performs before or after a start, a stop or a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GuestStep {
-    /// This host is about to start the guest: give it the newest state.
+    /// Restore the guest's newest saved state, because this host is about to start the guest.
     #[serde(rename = "Prepare")]
     PrepareStart,
     /// Save the guest's state now. This also undoes [`Self::PrepareMigration`].
     #[serde(rename = "Save")]
     SaveState,
-    /// Save the state, and remove the list of snapshots from libvirt, which migrates no guest that has any.
+    /// Save the state, and remove the snapshot list from libvirt, which refuses to migrate a guest with
+    /// snapshots.
     #[serde(rename = "Release")]
     PrepareMigration,
 }
 
-/// How the agent starts a guest that is prepared.
+/// How the agent starts a guest after [`GuestStep::PrepareStart`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GuestStartMethod {
     /// libvirt has the right definition already. The guest has this UUID.
@@ -196,33 +211,33 @@ pub enum GuestStartMethod {
     /// Define the guest with this XML, and start it.
     #[serde(rename = "Define")]
     DefineAndStart(String),
-    /// Start it from this XML, which does not become its lasting definition.
+    /// Start the guest from this XML, without making it the persistent definition.
     #[serde(rename = "Create")]
     CreateTransient(String),
 }
 
-/// A message of the program.
+/// A message from the guest keeper to the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GuestKeeperMessage {
-    /// The result of the step with this number. Only [`GuestStep::PrepareStart`] has a value.
+    /// The result of the request with this number. Only [`GuestStep::PrepareStart`] returns a start method.
     #[serde(rename = "Answer")]
     StepResult(u64, Result<Option<GuestStartMethod>, String>),
-    /// The check of the guest with this name has another result than before.
+    /// The result of checking the named guest has changed.
     #[serde(rename = "Read")]
     NewReading(String, Box<GuestReading>),
     /// The guest with this name may have started, paused or ended.
     #[serde(rename = "Changed")]
     StateChanged(String),
-    /// The bytes of memory that all guests of this host may use together.
+    /// The amount of memory, in bytes, that all guests of this host may use together.
     #[serde(rename = "Memory")]
     MemoryForGuests(u64),
 }
 
-/// Completes a status with what only the host of a guest knows: that the guest migrates, or is paused.
+/// Adds to `status` which guests on other hosts are migrating or paused. Only a guest's own host knows that.
 pub fn add_remote_guest_states(socket: &Path, status: &mut Status) {
     for host in status.hosts_with_guest_details() {
-        if let Ok(there) = routes::status().for_host(&host).send(socket) {
-            status.merge_guests_from(&there);
+        if let Ok(remote_status) = routes::status().for_host(&host).send(socket) {
+            status.merge_guests_from(&remote_status);
         }
     }
 }
@@ -232,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_guest_that_starts_up_waits_only_if_a_migration_brings_it() {
+    fn a_starting_guest_counts_as_migrating_only_if_it_is_arriving() {
         for (state, reason, job, expected) in [
             ("paused", "migration", "migration out", Some("7")),
             ("paused", "starting up", "migration in", Some("7")),
@@ -243,7 +258,7 @@ mod tests {
             let status = format!(
                 "<domstatus state='{state}' reason='{reason}' pid='7'><job type='none' async='{job}'/>"
             );
-            assert_eq!(waiting_process(&status), expected, "{status}");
+            assert_eq!(pid_if_migrating(&status), expected, "{status}");
         }
     }
 }

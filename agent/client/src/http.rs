@@ -1,4 +1,4 @@
-//! One request over one connection. It blocks.
+//! A minimal, blocking HTTP/1.1 client for the agent's Unix socket. Each request uses its own connection.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use crate::no_agent_advice;
 
-/// The longest answer that is read.
-const ANSWER_MAX: u64 = 8 << 20;
-/// Longer than the agent takes to give up on itself.
+/// The maximum size of a response.
+const RESPONSE_BYTES_MAX: u64 = 8 << 20;
+/// The socket timeout. The agent's own timeout is shorter, so that its error response still arrives.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// An answer of the agent.
+/// An HTTP response from the agent.
 #[derive(Debug)]
 pub struct AgentResponse {
     /// The HTTP status code.
@@ -22,19 +22,19 @@ pub struct AgentResponse {
     pub body: Vec<u8>,
 }
 
-/// No answer came.
+/// Why no valid response was received.
 #[derive(Debug)]
 pub enum ClientError {
-    /// The socket cannot be opened or broke.
+    /// The connection could not be opened, or was lost.
     Socket {
-        /// Where.
+        /// The path of the socket.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The answer is not valid HTTP.
+    /// The response is not valid HTTP.
     Malformed {
-        /// Where.
+        /// The path of the socket.
         path: PathBuf,
     },
 }
@@ -43,7 +43,12 @@ impl ClientError {
     /// Whether it is certain that no agent has received the request.
     #[must_use]
     pub fn is_unsent(&self) -> bool {
-        matches!(self, Self::Socket { source, .. } if is_nobody(source) || source.kind() == io::ErrorKind::PermissionDenied)
+        match self {
+            Self::Socket { source, .. } => {
+                means_no_listener(source) || source.kind() == io::ErrorKind::PermissionDenied
+            }
+            Self::Malformed { .. } => false,
+        }
     }
 }
 
@@ -52,15 +57,15 @@ impl fmt::Display for ClientError {
         match self {
             Self::Socket { path, source } => {
                 use io::ErrorKind::PermissionDenied;
-                if is_nobody(source) {
+                if means_no_listener(source) {
                     return write!(f, "no agent runs on this host. {}", no_agent_advice::hint());
                 }
-                let way_out = if source.kind() == PermissionDenied {
+                let hint = if source.kind() == PermissionDenied {
                     "only root and the group `palisade` may read the agent's state. Use sudo"
                 } else {
                     "see `journalctl -u palisade`"
                 };
-                write!(f, "{}: {source}. {way_out}", path.display())
+                write!(f, "{}: {source}. {hint}", path.display())
             }
             Self::Malformed { path } => {
                 write!(
@@ -82,28 +87,28 @@ impl std::error::Error for ClientError {
     }
 }
 
-/// Whether nobody listens, so that no agent runs.
-fn is_nobody(error: &io::Error) -> bool {
+/// Whether `error` means that nothing listens on the socket, so that no agent is running.
+fn means_no_listener(error: &io::Error) -> bool {
     [io::ErrorKind::NotFound, io::ErrorKind::ConnectionRefused].contains(&error.kind())
 }
 
 /// Whether no agent runs at `socket`.
 #[must_use]
 pub fn is_agent_absent(socket: &Path) -> bool {
-    UnixStream::connect(socket).is_err_and(|error| is_nobody(&error))
+    UnixStream::connect(socket).is_err_and(|error| means_no_listener(&error))
 }
 
-/// Asks the agent at `socket`: a GET, or with a body a POST.
+/// Sends a request to the agent at `socket`: a POST if there is a body, and a GET otherwise.
 ///
 /// # Errors
-/// No agent answered.
+/// Fails if no valid response arrives.
 pub fn send_request(socket: &Path, path: &str, body: Option<&[u8]>) -> Result<AgentResponse, ClientError> {
-    let whole = exchange(socket, path, body)
+    let response = exchange(socket, path, body)
         .map_err(|source| ClientError::Socket { path: socket.to_owned(), source })?;
-    parse_response(&whole).ok_or_else(|| ClientError::Malformed { path: socket.to_owned() })
+    parse_response(&response).ok_or_else(|| ClientError::Malformed { path: socket.to_owned() })
 }
 
-/// The bytes of a GET, or with a body of a POST.
+/// Encodes a request: a POST if there is a body, and a GET otherwise.
 #[must_use]
 pub fn encode_request(path: &str, body: Option<&[u8]>) -> Vec<u8> {
     let method = if body.is_some() { "POST" } else { "GET" };
@@ -119,25 +124,27 @@ fn exchange(socket: &Path, path: &str, body: Option<&[u8]>) -> io::Result<Vec<u8
     let mut stream = UnixStream::connect(socket)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
-    let sent = stream.write_all(&encode_request(path, body));
-    let mut whole = Vec::new();
-    let read = stream.take(ANSWER_MAX).read_to_end(&mut whole);
-    // An agent without a place for one more answers and hangs up before it has read anything.
-    let hung_up = |error: &io::Error| {
+    let write_result = stream.write_all(&encode_request(path, body));
+    let mut response = Vec::new();
+    let read_result = stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response);
+    // An agent with too many connections responds and disconnects without reading the request. That response
+    // is valid, even though the connection reports an error.
+    let is_disconnect = |error: &io::Error| {
         [io::ErrorKind::BrokenPipe, io::ErrorKind::ConnectionReset].contains(&error.kind())
     };
-    match sent.and(read.map(drop)) {
-        Err(error) if whole.is_empty() || !hung_up(&error) => Err(error),
-        Ok(()) | Err(_) => Ok(whole),
+    match write_result.and(read_result.map(drop)) {
+        Err(error) if response.is_empty() || !is_disconnect(&error) => Err(error),
+        Ok(()) | Err(_) => Ok(response),
     }
 }
 
-/// The agent sends its bodies whole, with their length, and closes: nothing else needs to be understood.
+/// Parses a response. The agent never uses chunked encoding and closes the connection after the body, so the
+/// headers can be ignored.
 #[must_use]
-pub fn parse_response(whole: &[u8]) -> Option<AgentResponse> {
-    let head_end = whole.windows(4).position(|window| window == b"\r\n\r\n")?;
-    let (head, rest) = whole.split_at_checked(head_end)?;
-    let first = std::str::from_utf8(head).ok()?.lines().next()?;
-    let status = first.strip_prefix("HTTP/1.1 ")?.get(..3)?.parse().ok()?;
+pub fn parse_response(response: &[u8]) -> Option<AgentResponse> {
+    let head_end = response.windows(4).position(|window| window == b"\r\n\r\n")?;
+    let (head, rest) = response.split_at_checked(head_end)?;
+    let status_line = std::str::from_utf8(head).ok()?.lines().next()?;
+    let status = status_line.strip_prefix("HTTP/1.1 ")?.get(..3)?.parse().ok()?;
     Some(AgentResponse { status, body: rest.get(4..)?.to_vec() })
 }

@@ -1,4 +1,6 @@
-//! What a host has and how busy it is, and what its workloads consist of. No decision depends on it, so it is not part of the status.
+//! Describes the load of a host and the composition of the workloads, for display.
+//!
+//! The engine does not need this information, so it is not part of the status.
 
 use std::collections::BTreeMap;
 
@@ -6,52 +8,55 @@ use palisade_config::Cluster;
 use palisade_core::health::ProbeReport;
 use serde::{Deserialize, Serialize};
 
-/// A GET returns the [`HostUsage`] of a host. Versions before 0.4 do not have this route.
+/// The API path that returns a host's [`HostUsage`]. Versions before 0.4 do not have this route.
 pub const USAGE_PATH: &str = "/v1/usage";
-/// A GET returns the [`Inventory`].
+/// The API path that returns the [`Inventory`].
 pub const INVENTORY_PATH: &str = "/v1/inventory";
 
-/// A reading of one host. What cannot be read is absent.
+/// The current load and health of one host. Values that cannot be read are absent.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostUsage {
-    /// The clock ticks of all processors since the boot.
+    /// The clock ticks of all processors since boot.
     #[serde(rename = "processor")]
     pub cpu_ticks: Option<Utilization>,
-    /// In bytes. A cache that the kernel would give up counts as free.
+    /// The memory use in bytes. Caches that the kernel can reclaim count as free.
     pub memory: Option<Utilization>,
     /// The last values of the probes, as in `/metrics/capacity`.
     #[serde(rename = "values")]
     pub probe_values: BTreeMap<String, f64>,
-    /// All probes.
+    /// The result of each probe.
     pub probes: Vec<ProbeReport>,
-    /// The parts of the host. Versions before 0.5 do not check them.
+    /// The health of the host's parts, such as fans and drives. Versions before 0.5 do not check them.
     pub parts: Vec<crate::health::PartReport>,
-    /// The agent has just started, and the BMC's event log may still reveal why the host has crashed.
+    /// Whether the agent has just started and has yet to read the BMC's event log, which may explain a crash.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub awaits_event_log: bool,
 }
 
-/// A part of a whole.
+/// How much of a resource is in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Utilization {
-    /// The part.
+    /// The amount in use.
     pub used: u64,
-    /// The whole.
+    /// The total amount.
     pub total: u64,
 }
 
 impl Utilization {
-    /// From the text of /proc/stat (`man proc_stat`). The time of guests is part of the first two numbers.
+    /// Parses the CPU ticks in /proc/stat (`man proc_stat`).
+    ///
+    /// The two columns for virtual machines are skipped, because `user` and `nice` already include them.
     #[must_use]
     pub fn from_proc_stat(stat: &str) -> Option<Self> {
         let ticks = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().take(8);
         let ticks: Vec<u64> = ticks.map(|number| number.parse().ok()).collect::<Option<_>>()?;
         let total = ticks.iter().sum();
-        Some(Self { used: total - ticks.get(3..5)?.iter().sum::<u64>(), total })
+        let idle_and_iowait: u64 = ticks.get(3..5)?.iter().sum();
+        Some(Self { used: total - idle_and_iowait, total })
     }
 
-    /// What was added since an earlier reading. `None`: the host has rebooted in between.
+    /// Returns the increase since an earlier reading, or `None` if a reboot has reset the counters.
     #[must_use]
     pub fn since(self, earlier: Self) -> Option<Self> {
         Some(Self {
@@ -60,7 +65,7 @@ impl Utilization {
         })
     }
 
-    /// At most 100. `None`: the whole is empty.
+    /// Returns the used share, at most 100, or `None` if the total is zero.
     #[must_use]
     pub fn percent(self) -> Option<u64> {
         self.used.saturating_mul(100).checked_div(self.total).map(|percent| percent.min(100))
@@ -70,8 +75,8 @@ impl Utilization {
 /// The statistics of ZFS's cache, the ARC. The file exists while the module is loaded.
 pub const ZFS_ARC_STATS_PATH: &str = "/proc/spl/kstat/zfs/arcstats";
 
-/// The bytes that ZFS gives back when memory is needed, from the text of [`ZFS_ARC_STATS_PATH`]. The kernel does not count them as
-/// available.
+/// Returns how many bytes ZFS can release under memory pressure, given the content of [`ZFS_ARC_STATS_PATH`].
+/// The kernel does not count this memory as available.
 #[must_use]
 pub fn reclaimable_zfs_cache(arc_stats: &str) -> u64 {
     let value = |name: &str| {
@@ -81,16 +86,16 @@ pub fn reclaimable_zfs_cache(arc_stats: &str) -> u64 {
     value("size").zip(value("c_min")).map_or(0, |(size, minimum)| size.saturating_sub(minimum))
 }
 
-/// What the configuration says, as far as every reader of the status may know it (SAFE-6).
+/// The part of the configuration that every reader of the status may see. Secrets are left out (SAFE-6).
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Inventory {
-    /// The number of each host's links.
+    /// The number of heartbeat links of each host.
     #[serde(rename = "links")]
     pub link_counts: BTreeMap<String, usize>,
-    /// By their names.
+    /// The workloads, by name.
     pub workloads: BTreeMap<String, WorkloadInventory>,
-    /// Only a signed statement confirms that a host is off.
+    /// Whether confirming that a host is off requires a signed statement.
     pub confirm_needs_key: bool,
 }
 
@@ -100,22 +105,22 @@ pub struct Inventory {
 pub struct WorkloadInventory {
     /// The kind of each part, as in `cluster.toml`, and the name of its unit, guest or database.
     pub parts: Vec<(String, String)>,
-    /// The hosts that may run it, the preferred one first.
+    /// The hosts that may run the workload, in order of preference.
     pub hosts: Vec<String>,
-    /// The host to which a failback moves it. Versions before 0.5 do not tell.
+    /// The host to which a failback moves the workload. Versions before 0.5 do not report this.
     pub home: Option<String>,
-    /// Its shared storage.
+    /// The shared storage that the workload requires.
     pub storage: Vec<String>,
-    /// The bytes of memory that it needs.
+    /// The memory that the workload needs.
     #[serde(rename = "memory")]
     pub memory_bytes: Option<u64>,
 }
 
 impl From<&Cluster> for Inventory {
     fn from(cluster: &Cluster) -> Self {
-        let mut all = Self { confirm_needs_key: !cluster.operators.is_empty(), ..Self::default() };
+        let mut inventory = Self { confirm_needs_key: !cluster.operators.is_empty(), ..Self::default() };
         for host in &cluster.hosts {
-            all.link_counts.insert(host.name.clone(), host.link_addresses.len());
+            inventory.link_counts.insert(host.name.clone(), host.link_addresses.len());
         }
         for workload in &cluster.workloads {
             let parts = workload
@@ -125,16 +130,16 @@ impl From<&Cluster> for Inventory {
                 .collect();
             let hosts =
                 workload.hosts.iter().filter_map(|id| Some(cluster.host(*id)?.name.clone())).collect();
-            let one = WorkloadInventory {
+            let entry = WorkloadInventory {
                 parts,
                 hosts,
                 home: cluster.home_host(workload).map(|host| host.name.clone()),
                 storage: workload.required_storages.clone(),
                 memory_bytes: workload.memory_bytes,
             };
-            all.workloads.insert(workload.name.clone(), one);
+            inventory.workloads.insert(workload.name.clone(), entry);
         }
-        all
+        inventory
     }
 }
 
@@ -143,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_processor_that_waits_for_a_disk_is_idle_and_guests_count_once() {
+    fn cpu_usage_excludes_iowait_and_counts_guest_time_once() {
         let [first, next] = ["cpu  10 0 10 70 10 0 0 0 5 0\ncpu0 1", "cpu  30 0 15 120 35 0 0 0 25 0"]
             .map(|stat| Utilization::from_proc_stat(stat).unwrap());
         assert_eq!(next.since(first).and_then(Utilization::percent), Some(25));

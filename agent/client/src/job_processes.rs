@@ -1,5 +1,7 @@
-//! Finds the processes of a job's run on this host. It never names a process of another installation: a host also sees the processes of its
-//! containers, which may have their own.
+//! Finds the processes that belong to a running job on this host.
+//!
+//! A host also sees the processes of its containers, which may run their own installation of Palisade. Those
+//! processes are never returned.
 
 use std::fs;
 use std::io;
@@ -11,79 +13,85 @@ use palisade_os::systemd;
 
 use crate::notes::NoteHead;
 
-/// The variable that all programs of a run have.
+/// The environment variable that marks every process of a job.
 pub const MARKER_VARIABLE: &str = "PALISADE_JOB";
-const STATE: &str = "/var/lib/palisade";
+const STATE_FOLDER: &str = "/var/lib/palisade";
 
-/// The value of [`MARKER_VARIABLE`], which names the run and this installation.
+/// Returns the value of [`MARKER_VARIABLE`] for a job. The device and inode of the state folder distinguish
+/// this installation from one in a container.
 #[must_use]
-pub fn marker_value(run: &str) -> String {
-    let (device, inode) = fs::metadata(STATE).map(|state| (state.dev(), state.ino())).unwrap_or_default();
-    format!("{run}@{device}:{inode}")
+pub fn marker_value(job: &str) -> String {
+    let (device, inode) =
+        fs::metadata(STATE_FOLDER).map(|state| (state.dev(), state.ino())).unwrap_or_default();
+    format!("{job}@{device}:{inode}")
 }
 
-/// Whether each run is a unit of systemd.
+/// Whether jobs run as systemd units.
 #[must_use]
 pub fn uses_systemd_units() -> bool {
     systemd::is_booted()
 }
 
-/// The unit of a job's runs, whose log tells more.
+/// Returns the name of the systemd unit in which a job runs.
 #[must_use]
 pub fn unit_name(job: &str) -> String {
-    // A running virtual machine depends on this job, so its unit does not stop with the others.
+    // A running virtual machine depends on a live restore, so this unit must not stop with the other jobs.
     if let Some(backup) = job.strip_prefix(crate::live_restore::JOB_PREFIX) {
         return format!("palisade-live-restore@{backup}.service");
     }
     match job.strip_prefix(NoteHead::PLAN_PREFIX) {
-        // The programs of a plan may do all that an operator may.
+        // Plans have their own unit, because their programs may do anything that an operator may.
         Some(plan) => format!("palisade-plan@{plan}.service"),
         None => format!("palisade-job@{job}.service"),
     }
 }
 
-/// The living processes with the mark of this run, except the caller.
+/// Returns the live processes that carry the job's marker, except for the calling process.
 ///
 /// # Errors
-/// /proc cannot be read.
-pub fn marked_pids(run: &str) -> io::Result<Vec<i32>> {
-    let mark = format!("{MARKER_VARIABLE}={}", marker_value(run));
-    others(|pid| Ok(read_process_file(pid, "environ")?.split('\0').any(|variable| variable == mark)))
+/// Fails if /proc cannot be read.
+pub fn marked_pids(job: &str) -> io::Result<Vec<i32>> {
+    let marker = format!("{MARKER_VARIABLE}={}", marker_value(job));
+    find_other_processes(|pid| {
+        Ok(read_process_file(pid, "environ")?.split('\0').any(|variable| variable == marker))
+    })
 }
 
-/// The living processes of a run that the scheduler has started, except the caller. Under systemd, the unit tells them apart, because the
-/// agent may not read the variables of a process that has more rights.
+/// Returns the live processes of a job that the scheduler has started, except for the calling process.
+///
+/// Under systemd, they are found by their unit, because the agent may not read the environment of a process
+/// with more privileges.
 ///
 /// # Errors
-/// /proc cannot be read.
+/// Fails if /proc cannot be read.
 pub fn job_pids(job: &str) -> io::Result<Vec<i32>> {
     if !uses_systemd_units() {
         return marked_pids(job);
     }
     let unit = unit_name(job);
-    others(|pid| {
+    find_other_processes(|pid| {
         Ok(is_in_unit(&read_process_file(pid, "cgroup")?, &unit)
-            && is_alive_here(&read_process_file(pid, "status")?))
+            && is_alive_outside_containers(&read_process_file(pid, "status")?))
     })
 }
 
-fn others(is_wanted: impl Fn(i32) -> Result<bool, ReadError>) -> io::Result<Vec<i32>> {
-    let mut found = Vec::new();
+fn find_other_processes(is_wanted: impl Fn(i32) -> Result<bool, ReadError>) -> io::Result<Vec<i32>> {
+    let mut pids = Vec::new();
     for pid in host::process_ids()? {
         if pid.cast_unsigned() != std::process::id() && is_wanted(pid)? {
-            found.push(pid);
+            pids.push(pid);
         }
     }
-    Ok(found)
+    Ok(pids)
 }
 
-/// By /proc/PID/cgroup.
+/// Whether the content of /proc/PID/cgroup places a process in `unit`.
 fn is_in_unit(cgroups: &str, unit: &str) -> bool {
     cgroups.split(['/', '\n']).any(|name| name == unit)
 }
 
-/// By /proc/PID/status: the process has a thread that has not ended, and is not in a container of this host.
-fn is_alive_here(status: &str) -> bool {
+/// Whether the content of /proc/PID/status shows a process that has a live thread and is not in a container.
+fn is_alive_outside_containers(status: &str) -> bool {
     let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().trim();
     let has_ended = field("State:").starts_with(['Z', 'X']) && matches!(field("Threads:"), "0" | "1");
     !status.is_empty() && !has_ended && field("NSpid:").split_whitespace().count() <= 1
@@ -111,7 +119,7 @@ mod tests {
             ("State:\tS (sleeping)\nNSpid:\t70\t5\nThreads:\t1\n", false),
             ("", false),
         ] {
-            assert_eq!(is_alive_here(status), expected, "{status}");
+            assert_eq!(is_alive_outside_containers(status), expected, "{status}");
         }
     }
 }

@@ -1,6 +1,8 @@
-//! The jobs of `palisade-jobs`, as other programs see them: by files that each run leaves.
+//! Reads and writes the files through which the jobs of `palisade-jobs` (backups, drills and so on) report
+//! their state to other programs.
 //!
-//! A run holds a lock for as long as it lasts. So a run that was killed is never taken for one that still runs.
+//! A *run* is one execution of a job. A run holds a file lock for as long as it lasts, so a run that was
+//! killed is never mistaken for one that is still in progress.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -23,51 +25,55 @@ use serde::{Deserialize, Serialize};
 
 use crate::format_versions::{self, JOB_RECORD};
 
-/// The results of the jobs, which outlive a reboot.
+/// The folder for the results of jobs, which survive a reboot.
 pub const RESULTS_FOLDER: &str = "/var/lib/palisade/jobs";
-/// Locks and progress, which do not.
-const RUNS: &str = "/run/palisade/jobs";
-/// Ends the name of the file in which a run notes what has to be removed if it is interrupted.
-const LEFTOVERS: &str = "left";
-/// The lock that `palisade-jobs` holds while it starts the jobs. No job has this name, because the name of each job has a hyphen.
-const SCHEDULER: &str = "scheduler";
+/// The folder for locks and progress reports, which last only until a reboot.
+const RUNTIME_FOLDER: &str = "/run/palisade/jobs";
+/// The extension of the file in which a run lists what has to be removed if the run is interrupted.
+const LEFTOVERS_EXTENSION: &str = "left";
+/// The lock that `palisade-jobs` holds while it schedules jobs. The name cannot clash with a scheduled job,
+/// because those have a hyphen in their names.
+const SCHEDULER_LOCK_NAME: &str = "scheduler";
 
-/// A moment by both clocks, because the time of day can jump, and the time since the boot ends with it.
+/// A point in time according to both the wall clock and the uptime. The wall clock can jump, and the uptime
+/// resets at a reboot, so neither is enough by itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DualTimestamp {
-    /// Since 1970, in ms.
+    /// Milliseconds since the Unix epoch.
     pub unix_ms: u64,
-    /// The kernel's name for the boot.
+    /// The kernel's id for the current boot.
     #[serde(rename = "boot")]
     pub boot_id: String,
-    /// Since that boot, in ms.
+    /// Milliseconds since that boot.
     #[serde(rename = "up_ms")]
     pub uptime_ms: u64,
 }
 
 impl DualTimestamp {
-    /// The present one.
+    /// Returns the current time.
     #[must_use]
     pub fn now() -> Self {
         let unix_ms = now_ms();
-        // The kernel knows this clock, and has a name for each boot. The agent does not start without it.
-        let up = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default();
-        let boot = host::boot_id().unwrap_or_default();
-        Self { unix_ms, boot_id: boot, uptime_ms: duration_ms(up) }
+        // Neither call should fail, because the agent does not start on a kernel that lacks this clock or a
+        // boot id.
+        let uptime = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default();
+        let boot_id = host::boot_id().unwrap_or_default();
+        Self { unix_ms, boot_id, uptime_ms: duration_ms(uptime) }
     }
 
-    /// The moment so long before this one.
+    /// Returns the point in time that lies `duration` before this one.
     #[must_use]
-    pub fn earlier_by(&self, time: Duration) -> Self {
-        let unix_ms = self.unix_ms.saturating_sub(duration_ms(time));
-        match self.uptime_ms.checked_sub(duration_ms(time)) {
-            Some(up_ms) => Self { unix_ms, boot_id: self.boot_id.clone(), uptime_ms: up_ms },
-            // Only the time of day knows moments before the boot.
+    pub fn earlier_by(&self, duration: Duration) -> Self {
+        let unix_ms = self.unix_ms.saturating_sub(duration_ms(duration));
+        match self.uptime_ms.checked_sub(duration_ms(duration)) {
+            Some(uptime_ms) => Self { unix_ms, boot_id: self.boot_id.clone(), uptime_ms },
+            // Only the wall clock can express a time before the boot.
             None => Self { unix_ms, boot_id: String::new(), uptime_ms: 0 },
         }
     }
 
-    /// How much time has passed since `earlier`. `None`: the clock went back over a reboot, so it cannot be told.
+    /// Returns the time that has passed since `earlier`, or `None` if the wall clock went back across a
+    /// reboot.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Option<Duration> {
         let passed = if self.boot_id == earlier.boot_id {
@@ -85,25 +91,25 @@ pub struct JobScheduling {
     /// How often the job should run, in ms.
     #[serde(rename = "every_ms")]
     pub interval_ms: u64,
-    /// Why this host does not run it at present; absent if it does.
+    /// Why this host does not currently run the job, or `None` if it does.
     #[serde(rename = "not_here")]
     pub skip_reason: Option<String>,
-    /// It is due, and waits for other jobs to end.
+    /// Whether the job is due, but waits for other jobs to finish.
     #[serde(default)]
     pub is_queued: bool,
-    /// The workload that the job looks after.
+    /// The workload that the job belongs to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workload: Option<String>,
 }
 
-/// The last runs of a job. Only a run writes this.
+/// The record of a job's latest runs. Only a run of the job writes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobRecord {
     /// When the last run began.
     #[serde(default)]
     #[serde(rename = "begun")]
     pub last_started_at: Option<DualTimestamp>,
-    /// How that run ended; absent while it runs, and if it was killed.
+    /// How the last run ended. Absent while the run is in progress, and if it was killed.
     #[serde(default)]
     #[serde(rename = "ended")]
     pub outcome: Option<RunOutcome>,
@@ -111,32 +117,33 @@ pub struct JobRecord {
     #[serde(default)]
     #[serde(rename = "succeeded")]
     pub last_success_at: Option<DualTimestamp>,
-    /// How the run before ended, while a run is under way. An alarm lasts until a run has succeeded.
+    /// While a run is in progress: how the previous run ended. This keeps an alarm active until a run
+    /// succeeds.
     #[serde(default)]
     #[serde(rename = "before")]
     pub previous_outcome: Option<RunOutcome>,
-    /// What the runs have noted for later ones.
+    /// The state that runs pass on to later runs.
     #[serde(default)]
     #[serde(rename = "memory")]
     pub history: JobHistory,
-    /// For a job that follows a workload: counts the runs that have ended on all hosts.
+    /// For a job that moves with its workload: the number of finished runs on all hosts.
     #[serde(default)]
     #[serde(rename = "serial")]
     pub finished_run_count: u64,
 }
 
-/// What a run notes for later ones.
+/// The state that a run passes on to later runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JobHistory {
-    /// The last backup that this host has made, and its bytes.
+    /// The last backup that this host has made, and its size in bytes.
     #[serde(rename = "saved")]
     pub last_backup: Option<(String, u64)>,
-    /// The day (since 1970) whose part of the repository was read last.
+    /// The day, counted from the Unix epoch, on which a portion of the repository was last verified.
     pub verified_day: Option<u64>,
-    /// The day on which unused data was last removed from each repository, by its place.
+    /// The day on which unused data was last removed from each repository, by the repository's location.
     pub pruned_day: BTreeMap<String, u64>,
-    /// The last successful proofs by restoring, the oldest first.
+    /// The latest restore tests that passed, oldest first.
     #[serde(rename = "proofs")]
     pub passed_restore_tests: Vec<PassedRestoreTest>,
 }
@@ -146,16 +153,16 @@ pub struct JobHistory {
 pub struct RunOutcome {
     /// How long the run took, in ms.
     pub took_ms: u64,
-    /// Why it failed; absent if it succeeded.
+    /// Why the run failed, or `None` if it succeeded.
     #[serde(default)]
     pub failure: Option<String>,
-    /// What is wrong although it succeeded.
+    /// A problem that did not prevent the run from succeeding.
     #[serde(default)]
     pub warning: Option<String>,
     /// The kind of the failure or warning.
     #[serde(default)]
     pub cause: Option<JobFailureCause>,
-    /// Its result in words.
+    /// A description of the result.
     #[serde(default)]
     pub result: String,
 }
@@ -163,28 +170,28 @@ pub struct RunOutcome {
 /// The last run of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastRun {
-    /// How long ago it began. Absent: the job has never run.
+    /// How long ago the run began, or `None` if the job has never run.
     #[serde(rename = "begun_ms")]
     pub started_ago_ms: Option<u64>,
-    /// How far it is, while it is under way.
+    /// The progress, while the run is in progress.
     pub progress: Option<JobProgress>,
-    /// Its end.
+    /// How the run ended.
     #[serde(rename = "end")]
     pub outcome: Option<RunOutcome>,
 }
 
 impl JobRecord {
-    /// How the last run ended that is over. `runs`: whether a run is under way.
+    /// Returns how the last finished run ended. `is_running` says whether a run is in progress now.
     #[must_use]
-    pub fn last_outcome(&self, runs: bool) -> Option<RunOutcome> {
+    pub fn last_outcome(&self, is_running: bool) -> Option<RunOutcome> {
         match &self.outcome {
-            Some(end) => Some(end.clone()),
-            None if runs || self.last_started_at.is_none() => self.previous_outcome.clone(),
+            Some(outcome) => Some(outcome.clone()),
+            None if is_running || self.last_started_at.is_none() => self.previous_outcome.clone(),
             None => {
-                let why =
+                let reason =
                     "the last run was interrupted, because its process was killed or the host restarted";
                 Some(RunOutcome {
-                    failure: Some(why.to_owned()),
+                    failure: Some(reason.to_owned()),
                     cause: Some(JobFailureCause::Other),
                     ..RunOutcome::default()
                 })
@@ -193,265 +200,279 @@ impl JobRecord {
     }
 }
 
-/// The progress of a run as its file has it.
+/// The content of a run's progress file.
 #[derive(Serialize, Deserialize)]
 struct ProgressFile {
     #[serde(flatten)]
     progress: JobProgress,
-    /// When the bytes last changed, in a step that counts them.
+    /// When the byte count last changed. Absent in steps that do not count bytes.
     #[serde(default)]
-    changed: Option<DualTimestamp>,
+    #[serde(rename = "changed")]
+    changed_at: Option<DualTimestamp>,
 }
 
-/// The files of one job.
+/// Provides access to the files of the job with this name.
 #[derive(Clone, Debug)]
 pub struct JobFiles<'a>(pub &'a str);
 
 impl JobFiles<'_> {
-    /// The last runs, which may have been on another host; nothing before the first one.
+    /// Reads the record of the latest runs, which may have been on another host. The record is empty before
+    /// the first run.
     ///
     /// # Errors
-    /// The file cannot be read, or is not one of `palisade-jobs`.
+    /// Fails if the file cannot be read or is not a valid record.
     pub fn read_record(&self) -> io::Result<JobRecord> {
-        let own: JobRecord = JOB_RECORD.read(&self.file(RESULTS_FOLDER, "json"))?.unwrap_or_default();
-        Ok(self.shared().filter(|shared| shared.finished_run_count > own.finished_run_count).unwrap_or(own))
+        let local: JobRecord = JOB_RECORD.read(&self.file(RESULTS_FOLDER, "json"))?.unwrap_or_default();
+        let shared = self.shared_record();
+        Ok(shared.filter(|shared| shared.finished_run_count > local.finished_run_count).unwrap_or(local))
     }
 
-    /// Notes the record that the hosts share, which counts if another host has run the job last.
+    /// Stores a local copy of the record that the hosts share. The copy takes precedence if another host has
+    /// run the job more recently.
     ///
     /// # Errors
-    /// /run is full.
+    /// Fails if the file cannot be written, for example because /run is full.
     pub fn write_shared_record(&self, record: &JobRecord) -> io::Result<()> {
-        if self.shared().is_some_and(|known| known.finished_run_count >= record.finished_run_count) {
+        if self.shared_record().is_some_and(|stored| stored.finished_run_count >= record.finished_run_count) {
             return Ok(());
         }
-        make_dir(RUNS)?;
-        let path = self.file(RUNS, "shared");
+        create_folder(RUNTIME_FOLDER)?;
+        let path = self.file(RUNTIME_FOLDER, "shared");
         JOB_RECORD.check_file_version(&path)?;
         replace(&path, &JOB_RECORD.encode(record)?, Durability::ProcessCrash)
     }
 
-    fn shared(&self) -> Option<JobRecord> {
-        JOB_RECORD.read(&self.file(RUNS, "shared")).ok()?
+    fn shared_record(&self) -> Option<JobRecord> {
+        JOB_RECORD.read(&self.file(RUNTIME_FOLDER, "shared")).ok()?
     }
 
-    /// Whether this host has to run the job. `None`: the scheduler has not looked since the boot.
+    /// Reads whether this host has to run the job. Returns `None` if the scheduler has not decided that since
+    /// boot.
     ///
     /// # Errors
     /// As [`Self::read_record`].
     pub fn read_scheduling(&self) -> io::Result<Option<JobScheduling>> {
-        JOB_RECORD.read(&self.file(RUNS, "plan"))
+        JOB_RECORD.read(&self.file(RUNTIME_FOLDER, "plan"))
     }
 
-    /// Replaces the plan.
+    /// Stores whether and how often this host has to run the job.
     ///
     /// # Errors
-    /// /run is full.
-    pub fn write_scheduling(&self, plan: &JobScheduling) -> io::Result<()> {
-        make_dir(RUNS)?;
-        JOB_RECORD.check_file_version(&self.file(RUNS, "plan"))?;
-        replace(&self.file(RUNS, "plan"), &JOB_RECORD.encode(plan)?, Durability::ProcessCrash)
+    /// Fails if the file cannot be written.
+    pub fn write_scheduling(&self, scheduling: &JobScheduling) -> io::Result<()> {
+        create_folder(RUNTIME_FOLDER)?;
+        JOB_RECORD.check_file_version(&self.file(RUNTIME_FOLDER, "plan"))?;
+        replace(&self.file(RUNTIME_FOLDER, "plan"), &JOB_RECORD.encode(scheduling)?, Durability::ProcessCrash)
     }
 
-    /// Replaces the record. After a crash, the file has the old content or the new one.
+    /// Replaces the record atomically and durably.
     ///
     /// # Errors
-    /// The disk does not take it.
+    /// Fails if the file cannot be written.
     pub fn write_record(&self, record: &JobRecord) -> io::Result<()> {
-        make_dir(RESULTS_FOLDER)?;
+        create_folder(RESULTS_FOLDER)?;
         JOB_RECORD.check_file_version(&self.file(RESULTS_FOLDER, "json"))?;
         replace(&self.file(RESULTS_FOLDER, "json"), &JOB_RECORD.encode(record)?, Durability::PowerFailure)
     }
 
-    /// The job as people and its probe see it.
+    /// Returns the job's status, for operators and for the job's probe.
     ///
     /// # Errors
     /// As [`Self::read_record`].
     pub fn status(&self) -> io::Result<JobStatus> {
-        // Before the record is read: a run that ends in between has a result there.
+        // Read the progress first. If a run ends between the two reads, the record then has its result.
         let progress = self.progress();
-        let (plan, mut record) = (self.read_scheduling()?.unwrap_or_default(), self.read_record()?);
-        let end = record.last_outcome(progress.is_some()).unwrap_or_default();
+        let scheduling = self.read_scheduling()?.unwrap_or_default();
+        let mut record = self.read_record()?;
+        let outcome = record.last_outcome(progress.is_some()).unwrap_or_default();
         let mut status = JobStatus {
             name: self.0.to_owned(),
-            interval_ms: plan.interval_ms,
-            not_run_here_reason: plan.skip_reason,
-            workload: plan.workload,
+            interval_ms: scheduling.interval_ms,
+            not_run_here_reason: scheduling.skip_reason,
+            workload: scheduling.workload,
             progress,
-            last_success_ago_ms: record
-                .last_success_at
-                .and_then(|begun| DualTimestamp::now().since(&begun))
-                .map(duration_ms),
-            failure: end.failure,
-            warning: end.warning,
-            cause: end.cause,
-            result: Some(end.result).filter(|result| !result.is_empty()),
+            last_success_ago_ms: record.last_success_at.as_ref().and_then(elapsed_ms),
+            failure: outcome.failure,
+            warning: outcome.warning,
+            cause: outcome.cause,
+            result: Some(outcome.result).filter(|result| !result.is_empty()),
             last_restore_test: record.history.passed_restore_tests.pop(),
         };
-        status.cause = status.stalled_ms().map(|_| JobFailureCause::Stalled).or(status.cause);
+        if status.stalled_ms().is_some() {
+            status.cause = Some(JobFailureCause::Stalled);
+        }
         Ok(status)
     }
 
-    /// The last run.
+    /// Returns the state of the current or last run.
     ///
     /// # Errors
-    /// The record cannot be read.
+    /// Fails if the record cannot be read.
     pub fn last_run(&self) -> io::Result<LastRun> {
-        let (progress, record) = (self.progress(), self.read_record()?);
-        let begun_ms = record
-            .last_started_at
-            .as_ref()
-            .and_then(|begun| DualTimestamp::now().since(begun))
-            .map(duration_ms);
-        // A run may have begun between the two readings.
-        let end = record.last_outcome(false).filter(|_| progress.is_none() && !self.is_running());
-        Ok(LastRun { started_ago_ms: begun_ms, progress, outcome: end })
+        let progress = self.progress();
+        let record = self.read_record()?;
+        let started_ago_ms = record.last_started_at.as_ref().and_then(elapsed_ms);
+        // Check the lock again. A run that began after the first check would otherwise look interrupted.
+        let is_running = progress.is_some() || self.is_running();
+        let outcome = if is_running { None } else { record.last_outcome(false) };
+        Ok(LastRun { started_ago_ms, progress, outcome })
     }
 
-    /// How far the run is that is under way. `None`: there is none.
+    /// Returns the progress of the current run, or `None` if the job is not running.
     #[must_use]
     pub fn progress(&self) -> Option<JobProgress> {
-        self.is_running().then(|| {
-            let Ok(Some(ProgressFile { progress, changed })) = JOB_RECORD.read(&self.file(RUNS, "progress"))
-            else {
-                return JobProgress::default();
-            };
-            JobProgress {
-                unchanged_ms: changed
-                    .and_then(|changed| DualTimestamp::now().since(&changed))
-                    .map(duration_ms),
-                ..progress
-            }
-        })
+        if !self.is_running() {
+            return None;
+        }
+        let Ok(Some(ProgressFile { progress, changed_at })) =
+            JOB_RECORD.read(&self.file(RUNTIME_FOLDER, "progress"))
+        else {
+            return Some(JobProgress::default());
+        };
+        Some(JobProgress { unchanged_ms: changed_at.as_ref().and_then(elapsed_ms), ..progress })
     }
 
-    /// Tells how far the run is. `counts`: the bytes keep changing in this step, unless it hangs.
+    /// Publishes the progress of the current run.
+    ///
+    /// `counts_bytes` says whether the byte count keeps changing during this step. If so, readers can detect
+    /// a stall.
     ///
     /// # Errors
-    /// /run is full.
-    pub fn report_progress(&self, progress: &JobProgress, counts: bool) -> io::Result<()> {
-        let file = ProgressFile { progress: progress.clone(), changed: counts.then(DualTimestamp::now) };
-        replace(&self.file(RUNS, "progress"), &JOB_RECORD.encode(&file)?, Durability::ProcessCrash)
+    /// Fails if the file cannot be written.
+    pub fn report_progress(&self, progress: &JobProgress, counts_bytes: bool) -> io::Result<()> {
+        let changed_at = if counts_bytes { Some(DualTimestamp::now()) } else { None };
+        let file = ProgressFile { progress: progress.clone(), changed_at };
+        replace(&self.file(RUNTIME_FOLDER, "progress"), &JOB_RECORD.encode(&file)?, Durability::ProcessCrash)
     }
 
-    /// Notes that an operator wants the next run, so it does its work even if that is not due.
+    /// Records that an operator has requested a run. The next run then does its work even if none is due.
     ///
     /// # Errors
-    /// /run is full.
+    /// Fails if the file cannot be written.
     pub fn request_run(&self) -> io::Result<()> {
-        make_dir(RUNS)?;
-        replace(&self.file(RUNS, "asked"), b"", Durability::ProcessCrash)
+        create_folder(RUNTIME_FOLDER)?;
+        replace(&self.file(RUNTIME_FOLDER, "asked"), b"", Durability::ProcessCrash)
     }
 
-    /// Whether a run is wanted that has not begun yet.
+    /// Whether an operator has requested a run that has not begun yet.
     #[must_use]
     pub fn is_run_requested(&self) -> bool {
-        self.file(RUNS, "asked").exists()
+        self.file(RUNTIME_FOLDER, "asked").exists()
     }
 
-    /// Whether an operator wants this run. The next run is an ordinary one again.
+    /// Clears an operator's request for a run, and returns whether there was one.
     #[must_use]
     pub fn take_run_request(&self) -> bool {
-        self.is_run_requested() && PrivateFiles.remove(&self.file(RUNS, "asked")).is_ok()
+        self.is_run_requested() && PrivateFiles.remove(&self.file(RUNTIME_FOLDER, "asked")).is_ok()
     }
 
-    /// What a run has noted as to be removed.
+    /// Reads the list of things that have to be removed after an interrupted run.
     ///
     /// # Errors
     /// As [`Self::read_record`].
     pub fn read_leftovers<T: DeserializeOwned>(&self) -> io::Result<Vec<T>> {
         format_versions::JOB_LEFTOVERS
-            .read(&self.file(RESULTS_FOLDER, LEFTOVERS))
+            .read(&self.file(RESULTS_FOLDER, LEFTOVERS_EXTENSION))
             .map(Option::unwrap_or_default)
     }
 
-    /// Replaces that list. It is on the disk when this returns.
+    /// Replaces the list of things to remove. The change is durable when this returns.
     ///
     /// # Errors
-    /// The disk does not take it.
+    /// Fails if the file cannot be written.
     pub fn write_leftovers<T: Serialize>(&self, leftovers: &[T]) -> io::Result<()> {
-        let path = self.file(RESULTS_FOLDER, LEFTOVERS);
+        let path = self.file(RESULTS_FOLDER, LEFTOVERS_EXTENSION);
         format_versions::JOB_LEFTOVERS.check_file_version(&path)?;
-        make_dir(RESULTS_FOLDER)?;
+        create_folder(RESULTS_FOLDER)?;
         match leftovers {
             [] if !path.exists() => return Ok(()),
-            [] => PrivateFiles.remove(&path).map_err(|error| at(&path, error))?,
+            [] => PrivateFiles.remove(&path).map_err(|error| error_with_path(&path, error))?,
             _ => replace(&path, &serde_json::to_vec(leftovers)?, Durability::PowerFailure)?,
         }
         File::open(RESULTS_FOLDER)?.sync_all()
     }
 
-    /// Whether a run is under way.
+    /// Whether a run is in progress.
     #[must_use]
     pub fn is_running(&self) -> bool {
-        is_locked(&self.file(RUNS, "lock"))
+        is_locked(&self.file(RUNTIME_FOLDER, "lock"))
     }
 
-    /// Begins a run. `None`: another one is under way.
+    /// Takes the job's lock, which is held until the returned file is closed. Returns `None` if another run
+    /// is in progress.
     ///
     /// # Errors
-    /// /run/palisade cannot be written to.
+    /// Fails if the lock file cannot be created.
     pub fn try_begin_run(&self) -> io::Result<Option<File>> {
-        lock(&self.file(RUNS, "lock"))
+        try_lock(&self.file(RUNTIME_FOLDER, "lock"))
     }
 
-    fn file(&self, dir: &str, end: &str) -> PathBuf {
-        Path::new(dir).join(format!("{}.{end}", self.0))
+    fn file(&self, folder: &str, extension: &str) -> PathBuf {
+        Path::new(folder).join(format!("{}.{extension}", self.0))
     }
 }
 
-/// The jobs that have left something to remove, and that no longer run.
+fn elapsed_ms(start: &DualTimestamp) -> Option<u64> {
+    DualTimestamp::now().since(start).map(duration_ms)
+}
+
+/// Returns the jobs that are no longer running, but have left something to remove.
 #[must_use]
 pub fn interrupted_jobs() -> Vec<String> {
-    // The lists stay, and the scheduler asks again at its next turn.
+    // A failed listing can be ignored, because the files remain and the scheduler tries again later.
     let files = file::list(RESULTS_FOLDER.as_ref()).unwrap_or_default().into_iter();
-    let lists = files.filter(|path| path.extension().is_some_and(|end| end == LEFTOVERS));
-    lists
+    let leftover_files =
+        files.filter(|path| path.extension().is_some_and(|extension| extension == LEFTOVERS_EXTENSION));
+    leftover_files
         .filter_map(|path| Some(path.file_stem()?.to_str()?.to_owned()))
         .filter(|job| !JobFiles(job).is_running())
         .collect()
 }
 
-/// The jobs of the plans that have run on this host since its boot.
+/// Returns the jobs of the plans that have run on this host since boot.
 ///
 /// # Errors
-/// /run/palisade cannot be read.
+/// Fails if /run/palisade cannot be read.
 pub fn plan_jobs_since_boot() -> io::Result<Vec<String>> {
-    of_this_boot(crate::notes::NoteHead::PLAN_PREFIX)
+    jobs_since_boot(crate::notes::NoteHead::PLAN_PREFIX)
 }
 
-/// The jobs that are making a backup now.
+/// Returns the jobs that are making a backup now.
 ///
 /// # Errors
-/// /run/palisade cannot be read.
+/// Fails if /run/palisade cannot be read.
 pub fn running_backup_jobs() -> io::Result<Vec<String>> {
-    let jobs = of_this_boot(&palisade_config::BackupTask::Save.job_name(""))?;
+    let jobs = jobs_since_boot(&palisade_config::BackupTask::Save.job_name(""))?;
     Ok(jobs.into_iter().filter(|job| JobFiles(job).is_running()).collect())
 }
 
-pub(crate) fn of_this_boot(prefix: &str) -> io::Result<Vec<String>> {
-    let names = file::list_names(RUNS.as_ref())?;
+/// Returns the jobs whose names start with `prefix` and that have run since boot, according to their lock
+/// files.
+pub(crate) fn jobs_since_boot(prefix: &str) -> io::Result<Vec<String>> {
+    let names = file::list_names(RUNTIME_FOLDER.as_ref())?;
     let jobs = names.iter().filter_map(|name| name.strip_suffix(".lock").map(str::to_owned));
     Ok(jobs.filter(|job| job.starts_with(prefix)).collect())
 }
 
-/// Becomes the process that starts the jobs of this host, until the file is closed. `None`: another one is.
+/// Makes this process the host's job scheduler until the returned file is closed. Returns `None` if there
+/// already is a scheduler.
 ///
 /// # Errors
-/// /run/palisade cannot be written to.
+/// Fails if the lock file cannot be created.
 pub fn become_scheduler() -> io::Result<Option<File>> {
-    JobFiles(SCHEDULER).try_begin_run()
+    JobFiles(SCHEDULER_LOCK_NAME).try_begin_run()
 }
 
-/// Whether a process starts the jobs of this host.
+/// Whether this host's job scheduler is running.
 #[must_use]
 pub fn has_scheduler() -> bool {
-    JobFiles(SCHEDULER).is_running()
+    JobFiles(SCHEDULER_LOCK_NAME).is_running()
 }
 
-/// Locks a file for as long as it is open. The lock belongs to the open file, not to the process.
-fn lock(path: &Path) -> io::Result<Option<File>> {
-    make_dir(RUNS)?;
+/// Locks a file for as long as the returned handle is open. The lock belongs to the handle, not to the
+/// process.
+fn try_lock(path: &Path) -> io::Result<Option<File>> {
+    create_folder(RUNTIME_FOLDER)?;
     let mut options = OpenOptions::new();
     let file = options
         .write(true)
@@ -459,37 +480,42 @@ fn lock(path: &Path) -> io::Result<Option<File>> {
         .truncate(false)
         .mode(0o600)
         .open(path)
-        .map_err(|error| at(path, error))?;
-    match fcntl(&file, FcntlArg::F_OFD_SETLK(&whole_file())) {
+        .map_err(|error| error_with_path(path, error))?;
+    match fcntl(&file, FcntlArg::F_OFD_SETLK(&whole_file_write_lock())) {
         Ok(_) => Ok(Some(file)),
         Err(nix::Error::EAGAIN | nix::Error::EACCES) => Ok(None),
-        Err(error) => Err(at(path, error.into())),
+        Err(error) => Err(error_with_path(path, error.into())),
     }
 }
 
-/// Asks without taking the lock, so that a run that begins meanwhile finds it free.
+/// Tests the lock without taking it, so that the test cannot prevent a run from starting.
 fn is_locked(path: &Path) -> bool {
-    let mut found = whole_file();
-    let asked = File::open(path).map(|file| fcntl(&file, FcntlArg::F_OFD_GETLK(&mut found)));
-    matches!(asked, Ok(Ok(_))) && i32::from(found.l_type) != libc::F_UNLCK
+    let mut lock = whole_file_write_lock();
+    let result = File::open(path).map(|file| fcntl(&file, FcntlArg::F_OFD_GETLK(&mut lock)));
+    matches!(result, Ok(Ok(_))) && i32::from(lock.l_type) != libc::F_UNLCK
 }
 
-fn whole_file() -> libc::flock {
+fn whole_file_write_lock() -> libc::flock {
     // The constants are small numbers, whose type differs between C libraries.
     #[allow(clippy::cast_possible_truncation, reason = "see above")]
     libc::flock { l_type: libc::F_WRLCK as _, l_whence: libc::SEEK_SET as _, l_start: 0, l_len: 0, l_pid: 0 }
 }
 
-fn make_dir(dir: &str) -> io::Result<()> {
+fn create_folder(folder: &str) -> io::Result<()> {
     let mut builder = fs::DirBuilder::new();
-    builder.recursive(true).mode(0o700).create(dir).map_err(|error| at(Path::new(dir), error))
+    builder
+        .recursive(true)
+        .mode(0o700)
+        .create(folder)
+        .map_err(|error| error_with_path(Path::new(folder), error))
 }
 
-fn replace(path: &Path, content: &[u8], survives: Durability) -> io::Result<()> {
-    file::replace(path, content, FileAccess::Private, survives).map_err(|error| at(path, error))
+fn replace(path: &Path, content: &[u8], durability: Durability) -> io::Result<()> {
+    file::replace(path, content, FileAccess::Private, durability)
+        .map_err(|error| error_with_path(path, error))
 }
 
-fn at(path: &Path, error: io::Error) -> io::Error {
+fn error_with_path(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
@@ -498,7 +524,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_passes_whatever_the_clock_says() {
+    fn elapsed_time_is_unaffected_by_clock_jumps() {
         let moment = |unix_s: u64, boot: &str, up_s: u64| DualTimestamp {
             unix_ms: unix_s * 1000,
             boot_id: boot.to_owned(),
@@ -520,10 +546,10 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_shows_while_its_file_is_open() {
+    fn a_lock_is_visible_while_its_file_is_open() {
         let path = std::env::temp_dir().join(format!("palisade-lock-{}", std::process::id()));
         let open = || OpenOptions::new().write(true).create(true).truncate(false).open(&path).unwrap();
-        let take = |file: &File| fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file())).is_ok();
+        let take = |file: &File| fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file_write_lock())).is_ok();
         let first = open();
         assert!(!is_locked(&path) && take(&first) && is_locked(&path));
         assert!(!take(&open()), "only one has it");

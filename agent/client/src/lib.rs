@@ -1,5 +1,8 @@
-//! The local API of an agent, as programs on the same host use it: its types, and how to ask. The agent answers with HTTP/1.1 on a socket, so
-//! other programs can ask it too.
+//! The types of a Palisade agent's local API, and a client for it.
+//!
+//! The agent serves HTTP/1.1 on a Unix socket, so programs that do not use this crate can call it too.
+//! [`routes`] has one function for each route. An *order* is a command from an operator, such as a request to
+//! fence a host.
 
 pub mod backups;
 pub mod drills;
@@ -51,13 +54,16 @@ pub use wording::{format_command, format_size, join_with_and, sanitize_line, tru
 
 /// The socket on which the agent listens.
 pub const AGENT_SOCKET: &str = "/run/palisade/agent.sock";
-/// After the path of an order: asks what the order would take away. An agent of an earlier release knows no such path, and does nothing.
+/// Appended to an order's path to ask which protection the order would remove, without giving the order. An
+/// agent of an earlier release does not know such paths, so it cannot execute the order by mistake.
 pub const PROTECTION_LOSSES_SUFFIX: &str = "/losses";
-/// With `?host=NAME` or `?site=NAME`, and `&how=` a [`status::DepartureKind`]: what happens if these hosts go, as a [`status::Forecast`].
+/// The API path that returns a [`status::Forecast`] for the loss of `?host=NAME` or `?site=NAME`. The
+/// parameter `how` is a [`status::DepartureKind`].
 pub const FORECAST_PATH: &str = "/v1/prediction";
-/// What the crash of each member would lead to, as a list of [`status::Forecast`].
+/// The API path that returns a [`status::Forecast`] for the crash of each member.
 pub const CRASH_FORECASTS_PATH: &str = "/v1/outlook";
-/// With `?plan=NAME`: what this host lacks for that plan, as [`ProtectionLossesResponse`]. Without a plan: what it lacks for the fault of a drill.
+/// The API path that returns the host's [`MissingRequirements`] for `?plan=NAME`, or for a drill if no plan
+/// is given.
 pub const MISSING_REQUIREMENTS_PATH: &str = "/v1/lacks";
 /// The HTTP status of an order whose token is valid, but which needs the token of a second operator.
 pub const NEEDS_SECOND_OPERATOR_STATUS: u16 = 428;
@@ -66,17 +72,17 @@ pub const NEEDS_SECOND_OPERATOR_STATUS: u16 = 428;
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OrderBody {
-    /// A host's name, or a workload's; empty where it is about all hosts.
+    /// The name of the host or workload. Empty if the order applies to all hosts.
     #[serde(default, alias = "workload")]
     #[serde(rename = "host")]
     pub subject: String,
     /// The operator's reason, for the journal.
     pub reason: String,
-    /// The host to which a workload moves. Empty: the cluster chooses.
+    /// The host to which a workload moves. If this is empty, the cluster chooses.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[serde(rename = "to")]
     pub target_host: String,
-    /// For how long, where it lasts.
+    /// How long the order lasts, or zero if it has no duration.
     #[serde(default)]
     #[serde(rename = "length_ms")]
     pub duration_ms: u64,
@@ -87,10 +93,10 @@ pub struct OrderBody {
     /// The question of a waiting plan that this order answers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub question: Option<plans::QuestionId>,
-    /// Of a confirmation: the statement's text.
+    /// In a confirmation that a host is off: the text of the operator's statement.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub statement: Option<String>,
-    /// And the signature under it, as `ssh-keygen -Y sign` writes it.
+    /// The signature of `statement`, as `ssh-keygen -Y sign` writes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<String>,
     /// The tokens of the operators who give the order. With them, the caller need not be root.
@@ -99,24 +105,24 @@ pub struct OrderBody {
 }
 
 impl OrderBody {
-    /// An order about this host or workload.
+    /// Creates an order for the host or workload `name`.
     #[must_use]
     pub fn new(name: &str, reason: &str) -> Self {
         Self { subject: name.to_owned(), reason: reason.to_owned(), ..Self::default() }
     }
 }
 
-/// The protection that an order would take away, a sentence each.
+/// The protection that an order would remove.
 #[derive(Serialize, Deserialize)]
 pub struct ProtectionLossesResponse {
-    /// The sentences.
+    /// One sentence for each loss of protection.
     pub losses: Vec<String>,
 }
 
 /// What a host lacks for a plan or a drill.
 #[derive(Serialize, Deserialize)]
 pub struct MissingRequirements {
-    /// A sentence for each.
+    /// One sentence for each missing requirement.
     #[serde(rename = "losses")]
     pub missing: Vec<String>,
 }
@@ -124,7 +130,7 @@ pub struct MissingRequirements {
 /// The backups that a host is making.
 #[derive(Default, Serialize, Deserialize)]
 pub struct RunningBackups {
-    /// The names of their jobs.
+    /// The names of the backup jobs.
     #[serde(rename = "losses")]
     pub jobs: Vec<String>,
 }
@@ -133,37 +139,37 @@ pub struct RunningBackups {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "outcome", rename_all = "snake_case")]
 pub enum OrderResponse {
-    /// It was taken on; the journal tells the rest.
+    /// The agent has accepted the order, and records its further progress in the journal.
     Accepted {
-        /// The next steps of the agent.
+        /// What the agent will do next.
         message: String,
     },
-    /// It was not.
+    /// The agent has refused the order.
     Refused {
-        /// Why, and the way out.
+        /// The reason, and what the operator can do about it.
         message: String,
-        /// The host on which the same order is taken, if this host knows one and cannot pass the order on.
+        /// The host that would accept the order, if this host knows one but cannot forward the order.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         run_on: Option<String>,
     },
-    /// No host or workload of that name is configured.
+    /// The order refers to a host, site or workload that is not configured.
     UnknownHost {
-        /// That name.
+        /// The unknown name.
         #[serde(default)]
         name: String,
-        /// Those that are.
+        /// The names that are configured.
         known: Vec<String>,
     },
 }
 
 impl OrderResponse {
-    /// A refusal for this reason.
+    /// Creates a refusal with the given reason.
     #[must_use]
     pub fn refused(message: impl Into<String>) -> Self {
         Self::Refused { message: message.into(), run_on: None }
     }
 
-    /// The result in words.
+    /// Returns the message for the operator.
     #[must_use]
     pub fn message(self) -> String {
         match self {

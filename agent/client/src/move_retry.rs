@@ -1,24 +1,28 @@
-//! Which hosts an operator's move may try again. A host refuses a workload that has failed there too often, but an operator who moves the
-//! workload there says that the cause is repaired. Pure.
+//! Finds the hosts that a manual move may use although the workload has failed there before.
+//!
+//! A host refuses a workload that has failed on it too often. An operator who moves the workload to that host
+//! implies that the cause has been repaired, so the host tries again. This module does no I/O.
 
 use crate::status::{StartRefusal, Status};
 
-/// Whether earlier failures are the only reason why the host of this status refuses the workload.
+/// Whether earlier failures are the only reason why the host that reported `target_status` refuses
+/// `workload`.
 #[must_use]
-pub fn refuses_only_for_failures(there: &Status, workload: &str) -> bool {
-    let refusals = there.workload_named(workload).and_then(|state| state.refusals.as_deref());
+pub fn refuses_only_for_failures(target_status: &Status, workload: &str) -> bool {
+    let refusals = target_status.workload_named(workload).and_then(|state| state.refusals.as_deref());
     refusals == Some(&[StartRefusal::FailedTooOften])
 }
 
-/// Adds the host of `there` to `takeover_candidates` of each workload that a move would try again on that host.
-pub fn add_retry_host(status: &mut Status, there: &Status) {
+/// Adds the host that reported `target_status` to the `takeover_candidates` of each workload that a move
+/// would retry there.
+pub fn add_retry_host(status: &mut Status, target_status: &Status) {
     for workload in &mut status.workloads {
         if let Some(hosts) = &mut workload.takeover_candidates
-            && !hosts.contains(&there.host)
-            && !workload.busy_hosts.contains(&there.host)
-            && refuses_only_for_failures(there, &workload.name)
+            && !hosts.contains(&target_status.host)
+            && !workload.busy_hosts.contains(&target_status.host)
+            && refuses_only_for_failures(target_status, &workload.name)
         {
-            hosts.push(there.host.clone());
+            hosts.push(target_status.host.clone());
         }
     }
 }
@@ -29,7 +33,7 @@ mod tests {
     use crate::status::WorkloadStatus;
 
     #[test]
-    fn a_move_tries_a_host_again_only_if_nothing_but_failures_speaks_against_it() {
+    fn a_host_is_retried_only_if_failures_are_its_only_objection() {
         use StartRefusal::{FailedTooOften, StorageNotHealthy};
         for (refusals, expected) in [
             (Some(vec![FailedTooOften]), vec!["b".to_owned()]),
@@ -43,8 +47,8 @@ mod tests {
                 ..WorkloadStatus::default()
             };
             let mut status = Status { host: "a".to_owned(), workloads: vec![web], ..Status::default() };
-            let there = Status { host: "b".to_owned(), ..status.clone() };
-            add_retry_host(&mut status, &there);
+            let target_status = Status { host: "b".to_owned(), ..status.clone() };
+            add_retry_host(&mut status, &target_status);
             assert_eq!(status.workloads[0].takeover_candidates, Some(expected));
         }
     }

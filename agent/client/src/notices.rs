@@ -1,4 +1,8 @@
-//! The newest notifications of a cluster, as the note `notices` has them.
+//! The recent notifications of a cluster, and the state of their delivery.
+//!
+//! A *notice* is either an incident, which groups related problems, or a single message from a drill or a
+//! plan. A *channel* is a configured destination, such as a mail server. The hosts share this state in the
+//! note `notices` (see [`crate::notes`]).
 
 use std::collections::BTreeMap;
 
@@ -8,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// The name of the note.
 pub const NOTICES_NOTE: &str = "notices";
 
-/// The name of the note with the incidents of the host with this id, for as long as it has no quorum.
+/// Returns the name of the note in which a host records its incidents while it has no quorum.
 #[must_use]
 pub fn host_note_name(host: u8) -> String {
     format!("{NOTICES_NOTE}-{host}")
@@ -17,15 +21,15 @@ pub fn host_note_name(host: u8) -> String {
 palisade_core::states! {
     /// The state of a notice in a notification.
     pub NoticeState {
-        /// One of its problems lasts, and no operator has acknowledged it.
+        /// A problem persists, and no operator has acknowledged the notice.
         Open = "open",
-        /// One of its problems lasts, and an operator has acknowledged it.
+        /// A problem persists, and an operator has acknowledged the notice.
         Acknowledged = "acknowledged",
-        /// All of its problems are over.
+        /// All problems of the notice are over.
         Resolved = "resolved",
-        /// It is a message of a drill or a plan.
+        /// The notice is a message from a drill or a plan.
         Message = "message",
-        /// An operator tests a channel.
+        /// An operator is testing a channel.
         Test = "test",
     }
 }
@@ -36,9 +40,9 @@ pub struct Notices {
     /// The number of the newest notice.
     #[serde(rename = "last")]
     pub newest_number: u32,
-    /// The oldest first.
+    /// The notices, oldest first.
     pub all: Vec<Notice>,
-    /// The last mute of an operator, also after its end.
+    /// The last period for which an operator has muted notifications, even if it has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mute: Option<MutePeriod>,
     /// The services that have failed at some time, by the name of their channel.
@@ -46,25 +50,26 @@ pub struct Notices {
     pub services: BTreeMap<String, Service>,
 }
 
-/// The state of the service behind a channel, as opposed to that of a host which sends to it. Times are in ms since 1970.
+/// The state of the external service behind a channel, regardless of which host sends to it. Times are in
+/// milliseconds since the Unix epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Service {
-    /// It has asked for no request until then.
+    /// The service has asked not to be contacted before this time.
     pub busy_until_ms: u64,
-    /// It has answered with an error of its own, or all members have failed.
+    /// Whether the service has returned a server error, or all members have failed to reach it.
     pub is_down: bool,
-    /// When it has last taken a message after it was down.
+    /// When the service last accepted a message after having been down.
     #[serde(rename = "back_ms")]
     pub recovered_at_ms: u64,
 }
 
-/// A time in which nothing is sent, in ms since 1970.
+/// A period during which no notifications are sent. Times are in milliseconds since the Unix epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MutePeriod {
-    /// Its beginning.
+    /// The start of the period.
     pub from_ms: u64,
-    /// Its end.
+    /// The end of the period.
     pub until_ms: u64,
     /// The operator, and the reason.
     #[serde(rename = "by")]
@@ -72,7 +77,10 @@ pub struct MutePeriod {
 }
 
 impl Notices {
-    /// The mute that holds at this time. A clock that was set back does not prolong it.
+    /// Returns the mute period that is in effect at `now_ms`.
+    ///
+    /// A period that starts more than a minute in the future is ignored, so that setting the clock back does
+    /// not prolong it.
     #[must_use]
     pub fn mute_at(&self, now_ms: u64) -> Option<&MutePeriod> {
         self.mute
@@ -81,37 +89,38 @@ impl Notices {
     }
 }
 
-/// One incident, or one message of a drill or a plan. Times are in ms since 1970.
+/// One incident, or one message from a drill or a plan. Times are in milliseconds since the Unix epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notice {
-    /// Its number in the cluster.
+    /// The notice's sequence number in the cluster.
     pub number: u32,
-    /// A message is sent once, and has no end.
+    /// Whether this is a message, which is sent once and is never resolved.
     #[serde(rename = "is_message")]
     pub is_one_off_message: bool,
-    /// When it began.
+    /// When the notice was created.
     pub began_ms: u64,
     /// When a problem last began or ended.
     pub changed_ms: u64,
-    /// Rises with each change.
+    /// A counter that increases with each change.
     pub revision: u32,
-    /// Its problems, also those that are over.
+    /// The incident's problems, including those that are over.
     #[serde(rename = "items")]
     pub problems: Vec<NoticeProblem>,
-    /// The operator who has acknowledged it, and the revision since which that is so.
+    /// The operator who has acknowledged the notice, and the revision in which that happened.
     #[serde(rename = "acknowledged")]
     pub acknowledged_by: Option<(String, u32)>,
-    /// By the name of the channel.
+    /// The state of delivery, by channel name.
     pub deliveries: BTreeMap<String, NoticeDelivery>,
-    /// The host that has had this incident without a quorum. It counts such incidents by itself.
+    /// The host that recorded this incident while it had no quorum. Such a host numbers its incidents
+    /// separately.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "alone")]
     pub host_without_quorum: Option<String>,
-    /// So many present problems have found no room in any incident.
+    /// The number of current problems that did not fit into any incident.
     #[serde(default, skip_serializing_if = "is_zero")]
     #[serde(rename = "unlisted")]
     pub unlisted_problem_count: u32,
-    /// So many earlier notices have made room before a channel could take them.
+    /// The number of earlier notices that were dropped for lack of space before they could be delivered.
     #[serde(default, skip_serializing_if = "is_zero")]
     #[serde(rename = "dropped")]
     pub dropped_notice_count: u32,
@@ -120,36 +129,36 @@ pub struct Notice {
 /// One problem of an incident.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NoticeProblem {
-    /// It does not change for as long as the problem lasts, whichever host reports it.
+    /// Identifies the problem for as long as it lasts, whichever host reports it.
     pub key: String,
-    /// Its kind.
+    /// The kind of problem.
     pub event: NotifyEvent,
     /// What is wrong.
     #[serde(rename = "what")]
     pub description: String,
-    /// Why, and what helps.
+    /// The cause of the problem, and how to fix it.
     #[serde(rename = "more")]
     pub reason_and_remedy: String,
     /// Whether `reason_and_remedy` says what a person can do.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_remedy: bool,
-    /// Whether it is over.
+    /// Whether the problem is over.
     pub is_over: bool,
-    /// The revision of the notice that added it.
+    /// The revision of the notice in which the problem was added.
     #[serde(rename = "added")]
     pub added_in_revision: u32,
-    /// The revision that changed it last.
+    /// The revision in which the problem last changed.
     #[serde(rename = "changed")]
     pub changed_in_revision: u32,
-    /// The revision at which it has returned last, after it was over.
+    /// The revision in which the problem last recurred after it had been over.
     #[serde(default, skip_serializing_if = "is_zero")]
     #[serde(rename = "returned")]
     pub returned_in_revision: u32,
-    /// If several workloads have gone down together: those that still are.
+    /// If several workloads went down together: those that are still down.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "workloads")]
     pub workloads_down: Vec<String>,
-    /// So many of them run again.
+    /// If several workloads went down together: the number that are running again.
     #[serde(default, skip_serializing_if = "is_zero")]
     #[serde(rename = "back")]
     pub recovered_workload_count: u32,
@@ -173,17 +182,18 @@ pub struct NoticeDelivery {
     /// When the last attempt ended.
     #[serde(rename = "time_ms")]
     pub last_attempt_ms: u64,
-    /// Its result, with the words of the server.
+    /// The result of the last attempt, including the server's response.
     pub answer: String,
     /// Whether the last message has left an alert open.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "is_open")]
     pub has_open_alert: bool,
-    /// The problems that the last message has called open, each by its `added_in_revision`. Empty after an acknowledgement.
+    /// The problems that the last message reported as open, each identified by its `added_in_revision`. Empty
+    /// after an acknowledgement.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "open")]
     pub open_problem_revisions: Vec<u32>,
-    /// The hosts that have failed in this round of attempts, one bit for each id.
+    /// The hosts that have failed to deliver in this round of attempts, as a bitmask of host ids.
     #[serde(default, skip_serializing_if = "is_zero")]
     #[serde(rename = "failed_on")]
     pub failed_hosts_mask: u32,
@@ -197,10 +207,10 @@ impl Notice {
     /// Whether both are versions of one notice.
     #[must_use]
     pub fn is_same_notice(&self, other: &Self) -> bool {
-        (self.number, &self.host_without_quorum) == (other.number, &other.host_without_quorum)
+        self.number == other.number && self.host_without_quorum == other.host_without_quorum
     }
 
-    /// Its number for people: `7`, or `1 of host c`.
+    /// Formats the notice's number, such as `7` or `1 of host c`.
     #[must_use]
     pub fn label(&self) -> String {
         format!(
@@ -210,32 +220,35 @@ impl Notice {
         )
     }
 
-    /// Whether one of its problems lasts.
+    /// Whether any of the notice's problems persists.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        self.problems.iter().any(|item| !item.is_over)
+        self.problems.iter().any(|problem| !problem.is_over)
     }
 
-    /// Whether it is repeated until an operator acknowledges it.
+    /// Whether the notice is open and unacknowledged, in which case it is sent repeatedly.
     #[must_use]
     pub fn awaits_acknowledgement(&self) -> bool {
         self.is_open() && self.acknowledged_by.is_none()
     }
 
-    /// Its state.
+    /// Returns the state to show in a notification.
     #[must_use]
     pub fn state(&self) -> NoticeState {
-        match () {
-            () if self.is_one_off_message => NoticeState::Message,
-            () if !self.is_open() => NoticeState::Resolved,
-            () if self.acknowledged_by.is_some() => NoticeState::Acknowledged,
-            () => NoticeState::Open,
+        if self.is_one_off_message {
+            NoticeState::Message
+        } else if !self.is_open() {
+            NoticeState::Resolved
+        } else if self.acknowledged_by.is_some() {
+            NoticeState::Acknowledged
+        } else {
+            NoticeState::Open
         }
     }
 
-    /// The worst problem that lasts. If none does, the worst one.
+    /// Returns the worst problem that persists, or the worst one overall if all are over.
     #[must_use]
     pub fn worst_problem(&self) -> Option<&NoticeProblem> {
-        self.problems.iter().min_by_key(|item| (item.is_over, item.event))
+        self.problems.iter().min_by_key(|problem| (problem.is_over, problem.event))
     }
 }

@@ -1,27 +1,29 @@
-//! The orders of operators, by the names of the configuration. They are the same on the local socket and in signed messages.
+//! Validates an operator's *order*, such as a request to fence a host, and converts it into a request to the
+//! engine.
 //!
-//! Decides: whether an order is complete, and which request of the engine it is. Never: whether whoever gave it may.
+//! An order refers to hosts and workloads by name, and has the same form on the local socket and in a signed
+//! message. This module does not check whether the operator is authorised to give the order.
 
 pub mod signed;
 pub mod waiting;
 
 use palisade_config::order::{OrderArguments, OrderKind, OrderRequest, OrderSubject, SubjectKind};
 use palisade_config::{Cluster, SignedOrderSettings};
-use palisade_proto::Duration;
+use palisade_proto::{Duration, HostId, WorkloadId};
 use serde::{Deserialize, Serialize};
 
 use crate::plans::QuestionId;
 use crate::{OrderBody, OrderResponse, RestorePoint};
 
-/// The longest reason, in characters: it is kept in the journal for good.
+/// The maximum length of a reason, which is kept in the journal permanently.
 pub const REASON_CHARS_MAX: usize = 500;
-/// The longest name that is passed on.
+/// The maximum length of a name in an order.
 const NAME_MAX: usize = 64;
 
-/// A reason as the journal keeps it.
+/// Validates an operator's reason, and returns it without surrounding whitespace.
 ///
 /// # Errors
-/// It is empty, too long, or more than one line.
+/// Fails if the reason is empty, too long, or not a single line.
 pub fn check_reason(reason: &str) -> Result<String, String> {
     let reason = reason.trim().to_owned();
     let length = reason.chars().count();
@@ -31,24 +33,33 @@ pub fn check_reason(reason: &str) -> Result<String, String> {
     Ok(reason)
 }
 
-/// How many operators have to give an order. The choice of the data begins a plan's restore, so it also needs as many as `plan-run` does.
-pub fn operators_needed(orders: &SignedOrderSettings, verb: OrderKind, at: Option<&RestorePoint>) -> usize {
-    orders.required_signatures(verb).max(at.map_or(1, |_| orders.required_signatures(OrderKind::PlanRun)))
+/// Returns how many operators have to give an order.
+///
+/// Choosing a restore point starts a plan's restore, so an order with one needs at least as many operators as
+/// `plan-run`.
+pub fn operators_needed(
+    settings: &SignedOrderSettings,
+    kind: OrderKind,
+    restore_point: Option<&RestorePoint>,
+) -> usize {
+    let minimum = if restore_point.is_some() { settings.required_signatures(OrderKind::PlanRun) } else { 1 };
+    settings.required_signatures(kind).max(minimum)
 }
 
-/// An order, not checked against the configuration yet.
+/// An order whose names have not been looked up in the configuration yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnresolvedOrder {
-    /// The order.
+    /// The kind of order.
     #[serde(rename = "verb")]
     pub kind: OrderKind,
-    /// The host's or the workload's name; empty where it is about all of them.
+    /// The name of the host, site, workload, backup or plan. Empty if the order applies to the whole cluster.
     #[serde(rename = "name")]
     pub subject: String,
-    /// The host that a workload moves to, or whose copy or backup is meant; empty where none is named, and for anything else.
+    /// The host that a workload moves to, or that holds the replica or backup in question. Empty if there is
+    /// none.
     #[serde(rename = "to")]
     pub target_host: String,
-    /// For how long; zero where nothing lasts.
+    /// How long the order lasts, or zero if it has no duration.
     #[serde(rename = "length_ms")]
     pub duration_ms: u64,
     /// The backup or the time that a plan restores, if the operator has chosen one.
@@ -61,34 +72,33 @@ pub struct UnresolvedOrder {
 }
 
 impl UnresolvedOrder {
-    /// Whether everything is there that such an order needs, and nothing else.
+    /// Checks that the order has exactly the arguments that its kind needs, and trims the reason.
     ///
     /// # Errors
-    /// The fault of the order.
+    /// Returns a description of the first invalid argument.
     pub fn validate(self) -> Result<Self, String> {
-        let named = is_valid_name(&self.subject);
-        match self.kind.subject_kind() {
-            SubjectKind::Nothing if !self.subject.is_empty() => {
-                return Err("this command applies to all hosts: leave out the name".to_owned());
-            }
-            SubjectKind::Host
-            | SubjectKind::Workload
-            | SubjectKind::Plan
-            | SubjectKind::Site
-            | SubjectKind::Backup
-                if !named =>
-            {
-                return Err(format!(
-                    "the name of the host, site, workload, backup or plan must be 1 to {NAME_MAX} letters, digits, dots, underscores and hyphens"
-                ));
-            }
-            SubjectKind::Nothing
-            | SubjectKind::Host
-            | SubjectKind::Workload
-            | SubjectKind::Plan
-            | SubjectKind::Site
-            | SubjectKind::Backup => {}
+        self.check_subject()?;
+        self.check_target_host()?;
+        self.check_plan_arguments()?;
+        self.check_duration()?;
+        let reason = check_reason(&self.reason)?;
+        Ok(Self { reason, ..self })
+    }
+
+    fn check_subject(&self) -> Result<(), String> {
+        let needs_subject = self.kind.subject_kind() != SubjectKind::Nothing;
+        if !needs_subject && !self.subject.is_empty() {
+            return Err("this command applies to all hosts: leave out the name".to_owned());
         }
+        if needs_subject && !is_valid_name(&self.subject) {
+            return Err(format!(
+                "the name of the host, site, workload, backup or plan must be 1 to {NAME_MAX} letters, digits, dots, underscores and hyphens"
+            ));
+        }
+        Ok(())
+    }
+
+    fn check_target_host(&self) -> Result<(), String> {
         let takes_host = matches!(
             self.kind,
             OrderKind::Move | OrderKind::MoveOrRestart | OrderKind::RebuildReplica | OrderKind::NewGeneration
@@ -99,6 +109,10 @@ impl UnresolvedOrder {
                 "`to` must be the name of a host, and is allowed only when a workload is moved, or in a command about a replica or a backup".to_owned()
             );
         }
+        Ok(())
+    }
+
+    fn check_plan_arguments(&self) -> Result<(), String> {
         if self.restore_point.is_some()
             && ![OrderKind::PlanRun, OrderKind::PlanNext, OrderKind::PlanAgain].contains(&self.kind)
         {
@@ -112,92 +126,68 @@ impl UnresolvedOrder {
         {
             return Err("only an answer to a plan accepts a question (--question or `question`)".to_owned());
         }
-        match (self.kind.has_duration, self.duration_ms > 0) {
-            (true, false) => {
-                return Err("this command needs a length of time (--for, or `length_ms` above 0)".to_owned());
-            }
-            (false, true) => {
-                return Err("this command does not accept a length of time (--for or `length_ms`)".to_owned());
-            }
-            (true, true) | (false, false) => {}
-        }
-        let reason = check_reason(&self.reason)?;
-        Ok(Self { reason, ..self })
+        Ok(())
     }
 
-    /// The order as the local API takes it.
+    fn check_duration(&self) -> Result<(), String> {
+        if self.kind.has_duration && self.duration_ms == 0 {
+            return Err("this command needs a length of time (--for, or `length_ms` above 0)".to_owned());
+        }
+        if !self.kind.has_duration && self.duration_ms > 0 {
+            return Err("this command does not accept a length of time (--for or `length_ms`)".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Converts the order into a request body for the local API.
     #[must_use]
     pub fn to_body(&self) -> OrderBody {
-        let Self {
-            subject: name,
-            target_host: to,
-            duration_ms: length_ms,
-            restore_point: at,
-            question,
-            reason,
-            kind: _,
-        } = self.clone();
-        OrderBody {
-            target_host: to,
-            duration_ms: length_ms,
-            restore_point: at,
-            question,
-            ..OrderBody::new(&name, &reason)
-        }
+        let Self { subject, target_host, duration_ms, restore_point, question, reason, kind: _ } =
+            self.clone();
+        OrderBody { target_host, duration_ms, restore_point, question, ..OrderBody::new(&subject, &reason) }
     }
 
-    /// The order in words, such as `fence b`.
+    /// Describes the order, such as `fence b`.
     #[must_use]
     pub fn describe(&self) -> String {
-        let data = self.restore_point.as_ref().map(|point| format!(" with {}", point.describe()));
+        let restore_point = self.restore_point.as_ref().map(|point| format!(" with {}", point.describe()));
         let question = self.question.map(|question| format!(", in answer to question {question}"));
-        let joint = if matches!(self.kind, OrderKind::Move | OrderKind::MoveOrRestart) { "to" } else { "on" };
+        let preposition =
+            if matches!(self.kind, OrderKind::Move | OrderKind::MoveOrRestart) { "to" } else { "on" };
         let host = if self.target_host.is_empty() {
             String::new()
         } else {
-            format!(" {joint} {}", self.target_host)
+            format!(" {preposition} {}", self.target_host)
         };
         self.kind.journal_template.replace("{}", &self.subject)
             + &host
-            + &data.unwrap_or_default()
+            + &restore_point.unwrap_or_default()
             + &question.unwrap_or_default()
     }
 
-    /// The engine's request, as `by` makes it. A confirmation goes without a statement.
+    /// Resolves the names, and converts the order into a request to the engine. A confirmation that a host is
+    /// off is converted without its signed statement.
     ///
     /// # Errors
-    /// There is nothing of that name.
-    pub fn into_request(self, cluster: &Cluster, by: String) -> Result<OrderRequest, OrderResponse> {
-        let Self {
-            kind: verb,
-            subject: name,
-            target_host: to,
-            duration_ms: length_ms,
-            reason,
-            restore_point: _,
-            question: _,
-        } = self;
-        let host = |name: &str| {
-            let known = || cluster.hosts.iter().map(|host| host.name.clone()).collect();
-            let found = cluster.host_named(name).map(|host| host.id);
-            found.ok_or_else(|| OrderResponse::UnknownHost { name: name.to_owned(), known: known() })
-        };
-        let workload = |name: &str| {
-            let known = || cluster.workloads.iter().map(|workload| workload.name.clone()).collect();
-            let found = cluster.workload_named(name).map(|workload| workload.id);
-            found.ok_or_else(|| OrderResponse::UnknownHost { name: name.to_owned(), known: known() })
-        };
-        let to = if to.is_empty() { None } else { Some(host(&to)?) };
-        let given = OrderArguments { target_host: to, duration: Duration(length_ms), reason, ordered_by: by };
-        Ok(match verb.subject {
-            OrderSubject::Host(request) => request(host(&name)?, given),
-            OrderSubject::Workload(request) => request(workload(&name)?, given),
-            OrderSubject::Site(request) if cluster.site_named(&name).is_some() => request(name, given),
+    /// Fails if a name is not configured, or if the order is one for `palisade-jobs`.
+    pub fn into_request(self, cluster: &Cluster, ordered_by: String) -> Result<OrderRequest, OrderResponse> {
+        let Self { kind, subject, target_host, duration_ms, reason, restore_point: _, question: _ } = self;
+        let target_host =
+            if target_host.is_empty() { None } else { Some(resolve_host(cluster, &target_host)?) };
+        let arguments = OrderArguments { target_host, duration: Duration(duration_ms), reason, ordered_by };
+        Ok(match kind.subject {
+            OrderSubject::Host(make_request) => make_request(resolve_host(cluster, &subject)?, arguments),
+            OrderSubject::Workload(make_request) => {
+                make_request(resolve_workload(cluster, &subject)?, arguments)
+            }
+            OrderSubject::Site(make_request) if cluster.site_named(&subject).is_some() => {
+                make_request(subject, arguments)
+            }
             OrderSubject::Site(_) => {
                 let known = cluster.sites.iter().map(|site| site.name.clone()).collect();
-                return Err(OrderResponse::UnknownHost { name, known });
+                return Err(OrderResponse::UnknownHost { name: subject, known });
             }
-            OrderSubject::Cluster(request) => request(given),
+            OrderSubject::Cluster(make_request) => make_request(arguments),
             OrderSubject::ForJobsService(_) => {
                 return Err(OrderResponse::refused("palisade-jobs has to carry out this command"));
             }
@@ -205,7 +195,23 @@ impl UnresolvedOrder {
     }
 }
 
-/// Whether this can be a host's or a workload's name.
+fn resolve_host(cluster: &Cluster, name: &str) -> Result<HostId, OrderResponse> {
+    let Some(host) = cluster.host_named(name) else {
+        let known = cluster.hosts.iter().map(|host| host.name.clone()).collect();
+        return Err(OrderResponse::UnknownHost { name: name.to_owned(), known });
+    };
+    Ok(host.id)
+}
+
+fn resolve_workload(cluster: &Cluster, name: &str) -> Result<WorkloadId, OrderResponse> {
+    let Some(workload) = cluster.workload_named(name) else {
+        let known = cluster.workloads.iter().map(|workload| workload.name.clone()).collect();
+        return Err(OrderResponse::UnknownHost { name: name.to_owned(), known });
+    };
+    Ok(workload.id)
+}
+
+/// Whether `text` is a valid name for a host or a workload.
 pub fn is_valid_name(text: &str) -> bool {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     (1..=NAME_MAX).contains(&text.len()) && text.bytes().all(allowed)

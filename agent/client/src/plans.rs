@@ -1,4 +1,8 @@
-//! A plan as people read it, and its last run, as the note `plan-NAME` has it.
+//! The description of a plan, and the state of its latest run.
+//!
+//! A *plan* is a runbook that the cluster executes step by step. A run can pause for an operator, either to
+//! ask a question or because a step has failed. The hosts share the state of the run in the note `plan-NAME`
+//! (see [`crate::notes`]).
 
 mod question;
 
@@ -13,47 +17,47 @@ use crate::status::NoteState;
 use crate::wording::format_command;
 pub use question::QuestionId;
 
-/// The route of the agent that lists each plan as a [`PrintablePlan`].
+/// The API path that lists each plan as a [`PrintablePlan`].
 pub const PLANS_PATH: &str = "/v1/plans";
 
-/// A plan for the day without a screen.
+/// A plan in a form that can be printed, so that an operator can follow it by hand.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrintablePlan {
-    /// Its name.
+    /// The name of the plan.
     pub name: String,
-    /// What it is for.
+    /// What the plan is for.
     #[serde(rename = "about")]
     pub purpose: String,
-    /// Its steps.
+    /// The steps, in order.
     pub steps: Vec<StepText>,
-    /// Whether it asks to which time it restores.
+    /// Whether the plan asks the operator for the time to restore to.
     #[serde(default)]
     #[serde(rename = "asks_time")]
     pub asks_restore_time: bool,
 }
 
-/// One step, with the commands that do it by hand.
+/// One step, with the commands for doing it by hand.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepText {
-    /// What it does.
+    /// What the step does.
     #[serde(rename = "words")]
     pub description: String,
-    /// The command that does it.
+    /// The command that performs the step.
     pub command: Option<String>,
-    /// The command that succeeds if it is done.
+    /// A command that succeeds if the step has already been done.
     #[serde(rename = "done")]
     pub done_check_command: Option<String>,
-    /// The command that takes it back.
+    /// The command that undoes the step.
     #[serde(rename = "undo")]
     pub undo_command: Option<String>,
-    /// What it stops or destroys.
+    /// A warning about what the step stops or destroys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }
 
 impl From<&Plan> for PrintablePlan {
     fn from(plan: &Plan) -> Self {
-        let step = |step: &PlanStep| {
+        let step_text = |step: &PlanStep| {
             let program = if let PlanStep::RunProgram(program) = step { Some(program) } else { None };
             StepText {
                 description: step.to_string(),
@@ -68,26 +72,26 @@ impl From<&Plan> for PrintablePlan {
         Self {
             name: plan.name.clone(),
             purpose: plan.description.clone(),
-            steps: plan.steps.iter().map(step).collect(),
+            steps: plan.steps.iter().map(step_text).collect(),
             asks_restore_time: plan.asks_restore_time(),
         }
     }
 }
 
 fn warning(step: &PlanStep) -> Option<String> {
-    let kept = "The present data is renamed, and stays on the disk.";
+    let old_data_note = "The present data is renamed, and stays on the disk.";
     Some(match step {
         PlanStep::PowerOff => {
             "This stops all workloads, and shuts down all hosts. The web UI goes down with them.".to_owned()
         }
         PlanStep::Restore(name) => {
             format!(
-                "This stops the workload, and replaces its live data by the newest data of backup {name}. {kept}"
+                "This stops the workload, and replaces its live data by the newest data of backup {name}. {old_data_note}"
             )
         }
         PlanStep::RestoreChosen(name) => {
             format!(
-                "This stops the workload, and replaces its live data by the chosen data of backup {name}. {kept}"
+                "This stops the workload, and replaces its live data by the chosen data of backup {name}. {old_data_note}"
             )
         }
         PlanStep::Stop(name) => format!("This stops workload {name}."),
@@ -119,18 +123,18 @@ fn warning(step: &PlanStep) -> Option<String> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "is", content = "why")]
 pub enum PlanRunState {
-    /// A host works on it.
+    /// A host is executing the run.
     Running,
-    /// It waits for the answer to this question.
+    /// The run is waiting for the answer to this question.
     #[serde(rename = "asks")]
     AwaitsAnswer(String),
-    /// Its step has failed, or may have begun before an interruption. It waits for an operator.
+    /// The run is waiting for an operator, because the current step has failed or was interrupted.
     Halted(String),
     /// All steps are done.
     Done,
-    /// All steps were taken back, as far as they can be.
+    /// All steps have been undone, as far as possible.
     Undone,
-    /// This operator has ended it.
+    /// This operator has stopped the run.
     #[serde(rename = "stopped")]
     StoppedBy(String),
 }
@@ -139,20 +143,20 @@ pub enum PlanRunState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StepState {
-    /// Its turn has not come.
+    /// The run has not reached the step yet.
     #[serde(rename = "open")]
     Pending,
-    /// It may have begun.
+    /// The step may have begun.
     Begun,
-    /// It has failed.
+    /// The step has failed.
     Failed,
-    /// This run has done it.
+    /// This run has completed the step.
     Done,
-    /// It needed not to be done, or an operator has skipped it.
+    /// The step was unnecessary, or an operator has skipped it.
     Skipped,
-    /// Taking it back may have begun.
+    /// Undoing the step may have begun.
     Undoing,
-    /// It was taken back.
+    /// The step has been undone.
     Undone,
 }
 
@@ -165,33 +169,35 @@ impl fmt::Display for StepState {
 /// One step in a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepRun {
-    /// [`PlanStep::storage_key`]. A host of release 0.3 drops it when it changes the run.
+    /// The step's [`PlanStep::storage_key`]. Release 0.3 drops this field when it updates the run.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub key: String,
-    /// Of its programs or its text, which the key leaves out. A host of an earlier release drops it when it changes the run.
+    /// A digest of the step's programs or text, which `key` does not cover. Earlier releases drop this field
+    /// when they update the run.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub digest: String,
-    /// What it does.
+    /// What the step does.
     #[serde(rename = "words")]
     pub description: String,
-    /// Its state.
+    /// The state of the step.
     pub state: StepState,
-    /// What came of it, and on which host.
+    /// A description of the result, including the host on which the step ran.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub result: String,
 }
 
 impl StepRun {
-    /// The host, if the step has this verb: `drain` or `undrain`.
+    /// Returns the host that the step acts on, if the step's action is `action`, such as `drain` or
+    /// `undrain`.
     #[must_use]
-    pub fn host_for_action(&self, verb: &str) -> Option<&str> {
+    pub fn host_for_action(&self, action: &str) -> Option<&str> {
         match self.key.split(':').collect::<Vec<_>>()[..] {
-            [its, host] | ["update", host, its] => (its == verb).then_some(host),
+            [step_action, host] | ["update", host, step_action] if step_action == action => Some(host),
             _ => None,
         }
     }
 
-    /// Whether it stands for this step. Without a key, only its words can tell.
+    /// Whether this is the record of `step`. A record without a key is compared by its description.
     #[must_use]
     pub fn matches_step(&self, step: &PlanStep) -> bool {
         if self.key.is_empty() {
@@ -207,58 +213,65 @@ impl StepRun {
 pub struct PlanRun {
     /// The name of the plan.
     pub plan: String,
-    /// Its first run has the number 1.
+    /// The run's sequence number, starting at 1 for each plan.
     pub number: u32,
-    /// The operator.
+    /// The operator who started the run.
     #[serde(rename = "by")]
     pub ordered_by: String,
-    /// The operator's words.
+    /// The operator's reason.
     pub reason: String,
-    /// When it was ordered, in ms since 1970.
+    /// When the run was requested, in milliseconds since the Unix epoch.
     pub began_ms: u64,
-    /// Its state.
+    /// The state of the run.
     pub state: PlanRunState,
-    /// The host that works on it, or did last.
+    /// The host that is executing the run, or was the last to do so.
     pub host: String,
-    /// The place of the present step.
+    /// The index of the current step.
     #[serde(rename = "at")]
     pub step_index: usize,
-    /// Whether the steps are being taken back.
+    /// Whether the steps are being undone.
     #[serde(rename = "undoes")]
     pub is_undoing: bool,
-    /// Its steps.
+    /// The state of each step.
     pub steps: Vec<StepRun>,
     /// The host that each workload ran on last. A workload that was stopped when the run began is missing.
     #[serde(rename = "ran_on")]
     pub last_host_by_workload: BTreeMap<String, String>,
-    /// The life of each host that is to shut down.
+    /// The hosts that the plan is to shut down, each with its incarnation (an id that changes when the host
+    /// reboots).
     #[serde(rename = "lives")]
     pub shutdown_incarnations: BTreeMap<String, String>,
-    /// The life of each member when a host last worked on the run. A host of release 0.3 drops it when it changes the run.
+    /// The incarnation of each member when a host last worked on the run. Release 0.3 drops this field when
+    /// it updates the run.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "members")]
     pub member_incarnations: BTreeMap<String, String>,
-    /// The data that an operator has chosen for the restore. A host of release 0.3 drops it when it changes the run.
+    /// The backup or time that an operator has chosen for the restore. Release 0.3 drops this field when it
+    /// updates the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "restores")]
     pub restore_point: Option<RestorePoint>,
-    /// Whether the answer that it waits for can choose that data: at the question for the time, and after the restore has halted.
+    /// Whether the next answer may choose `restore_point`. That is the case when the plan asks for the time,
+    /// and after the restore step has halted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "takes_time")]
     pub accepts_restore_point: bool,
-    /// How many answers it has got, and an absent host may have got. A host of an earlier release drops it when it changes the run.
+    /// The number of answers so far, including any that an unreachable host may have received. Earlier
+    /// releases drop this field when they update the run.
     #[serde(default, skip_serializing_if = "is_zero")]
     #[serde(rename = "answers")]
     pub answer_count: u32,
-    /// After an operator has stopped it: the host on which the program of its step may still run.
+    /// After an operator has stopped the run: the host on which the current step's program may still be
+    /// running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "ends_on")]
     pub step_may_run_on: Option<String>,
-    /// The deadline for the workloads, if a UPS has run out. A host of `shutdown_incarnations` then stays on if its own UPS has not.
+    /// How long the workloads may take to stop, if the run was started because a UPS is almost empty. A host
+    /// in `shutdown_incarnations` then stays on if its own UPS still has power.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "within_ms")]
     pub ups_stop_timeout_ms: Option<u64>,
-    /// Whether that UPS has mains again.
+    /// Whether that UPS has mains power again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "has_mains")]
     pub ups_has_mains: bool,
@@ -269,49 +282,56 @@ fn is_zero(number: &u32) -> bool {
 }
 
 impl PlanRun {
-    /// Whether it has come to an end.
+    /// Whether the run has ended.
     #[must_use]
     pub fn is_over(&self) -> bool {
         matches!(self.state, PlanRunState::Done | PlanRunState::Undone | PlanRunState::StoppedBy(_))
     }
 
-    /// Whether it waits for an operator.
+    /// Whether the run is waiting for an operator.
     #[must_use]
     pub fn awaits_operator(&self) -> bool {
         matches!(self.state, PlanRunState::AwaitsAnswer(_) | PlanRunState::Halted(_))
     }
 
-    /// The name of its wait, if it waits.
+    /// Returns the id of the question that an operator has to answer, if the run is waiting for one.
     #[must_use]
     pub fn question(&self) -> Option<QuestionId> {
-        self.awaits_operator().then(|| QuestionId {
+        if !self.awaits_operator() {
+            return None;
+        }
+        Some(QuestionId {
             run: self.number,
             step: self.step_index + 1,
             earlier_answer_count: self.answer_count,
         })
     }
 
-    /// Whether it waits at the question for the time, which a yes does not answer.
+    /// Whether the run is asking for the time to restore to. A plain `yes` does not answer that question.
     #[must_use]
     pub fn asks_restore_time(&self) -> bool {
         self.accepts_restore_point && matches!(self.state, PlanRunState::AwaitsAnswer(_))
     }
 
-    /// The hosts that it has drained, and not undrained.
+    /// Returns the hosts that the run may have drained, and has not undrained since.
     #[must_use]
     pub fn drained_hosts(&self) -> Vec<String> {
         let mut hosts = Vec::new();
         for step in &self.steps {
-            let is_begun = [StepState::Begun, StepState::Failed, StepState::Done].contains(&step.state);
-            hosts.extend(step.host_for_action("drain").filter(|_| is_begun).map(str::to_owned));
-            hosts.retain(|host| {
-                step.state != StepState::Done || step.host_for_action("undrain") != Some(host)
-            });
+            let may_have_begun = matches!(step.state, StepState::Begun | StepState::Failed | StepState::Done);
+            if may_have_begun && let Some(host) = step.host_for_action("drain") {
+                hosts.push(host.to_owned());
+            }
+            if step.state == StepState::Done
+                && let Some(undrained_host) = step.host_for_action("undrain")
+            {
+                hosts.retain(|host| host != undrained_host);
+            }
         }
         hosts
     }
 
-    /// The state in one word.
+    /// Returns the state to put in the head of the run's note.
     #[must_use]
     pub fn note_state(&self) -> NoteState {
         match self.state {
@@ -323,59 +343,61 @@ impl PlanRun {
         }
     }
 
-    /// `step 3 of 10 (stop shop)`.
+    /// Describes the current step, such as `step 3 of 10 (stop shop)`.
     #[must_use]
     pub fn describe_step(&self) -> String {
-        let words = self.steps.get(self.step_index).map_or("", |step| &step.description);
-        format!("step {} of {} ({words})", self.step_index + 1, self.steps.len())
+        let description = self.steps.get(self.step_index).map_or("", |step| &step.description);
+        format!("step {} of {} ({description})", self.step_index + 1, self.steps.len())
     }
 
-    /// The state in a sentence, with the commands that help.
+    /// Describes the state in a sentence, followed by the commands with which an operator can answer.
     #[must_use]
     pub fn summary(&self) -> String {
         let plan = &self.plan;
-        let named = self.question().map(|question| format!(" --question {question}")).unwrap_or_default();
-        let help = match &self.state {
+        let question_option =
+            self.question().map(|question| format!(" --question {question}")).unwrap_or_default();
+        let hint = match &self.state {
             PlanRunState::AwaitsAnswer(_) if self.accepts_restore_point => {
                 format!(
-                    " Run `palisade plan answer {plan}{named} --at TIME` (or `--snapshot ID`, or `--at newest`), or answer no"
+                    " Run `palisade plan answer {plan}{question_option} --at TIME` (or `--snapshot ID`, or `--at newest`), or answer no"
                 )
             }
             PlanRunState::Halted(_) if self.accepts_restore_point => {
                 format!(
-                    ". Run `palisade plan answer {plan}{named} again`, add `--at TIME` for another time, or answer no"
+                    ". Run `palisade plan answer {plan}{question_option} again`, add `--at TIME` for another time, or answer no"
                 )
             }
             PlanRunState::AwaitsAnswer(_) => {
-                format!(" Run `palisade plan answer {plan}{named} yes`, or answer no or undo")
+                format!(" Run `palisade plan answer {plan}{question_option} yes`, or answer no or undo")
             }
             PlanRunState::Halted(_) => {
-                format!(". Run `palisade plan answer {plan}{named} again`, or answer skip or undo")
+                format!(". Run `palisade plan answer {plan}{question_option} again`, or answer skip or undo")
             }
             PlanRunState::Running
             | PlanRunState::Done
             | PlanRunState::Undone
             | PlanRunState::StoppedBy(_) => String::new(),
         };
-        self.describe_state() + &help
+        self.describe_state() + &hint
     }
 
-    /// The state in a sentence, for a page that has buttons for the answers.
+    /// Describes the state in a sentence, without any commands.
     #[must_use]
     pub fn describe_state(&self) -> String {
-        let (plan, step) = (&self.plan, self.describe_step());
+        let plan = &self.plan;
+        let step = self.describe_step();
         match &self.state {
             PlanRunState::Running if self.is_undoing => format!("plan {plan} undoes {step} on {}", self.host),
             PlanRunState::Running => format!("plan {plan} is at {step} on {}", self.host),
             PlanRunState::AwaitsAnswer(question) => format!("plan {plan} waits for an answer: {question}"),
-            PlanRunState::Halted(why) => format!("plan {plan} waits at {step}: {why}"),
+            PlanRunState::Halted(reason) => format!("plan {plan} waits at {step}: {reason}"),
             PlanRunState::Done => format!("plan {plan} is done"),
             PlanRunState::Undone => format!("plan {plan} is undone"),
-            PlanRunState::StoppedBy(by) => match &self.step_may_run_on {
+            PlanRunState::StoppedBy(operator) => match &self.step_may_run_on {
                 Some(host) => {
-                    format!("{by} ends plan {plan}, but the program of {step} may still run on {host}")
+                    format!("{operator} ends plan {plan}, but the program of {step} may still run on {host}")
                 }
-                None => format!("plan {plan} was ended at {step} by {by}"),
+                None => format!("plan {plan} was ended at {step} by {operator}"),
             },
         }
     }

@@ -1,6 +1,8 @@
-//! The steps of `palisade push` on their way through the agents (`push_by = "agents"`).
+//! The messages with which `palisade push` runs its steps on other hosts through their agents
+//! (`push_by = "agents"`).
 //!
-//! A request between hosts is short and is answered within seconds. So a step sends its input in pieces, begins, and is asked for its end.
+//! Requests between hosts must be small, and must be answered within seconds. The sender therefore uploads a
+//! step's input in chunks, then starts the step, and then polls for the result.
 
 use std::fmt;
 
@@ -8,9 +10,10 @@ use serde::{Deserialize, Serialize};
 
 /// The path of [`crate::routes::push`].
 pub const PUSH_PATH: &str = "/v1/push";
-/// The most bytes of input in one request.
+/// The maximum amount of input in one request.
 pub const INPUT_CHUNK_BYTES_MAX: usize = 48 << 10;
-/// The longest request: a piece in base64, or the paths of all files (SAFE-12).
+/// The maximum size of a request, which must fit one chunk in base64, or the paths of all files. Everything
+/// held in memory must be bounded (SAFE-12).
 pub const REQUEST_BYTES_MAX: usize = 96 << 10;
 
 /// One request about one step.
@@ -18,25 +21,25 @@ pub const REQUEST_BYTES_MAX: usize = 96 << 10;
 pub struct PushRequest {
     /// A random number, which is the same in all requests about the step.
     pub id: u64,
-    /// What is to be done.
+    /// The requested task.
     pub task: PushTask,
 }
 
-/// The requests about a step, in their order.
+/// The requests that make up a step, in the order in which they are sent.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PushTask {
-    /// The bytes of its standard input from this place on, in base64.
+    /// A chunk of the step's standard input: its offset, and its content in base64.
     #[serde(rename = "input")]
     StdinChunk(u64, String),
     /// Run `palisade` with these arguments.
     Begin(Vec<String>),
-    /// Report its end. That is reported only once.
+    /// Return the result if the step has ended. The result is returned only once.
     #[serde(rename = "end")]
     PollResult,
 }
 
-/// SAFE-6: the input has secrets.
+/// Omits the task, because the input contains secrets, which must not appear in logs (SAFE-6).
 impl fmt::Debug for PushRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "step {} of a push", self.id)
@@ -47,7 +50,7 @@ impl fmt::Debug for PushRequest {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PushAnswer {
-    /// The request was taken, and the step has not ended.
+    /// The request was accepted, and the step has not ended yet.
     Pending,
     /// The step has succeeded, with this output.
     Succeeded(String),

@@ -1,8 +1,8 @@
-//! How ready this host is for the next incident: a score of 0 to 100 and the parts that it is made of. It reports; it decides
-//! nothing.
+//! Computes a score from 0 to 100 for how well this host is prepared for the next failure. The score is only
+//! reported, and no decision depends on it.
 //!
-//! Each part says how much of it is there, from nothing to all, and why not all of it; the score is their mean by weight. A part
-//! that does not apply to a cluster is left out, and costs it nothing.
+//! The score is the weighted mean of several parts, such as quorum and working fence devices. A part that
+//! does not apply to the cluster is left out, and so does not lower the score.
 
 use crate::status::NoteState;
 use crate::verdict::{ClusterCondition, ClusterVerdict};
@@ -10,169 +10,197 @@ use palisade_config::BackupTask;
 use palisade_core::status::{FencePathStatus, Status};
 use serde::Serialize;
 
-/// The score and what it is made of.
+/// The readiness score, and the parts from which it is computed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Readiness {
-    /// 0 to 100.
+    /// The score, from 0 to 100.
     pub score: u8,
-    /// In a fixed order.
+    /// The parts that apply to this cluster, in a fixed order.
     pub parts: Vec<Part>,
-    /// The last drill that was carried out to its end. It does not count in the score.
+    /// The last drill that ran to completion. This does not affect the score.
     pub last_drill: Option<LastDrill>,
-    /// The last backup that this host has proven by restoring it. It does not count in the score.
+    /// The last restore test that passed on this host. This does not affect the score.
     pub last_proven_restore: Option<LastRestore>,
 }
 
-/// A drill.
+/// A completed drill.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LastDrill {
-    /// Its number.
+    /// The drill's number.
     pub number: u32,
-    /// When it ended, in ms since 1970.
+    /// When the drill ended, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// `passed`, `failed` or `no data`.
     pub verdict: NoteState,
 }
 
-/// A proof by restoring.
+/// A restore test that has passed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LastRestore {
     /// The name of the backup.
     pub backup: String,
-    /// When the proof began, in ms since 1970.
+    /// When the test began, in milliseconds since the Unix epoch.
     pub time_ms: u64,
 }
 
-/// One part.
+/// One component of the score.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Part {
-    /// Its name.
+    /// The name of the part.
     #[serde(rename = "part")]
     pub name: &'static str,
-    /// Its share of the score, against the others' weights.
+    /// The weight of this part, relative to the other parts.
     pub weight: u32,
-    /// How much of it is there, in thousandths.
+    /// How much of the requirement is met, in thousandths.
     #[serde(rename = "permille")]
     pub achieved_permille: u32,
-    /// The missing condition.
+    /// What is missing, unless the requirement is fully met.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
 }
 
 impl Readiness {
-    /// As `status` has it. Only a cluster that is well has the full score.
+    /// Computes the score from `status`. Only a cluster without any alarm gets the full score.
     #[must_use]
     pub fn from_status(status: &Status) -> Self {
-        let verdict = ClusterVerdict::from_status(status);
         let parts: Vec<Part> = [
-            quorum(status),
-            margin(status),
-            fencing(status),
-            witness(status),
-            armed(status),
-            whole("journal", 10, status.journal.is_writable, || {
-                status.journal.error.clone().unwrap_or_else(|| "the audit log cannot be written".to_owned())
-            }),
-            whole("alarms", 5, verdict.condition == ClusterCondition::Well, || verdict.title.clone()),
+            Some(quorum_part(status)),
+            Some(quorum_margin_part(status)),
+            fence_paths_part(status),
+            witness_part(status),
+            Some(armed_part(status)),
+            Some(journal_part(status)),
+            Some(alarms_part(status)),
         ]
         .into_iter()
         .flatten()
         .collect();
-        let weights: u32 = parts.iter().map(|part| part.weight).sum();
-        let there: u32 = parts.iter().map(|part| part.weight * part.achieved_permille).sum();
-        // Rounded down: 100 is everything.
-        let score = there / weights.max(1) / 10;
-        let drills = status.notes.iter().filter(|head| head.is_complete_drill());
-        let drills = drills.filter_map(|head| {
-            Some(LastDrill {
-                number: head.drill_number()?,
-                time_ms: head.time_ms,
-                verdict: head.state.clone(),
-            })
-        });
-        let restores = status.jobs.iter().filter_map(|job| {
-            let backup = job.name.strip_prefix(&BackupTask::RestoreTest.job_name(""))?.to_owned();
-            Some(LastRestore { backup, time_ms: job.last_restore_test.as_ref()?.started_unix_ms })
-        });
+
+        let total_weight: u32 = parts.iter().map(|part| part.weight).sum();
+        let weighted_permille: u32 = parts.iter().map(|part| part.weight * part.achieved_permille).sum();
+        // Round down, so that 100 means that nothing is missing.
+        let score = weighted_permille / total_weight.max(1) / 10;
         Self {
             score: u8::try_from(score).unwrap_or(100),
             parts,
-            last_drill: drills.max_by_key(|drill| drill.number),
-            last_proven_restore: restores.max_by_key(|restore| restore.time_ms),
+            last_drill: last_drill(status),
+            last_proven_restore: last_restore_test(status),
         }
     }
 }
 
-fn part(
-    part: &'static str,
-    weight: u32,
-    there: usize,
-    of: usize,
-    why: impl FnOnce() -> String,
-) -> Option<Part> {
-    let there_permille = u32::try_from(there.min(of) * 1000 / of.max(1)).unwrap_or(0);
-    Some(Part { name: part, weight, achieved_permille: there_permille, why: (there < of).then(why) })
+fn last_drill(status: &Status) -> Option<LastDrill> {
+    let drills = status.notes.iter().filter(|head| head.is_complete_drill()).filter_map(|head| {
+        Some(LastDrill { number: head.drill_number()?, time_ms: head.time_ms, verdict: head.state.clone() })
+    });
+    drills.max_by_key(|drill| drill.number)
 }
 
-fn whole(name: &'static str, weight: u32, there: bool, why: impl FnOnce() -> String) -> Option<Part> {
-    part(name, weight, usize::from(there), 1, why)
+fn last_restore_test(status: &Status) -> Option<LastRestore> {
+    let restores = status.jobs.iter().filter_map(|job| {
+        let backup = job.name.strip_prefix(&BackupTask::RestoreTest.job_name(""))?.to_owned();
+        Some(LastRestore { backup, time_ms: job.last_restore_test.as_ref()?.started_unix_ms })
+    });
+    restores.max_by_key(|restore| restore.time_ms)
 }
 
-fn quorum(status: &Status) -> Option<Part> {
-    whole("quorum", 25, status.admitted && status.quorate, || {
-        let why = if status.admitted {
-            "this host has no quorum"
+impl Part {
+    /// Creates a part of which `achieved` out of `total` items are in order.
+    fn from_fraction(
+        name: &'static str,
+        weight: u32,
+        achieved: usize,
+        total: usize,
+        describe_shortfall: impl FnOnce() -> String,
+    ) -> Self {
+        let achieved_permille = u32::try_from(achieved.min(total) * 1000 / total.max(1)).unwrap_or(0);
+        let why = if achieved < total { Some(describe_shortfall()) } else { None };
+        Self { name, weight, achieved_permille, why }
+    }
+
+    /// Creates a part that is either fully met or not at all.
+    fn from_condition(
+        name: &'static str,
+        weight: u32,
+        is_met: bool,
+        describe_shortfall: impl FnOnce() -> String,
+    ) -> Self {
+        Self::from_fraction(name, weight, usize::from(is_met), 1, describe_shortfall)
+    }
+}
+
+fn quorum_part(status: &Status) -> Part {
+    Part::from_condition("quorum", 25, status.admitted && status.quorate, || {
+        if status.admitted {
+            "this host has no quorum".to_owned()
         } else {
-            "this host is not a member of the cluster"
-        };
-        why.to_owned()
+            "this host is not a member of the cluster".to_owned()
+        }
     })
 }
 
-fn margin(status: &Status) -> Option<Part> {
-    let margin = status.quorum_margin();
-    whole("quorum_margin", 15, margin >= 1, || {
+fn quorum_margin_part(status: &Status) -> Part {
+    Part::from_condition("quorum_margin", 15, status.quorum_margin() >= 1, || {
         "if one more host is lost, the cluster loses its quorum".to_owned()
     })
 }
 
-/// Every path by which another host can be fenced, as this host proved it.
-fn fencing(status: &Status) -> Option<Part> {
-    let sound = |path: &&FencePathStatus| path.verified_ago_ms.is_some() && path.error.is_none();
-    let others = || status.fence_paths_to_others();
-    let (there, of) = (others().filter(sound).count(), others().count());
-    // The only host of a site may reach the devices of no other host.
-    let is_alone_at_site = !status.sites.is_empty() && !status.fence_paths.is_empty();
-    let has_watchdogs = status.hosts.iter().all(|host| host.watchdog_bound_ms.is_some());
-    if of == 0 && (is_alone_at_site || has_watchdogs) {
-        return None;
-    }
-    if of == 0 {
-        return whole("fence_paths", 25, false, || {
+/// Rates the fence devices of the other hosts, according to this host's tests of them.
+fn fence_paths_part(status: &Status) -> Option<Part> {
+    let is_working = |path: &FencePathStatus| path.verified_ago_ms.is_some() && path.error.is_none();
+    let total = status.fence_paths_to_others().count();
+    if total == 0 {
+        // The only host of a site may be unable to reach any other host's fence device.
+        let is_alone_at_site = !status.sites.is_empty() && !status.fence_paths.is_empty();
+        let has_watchdogs = status.hosts.iter().all(|host| host.watchdog_bound_ms.is_some());
+        if is_alone_at_site || has_watchdogs {
+            return None;
+        }
+        return Some(Part::from_condition("fence_paths", 25, false, || {
             "no fence device for another host is configured".to_owned()
-        });
+        }));
     }
-    part("fence_paths", 25, there, of, || {
-        let failing: Vec<&str> =
-            others().filter(|path| !sound(path)).map(|path| path.device.as_str()).collect();
+
+    let failing: Vec<&str> = status
+        .fence_paths_to_others()
+        .filter(|path| !is_working(path))
+        .map(|path| path.device.as_str())
+        .collect();
+    Some(Part::from_fraction("fence_paths", 25, total - failing.len(), total, || {
         format!("fence devices that do not work: {}", failing.join(", "))
-    })
+    }))
 }
 
-/// An odd number of hosts needs none.
-fn witness(status: &Status) -> Option<Part> {
-    if !status.witness.configured {
-        let even = status.hosts.len().is_multiple_of(2);
-        return even
-            .then(|| whole("witness", 10, false, || "an even number of hosts needs a witness".to_owned()))?;
+/// Rates the witness, which breaks ties. A cluster with an odd number of hosts does not need one.
+fn witness_part(status: &Status) -> Option<Part> {
+    if status.witness.configured {
+        Some(Part::from_condition("witness", 10, status.is_witness_answering(), || {
+            "the witness has not answered within 30 s".to_owned()
+        }))
+    } else if status.hosts.len().is_multiple_of(2) {
+        Some(Part::from_condition("witness", 10, false, || {
+            "an even number of hosts needs a witness".to_owned()
+        }))
+    } else {
+        None
     }
-    whole("witness", 10, status.is_witness_answering(), || {
-        "the witness has not answered within 30 s".to_owned()
+}
+
+fn armed_part(status: &Status) -> Part {
+    Part::from_condition("armed", 10, status.not_armed_reasons.is_empty(), || {
+        status.not_armed_reasons.join("; ")
     })
 }
 
-fn armed(status: &Status) -> Option<Part> {
-    whole("armed", 10, status.not_armed_reasons.is_empty(), || status.not_armed_reasons.join("; "))
+fn journal_part(status: &Status) -> Part {
+    Part::from_condition("journal", 10, status.journal.is_writable, || {
+        status.journal.error.clone().unwrap_or_else(|| "the audit log cannot be written".to_owned())
+    })
+}
+
+fn alarms_part(status: &Status) -> Part {
+    let verdict = ClusterVerdict::from_status(status);
+    Part::from_condition("alarms", 5, verdict.condition == ClusterCondition::Well, || verdict.title)
 }
 
 #[cfg(test)]
@@ -180,17 +208,17 @@ mod tests {
     use super::*;
     use crate::status::{HostStatus, JournalStatus, NoteHead, WitnessStatus};
 
-    fn path(device: &str, fences: &str, sound: bool) -> FencePathStatus {
+    fn path(device: &str, fenced_host: &str, is_working: bool) -> FencePathStatus {
         FencePathStatus {
             device: device.to_owned(),
-            fenced_host: fences.to_owned(),
+            fenced_host: fenced_host.to_owned(),
             verified_ago_ms: Some(5),
             tested_ago_ms: Some(5),
-            error: (!sound).then(|| "no answer".to_owned()),
+            error: if is_working { None } else { Some("no answer".to_owned()) },
         }
     }
 
-    fn whole_status() -> Status {
+    fn healthy_status() -> Status {
         let names = ["a", "b", "c"].map(str::to_owned).to_vec();
         let member = |name: &String| HostStatus {
             name: name.clone(),
@@ -212,12 +240,12 @@ mod tests {
     }
 
     #[test]
-    fn a_hundred_is_everything_and_each_part_costs_its_weight() {
-        let all = Readiness::from_status(&whole_status());
-        assert_eq!(all.score, 100, "{all:?}");
-        assert!(all.parts.iter().all(|part| part.achieved_permille == 1000 && part.why.is_none()));
-        type Spoil = fn(&mut Status);
-        let spoiled: [(&str, u8, Spoil); 7] = [
+    fn each_unmet_part_lowers_the_score_by_its_weight() {
+        let healthy = Readiness::from_status(&healthy_status());
+        assert_eq!(healthy.score, 100, "{healthy:?}");
+        assert!(healthy.parts.iter().all(|part| part.achieved_permille == 1000 && part.why.is_none()));
+        type Change = fn(&mut Status);
+        let cases: [(&str, u8, Change); 7] = [
             ("quorum", 75, |status| status.admitted = false),
             ("quorum_margin", 85, |status| status.view.truncate(2)),
             ("fence_paths", 87, |status| status.fence_paths[0].error = Some("x".into())),
@@ -226,9 +254,9 @@ mod tests {
             ("journal", 85, |status| status.journal.is_writable = false),
             ("alarms", 95, |status| status.alarms.push("look".into())),
         ];
-        for (name, score, spoil) in spoiled {
-            let mut status = whole_status();
-            spoil(&mut status);
+        for (name, score, change) in cases {
+            let mut status = healthy_status();
+            change(&mut status);
             let readiness = Readiness::from_status(&status);
             let missing = readiness.parts.iter().find(|part| part.why.is_some()).map(|part| part.name);
             assert_eq!((readiness.score, missing), (score, Some(name)));
@@ -236,14 +264,14 @@ mod tests {
     }
 
     #[test]
-    fn the_last_drill_is_the_last_one_that_came_to_its_end() {
+    fn the_last_drill_is_the_newest_completed_one() {
         let drill = |number: u32, state: &str| NoteHead {
             name: format!("drill-{number}"),
             state: state.into(),
             runs_on: (NoteState::from(state) == NoteState::Running).then(|| "a".to_owned()),
             ..NoteHead::default()
         };
-        let mut status = whole_status();
+        let mut status = healthy_status();
         status.add_notes(&[
             drill(10, "aborted"),
             drill(11, "running"),
@@ -258,8 +286,8 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_apply_costs_nothing_and_what_nobody_configured_does() {
-        let mut status = whole_status();
+    fn a_missing_witness_or_fence_device_costs_points_only_if_it_is_needed() {
+        let mut status = healthy_status();
         status.witness.configured = false;
         assert_eq!(Readiness::from_status(&status).score, 100, "three hosts need no witness");
         status.hosts.pop();

@@ -1,4 +1,7 @@
-//! The data that an operator has chosen for the restore of a plan. Its text means the same on every host and at any later time.
+//! The backup or point in time that an operator has chosen for a plan to restore.
+//!
+//! The choice is stored and sent between hosts as text. That text contains no relative times or time zones,
+//! so it means the same on every host and at any later time.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,10 +9,11 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-/// The longest id of a backup (SAFE-12). One of restic has 64 characters.
-const ID_MAX: usize = 128;
+/// The maximum length of a backup id. restic's ids have 64 characters. Everything held in memory must be
+/// bounded (SAFE-12).
+const ID_BYTES_MAX: usize = 128;
 
-/// The data to restore. As text, it is `newest`, `snapshot ID`, or a time in UTC by RFC 3339.
+/// The data to restore. The text form is `newest`, `snapshot ID`, or an RFC 3339 time in UTC.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct RestorePoint(Point);
@@ -27,19 +31,20 @@ impl RestorePoint {
     /// The word before the id of a backup.
     pub const SNAPSHOT_PREFIX: &str = "snapshot";
 
-    /// Its time, if it is given by one.
+    /// Returns the time, if the operator has chosen a time.
     #[must_use]
     pub fn time(&self) -> Option<SystemTime> {
         if let Point::Time(time) = self.0 { Some(time) } else { None }
     }
 
-    /// The id of its backup, if it is given by one.
+    /// Returns the backup's id, if the operator has chosen a specific backup.
     #[must_use]
     pub fn snapshot(&self) -> Option<&str> {
         if let Point::Snapshot(id) = &self.0 { Some(id) } else { None }
     }
 
-    /// The option of `palisade restore`. The newest data needs none.
+    /// Returns the matching option of `palisade restore`, or `None` for the newest data, which is the
+    /// default.
     #[must_use]
     pub fn command_option(&self) -> Option<String> {
         match &self.0 {
@@ -49,7 +54,7 @@ impl RestorePoint {
         }
     }
 
-    /// For a sentence, such as `the data of 2026-12-24T14:30:00Z`.
+    /// Describes the data for use in a sentence, such as `the data of 2026-12-24T14:30:00Z`.
     #[must_use]
     pub fn describe(&self) -> String {
         match self.0 {
@@ -76,19 +81,20 @@ impl FromStr for RestorePoint {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let is_id =
-            |id: &str| (1..=ID_MAX).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_graphic());
+        let is_valid_id = |id: &str| {
+            (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_graphic())
+        };
         Ok(Self(match text.split_once(' ').unwrap_or((text, "")) {
             (Self::NEWEST, "") => Point::Newest,
-            (Self::SNAPSHOT_PREFIX, id) if is_id(id) => Point::Snapshot(id.to_owned()),
+            (Self::SNAPSHOT_PREFIX, id) if is_valid_id(id) => Point::Snapshot(id.to_owned()),
             (Self::SNAPSHOT_PREFIX, _) => {
                 return Err(format!(
-                    "the id of a snapshot must be one word of 1 to {ID_MAX} ASCII characters"
+                    "the id of a snapshot must be one word of 1 to {ID_BYTES_MAX} ASCII characters"
                 ));
             }
             _ => {
-                // A leap second at the end of the year 9999 could not be written again.
-                let time = humantime::parse_rfc3339(text).ok().filter(|_| !text.starts_with("9999"));
+                // Reject the year 9999, because a leap second at its end could not be formatted again.
+                let time = if text.starts_with("9999") { None } else { humantime::parse_rfc3339(text).ok() };
                 Point::Time(time.ok_or(
                     "`at` must be `newest`, `snapshot ID`, or a time in UTC such as 2026-12-24T14:30:00Z",
                 )?)

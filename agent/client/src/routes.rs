@@ -1,4 +1,7 @@
-//! One function for each route of the local API. A function makes a [`AgentRequest`], which knows its path, its body and the type of its answer.
+//! Builds the requests of the agent's local API, with one function for each route.
+//!
+//! Each function returns an [`AgentRequest`], which holds the path and the body, and knows how to parse the
+//! response. Nothing is sent until the caller calls [`AgentRequest::send`].
 
 use std::fmt;
 use std::path::Path;
@@ -43,59 +46,62 @@ pub const RUNNING_BACKUPS_PATH: &str = "/v1/saving";
 pub const RELOAD_PATH: &str = "/v1/reload";
 
 /// The HTTP status for a path that the agent does not know.
-const NO_ROUTE: u16 = 404;
+const UNKNOWN_ROUTE_STATUS: u16 = 404;
 /// The HTTP status for a note of which the agent has a newer version.
-const OUTDATED_NOTE: u16 = 409;
+const OUTDATED_NOTE_STATUS: u16 = 409;
 /// The HTTP status for a note that the agent does not have.
-const NO_NOTE: u16 = 410;
+const MISSING_NOTE_STATUS: u16 = 410;
 
-/// The state of the cluster, as one agent sees it.
+/// Requests the state of the cluster, as one agent sees it.
 pub fn status() -> AgentRequest<Status> {
     AgentRequest::new(STATUS_PATH.to_owned(), None, read_status)
 }
 
-/// The status with the verdict, for which the agent first asks every member. An agent before 0.5.0 does not know this route. The text is
-/// the agent's own JSON, which also has the fields of a later release.
+/// Requests the status together with the cluster's verdict, for which the agent first queries every member.
+/// Agents before 0.5.0 do not have this route.
+///
+/// The string in the result is the agent's raw JSON, which also has any fields of a later release.
 pub fn verdict() -> AgentRequest<(StatusWithVerdict, String)> {
-    AgentRequest::new(VERDICT_PATH.to_owned(), None, read_judged)
+    AgentRequest::new(VERDICT_PATH.to_owned(), None, read_status_with_verdict)
 }
 
-/// As [`verdict`], by what the members have told the agent last.
+/// Like [`verdict`], but based on the reports that the agent already has from the other members.
 pub fn cached_verdict() -> AgentRequest<(StatusWithVerdict, String)> {
-    AgentRequest::new(STATUS_PATH.to_owned(), None, read_judged)
+    AgentRequest::new(STATUS_PATH.to_owned(), None, read_status_with_verdict)
 }
 
-fn read_judged(
-    answer: &AgentResponse,
+fn read_status_with_verdict(
+    response: &AgentResponse,
     host: Option<&str>,
 ) -> Result<(StatusWithVerdict, String), AgentError> {
     #[derive(Deserialize)]
-    struct Part {
+    struct VerdictField {
         verdict: ClusterVerdict,
     }
-    let status = read_status(answer, host)?;
-    // The first releases give no verdict.
-    let verdict = serde_json::from_slice(&answer.body)
-        .map_or_else(|_| ClusterVerdict::from_status(&status), |Part { verdict }| verdict);
-    Ok((StatusWithVerdict { verdict, status }, String::from_utf8_lossy(&answer.body).into_owned()))
+    let status = read_status(response, host)?;
+    // Early releases send no verdict, so compute one from the status.
+    let verdict = serde_json::from_slice(&response.body)
+        .map_or_else(|_| ClusterVerdict::from_status(&status), |VerdictField { verdict }| verdict);
+    Ok((StatusWithVerdict { verdict, status }, String::from_utf8_lossy(&response.body).into_owned()))
 }
 
 /// Gives an order.
-pub fn order(verb: OrderKind, body: &OrderBody) -> AgentRequest<OrderResponse> {
-    AgentRequest::post(verb.path.to_owned(), body)
+pub fn order(kind: OrderKind, body: &OrderBody) -> AgentRequest<OrderResponse> {
+    AgentRequest::post(kind.path.to_owned(), body)
 }
 
-/// The options of a confirmation. They are sent in the query, which an agent of version 0.5.0 ignores. It would reject them in the body.
+/// The options for confirming that a host is off. They are sent in the query string, because an agent of
+/// version 0.5.0 ignores unknown parameters there, but rejects unknown fields in the body.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfirmOptions {
-    /// The confirmation counts even if a power device of the host reports `on`.
+    /// Whether to accept the confirmation even if one of the host's power devices reports `on`.
     pub even_if_powered_on: bool,
     /// The hosts that the operator confirms next. If one of them has power, this confirmation is refused too.
     pub hosts_confirmed_next: Vec<String>,
 }
 
 impl ConfirmOptions {
-    /// The path of a confirmation with these options.
+    /// Returns the path and query for a confirmation with these options.
     #[must_use]
     pub fn path(&self) -> String {
         let path = OrderKind::Confirm.path;
@@ -114,181 +120,191 @@ pub fn confirm_host_off(body: &OrderBody, options: &ConfirmOptions) -> AgentRequ
     AgentRequest::post(options.path(), body)
 }
 
-/// The protection that an order would take away. The order is not given.
-pub fn protection_losses(verb: OrderKind, body: &OrderBody) -> AgentRequest<ProtectionLossesResponse> {
-    AgentRequest::post(format!("{}{PROTECTION_LOSSES_SUFFIX}", verb.path), body)
+/// Asks which protection an order would remove, without giving the order.
+pub fn protection_losses(kind: OrderKind, body: &OrderBody) -> AgentRequest<ProtectionLossesResponse> {
+    AgentRequest::post(format!("{}{PROTECTION_LOSSES_SUFFIX}", kind.path), body)
 }
 
-/// What happens if these hosts go now.
-pub fn forecast(going: HostsToLose<'_>, departure: DepartureKind) -> AgentRequest<Forecast> {
-    let (key, name) = match going {
+/// Asks what would happen if `hosts` went away now.
+pub fn forecast(hosts: HostsToLose<'_>, departure: DepartureKind) -> AgentRequest<Forecast> {
+    let (key, name) = match hosts {
         HostsToLose::Host(name) => ("host", name),
         HostsToLose::Site(name) => ("site", name),
     };
-    // An agent of version 0.3 rejects `how`. Its answer would lack the facts of the other hosts.
+    // An agent of version 0.3 rejects `how`. That is intended, because its forecast would ignore the state of
+    // the other hosts.
     AgentRequest::get(format!("{FORECAST_PATH}?{key}={name}&how={}", departure.name()))
 }
 
-/// How busy a host is.
+/// Requests the load and health of a host.
 pub fn host_usage() -> AgentRequest<crate::inventory::HostUsage> {
     AgentRequest::get(crate::inventory::USAGE_PATH.to_owned())
 }
 
-/// Accepts what a host has found at one of its parts, until that gets worse.
+/// Accepts a problem with one of a host's parts, which silences its alarm until the problem gets worse.
 pub fn accept_finding(request: &crate::health::AcceptFindingRequest) -> AgentRequest<OrderResponse> {
     AgentRequest::post(crate::health::ACCEPT_FINDING_PATH.to_owned(), request)
 }
 
-/// What the hosts and the workloads consist of.
+/// Requests a summary of the configured hosts and workloads.
 pub fn inventory() -> AgentRequest<crate::inventory::Inventory> {
     AgentRequest::get(crate::inventory::INVENTORY_PATH.to_owned())
 }
 
-/// What the crash of each member would lead to.
+/// Requests a forecast for the crash of each member.
 pub fn crash_forecasts() -> AgentRequest<Vec<Forecast>> {
     AgentRequest::get(CRASH_FORECASTS_PATH.to_owned())
 }
 
-/// Has the agent read its configuration again. The reason is for its journal.
+/// Makes the agent reload its configuration. `reason` is recorded in the journal.
 pub fn reload(reason: Option<&str>) -> AgentRequest<OrderResponse> {
     AgentRequest::post(RELOAD_PATH.to_owned(), &serde_json::json!({ "reason": reason }))
 }
 
-/// A request about a step of `palisade push`.
+/// Sends one request that belongs to a step of `palisade push`.
 pub fn push(request: &PushRequest) -> AgentRequest<PushAnswer> {
     AgentRequest::post(PUSH_PATH.to_owned(), request)
 }
 
-/// What a host lacks for a plan. Without a plan: what it lacks for the fault of a drill.
+/// Asks what a host lacks to run `plan`, or to inject a drill's fault if `plan` is `None`.
 pub fn missing_requirements(plan: Option<&str>) -> AgentRequest<MissingRequirements> {
-    AgentRequest::get(plan.map_or_else(
-        || MISSING_REQUIREMENTS_PATH.to_owned(),
-        |plan| format!("{MISSING_REQUIREMENTS_PATH}?plan={plan}"),
-    ))
+    match plan {
+        Some(plan) => AgentRequest::get(format!("{MISSING_REQUIREMENTS_PATH}?plan={plan}")),
+        None => AgentRequest::get(MISSING_REQUIREMENTS_PATH.to_owned()),
+    }
 }
 
-/// The names of the jobs that are making a backup on a host.
+/// Requests the names of the jobs that are making a backup on a host.
 pub fn running_backups() -> AgentRequest<RunningBackups> {
     AgentRequest::get(RUNNING_BACKUPS_PATH.to_owned())
 }
 
-/// The records of a host's journal, from the record with this number. The crate that reads journals defines their type.
+/// Requests a host's journal records, starting at the record number `from`. The crate that reads journals
+/// defines `T`.
 pub fn records<T: DeserializeOwned>(from: u64) -> AgentRequest<T> {
     AgentRequest::get(format!("{RECORDS_PATH}?from={from}"))
 }
 
-/// The next part of a host's journal, from the record with this number, without its routine records.
+/// Like [`records`], but leaves out routine records.
 pub fn history<T: DeserializeOwned>(from: u64) -> AgentRequest<T> {
     AgentRequest::get(format!("{HISTORY_PATH}?from={from}"))
 }
 
-/// The last run of a job on a host, as its files have it now.
+/// Requests the state of a job's current or last run on a host.
 pub fn last_run(job: &str) -> AgentRequest<LastRun> {
     AgentRequest::get(format!("{LAST_RUN_PATH}?names={job}"))
 }
 
-/// The orders that an agent keeps for a second operator.
+/// Requests the orders that an agent is holding for a second operator.
 pub fn held_orders() -> AgentRequest<Vec<HeldOrder>> {
     AgentRequest::get(HELD_ORDERS_PATH.to_owned())
 }
 
-/// Keeps, approves or withdraws such an order. The answer is the order afterwards.
+/// Creates, approves or withdraws a held order. The response is the updated order.
 pub fn change_held_order(request: &HeldOrderRequest) -> AgentRequest<HeldOrder> {
     AgentRequest::post(HELD_ORDERS_PATH.to_owned(), request)
 }
 
-/// The newest records of a host's journal before the record with this number: all of them, or those about one host.
-pub fn recent_records<T: DeserializeOwned>(about: Option<&str>, before: Option<u64>) -> AgentRequest<T> {
-    let query = about
-        .map(|host| format!("host={host}"))
-        .into_iter()
-        .chain(before.map(|number| format!("before={number}")));
-    AgentRequest::get(format!("{RECENT_RECORDS_PATH}?{}", query.collect::<Vec<_>>().join("&")))
+/// Requests the newest records of a host's journal, optionally only those about `host`, and only those with a
+/// number below `before`.
+pub fn recent_records<T: DeserializeOwned>(host: Option<&str>, before: Option<u64>) -> AgentRequest<T> {
+    let mut parameters = Vec::new();
+    if let Some(host) = host {
+        parameters.push(format!("host={host}"));
+    }
+    if let Some(number) = before {
+        parameters.push(format!("before={number}"));
+    }
+    AgentRequest::get(format!("{RECENT_RECORDS_PATH}?{}", parameters.join("&")))
 }
 
-/// Where a host's journal tells of these hosts or workloads, before the record with this number. Release 0.3.0 does not have this route.
+/// Asks where a host's journal mentions these hosts or workloads, among the records with a number below
+/// `before`. Release 0.3.0 does not have this route.
 pub fn journal_marks<T: DeserializeOwned>(names: &[String], before: u64) -> AgentRequest<T> {
     AgentRequest::get(format!("{JOURNAL_MARKS_PATH}?names={}&before={before}", names.join(",")))
 }
 
-/// The plans in the agent's configuration.
+/// Requests the plans in the agent's configuration.
 pub fn plans() -> AgentRequest<Vec<PrintablePlan>> {
     AgentRequest::get(PLANS_PATH.to_owned())
 }
 
-/// The heads of all notes of a host.
+/// Requests the heads of all notes on a host.
 pub fn note_heads() -> AgentRequest<Vec<NoteHead>> {
     AgentRequest::get(NOTES_PATH.to_owned())
 }
 
-/// One note. The answer is `None` if the host does not have it.
+/// Requests one note. The result is `None` if the host does not have the note.
 pub fn note<T: DeserializeOwned>(name: &str) -> AgentRequest<Option<Note<T>>> {
-    AgentRequest::new(format!("{NOTES_PATH}/{name}"), None, |answer, _| match answer.status == NO_NOTE {
-        true => Ok(None),
-        false => {
-            NOTE.check_version(&answer.body).map_err(AgentError::NewerFormat)?;
-            read_json(answer).map(Some)
+    AgentRequest::new(format!("{NOTES_PATH}/{name}"), None, |response, _| {
+        if response.status == MISSING_NOTE_STATUS {
+            return Ok(None);
         }
+        NOTE.check_version(&response.body).map_err(AgentError::NewerFormat)?;
+        read_json(response).map(Some)
     })
 }
 
-/// Stores a note. The answer is `false` if the host keeps its own version.
+/// Stores a note. The result is `false` if the host keeps its own version instead.
 pub fn store_note<T: Serialize>(write: &NoteWrite<T>) -> AgentRequest<bool> {
     let path = format!("{NOTES_PATH}/{}", write.note.head.name);
-    AgentRequest::new(path, Some(json(&NOTE.versioned(write))), |answer, _| {
-        match answer.status == OUTDATED_NOTE {
-            true => Ok(false),
-            false => read_json::<OrderResponse>(answer).map(|_| true),
+    AgentRequest::new(path, Some(encode_json(&NOTE.versioned(write))), |response, _| {
+        if response.status == OUTDATED_NOTE_STATUS {
+            return Ok(false);
         }
+        read_json::<OrderResponse>(response).map(|_| true)
     })
 }
 
-/// Makes a value of an answer. The second argument is the host that was asked, if it is not this one.
-type Reader<T> = fn(&AgentResponse, Option<&str>) -> Result<T, AgentError>;
+/// Parses a response. The second argument is the host that the request was addressed to, unless that is the
+/// local host.
+type ResponseParser<T> = fn(&AgentResponse, Option<&str>) -> Result<T, AgentError>;
 
-/// A request whose answer is a `T`. A program that must not block sends [`Self::encode`] itself, and passes the answer to [`Self::parse_response`].
+/// A request whose response is parsed into a `T`.
+///
+/// [`Self::send`] blocks. An asynchronous caller sends the bytes from [`Self::encode`] itself, and passes the
+/// response to [`Self::parse_response`].
 #[must_use]
 pub struct AgentRequest<T> {
     path: String,
     host: Option<String>,
-    /// The body of an order may contain tokens.
+    /// Zeroed when dropped, because the body of an order may contain tokens.
     body: Option<Zeroizing<Vec<u8>>>,
-    reader: Reader<T>,
+    parser: ResponseParser<T>,
 }
 
 impl<T> AgentRequest<T> {
-    fn new(path: String, body: Option<Zeroizing<Vec<u8>>>, reader: Reader<T>) -> Self {
-        Self { path, host: None, body, reader }
+    fn new(path: String, body: Option<Zeroizing<Vec<u8>>>, parser: ResponseParser<T>) -> Self {
+        Self { path, host: None, body, parser }
     }
 
-    /// Addresses the request to the agent of this host. The local agent passes it on.
+    /// Addresses the request to the agent of `host`. The local agent forwards the request.
     pub fn for_host(self, host: &str) -> Self {
         Self { host: Some(host.to_owned()), ..self }
     }
 
-    /// Sends the request to the agent at `socket`, and waits for the answer.
+    /// Sends the request to the agent at `socket`, and waits for the response.
     ///
     /// # Errors
-    /// No agent has answered, or [`Self::parse_response`] fails.
+    /// Fails if no response arrives, or if [`Self::parse_response`] fails.
     pub fn send(&self, socket: &Path) -> Result<T, AgentError> {
-        self.parse_response(
-            &crate::send_request(socket, &self.path_and_query(), self.body())
-                .map_err(AgentError::Unreachable)?,
-        )
+        let response = crate::send_request(socket, &self.path_and_query(), self.body())
+            .map_err(AgentError::Unreachable)?;
+        self.parse_response(&response)
     }
 
-    /// The request as HTTP.
+    /// Encodes the request as HTTP.
     #[must_use]
     pub fn encode(&self) -> Zeroizing<Vec<u8>> {
         Zeroizing::new(crate::encode_request(&self.path_and_query(), self.body()))
     }
 
-    /// The content of the agent's answer.
+    /// Parses the agent's response.
     ///
     /// # Errors
-    /// The agent has refused the request, or its answer is not a `T`.
-    pub fn parse_response(&self, answer: &AgentResponse) -> Result<T, AgentError> {
-        (self.reader)(answer, self.host.as_deref())
+    /// Fails if the agent has refused the request, or if the response is not a valid `T`.
+    pub fn parse_response(&self, response: &AgentResponse) -> Result<T, AgentError> {
+        (self.parser)(response, self.host.as_deref())
     }
 
     fn body(&self) -> Option<&[u8]> {
@@ -302,20 +318,20 @@ impl<T> AgentRequest<T> {
 }
 
 impl<T: DeserializeOwned> AgentRequest<T> {
-    /// A GET that is answered in JSON.
+    /// Creates a GET request whose response is JSON.
     pub(crate) fn get(path: String) -> Self {
-        Self::new(path, None, |answer, _| read_json(answer))
+        Self::new(path, None, |response, _| read_json(response))
     }
 
     fn post(path: String, body: &impl Serialize) -> Self {
-        Self::new(path, Some(json(body)), |answer, _| read_json(answer))
+        Self::new(path, Some(encode_json(body)), |response, _| read_json(response))
     }
 }
 
-/// Why a request has no result.
+/// Why a request has failed.
 #[derive(Debug)]
 pub enum AgentError {
-    /// No answer came.
+    /// No response was received.
     Unreachable(ClientError),
     /// The agent has refused the request.
     Refused {
@@ -324,24 +340,24 @@ pub enum AgentError {
         /// The agent's reason.
         reason: String,
     },
-    /// The answer does not have the expected form.
+    /// The response does not have the expected form.
     Unreadable {
         /// The HTTP status.
         status: u16,
-        /// The fault in the answer.
+        /// The parse error.
         source: serde_json::Error,
     },
-    /// The local agent has answered for itself, because its release cannot pass a request on.
+    /// The local agent has answered for itself, because its release cannot forward requests to other hosts.
     NotForwarded,
-    /// The answer is a stored document of a later release.
+    /// The response is a document that a later release has stored.
     NewerFormat(NewerFormatError),
 }
 
 impl AgentError {
-    /// Whether the agent does not know the route, because it is of an earlier release.
+    /// Whether the agent does not know the route, because it is from an earlier release.
     #[must_use]
     pub fn is_unknown_route(&self) -> bool {
-        matches!(self, Self::Refused { status: NO_ROUTE, .. })
+        matches!(self, Self::Refused { status: UNKNOWN_ROUTE_STATUS, .. })
     }
 
     /// Whether the token of an order is valid, and the order needs the token of a second operator.
@@ -366,7 +382,7 @@ impl fmt::Display for AgentError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unreachable(error) => write!(f, "{error}"),
-            Self::Refused { reason: why, .. } => f.write_str(why),
+            Self::Refused { reason, .. } => f.write_str(reason),
             Self::NewerFormat(newer) => write!(f, "{newer}"),
             Self::Unreadable { source, .. } => write!(
                 f,
@@ -381,29 +397,33 @@ impl fmt::Display for AgentError {
 
 impl std::error::Error for AgentError {}
 
-/// Bodies consist of texts and numbers, which can always be written. The agent would refuse an empty body.
-fn json(body: &impl Serialize) -> Zeroizing<Vec<u8>> {
+/// Serialises a request body. This cannot fail, because bodies consist of strings and numbers. If it did, the
+/// agent would reject the empty body.
+fn encode_json(body: &impl Serialize) -> Zeroizing<Vec<u8>> {
     Zeroizing::new(serde_json::to_vec(body).unwrap_or_default())
 }
 
-fn read_status(answer: &AgentResponse, host: Option<&str>) -> Result<Status, AgentError> {
-    let status: Status = read_json(answer)?;
+fn read_status(response: &AgentResponse, host: Option<&str>) -> Result<Status, AgentError> {
+    let status: Status = read_json(response)?;
     if host.is_some_and(|host| host != status.host) { Err(AgentError::NotForwarded) } else { Ok(status) }
 }
 
-/// An [`OrderResponse`] that rejects an order also comes with the HTTP status of an error, and has no `error`.
-fn read_json<T: DeserializeOwned>(answer: &AgentResponse) -> Result<T, AgentError> {
+/// Parses a JSON response.
+///
+/// An error status alone does not make the response an [`AgentError`]. An [`OrderResponse`] that rejects an
+/// order has such a status too, but has no field `error`.
+fn read_json<T: DeserializeOwned>(response: &AgentResponse) -> Result<T, AgentError> {
     #[derive(Deserialize)]
     struct Refusal {
         error: String,
     }
-    let status = answer.status;
+    let status = response.status;
     if status >= 400
-        && let Ok(Refusal { error }) = serde_json::from_slice(&answer.body)
+        && let Ok(Refusal { error }) = serde_json::from_slice(&response.body)
     {
         return Err(AgentError::Refused { status, reason: error });
     }
-    serde_json::from_slice(&answer.body).map_err(|source| AgentError::Unreadable { status, source })
+    serde_json::from_slice(&response.body).map_err(|source| AgentError::Unreadable { status, source })
 }
 
 #[cfg(test)]

@@ -1,7 +1,9 @@
-//! The restores that are under way in a cluster, as `palisade status`, `palisade backup list` and the web UI show them.
+//! Shares the restores that are in progress, so that `palisade status`, `palisade backup list` and the web UI
+//! can show them on every host.
 //!
-//! The scheduler of each host lists the restores of that host in a note of its own. A status has only the heads of the notes, and the verdict
-//! is made from a status alone, so the list is stored as JSON in the `summary` of the head. No decision depends on these notes.
+//! Each host's job scheduler lists that host's restores in a note (see [`crate::notes`]). A status contains
+//! only the heads of notes, so the list is stored as JSON in the head's `summary`. These notes are only for
+//! display, and no decision depends on them.
 
 use std::io;
 
@@ -13,10 +15,13 @@ use crate::notes::NoteHead;
 use crate::restore::RESTORE_JOB;
 use crate::status::NoteState;
 
-/// This prefix and the id of a host make the name of that host's note.
+/// The prefix of a note's name. The id of the host follows it.
 const NOTE_PREFIX: &str = "restores-";
-/// This prefix and the name of a backup make the name of a lock, which `palisade restore` holds while it restores that backup. The lock of
-/// [`RESTORE_JOB`] does not name the backup, and `palisade backup files` holds it too.
+/// The prefix of the lock that `palisade restore` holds while it restores a backup. The name of the backup
+/// follows it.
+///
+/// The lock of [`RESTORE_JOB`] is not enough, because it does not identify the backup, and
+/// `palisade backup files` holds it too.
 const LOCK_PREFIX: &str = "restoring-";
 
 /// One restore that is under way.
@@ -29,11 +34,13 @@ pub struct RunningRestore {
     pub workload: Option<String>,
     /// The host that gets the data.
     pub host: String,
-    /// Whether the virtual machine runs from its backup meanwhile.
+    /// Whether this is a live restore, in which a virtual machine runs from its backup while the disks are
+    /// copied.
     pub is_live: bool,
-    /// The step, and its bytes.
+    /// The current step and its byte counts.
     pub progress: JobProgress,
-    /// Why a live restore does not advance. An ordinary restore reports its failure to the operator who has started it.
+    /// Why a live restore does not advance. An ordinary restore reports its failure to the operator who has
+    /// started it.
     pub trouble: Option<LiveRestoreTrouble>,
 }
 
@@ -41,7 +48,7 @@ pub struct RunningRestore {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
 pub enum LiveRestoreTrouble {
-    /// The last run of its job has failed, and no later run has copied anything.
+    /// The last run of the restore's job has failed, and no later run has copied anything.
     Failed {
         /// The failure of that run.
         reason: String,
@@ -58,18 +65,18 @@ pub enum LiveRestoreTrouble {
 }
 
 impl RunningRestore {
-    /// Such as `live restore of backup erp on a`.
+    /// Returns a title such as `live restore of backup erp on a`.
     #[must_use]
     pub fn title(&self) -> String {
         let kind = if self.is_live { "live restore" } else { "restore" };
-        // A machine that the configuration does not know has no name.
+        // A machine that is not in the configuration has no name.
         let host = if self.host.is_empty() { "this host" } else { &self.host };
         format!("{kind} of backup {} on {host}", self.backup)
     }
 }
 
 impl LiveRestoreTrouble {
-    /// The words that follow the title of the restore in a sentence.
+    /// Returns the words that follow the restore's title in a sentence.
     #[must_use]
     pub fn predicate(&self) -> &'static str {
         match self {
@@ -81,13 +88,14 @@ impl LiveRestoreTrouble {
     }
 }
 
-/// The name of the note of the host with this id.
+/// Returns the name of the note that lists the restores of a host.
 #[must_use]
 pub fn note_name(host_id: u8) -> String {
     format!("{NOTE_PREFIX}{host_id}")
 }
 
-/// The head of a note that lists these restores. It has no `runs_on` and no alarm, so release 0.5.0 only stores it.
+/// Creates the head of a note that lists `restores`. The head has neither `runs_on` nor an alarm, so release
+/// 0.5.0 stores the note without acting on it.
 #[must_use]
 pub fn to_note_head(restores: &[RunningRestore]) -> NoteHead {
     // Strings and numbers can always be serialised.
@@ -95,13 +103,14 @@ pub fn to_note_head(restores: &[RunningRestore]) -> NoteHead {
     NoteHead { state: NoteState::Normal, summary, ..NoteHead::default() }
 }
 
-/// The restores that a note lists. The note of a later release may be unreadable, and then shows nothing.
+/// Returns the restores that a note lists, or none if the note is unreadable, as one from a later release may
+/// be.
 #[must_use]
 pub fn from_note_head(head: &NoteHead) -> Vec<RunningRestore> {
     serde_json::from_str(&head.summary).unwrap_or_default()
 }
 
-/// The restores of all hosts, as far as this status knows them.
+/// Returns the restores of all hosts, as far as `status` knows them.
 #[must_use]
 pub fn in_cluster(status: &Status) -> Vec<RunningRestore> {
     let mut restores = Vec::new();
@@ -117,8 +126,10 @@ pub fn in_cluster(status: &Status) -> Vec<RunningRestore> {
     restores
 }
 
-/// An ordinary restore ends with its host. A live restore resumes when the host returns, unless an operator has meanwhile removed the host
-/// or restored the virtual machine elsewhere.
+/// Whether a restore on an unreachable host will resume when that host returns.
+///
+/// Only a live restore does, and only if no operator has meanwhile removed the host or restored the virtual
+/// machine elsewhere.
 fn waits_for_its_host(restore: &RunningRestore, status: &Status) -> bool {
     let workload = restore.workload.as_ref().and_then(|name| status.workload_named(name));
     let runs_elsewhere = |host: &str| host != restore.host;
@@ -127,18 +138,19 @@ fn waits_for_its_host(restore: &RunningRestore, status: &Status) -> bool {
         && workload.is_some_and(|workload| !workload.running_host().is_some_and(runs_elsewhere))
 }
 
-/// The name of the lock that shows an ordinary restore of this backup.
+/// Returns the name of the lock that is held during an ordinary restore of `backup`.
 #[must_use]
 pub fn lock_name(backup: &str) -> String {
     format!("{LOCK_PREFIX}{backup}")
 }
 
-/// The backup that `palisade restore` is restoring on this host, and its progress. Only root can read this.
+/// Returns the backup that `palisade restore` is restoring on this host, and the progress. Only root can read
+/// this.
 ///
 /// # Errors
-/// /run/palisade cannot be read.
+/// Fails if /run/palisade cannot be read.
 pub fn read_local_command() -> io::Result<Option<(String, JobProgress)>> {
     let Some(progress) = JobFiles(RESTORE_JOB).progress() else { return Ok(None) };
-    let held = jobs::of_this_boot(LOCK_PREFIX)?.into_iter().find(|lock| JobFiles(lock).is_running());
-    Ok(held.and_then(|lock| Some((lock.strip_prefix(LOCK_PREFIX)?.to_owned(), progress))))
+    let held_lock = jobs::jobs_since_boot(LOCK_PREFIX)?.into_iter().find(|lock| JobFiles(lock).is_running());
+    Ok(held_lock.and_then(|lock| Some((lock.strip_prefix(LOCK_PREFIX)?.to_owned(), progress))))
 }

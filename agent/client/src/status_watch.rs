@@ -1,4 +1,7 @@
-//! Lets a program wait until the agent's status has news (`Status::has_changed_since`), instead of asking each second.
+//! Lets a program sleep until the agent's status changes (see `Status::has_changed_since`), instead of
+//! polling every second.
+//!
+//! The agent rewrites a trigger file after each change, and this module watches that file with inotify.
 
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
@@ -8,12 +11,13 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use palisade_os::wait;
 
-/// The agent writes this empty file within a second of any news.
+/// The empty file that the agent rewrites within a second of each change to its status.
 pub const TRIGGER_FILE: &str = "/run/palisade/news";
-/// The pause if the file cannot be watched, as beside the agent of an earlier release.
+/// The polling interval if the file cannot be watched, for example because the agent is from an earlier
+/// release.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A watch on that file.
+/// Watches a trigger file such as [`TRIGGER_FILE`].
 #[derive(Debug)]
 pub struct StatusWatcher {
     file: PathBuf,
@@ -21,17 +25,18 @@ pub struct StatusWatcher {
 }
 
 impl StatusWatcher {
-    /// Watches from the first wait on.
+    /// Creates a watcher. The watch itself is set up by the first call to [`Self::wait`].
     pub fn new(file: impl Into<PathBuf>) -> Self {
         Self { file: file.into(), inotify: None }
     }
 
-    /// Waits for at most `limit`. Returns whether there may have been news since the last call.
+    /// Waits for a change, for at most `limit`. Returns whether the status may have changed since the last
+    /// call.
     pub fn wait(&mut self, limit: Duration) -> bool {
         let Some(inotify) = &self.inotify else {
             let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok();
-            self.inotify =
-                inotify.filter(|new| new.add_watch(&self.file, AddWatchFlags::IN_CLOSE_WRITE).is_ok());
+            self.inotify = inotify
+                .filter(|inotify| inotify.add_watch(&self.file, AddWatchFlags::IN_CLOSE_WRITE).is_ok());
             if self.inotify.is_none() {
                 wait::pause(limit.min(POLL_INTERVAL));
             }
@@ -59,17 +64,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_watched_file_that_nobody_has_written_means_no_news() {
+    fn no_change_is_reported_only_for_a_watched_and_untouched_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("news");
-        let mut news = StatusWatcher::new(&file);
-        let mut twice = || [(); 2].map(|()| news.wait(Duration::ZERO));
+        let mut watcher = StatusWatcher::new(&file);
+        let mut wait_twice = || [(); 2].map(|()| watcher.wait(Duration::ZERO));
         for _ in 0..2 {
-            assert_eq!(twice(), [true, true], "no file");
+            assert_eq!(wait_twice(), [true, true], "no file");
             fs::write(&file, "").unwrap();
-            assert_eq!(twice(), [true, false], "a new file");
+            assert_eq!(wait_twice(), [true, false], "a new file");
             fs::write(&file, "").unwrap();
-            assert_eq!(twice(), [true, false], "news");
+            assert_eq!(wait_twice(), [true, false], "news");
             DatalessFile.remove(&file).unwrap();
         }
     }

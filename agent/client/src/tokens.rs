@@ -1,7 +1,9 @@
-//! The tokens of the page and the HTTP API. Their file has only hashes, and only root can change it.
+//! The access tokens of the web UI and the HTTP API. The token file contains only hashes, and only root can
+//! change it.
 //!
-//! Decides: whose a token is, and whether it is still valid. The page checks a token before it shows anything, and the agent checks it again
-//! before it carries out an order. So the page's process cannot give an order by itself (SAFE-7).
+//! The web server checks a token before it shows anything, and the agent checks the token again before it
+//! executes an order (an operator's command). A compromised web server therefore cannot give orders on its
+//! own, which SAFE-7 requires: only authorised messages may have an effect.
 
 use std::fmt;
 use std::io;
@@ -17,17 +19,18 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-/// The file of the tokens.
+/// The path of the token file.
 pub const TOKENS_FILE: &str = "/etc/palisade/web/tokens.json";
-/// The version of its format. A file without the field `format` has version 1, and release 0.3.0 ignores the field.
+/// The version of the file's format. A file without the field `format` has version 1, and release 0.3.0
+/// ignores the field.
 const FORMAT: u64 = 1;
-/// The most tokens of one machine (SAFE-12).
+/// The maximum number of tokens on one machine. Everything held in memory must be bounded (SAFE-12).
 pub const TOKENS_MAX: usize = 256;
 /// Letters and digits that are not easily mistaken for one another: Crockford's base 32.
 const ALPHABET: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
-/// Characters of a token, with five random bits each.
-const LENGTH: usize = 24;
-/// The end of the year 9999, which is the last one that RFC 3339 can write.
+/// The number of characters in a secret, each of which carries five random bits.
+const SECRET_LENGTH: usize = 24;
+/// The end of the year 9999, which is the last year that RFC 3339 can represent.
 const TIME_MAX_S: u64 = 253_402_300_799;
 
 /// What the holder of a token may do. Each role includes the ones before it.
@@ -45,21 +48,21 @@ pub enum TokenRole {
 }
 
 impl TokenRole {
-    /// The least role that may give this order. `None`: only root may.
+    /// Returns the lowest role that may give this kind of order, or `None` if only root may.
     #[must_use]
-    pub fn needed_for(verb: OrderKind) -> Option<Self> {
-        match verb.access {
-            OrderAccess::Root => (verb == OrderKind::Confirm).then_some(Self::Admin),
-            OrderAccess::WebPage | OrderAccess::Broker => {
-                Some(if verb.is_drill() { Self::Drill } else { Self::Operate })
-            }
+    pub fn needed_for(kind: OrderKind) -> Option<Self> {
+        match kind.access {
+            OrderAccess::Root if kind == OrderKind::Confirm => Some(Self::Admin),
+            OrderAccess::Root => None,
+            OrderAccess::WebPage | OrderAccess::Broker if kind.is_drill() => Some(Self::Drill),
+            OrderAccess::WebPage | OrderAccess::Broker => Some(Self::Operate),
         }
     }
 
-    /// Whether it may give this order.
+    /// Whether this role may give this kind of order.
     #[must_use]
-    pub fn can_give(self, verb: OrderKind) -> bool {
-        Self::needed_for(verb).is_some_and(|needed| self >= needed)
+    pub fn can_give(self, kind: OrderKind) -> bool {
+        Self::needed_for(kind).is_some_and(|needed| self >= needed)
     }
 }
 
@@ -78,10 +81,10 @@ impl FromStr for TokenRole {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let is_meant = |role: &Self| role.to_string().eq_ignore_ascii_case(text);
+        let has_name = |role: &Self| role.to_string().eq_ignore_ascii_case(text);
         [Self::View, Self::Drill, Self::Operate, Self::Admin]
             .into_iter()
-            .find(is_meant)
+            .find(has_name)
             .ok_or("the roles are view, drill, operate and admin")
     }
 }
@@ -89,43 +92,43 @@ impl FromStr for TokenRole {
 /// One token, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// The person or program that has it. The journal names the operator of an order by it.
+    /// The person or program that holds the token. The journal records this name as the operator of an order.
     pub name: String,
-    /// What it allows.
+    /// What the token allows.
     pub role: TokenRole,
     /// See [`hash_secret`].
     pub sha256: String,
-    /// When it expires, in seconds since 1970.
+    /// When the token expires, in seconds since the Unix epoch.
     #[serde(rename = "expires_s")]
     pub expires_at_unix_s: u64,
 }
 
 impl Token {
-    /// When it expires.
+    /// Returns when the token expires.
     #[must_use]
     pub fn expires_at(&self) -> SystemTime {
         from_unix_seconds(self.expires_at_unix_s.min(TIME_MAX_S))
     }
 }
 
-/// The content of the file.
+/// The content of the token file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenStore {
-    /// Each name has one token.
+    /// The tokens, at most one per name.
     pub tokens: Vec<Token>,
 }
 
 #[derive(Deserialize)]
-struct Version {
+struct VersionField {
     format: u64,
 }
 
 /// Why a token is not accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenError {
-    /// It was never made here, or was revoked.
+    /// The token was never issued on this machine, or has been revoked.
     Unknown,
-    /// Its time is over.
+    /// The token has expired.
     Expired {
         /// The name of the token.
         name: String,
@@ -144,18 +147,18 @@ impl fmt::Display for TokenError {
 }
 
 impl TokenStore {
-    /// Without a file, there are no tokens.
+    /// Reads the token file. A missing file means that there are no tokens.
     ///
     /// # Errors
-    /// The file cannot be read, or is not valid.
+    /// Fails if the file cannot be read, is invalid, or has a newer format.
     pub fn read(path: &Path) -> Result<Self, String> {
         let text = match std::fs::read_to_string(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
-            read => read.map_err(|error| format!("{}: {error}", path.display()))?,
+            result => result.map_err(|error| format!("{}: {error}", path.display()))?,
         };
         let text = text.trim_start_matches('\u{feff}');
         // A later format may restrict a token in a way that this release would not see.
-        if let Ok(Version { format }) = serde_json::from_str(text)
+        if let Ok(VersionField { format }) = serde_json::from_str(text)
             && format > FORMAT
         {
             return Err(format!(
@@ -168,10 +171,10 @@ impl TokenStore {
         })
     }
 
-    /// The text of the file.
+    /// Serialises the tokens for the token file.
     ///
     /// # Errors
-    /// The tokens cannot be written as JSON.
+    /// Fails if the tokens cannot be represented in JSON.
     pub fn to_json(&self) -> serde_json::Result<String> {
         #[derive(Serialize)]
         struct Stored<'a> {
@@ -181,10 +184,10 @@ impl TokenStore {
         serde_json::to_string_pretty(&Stored { format: FORMAT, tokens: &self.tokens })
     }
 
-    /// The token that has this secret.
+    /// Returns the token that has this secret.
     ///
     /// # Errors
-    /// There is none, or it has expired.
+    /// Fails if there is no such token, or if it has expired.
     pub fn authenticate(&self, secret: &str, now: SystemTime) -> Result<&Token, TokenError> {
         let sha256 = hash_secret(secret);
         let token = self.tokens.iter().find(|token| token.sha256 == sha256).ok_or(TokenError::Unknown)?;
@@ -196,24 +199,29 @@ impl TokenStore {
     }
 }
 
-/// The SHA-256 of a secret in lower case, without hyphens and spaces, so that it can be typed on a phone. A secret is random and long, so it
-/// needs no slow hash.
+/// Returns the SHA-256 of a secret, ignoring case, hyphens and spaces so that the secret is easy to type on a
+/// phone.
+///
+/// A secret is long and random, so it does not need a slow password hash.
 #[must_use]
 pub fn hash_secret(secret: &str) -> String {
     let mut context = digest::Context::new(&digest::SHA256);
-    let meant = secret.bytes().filter(|byte| *byte != b'-' && !byte.is_ascii_whitespace());
-    meant.for_each(|byte| context.update(&[byte.to_ascii_lowercase()]));
+    for byte in secret.bytes().filter(|byte| *byte != b'-' && !byte.is_ascii_whitespace()) {
+        context.update(&[byte.to_ascii_lowercase()]);
+    }
     hex::encode(context.finish())
 }
 
-/// A new secret, in groups of four characters. `None`: the kernel gives no random numbers.
+/// Generates a secret, in groups of four characters. Returns `None` if the kernel provides no random numbers.
 #[must_use]
 pub fn new_secret() -> Option<Zeroizing<String>> {
-    let mut random = Zeroizing::new([0; LENGTH]);
+    let mut random = Zeroizing::new([0; SECRET_LENGTH]);
     SystemRandom::new().fill(&mut *random).ok()?;
-    let mut secret = Zeroizing::new(String::with_capacity(2 * LENGTH));
-    for (at, byte) in random.iter().enumerate() {
-        secret.extend((at > 0 && at % 4 == 0).then_some('-'));
+    let mut secret = Zeroizing::new(String::with_capacity(2 * SECRET_LENGTH));
+    for (index, byte) in random.iter().enumerate() {
+        if index > 0 && index % 4 == 0 {
+            secret.push('-');
+        }
         secret.push(char::from(*ALPHABET.get(usize::from(*byte) % ALPHABET.len())?));
     }
     Some(secret)

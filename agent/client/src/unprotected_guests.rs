@@ -1,5 +1,8 @@
-//! Finds the guests that run on this host outside of any workload. It reads libvirt's own files below /run, so it needs neither a disk nor an
-//! answer of libvirt. The guest of a restore test has a libvirt of its own, and is not among them.
+//! Finds the guests (virtual machines) that run on this host but belong to no workload, and so would not fail
+//! over.
+//!
+//! The search reads libvirt's status files in /run, so it works even if libvirt or a disk hangs. The guest of
+//! a restore test runs under a separate libvirt, and is not found.
 
 use std::path::Path;
 
@@ -11,28 +14,28 @@ use palisade_proto::HostId;
 use crate::guest_identity::libvirt_name;
 use crate::status::{UnprotectedGuest, UnprotectedGuestsReading};
 
-/// The unprotected guests of this host, whose id is `me`. A host without libvirt has none.
+/// Returns the unprotected guests of this host, whose id is `local_host`. A host without libvirt has none.
 #[must_use]
-pub fn find(cluster: &Cluster, me: HostId) -> UnprotectedGuestsReading {
-    let own = cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me));
+pub fn find(cluster: &Cluster, local_host: HostId) -> UnprotectedGuestsReading {
+    let local_workloads = cluster.workloads.iter().filter(|workload| workload.hosts.contains(&local_host));
     let protected: Vec<&str> =
-        own.flat_map(|workload| workload.guests()).map(|guest| guest.domain.as_str()).collect();
-    running_except(&protected).map_or_else(
-        |error| UnprotectedGuestsReading::Unreadable(error.to_string()),
-        UnprotectedGuestsReading::Running,
-    )
+        local_workloads.flat_map(|workload| workload.guests()).map(|guest| guest.domain.as_str()).collect();
+    match running_except(&protected) {
+        Ok(guests) => UnprotectedGuestsReading::Running(guests),
+        Err(error) => UnprotectedGuestsReading::Unreadable(error.to_string()),
+    }
 }
 
-/// The guests that run on this host, except those with these settings `domain`.
+/// Returns the guests that run on this host, except those whose setting `domain` is in `protected`.
 ///
 /// # Errors
-/// libvirt's files cannot be read.
+/// Fails if libvirt's files cannot be read.
 pub fn running_except(protected: &[&str]) -> Result<Vec<UnprotectedGuest>, ReadError> {
     let names: Vec<String> = protected.iter().map(|domain| libvirt_name(domain)).collect();
-    running(Path::new(STATUS_FOLDER), &names.iter().map(String::as_str).collect::<Vec<_>>())
+    running_in_folder(Path::new(STATUS_FOLDER), &names.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
-fn running(folder: &Path, protected: &[&str]) -> Result<Vec<UnprotectedGuest>, ReadError> {
+fn running_in_folder(folder: &Path, protected: &[&str]) -> Result<Vec<UnprotectedGuest>, ReadError> {
     let mut guests = Vec::new();
     for file in file::list_names(folder)? {
         let Some(name) = file.strip_suffix(".xml") else { continue };
@@ -47,14 +50,18 @@ fn running(folder: &Path, protected: &[&str]) -> Result<Vec<UnprotectedGuest>, R
             });
         }
     }
-    guests.sort_by(|one, other| one.name.cmp(&other.name));
+    guests.sort_by(|first, second| first.name.cmp(&second.name));
     Ok(guests)
 }
 
-/// A guest that ends while libvirt's daemon is stopped leaves its file behind.
+/// Whether the guest with this status file is still running. A guest that exits while libvirt's daemon is
+/// stopped leaves a stale file behind.
 fn has_process(status: &str) -> Result<bool, ReadError> {
     let pid = status.split_once(" pid='").and_then(|(_, rest)| rest.split_once('\''));
-    pid.map_or(Ok(!status.is_empty()), |(pid, _)| file::exists(&Path::new("/proc").join(pid)))
+    match pid {
+        Some((pid, _)) => file::exists(&Path::new("/proc").join(pid)),
+        None => Ok(!status.is_empty()),
+    }
 }
 
 #[cfg(test)]
@@ -65,23 +72,26 @@ mod tests {
     fn a_guest_is_unprotected_if_it_has_a_process_and_no_workload() {
         let folder = tempfile::tempdir().unwrap();
         let mark = r#"<palisade:ignored xmlns:palisade="urn:palisade:ignored">1</palisade:ignored>"#;
-        let (living, ended) = (std::process::id(), u32::MAX);
+        let (live_pid, dead_pid) = (std::process::id(), u32::MAX);
         for (file, pid, metadata) in [
-            ("new.xml", living, ""),
-            ("new.pid", living, ""),
-            ("lab.xml", living, mark),
-            ("erp.xml", living, ""),
-            ("ended.xml", ended, ""),
-            (".palisade-trial.xml", living, ""),
+            ("new.xml", live_pid, ""),
+            ("new.pid", live_pid, ""),
+            ("lab.xml", live_pid, mark),
+            ("erp.xml", live_pid, ""),
+            ("ended.xml", dead_pid, ""),
+            (".palisade-trial.xml", live_pid, ""),
         ] {
             let status =
                 format!("<domstatus state='running' pid='{pid}'><uuid>1</uuid>{metadata}</domstatus>");
             std::fs::write(folder.path().join(file), status).unwrap();
         }
         let guest = |name: &str, is_ignored| UnprotectedGuest { name: name.to_owned(), is_ignored };
-        assert_eq!(running(folder.path(), &["erp"]).unwrap(), [guest("lab", true), guest("new", false)]);
-        assert_eq!(running(&folder.path().join("no libvirt"), &[]).unwrap(), []);
+        assert_eq!(
+            running_in_folder(folder.path(), &["erp"]).unwrap(),
+            [guest("lab", true), guest("new", false)]
+        );
+        assert_eq!(running_in_folder(&folder.path().join("no libvirt"), &[]).unwrap(), []);
         std::fs::create_dir(folder.path().join("unreadable.xml")).unwrap();
-        assert!(running(folder.path(), &[]).is_err());
+        assert!(running_in_folder(folder.path(), &[]).is_err());
     }
 }

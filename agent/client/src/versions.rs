@@ -1,6 +1,8 @@
-//! Which agents and keepers run another version of Palisade, and which keepers can be restarted without harm. This module is pure.
+//! Finds the agents and keepers that run an outdated version of Palisade, and decides which keepers can be
+//! restarted safely. This module does no I/O.
 //!
-//! A keeper is the process that keeps a host's copy of a workload's data. It outlives the agent, so it also outlives an upgrade.
+//! A *keeper* is the process that manages a host's replica of a workload's data. It outlives the agent, so it
+//! keeps running the old version after an upgrade.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,13 +12,15 @@ use crate::status::{KeeperStatus, ReplicaRole, Status, WorkloadStatus};
 /// The version of this program.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The version that an agent or a keeper has told, in words.
+/// Describes the version that an agent or a keeper has reported. Versions before 0.4.0 report none.
 #[must_use]
 pub fn describe_version(version: Option<&str>) -> String {
     version.map_or_else(|| "a version before 0.4.0".to_owned(), |version| format!("version {version}"))
 }
 
-/// Sentences about the agents that do not run the `installed` version, and about the keepers that do not run the version of their agent.
+/// Returns notes about the agents that do not run the `installed` version, and about the keepers that do not
+/// run the version of their agent.
+///
 /// `hosts` has the status of each host that has answered.
 #[must_use]
 pub fn mismatch_notes(installed: &str, hosts: &[&Status]) -> Vec<String> {
@@ -46,50 +50,55 @@ pub fn mismatch_notes(installed: &str, hosts: &[&Status]) -> Vec<String> {
     agents.chain(keepers).collect()
 }
 
-/// A keeper that runs another version than the agent of its host.
+/// A keeper whose version differs from that of its host's agent.
 #[derive(Debug, PartialEq, Eq)]
 pub struct OutdatedKeeper<'a> {
-    /// Its process and its version.
+    /// The keeper's process id and version.
     pub keeper: &'a KeeperStatus,
-    /// The workloads whose data it keeps. All DRBD resources of a host have one keeper.
+    /// The workloads whose data the keeper manages. All DRBD resources of a host share one keeper.
     pub workloads: Vec<&'a str>,
     /// Why a restart would destroy work or delay a takeover now.
     pub restart_obstacle: Option<String>,
 }
 
-/// The outdated keepers of the host that has given this status.
+/// Returns the outdated keepers of the host that reported `status`.
 #[must_use]
 pub fn outdated_keepers(status: &Status) -> Vec<OutdatedKeeper<'_>> {
     let mut by_process: BTreeMap<i32, OutdatedKeeper<'_>> = BTreeMap::new();
     for workload in &status.workloads {
-        let Some(copy) = workload.replication.as_ref().and_then(|copies| copies.replica_on(&status.host))
+        let Some(replica) =
+            workload.replication.as_ref().and_then(|replication| replication.replica_on(&status.host))
         else {
             continue;
         };
-        let Some(keeper) = copy.keeper.as_ref().filter(|keeper| keeper.version != status.version) else {
+        let Some(keeper) = replica.keeper.as_ref().filter(|keeper| keeper.version != status.version) else {
             continue;
         };
-        let first = OutdatedKeeper { keeper, workloads: Vec::new(), restart_obstacle: None };
-        let outdated = by_process.entry(keeper.pid).or_insert(first);
+        let outdated = by_process.entry(keeper.pid).or_insert_with(|| OutdatedKeeper {
+            keeper,
+            workloads: Vec::new(),
+            restart_obstacle: None,
+        });
         outdated.workloads.push(&workload.name);
-        outdated.restart_obstacle =
-            outdated.restart_obstacle.take().or_else(|| obstacle(status, workload, &copy.state));
+        if outdated.restart_obstacle.is_none() {
+            outdated.restart_obstacle = restart_obstacle(status, workload, &replica.state);
+        }
     }
     by_process.into_values().collect()
 }
 
-fn obstacle(status: &Status, workload: &WorkloadStatus, role: &ReplicaRole) -> Option<String> {
+fn restart_obstacle(status: &Status, workload: &WorkloadStatus, role: &ReplicaRole) -> Option<String> {
     let name = &workload.name;
-    let migrates = workload.guest.as_ref().is_some_and(|guest| guest.migration.is_some());
+    let is_migrating = workload.guest.as_ref().is_some_and(|guest| guest.migration.is_some());
     if !status.quorate {
         return Some("this host has no quorum".to_owned());
     }
-    if migrates || !workload.transitioning_hosts.is_empty() || !workload.awaits_fencing_of.is_empty() {
+    if is_migrating || !workload.transitioning_hosts.is_empty() || !workload.awaits_fencing_of.is_empty() {
         return Some(format!("{name} is starting, stopping or moving"));
     }
     match role {
         ReplicaRole::Primary | ReplicaRole::Standby => None,
-        // A full copy takes hours, and would begin again.
+        // The initial copy takes hours, and a restart would make it start over.
         ReplicaRole::Partial | ReplicaRole::Absent => {
             Some(format!("the replica of {name} is not complete yet"))
         }
@@ -104,18 +113,18 @@ mod tests {
     use super::*;
     use crate::status::{GuestStatus, MigrationStatus, ReplicaStatus, ReplicationStatus};
 
-    /// A host whose keepers are given by their workload, their process and their version.
+    /// Returns the status of a host. Each of `keepers` is a workload's name, a process id and a version.
     fn host(name: &str, version: Option<&str>, keepers: &[(&str, i32, Option<&str>)]) -> Status {
         let workload = |&(workload, pid, version): &(&str, i32, Option<&str>)| {
             let keeper = Some(KeeperStatus { pid, version: version.map(str::to_owned) });
-            let copy = ReplicaStatus {
+            let replica = ReplicaStatus {
                 host: name.into(),
                 state: ReplicaRole::Standby,
                 keeper,
                 ..Default::default()
             };
-            let copies = Some(ReplicationStatus { replicas: vec![copy], ..Default::default() });
-            WorkloadStatus { name: workload.into(), replication: copies, ..Default::default() }
+            let replication = Some(ReplicationStatus { replicas: vec![replica], ..Default::default() });
+            WorkloadStatus { name: workload.into(), replication, ..Default::default() }
         };
         Status {
             host: name.into(),
@@ -127,9 +136,9 @@ mod tests {
     }
 
     #[test]
-    fn agents_and_keepers_of_other_versions_are_named() {
-        let now = Some("0.5.0");
-        let a = host("a", now, &[("shop", 7, now), ("mail", 8, None), ("wiki", 8, None)]);
+    fn agents_and_keepers_of_other_versions_are_reported() {
+        let current = Some("0.5.0");
+        let a = host("a", current, &[("shop", 7, current), ("mail", 8, None), ("wiki", 8, None)]);
         // The keeper of b has the version of its agent, so its restart would change nothing.
         let b = host("b", Some("0.4.0"), &[("shop", 7, Some("0.4.0"))]);
         assert_eq!(
@@ -145,16 +154,19 @@ mod tests {
 
     #[test]
     fn a_keeper_is_not_restarted_while_any_of_its_workloads_needs_it() {
-        fn role(status: &mut Status, role: ReplicaRole) {
+        fn set_role(status: &mut Status, role: ReplicaRole) {
             status.workloads[1].replication.as_mut().unwrap().replicas[0].state = role;
         }
         let moves = Some("wiki is starting, stopping or moving");
         let cases: [(fn(&mut Status), _); 8] = [
             (|_| (), None),
-            (|status| role(status, ReplicaRole::Primary), None),
-            (|status| role(status, ReplicaRole::Partial), Some("the replica of wiki is not complete yet")),
+            (|status| set_role(status, ReplicaRole::Primary), None),
             (
-                |status| role(status, ReplicaRole::Unknown),
+                |status| set_role(status, ReplicaRole::Partial),
+                Some("the replica of wiki is not complete yet"),
+            ),
+            (
+                |status| set_role(status, ReplicaRole::Unknown),
                 Some("the state of the replica of wiki is unknown"),
             ),
             (|status| status.quorate = false, Some("this host has no quorum")),

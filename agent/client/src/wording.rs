@@ -1,26 +1,31 @@
-//! Words that commands and pages share.
+//! Text formatting that the commands and the web UI share.
 
 pub use palisade_core::status::join_with_and;
 pub(crate) use palisade_core::status::join_with_or;
 
-/// One line, and nothing that a terminal would obey: another host or a device may have chosen some of these words.
+/// Replaces control characters with spaces. The text may come from another host or a device, which must not
+/// be able to control the operator's terminal.
 #[must_use]
 pub fn sanitize_line(text: &str) -> String {
     text.chars().map(|char| if char.is_control() { ' ' } else { char }).collect()
 }
 
-/// A command as an operator can type it into a shell.
+/// Formats a command line, with the quoting that a shell needs.
 #[must_use]
 pub fn format_command(words: &[String]) -> String {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:=,@%+".contains(&byte);
-    let quoted = |word: &String| match !word.is_empty() && word.bytes().all(plain) {
-        true => word.clone(),
-        false => format!("'{}'", word.replace('\'', "'\\''")),
-    };
-    words.iter().map(quoted).collect::<Vec<_>>().join(" ")
+    words.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ")
 }
 
-/// An amount of data for people, such as `1.5 GiB`.
+fn shell_quote(word: &str) -> String {
+    let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:=,@%+".contains(&byte);
+    if !word.is_empty() && word.bytes().all(is_safe) {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', "'\\''"))
+    }
+}
+
+/// Formats an amount of data, such as `1.5 GiB`.
 #[must_use]
 pub fn format_size(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
@@ -34,16 +39,17 @@ pub fn format_size(bytes: u64) -> String {
     unreachable!("the last unit has no limit")
 }
 
-/// At most `max` bytes of a text, in one line. Texts of devices, programs and servers go through this before they are stored or sent.
+/// Collapses `text` into one line of at most `max_bytes`. Text from devices, programs and servers passes
+/// through this before it is stored or sent.
 #[must_use]
-pub fn truncate_line(text: &str, max: usize) -> String {
+pub fn truncate_line(text: &str, max_bytes: usize) -> String {
     let words: Vec<&str> = text
-        .split(|letter: char| letter.is_whitespace() || letter.is_control())
+        .split(|character: char| character.is_whitespace() || character.is_control())
         .filter(|word| !word.is_empty())
         .collect();
     let mut line = words.join(" ");
-    if line.len() > max {
-        line.truncate(line.floor_char_boundary(max.saturating_sub(3)));
+    if line.len() > max_bytes {
+        line.truncate(line.floor_char_boundary(max_bytes.saturating_sub(3)));
         line.push_str("...");
     }
     line

@@ -1,7 +1,10 @@
-//! Orders that wait for a second operator. The agent that has checked the first token keeps the order until its host reboots, and the page of every
-//! host can read, approve or withdraw it.
+//! Holds the orders (operator commands) that need the approval of a second operator.
 //!
-//! Decides: whether a change of such an order counts (SAFE-7). Never: reads a clock, or checks a token.
+//! The agent that has checked the first operator's token keeps the order, at most until its host reboots. The
+//! web UI of any host can read, approve or withdraw the order.
+//!
+//! This module decides whether such a change is allowed, because only an authorised and recent order may have
+//! an effect (SAFE-7). The caller supplies the time and checks the tokens.
 
 use palisade_os::time::duration_ms;
 use serde::{Deserialize, Serialize};
@@ -10,177 +13,188 @@ use super::UnresolvedOrder;
 use super::signed::VALIDITY_MAX;
 use crate::tokens::TokenRole;
 
-/// A GET lists each [`HeldOrder`] order of a host. A POST takes a [`HeldOrderRequest`].
+/// The API path of the held orders. A GET lists each [`HeldOrder`], and a POST takes a [`HeldOrderRequest`].
 pub const HELD_ORDERS_PATH: &str = "/v1/waiting";
-/// The most orders that an agent keeps (SAFE-12).
+/// The maximum number of orders that an agent keeps. Everything held in memory must be bounded (SAFE-12).
 const HELD_MAX: usize = 32;
 
-/// An order that waits, or has waited within the last minutes.
+/// An order that is waiting for a second operator, or was until recently.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldOrder {
-    /// The id that the page has given it.
+    /// The id that the web UI has assigned to the order.
     pub id: String,
     /// The order.
     #[serde(rename = "wanted")]
     pub order: UnresolvedOrder,
-    /// The operators who have given it.
+    /// The operators who have given or approved the order.
     #[serde(rename = "by")]
     pub given_by: Vec<String>,
-    /// How long ago the first of them did.
+    /// How long ago the first operator gave the order.
     pub age_ms: u64,
-    /// What has become of it.
+    /// The state of the order.
     pub state: HeldOrderState,
 }
 
-/// What has become of an order that needs two operators.
+/// The state of an order that needs two operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HeldOrderState {
-    /// It still needs the second one.
+    /// The order still needs the second operator.
     Waiting,
-    /// The agent of the second one carries it out.
+    /// The second operator has approved, and that operator's agent is executing the order.
     Approved,
-    /// It was taken on, with these words.
+    /// The order was accepted, with this message.
     Accepted(String),
-    /// It was refused, for this reason.
+    /// The order was refused for this reason.
     Rejected(String),
-    /// This operator has taken it back.
+    /// This operator has withdrawn the order.
     Withdrawn(String),
 }
 
-/// A request about such an order.
+/// A request to create or change a held order.
 #[derive(Serialize, Deserialize)]
 pub struct HeldOrderRequest {
     /// The id of the order.
     pub id: String,
-    /// The token of the operator. It is empty between hosts, because a token counts only on its own host.
+    /// The operator's token. Empty in requests between hosts, because a token is valid only on its own host.
     pub token: String,
-    /// What is to happen.
+    /// The requested action.
     #[serde(rename = "act")]
     pub action: HeldOrderAction,
 }
 
-/// What is to happen to an order.
+/// An action on a held order.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HeldOrderAction {
-    /// The first operator gives it.
+    /// The first operator gives the order.
     Hold(UnresolvedOrder),
-    /// The second operator gives it.
+    /// The second operator approves the order.
     Approve,
-    /// An operator takes it back.
+    /// An operator withdraws the order.
     Withdraw,
-    /// An agent tells the one that keeps the order.
+    /// Another agent reports a change to the agent that holds the order.
     #[serde(rename = "tell")]
     ReportChange(HeldOrderChange),
 }
 
-/// What an agent has found out about an order.
+/// A change to a held order. The reporting agent has already checked the operator's token.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HeldOrderChange {
-    /// An operator with this name and role approves it.
+    /// The operator with this name and role approves the order.
     Approved(String, TokenRole),
-    /// An operator with this name and role withdraws it.
+    /// The operator with this name and role withdraws the order.
     Withdrawn(String, TokenRole),
-    /// Whether it was taken on, and the words of the answer.
+    /// The order was executed. The fields say whether it was accepted, and with which message.
     Answered(bool, String),
 }
 
-/// The orders that one agent keeps. Times are in ms, by a clock that is never set.
+/// The orders that one agent holds. Times are in milliseconds on a monotonic clock.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub struct HeldOrderStore(Vec<WaitingOrder>);
+pub struct HeldOrderStore(Vec<StoredOrder>);
 
 #[derive(Clone, Serialize, Deserialize)]
-struct WaitingOrder {
+struct StoredOrder {
     held: HeldOrder,
+    /// When the first operator gave the order.
     given_ms: u64,
     /// The hash of the first operator's token.
     sha256: String,
 }
 
 impl HeldOrderStore {
-    /// The orders of the last minutes.
+    /// Drops the expired orders, and returns the others.
     pub fn recent(&mut self, now_ms: u64) -> Vec<HeldOrder> {
-        self.0.iter_mut().for_each(|kept| kept.held.age_ms = now_ms.saturating_sub(kept.given_ms));
-        // The pages of other hosts still have to read the end of an order that was approved at the last moment.
-        let limit_ms = |held: &HeldOrder| {
-            duration_ms(VALIDITY_MAX) * if held.state == HeldOrderState::Waiting { 1 } else { 2 }
-        };
-        self.0.retain(|kept| kept.held.age_ms <= limit_ms(&kept.held));
-        self.0.iter().map(|kept| kept.held.clone()).collect()
+        for stored in &mut self.0 {
+            stored.held.age_ms = now_ms.saturating_sub(stored.given_ms);
+        }
+        // An order that no longer waits is kept twice as long, so that other hosts can still read the result
+        // of an order that was approved at the last moment.
+        self.0.retain(|stored| {
+            let factor = if stored.held.state == HeldOrderState::Waiting { 1 } else { 2 };
+            stored.held.age_ms <= factor * duration_ms(VALIDITY_MAX)
+        });
+        self.0.iter().map(|stored| stored.held.clone()).collect()
     }
 
-    /// Keeps the order of an operator, whose token has this hash.
+    /// Stores the order of the first `operator`, whose token has the hash `sha256`.
     ///
     /// # Errors
-    /// Too many orders wait, or the id is taken.
+    /// Fails if too many orders are waiting, or if the id is already in use.
     pub fn hold(
         &mut self,
         id: &str,
-        wanted: UnresolvedOrder,
-        (by, sha256): (&str, &str),
+        order: UnresolvedOrder,
+        (operator, sha256): (&str, &str),
         now_ms: u64,
     ) -> Result<HeldOrder, String> {
         if self.recent(now_ms).iter().any(|held| held.id == id) {
             return Err("a command with this id was given before".to_owned());
         }
         if self.0.len() >= HELD_MAX {
-            let over = self.0.iter().position(|kept| kept.held.state != HeldOrderState::Waiting);
-            self.0.remove(over.ok_or("too many commands wait for a second operator. Withdraw one")?);
+            let oldest_settled =
+                self.0.iter().position(|stored| stored.held.state != HeldOrderState::Waiting);
+            self.0
+                .remove(oldest_settled.ok_or("too many commands wait for a second operator. Withdraw one")?);
         }
         let held = HeldOrder {
             id: id.to_owned(),
-            order: wanted,
-            given_by: vec![by.to_owned()],
+            order,
+            given_by: vec![operator.to_owned()],
             age_ms: 0,
             state: HeldOrderState::Waiting,
         };
-        self.0.push(WaitingOrder { held: held.clone(), given_ms: now_ms, sha256: sha256.to_owned() });
+        self.0.push(StoredOrder { held: held.clone(), given_ms: now_ms, sha256: sha256.to_owned() });
         Ok(held)
     }
 
-    /// Returns the order after the change. `is_valid` says whether the token with this hash still is.
+    /// Applies `change`, and returns the updated order. `is_token_valid` says whether the token with a given
+    /// hash is still valid.
     ///
     /// # Errors
-    /// Why the change does not count.
+    /// Returns the reason why the change is not allowed.
     pub fn apply_change(
         &mut self,
         id: &str,
         change: HeldOrderChange,
-        is_valid: impl Fn(&str) -> bool,
+        is_token_valid: impl Fn(&str) -> bool,
         now_ms: u64,
     ) -> Result<HeldOrder, String> {
         self.recent(now_ms);
-        let WaitingOrder { held, sha256, .. } = self
+        let StoredOrder { held, sha256, .. } = self
             .0
             .iter_mut()
-            .find(|kept| kept.held.id == id)
+            .find(|stored| stored.held.id == id)
             .ok_or("this command has expired. Give it again")?;
         held.state = match (change, &held.state) {
-            (HeldOrderChange::Answered(true, words), HeldOrderState::Approved) => {
-                HeldOrderState::Accepted(words)
+            (HeldOrderChange::Answered(true, message), HeldOrderState::Approved) => {
+                HeldOrderState::Accepted(message)
             }
-            (HeldOrderChange::Answered(false, words), HeldOrderState::Approved) => {
-                HeldOrderState::Rejected(words)
+            (HeldOrderChange::Answered(false, message), HeldOrderState::Approved) => {
+                HeldOrderState::Rejected(message)
             }
-            (HeldOrderChange::Approved(by, role) | HeldOrderChange::Withdrawn(by, role), _)
+            (HeldOrderChange::Approved(operator, role) | HeldOrderChange::Withdrawn(operator, role), _)
                 if !role.can_give(held.order.kind) =>
             {
                 return Err(format!(
-                    "the token of {by} has the role {role}, which may not give this command"
+                    "the token of {operator} has the role {role}, which may not give this command"
                 ));
             }
-            (HeldOrderChange::Withdrawn(by, _), HeldOrderState::Waiting) => HeldOrderState::Withdrawn(by),
-            (HeldOrderChange::Approved(by, _), HeldOrderState::Waiting) => {
-                if held.given_by.iter().any(|first| first.eq_ignore_ascii_case(&by)) {
-                    return Err(format!("{by} has given this command, so another operator must approve it"));
+            (HeldOrderChange::Withdrawn(operator, _), HeldOrderState::Waiting) => {
+                HeldOrderState::Withdrawn(operator)
+            }
+            (HeldOrderChange::Approved(operator, _), HeldOrderState::Waiting) => {
+                if held.given_by.iter().any(|first| first.eq_ignore_ascii_case(&operator)) {
+                    return Err(format!(
+                        "{operator} has given this command, so another operator must approve it"
+                    ));
                 }
-                if !is_valid(sha256) {
+                if !is_token_valid(sha256) {
                     return Err("the token of the first operator is no longer valid. Give the command again"
                         .to_owned());
                 }
-                held.given_by.push(by);
+                held.given_by.push(operator);
                 HeldOrderState::Approved
             }
             (
@@ -202,42 +216,40 @@ mod tests {
 
     use super::*;
 
+    /// SAFE-7: an approval must come from a different, authorised operator, in time, and only once.
     #[test]
-    fn safe_7_only_another_operator_approves_an_order_once_and_in_time() {
-        let (name, to, reason) = ("b".to_owned(), String::new(), "hangs".to_owned());
+    fn safe_7_only_a_valid_approval_is_accepted() {
         let fence = UnresolvedOrder {
             kind: OrderKind::Fence,
-            subject: name,
-            target_host: to,
+            subject: "b".to_owned(),
+            target_host: String::new(),
             duration_ms: 0,
             restore_point: None,
             question: None,
-            reason,
+            reason: "hangs".to_owned(),
         };
-        let approves = |by: &str, role| HeldOrderChange::Approved(by.to_owned(), role);
-        let (bert, withdraws) = (
-            || approves("bert", TokenRole::Operate),
-            || HeldOrderChange::Withdrawn("anna".into(), TokenRole::Operate),
-        );
-        for (changes, is_valid, now_ms, counts) in [
-            (vec![bert()], true, 600_000, true),
-            (vec![bert()], true, 600_001, false),
-            (vec![bert()], false, 1, false),
+        let approves = |operator: &str, role| HeldOrderChange::Approved(operator.to_owned(), role);
+        let bert_approves = || approves("bert", TokenRole::Operate);
+        let anna_withdraws = || HeldOrderChange::Withdrawn("anna".into(), TokenRole::Operate);
+        for (changes, is_valid, now_ms, is_allowed) in [
+            (vec![bert_approves()], true, 600_000, true),
+            (vec![bert_approves()], true, 600_001, false),
+            (vec![bert_approves()], false, 1, false),
             (vec![approves("ANNA", TokenRole::Operate)], true, 1, false),
             (vec![approves("dora", TokenRole::Drill)], true, 1, false),
-            (vec![bert(), approves("carl", TokenRole::Operate)], true, 1, false),
-            (vec![withdraws(), bert()], true, 1, false),
-            (vec![bert(), withdraws()], true, 1, false),
+            (vec![bert_approves(), approves("carl", TokenRole::Operate)], true, 1, false),
+            (vec![anna_withdraws(), bert_approves()], true, 1, false),
+            (vec![bert_approves(), anna_withdraws()], true, 1, false),
             (vec![HeldOrderChange::Answered(true, String::new())], true, 1, false),
-            (vec![bert(), HeldOrderChange::Answered(true, String::new())], true, 1, true),
+            (vec![bert_approves(), HeldOrderChange::Answered(true, String::new())], true, 1, true),
         ] {
             let mut orders = HeldOrderStore::default();
             orders.hold("1", fence.clone(), ("anna", "hash"), 0).unwrap();
-            let mut all: Vec<_> = changes
+            let mut results: Vec<_> = changes
                 .iter()
-                .map(|one| orders.apply_change("1", one.clone(), |_| is_valid, now_ms))
+                .map(|change| orders.apply_change("1", change.clone(), |_| is_valid, now_ms))
                 .collect();
-            assert_eq!(all.pop().unwrap().is_ok(), counts, "{changes:?} at {now_ms}");
+            assert_eq!(results.pop().unwrap().is_ok(), is_allowed, "{changes:?} at {now_ms}");
         }
     }
 }

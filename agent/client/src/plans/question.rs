@@ -1,18 +1,22 @@
-//! The name of one wait of a plan. An answer that has it counts for no other wait.
+//! Identifies one occasion on which a running plan waits for an operator.
+//!
+//! An answer can include this id. A delayed or repeated answer then cannot be applied to a later question by
+//! mistake.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A question of a plan, or a step that has halted, written as `RUN.STEP.ANSWERS`.
+/// Identifies a plan's question or halted step. The text form is `RUN.STEP.ANSWERS`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct QuestionId {
     pub(super) run: u32,
-    /// From 1.
+    /// The number of the step, starting at 1.
     pub(super) step: usize,
-    /// How many answers the run has got before, because one step can halt many times.
+    /// The number of answers that the run has already received. This is needed because the same step can halt
+    /// many times.
     #[serde(rename = "answers")]
     pub(super) earlier_answer_count: u32,
 }
@@ -27,7 +31,7 @@ impl FromStr for QuestionId {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let read = || {
+        let parse = || {
             let (run, rest) = text.trim().split_once('.')?;
             let (step, answers) = rest.split_once('.')?;
             Some(Self {
@@ -36,7 +40,7 @@ impl FromStr for QuestionId {
                 earlier_answer_count: answers.parse().ok()?,
             })
         };
-        read().ok_or_else(|| {
+        parse().ok_or_else(|| {
             "the question is not valid. It has three numbers, such as 4.2.0, and `palisade plan show` names it"
                 .to_owned()
         })

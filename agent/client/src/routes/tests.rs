@@ -1,9 +1,11 @@
+//! Tests of how requests are addressed and responses are parsed.
+
 use serde_json::{Value, json};
 
 use super::*;
 use crate::status::{HostState, HostStatus};
 
-fn answer(status: u16, body: &Value) -> AgentResponse {
+fn response(status: u16, body: &Value) -> AgentResponse {
     AgentResponse { status, body: body.to_string().into_bytes() }
 }
 
@@ -21,13 +23,13 @@ fn the_states_and_fields_of_a_later_release_pass_through() {
     let host = HostStatus { state: "hibernating".into(), ..HostStatus::default() };
     let mut later = json!(Status { host: "a".to_owned(), hosts: vec![host], ..Status::default() });
     later["racks"] = json!(2);
-    let (StatusWithVerdict { status: read, .. }, text) =
-        cached_verdict().parse_response(&answer(200, &later)).unwrap();
-    assert_eq!(read.hosts[0].state, HostState::Other("hibernating".to_owned()));
-    assert_eq!(json!(read)["hosts"][0]["state"], "hibernating");
+    let (StatusWithVerdict { status: parsed, .. }, text) =
+        cached_verdict().parse_response(&response(200, &later)).unwrap();
+    assert_eq!(parsed.hosts[0].state, HostState::Other("hibernating".to_owned()));
+    assert_eq!(json!(parsed)["hosts"][0]["state"], "hibernating");
     assert_eq!(text, later.to_string());
     assert!(matches!(
-        status().for_host("b").parse_response(&answer(200, &later)),
+        status().for_host("b").parse_response(&response(200, &later)),
         Err(AgentError::NotForwarded)
     ));
 }
@@ -36,14 +38,14 @@ fn the_states_and_fields_of_a_later_release_pass_through() {
 fn only_a_clear_refusal_means_that_an_order_has_no_effect() {
     let request = order(OrderKind::Stop, &OrderBody::new("db", "test"));
     let rejected = OrderResponse::refused("no quorum");
-    assert_eq!(request.parse_response(&answer(409, &json!(rejected))).unwrap(), rejected);
+    assert_eq!(request.parse_response(&response(409, &json!(rejected))).unwrap(), rejected);
     for (status, body, may_have_effect) in [
         (403, json!({ "error": "only root" }), false),
         (400, json!("no object"), false),
         (504, json!({ "error": "b has not answered" }), true),
         (200, json!({ "outcome": "queued" }), true),
     ] {
-        let error = request.parse_response(&answer(status, &body)).unwrap_err();
+        let error = request.parse_response(&response(status, &body)).unwrap_err();
         assert_eq!(error.may_have_taken_effect(), may_have_effect, "{status}: {error}");
     }
 }

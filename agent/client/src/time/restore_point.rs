@@ -1,5 +1,7 @@
-//! The answer to a plan's question for the time, as people type it. It is read where and when it is given, so `10 min ago` and a time without
-//! an offset mean the same moment on the host that restores.
+//! Parses an operator's answer when a plan asks which backup or time to restore.
+//!
+//! The answer is converted into an absolute time as soon as it is given. Otherwise, `10 min ago` or a time
+//! without an offset would mean something else on the host that performs the restore.
 
 use std::time::SystemTime;
 
@@ -7,13 +9,13 @@ use palisade_os::time::truncate_to_seconds;
 
 use crate::{RestorePoint, time};
 
-/// The longest answer, in bytes (SAFE-12).
+/// The maximum length of an answer. Everything held in memory must be bounded (SAFE-12).
 pub const INPUT_BYTES_MAX: usize = 200;
 
-/// Reads `newest`, `snapshot ID`, or a time that has passed.
+/// Parses `newest`, `snapshot ID`, or a time in the past.
 ///
 /// # Errors
-/// Why the text is not valid, and how to write it.
+/// Explains why the text is invalid, and how to write it.
 pub fn parse_user_input(text: &str, now: SystemTime) -> Result<RestorePoint, String> {
     let text = text.trim();
     if !(1..=INPUT_BYTES_MAX).contains(&text.len()) || text.chars().any(char::is_control) {
@@ -24,26 +26,27 @@ pub fn parse_user_input(text: &str, now: SystemTime) -> Result<RestorePoint, Str
     if [RestorePoint::NEWEST, RestorePoint::SNAPSHOT_PREFIX].contains(&word.as_str()) {
         return format!("{word} {}", rest.trim()).parse();
     }
-    // `10 min ago` has no fraction of a second.
+    // Truncate the current time, so that `10 min ago` results in a whole second.
     let time = time::parse_user_input(text, truncate_to_seconds(now))
-        .map_err(|why| format!("{why}. You can also write `snapshot ID` or `newest`"))?;
+        .map_err(|reason| format!("{reason}. You can also write `snapshot ID` or `newest`"))?;
     check_in_past(time, now)?;
     humantime::format_rfc3339_nanos(time.max(SystemTime::UNIX_EPOCH)).to_string().parse()
 }
 
-/// A time in the future would restore the newest data. A wrong time zone is the usual cause.
+/// Rejects a time in the future, which would silently restore the newest data. The usual cause is a wrong
+/// time zone.
 ///
 /// # Errors
-/// The time has not passed.
+/// Fails if `time` is later than `now`.
 pub fn check_in_past(time: SystemTime, now: SystemTime) -> Result<(), String> {
     if time <= now {
         return Ok(());
     }
-    let shown = |time| time::format_utc_ms(time::unix_seconds(time).saturating_mul(1000));
+    let display_time = |time| time::format_utc_ms(time::unix_seconds(time).saturating_mul(1000));
     Err(format!(
         "{} is in the future, since it is {} now. Check the time zone. For the newest data, write `newest`",
-        shown(time),
-        shown(now)
+        display_time(time),
+        display_time(now)
     ))
 }
 
@@ -56,7 +59,7 @@ mod tests {
     #[test]
     fn an_answer_means_the_same_later_and_elsewhere() {
         let now = humantime::parse_rfc3339("2026-12-24T15:00:00.75Z").unwrap();
-        for (text, kept, option) in [
+        for (text, stored_text, option) in [
             ("10 min ago", "2026-12-24T14:50:00Z", Some("--at=2026-12-24T14:50:00Z")),
             (
                 "2026-12-24 15:30:00.000120+01",
@@ -67,10 +70,13 @@ mod tests {
             ("Snapshot  --Yes", "snapshot --Yes", Some("--snapshot=--Yes")),
         ] {
             let point = parse_user_input(text, now).unwrap();
-            assert_eq!((point.to_string().as_str(), point.command_option().as_deref()), (kept, option));
-            // The page reads the time again when the operator confirms it.
-            assert_eq!(parse_user_input(kept, now + Duration::from_secs(600)).as_ref(), Ok(&point));
-            assert_eq!(kept.parse(), Ok(point));
+            assert_eq!(
+                (point.to_string().as_str(), point.command_option().as_deref()),
+                (stored_text, option)
+            );
+            // The web UI parses the time again when the operator confirms it.
+            assert_eq!(parse_user_input(stored_text, now + Duration::from_secs(600)).as_ref(), Ok(&point));
+            assert_eq!(stored_text.parse(), Ok(point));
         }
         let long = format!("snapshot {}", "a".repeat(129));
         for text in [
