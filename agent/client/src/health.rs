@@ -1,7 +1,9 @@
-//! The parts of a host, such as power supplies, drives and file systems, and what its checks find there. Pure.
+//! The health of a host's *parts*, such as power supplies, drives and file systems.
 //!
-//! The agent regularly starts `palisade read-health` with a [`HostCheckRequest`]. Each check answers with a [`CheckResult`]. [`FindingTracker`] confirms
-//! what lasts, [`summary`] arranges it for people, and [`evacuation`] says where the workloads of a failing host go.
+//! The agent regularly runs `palisade read-health` with a [`HostCheckRequest`], and gets a [`CheckResult`]
+//! from each check. A *finding* is something wrong with a part. [`FindingTracker`] confirms the findings that
+//! persist, and lets an operator *accept* a finding, which silences its alarm. [`summary`] formats the
+//! findings, and [`evacuation`] chooses new hosts for the workloads of a failing host.
 
 pub mod evacuation;
 mod findings;
@@ -16,35 +18,35 @@ pub use request::{HostCheckRequest, STATE_FOLDER, SpaceLimits, disks_file, inter
 
 use crate::truncate_line;
 
-/// A POST of an [`AcceptFindingRequest`].
+/// The API path to which an [`AcceptFindingRequest`] is posted.
 pub const ACCEPT_FINDING_PATH: &str = "/v1/health/accept";
 /// The name of the check that reads the BMC.
 pub const BMC_CHECK: &str = "bmc";
-/// The id of each finding from the BMC's event log begins with this.
+/// The prefix of the id of each finding that comes from the BMC's event log.
 pub const LOG_ENTRY_ID_PREFIX: &str = "event-";
-/// The longest name or value (SAFE-12). Devices choose them.
-const NAME_MAX: usize = 120;
-/// The longest finding (SAFE-12).
-const FINDING_MAX: usize = 400;
+/// The maximum length of a name or a value. Devices supply these, so they must be bounded (SAFE-12).
+const NAME_BYTES_MAX: usize = 120;
+/// The maximum length of a finding. Everything held in memory must be bounded (SAFE-12).
+const FINDING_BYTES_MAX: usize = 400;
 
-/// An operator knows the present finding at a part.
+/// An operator's request to accept the current finding of a part.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AcceptFindingRequest {
     /// The [`PartReading::id`].
     pub id: String,
-    /// For the audit log.
+    /// The operator's reason, for the audit log.
     pub reason: String,
 }
 
-/// A group of parts, in the order in which they are shown.
+/// A group of parts. The groups are displayed in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PartGroup {
-    /// Supplies and voltages.
+    /// Power supplies and voltages.
     Power,
     /// Fans and temperatures.
     Cooling,
-    /// Modules and their errors.
+    /// Memory modules and their errors.
     Memory,
     /// Physical drives.
     Drives,
@@ -60,7 +62,7 @@ pub enum PartGroup {
 }
 
 impl PartGroup {
-    /// All of them.
+    /// All groups, in display order.
     pub const ALL: [Self; 8] = [
         Self::Power,
         Self::Cooling,
@@ -72,7 +74,7 @@ impl PartGroup {
         Self::Board,
     ];
 
-    /// As people and JSON call it.
+    /// Returns the name that is used in messages and in JSON.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -92,22 +94,22 @@ impl PartGroup {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PartHealth {
-    /// It was read, and is sound.
+    /// The part is healthy.
     Ok,
-    /// It works, and needs attention soon.
+    /// The part works, but needs attention soon.
     Warning,
-    /// It has failed, or a redundancy is lost.
+    /// The part has failed, or redundancy is lost.
     Fault,
     /// The whole host may fail at any moment.
     #[serde(rename = "failing")]
     HostFailing,
-    /// It could not be read, or has a state of a later version.
+    /// The part could not be read, or a later release has reported an unknown state.
     #[serde(other)]
     NotChecked,
 }
 
 impl PartHealth {
-    /// 0 if nothing is known to be wrong, and higher for worse states.
+    /// Returns 0 if nothing is known to be wrong, and higher numbers for worse states.
     #[must_use]
     pub fn severity(self) -> u8 {
         match self {
@@ -124,7 +126,7 @@ impl PartHealth {
         self.severity() > 0
     }
 
-    /// In words.
+    /// Returns the name that is used in messages.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -140,63 +142,68 @@ impl PartHealth {
 /// One reading of one part.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PartReading {
-    /// One word that identifies the part within its check, also after a reboot.
+    /// A single word that identifies the part within its check, and stays the same across reboots.
     pub id: String,
-    /// Its group.
+    /// The group that the part belongs to.
     pub group: PartGroup,
-    /// For people.
+    /// The part's display name.
     pub name: String,
-    /// Such as `41 °C` or `2 of 2 paths`.
+    /// The value to display, such as `41 °C` or `2 of 2 paths`.
     pub value: String,
-    /// Its state.
+    /// The part's state.
     pub state: PartHealth,
-    /// The part, its fault and the consequence, in sentences. Or why it was not checked.
+    /// Describes the fault and its consequences, or explains why the part was not checked.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub finding: String,
-    /// The finding is a lost redundancy: the host works as before, but has fewer spares.
+    /// Whether the finding is a loss of redundancy: the host works as before, but has fewer spares.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_lost_redundancy: bool,
-    /// A finding here is no reason to prefer another host, because no workload uses the part, or only its sensor is broken.
+    /// Whether workload placement ignores the finding, because no workload uses the part or only its sensor
+    /// is broken.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_ignored_by_placement: bool,
-    /// Tells one finding from another, without values that drift. An acceptance ends when this gets a new word or a higher number.
+    /// Identifies the finding, leaving out values that drift. An acceptance ends when the key gains a new
+    /// word or a worse number.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[serde(rename = "condition")]
     pub finding_key: String,
-    /// The alarm of another part, or of a probe, tells the same.
+    /// Whether the alarm of another part or of a probe already reports the same problem.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "has_no_alarm")]
     pub is_alarm_redundant: bool,
-    /// It fails a probe of kind `bmc`.
+    /// Whether the finding makes a probe of kind `bmc` fail.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "fails_probe")]
     pub fails_bmc_probe: bool,
-    /// A workload that uses it has no network on this host.
+    /// Whether a workload that uses this part would have no network on this host.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "cuts_off")]
     pub breaks_network: bool,
-    /// How many links or paths it has, also failed ones. The kernel forgets one that is gone, so fewer than before are a fault.
+    /// The number of links or paths, including failed ones. The kernel stops listing a link that has
+    /// vanished, so a decrease counts as a fault.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "members")]
     pub link_count: Option<usize>,
-    /// How the part and its findings are followed from one reading to the next.
+    /// How the part and its findings are tracked from one reading to the next.
     #[serde(default, skip_serializing_if = "PartTracking::is_plain")]
     pub tracking: PartTracking,
-    /// For metrics and trends.
+    /// The numbers that feed metrics and trends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "measures")]
     pub measurements: Vec<Measure>,
 }
 
-/// How a part and its findings are followed from one reading to the next.
+/// How a part and its findings are tracked from one reading to the next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PartTracking {
-    /// A built-in drive, whose id is its serial number. Its disappearance is a fault, unless a new drive takes its place.
+    /// A built-in drive, whose id is its serial number. Its disappearance is a fault, unless a new drive
+    /// takes its place.
     Installed,
-    /// A built-in drive that cannot tell its serial number now, because it sleeps or is offline.
+    /// A built-in drive whose serial number cannot be read now, because the drive is asleep or offline.
     Unidentified,
-    /// An array, a pool or a mapped device. It may come and go while it is healthy, but a fault does not end with its disappearance.
+    /// An array, a pool or a mapped device. A healthy one may come and go, but a fault persists if the device
+    /// disappears.
     Array,
     /// The finding comes from a counter that a boot resets, so it ends only by acceptance.
     ErrorCounter,
@@ -217,21 +224,21 @@ impl PartTracking {
 /// A number that a check has measured.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Measure {
-    /// Its name in the metrics, such as `disk /srv`.
+    /// The name of the metric, such as `disk /srv`.
     pub metric: String,
-    /// Its value.
+    /// The measured value.
     pub value: f64,
-    /// What its course means.
+    /// How to interpret the value and its trend.
     pub kind: MeasureKind,
 }
 
-/// What the course of a number means.
+/// How to interpret a measured value and its trend.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MeasureKind {
-    /// Nothing.
+    /// The value is only reported.
     Plain,
-    /// A temperature, which is critical from this value on.
+    /// A temperature, with the threshold at which it becomes critical.
     #[serde(rename = "below")]
     CriticalTemperature(f64),
     /// A percentage that must not reach 100.
@@ -243,7 +250,7 @@ pub enum MeasureKind {
 }
 
 impl PartReading {
-    /// A sound part, whose id follows from its name.
+    /// Creates the reading of a healthy part, and derives its id from `name`.
     #[must_use]
     pub fn ok(group: PartGroup, name: &str, value: &str) -> Self {
         Self {
@@ -266,48 +273,49 @@ impl PartReading {
         .with_id(name)
     }
 
-    /// Makes this text its id. What a shell would not take as one word is replaced.
+    /// Sets the id. Characters that are special to a shell become hyphens, so that operators can paste the id
+    /// into a command.
     #[must_use]
     pub fn with_id(self, id: &str) -> Self {
-        let is_plain = |letter: char| letter.is_alphanumeric() || "/._:+".contains(letter);
-        let words: Vec<&str> = id.split(|letter| !is_plain(letter)).filter(|word| !word.is_empty()).collect();
-        Self {
-            id: if words.is_empty() {
-                "unnamed".to_owned()
-            } else {
-                truncate_line(&words.join("-"), NAME_MAX)
-            },
-            ..self
-        }
-    }
-
-    /// Adds a finding. A worse one that it has already comes first.
-    #[must_use]
-    pub fn with_finding(self, state: PartHealth, condition: &str, finding: &str) -> Self {
-        let joined = |old: &str, new: &str, between: &str| match old {
-            "" => new.to_owned(),
-            old if state.severity() > self.state.severity() => format!("{new}{between}{old}"),
-            old => format!("{old}{between}{new}"),
+        let is_safe = |character: char| character.is_alphanumeric() || "/._:+".contains(character);
+        let words: Vec<&str> =
+            id.split(|character| !is_safe(character)).filter(|word| !word.is_empty()).collect();
+        let id = if words.is_empty() {
+            "unnamed".to_owned()
+        } else {
+            truncate_line(&words.join("-"), NAME_BYTES_MAX)
         };
-        let condition = truncate_line(&joined(&self.finding_key, condition, " "), FINDING_MAX);
-        let finding = truncate_line(&joined(&self.finding, finding, ". "), FINDING_MAX);
-        let state = if self.state.severity() > state.severity() { self.state } else { state };
-        Self { state, finding_key: condition, finding, ..self }
+        Self { id, ..self }
     }
 
-    /// Says whether the part's finding is a lost redundancy.
+    /// Adds a finding with the given key and description. The new finding is listed first if it is worse than
+    /// the existing ones, and last otherwise.
+    #[must_use]
+    pub fn with_finding(self, state: PartHealth, finding_key: &str, finding: &str) -> Self {
+        let join = |old: &str, new: &str, separator: &str| match old {
+            "" => new.to_owned(),
+            old if state.severity() > self.state.severity() => format!("{new}{separator}{old}"),
+            old => format!("{old}{separator}{new}"),
+        };
+        let finding_key = truncate_line(&join(&self.finding_key, finding_key, " "), FINDING_BYTES_MAX);
+        let finding = truncate_line(&join(&self.finding, finding, ". "), FINDING_BYTES_MAX);
+        let state = if self.state.severity() > state.severity() { self.state } else { state };
+        Self { state, finding_key, finding, ..self }
+    }
+
+    /// Sets whether the finding is a loss of redundancy.
     #[must_use]
     pub fn with_lost_redundancy(self, has_lost_redundancy: bool) -> Self {
         Self { has_lost_redundancy, ..self }
     }
 
-    /// Notes why it could not be read.
+    /// Records why the part could not be read.
     #[must_use]
-    pub fn not_checked(self, why: &str) -> Self {
-        self.with_finding(PartHealth::NotChecked, "", why)
+    pub fn not_checked(self, reason: &str) -> Self {
+        self.with_finding(PartHealth::NotChecked, "", reason)
     }
 
-    /// Adds a number.
+    /// Adds a measurement, unless its value is infinite or NaN.
     #[must_use]
     pub fn with_measurement(mut self, metric: &str, value: f64, kind: MeasureKind) -> Self {
         if value.is_finite() {
@@ -317,28 +325,29 @@ impl PartReading {
     }
 }
 
-/// A device's own words as one short line. Backticks mark commands in messages, so a device cannot write any.
+/// Turns text from a device into one short line. Backticks are replaced, because they mark commands in our
+/// messages, and a device must not be able to suggest a command.
 #[must_use]
-pub fn sanitize_device_text(words: &str) -> String {
-    truncate_line(&words.replace('`', "'"), NAME_MAX)
+pub fn sanitize_device_text(text: &str) -> String {
+    truncate_line(&text.replace('`', "'"), NAME_BYTES_MAX)
 }
 
-/// One run of one check.
+/// The result of one run of one check.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CheckResult {
-    /// Its name, such as `smart`.
+    /// The name of the check, such as `smart`.
     pub check: String,
-    /// Its level in monitoring.
+    /// The probe level under which monitoring lists the check.
     pub level: ProbeLevel,
-    /// The time until its next run.
+    /// The time until the check should run again.
     #[serde(rename = "every_ms")]
     pub next_run_in_ms: u64,
-    /// `false`: the reading has failed, so a part that is missing here may still exist.
+    /// Whether the check could list all parts. If not, a part that is missing from `parts` may still exist.
     pub is_complete: bool,
-    /// The parts.
+    /// The reading of each part.
     #[serde(rename = "items")]
     pub parts: Vec<PartReading>,
-    /// Only the check of the BMC has this.
+    /// The position in the BMC's event log. Only the BMC check sets this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bmc_progress: Option<BmcProgress>,
 }
@@ -346,33 +355,34 @@ pub struct CheckResult {
 /// How far the BMC's event log has been read.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct BmcProgress {
-    /// What the check needs back after a reboot, above all its position in the log. The agent stores this text without reading it.
+    /// The state that the check needs after a reboot, mainly its position in the log. The agent stores this
+    /// text without interpreting it.
     pub memory: String,
     /// Whether the log may have entries that have not been read.
     pub is_log_pending: bool,
 }
 
-/// A part as people and other hosts see it.
+/// The state of a part, as reported to operators and other hosts.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PartReport {
-    /// The check that reads it.
+    /// The name of the check that reads the part.
     pub check: String,
-    /// Its confirmed finding, or else its last reading.
+    /// The part's confirmed finding, or its last reading if there is none.
     #[serde(flatten)]
     pub reading: PartReading,
-    /// The state in the last reading alone.
+    /// The state according to the last reading, whether confirmed or not.
     #[serde(rename = "last")]
     pub last_reading_state: PartHealth,
-    /// `false`: the finding is too new for an alarm.
+    /// `false` while a finding is too new to raise an alarm.
     pub is_confirmed: bool,
-    /// An operator has accepted the finding.
+    /// Whether an operator has accepted the finding.
     pub is_accepted: bool,
-    /// It showed lately that the host was about to fail, and no longer does.
+    /// Whether the part recently indicated that the host was about to fail, but no longer does.
     pub has_recovered: bool,
 }
 
 impl PartReport {
-    /// Whether it has a confirmed finding that no operator has accepted.
+    /// Whether the part has a confirmed finding that no operator has accepted.
     #[must_use]
     pub fn has_active_finding(&self) -> bool {
         self.reading.state.is_finding() && self.is_confirmed && !self.is_accepted
@@ -384,7 +394,7 @@ impl PartReport {
         self.has_active_finding() && (!self.reading.is_ignored_by_placement || self.blocks_placement())
     }
 
-    /// Whether a workload may have no network on its host, where it would start or arrive without any error.
+    /// Whether a workload may have no network on this host. A start or migration would not notice that.
     #[must_use]
     pub fn may_break_network(&self) -> bool {
         self.reading.breaks_network && !self.is_accepted
@@ -398,7 +408,7 @@ impl PartReport {
             && self.reading.state.severity() >= PartHealth::Fault.severity()
     }
 
-    /// Whether workloads must not be brought to its host. One reading is enough for that.
+    /// Whether workloads must not be moved to this host. A single unconfirmed reading is enough.
     #[must_use]
     pub fn blocks_placement(&self) -> bool {
         self.has_recovered
@@ -412,20 +422,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_cannot_write_a_command_or_act_on_a_terminal() {
-        let item = PartReading::ok(PartGroup::Power, "- PS2 `rm -r`\u{1b}[2J; $(x)", "");
-        assert_eq!((item.id.as_str(), item.name.as_str()), ("PS2-rm-r-2J-x", "- PS2 'rm -r' [2J; $(x)"));
+    fn device_text_is_stripped_of_backticks_and_control_characters() {
+        let reading = PartReading::ok(PartGroup::Power, "- PS2 `rm -r`\u{1b}[2J; $(x)", "");
+        assert_eq!(
+            (reading.id.as_str(), reading.name.as_str()),
+            ("PS2-rm-r-2J-x", "- PS2 'rm -r' [2J; $(x)")
+        );
         assert_eq!(PartReading::ok(PartGroup::Storage, "/srv/a b", "").id, "/srv/a-b");
     }
 
     #[test]
     fn the_worst_finding_comes_first() {
-        let item = PartReading::ok(PartGroup::Storage, "x", "")
+        let reading = PartReading::ok(PartGroup::Storage, "x", "")
             .with_finding(PartHealth::Warning, "a", "A")
             .with_finding(PartHealth::Fault, "b", "B");
-        let item = item.with_finding(PartHealth::Warning, "c", "C");
+        let reading = reading.with_finding(PartHealth::Warning, "c", "C");
         assert_eq!(
-            (item.state, item.finding_key.as_str(), item.finding.as_str()),
+            (reading.state, reading.finding_key.as_str(), reading.finding.as_str()),
             (PartHealth::Fault, "b a c", "B. A. C")
         );
     }

@@ -1,70 +1,91 @@
-//! Where the workloads of a host that is about to fail go, and why some stay. A virtual machine is never restarted for it.
+//! Chooses new hosts for the workloads of a host that is about to fail, and explains why some have to stay.
+//!
+//! A workload only moves to a host that is healthier than its current one. A virtual machine moves only if it
+//! can migrate live, because a restart would cause the very outage that the evacuation is meant to avoid.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use palisade_config::{Cluster, Workload};
+use palisade_config::{Cluster, Host, Workload};
 
 use super::{PartGroup, PartHealth, PartReport};
-use crate::status::{HostState, Status};
+use crate::notes::is_plan_or_drill_running;
+use crate::status::{HostState, Status, WorkloadStatus};
 use crate::{join_with_and, routes};
 
-/// The parts of each member that has told them.
+/// The reports about each member's parts (power supplies, drives and so on), by host name.
 pub type Parts = BTreeMap<String, Vec<PartReport>>;
 
-/// A workload on the failing host.
+/// The planned move of one workload off the failing host.
 #[derive(Debug, PartialEq, Eq)]
 pub struct EvacuationMove {
-    /// Its name.
+    /// The name of the workload.
     pub workload: String,
-    /// The hosts that can take it, the best one first. Or why it stays.
+    /// The hosts that can take the workload, best first, or the reason why it has to stay.
     pub targets: Result<Vec<String>, String>,
 }
 
-/// Asks each member for its parts. One that does not answer is left out, and so gets no workload.
+/// Fetches the part reports of each member. A member that does not answer is left out, and so gets no
+/// workloads.
 #[must_use]
 pub fn fetch_member_parts(socket: &Path, status: &Status) -> Parts {
-    let parts =
-        |host: &String| Some((host.clone(), routes::host_usage().for_host(host).send(socket).ok()?.parts));
-    status.view.iter().filter_map(parts).collect()
+    let mut parts = Parts::new();
+    for host in &status.view {
+        if let Ok(usage) = routes::host_usage().for_host(host).send(socket) {
+            parts.insert(host.clone(), usage.parts);
+        }
+    }
+    parts
 }
 
-/// The groups in which a host shows that it is about to fail.
+/// Returns the groups of parts which indicate that a host is about to fail.
 #[must_use]
-pub fn failing_groups(rows: &[PartReport]) -> Vec<PartGroup> {
-    let is_sign = |row: &&PartReport| {
-        row.has_active_finding()
-            && row.reading.state == PartHealth::HostFailing
-            && row.last_reading_state == PartHealth::HostFailing
+pub fn failing_groups(reports: &[PartReport]) -> Vec<PartGroup> {
+    let indicates_failure = |report: &&PartReport| {
+        report.has_active_finding()
+            && report.reading.state == PartHealth::HostFailing
+            && report.last_reading_state == PartHealth::HostFailing
     };
-    rows.iter().filter(is_sign).map(|row| row.reading.group).collect()
+    reports.iter().filter(indicates_failure).map(|report| report.reading.group).collect()
 }
 
-/// The workloads of the host whose status this is, in the order of their moves. Empty if that host is not about to fail.
+/// Plans the moves of the local host's workloads, in the order in which to make them. Returns no moves unless
+/// the host is about to fail.
 #[must_use]
 pub fn plan_moves(cluster: &Cluster, status: &Status, parts: &Parts) -> Vec<EvacuationMove> {
-    let signs = parts.get(&status.host).map(|rows| failing_groups(rows)).unwrap_or_default();
-    let mut here: Vec<&Workload> = cluster
-        .workloads
-        .iter()
-        .filter(|workload| !signs.is_empty() && runs_on(status, workload, &status.host))
-        .collect();
-    // A move waits for a backup of its workload.
-    let is_saved = |name: &String| {
-        status.jobs.iter().any(|job| job.workload.as_ref() == Some(name) && job.progress.is_some())
-    };
-    here.sort_by_key(|workload| (is_saved(&workload.name), Reverse(workload.priority), workload.id));
-    let obstacle = obstacle(status, parts, &signs);
-    let one = |workload: &&Workload| {
-        let together = |other: &&Workload| {
-            other.id == workload.id || (other.affinity.is_some() && other.affinity == workload.affinity)
+    let failing_groups = parts.get(&status.host).map(|reports| failing_groups(reports)).unwrap_or_default();
+    if failing_groups.is_empty() {
+        return Vec::new();
+    }
+
+    let mut local_workloads: Vec<&Workload> =
+        cluster.workloads.iter().filter(|workload| runs_on(status, workload, &status.host)).collect();
+    // A move has to wait for a running backup of its workload, so such workloads go last.
+    local_workloads
+        .sort_by_key(|workload| (has_running_job(status, workload), Reverse(workload.priority), workload.id));
+
+    let evacuation = Evacuation { cluster, status, parts, failing_groups };
+    let obstacle = evacuation.obstacle();
+    let mut moves = Vec::new();
+    for workload in &local_workloads {
+        let companions: Vec<&Workload> =
+            local_workloads.iter().copied().filter(|other| move_together(workload, other)).collect();
+        let targets = match obstacle {
+            Some(obstacle) => Err(obstacle.to_owned()),
+            None => evacuation.targets(&companions),
         };
-        let group: Vec<&Workload> = here.iter().copied().filter(together).collect();
-        let to = obstacle.clone().map_or_else(|| destinations(cluster, status, parts, &signs, &group), Err);
-        EvacuationMove { workload: workload.name.clone(), targets: to }
-    };
-    here.iter().map(one).collect()
+        moves.push(EvacuationMove { workload: workload.name.clone(), targets });
+    }
+    moves
+}
+
+fn has_running_job(status: &Status, workload: &Workload) -> bool {
+    status.jobs.iter().any(|job| job.workload.as_ref() == Some(&workload.name) && job.progress.is_some())
+}
+
+fn move_together(workload: &Workload, other: &Workload) -> bool {
+    other.id == workload.id || (other.affinity.is_some() && other.affinity == workload.affinity)
 }
 
 fn runs_on(status: &Status, workload: &Workload, host: &str) -> bool {
@@ -73,105 +94,145 @@ fn runs_on(status: &Status, workload: &Workload, host: &str) -> bool {
         .is_some_and(|state| state.should_run() && state.running_host() == Some(host))
 }
 
-/// Why nothing moves now.
-fn obstacle(status: &Status, parts: &Parts, signs: &[PartGroup]) -> Option<String> {
-    let has_it = |group: &PartGroup| {
-        parts
-            .values()
-            .filter(|rows| rows.iter().any(|row| row.reading.group == *group && row.blocks_placement()))
-            .count()
-    };
-    let is_busy = status
-        .notes
-        .iter()
-        .any(|head| head.runs_on.is_some() && (head.plan_name().is_some() || head.drill_number().is_some()));
-    // SAFE-8, as for probes: a cause that half of the hosts share, such as a hot room, is not this host's own.
-    let is_shared = signs.iter().map(has_it).all(|hosts| hosts >= 2 && 2 * hosts >= status.view.len());
-    let why = match () {
-        () if !status.quorate => "the host has no quorum",
-        () if is_shared => "half of the hosts or more have the same fault",
-        () if status.disarmed_remaining_ms.is_some() => "fencing is disarmed",
-        () if status.hosts.iter().any(|host| host.fence_delay_remaining_ms.is_some()) => {
-            "another host is unreachable"
-        }
-        () if is_busy => "a drill or a plan is under way",
-        () => return None,
-    };
-    Some(why.to_owned())
+/// The facts on which the evacuation of the local host is decided.
+struct Evacuation<'a> {
+    cluster: &'a Cluster,
+    status: &'a Status,
+    parts: &'a Parts,
+    /// The groups of parts which indicate that the local host is about to fail.
+    failing_groups: Vec<PartGroup>,
 }
 
-/// `group` moves together.
-fn destinations(
-    cluster: &Cluster,
-    status: &Status,
-    parts: &Parts,
-    signs: &[PartGroup],
-    group: &[&Workload],
-) -> Result<Vec<String>, String> {
-    let states = || group.iter().filter_map(|workload| status.workload_named(&workload.name));
-    if let Some(guest) = group.iter().find(|workload| workload.has_guest() && !workload.can_migrate()) {
-        return Err(format!("{} cannot migrate live, and is not restarted for this", guest.name));
-    }
-    if let Some(state) = states().find(|state| state.unmanaged_remaining_ms.is_some()) {
-        return Err(format!("{} is unmanaged", state.name));
-    }
-    let hosts =
-        group.first().into_iter().flat_map(|workload| &workload.hosts).filter_map(|id| cluster.host(*id));
-    let (mut able, mut reasons) = (Vec::new(), Vec::new());
-    for host in hosts.filter(|host| host.name != status.host) {
-        let name = &host.name;
-        let rows = parts.get(name).map(Vec::as_slice).unwrap_or_default();
-        // More load would also take a warm host over its limit.
-        let is_warm = |row: &PartReport| {
-            row.reading.group == PartGroup::Cooling
-                && signs.contains(&PartGroup::Cooling)
-                && row.last_reading_state.is_finding()
-                && !row.is_accepted
-                && !row.reading.is_ignored_by_placement
-        };
-        // A link that this host lacks too makes nothing worse.
-        let is_lost_here = |row: &PartReport| {
-            parts
-                .get(&status.host)
-                .into_iter()
-                .flatten()
-                .any(|own| own.reading.breaks_network && own.reading.id == row.reading.id)
-        };
-        if let Some(link) = rows.iter().find(|row| row.may_break_network() && !is_lost_here(row)) {
-            reasons.push(format!("{name} has no link on {}", link.reading.name));
-            continue;
+impl Evacuation<'_> {
+    /// Returns the reason why no workload may move now, if there is one.
+    fn obstacle(&self) -> Option<&'static str> {
+        let status = self.status;
+        if !status.quorate {
+            Some("the host has no quorum")
+        } else if self.failing_groups.iter().all(|group| self.is_fault_widespread(*group)) {
+            Some("half of the hosts or more have the same fault")
+        } else if status.disarmed_remaining_ms.is_some() {
+            Some("fencing is disarmed")
+        } else if status.hosts.iter().any(|host| host.fence_delay_remaining_ms.is_some()) {
+            Some("another host is unreachable")
+        } else if is_plan_or_drill_running(status) {
+            Some("a drill or a plan is under way")
+        } else {
+            None
         }
-        let there = cluster.workloads.iter().filter(|workload| runs_on(status, workload, name));
-        let needed: u64 =
-            there.chain(group.iter().copied()).filter_map(|workload| workload.memory_bytes).sum();
-        let reason = match () {
-            () if status.host_named(name).is_none_or(|host| host.state != HostState::Member) => {
-                "is not a member"
-            }
-            () if rows.is_empty() => "does not report its health",
-            () if rows.iter().any(|row| row.blocks_placement() || is_warm(row)) => "is not healthier",
-            () if !states()
-                .all(|state| state.takeover_candidates.iter().flatten().any(|able| able == name)) =>
-            {
-                "cannot run it now"
-            }
-            () if host.workload_memory_bytes.is_some_and(|memory| needed > memory) => "has too little memory",
-            () => {
-                able.push((
-                    status.site_of(name) != status.site_of(&status.host),
-                    rows.iter().any(PartReport::affects_placement),
-                    name.clone(),
-                ));
-                continue;
-            }
-        };
-        reasons.push(format!("{name} {reason}"));
     }
-    able.sort_by_key(|(is_far, ails, _)| (*is_far, *ails));
-    match () {
-        () if !able.is_empty() => Ok(able.into_iter().map(|(.., name)| name).collect()),
-        () if reasons.is_empty() => Err("it may run on no other host".to_owned()),
-        () => Err(join_with_and(&reasons)),
+
+    /// Whether at least two hosts, and at least half of all members, have a critical fault in `group`.
+    ///
+    /// Such a fault has a common cause, such as a hot room, which moving workloads would not fix. SAFE-8
+    /// limits the reaction to failing probes in the same way.
+    fn is_fault_widespread(&self, group: PartGroup) -> bool {
+        let is_critical = |report: &PartReport| report.reading.group == group && report.blocks_placement();
+        let affected_hosts = self.parts.values().filter(|reports| reports.iter().any(is_critical)).count();
+        affected_hosts >= 2 && 2 * affected_hosts >= self.status.view.len()
+    }
+
+    /// Returns the hosts that can take all of `workloads` together, best first, or the reason why there is
+    /// none.
+    fn targets(&self, workloads: &[&Workload]) -> Result<Vec<String>, String> {
+        if let Some(guest) = workloads.iter().find(|workload| workload.has_guest() && !workload.can_migrate())
+        {
+            return Err(format!("{} cannot migrate live, and is not restarted for this", guest.name));
+        }
+        if let Some(state) = self.states_of(workloads).find(|state| state.unmanaged_remaining_ms.is_some()) {
+            return Err(format!("{} is unmanaged", state.name));
+        }
+
+        let allowed_hosts = workloads
+            .first()
+            .into_iter()
+            .flat_map(|workload| &workload.hosts)
+            .filter_map(|id| self.cluster.host(*id));
+        let mut targets = Vec::new();
+        let mut rejections = Vec::new();
+        for host in allowed_hosts.filter(|host| host.name != self.status.host) {
+            let name = &host.name;
+            if let Some(link) = self.missing_link(name) {
+                rejections.push(format!("{name} has no link on {}", link.reading.name));
+            } else if let Some(reason) = self.rejection_reason(host, workloads) {
+                rejections.push(format!("{name} {reason}"));
+            } else {
+                targets.push(name.clone());
+            }
+        }
+
+        targets.sort_by_key(|name| {
+            let is_at_other_site = self.status.site_of(name) != self.status.site_of(&self.status.host);
+            let has_findings = self.reports_of(name).iter().any(PartReport::affects_placement);
+            (is_at_other_site, has_findings)
+        });
+        if !targets.is_empty() {
+            Ok(targets)
+        } else if rejections.is_empty() {
+            Err("it may run on no other host".to_owned())
+        } else {
+            Err(join_with_and(&rejections))
+        }
+    }
+
+    /// Returns a network link that is down on `host`. A link that is also down on the local host does not
+    /// count, because the move would make nothing worse.
+    fn missing_link(&self, host: &str) -> Option<&PartReport> {
+        let local_reports = self.reports_of(&self.status.host);
+        let is_down_locally = |link: &PartReport| {
+            local_reports
+                .iter()
+                .any(|local| local.reading.breaks_network && local.reading.id == link.reading.id)
+        };
+        self.reports_of(host).iter().find(|report| report.may_break_network() && !is_down_locally(report))
+    }
+
+    /// Returns why `host` cannot take `workloads`, as the words that follow the host's name in a sentence.
+    fn rejection_reason(&self, host: &Host, workloads: &[&Workload]) -> Option<&'static str> {
+        let name = &host.name;
+        let reports = self.reports_of(name);
+        let is_member = self.status.host_named(name).is_some_and(|host| host.state == HostState::Member);
+        let can_run_all = self
+            .states_of(workloads)
+            .all(|state| state.takeover_candidates.iter().flatten().any(|candidate| candidate == name));
+        let already_running =
+            self.cluster.workloads.iter().filter(|workload| runs_on(self.status, workload, name));
+        let needed_bytes: u64 = already_running
+            .chain(workloads.iter().copied())
+            .filter_map(|workload| workload.memory_bytes)
+            .sum();
+
+        if !is_member {
+            Some("is not a member")
+        } else if reports.is_empty() {
+            Some("does not report its health")
+        } else if reports.iter().any(|report| report.blocks_placement() || self.would_overheat(report)) {
+            Some("is not healthier")
+        } else if !can_run_all {
+            Some("cannot run it now")
+        } else if host.workload_memory_bytes.is_some_and(|available_bytes| needed_bytes > available_bytes) {
+            Some("has too little memory")
+        } else {
+            None
+        }
+    }
+
+    /// Whether the local host is overheating and `report` shows that another host is already warm. The extra
+    /// load would push that host over its limit too.
+    fn would_overheat(&self, report: &PartReport) -> bool {
+        report.reading.group == PartGroup::Cooling
+            && self.failing_groups.contains(&PartGroup::Cooling)
+            && report.last_reading_state.is_finding()
+            && !report.is_accepted
+            && !report.reading.is_ignored_by_placement
+    }
+
+    fn reports_of(&self, host: &str) -> &[PartReport] {
+        self.parts.get(host).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    fn states_of(&self, workloads: &[&Workload]) -> impl Iterator<Item = &WorkloadStatus> {
+        workloads.iter().filter_map(|workload| self.status.workload_named(&workload.name))
     }
 }
 
@@ -179,11 +240,23 @@ fn destinations(
 mod tests {
     use super::*;
     use crate::health::PartReading;
-    use crate::status::{HostStatus, WorkloadStatus};
+    use crate::status::HostStatus;
 
-    /// Where the workloads of `a` go. Each host is `o` sound, `p` without a spare supply, `m` failing by its memory, `u` the same but not
-    /// confirmed, `t` too hot, `w` warm, `r` recovered, `l` without a link, `L` failing and without that link, or `-` silent.
-    fn moves(hosts: &str, workloads: &str, change: fn(&mut Status)) -> String {
+    /// Plans the evacuation of host a, and returns the targets of each workload, or the reason why it stays.
+    ///
+    /// `workloads` has the settings of each workload, separated by semicolons. `hosts` has one letter per
+    /// host:
+    /// - `o`: healthy
+    /// - `p`: no spare power supply
+    /// - `m`: about to fail because of its memory
+    /// - `u`: like `m`, but not confirmed yet
+    /// - `t`: too hot
+    /// - `w`: warm
+    /// - `r`: recently recovered
+    /// - `l`: a link is down
+    /// - `L`: about to fail, and the same link is down
+    /// - `-`: reports nothing
+    fn describe_moves(hosts: &str, workloads: &str, change: fn(&mut Status)) -> String {
         let names = ["a", "b", "c", "d", "e"].map(str::to_owned).into_iter().take(hosts.len());
         let mut text = "[cluster]\nname = \"t\"\nkeys = [{ id = 1, file = \"/k\" }]\n".to_owned();
         for (id, name) in (1..).zip(names.clone()) {
@@ -217,7 +290,7 @@ mod tests {
             ..Status::default()
         };
         change(&mut status);
-        let rows = |letter| {
+        let reports_for = |letter| {
             let (group, state) = match letter {
                 'o' => (PartGroup::Power, PartHealth::Ok),
                 'p' => (PartGroup::Power, PartHealth::Fault),
@@ -227,27 +300,29 @@ mod tests {
                 'w' | 'r' => (PartGroup::Cooling, PartHealth::Warning),
                 _ => return Vec::new(),
             };
-            let item = PartReading {
+            let reading = PartReading {
                 state,
                 breaks_network: "lL".contains(letter),
                 ..PartReading::ok(group, "x", "")
             };
             vec![PartReport {
                 check: String::new(),
-                reading: item,
+                reading,
                 last_reading_state: state,
                 is_confirmed: letter != 'u',
                 is_accepted: false,
                 has_recovered: letter == 'r',
             }]
         };
-        let parts = names.zip(hosts.chars().map(rows)).collect();
-        let words = |one: EvacuationMove| one.targets.map_or_else(|why| why, |hosts| hosts.concat());
-        plan_moves(&cluster, &status, &parts).into_iter().map(words).collect::<Vec<_>>().join("; ")
+        let parts = names.zip(hosts.chars().map(reports_for)).collect();
+        let describe = |planned_move: EvacuationMove| {
+            planned_move.targets.map_or_else(|reason| reason, |hosts| hosts.concat())
+        };
+        plan_moves(&cluster, &status, &parts).into_iter().map(describe).collect::<Vec<_>>().join("; ")
     }
 
     const UNIT: &str = "systemd = \"web.service\"";
-    const SHARED: &str = "half of the hosts or more have the same fault";
+    const WIDESPREAD_FAULT: &str = "half of the hosts or more have the same fault";
 
     #[test]
     fn workloads_go_only_to_a_healthier_host() {
@@ -263,19 +338,19 @@ mod tests {
             ("poo", ""),
             ("uoo", ""),
             ("roo", ""),
-            ("mm", SHARED),
-            ("muo", SHARED),
-            ("tro", SHARED),
+            ("mm", WIDESPREAD_FAULT),
+            ("muo", WIDESPREAD_FAULT),
+            ("tro", WIDESPREAD_FAULT),
             ("tw-", "b is not healthier and c does not report its health"),
         ] {
-            assert_eq!(moves(hosts, UNIT, |_| {}), expected, "{hosts}");
+            assert_eq!(describe_moves(hosts, UNIT, |_| {}), expected, "{hosts}");
         }
     }
 
     #[test]
-    fn a_guest_is_not_restarted_and_needs_room() {
-        let guest = |migrates: bool, more: &str| {
-            format!("libvirt = {{ domain = \"vm\", migrate = {migrates} }}\n{more}")
+    fn a_guest_needs_live_migration_and_enough_memory() {
+        let guest = |migrates: bool, extra_settings: &str| {
+            format!("libvirt = {{ domain = \"vm\", migrate = {migrates} }}\n{extra_settings}")
         };
         let stays = "w1 cannot migrate live, and is not restarted for this";
         for (workloads, expected) in [
@@ -287,12 +362,12 @@ mod tests {
                 format!("{stays}; {stays}"),
             ),
         ] {
-            assert_eq!(moves("mo", &workloads, |_| {}), expected);
+            assert_eq!(describe_moves("mo", &workloads, |_| {}), expected);
         }
     }
 
     #[test]
-    fn nothing_moves_while_the_cluster_is_disturbed_or_an_operator_works() {
+    fn nothing_moves_while_the_cluster_is_disturbed() {
         type Change = fn(&mut Status);
         let cases: [(Change, &str); 5] = [
             (|status| status.quorate = false, "the host has no quorum"),
@@ -302,7 +377,7 @@ mod tests {
             (|status| status.workloads[0].takeover_candidates = None, "b cannot run it now"),
         ];
         for (change, expected) in cases {
-            assert_eq!(moves("mo", UNIT, change), expected);
+            assert_eq!(describe_moves("mo", UNIT, change), expected);
         }
     }
 }

@@ -1,4 +1,7 @@
-//! The parts of a host by their groups, as `palisade health` and the web UI show them.
+//! Summarises the health of a host's parts by group, for `palisade health` and the web UI.
+//!
+//! A *finding* is something wrong with a part. A finding is *active* if several readings have confirmed it,
+//! and no operator has accepted it.
 
 use palisade_config::ClusterProbe;
 use palisade_core::health::{ProbeReport, ProbeVerdict};
@@ -7,74 +10,89 @@ use super::{PartGroup, PartHealth, PartReport};
 use crate::join_with_and;
 use crate::status::{HostPartsStatus, Status, UncheckedParts};
 
-/// One group of parts.
+/// The health of one group of parts.
 #[derive(Debug, PartialEq, Eq)]
 pub struct GroupSummary {
-    /// Which one.
+    /// The group.
     pub group: PartGroup,
-    /// The worst state that stands. A group that has a part which could not be read is never `ok`.
+    /// The state of the worst active finding. Without one, this is `Ok` or `NotChecked`.
     pub state: PartHealth,
-    /// That state in words.
+    /// The state as it is displayed, such as `fault` or `partly checked`.
     pub state_label: &'static str,
-    /// The findings, and what was not checked.
+    /// The findings, and the reasons why parts were not checked.
     pub notes: Vec<String>,
-    /// Each sound part with its value.
+    /// The name and value of each healthy part.
     pub healthy_part_values: Vec<String>,
 }
 
-/// Each group, also those of which nothing is known.
+/// Summarises every group, including those for which there is no report.
 #[must_use]
-pub fn summarize(rows: &[PartReport]) -> Vec<GroupSummary> {
+pub fn summarize(reports: &[PartReport]) -> Vec<GroupSummary> {
     PartGroup::ALL
         .into_iter()
-        .map(|group| of_group(group, rows.iter().filter(|row| row.reading.group == group).collect()))
+        .map(|group| {
+            summarize_group(group, reports.iter().filter(|report| report.reading.group == group).collect())
+        })
         .collect()
 }
 
-fn of_group(group: PartGroup, mut rows: Vec<&PartReport>) -> GroupSummary {
-    rows.sort_by_key(|row| (!row.has_active_finding(), std::cmp::Reverse(row.reading.state.severity())));
-    let (sound, others): (Vec<&PartReport>, Vec<&PartReport>) =
-        rows.iter().partition(|row| row.reading.state == PartHealth::Ok);
-    let has = |state| rows.iter().any(|row| row.reading.state == state);
-    let (state, title) = match rows.first() {
-        Some(worst) if worst.has_active_finding() => (worst.reading.state, worst.reading.state.name()),
-        _ if others.iter().any(|row| !row.is_confirmed && !row.is_accepted) => {
-            (PartHealth::NotChecked, "unconfirmed")
-        }
-        _ if others.iter().any(|row| row.is_accepted) => (PartHealth::Ok, "accepted"),
-        _ if sound.is_empty() => (PartHealth::NotChecked, PartHealth::NotChecked.name()),
-        _ if has(PartHealth::NotChecked) => (PartHealth::NotChecked, "partly checked"),
-        _ => (PartHealth::Ok, PartHealth::Ok.name()),
+fn summarize_group(group: PartGroup, mut reports: Vec<&PartReport>) -> GroupSummary {
+    reports.sort_by_key(|report| {
+        (!report.has_active_finding(), std::cmp::Reverse(report.reading.state.severity()))
+    });
+    let (healthy, others): (Vec<&PartReport>, Vec<&PartReport>) =
+        reports.iter().partition(|report| report.reading.state == PartHealth::Ok);
+    let (state, state_label) = if let Some(worst) = reports.first()
+        && worst.has_active_finding()
+    {
+        (worst.reading.state, worst.reading.state.name())
+    } else if others.iter().any(|report| !report.is_confirmed && !report.is_accepted) {
+        (PartHealth::NotChecked, "unconfirmed")
+    } else if others.iter().any(|report| report.is_accepted) {
+        (PartHealth::Ok, "accepted")
+    } else if healthy.is_empty() {
+        (PartHealth::NotChecked, PartHealth::NotChecked.name())
+    } else if others.iter().any(|report| report.reading.state == PartHealth::NotChecked) {
+        (PartHealth::NotChecked, "partly checked")
+    } else {
+        (PartHealth::Ok, PartHealth::Ok.name())
     };
-    let note = |row: &&PartReport| match &row.reading.finding {
-        finding if row.is_accepted => format!("accepted: {finding}"),
-        finding if !row.is_confirmed => format!("not confirmed yet: {finding}"),
-        finding if row.reading.state == PartHealth::NotChecked && title != PartHealth::NotChecked.name() => {
-            format!("not checked: {finding}")
-        }
-        finding if row.has_active_finding() && !row.reading.is_alarm_redundant => {
-            format!("{finding} [{}]", row.reading.id)
-        }
-        finding => finding.clone(),
-    };
-    let mut notes: Vec<String> = others.iter().map(note).collect();
+
+    let mut notes: Vec<String> = others.iter().map(|report| part_note(report, state_label)).collect();
     notes.dedup();
-    if rows.is_empty() {
+    if reports.is_empty() {
         notes.push("this host reports nothing about it".to_owned());
     }
-    let values = sound.iter().map(|row| format!("{}: {}", row.reading.name, row.reading.value)).collect();
-    GroupSummary { group, state, state_label: title, notes, healthy_part_values: values }
+    let healthy_part_values =
+        healthy.iter().map(|report| format!("{}: {}", report.reading.name, report.reading.value)).collect();
+    GroupSummary { group, state, state_label, notes, healthy_part_values }
 }
 
-/// What the status of a host tells about these parts.
+/// Describes a part that is not healthy, without repeating what `group_label` already says.
+fn part_note(report: &PartReport, group_label: &str) -> String {
+    let finding = &report.reading.finding;
+    if report.is_accepted {
+        format!("accepted: {finding}")
+    } else if !report.is_confirmed {
+        format!("not confirmed yet: {finding}")
+    } else if report.reading.state == PartHealth::NotChecked && group_label != PartHealth::NotChecked.name() {
+        format!("not checked: {finding}")
+    } else if report.has_active_finding() && !report.reading.is_alarm_redundant {
+        format!("{finding} [{}]", report.reading.id)
+    } else {
+        finding.clone()
+    }
+}
+
+/// Extracts what a host's status says about its parts: which are not checked, and which have lost redundancy.
 #[must_use]
-pub fn parts_status(rows: &[PartReport]) -> HostPartsStatus {
+pub fn parts_status(reports: &[PartReport]) -> HostPartsStatus {
     let mut status = HostPartsStatus::default();
     for PartReport { check, reading, .. } in
-        rows.iter().filter(|row| row.reading.state == PartHealth::NotChecked)
+        reports.iter().filter(|report| report.reading.state == PartHealth::NotChecked)
     {
         let group = reading.group.name().to_owned();
-        let Some(known) = status.not_checked.iter_mut().find(|known| known.check == *check) else {
+        let Some(entry) = status.not_checked.iter_mut().find(|entry| entry.check == *check) else {
             status.not_checked.push(UncheckedParts {
                 check: check.clone(),
                 groups: vec![group],
@@ -83,22 +101,26 @@ pub fn parts_status(rows: &[PartReport]) -> HostPartsStatus {
             });
             continue;
         };
-        if !known.groups.contains(&group) {
-            known.groups.push(group);
+        if !entry.groups.contains(&group) {
+            entry.groups.push(group);
         }
-        if known.reason != reading.finding {
-            known.more += 1;
+        if entry.reason != reading.finding {
+            entry.more += 1;
         }
     }
-    for row in rows {
-        if row.has_active_finding() && row.reading.has_lost_redundancy && !row.reading.is_alarm_redundant {
-            status.lost_redundancy.push(row.reading.id.clone());
+    for report in reports {
+        if report.has_active_finding()
+            && report.reading.has_lost_redundancy
+            && !report.reading.is_alarm_redundant
+        {
+            status.lost_redundancy.push(report.reading.id.clone());
         }
     }
     status
 }
 
-/// The notes about the parts that these hosts do not check. Hosts with the same reason share a note.
+/// Returns a note for each kind of part that these hosts do not check. Hosts with the same reason share a
+/// note.
 #[must_use]
 pub fn unchecked_notes<'a>(statuses: impl IntoIterator<Item = &'a Status>) -> Vec<String> {
     let mut statuses: Vec<&Status> = statuses.into_iter().collect();
@@ -129,11 +151,11 @@ pub fn unchecked_notes<'a>(statuses: impl IntoIterator<Item = &'a Status>) -> Ve
     notes
 }
 
-/// Whether a probe is worth a line beside the parts. Those that each host has by itself are only if they do not pass.
+/// Whether to list a probe next to the parts. The built-in probes are listed only if they are not healthy.
 #[must_use]
 pub fn should_show_probe(probe: &ProbeReport) -> bool {
     let is_built_in = ["capacity", "clock", "job"].contains(&probe.kind.as_str())
-        || ClusterProbe::ALL.iter().any(|asked| asked.label() == probe.kind);
+        || ClusterProbe::ALL.iter().any(|cluster_probe| cluster_probe.label() == probe.kind);
     !is_built_in || probe.verdict != ProbeVerdict::Healthy
 }
 
@@ -144,23 +166,23 @@ mod tests {
 
     #[test]
     fn a_group_is_ok_only_if_all_of_it_was_read() {
-        let row = |letter| {
-            let item = PartReading::ok(PartGroup::Power, "PS1", "present");
-            let item = match letter {
-                'o' => item,
-                '?' => item.not_checked("why"),
-                _ => item.with_finding(PartHealth::Fault, "", "bad"),
+        let report = |letter| {
+            let reading = PartReading::ok(PartGroup::Power, "PS1", "present");
+            let reading = match letter {
+                'o' => reading,
+                '?' => reading.not_checked("why"),
+                _ => reading.with_finding(PartHealth::Fault, "", "bad"),
             };
             PartReport {
                 check: String::new(),
-                last_reading_state: item.state,
-                reading: item,
+                last_reading_state: reading.state,
+                reading,
                 is_confirmed: letter != 'u',
                 is_accepted: letter == 'a',
                 has_recovered: false,
             }
         };
-        for (rows, title) in [
+        for (reports, label) in [
             ("", "not checked"),
             ("?", "not checked"),
             ("o?", "partly checked"),
@@ -169,23 +191,27 @@ mod tests {
             ("oa", "accepted"),
             ("oa?f", "fault"),
         ] {
-            assert_eq!(summarize(&rows.chars().map(row).collect::<Vec<_>>())[0].state_label, title, "{rows}");
+            assert_eq!(
+                summarize(&reports.chars().map(report).collect::<Vec<_>>())[0].state_label,
+                label,
+                "{reports}"
+            );
         }
     }
 
     #[test]
     fn hosts_that_lack_the_same_check_share_a_note() {
-        let status = |host: &str, unread: &[(&str, PartGroup, &str)]| {
-            let row = |(check, group, why): &(&str, PartGroup, &str)| PartReport {
+        let status = |host: &str, unchecked: &[(&str, PartGroup, &str)]| {
+            let report = |(check, group, reason): &(&str, PartGroup, &str)| PartReport {
                 check: (*check).to_owned(),
-                reading: PartReading::ok(*group, "x", "").not_checked(why),
+                reading: PartReading::ok(*group, "x", "").not_checked(reason),
                 last_reading_state: PartHealth::NotChecked,
                 is_confirmed: true,
                 is_accepted: false,
                 has_recovered: false,
             };
-            let rows: Vec<PartReport> = unread.iter().map(row).collect();
-            Status { host: host.to_owned(), host_parts: parts_status(&rows), ..Status::default() }
+            let reports: Vec<PartReport> = unchecked.iter().map(report).collect();
+            Status { host: host.to_owned(), host_parts: parts_status(&reports), ..Status::default() }
         };
         let no_bmc = [("bmc", PartGroup::Power, "no BMC"), ("bmc", PartGroup::Cooling, "no BMC")];
         let asleep = [("smart", PartGroup::Drives, "sda sleeps"), ("smart", PartGroup::Drives, "sdb sleeps")];

@@ -1,7 +1,8 @@
-//! Decides whether an acceptance covers a later finding: it does if the condition is unchanged, or has improved.
+//! Decides whether an operator's acceptance of a finding (something wrong with a part of a host) also covers
+//! a later finding. That is the case if the problem is unchanged or has improved.
 //!
-//! The key of a finding consists of words and numbers, such as `disk /srv 19` or `eth0 and eth1`. A finding has improved if it has no new
-//! word, and no number is worse than before.
+//! The key of a finding consists of words and numbers, such as `disk /srv 19` or `eth0 and eth1`. A finding
+//! has improved if it has no new word, and no number is worse than before.
 
 use crate::health::{PartGroup, PartHealth, PartReading, PartTracking};
 
@@ -13,11 +14,12 @@ pub(super) fn covers((state, key): &(PartHealth, String), reading: &PartReading)
     if reading.finding_key == *key {
         return true;
     }
-    // Another key stands for another error.
+    // For errors in the past, a different key means a new error.
     if matches!(reading.tracking, PartTracking::ErrorCounter | PartTracking::LogEntry) {
         return false;
     }
-    // A sensor has other words for each degree of one condition. A drive or a file system can have unrelated faults.
+    // A sensor uses different words for each degree of the same problem, so a milder state is an improvement.
+    // On a drive or a file system, the milder state may be an unrelated fault.
     let has_unrelated_faults = matches!(reading.group, PartGroup::Drives | PartGroup::Storage);
     if reading.state.severity() < state.severity() && !has_unrelated_faults {
         return true;
@@ -30,22 +32,22 @@ fn words(key: &str) -> impl Iterator<Item = &str> {
 }
 
 fn has_no_new_word(accepted_key: &str, reading: &PartReading) -> bool {
-    // An empty key names a condition of its own.
+    // An empty key has no words to compare, and stands for a different problem.
     !reading.finding_key.is_empty()
         && words(&reading.finding_key)
             .all(|word| word.parse::<u64>().is_ok() || words(accepted_key).any(|known| known == word))
 }
 
 fn has_no_worse_number(accepted_key: &str, reading: &PartReading) -> bool {
-    let is_no_worse = |now: u64, accepted: u64| {
+    let is_no_worse = |current: u64, accepted: u64| {
         if reading.link_count.is_some() {
             // The number counts the links or paths that are left.
-            now >= accepted
+            current >= accepted
         } else if reading.group == PartGroup::Drives && reading.state == PartHealth::Fault {
             // The number is a set of flags.
-            now & !accepted == 0
+            current & !accepted == 0
         } else {
-            now <= accepted
+            current <= accepted
         }
     };
     let accepted = labelled_numbers(accepted_key);
@@ -58,7 +60,7 @@ fn has_no_worse_number(accepted_key: &str, reading: &PartReading) -> bool {
     })
 }
 
-/// Each number of a key, with the words that stand before it.
+/// Returns each number in `key`, together with the words that precede it.
 fn labelled_numbers(key: &str) -> Vec<(Vec<&str>, u64)> {
     let mut numbers = Vec::new();
     let mut label = Vec::new();
@@ -79,7 +81,7 @@ mod tests {
 
     #[test]
     fn an_acceptance_covers_an_improvement_and_nothing_else() {
-        for (group, accepted, now, is_covered) in [
+        for (group, accepted, current, is_covered) in [
             (Storage, (Warning, "disk /srv 19"), (Warning, "disk /srv 18"), true),
             (Storage, (Fault, "disk /srv 19"), (Warning, "disk /srv 19"), true),
             (Storage, (Warning, "disk /srv 18 filling"), (Warning, "disk /srv 18"), true),
@@ -100,11 +102,11 @@ mod tests {
             (Power, (Fault, "has no input power"), (Fault, "has failed"), false),
             (Power, (Fault, ""), (PartHealth::Ok, ""), false),
         ] {
-            let reading = PartReading::ok(group, "part", "").with_finding(now.0, now.1, "bad");
+            let reading = PartReading::ok(group, "part", "").with_finding(current.0, current.1, "bad");
             assert_eq!(
                 covers(&(accepted.0, accepted.1.to_owned()), &reading),
                 is_covered,
-                "{accepted:?} {now:?}"
+                "{accepted:?} {current:?}"
             );
         }
     }

@@ -1,14 +1,20 @@
-//! Follows the installed drives from one reading to the next, although their names change and a sleeping one does not tell its id.
+//! Matches the drives in a new reading with the known ones, so that a drive that disappears is noticed.
+//!
+//! A built-in drive is identified by its serial number, because device names such as `sda` can change. A
+//! drive that is asleep or offline does not report its serial number, and has to be matched by name or by
+//! elimination.
 
-use super::Part;
+use super::TrackedPart;
 use crate::health::{PartHealth, PartReading, PartTracking};
 
-/// The key of the finding about an installed part that is no longer listed.
-pub(super) const MISSING: &str = "missing";
+/// The finding key for an installed part that is no longer listed.
+pub(super) const MISSING_KEY: &str = "missing";
 
-/// Gives each reading without an id of its own that of a known part. Known parts that a new one has replaced no longer count as installed.
-pub(super) fn match_with_known(readings: &mut [PartReading], known: &mut [Part]) {
-    let (mut unidentified, mut identified) = (Vec::new(), Vec::new());
+/// Gives each reading without a serial number the id of the known part that it belongs to, if any. A known
+/// drive that has been replaced no longer counts as installed.
+pub(super) fn match_with_known(readings: &mut [PartReading], known_parts: &mut [TrackedPart]) {
+    let mut unidentified = Vec::new();
+    let mut identified = Vec::new();
     for reading in readings {
         if reading.state == PartHealth::NotChecked || reading.tracking == PartTracking::Unidentified {
             unidentified.push(reading);
@@ -16,58 +22,76 @@ pub(super) fn match_with_known(readings: &mut [PartReading], known: &mut [Part])
             identified.push(&*reading);
         }
     }
-    let mut absent: Vec<&mut Part> = Vec::new();
-    for part in known {
-        match identified.iter().position(|reading| reading.id == part.last.id) {
-            Some(at) => drop(identified.remove(at)),
-            None => absent.push(part),
+    let mut unmatched_parts: Vec<&mut TrackedPart> = Vec::new();
+    for part in known_parts {
+        match identified.iter().position(|reading| reading.id == part.last_reading.id) {
+            Some(index) => {
+                identified.remove(index);
+            }
+            None => unmatched_parts.push(part),
         }
     }
 
-    let mut renamed = Vec::new();
-    for reading in unidentified {
-        // Only a drive that sleeps or is offline stands for an installed one. Any other unreadable device with that name is either the
-        // dead drive, or a volume that has got its name.
-        let may_be_installed = reading.tracking == PartTracking::Unidentified;
-        let is_namesake =
-            |part: &Part| part.last.name == reading.name && (may_be_installed || !part.is_installed);
-        let part =
-            take(&mut absent, &|part| part.last.id == reading.id).or_else(|| take(&mut absent, &is_namesake));
-        match part {
-            Some(part) => reading.id.clone_from(&part.last.id),
-            None if reading.tracking == PartTracking::Unidentified => renamed.push(reading),
-            None => {}
-        }
-    }
-    for reading in renamed {
-        if let Some(part) = take(&mut absent, &|part| part.is_installed) {
-            reading.id.clone_from(&part.last.id);
-        }
-    }
+    assign_ids(unidentified, &mut unmatched_parts);
 
-    // The readings that are left have new ids. A drive that has just woken up is found by its name, and so replaces no other one.
-    for new in identified.into_iter().filter(|reading| reading.tracking == PartTracking::Installed) {
-        let replaced = take(&mut absent, &|part| part.last.name == new.name)
-            .or_else(|| take(&mut absent, &|part| part.is_installed));
+    // The remaining readings have new serial numbers. Match by name first, so that a drive that has just
+    // woken up is not taken for the replacement of another drive.
+    for new_drive in identified.into_iter().filter(|reading| reading.tracking == PartTracking::Installed) {
+        let replaced = take_first(&mut unmatched_parts, &|part| part.last_reading.name == new_drive.name)
+            .or_else(|| take_first(&mut unmatched_parts, &|part| part.is_installed));
         if let Some(part) = replaced {
             part.is_installed = false;
         }
     }
 }
 
-fn take<'a>(parts: &mut Vec<&'a mut Part>, is_wanted: &dyn Fn(&Part) -> bool) -> Option<&'a mut Part> {
-    let at = parts.iter().position(|part| is_wanted(part))?;
-    Some(parts.remove(at))
+fn assign_ids(unidentified: Vec<&mut PartReading>, unmatched_parts: &mut Vec<&mut TrackedPart>) {
+    let mut renamed_drives = Vec::new();
+    for reading in unidentified {
+        // Only a drive that is asleep or offline may be matched with an installed drive by name. Any other
+        // unreadable device with that name is either the dead drive, or a volume that has taken over its
+        // name.
+        let may_be_installed = reading.tracking == PartTracking::Unidentified;
+        let matches_by_name = |part: &TrackedPart| {
+            part.last_reading.name == reading.name && (may_be_installed || !part.is_installed)
+        };
+        let part = take_first(unmatched_parts, &|part| part.last_reading.id == reading.id)
+            .or_else(|| take_first(unmatched_parts, &matches_by_name));
+        match part {
+            Some(part) => reading.id.clone_from(&part.last_reading.id),
+            None if may_be_installed => renamed_drives.push(reading),
+            None => {}
+        }
+    }
+
+    // A sleeping drive with an unknown name is assumed to be one of the installed drives that are still
+    // unmatched.
+    for reading in renamed_drives {
+        if let Some(part) = take_first(unmatched_parts, &|part| part.is_installed) {
+            reading.id.clone_from(&part.last_reading.id);
+        }
+    }
 }
 
-/// The reading of a known part that a result does not list.
-pub(super) fn reading_of_absent(part: &Part, is_complete: bool, is_accepted: bool) -> PartReading {
-    let PartReading { id, group, name, .. } = &part.last;
+fn take_first<'a>(
+    parts: &mut Vec<&'a mut TrackedPart>,
+    is_wanted: &dyn Fn(&TrackedPart) -> bool,
+) -> Option<&'a mut TrackedPart> {
+    let index = parts.iter().position(|part| is_wanted(part))?;
+    Some(parts.remove(index))
+}
+
+/// Returns a substitute reading for a known part that a check's result does not list.
+///
+/// `is_complete` says whether the check could list all parts, and `is_accepted` whether an operator has
+/// accepted the part's finding.
+pub(super) fn reading_of_absent(part: &TrackedPart, is_complete: bool, is_accepted: bool) -> PartReading {
+    let PartReading { id, group, name, .. } = &part.last_reading;
     let gone = PartReading { id: id.clone(), ..PartReading::ok(*group, name, "gone") };
     if !is_complete {
         return gone.not_checked("it cannot be read now");
     }
-    if let Some(fault) = &part.confirmed
+    if let Some(fault) = &part.confirmed_finding
         && fault.tracking == PartTracking::Array
         && fault.state == PartHealth::Fault
         && !is_accepted
@@ -78,7 +102,7 @@ pub(super) fn reading_of_absent(part: &Part, is_complete: bool, is_accepted: boo
             is_ignored_by_placement: fault.is_ignored_by_placement,
             ..gone
         };
-        return gone.with_finding(PartHealth::Fault, MISSING, &finding);
+        return gone.with_finding(PartHealth::Fault, MISSING_KEY, &finding);
     }
     if !part.is_installed {
         return gone;
@@ -86,5 +110,5 @@ pub(super) fn reading_of_absent(part: &Part, is_complete: bool, is_accepted: boo
     let finding = format!(
         "the drive {name} (serial number {id}) has disappeared or no longer answers. If it was part of a RAID, that has lost redundancy"
     );
-    gone.with_finding(PartHealth::Fault, MISSING, &finding)
+    gone.with_finding(PartHealth::Fault, MISSING_KEY, &finding)
 }

@@ -1,4 +1,6 @@
-//! What a host remembers over a reboot, and the parts that must not vanish.
+//! Tests of the findings that survive a reboot, and of parts whose disappearance is a fault.
+
+use palisade_core::health::ProbeVerdict;
 
 use super::*;
 use crate::format_versions::HOST_PARTS;
@@ -10,7 +12,7 @@ struct Host {
 }
 
 impl Host {
-    /// Reads these parts so often, and returns the parts that have an alarm then.
+    /// Records the same readings `times` times, and returns the ids of the parts that then have an alarm.
     fn read(&mut self, times: usize, parts: &[PartReading], is_complete: bool) -> String {
         let mut settings = HostCheckSettings::default();
         settings.failure_threshold = 3;
@@ -51,7 +53,9 @@ impl Host {
     }
 }
 
-/// Drives such as `sda=A`. The serial number `z` stands for a sleeping drive, `v` for a volume of a RAID or a dead drive, and `u` for a
+/// Parses a list of drives such as `sda=A`, each with its name and serial number.
+///
+/// Three serial numbers are special: `z` is a sleeping drive, `v` a RAID volume or a dead drive, and `u` a
 /// removable drive.
 fn drives(list: &str) -> Vec<PartReading> {
     let drive = |entry: &str| {
@@ -97,7 +101,7 @@ fn a_drive_that_vanishes_is_a_fault_unless_it_is_replaced_or_removable() {
 }
 
 #[test]
-fn the_alarm_of_a_missing_drive_ends_by_its_return_a_new_drive_or_an_acceptance() {
+fn a_missing_drive_alarms_until_it_returns_or_is_replaced_or_accepted() {
     for (later, is_accepted) in [("sda=A sdb=B", false), ("sda=A sdc=C", false), ("sda=A", true)] {
         let mut host = Host::default();
         host.read(1, &drives("sda=A sdb=B"), true);
@@ -114,18 +118,18 @@ fn the_alarm_of_a_missing_drive_ends_by_its_return_a_new_drive_or_an_acceptance(
 
 #[test]
 fn the_fault_of_an_array_does_not_end_with_its_disappearance() {
-    let sound =
+    let healthy =
         PartReading { tracking: PartTracking::Array, ..PartReading::ok(PartGroup::Storage, "md0", "") };
-    let degraded = [sound.clone().with_finding(PartHealth::Fault, "1", "bad")];
-    let sound = [sound];
+    let degraded = [healthy.clone().with_finding(PartHealth::Fault, "1", "bad")];
+    let healthy = [healthy];
     let mut host = Host::default();
-    host.read(3, &sound, true);
+    host.read(3, &healthy, true);
     assert_eq!(host.read(5, &[], true), "");
 
     host.read(3, &degraded, true);
     host.reboot();
     assert_eq!(host.read(9, &[], true), "md0");
-    assert_eq!(host.read(3, &sound, true), "");
+    assert_eq!(host.read(3, &healthy, true), "");
 
     host.read(3, &degraded, true);
     host.read(3, &[], true);
@@ -138,43 +142,44 @@ fn the_fault_of_an_array_does_not_end_with_its_disappearance() {
 }
 
 #[test]
-fn a_past_error_counts_at_once_and_ends_only_by_acceptance() {
+fn a_past_error_alarms_immediately_and_until_it_is_accepted() {
     for tracking in [PartTracking::LogEntry, PartTracking::ErrorCounter] {
-        let sound = PartReading::ok(PartGroup::Memory, "DIMM", "");
+        let healthy = PartReading::ok(PartGroup::Memory, "DIMM", "");
         let error = |key| {
-            [PartReading { tracking, ..sound.clone() }.with_finding(PartHealth::HostFailing, key, "bad")]
+            [PartReading { tracking, ..healthy.clone() }.with_finding(PartHealth::HostFailing, key, "bad")]
         };
         let mut host = Host::default();
         assert_eq!(host.read(1, &error("2"), true), "DIMM");
         host.reboot();
         assert_eq!(host.read(5, &[], true), "DIMM");
         host.now = host.now.after(RETURN_DELAY);
-        assert_eq!(host.read(5, std::slice::from_ref(&sound), true), "DIMM");
+        assert_eq!(host.read(5, std::slice::from_ref(&healthy), true), "DIMM");
         host.accept("DIMM");
         host.reboot();
         assert_eq!(host.read(5, &error("2"), true), "");
         assert_eq!(host.read(1, &error("1"), true), "DIMM");
         host.accept("DIMM");
-        assert_eq!(host.read(5, std::slice::from_ref(&sound), true), "");
+        assert_eq!(host.read(5, std::slice::from_ref(&healthy), true), "");
     }
 }
 
+/// Until the part has been read again, the finding only degrades the BMC probe, and does not fail it.
 #[test]
-fn a_remembered_finding_stands_until_the_part_reads_healthy_and_fails_no_probe() {
-    let sound = PartReading::ok(PartGroup::Cooling, "FAN1", "");
+fn a_remembered_finding_lasts_until_the_part_reads_healthy() {
+    let healthy = PartReading::ok(PartGroup::Cooling, "FAN1", "");
     let failed =
-        PartReading { fails_bmc_probe: true, ..sound.clone() }.with_finding(PartHealth::Fault, "", "bad");
+        PartReading { fails_bmc_probe: true, ..healthy.clone() }.with_finding(PartHealth::Fault, "", "bad");
     let mut host = Host::default();
     host.read(3, &[failed], true);
     host.reboot();
     assert_eq!((host.alarms().as_str(), host.tracker.bmc_finding(host.now)), ("FAN1", None));
     assert_eq!(host.read(5, &[], false), "FAN1");
     assert_eq!(host.tracker.bmc_finding(host.now).unwrap().verdict, ProbeVerdict::Degraded);
-    assert_eq!(host.read(3, &[sound], true), "");
+    assert_eq!(host.read(3, &[healthy], true), "");
 }
 
 #[test]
-fn a_link_that_is_lost_during_a_reboot_is_missed() {
+fn a_link_that_is_lost_during_a_reboot_raises_an_alarm() {
     let bond =
         |links| [PartReading { link_count: Some(links), ..PartReading::ok(PartGroup::Network, "bond0", "") }];
     let mut host = Host::default();

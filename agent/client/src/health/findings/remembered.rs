@@ -1,18 +1,21 @@
-//! The part of the tracker's state that outlives a reboot: confirmed findings, the parts that must not vanish, and the position in the BMC's
-//! event log. Sound readings are left out, so the state of a healthy host does not change.
+//! The state of the finding tracker that survives a reboot: confirmed findings, the parts whose disappearance
+//! is a fault, and the position in the BMC's event log.
+//!
+//! Healthy readings are left out, so the stored state of a healthy host does not keep changing.
 
 use palisade_config::ProbeLevel;
 use palisade_proto::{Duration, Time};
 use serde::{Deserialize, Serialize};
 
-use super::{CHECKS_MAX, Check, FindingTracker, PARTS_MAX, Part, grade_of};
+use super::part::grade_of;
+use super::{CHECKS_MAX, FindingTracker, PARTS_MAX, TrackedCheck, TrackedPart};
 use crate::health::{PartGroup, PartHealth, PartReading};
 
 /// What a host remembers about its parts.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RememberedParts {
-    /// The UUID of the machine. The parts do not move to another machine with the disk.
+    /// The UUID of the machine. If the disk is moved to another machine, the stored parts no longer apply.
     pub machine: String,
     /// See [`crate::health::BmcProgress::memory`].
     pub bmc_memory: String,
@@ -23,19 +26,21 @@ pub struct RememberedParts {
 struct RememberedPart {
     check: String,
     level: ProbeLevel,
-    /// The confirmed finding, or else only the id and the name.
+    /// The confirmed finding. For a healthy part, only the id, group and name are filled in.
     reading: PartReading,
     #[serde(default)]
     is_installed: bool,
     #[serde(default)]
-    members: usize,
-    /// By the clock of the boot in which it was written.
+    #[serde(rename = "members")]
+    max_link_count: usize,
+    /// Relative to the boot during which the record was written.
     #[serde(default)]
-    recovered: Option<Time>,
+    #[serde(rename = "recovered")]
+    recovered_at: Option<Time>,
 }
 
 impl RememberedParts {
-    /// Whether both have the same parts and conditions. The values in a finding's sentence may differ.
+    /// Whether both have the same parts and findings, apart from the values in the findings' descriptions.
     #[must_use]
     pub fn has_same_parts(&self, other: &Self) -> bool {
         self.machine == other.machine
@@ -52,85 +57,88 @@ impl RememberedPart {
             && self.reading.state == other.reading.state
             && self.reading.finding_key == other.reading.finding_key
             && self.is_installed == other.is_installed
-            && self.members == other.members
-            && self.recovered == other.recovered
+            && self.max_link_count == other.max_link_count
+            && self.recovered_at == other.recovered_at
     }
 
-    fn into_part(self, now: Time) -> Part {
-        // A probe must not fail by an old reading: a host without a quorum cannot read a remote BMC, and would never be admitted.
+    fn into_part(self, now: Time) -> TrackedPart {
+        // A stored finding must not fail the BMC probe. The failed probe would keep the host out of the
+        // cluster, and without a quorum the host cannot read a remote BMC to clear the finding.
         let reading = PartReading { fails_bmc_probe: false, ..self.reading };
-        let mut part =
-            Part::new(identity(&reading).not_checked("it has not been read since the agent started"));
+        let mut part = TrackedPart::new(
+            healthy_reading_of(&reading).not_checked("it has not been read since the agent started"),
+        );
         part.is_installed = self.is_installed;
-        part.members = self.members;
-        // The clock starts again at a boot, and so does the time for which workloads are kept away.
-        part.recovered = self.recovered.map(|at| at.min(now));
+        part.max_link_count = self.max_link_count;
+        // The clock restarts at boot, so the stored time can lie in the future. In that case, the period
+        // during which workloads are kept away starts over.
+        part.recovered_at = self.recovered_at.map(|time| time.min(now));
         if reading.state.is_finding() {
-            part.course.observe(grade_of(reading.state), 1, 1);
-            part.confirmed = Some(reading);
+            part.hysteresis.observe(grade_of(reading.state), 1, 1);
+            part.confirmed_finding = Some(reading);
         }
         part
     }
 }
 
-fn identity(reading: &PartReading) -> PartReading {
+fn healthy_reading_of(reading: &PartReading) -> PartReading {
     PartReading { id: reading.id.clone(), ..PartReading::ok(reading.group, &reading.name, "") }
 }
 
 impl FindingTracker {
-    /// What has to outlive a reboot of `machine`, apart from the acceptances.
+    /// Returns the state that has to survive a reboot of `machine`, except for the acceptances.
     #[must_use]
     pub fn remembered(&self, machine: &str) -> RememberedParts {
         let mut parts = Vec::new();
         for (name, check) in &self.checks {
-            // Services stop at each shutdown.
-            let lasting = check.parts.iter().filter(|part| part.last.group != PartGroup::Services);
-            for part in lasting {
-                if part.confirmed.is_none()
-                    && part.recovered.is_none()
-                    && !part.is_installed
-                    && part.members == 0
-                {
+            // Services stop at every shutdown, so their findings are not worth keeping.
+            for part in check.parts.iter().filter(|part| part.last_reading.group != PartGroup::Services) {
+                let is_worth_storing = part.confirmed_finding.is_some()
+                    || part.recovered_at.is_some()
+                    || part.is_installed
+                    || part.max_link_count > 0;
+                if !is_worth_storing {
                     continue;
                 }
-                let reading = part.confirmed.clone().unwrap_or_else(|| identity(&part.last));
-                // An operator who accepts fewer links has chosen the new number.
-                let members = match reading.link_count {
+                let reading =
+                    part.confirmed_finding.clone().unwrap_or_else(|| healthy_reading_of(&part.last_reading));
+                // If an operator has accepted the loss of a link, the lower count is the new normal.
+                let max_link_count = match reading.link_count {
                     Some(count) if reading.state == PartHealth::Fault && self.is_accepted(name, &reading) => {
                         count
                     }
-                    Some(_) | None => part.members,
+                    Some(_) | None => part.max_link_count,
                 };
                 parts.push(RememberedPart {
                     check: name.clone(),
                     level: check.level,
                     reading: PartReading { measurements: Vec::new(), ..reading },
                     is_installed: part.is_installed,
-                    members,
-                    recovered: part.recovered,
+                    max_link_count,
+                    recovered_at: part.recovered_at,
                 });
             }
         }
         RememberedParts { machine: machine.to_owned(), bmc_memory: self.bmc_memory.clone(), parts }
     }
 
-    /// Takes what an earlier agent has stored. Each finding stands until new readings end it.
+    /// Restores the state that an earlier agent has stored. Each finding lasts until new readings end it.
     pub fn restore(&mut self, remembered: RememberedParts, now: Time) {
         self.bmc_memory = remembered.bmc_memory;
         for stored in remembered.parts {
             if self.checks.len() >= CHECKS_MAX && !self.checks.contains_key(&stored.check) {
                 continue;
             }
-            let check = self.checks.entry(stored.check.clone()).or_insert_with(|| Check {
+            let check = self.checks.entry(stored.check.clone()).or_insert_with(|| TrackedCheck {
                 level: stored.level,
-                read: now,
-                every: Duration(0),
-                due: None,
+                last_run_at: now,
+                interval: Duration(0),
+                due_at: None,
                 has_run: false,
                 parts: Vec::new(),
             });
-            // After a slow disk, a check may have run already.
-            check.parts.retain(|part| part.last.id != stored.reading.id);
+            // If loading the stored state was slow, the check may already have reported this part.
+            check.parts.retain(|part| part.last_reading.id != stored.reading.id);
             if check.parts.len() < 2 * PARTS_MAX {
                 check.parts.push(stored.into_part(now));
             }

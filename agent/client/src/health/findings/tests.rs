@@ -1,68 +1,87 @@
+//! Tests of how readings confirm and end findings, and of how operators accept them.
+
+use palisade_core::health::ProbeVerdict;
+
 use super::*;
+use crate::health::MeasureKind;
 
-const EVERY: Duration = Duration::secs(30);
+const INTERVAL: Duration = Duration::secs(30);
 
-/// One check with one part, read every 30 s.
+/// A tracker with a single check that runs every 30 s.
 #[derive(Default)]
-struct Bench {
-    findings: FindingTracker,
+struct Fixture {
+    tracker: FindingTracker,
     now: Time,
 }
 
-impl Bench {
-    fn take(&mut self, items: Vec<PartReading>, is_complete: bool) {
+impl Fixture {
+    fn record(&mut self, readings: Vec<PartReading>, is_complete: bool) {
         let mut settings = HostCheckSettings::default();
-        (settings.failure_threshold, settings.recovery_threshold) = (3, 3);
-        self.now = self.now.after(EVERY);
+        settings.failure_threshold = 3;
+        settings.recovery_threshold = 3;
+        self.now = self.now.after(INTERVAL);
         let result = CheckResult {
             check: BMC_CHECK.to_owned(),
             level: ProbeLevel::Readiness,
-            next_run_in_ms: EVERY.0,
+            next_run_in_ms: INTERVAL.0,
             is_complete,
-            parts: items,
+            parts: readings,
             bmc_progress: None,
         };
-        self.findings.record_result(result, &settings, Duration::secs(15), self.now);
+        self.tracker.record_result(result, &settings, Duration::secs(15), self.now);
     }
 
-    /// Readings: `o` ok, `f` a fault, `g` another fault, `!` failing, `?` not checked, `-` gone, `x` the check has failed, `1` and `2` its links, and `A` is an
-    /// acceptance. After each: `.` no alarm, `f` faulty, `r` recovered, `!` failing.
-    fn play(&mut self, readings: &str) -> String {
-        let item = || PartReading::ok(PartGroup::Cooling, "CPU Temp", "");
-        let mut after = |reading| {
-            match reading {
-                'o' => self.take(vec![item()], true),
-                'f' | 'g' => self
-                    .take(vec![item().with_finding(PartHealth::Fault, &format!("{reading}"), "bad")], true),
-                '!' => self.take(vec![item().with_finding(PartHealth::HostFailing, "hot", "hot")], true),
-                '?' => self.take(vec![item().with_id("unknown").not_checked("asleep")], true),
-                '1' | '2' => self.take(
-                    vec![PartReading { link_count: Some(if reading == '1' { 1 } else { 2 }), ..item() }],
+    /// Plays a sequence of events for one part, and returns the alarm state after each event.
+    ///
+    /// Each character of `events` is one event:
+    /// - `o`: the part is healthy
+    /// - `f`, `g`: the part has one of two different faults
+    /// - `!`: the host is about to fail
+    /// - `?`: the part was not checked
+    /// - `-`: the part is not listed
+    /// - `x`: the check has failed
+    /// - `1`, `2`: the part has this number of links
+    /// - `A`: an operator accepts the finding
+    ///
+    /// The alarm states are `.` (no alarm), `f` (faulty), `r` (recently recovered) and `!` (about to fail).
+    fn play(&mut self, events: &str) -> String {
+        let healthy = || PartReading::ok(PartGroup::Cooling, "CPU Temp", "");
+        let mut alarm_state_after = |event| {
+            match event {
+                'o' => self.record(vec![healthy()], true),
+                'f' | 'g' => self.record(
+                    vec![healthy().with_finding(PartHealth::Fault, &format!("{event}"), "bad")],
                     true,
                 ),
-                '-' | 'x' => self.take(Vec::new(), reading == '-'),
-                _ => drop(self.findings.accept("cpu temp", self.now).unwrap()),
+                '!' => self.record(vec![healthy().with_finding(PartHealth::HostFailing, "hot", "hot")], true),
+                '?' => self.record(vec![healthy().with_id("unknown").not_checked("asleep")], true),
+                '1' | '2' => self.record(
+                    vec![PartReading { link_count: Some(if event == '1' { 1 } else { 2 }), ..healthy() }],
+                    true,
+                ),
+                '-' | 'x' => self.record(Vec::new(), event == '-'),
+                _ => drop(self.tracker.accept("cpu temp", self.now).unwrap()),
             }
-            match self.findings.alarms("a", true, self.now).first() {
+            match self.tracker.alarms("a", true, self.now).first() {
                 None => '.',
                 Some(alarm) if alarm.code == AlarmCode::HostFailing => '!',
-                Some(_) if self.findings.part_reports(self.now)[0].has_recovered => 'r',
+                Some(_) if self.tracker.part_reports(self.now)[0].has_recovered => 'r',
                 Some(_) => 'f',
             }
         };
-        readings.chars().map(&mut after).collect()
+        events.chars().map(&mut alarm_state_after).collect()
     }
 }
 
 #[test]
-fn a_finding_begins_ends_and_is_accepted_by_readings_in_a_row() {
-    for (readings, alarms) in [
+fn consecutive_readings_confirm_and_end_findings() {
+    for (events, alarms) in [
         ("ffoffo", "......"),
         ("fffooo", "..fff."),
         ("fff???xxxx", "..ffffffff"),
         ("fff---", "..fff."),
         ("1112111222", "......fff."),
-        // One wrong reading moves no workload.
+        // A single wrong reading must not cause an evacuation.
         ("ff!ff!!f", "..ffffff"),
         ("f!!!!!", "..fff!"),
         ("!!!oooooA", "..!!!rrr."),
@@ -77,45 +96,47 @@ fn a_finding_begins_ends_and_is_accepted_by_readings_in_a_row() {
         ("fffA---fff", "..f......f"),
         ("fAffff", "......"),
     ] {
-        assert_eq!(Bench::default().play(readings), alarms, "{readings}");
+        assert_eq!(Fixture::default().play(events), alarms, "{events}");
     }
 }
 
 #[test]
-fn a_restart_keeps_the_findings_and_a_reboot_keeps_the_acceptances() {
-    let mut bench = Bench::default();
-    bench.play("!!!ooo");
-    let remembered = std::mem::take(&mut bench.findings).remembered("machine");
-    bench.findings.restore(remembered, bench.now);
-    assert_eq!(bench.play("o"), "r");
-    assert!(bench.findings.part_reports(bench.now)[0].blocks_placement());
-    bench.now = bench.now.after(RETURN_DELAY);
-    assert_eq!(bench.play("offfA"), "...f.");
-    let mut rebooted = Bench::default();
-    rebooted.findings.restore_accepted(bench.findings.accepted().clone());
+fn findings_and_acceptances_can_be_restored() {
+    let mut fixture = Fixture::default();
+    fixture.play("!!!ooo");
+    let remembered = std::mem::take(&mut fixture.tracker).remembered("machine");
+    fixture.tracker.restore(remembered, fixture.now);
+    assert_eq!(fixture.play("o"), "r");
+    assert!(fixture.tracker.part_reports(fixture.now)[0].blocks_placement());
+    fixture.now = fixture.now.after(RETURN_DELAY);
+    assert_eq!(fixture.play("offfA"), "...f.");
+    let mut rebooted = Fixture::default();
+    rebooted.tracker.restore_accepted(fixture.tracker.accepted().clone());
     assert_eq!(rebooted.play("xoffff"), "......");
-    let mut repaired = Bench::default();
-    repaired.findings.restore_accepted(bench.findings.accepted().clone());
+    let mut repaired = Fixture::default();
+    repaired.tracker.restore_accepted(fixture.tracker.accepted().clone());
     assert_eq!(repaired.play("---fff"), ".....f");
 }
 
+/// Also checks that an overdue result no longer counts as healthy.
 #[test]
-fn a_change_is_read_again_soon_and_an_old_reading_does_not_pass() {
-    let mut bench = Bench::default();
-    let is_due_soon = |bench: &Bench| bench.findings.is_due(bench.now.after(Duration::secs(15)));
-    for (readings, is_due) in
+fn an_unconfirmed_change_is_rechecked_early() {
+    let mut fixture = Fixture::default();
+    let is_due_soon = |fixture: &Fixture| fixture.tracker.is_due(fixture.now.after(Duration::secs(15)));
+    for (events, is_due) in
         [("o", false), ("f", true), ("ff", false), ("x", false), ("o", true), ("oo", false)]
     {
-        bench.play(readings);
-        assert_eq!(is_due_soon(&bench), is_due, "{readings}");
+        fixture.play(events);
+        assert_eq!(is_due_soon(&fixture), is_due, "{events}");
     }
-    let verdict = |after| bench.findings.probe_reports(bench.now.after(Duration::secs(after)))[0].1.verdict;
+    let verdict =
+        |after| fixture.tracker.probe_reports(fixture.now.after(Duration::secs(after)))[0].1.verdict;
     assert_eq!([verdict(200), verdict(220)], [ProbeVerdict::Healthy, ProbeVerdict::Unknown]);
 }
 
 #[test]
-fn a_disk_that_fills_and_a_module_that_wears_are_named() {
-    let mut bench = Bench::default();
+fn trends_warn_of_a_filling_disk_and_a_wearing_memory_module() {
+    let mut fixture = Fixture::default();
     for round in 0..1000 {
         let round = f64::from(round);
         let disk = |name, from: f64| {
@@ -130,10 +151,10 @@ fn a_disk_that_fills_and_a_module_that_wears_are_named() {
             500.0 + round / 50.0,
             MeasureKind::CorrectedErrors,
         );
-        bench.take(vec![disk("/srv", 70.0), disk("/new", 10.0), module], true);
+        fixture.record(vec![disk("/srv", 70.0), disk("/new", 10.0), module], true);
     }
     let alarms: Vec<String> =
-        bench.findings.alarms("a", true, bench.now).into_iter().map(|alarm| alarm.message).collect();
+        fixture.tracker.alarms("a", true, fixture.now).into_iter().map(|alarm| alarm.message).collect();
     assert_eq!(
         alarms,
         [
@@ -143,11 +164,12 @@ fn a_disk_that_fills_and_a_module_that_wears_are_named() {
     );
 }
 
+/// Also checks that parts with the same id get distinct suffixes.
 #[test]
-fn many_findings_of_one_check_raise_few_alarms_and_twins_are_told_apart() {
-    let mut bench = Bench::default();
+fn the_number_of_alarms_per_check_is_limited() {
+    let mut fixture = Fixture::default();
     for _ in 0..3 {
-        bench.take(
+        fixture.record(
             vec![
                 PartReading::ok(PartGroup::Drives, "Status", "").with_finding(PartHealth::Fault, "", "bad");
                 2 * PARTS_MAX
@@ -155,26 +177,26 @@ fn many_findings_of_one_check_raise_few_alarms_and_twins_are_told_apart() {
             true,
         );
     }
-    let alarms = bench.findings.alarms("a", false, bench.now);
+    let alarms = fixture.tracker.alarms("a", false, fixture.now);
     assert_eq!((alarms.len(), alarms[1].part.as_str()), (ALARMS_MAX, "Status#2"));
     assert!(alarms[ALARMS_MAX - 1].message.ends_with("shows 392 more of this kind"));
-    assert_eq!(bench.findings.accept("Status#2", bench.now).unwrap().len(), 1);
+    assert_eq!(fixture.tracker.accept("Status#2", fixture.now).unwrap().len(), 1);
     assert!(
-        bench
-            .findings
-            .accept("x", bench.now)
+        fixture
+            .tracker
+            .accept("x", fixture.now)
             .unwrap_err()
             .starts_with("x has no finding. Write one of: Status, Status#3")
     );
 }
 
 #[test]
-fn a_probe_of_kind_bmc_fails_only_by_a_threshold() {
+fn only_marked_findings_fail_the_bmc_probe() {
     for (fails_probe, verdict) in [(false, ProbeVerdict::Degraded), (true, ProbeVerdict::Failed)] {
-        let mut bench = Bench::default();
-        assert_eq!(bench.findings.bmc_finding(bench.now), None);
+        let mut fixture = Fixture::default();
+        assert_eq!(fixture.tracker.bmc_finding(fixture.now), None);
         for _ in 0..3 {
-            bench.take(
+            fixture.record(
                 vec![PartReading {
                     fails_bmc_probe: fails_probe,
                     ..PartReading::ok(PartGroup::Power, "x", "").with_finding(PartHealth::Fault, "", "bad")
@@ -182,7 +204,7 @@ fn a_probe_of_kind_bmc_fails_only_by_a_threshold() {
                 true,
             );
         }
-        assert_eq!(bench.findings.bmc_finding(bench.now).unwrap().verdict, verdict);
+        assert_eq!(fixture.tracker.bmc_finding(fixture.now).unwrap().verdict, verdict);
     }
 }
 
@@ -201,26 +223,37 @@ fn a_lost_redundancy_is_accepted_with_its_cause_and_a_later_one_is_not() {
         ),
         (vec![fault("PS2")], vec![fault("PS2"), fault("PS3"), lost()], "PS3", ProbeVerdict::Failed),
     ] {
-        let mut bench = Bench::default();
-        (0..3).for_each(|_| bench.take(at_acceptance.clone(), true));
-        bench.findings.accept("PS2", bench.now).unwrap();
-        (0..3).for_each(|_| bench.take(later.clone(), true));
+        let mut fixture = Fixture::default();
+        for _ in 0..3 {
+            fixture.record(at_acceptance.clone(), true);
+        }
+        fixture.tracker.accept("PS2", fixture.now).unwrap();
+        for _ in 0..3 {
+            fixture.record(later.clone(), true);
+        }
         let parts: String =
-            bench.findings.alarms("a", true, bench.now).into_iter().map(|alarm| alarm.part).collect();
-        assert_eq!((parts.as_str(), bench.findings.probe_reports(bench.now)[0].1.verdict), (alarms, verdict));
+            fixture.tracker.alarms("a", true, fixture.now).into_iter().map(|alarm| alarm.part).collect();
+        assert_eq!(
+            (parts.as_str(), fixture.tracker.probe_reports(fixture.now)[0].1.verdict),
+            (alarms, verdict)
+        );
     }
 }
 
 #[test]
-fn a_bridge_whose_last_port_is_removed_cuts_off_until_that_is_accepted() {
-    let mut bench = Bench::default();
-    for (ports, cuts_off) in [(0, false), (2, false), (1, false), (0, true)] {
-        bench.take(
+fn a_bridge_without_ports_breaks_the_network_until_accepted() {
+    let mut fixture = Fixture::default();
+    for (ports, breaks_network) in [(0, false), (2, false), (1, false), (0, true)] {
+        fixture.record(
             vec![PartReading { link_count: Some(ports), ..PartReading::ok(PartGroup::Network, "br0", "") }],
             true,
         );
-        assert_eq!(bench.findings.part_reports(bench.now)[0].may_break_network(), cuts_off, "{ports}");
+        assert_eq!(
+            fixture.tracker.part_reports(fixture.now)[0].may_break_network(),
+            breaks_network,
+            "{ports}"
+        );
     }
-    bench.findings.accept("br0", bench.now).unwrap();
-    assert!(!bench.findings.part_reports(bench.now)[0].may_break_network());
+    fixture.tracker.accept("br0", fixture.now).unwrap();
+    assert!(!fixture.tracker.part_reports(fixture.now)[0].may_break_network());
 }
