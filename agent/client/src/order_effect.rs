@@ -1,7 +1,12 @@
-//! Whether an order has taken effect. Commands, the steps of plans and the page all ask here.
+//! Determines from a cluster's status whether an operator's order has taken effect.
 //!
-//! Decides: from a status, whether the effect is there. Never: gives an order, takes one back, or waits.
+//! An agent accepts an order, such as a move or a drain, long before the work is done. Commands, plans and
+//! the web UI therefore poll the status, and use [`OrderEffect`] to interpret it. This module neither gives
+//! orders nor waits.
+//!
+//! An *incarnation* is one run of a host, until it reboots or its agent is stopped.
 
+mod drain;
 mod fence;
 mod kills;
 mod service_health;
@@ -15,17 +20,18 @@ use palisade_core::record::AlarmCode;
 
 use crate::order::UnresolvedOrder;
 use crate::routes::{self, AgentError};
-use crate::status::{DesiredState, HostState, HostStatus, MigrationStatus, PinnedTo, Status, WorkloadStatus};
+use crate::status::{DesiredState, HostState, HostStatus, MigrationStatus, Status, WorkloadStatus};
 use crate::wording::join_with_and;
 pub use fence::AcceptedFenceOrder;
 
-/// For so long, an order is followed. By default, a guest may take half of it to shut down, and then has to start and answer.
+/// How long callers wait for an order to take effect. With the default settings, a guest may take half of
+/// this time to shut down, and then still has to start and pass its health check.
 pub const EFFECT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The advice while a host has not acknowledged that fencing is disarmed.
 pub const DISARM_PENDING_WARNING: &str = "Do not work on the network yet";
 
-/// What an order is to bring about.
+/// The state that an order is meant to bring about.
 #[derive(Debug)]
 pub enum OrderEffect<'a> {
     /// No host runs this workload.
@@ -39,15 +45,15 @@ pub enum OrderEffect<'a> {
         /// The host.
         host: &'a str,
     },
-    /// Another host than before runs this workload.
+    /// The workload runs on a different host than before.
     Moved {
         /// The workload.
         workload: &'a str,
-        /// The host that ran it before the order.
+        /// The host that ran the workload before the order.
         from_host: Option<String>,
-        /// The host that the operator has named.
+        /// The target host, if the operator has chosen one.
         to_host: Option<&'a str>,
-        /// Whether the previous host was seen without it since the order.
+        /// Whether any status since the order has shown the workload as not running.
         has_left_source: bool,
     },
     /// This host runs no workload that another host could run.
@@ -58,28 +64,28 @@ pub enum OrderEffect<'a> {
     Member(&'a str),
     /// This host is out of the cluster.
     OutOfCluster(&'a str),
-    /// A fence has proven a host off, or isolated.
+    /// A fence has confirmed that a host is off or isolated.
     Fenced(AcceptedFenceOrder<'a>),
-    /// A host that may return reads `on`, if a device can power it on.
+    /// An unfenced host is powered on, if a fence device can do that.
     PoweredOn(AcceptedFenceOrder<'a>),
-    /// A host that may return is a member.
+    /// An unfenced host is a member again.
     Returned(AcceptedFenceOrder<'a>),
-    /// A host is off by an operator's word. It does not matter that its fence has failed.
+    /// An operator has confirmed that a host is off. An earlier failed fence does not matter.
     ConfirmedOff {
         /// The host.
         host: &'a str,
-        /// Its life before the order.
+        /// The host's incarnation before the order.
         incarnation: Option<String>,
     },
-    /// Automatic fencing is armed, or is not.
+    /// Automatic fencing is armed (`true`) or disarmed (`false`).
     FencingArmed(bool),
-    /// The host of this workload leaves it alone.
+    /// This workload is no longer checked, restarted or moved.
     Unmanaged(&'a str),
-    /// The host of this workload looks after it again.
+    /// This workload is managed again.
     Managed(&'a str),
     /// The hosts of this site may run workloads again.
     SiteUndrained(&'a str),
-    /// This site runs no workload that the other site could run, and those that have left it run.
+    /// All workloads of this site that can run at the other site are running there.
     SiteDrained(&'a str),
     /// A host of a site could take a workload over now.
     SiteCanTakeOver {
@@ -92,21 +98,22 @@ pub enum OrderEffect<'a> {
     },
 }
 
-/// What a status says about an effect, with a sentence for the operator.
+/// The progress of an order, with a message for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EffectProgress {
-    /// The effect is there.
+    /// The order has taken effect.
     Done(String),
-    /// The order has ended without its effect.
+    /// The order has ended without taking effect.
     Failed(String),
-    /// The effect is not there yet.
+    /// The order has not taken effect yet.
     Pending(String),
-    /// Nothing is under way. The news of the order may not have reached all hosts yet.
+    /// The order has not taken effect, and nothing is working towards it. This can be temporary, because the
+    /// order may not have reached all hosts yet.
     Stuck(String),
 }
 
 impl EffectProgress {
-    /// Whether the effect is there.
+    /// Whether the order has taken effect.
     #[must_use]
     pub fn is_done(&self) -> bool {
         matches!(self, Self::Done(_))
@@ -114,14 +121,16 @@ impl EffectProgress {
 }
 
 impl<'a> OrderEffect<'a> {
-    /// The effect of an order. `before` is the host that ran its workload, or [the life](AcceptedFenceOrder::incarnation_of) of its host. `None`: a status does not
-    /// show the effect of this order.
+    /// Returns the intended effect of `order`, or `None` if a status cannot show that effect.
+    ///
+    /// `before` describes the state before the order. For a move, it is the host that ran the workload. For a
+    /// fence or a confirmation, it is the host's [incarnation](AcceptedFenceOrder::incarnation_of).
     #[must_use]
-    pub fn from_order(wanted: &'a UnresolvedOrder, before: Option<String>) -> Option<Self> {
-        let (name, to) =
-            (wanted.subject.as_str(), Some(wanted.target_host.as_str()).filter(|to| !to.is_empty()));
+    pub fn from_order(order: &'a UnresolvedOrder, before: Option<String>) -> Option<Self> {
+        let name = order.subject.as_str();
+        let to_host = Some(order.target_host.as_str()).filter(|host| !host.is_empty());
         let moved =
-            || Self::Moved { workload: name, from_host: before.clone(), to_host: to, has_left_source: false };
+            || Self::Moved { workload: name, from_host: before.clone(), to_host, has_left_source: false };
         let effects = [
             (OrderKind::Stop, Self::Stopped(name)),
             (OrderKind::Start, Self::Runs(name)),
@@ -141,25 +150,26 @@ impl<'a> OrderEffect<'a> {
             (OrderKind::SiteAway, Self::SiteDrained(name)),
             (OrderKind::SiteBack, Self::SiteUndrained(name)),
         ];
-        effects.into_iter().find_map(|(known, effect)| (known == wanted.kind).then_some(effect))
+        effects.into_iter().find(|(kind, _)| *kind == order.kind).map(|(_, effect)| effect)
     }
 
-    /// A move, by the status before the order.
+    /// Returns the effect of a move, given the status before the order.
     #[must_use]
-    pub fn for_move(workload: &'a str, to: Option<&'a str>, before: Option<&Status>) -> Self {
-        let from =
+    pub fn for_move(workload: &'a str, to_host: Option<&'a str>, before: Option<&Status>) -> Self {
+        let from_host =
             before.and_then(|status| status.workload_named(workload)?.running_host()).map(str::to_owned);
-        Self::Moved { workload, from_host: from, to_host: to, has_left_source: false }
+        Self::Moved { workload, from_host, to_host, has_left_source: false }
     }
 
-    /// Says how long ago the order was sent. This tells its fence from an earlier one.
+    /// Sets how long ago the order was sent, which distinguishes this order's fence from an earlier one.
     pub fn set_age(&mut self, age: Duration) {
         if let Self::Fenced(order) | Self::PoweredOn(order) | Self::Returned(order) = self {
             order.age = age;
         }
     }
 
-    /// The order, if it is a `fence` or an `unfence`. Only the host that carries it out knows how it goes.
+    /// Returns the order if it is a `fence` or an `unfence`. Only the host that executes such an order knows
+    /// its progress.
     #[must_use]
     pub fn fence_order(&self) -> Option<&AcceptedFenceOrder<'a>> {
         if let Self::Fenced(order) | Self::PoweredOn(order) | Self::Returned(order) = self {
@@ -168,44 +178,47 @@ impl<'a> OrderEffect<'a> {
         None
     }
 
-    /// Reads the status of the host that knows about this effect, through the agent at `socket`.
+    /// Reads the status of the host that knows best about this effect, through the agent at `socket`.
     ///
     /// # Errors
-    /// That host or the local agent does not answer.
+    /// Fails if the local agent does not answer, or another host whose status is essential.
     pub fn read_status(&self, socket: &Path) -> Result<Status, AgentError> {
-        if let Self::SiteCanTakeOver { current_host: from, .. } = self {
-            return routes::status().for_host(from).send(socket);
+        if let Self::SiteCanTakeOver { current_host, .. } = self {
+            return routes::status().for_host(current_host).send(socket);
         }
-        let own = routes::status().send(socket)?;
+        let local_status = routes::status().send(socket)?;
         if let Some(order) = self.fence_order()
-            && !order.is_handled_by(&own)
+            && !order.is_handled_by(&local_status)
         {
-            let mut others = order
-                .forwarding_candidates(&own)
+            let mut remote_statuses = order
+                .forwarding_candidates(&local_status)
                 .filter_map(|host| routes::status().for_host(host).send(socket).ok());
-            let there = others.find(|there| order.is_handled_by(there));
-            drop(others);
-            return Ok(there.unwrap_or(own));
+            let handler_status = remote_statuses.find(|handler_status| order.is_handled_by(handler_status));
+            drop(remote_statuses);
+            return Ok(handler_status.unwrap_or(local_status));
         }
         if let Self::Unmanaged(name) | Self::Managed(name) = self
-            && let Some(host) = own.workload_named(name).and_then(WorkloadStatus::running_host)
-            && host != own.host
+            && let Some(host) = local_status.workload_named(name).and_then(WorkloadStatus::running_host)
+            && host != local_status.host
         {
             return routes::status().for_host(host).send(socket);
         }
-        // A host that goes into maintenance stops answering.
-        let there = self
-            .migration_source(&own)
-            .filter(|host| *host != own.host)
-            .map(|host| routes::status().for_host(host).send(socket));
-        Ok(there.and_then(Result::ok).unwrap_or(own))
+        // Fall back to the local status, because a host that enters maintenance stops answering.
+        if let Some(source) = self.migration_source(&local_status)
+            && source != local_status.host
+            && let Ok(source_status) = routes::status().for_host(source).send(socket)
+        {
+            return Ok(source_status);
+        }
+        Ok(local_status)
     }
 
-    /// The host that still has a guest which the order moves. Only that host knows how its migration goes.
+    /// Returns the host that still runs a guest which the order moves. Only that host knows the progress of
+    /// the migration.
     #[must_use]
     pub fn migration_source(&self, status: &Status) -> Option<&str> {
-        let (host, only) = match self {
-            Self::Moved { workload, from_host: from, .. } => (from.as_deref()?, Some(*workload)),
+        let (host, only_workload) = match self {
+            Self::Moved { workload, from_host, .. } => (from_host.as_deref()?, Some(*workload)),
             Self::Drained(host) | Self::OutOfCluster(host) => (*host, None),
             Self::Stopped(_)
             | Self::Runs(_)
@@ -223,99 +236,99 @@ impl<'a> OrderEffect<'a> {
             | Self::SiteDrained(_)
             | Self::SiteCanTakeOver { .. } => return None,
         };
-        let mut guests = status
-            .workloads
-            .iter()
-            .filter(|one| one.guest.is_some() && only.is_none_or(|name| name == one.name));
-        guests.any(|one| one.busy_hosts.iter().any(|on| on == host)).then_some(host)
+        let mut guests = status.workloads.iter().filter(|workload| {
+            workload.guest.is_some() && only_workload.is_none_or(|name| name == workload.name)
+        });
+        let has_guest = guests.any(|guest| guest.busy_hosts.iter().any(|busy_host| busy_host == host));
+        if has_guest { Some(host) } else { None }
     }
 
-    /// The live migrations that the order waits for, each with its workload.
+    /// Returns the live migrations that the order waits for, each with the name of its workload.
     #[must_use]
     pub fn migrations<'s>(&self, status: &'s Status) -> Vec<(&'s str, &'s MigrationStatus)> {
-        let is_meant = |name: &str| !matches!(self, Self::Moved { workload, .. } if *workload != name);
-        let guests = status
+        if self.migration_source(status).is_none() {
+            return Vec::new();
+        }
+        let only_workload = if let Self::Moved { workload, .. } = self { Some(*workload) } else { None };
+        status
             .workloads
             .iter()
-            .filter(|one| is_meant(&one.name) && self.migration_source(status).is_some());
-        guests.filter_map(|one| Some((one.name.as_str(), one.guest.as_ref()?.migration.as_ref()?))).collect()
+            .filter(|workload| only_workload.is_none_or(|name| name == workload.name))
+            .filter_map(|workload| {
+                Some((workload.name.as_str(), workload.guest.as_ref()?.migration.as_ref()?))
+            })
+            .collect()
     }
 
-    /// Why a guest goes on running where it was, once no other one migrates.
-    fn not_migrated(&self, status: &Status) -> Option<String> {
-        let host = self.migration_source(status).filter(|_| self.migrations(status).is_empty())?;
+    /// Returns why a guest has stayed on its host. A failure is reported only once all migrations have ended.
+    fn migration_failure(&self, status: &Status) -> Option<String> {
+        let host = self.migration_source(status)?;
+        if !self.migrations(status).is_empty() {
+            return None;
+        }
         if let Self::Moved { workload: name, .. } = self {
-            let why = status.workload_named(name)?.guest.as_ref()?.move_failure.as_ref()?;
+            let reason = status.workload_named(name)?.guest.as_ref()?.move_failure.as_ref()?;
             return Some(format!(
-                "guest {name} was not moved, and goes on running on {host}: {why}. Repair the cause, or add --restart to accept a restart of the guest"
+                "guest {name} was not moved, and goes on running on {host}: {reason}. Repair the cause, or add --restart to accept a restart of the guest"
             ));
         }
-        let failed: Vec<&str> = status
+        let failures: Vec<&str> = status
             .active_alarms()
             .filter(|alarm| alarm.code == AlarmCode::MigrationFailed)
             .map(|alarm| alarm.message)
             .collect();
-        (!failed.is_empty()).then(|| failed.join(". "))
+        if failures.is_empty() { None } else { Some(failures.join(". ")) }
     }
 
-    /// Why a workload that is to run does not, once its hosts have tried.
+    /// Returns why the order's workload could not be started, once no host is trying any more.
     #[must_use]
     pub fn start_failure<'s>(&self, status: &'s Status) -> Option<&'s str> {
         let (Self::Runs(name) | Self::Moved { workload: name, .. }) = self else { return None };
-        status.workload_named(name).filter(|workload| workload.busy_hosts.is_empty())?;
-        let failed = status.active_alarms().find(|alarm| {
+        if !status.workload_named(name)?.busy_hosts.is_empty() {
+            return None;
+        }
+        let failure_alarm = status.active_alarms().find(|alarm| {
             matches!(
                 alarm.code,
                 AlarmCode::WorkloadFailed | AlarmCode::RunsNowhere | AlarmCode::WorkloadOutsideItsHosts
             ) && alarm.is_about_workload(name)
         });
-        failed.map(|alarm| alarm.message)
+        failure_alarm.map(|alarm| alarm.message)
     }
 
-    /// Whether the hosts have done their part. [`Self::overall_progress`] also waits for the answers of the workloads. A move remembers the earlier
-    /// statuses that it was given.
+    /// Returns whether the hosts have done their part of the order. [`Self::overall_progress`] also waits for
+    /// the workloads' health checks.
+    ///
+    /// For a move, this remembers earlier statuses, in order to notice a workload that has stopped and then
+    /// restarted on its old host.
     pub fn progress(&mut self, status: &Status) -> EffectProgress {
-        // A host that goes into maintenance gives up its quorum itself, and a fence can take it away.
-        let knows_fence = self.fence_order().is_some_and(|order| order.is_handled_by(status));
-        if !status.quorate && !matches!(self, Self::OutOfCluster(_)) && !knows_fence {
+        // A status without a quorum is normally unreliable. However, a host that enters maintenance gives up
+        // its quorum on purpose, and a fence can cost the fencing host its quorum.
+        let is_fencing_host = self.fence_order().is_some_and(|order| order.is_handled_by(status));
+        if !status.quorate && !matches!(self, Self::OutOfCluster(_)) && !is_fencing_host {
             return EffectProgress::Pending(format!(
                 "{} has no quorum, and cannot tell what the other hosts run",
                 status.host
             ));
         }
-        if let Some(why) = self.not_migrated(status) {
-            return EffectProgress::Failed(why);
+        if let Some(reason) = self.migration_failure(status) {
+            return EffectProgress::Failed(reason);
         }
-        let runs_on = |name: &str| status.workload_named(name).and_then(WorkloadStatus::running_host);
         match self {
-            Self::Stopped(name) => stopped(status, name),
-            Self::Runs(name) => runs(name, runs_on(name), |_| true),
-            Self::RunsOn { workload, host } => runs(workload, runs_on(workload), |on| on == *host),
-            Self::Moved { workload: name, from_host: from, to_host: to, has_left_source: left } => {
-                let on = runs_on(name);
-                *left |= on.is_none();
-                match (on, *to) {
-                    (Some(host), _) if Some(host) == from.as_deref() && *left => {
-                        EffectProgress::Failed(format!(
-                            "workload {name} was not moved, and runs on {host} again. To see the cause, run `palisade why {name}`"
-                        ))
-                    }
-                    (Some(host), Some(to))
-                        if host != to && from.as_deref().is_some_and(|from| from != host) =>
-                    {
-                        EffectProgress::Failed(format!(
-                            "workload {name} runs on {host}, and not on {to}. To see the cause, run `palisade why {name}`"
-                        ))
-                    }
-                    (_, Some(to)) => runs(name, on, |host| host == to),
-                    (_, None) => runs(name, on, |host| Some(host) != from.as_deref()),
-                }
+            Self::Stopped(name) => stop_progress(status, name),
+            Self::Runs(name) => start_progress(name, running_host(status, name), |_| true),
+            Self::RunsOn { workload, host } => {
+                start_progress(workload, running_host(status, workload), |current_host| current_host == *host)
             }
-            Self::Drained(name) => drained(status, name),
-            Self::Undrained(name) => match status.host_named(name).is_some_and(|host| !host.drained) {
-                true => EffectProgress::Done(format!("{name} may run workloads again")),
-                false => EffectProgress::Pending(format!("{name} is still drained")),
-            },
+            Self::Moved { workload, from_host, to_host, has_left_source } => {
+                *has_left_source |= running_host(status, workload).is_none();
+                move_progress(status, workload, from_host.as_deref(), *to_host, *has_left_source)
+            }
+            Self::Drained(name) => drain::host_progress(status, name),
+            Self::Undrained(name) if status.host_named(name).is_some_and(|host| !host.drained) => {
+                EffectProgress::Done(format!("{name} may run workloads again"))
+            }
+            Self::Undrained(name) => EffectProgress::Pending(format!("{name} is still drained")),
             Self::Member(name) if status.view.iter().any(|member| member == name) => {
                 EffectProgress::Done(format!("{name} is a member"))
             }
@@ -331,62 +344,54 @@ impl<'a> OrderEffect<'a> {
             Self::Fenced(order) => order.fence_progress(status),
             Self::PoweredOn(order) => order.power_on_progress(status),
             Self::Returned(order) => order.return_progress(status),
-            Self::ConfirmedOff { host, incarnation: life } => power_off_progress(status, host, life.as_ref()),
+            Self::ConfirmedOff { host, incarnation } => {
+                power_off_progress(status, host, incarnation.as_ref())
+            }
             Self::FencingArmed(true) if status.disarmed_remaining_ms.is_none() => {
                 EffectProgress::Done("automatic fencing is armed".to_owned())
             }
             Self::FencingArmed(true) => EffectProgress::Pending("automatic fencing is disarmed".to_owned()),
             Self::FencingArmed(false) => disarm_progress(status),
-            Self::Unmanaged(name) => match is_unmanaged(status, name) {
-                true => EffectProgress::Done(format!(
-                    "workload {name} is unmanaged: you may work on it. Afterwards, run `palisade workload manage {name}`"
-                )),
-                false => EffectProgress::Pending(format!("workload {name} is still managed")),
-            },
-            Self::Managed(name) => match is_unmanaged(status, name) {
-                true => EffectProgress::Pending(format!("workload {name} is still unmanaged")),
-                false => EffectProgress::Done(format!("workload {name} is managed again")),
-            },
+            Self::Unmanaged(name) if is_unmanaged(status, name) => EffectProgress::Done(format!(
+                "workload {name} is unmanaged: you may work on it. Afterwards, run `palisade workload manage {name}`"
+            )),
+            Self::Unmanaged(name) => EffectProgress::Pending(format!("workload {name} is still managed")),
+            Self::Managed(name) if is_unmanaged(status, name) => {
+                EffectProgress::Pending(format!("workload {name} is still unmanaged"))
+            }
+            Self::Managed(name) => EffectProgress::Done(format!("workload {name} is managed again")),
             Self::SiteUndrained(site) => match status.hosts_at(site).find(|host| host.drained) {
                 Some(host) => EffectProgress::Pending(format!("{} is still drained", host.name)),
                 None => EffectProgress::Done(format!("site {site} may run workloads again")),
             },
-            Self::SiteDrained(site) => away(status, site),
-            Self::SiteCanTakeOver { workload: name, site, .. } => {
-                let is_there = |host: &str| status.site_of(host) == Some(site);
-                match status.workload_named(name) {
-                    Some(one) if can_run(one, is_there) => {
-                        EffectProgress::Done(format!("workload {name} can run at site {site}"))
-                    }
-                    Some(one) if is_copied_to(status, one, is_there) => EffectProgress::Pending(format!(
-                        "the replica of {name} at site {site} is not in sync yet"
-                    )),
-                    Some(_) | None => EffectProgress::Stuck(format!(
-                        "no host of site {site} can run workload {name}. To see the cause, run `palisade status`"
-                    )),
-                }
+            Self::SiteDrained(site) => drain::site_progress(status, site),
+            Self::SiteCanTakeOver { workload, site, .. } => {
+                drain::site_takeover_progress(status, workload, site)
             }
         }
     }
 }
 
-/// How far the order to disarm is. It does not wait for a host that is unreachable, and names that host.
+/// Returns the progress of an order to disarm fencing. An unreachable host does not delay the result, but is
+/// mentioned in the message.
 #[must_use]
 pub fn disarm_progress(status: &Status) -> EffectProgress {
     if status.disarmed_remaining_ms.is_none() {
         return EffectProgress::Pending("automatic fencing is armed".to_owned());
     }
     let awaited = &status.disarm_unacknowledged_by;
-    let (hosts, (is, has)) =
-        (join_with_and(awaited), if awaited.len() == 1 { ("is", "has") } else { ("are", "have") });
-    match () {
-        () if awaited.is_empty() => EffectProgress::Done("automatic fencing is disarmed".to_owned()),
-        () if awaited.iter().any(|host| status.view.contains(host)) => {
-            EffectProgress::Pending(format!("{hosts} {has} not acknowledged it. {DISARM_PENDING_WARNING}"))
-        }
-        () => EffectProgress::Done(format!(
+    if awaited.is_empty() {
+        return EffectProgress::Done("automatic fencing is disarmed".to_owned());
+    }
+
+    let hosts = join_with_and(awaited);
+    let (is, has) = if awaited.len() == 1 { ("is", "has") } else { ("are", "have") };
+    if awaited.iter().any(|host| status.view.contains(host)) {
+        EffectProgress::Pending(format!("{hosts} {has} not acknowledged it. {DISARM_PENDING_WARNING}"))
+    } else {
+        EffectProgress::Done(format!(
             "automatic fencing is disarmed, but {hosts} {is} unreachable, and {has} not acknowledged it. {DISARM_PENDING_WARNING}"
-        )),
+        ))
     }
 }
 
@@ -394,35 +399,74 @@ fn is_unmanaged(status: &Status, name: &str) -> bool {
     status.workload_named(name).is_some_and(|workload| workload.unmanaged_remaining_ms.is_some())
 }
 
-fn runs(name: &str, on: Option<&str>, is_meant: impl Fn(&str) -> bool) -> EffectProgress {
-    match on {
-        Some(host) if is_meant(host) => EffectProgress::Done(format!("workload {name} runs on {host}")),
+fn running_host<'a>(status: &'a Status, workload: &str) -> Option<&'a str> {
+    status.workload_named(workload).and_then(WorkloadStatus::running_host)
+}
+
+fn start_progress(
+    name: &str,
+    current_host: Option<&str>,
+    is_target: impl Fn(&str) -> bool,
+) -> EffectProgress {
+    match current_host {
+        Some(host) if is_target(host) => EffectProgress::Done(format!("workload {name} runs on {host}")),
         Some(host) => EffectProgress::Pending(format!("workload {name} still runs on {host}")),
         None => EffectProgress::Pending(format!("workload {name} does not run yet")),
     }
 }
 
-/// A host that was powered on again may be back before the next status.
-fn power_off_progress(status: &Status, name: &str, life: Option<&String>) -> EffectProgress {
+fn move_progress(
+    status: &Status,
+    name: &str,
+    from_host: Option<&str>,
+    to_host: Option<&str>,
+    has_left_source: bool,
+) -> EffectProgress {
+    let current_host = running_host(status, name);
+    if let Some(host) = current_host {
+        if has_left_source && from_host == Some(host) {
+            return EffectProgress::Failed(format!(
+                "workload {name} was not moved, and runs on {host} again. To see the cause, run `palisade why {name}`"
+            ));
+        }
+        let has_moved = from_host.is_some_and(|source| source != host);
+        if has_moved
+            && let Some(target) = to_host
+            && host != target
+        {
+            return EffectProgress::Failed(format!(
+                "workload {name} runs on {host}, and not on {target}. To see the cause, run `palisade why {name}`"
+            ));
+        }
+    }
+    match to_host {
+        Some(target) => start_progress(name, current_host, |host| host == target),
+        None => start_progress(name, current_host, |host| Some(host) != from_host),
+    }
+}
+
+/// Returns whether the host `name` has been powered off. A new incarnation counts too, because the host can
+/// be switched off and come back between two polls.
+fn power_off_progress(status: &Status, name: &str, old_incarnation: Option<&String>) -> EffectProgress {
     match status.host_named(name) {
         Some(host) if host.is_out_of_cluster() => EffectProgress::Done(format!("{name} is confirmed off")),
-        Some(host) if life.is_some() && host.incarnation.as_ref() != life => {
+        Some(host) if old_incarnation.is_some() && host.incarnation.as_ref() != old_incarnation => {
             EffectProgress::Done(format!("{name} was off, and has started again"))
         }
         Some(_) | None => EffectProgress::Pending(format!("{name} is not confirmed off yet")),
     }
 }
 
-fn stopped(status: &Status, name: &str) -> EffectProgress {
+fn stop_progress(status: &Status, name: &str) -> EffectProgress {
     let Some(workload) = status.workload_named(name) else {
         return EffectProgress::Stuck(format!("the agent no longer knows workload {name}"));
     };
-    let lost = unconfirmed(status).find(|host| host.last_workloads.contains(&workload.name));
+    let lost_host = lost_hosts(status).find(|host| host.last_workloads.contains(&workload.name));
     if !workload.busy_hosts.is_empty() {
         EffectProgress::Pending(format!("workload {name} still stops on {}", workload.busy_hosts.join(", ")))
     } else if workload.desired != DesiredState::Stopped {
         EffectProgress::Pending(format!("workload {name} is still set to run"))
-    } else if let Some(HostStatus { name: host, .. }) = lost {
+    } else if let Some(HostStatus { name: host, .. }) = lost_host {
         EffectProgress::Pending(format!(
             "workload {name} may still run on {host}, which is unreachable and not confirmed off"
         ))
@@ -431,91 +475,10 @@ fn stopped(status: &Status, name: &str) -> EffectProgress {
     }
 }
 
-fn drained(status: &Status, name: &str) -> EffectProgress {
-    if !status.host_named(name).is_some_and(|host| host.drained) {
-        return EffectProgress::Pending(format!("{name} is not drained"));
-    }
-    if let Some(lost) = unconfirmed(status).find(|host| host.name == name && !host.last_workloads.is_empty())
-    {
-        return EffectProgress::Pending(format!(
-            "{name} is unreachable, and may still run {}",
-            lost.last_workloads.join(", ")
-        ));
-    }
-    let there = status.workloads.iter().filter(|workload| workload.busy_hosts.iter().any(|on| on == name));
-    let (unmanaged, there): (Vec<_>, Vec<_>) =
-        there.partition(|workload| workload.unmanaged_remaining_ms.is_some());
-    // A host that takes a guest over live is busy with it, too, and is not among those that could.
-    let (stays, leaves): (Vec<_>, Vec<_>) = there.into_iter().partition(|workload| {
-        workload.busy_hosts.len() == 1 && workload.takeover_candidates.as_ref().is_some_and(Vec::is_empty)
-    });
-    let (stays, stuck): (Vec<_>, Vec<_>) =
-        stays.into_iter().partition(|one| one.pinned_to == Some(PinnedTo::Host));
-    match (leaves.as_slice(), stays.as_slice()) {
-        ([], _) if !stuck.is_empty() => EffectProgress::Stuck(format!(
-            "{name} is drained, but keeps what no other host can run now: {}. `palisade status` shows why. To end the drain, run `palisade host undrain {name}`",
-            names(&stuck)
-        )),
-        ([], _) if !unmanaged.is_empty() => EffectProgress::Done(format!(
-            "{name} is drained, but these workloads stay there, because they are unmanaged: {}",
-            names(&unmanaged)
-        )),
-        ([], []) => EffectProgress::Done(format!("{name} runs no workloads")),
-        ([], stays) => EffectProgress::Done(format!(
-            "{name} runs only workloads that have no other host: {}",
-            names(stays)
-        )),
-        (leaves, _) => EffectProgress::Pending(format!("{name} still runs {}", names(leaves))),
-    }
-}
-
-/// The unreachable hosts that are neither confirmed off nor isolated. A status does not list them among the hosts that run a workload.
-fn unconfirmed(status: &Status) -> impl Iterator<Item = &HostStatus> {
+/// Returns the unreachable hosts that are neither confirmed off nor isolated. They may still run workloads,
+/// although a status does not list them in `busy_hosts`.
+fn lost_hosts(status: &Status) -> impl Iterator<Item = &HostStatus> {
     status.hosts.iter().filter(|host| matches!(host.state, HostState::Suspect | HostState::Fencing))
-}
-
-fn away(status: &Status, site: &str) -> EffectProgress {
-    let is_elsewhere = |host: &str| status.site_of(host) != Some(site);
-    let has_arrived = |workload: &WorkloadStatus| workload.running_host().is_some_and(is_elsewhere);
-    let is_concerned =
-        |one: &&WorkloadStatus| !one.busy_hosts.is_empty() || one.home_site.as_deref() == Some(site);
-    let concerned =
-        status.workloads.iter().filter(is_concerned).filter(|one| one.should_run() && !has_arrived(one));
-    let (moving, stuck): (Vec<_>, Vec<_>) = concerned.partition(|one| {
-        let is_taken = one.busy_hosts.iter().any(|host| is_elsewhere(host));
-        let may_follow = can_run(one, is_elsewhere)
-            || (!one.busy_hosts.is_empty() && is_copied_to(status, one, is_elsewhere));
-        is_taken || (may_follow && one.unmanaged_remaining_ms.is_none())
-    });
-    let may_stay = |one: &&WorkloadStatus| {
-        one.running_host().is_some() && (one.pinned_to.is_some() || one.unmanaged_remaining_ms.is_some())
-    };
-    match (moving.as_slice(), stuck.as_slice()) {
-        ([], []) => EffectProgress::Done(format!("site {site} runs no workloads")),
-        ([], stuck) if stuck.iter().all(may_stay) => EffectProgress::Done(format!(
-            "site {site} runs only workloads that the other site cannot run: {}",
-            names(stuck)
-        )),
-        ([], stuck) => EffectProgress::Stuck(format!(
-            "the command was accepted, but the other site does not run {}. To see the cause, run `palisade status`",
-            names(stuck)
-        )),
-        (moving, _) => EffectProgress::Pending(format!("the other site does not run {} yet", names(moving))),
-    }
-}
-
-fn can_run(workload: &WorkloadStatus, is_meant: impl Fn(&str) -> bool) -> bool {
-    workload.takeover_candidates.iter().flatten().any(|host| is_meant(host))
-}
-
-/// Whether such a member has a copy of the workload's data, which may still be catching up.
-fn is_copied_to(status: &Status, workload: &WorkloadStatus, is_meant: impl Fn(&str) -> bool) -> bool {
-    let mut copies = workload.replication.iter().flat_map(|copies| &copies.replicas);
-    copies.any(|copy| is_meant(&copy.host) && status.view.contains(&copy.host))
-}
-
-fn names(workloads: &[&WorkloadStatus]) -> String {
-    workloads.iter().map(|workload| workload.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
-//! How far an operator's `fence` or `unfence` is.
+//! Determines the progress of an operator's `fence` or `unfence` order.
 //!
-//! Never: takes the state `dead` for the result of a fence. A host that hangs in its shutdown has that state before the fence.
+//! The host state `dead` does not by itself show that a fence has succeeded, because a host that hangs during
+//! its shutdown already has that state beforehand. The result therefore comes from the host that executes the
+//! order. An *incarnation* is one run of a host, until it reboots or its agent is stopped.
 
 use std::time::Duration;
 
@@ -9,53 +11,60 @@ use palisade_core::record::AlarmCode;
 use super::{EffectProgress, power_off_progress};
 use crate::status::{HostState, ManualFenceState, ManualFenceStatus, Status};
 
-/// The agent and the caller count the age of an order from different moments.
-const AGES_DIFFER: Duration = Duration::from_secs(1);
-/// An order that no status shows after this time was carried out by an agent of an earlier release, or by one that has restarted.
-const UNREPORTED: Duration = Duration::from_secs(10);
-/// A host that has been silent for longer is not asked.
-const HEARD_MS: u64 = 5000;
+/// The agent and the caller measure an order's age from slightly different moments.
+const AGE_TOLERANCE: Duration = Duration::from_secs(1);
+/// If no status reports the order within this time, the executing agent is from an earlier release or has
+/// restarted.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// A host that has been silent for longer than this is not asked for its status.
+const MAX_SILENCE_MS: u64 = 5000;
 
 /// A `fence` or an `unfence` that an agent has accepted.
 #[derive(Debug)]
 pub struct AcceptedFenceOrder<'a> {
     host: &'a str,
-    life: Option<String>,
+    incarnation: Option<String>,
     pub(super) age: Duration,
 }
 
 impl<'a> AcceptedFenceOrder<'a> {
-    /// `life` is that of [`Self::incarnation_of`], before the order.
+    /// Creates an order for `host`. `incarnation` is the result of [`Self::incarnation_of`] before the order
+    /// was given.
     #[must_use]
-    pub fn new(host: &'a str, life: Option<String>) -> Self {
-        Self { host, life, age: Duration::ZERO }
+    pub fn new(host: &'a str, incarnation: Option<String>) -> Self {
+        Self { host, incarnation, age: Duration::ZERO }
     }
 
-    /// The life of a host, unless it counts as dead already.
+    /// Returns the incarnation of `host`, or `None` if the host is already out of the cluster.
     #[must_use]
     pub fn incarnation_of(status: &Status, host: &str) -> Option<String> {
         status.host_named(host).filter(|host| !host.is_out_of_cluster())?.incarnation.clone()
     }
 
-    /// Whether this is the status of the host that carries out the order.
+    /// Whether `status` comes from the host that executes the order.
     #[must_use]
     pub fn is_handled_by(&self, status: &Status) -> bool {
         self.state(status).is_some()
     }
 
-    /// The hosts to which the host of this status may have passed the order on.
+    /// Returns the hosts to which the host that reported `status` may have forwarded the order.
     pub(super) fn forwarding_candidates<'s>(&'s self, status: &'s Status) -> impl Iterator<Item = &'s str> {
-        let heard = status.hosts.iter().filter(|host| host.heard_ago_ms.is_some_and(|ms| ms < HEARD_MS));
-        heard.map(|host| host.name.as_str()).filter(|name| *name != status.host && *name != self.host)
+        let reachable_hosts =
+            status.hosts.iter().filter(|host| host.heard_ago_ms.is_some_and(|ms| ms < MAX_SILENCE_MS));
+        reachable_hosts
+            .map(|host| host.name.as_str())
+            .filter(|name| *name != status.host && *name != self.host)
     }
 
     fn state<'s>(&self, status: &'s Status) -> Option<&'s ManualFenceState> {
-        self.reported(status).map(|fence| &fence.state)
+        self.reported_fence(status).map(|fence| &fence.state)
     }
 
-    fn reported<'s>(&self, status: &'s Status) -> Option<&'s ManualFenceStatus> {
-        let last = status.host_named(self.host)?.manual_fence.as_ref()?;
-        (Duration::from_millis(last.age_ms) <= self.age + AGES_DIFFER).then_some(last)
+    /// Returns the last manual fence of the target host, unless that fence is older than this order.
+    fn reported_fence<'s>(&self, status: &'s Status) -> Option<&'s ManualFenceStatus> {
+        let last_fence = status.host_named(self.host)?.manual_fence.as_ref()?;
+        let belongs_to_order = Duration::from_millis(last_fence.age_ms) <= self.age + AGE_TOLERANCE;
+        if belongs_to_order { Some(last_fence) } else { None }
     }
 
     pub(super) fn fence_progress(&self, status: &Status) -> EffectProgress {
@@ -69,12 +78,12 @@ impl<'a> AcceptedFenceOrder<'a> {
                 "{name} counts as off by another proof, so the fence has ended. To see that proof, run `palisade why {name}`"
             )),
             Some(ManualFenceState::Failed) => {
-                self.failed(status, &[AlarmCode::FenceFailed, AlarmCode::IsolationFailed])
+                self.failure(status, &[AlarmCode::FenceFailed, AlarmCode::IsolationFailed])
             }
             Some(ManualFenceState::GivenUp) => {
-                let cause = match self.reported(status).map_or("", |fence| &fence.device_failures) {
+                let cause = match self.reported_fence(status).map_or("", |fence| &fence.device_failures) {
                     "" => format!("To see the cause, run `palisade why {name}`"),
-                    setbacks => format!("The fence devices have failed: {setbacks}"),
+                    failures => format!("The fence devices have failed: {failures}"),
                 };
                 EffectProgress::Failed(format!(
                     "the fence has ended before {name} was confirmed off. {cause}"
@@ -88,10 +97,10 @@ impl<'a> AcceptedFenceOrder<'a> {
                 | ManualFenceState::PowerOnFailed
                 | ManualFenceState::Other(_),
             ) => EffectProgress::Pending(format!("{name} is not confirmed off yet")),
-            None if !self.alarms(status, &[AlarmCode::FenceFailed]).is_empty() => {
-                self.failed(status, &[AlarmCode::FenceFailed])
+            None if !self.alarm_messages(status, &[AlarmCode::FenceFailed]).is_empty() => {
+                self.failure(status, &[AlarmCode::FenceFailed])
             }
-            None if self.life.is_some() => power_off_progress(status, name, self.life.as_ref()),
+            None if self.incarnation.is_some() => power_off_progress(status, name, self.incarnation.as_ref()),
             None => EffectProgress::Pending(format!("{name} is not confirmed off yet")),
         }
     }
@@ -105,8 +114,8 @@ impl<'a> AcceptedFenceOrder<'a> {
             Some(ManualFenceState::MayReturn) => {
                 EffectProgress::Done(format!("{name} joins when its agent runs"))
             }
-            Some(ManualFenceState::PowerOnFailed) => self.failed(status, &[AlarmCode::PowerNotRestored]),
-            None if self.age >= UNREPORTED => EffectProgress::Done(format!(
+            Some(ManualFenceState::PowerOnFailed) => self.failure(status, &[AlarmCode::PowerNotRestored]),
+            None if self.age >= REPORT_TIMEOUT => EffectProgress::Done(format!(
                 "no agent reports whether {name} is powered on. Run `palisade status`"
             )),
             Some(
@@ -132,15 +141,15 @@ impl<'a> AcceptedFenceOrder<'a> {
         }
     }
 
-    fn failed(&self, status: &Status, codes: &[AlarmCode]) -> EffectProgress {
-        let mut sentences = self.alarms(status, codes);
+    fn failure(&self, status: &Status, codes: &[AlarmCode]) -> EffectProgress {
+        let mut sentences = self.alarm_messages(status, codes);
         sentences.push("The command remains valid");
         EffectProgress::Failed(sentences.join(". "))
     }
 
-    fn alarms<'s>(&self, status: &'s Status, codes: &[AlarmCode]) -> Vec<&'s str> {
-        let about_host =
+    fn alarm_messages<'s>(&self, status: &'s Status, codes: &[AlarmCode]) -> Vec<&'s str> {
+        let host_alarms =
             status.active_alarms().filter(|alarm| alarm.subject.host.as_deref() == Some(self.host));
-        about_host.filter(|alarm| codes.contains(&alarm.code)).map(|alarm| alarm.message).collect()
+        host_alarms.filter(|alarm| codes.contains(&alarm.code)).map(|alarm| alarm.message).collect()
     }
 }

@@ -1,4 +1,7 @@
-//! A workload that had to be killed is stopped, too. The operator has to learn of that, and only the host that ran it knows.
+//! Warns the operator if a workload had to be killed to carry out an order.
+//!
+//! A killed workload counts as stopped, so the order succeeds, but the workload's data may be damaged. Only
+//! the host that ran the workload knows about the kill.
 
 use std::time::Duration;
 
@@ -8,15 +11,16 @@ use super::OrderEffect;
 use crate::status::Status;
 
 impl OrderEffect<'_> {
-    /// A warning for each workload that a host has killed for this order. `age` is the time since the order, and `status_at` reads the status
-    /// of another host.
+    /// Returns a warning for each workload that a host has killed because of this order.
+    ///
+    /// `age` is the time since the order was given, and `fetch_status` reads the status of another host.
     pub fn kill_warnings(
         &self,
         status: &Status,
         age: Duration,
-        status_at: impl Fn(&str) -> Option<Status>,
+        fetch_status: impl Fn(&str) -> Option<Status>,
     ) -> Vec<String> {
-        let (hosts, only): (Vec<&str>, _) = match self {
+        let (hosts, only_workload): (Vec<&str>, _) = match self {
             Self::Stopped(name) | Self::Moved { workload: name, .. } => {
                 (status.view.iter().map(String::as_str).collect(), Some(*name))
             }
@@ -38,15 +42,19 @@ impl OrderEffect<'_> {
         };
         let mut warnings = Vec::new();
         for host in hosts {
-            let there = if host == status.host { Some(status.clone()) } else { status_at(host) };
-            let Some(there) = there else { continue };
-            let meant = there.workloads.iter().filter(|one| only.is_none_or(|name| name == one.name));
-            warnings.extend(meant.filter(|one| one.killed_ago_ms.is_some_and(|ago| ago <= duration_ms(age))).map(|one| {
-                format!(
-                    "workload {0} did not stop cleanly, and was KILLED on {host}. Check its data. `palisade why {0}` shows the cause. If it needs more time, raise its `stop_timeout`",
-                    one.name
-                )
-            }));
+            let host_status = if host == status.host { Some(status.clone()) } else { fetch_status(host) };
+            let Some(host_status) = host_status else { continue };
+            for workload in &host_status.workloads {
+                let is_affected = only_workload.is_none_or(|name| name == workload.name);
+                let was_killed_since_order =
+                    workload.killed_ago_ms.is_some_and(|ago| ago <= duration_ms(age));
+                if is_affected && was_killed_since_order {
+                    warnings.push(format!(
+                        "workload {0} did not stop cleanly, and was KILLED on {host}. Check its data. `palisade why {0}` shows the cause. If it needs more time, raise its `stop_timeout`",
+                        workload.name
+                    ));
+                }
+            }
         }
         warnings
     }

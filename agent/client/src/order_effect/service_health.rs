@@ -1,4 +1,7 @@
-//! An order that starts or moves workloads is done when they answer. Only the host that runs a workload knows that.
+//! Extends the progress of an order to the health of the workloads that the order starts or moves.
+//!
+//! Such an order is complete only when the workloads pass their health checks. Only the host that runs a
+//! workload knows the result of its check, so that host's status is fetched too.
 
 use std::collections::BTreeMap;
 
@@ -7,66 +10,96 @@ use palisade_core::record::AlarmCode;
 use super::{EffectProgress, OrderEffect};
 use crate::status::{CheckState, LocalWorkloadState, PeerCheckState, PinnedTo, Status, WorkloadStatus};
 
-/// A result names so many workloads. More are counted by their hosts.
-const NAMED_MAX: usize = 10;
+/// The maximum number of workloads that a result lists by name. Above that, the result has one count per
+/// host.
+const LISTED_WORKLOADS_MAX: usize = 10;
 
 impl OrderEffect<'_> {
-    /// How far the order is. `status_at` reads the status of another host. The words of a result have a line for each fact.
+    /// Returns the progress of the order, including the health checks. A successful result has one line per
+    /// fact.
+    ///
+    /// `fetch_status` reads the status of another host.
     pub fn overall_progress(
         &mut self,
         status: &Status,
-        status_at: impl Fn(&str) -> Option<Status>,
+        fetch_status: impl Fn(&str) -> Option<Status>,
     ) -> EffectProgress {
-        let mut lines = match self.progress(status) {
-            EffectProgress::Done(words) => vec![words],
+        let message = match self.progress(status) {
+            EffectProgress::Done(message) => message,
             other @ (EffectProgress::Failed(_) | EffectProgress::Pending(_) | EffectProgress::Stuck(_)) => {
                 return other;
             }
         };
-        // A host in maintenance knows nothing of the workloads that it has given away.
-        let needs_member = matches!(self, Self::OutOfCluster(_)) && !status.quorate;
-        let others = status.hosts.iter().filter(|host| needs_member && host.name != status.host);
-        let member = others.filter_map(|host| status_at(&host.name)).find(|there| there.quorate);
-        if needs_member && member.is_none() {
-            return EffectProgress::Pending("no other host reports where the workloads run".to_owned());
-        }
-        let status = member.as_ref().unwrap_or(status);
-        let mut reports: BTreeMap<&str, Option<Status>> = BTreeMap::new();
-        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-        for workload in status.workloads.iter().filter(|workload| self.has_started(workload, status)) {
-            let name = &workload.name;
-            let Some(host) = workload.running_host() else { return not_running(name, status) };
-            *counts.entry(host).or_default() += 1;
-            let there = match host == status.host {
-                true => Some(status),
-                false => reports.entry(host).or_insert_with(|| status_at(host)).as_ref(),
+        if matches!(self, Self::OutOfCluster(_)) && !status.quorate {
+            // A host in maintenance knows nothing about the workloads that it has handed over, so ask a
+            // member.
+            let other_hosts = status.hosts.iter().filter(|host| host.name != status.host);
+            let Some(member_status) =
+                other_hosts.filter_map(|host| fetch_status(&host.name)).find(|other| other.quorate)
+            else {
+                return EffectProgress::Pending("no other host reports where the workloads run".to_owned());
             };
-            let runs = format!("workload {name} runs on {host}");
-            lines.extend((!lines.contains(&runs)).then_some(runs));
-            let there = there.and_then(|there| there.workload_named(name));
-            let Some(there) = there.filter(|there| there.running_host() == Some(host)) else {
+            return self.health_progress(message, &member_status, fetch_status);
+        }
+        self.health_progress(message, status, fetch_status)
+    }
+
+    /// Checks each workload that the order starts. A successful result begins with `first_line`.
+    fn health_progress(
+        &self,
+        first_line: String,
+        status: &Status,
+        fetch_status: impl Fn(&str) -> Option<Status>,
+    ) -> EffectProgress {
+        let mut lines = vec![first_line];
+        let mut remote_statuses: BTreeMap<&str, Option<Status>> = BTreeMap::new();
+        let mut counts_by_host: BTreeMap<&str, usize> = BTreeMap::new();
+        for workload in status.workloads.iter().filter(|workload| self.starts_workload(workload, status)) {
+            let name = &workload.name;
+            let Some(host) = workload.running_host() else { return not_running_progress(name, status) };
+            *counts_by_host.entry(host).or_default() += 1;
+            let location_line = format!("workload {name} runs on {host}");
+            if !lines.contains(&location_line) {
+                lines.push(location_line);
+            }
+
+            let host_status = if host == status.host {
+                Some(status)
+            } else {
+                remote_statuses.entry(host).or_insert_with(|| fetch_status(host)).as_ref()
+            };
+            let reported = host_status.and_then(|host_status| host_status.workload_named(name));
+            let Some(reported) = reported.filter(|reported| reported.running_host() == Some(host)) else {
                 return EffectProgress::Pending(format!(
                     "{host} has not reported whether workload {name} answers"
                 ));
             };
-            match answer(there, host) {
-                Ok(has_check) => lines.extend(has_check.then(|| format!("workload {name} answers"))),
-                Err(progress) => return progress,
+            if let Err(progress) = check_health(reported, host) {
+                return progress;
             }
-            lines.extend(there.never_reached_note().map(|note| format!("note: {note}")));
+            if reported.check.is_some() {
+                lines.push(format!("workload {name} answers"));
+            }
+            if let Some(note) = reported.never_reached_note() {
+                lines.push(format!("note: {note}"));
+            }
         }
-        if counts.values().sum::<usize>() > NAMED_MAX {
+
+        if counts_by_host.values().sum::<usize>() > LISTED_WORKLOADS_MAX {
             lines.truncate(1);
             lines.extend(
-                counts.iter().map(|(host, count)| format!("workloads that have moved to {host}: {count}")),
+                counts_by_host
+                    .iter()
+                    .map(|(host, count)| format!("workloads that have moved to {host}: {count}")),
             );
         }
         EffectProgress::Done(lines.join("\n"))
     }
 
-    /// Whether the order starts this workload. For a drain, that is each one that has stopped or started since it began.
-    fn has_started(&self, workload: &WorkloadStatus, status: &Status) -> bool {
-        let since_ms = match self {
+    /// Whether the order starts `workload`. For a drain, that is every workload that has stopped or started
+    /// since the drain began.
+    fn starts_workload(&self, workload: &WorkloadStatus, status: &Status) -> bool {
+        let order_age_ms = match self {
             Self::Runs(name) | Self::RunsOn { workload: name, .. } | Self::Moved { workload: name, .. } => {
                 return workload.name == *name;
             }
@@ -86,51 +119,58 @@ impl OrderEffect<'_> {
             | Self::SiteUndrained(_)
             | Self::SiteCanTakeOver { .. } => None,
         };
-        // A maintenance stops a workload that has no other host, and has warned of that.
+        // Maintenance stops a workload that can run on no other host. The operator has been warned about
+        // that.
         let stays_down = matches!(self, Self::OutOfCluster(_)) && workload.pinned_to == Some(PinnedTo::Host);
-        let changed_ms = workload.running_for_ms.or(workload.down_for_ms);
+        let changed_ago_ms = workload.running_for_ms.or(workload.down_for_ms);
         workload.should_run()
             && workload.unmanaged_remaining_ms.is_none()
             && !stays_down
-            && changed_ms.zip(since_ms).is_some_and(|(changed, since)| changed <= since)
+            && changed_ago_ms
+                .zip(order_age_ms)
+                .is_some_and(|(changed_ago, order_age)| changed_ago <= order_age)
     }
 }
 
-fn not_running(name: &str, status: &Status) -> EffectProgress {
-    let is_nowhere = status.workload_named(name).is_some_and(|workload| workload.busy_hosts.is_empty());
-    let mut alarms = status.active_alarms().filter(|_| is_nowhere);
-    match alarms.find(|alarm| alarm.code == AlarmCode::RunsNowhere && alarm.is_about_workload(name)) {
-        Some(alarm) => EffectProgress::Stuck(alarm.message.to_owned()),
-        None => EffectProgress::Pending(format!("workload {name} does not run yet")),
+fn not_running_progress(name: &str, status: &Status) -> EffectProgress {
+    let is_inactive = status.workload_named(name).is_some_and(|workload| workload.busy_hosts.is_empty());
+    let alarm = status
+        .active_alarms()
+        .find(|alarm| alarm.code == AlarmCode::RunsNowhere && alarm.is_about_workload(name));
+    if is_inactive && let Some(alarm) = alarm {
+        return EffectProgress::Stuck(alarm.message.to_owned());
     }
+    EffectProgress::Pending(format!("workload {name} does not run yet"))
 }
 
-/// Whether a workload that answers has a `check`, by the status of its host.
-fn answer(workload: &WorkloadStatus, host: &str) -> Result<bool, EffectProgress> {
+/// Succeeds if the workload passes its health check or has none. `workload` must come from the status of
+/// `host`.
+fn check_health(workload: &WorkloadStatus, host: &str) -> Result<(), EffectProgress> {
     let name = &workload.name;
     if workload.local_state == LocalWorkloadState::Paused {
         return Err(EffectProgress::Stuck(format!(
             "workload {name} is paused on {host}. See `palisade status`"
         )));
     }
-    let Some(check) = &workload.check else { return Ok(false) };
-    let why = check.last_failure.as_deref().unwrap_or("no answer");
+    let Some(check) = &workload.check else { return Ok(()) };
+    let reason = check.last_failure.as_deref().unwrap_or("no answer");
     match check.state {
-        CheckState::Answers => answer_to_peers(workload, host).map(|()| true),
+        CheckState::Answers => check_reachable_by_peers(workload, host),
         CheckState::Waiting | CheckState::Failing => {
             Err(EffectProgress::Pending(format!("workload {name} does not answer on {host} yet")))
         }
-        CheckState::Hangs => {
-            Err(EffectProgress::Stuck(format!("workload {name} runs on {host}, but does not answer: {why}")))
-        }
+        CheckState::Hangs => Err(EffectProgress::Stuck(format!(
+            "workload {name} runs on {host}, but does not answer: {reason}"
+        ))),
         CheckState::Unknown | CheckState::Other(_) => Err(EffectProgress::Stuck(format!(
-            "workload {name} runs on {host}, but cannot be checked: {why}"
+            "workload {name} runs on {host}, but cannot be checked: {reason}"
         ))),
     }
 }
 
-/// A workload that answers on its own host is not done before the other hosts have tried to connect to it.
-fn answer_to_peers(workload: &WorkloadStatus, host: &str) -> Result<(), EffectProgress> {
+/// Checks that the other hosts can connect to the workload. A firewall can block a workload that works on its
+/// own host.
+fn check_reachable_by_peers(workload: &WorkloadStatus, host: &str) -> Result<(), EffectProgress> {
     let Some(check) = &workload.peer_check else { return Ok(()) };
     let name = &workload.name;
     match check.state {

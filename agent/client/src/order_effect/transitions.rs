@@ -1,7 +1,7 @@
-//! Whether a host is still starting or stopping the workload of an order.
+//! Determines whether a host is still starting or stopping the workload of an order.
 //!
-//! The agent limits that work by the workload's `start_timeout` and `stop_timeout`, or leaves the limit to a unit or a resource agent. So a
-//! command that waits for the order must not give up before the agent does.
+//! The agent limits that work by the workload's `start_timeout` and `stop_timeout`, or leaves the limit to a
+//! unit or a resource agent. So a command that waits for the order must not give up before the agent does.
 
 use palisade_core::record::AlarmCode;
 
@@ -9,8 +9,9 @@ use super::OrderEffect;
 use crate::status::{CheckState, LocalWorkloadState, Status};
 
 impl OrderEffect<'_> {
-    /// Whether a host is starting or stopping the workload, or waits for its first answer. `status_at` reads the status of another host.
-    pub fn is_in_transition(&self, status: &Status, status_at: impl Fn(&str) -> Option<Status>) -> bool {
+    /// Whether a host is starting or stopping the workload, or is waiting for its first successful health
+    /// check. `fetch_status` reads the status of another host.
+    pub fn is_in_transition(&self, status: &Status, fetch_status: impl Fn(&str) -> Option<Status>) -> bool {
         let (Self::Runs(name)
         | Self::Stopped(name)
         | Self::RunsOn { workload: name, .. }
@@ -23,14 +24,15 @@ impl OrderEffect<'_> {
             if *host == status.host {
                 return is_in_local_transition(status, name);
             }
-            status_at(host).is_some_and(|there| is_in_local_transition(&there, name))
+            fetch_status(host).is_some_and(|host_status| is_in_local_transition(&host_status, name))
         })
     }
 }
 
 fn is_in_local_transition(status: &Status, name: &str) -> bool {
     let Some(workload) = status.workload_named(name) else { return false };
-    // The agent has no time limit for these: it repeats a failed kill, and a start waits for the audit log.
+    // The agent retries a failed kill forever, and a start waits until the audit log is writable. Neither has
+    // a time limit, so the caller must not keep waiting.
     let resists_kill = status
         .active_alarms()
         .any(|alarm| alarm.code == AlarmCode::WorkloadNotKilled && alarm.is_about_workload(name));
@@ -51,7 +53,7 @@ mod tests {
     use crate::status::{CheckStatus, JournalStatus, WorkloadStatus};
 
     #[test]
-    fn only_work_that_the_agent_limits_counts_as_a_transition() {
+    fn only_time_limited_work_counts_as_a_transition() {
         for (state, check, expected) in [
             ("starting", None, true),
             ("stopping", None, true),
@@ -59,7 +61,7 @@ mod tests {
             ("running", Some(CheckState::Failing), false),
             ("running", None, false),
             ("paused", Some(CheckState::Waiting), false),
-            // A claim may wait for a fence without any limit.
+            // A host that has claimed a workload may wait indefinitely for a fence.
             ("claimed", None, false),
         ] {
             let status = |host: &str, state: &str| Status {
@@ -85,8 +87,8 @@ mod tests {
             assert!(!effect.is_in_transition(&elsewhere, |_| None), "{state}");
 
             let mut unkillable = status("b", state);
-            let about = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
-            unkillable.add_alarm_about(AlarmCode::WorkloadNotKilled, about, String::new());
+            let subject = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
+            unkillable.add_alarm_about(AlarmCode::WorkloadNotKilled, subject, String::new());
             assert!(!effect.is_in_transition(&unkillable, |_| None), "{state}");
         }
     }
