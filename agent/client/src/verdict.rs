@@ -1,5 +1,9 @@
-//! The verdict on a cluster: what is down, which loss is not covered, since when, why, and what helps, the worst first. `palisade status`,
-//! the API, monitoring and the web UI all take it from here. It is made of statuses alone, also of those of an earlier release.
+//! Condenses the status of a cluster into a *verdict*: an overall condition, a title, and a list of problems
+//! with their causes and remedies, worst first.
+//!
+//! `palisade status`, the API, monitoring and the web UI all use this verdict, so they always agree. The
+//! verdict is computed from statuses alone, including those of earlier releases. The loss of a host is
+//! *covered* if its workloads would restart elsewhere.
 
 mod alarms;
 mod causes;
@@ -18,21 +22,22 @@ pub use coverage::describe_coverage;
 pub use outages::{candidate_hosts, fence_delay_left_ms, host_in_fence_delay};
 pub use reboot::RebootVerdict;
 
-/// How a cluster is, as far as one host sees it. The worst comes last.
+/// The overall condition of a cluster as one host sees it, ordered from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClusterCondition {
     /// Every workload answers, and the loss of any one host is covered.
     #[default]
     Well,
-    /// All workloads run, but a person should look, or planned work has taken protection away.
+    /// All workloads run, but something needs attention, or planned work has removed some protection.
     Alarm,
-    /// A workload that should run does not, it has run twice, or this host has no quorum.
+    /// A workload is down or has run on two hosts at once, or this host has no quorum.
     Down,
 }
 
 impl ClusterCondition {
-    /// As monitoring plug-ins tell it: 0 is OK, 1 a warning, and 2 critical.
+    /// Returns the exit status by the convention of monitoring plug-ins: 0 is OK, 1 a warning, and 2
+    /// critical.
     #[must_use]
     pub fn exit_status(self) -> u8 {
         match self {
@@ -43,21 +48,21 @@ impl ClusterCondition {
     }
 }
 
-/// One thing that is not well. Commands in its sentences stand in backticks.
+/// One problem in a verdict. Commands in its text are enclosed in backticks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// `well` only for planned work that takes no protection away.
+    /// The severity. This is `Well` only for planned work that removes no protection.
     pub condition: ClusterCondition,
-    /// Whether an operator has wanted it.
+    /// Whether an operator has caused this on purpose.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub planned: bool,
     /// What is wrong, such as `db is down`.
     #[serde(rename = "what")]
     pub description: String,
-    /// The code by which the manual lists it.
+    /// The code under which the manual lists the problem.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<AlarmCode>,
-    /// For how long, as far as this is known.
+    /// How long the problem has lasted, if that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "for_ms")]
     pub duration_ms: Option<u64>,
@@ -65,32 +70,32 @@ pub struct Problem {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "why")]
     pub reason: Option<String>,
-    /// What the cluster does about it, and when.
+    /// What the cluster is doing about the problem, and when.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "now")]
     pub cluster_response: Option<String>,
     /// What a person can do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
-    /// Its consequences, which end with it.
+    /// Other problems that this one causes, and that end with it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "follows")]
     pub consequences: Vec<Self>,
-    /// What it is about. Only the program that has made the verdict knows this, and the next two.
+    /// What the problem is about. Like `reported_by` and `headline`, this is not serialised.
     #[serde(skip)]
     pub topic: ProblemTopic,
-    /// The hosts that have it.
+    /// The hosts that report the problem.
     #[serde(skip)]
     pub reported_by: Vec<String>,
-    /// Its words in a title, if they are not the beginning of `description`.
+    /// The text for the verdict's title. By default, the beginning of `description` is used.
     #[serde(skip)]
     pub headline: Option<String>,
 }
 
-/// What a problem is about. Its words change while it lasts, and this does not.
+/// Identifies a problem. The topic stays the same while the problem lasts, even if the description changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ProblemTopic {
-    /// These workloads are down, or `quorum`.
+    /// These workloads are down. The name `quorum` stands for a lost quorum.
     Down(Vec<String>),
     /// An alarm.
     Alarm(AlarmCode, AlarmSubject),
@@ -100,7 +105,7 @@ pub enum ProblemTopic {
     FailingProbe(String),
     /// The loss of a host is not covered, for all workloads or for these.
     CoverageGap(CoverageGapCause, Vec<String>),
-    /// A state without an alarm, by a name that never changes.
+    /// A state that has no alarm, identified by a stable name.
     NamedState(String),
     /// Anything else.
     #[default]
@@ -108,18 +113,18 @@ pub enum ProblemTopic {
 }
 
 impl Problem {
-    /// A problem that needs a person, although all workloads run.
-    pub fn alarm(what: impl Into<String>) -> Self {
-        Self { condition: ClusterCondition::Alarm, description: what.into(), ..Self::default() }
+    /// Creates a problem that needs attention, although all workloads run.
+    pub fn alarm(description: impl Into<String>) -> Self {
+        Self { condition: ClusterCondition::Alarm, description: description.into(), ..Self::default() }
     }
 
-    /// The workloads of which it says that they are down, or `quorum`.
+    /// Returns the workloads that this problem reports as down. The name `quorum` stands for a lost quorum.
     #[must_use]
     pub fn workloads_down(&self) -> &[String] {
         if let ProblemTopic::Down(names) = &self.topic { names } else { &[] }
     }
 
-    fn with_topic(topic: ProblemTopic, what: impl Into<String>) -> Self {
+    fn with_topic(topic: ProblemTopic, description: impl Into<String>) -> Self {
         let code = match &topic {
             ProblemTopic::Alarm(code, _) => Some(*code).filter(|code| *code != AlarmCode::Other),
             ProblemTopic::FailingProbe(_) => Some(AlarmCode::ProbeFailed),
@@ -129,144 +134,179 @@ impl Problem {
             | ProblemTopic::NamedState(_)
             | ProblemTopic::Other => None,
         };
-        Self { topic, code, ..Self::alarm(what) }
+        Self { topic, code, ..Self::alarm(description) }
     }
 
-    fn with_topic_name(name: impl Into<String>, what: impl Into<String>) -> Self {
-        Self::with_topic(ProblemTopic::NamedState(name.into()), what)
+    fn with_topic_name(name: impl Into<String>, description: impl Into<String>) -> Self {
+        Self::with_topic(ProblemTopic::NamedState(name.into()), description)
     }
 
-    /// Whether two hosts report one problem. Each has its own words for an alarm about a third thing.
+    /// Whether two hosts report the same problem. Hosts describe a faulty device in different words, so such
+    /// alarms are also compared by topic.
     fn is_same_as(&self, other: &Self) -> bool {
-        let is_of_device = matches!(&self.topic, ProblemTopic::Alarm(_, about) if about.device.is_some());
-        self.description == other.description || (is_of_device && self.topic == other.topic)
+        let is_device_alarm =
+            matches!(&self.topic, ProblemTopic::Alarm(_, subject) if subject.device.is_some());
+        self.description == other.description || (is_device_alarm && self.topic == other.topic)
     }
 
-    /// Whether it is about each host that reports it.
+    /// Whether the problem is about the reporting host itself.
     fn is_local(&self) -> bool {
         matches!(&self.topic, ProblemTopic::FailingProbe(_))
-            || matches!(&self.topic, ProblemTopic::Alarm(_, about) if about.host.as_ref() == self.reported_by.first())
+            || matches!(&self.topic, ProblemTopic::Alarm(_, subject) if subject.host.as_ref() == self.reported_by.first())
     }
 
-    /// The lowest value comes first: an outage, a cause of other problems, a failing host, a problem that spoils a failover, and then the rest.
+    /// Returns a sort key that puts the most urgent problem first, and planned work last.
     fn rank(&self) -> impl Ord + use<> {
-        let is_uncovered = |problem: &Self| matches!(problem.topic, ProblemTopic::CoverageGap(..));
-        let urgency = [
-            self.code == Some(AlarmCode::SplitBrain),
-            self.code == Some(AlarmCode::NetworkLost),
-            matches!(self.topic, ProblemTopic::HostMissing(_)),
-            self.code == Some(AlarmCode::HostFailing),
-            is_uncovered(self) || self.consequences.iter().any(is_uncovered),
-        ];
-        let is_down = self.condition == ClusterCondition::Down && self.code.is_none();
-        (self.planned, std::cmp::Reverse((self.condition, if is_down { [false; 5] } else { urgency })))
+        let is_coverage_gap = |problem: &Self| matches!(problem.topic, ProblemTopic::CoverageGap(..));
+        let is_outage = self.condition == ClusterCondition::Down && self.code.is_none();
+        // The criteria are in order of importance. Outages meet none of them, and so keep their original
+        // order.
+        let urgency = if is_outage {
+            [false; 5]
+        } else {
+            [
+                self.code == Some(AlarmCode::SplitBrain),
+                self.code == Some(AlarmCode::NetworkLost),
+                matches!(self.topic, ProblemTopic::HostMissing(_)),
+                self.code == Some(AlarmCode::HostFailing),
+                is_coverage_gap(self) || self.consequences.iter().any(is_coverage_gap),
+            ]
+        };
+        (self.planned, std::cmp::Reverse((self.condition, urgency)))
     }
 
-    fn outage(what: impl Into<String>) -> Self {
-        Self { condition: ClusterCondition::Down, ..Self::alarm(what) }
+    /// Adds the reporting hosts to the description, unless it is clear that the problem comes from
+    /// `local_host`.
+    fn label_with_reporters(&mut self, local_host: &str) {
+        if !self.reported_by.iter().any(|reporter| reporter == local_host) {
+            self.description = format!("{}: {}", self.reported_by.join(", "), self.description);
+        } else if self.reported_by.len() > 1 && self.is_local() && !self.planned {
+            self.description += &format!(" (on {})", crate::join_with_and(&self.reported_by));
+        }
+    }
+
+    fn outage(description: impl Into<String>) -> Self {
+        Self { condition: ClusterCondition::Down, ..Self::alarm(description) }
     }
 }
 
-/// The verdict.
+/// The overall assessment of a cluster or a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterVerdict {
-    /// That of the worst problem.
+    /// The condition of the worst problem.
     pub condition: ClusterCondition,
-    /// In a few words: `All is well`, `Planned work`, `Alarm: c is off`, `DOWN: db, web` or `SPLIT BRAIN`.
+    /// A short summary, such as `All is well`, `Planned work`, `Alarm: c is off`, `DOWN: db, web` or
+    /// `SPLIT BRAIN`.
     pub title: String,
-    /// The worst first.
+    /// The problems, worst first.
     pub problems: Vec<Problem>,
 }
 
 impl ClusterVerdict {
-    /// The verdict on what `status` tells.
+    /// Computes the verdict from a single host's status.
     #[must_use]
     pub fn from_status(status: &Status) -> Self {
-        let mut all = problems(status, status);
-        all.extend(live_restores::problems(status));
-        Self::from_problems(&status.host, [(status.host.as_str(), all)])
+        let mut problems = find_problems(status, status);
+        problems.extend(live_restores::problems(status));
+        Self::from_problems(&status.host, [(status.host.as_str(), problems)])
     }
 
-    /// The verdict without the alarms of the other hosts for which `has_own_report` is true. [`Self::for_host`] tells these.
+    /// Like [`Self::from_status`], but ignores the health of the other hosts for which `has_own_report` is
+    /// true. The caller gets their problems in detail from [`Self::for_host`].
     #[must_use]
     pub fn for_cluster(status: &Status, has_own_report: impl Fn(&str) -> bool) -> Self {
-        let mut told = status.clone();
-        for other in
-            told.hosts.iter_mut().filter(|host| host.name != status.host && has_own_report(&host.name))
-        {
-            (other.needs_attention, other.health) = (false, None);
+        let mut filtered_status = status.clone();
+        for host in &mut filtered_status.hosts {
+            if host.name != status.host && has_own_report(&host.name) {
+                host.needs_attention = false;
+                host.health = None;
+            }
         }
-        Self::from_status(&told)
+        Self::from_status(&filtered_status)
     }
 
-    /// The verdict on the reporting host alone: its alarms, and its workloads that are paused or do not answer. Planned work, the
-    /// forecast, and what follows from the absence of another host belong to the cluster.
+    /// Computes the verdict on the reporting host alone: its alarms, and its workloads that are paused or
+    /// fail their health check.
+    ///
+    /// Planned work, coverage, and the consequences of another host's absence are left to the cluster's
+    /// verdict.
     #[must_use]
     pub fn for_host(status: &Status) -> Self {
-        let mut told = Status { quorate: true, ..status.clone() };
-        told.hosts.retain(|host| host.name == status.host);
-        told.workloads.retain(|workload| {
+        let mut local_status = Status { quorate: true, ..status.clone() };
+        local_status.hosts.retain(|host| host.name == status.host);
+        local_status.workloads.retain(|workload| {
             workload.check.is_some()
                 || workload.guest.as_ref().is_some_and(|guest| guest.pause_reason.is_some())
         });
-        told.coverage
-            .iter_mut()
-            .for_each(|coverage| (coverage.age_ms, coverage.gaps) = (Some(0), Vec::new()));
-        let mut own = problems(&told, status);
-        own.retain(|problem| !problem.planned && causes::absent_host(problem, status).is_none());
-        Self::from_problems(&status.host, [(status.host.as_str(), own)])
+        if let Some(coverage) = &mut local_status.coverage {
+            coverage.age_ms = Some(0);
+            coverage.gaps.clear();
+        }
+
+        let mut local_problems = find_problems(&local_status, status);
+        local_problems.retain(|problem| !problem.planned && causes::absent_host(problem, status).is_none());
+        Self::from_problems(&status.host, [(status.host.as_str(), local_problems)])
     }
 
-    /// The verdict with the problems of these other members, each with the names of its hosts.
+    /// Computes the verdict from `status` and from the statuses of the other members. A problem that other
+    /// hosts report is labelled with their names.
     #[must_use]
     pub fn with_members(status: &Status, others: &[Status]) -> Self {
-        let others = || others.iter().filter(|other| other.host != status.host);
-        // Only its own host knows that a guest migrates, and so is not down.
-        let mut known = status.clone();
-        let sends = |other: &&Status| {
-            status.workloads.iter().any(|one| one.transitioning_hosts.contains(&other.host))
-        };
-        others().filter(sends).for_each(|other| known.merge_guests_from(other));
-        let own = Self::for_cluster(&known, |name| others().any(|other| other.host == name));
-        let theirs = others().map(|other| (other.host.as_str(), Self::for_host(other).problems));
-        let mut verdict = Self::from_problems(
-            &status.host,
-            [(status.host.as_str(), own.problems)].into_iter().chain(theirs),
-        );
-        for problem in
-            verdict.problems.iter_mut().filter(|problem| problem.condition != ClusterCondition::Down)
-        {
-            if !problem.reported_by.contains(&status.host) {
-                problem.description = format!("{}: {}", problem.reported_by.join(", "), problem.description);
-            } else if problem.reported_by.len() > 1 && problem.is_local() && !problem.planned {
-                problem.description += &format!(" (on {})", crate::join_with_and(&problem.reported_by));
+        let others: Vec<&Status> = others.iter().filter(|other| other.host != status.host).collect();
+
+        // A migrating guest looks down to every host but its own, so take its state from that host.
+        let mut merged_status = status.clone();
+        for other in &others {
+            if status.workloads.iter().any(|workload| workload.transitioning_hosts.contains(&other.host)) {
+                merged_status.merge_guests_from(other);
+            }
+        }
+
+        let cluster_verdict =
+            Self::for_cluster(&merged_status, |name| others.iter().any(|other| other.host == name));
+        let mut problems_by_host = vec![(status.host.as_str(), cluster_verdict.problems)];
+        problems_by_host
+            .extend(others.iter().map(|other| (other.host.as_str(), Self::for_host(other).problems)));
+
+        let mut verdict = Self::from_problems(&status.host, problems_by_host);
+        for problem in &mut verdict.problems {
+            if problem.condition != ClusterCondition::Down {
+                problem.label_with_reporters(&status.host);
             }
         }
         verdict
     }
 
-    /// The verdict that `host` gives on the problems of the cluster and of its members, each with the host that reports them.
+    /// Combines the problems that several hosts report into the verdict of `host`. A problem that several
+    /// hosts report is listed once.
     #[must_use]
-    pub fn from_problems<'a>(host: &str, parts: impl IntoIterator<Item = (&'a str, Vec<Problem>)>) -> Self {
-        let mut all: Vec<Problem> = Vec::new();
-        for (reporter, problems) in parts {
-            let earlier = all.len();
+    pub fn from_problems<'a>(
+        host: &str,
+        problems_by_host: impl IntoIterator<Item = (&'a str, Vec<Problem>)>,
+    ) -> Self {
+        let mut merged: Vec<Problem> = Vec::new();
+        for (reporter, problems) in problems_by_host {
+            let count_from_earlier_hosts = merged.len();
             for problem in problems {
-                match all.iter_mut().take(earlier).find(|known| known.is_same_as(&problem)) {
-                    Some(known) if known.reported_by.iter().any(|name| name == reporter) => {}
-                    Some(known) => known.reported_by.push(reporter.to_owned()),
-                    None => all.push(Problem { reported_by: vec![reporter.to_owned()], ..problem }),
+                match merged
+                    .iter_mut()
+                    .take(count_from_earlier_hosts)
+                    .find(|existing| existing.is_same_as(&problem))
+                {
+                    Some(existing) if existing.reported_by.iter().any(|name| name == reporter) => {}
+                    Some(existing) => existing.reported_by.push(reporter.to_owned()),
+                    None => merged.push(Problem { reported_by: vec![reporter.to_owned()], ..problem }),
                 }
             }
         }
-        let mut problems = coverage::group_by_cause(all);
+        let mut problems = coverage::group_by_cause(merged);
         problems.sort_by_key(Problem::rank);
         let condition = problems.iter().map(|problem| problem.condition).max().unwrap_or_default();
         Self { condition, title: title::from_problems(&problems, host), problems }
     }
 }
 
-/// The answer of an agent to the question for its status.
+/// An agent's response to a request for its status.
 #[derive(Clone, Debug, Serialize)]
 pub struct StatusWithVerdict {
     /// The verdict on the whole cluster.
@@ -276,41 +316,43 @@ pub struct StatusWithVerdict {
     pub status: Status,
 }
 
-/// The problems in `told`, which is `whole` or a part of it.
-fn problems(told: &Status, whole: &Status) -> Vec<Problem> {
-    let outages = outages::find_outages(told);
-    let mut alarms = alarms::find_problems(told, whole, &outages);
-    alarms.extend(coverage::problems(told));
-    live_restores::remove_explained(&mut alarms, whole);
-    causes::group_by_cause(outages, alarms, whole)
+/// Finds the problems in `status`, which is either `full_status` or a filtered copy of it.
+fn find_problems(status: &Status, full_status: &Status) -> Vec<Problem> {
+    let outages = outages::find_outages(status);
+    let mut alarms = alarms::find_problems(status, full_status, &outages);
+    alarms.extend(coverage::problems(status));
+    live_restores::remove_explained(&mut alarms, full_status);
+    causes::group_by_cause(outages, alarms, full_status)
 }
 
-/// The other members that say that they have a problem. Only they know which.
+/// Returns the other members whose heartbeats say that they have a problem. Only their own statuses have the
+/// details.
 pub fn unhealthy_members(status: &Status) -> impl Iterator<Item = &str> {
+    // A host that is not a member knows too little about the others.
     let others = status.hosts.iter().filter(|host| host.name != status.host && status.admitted);
     others
         .filter(|host| host.state == HostState::Member && host.maintenance_remaining_ms.is_none())
-        .filter(|host| ails(host))
+        .filter(|host| has_problem(host))
         .map(|host| host.name.as_str())
 }
 
-/// Whether an earlier `report` of another member still agrees with what its heartbeats tell in `status`.
+/// Whether an earlier `report` from another member still agrees with that member's heartbeats, as shown in
+/// `status`.
 #[must_use]
 pub fn is_report_current(report: &Status, status: &Status) -> bool {
-    let (then, now) = (report.host_named(&report.host), status.host_named(&report.host));
+    let Some(reported) = report.host_named(&report.host) else { return false };
+    let Some(current) = status.host_named(&report.host) else { return false };
     status.view.contains(&report.host)
-        && then.zip(now).is_some_and(|(then, now)| {
-            then.incarnation == now.incarnation
-                && ails(then) == ails(now)
-                && then.last_workloads == now.last_workloads
-        })
+        && reported.incarnation == current.incarnation
+        && has_problem(reported) == has_problem(current)
+        && reported.last_workloads == current.last_workloads
 }
 
-fn ails(host: &HostStatus) -> bool {
+fn has_problem(host: &HostStatus) -> bool {
     host.needs_attention || alarms::is_unhealthy(host)
 }
 
-/// Why a command leaves this workload alone, if it is unmanaged.
+/// Returns the message with which a command declines to act on `workload`, if the workload is unmanaged.
 #[must_use]
 pub fn unmanaged_message(workload: &WorkloadStatus) -> Option<String> {
     let name = &workload.name;
@@ -321,18 +363,20 @@ pub fn unmanaged_message(workload: &WorkloadStatus) -> Option<String> {
     })
 }
 
-/// What a pulled cord leads to, if a member has no hardware watchdog. It is a property of the cluster, and no alarm.
+/// Returns a note about the risk if any member has no hardware watchdog. This is a lasting property of the
+/// cluster, so it is not an alarm.
 #[must_use]
 pub fn no_watchdog_note(status: &Status) -> Option<String> {
     let members = status.hosts.iter().filter(|host| host.state == HostState::Member);
-    let bare: Vec<&str> =
+    let without_watchdog: Vec<&str> =
         members.filter(|host| host.watchdog_bound_ms.is_none()).map(|host| host.name.as_str()).collect();
-    (status.hosts.len() > 1 && !bare.is_empty()).then(|| {
-        format!(
-            "No hardware watchdog is armed on {}. If such a host and its fence devices lose their power together, as by a pulled cord, its workloads wait until an operator runs `palisade confirm`",
-            crate::join_with_and(&bare)
-        )
-    })
+    if status.hosts.len() <= 1 || without_watchdog.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "No hardware watchdog is armed on {}. If such a host and its fence devices lose their power together, as by a pulled cord, its workloads wait until an operator runs `palisade confirm`",
+        crate::join_with_and(&without_watchdog)
+    ))
 }
 
 #[cfg(test)]

@@ -1,10 +1,11 @@
-//! What works, and needs a person all the same.
+//! Finds the problems that need attention although they are not outages: alarms, missing hosts, failing
+//! probes, and things that an operator has switched off.
 
 use palisade_config::{ClusterProbe, FailurePolicy};
-use palisade_core::health::{NOT_A_MEMBER, ProbeVerdict as Grade};
+use palisade_core::health::{NOT_A_MEMBER, ProbeVerdict};
 use palisade_core::record::AlarmCode;
 
-use super::outages::{Outage, describe_fence_delay, host_in_fence_delay, lost_site};
+use super::outages::{Outage, describe_fence_delay, host_in_fence_delay, site_lost_past_fence_delay};
 use super::{ClusterCondition, Problem, ProblemTopic, causes, coverage};
 use crate::duration::format_duration;
 use crate::status::{
@@ -13,76 +14,101 @@ use crate::status::{
 };
 use crate::wording::join_with_and;
 
-/// The name of the problem that a workload has not answered since its start begins with this.
+/// The prefix of the topic name for a workload that has not passed a health check since it started.
 pub const STARTING_TOPIC_PREFIX: &str = "starts ";
 
-/// All that no outage tells already. `status` is `whole`, or a part of it.
-pub(super) fn find_problems(status: &Status, whole: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
-    let has = |code: AlarmCode| status.alarm(code).is_some();
-    let is_told =
-        |alarm: &ActiveAlarm<'_>| outages.iter().any(|outage| outage.covered_alarms.contains(alarm));
+/// Returns the problems that none of `outages` already reports. `status` is either `full_status` or a
+/// filtered copy of it.
+pub(super) fn find_problems(status: &Status, full_status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for alarm in status.active_alarms().filter(|alarm| !is_told(alarm) && !is_early(alarm, whole)) {
-        let probe = alarm.subject.probe.as_ref();
-        if alarm.code == AlarmCode::ProbeFailed
-            && status.unhealthy_probes.iter().any(|unhealthy| Some(&unhealthy.probe) == probe)
+    for alarm in status.active_alarms() {
+        let is_covered_by_outage = outages.iter().any(|outage| outage.covered_alarms.contains(&alarm));
+        if !is_covered_by_outage && !is_premature(&alarm, full_status) && !is_covered_by_probe(&alarm, status)
         {
-            continue;
+            problems.push(alarm_problem(&alarm, status, full_status));
         }
-        // Alarms without a known code and without a subject differ only in their words.
-        let is_known = alarm.code != AlarmCode::Other || !alarm.subject.is_whole_cluster();
-        let topic = if is_known {
-            ProblemTopic::Alarm(alarm.code, alarm.subject.clone())
-        } else {
-            ProblemTopic::Other
-        };
-        let mut problem = Problem::with_topic(topic, alarm.message);
-        problem.duration_ms = alarm.active_for_ms;
-        problem.headline = part_headline(&alarm, status);
-        if alarm.code == AlarmCode::SplitBrain {
-            problem.condition = ClusterCondition::Down;
-        }
-        if alarm.code == AlarmCode::FencingDisarmed {
-            problem.cluster_response =
-                status.disarmed_remaining_ms.map(|left| format!("This ends in {}", format_duration(left)));
-        }
-        let host = alarm.subject.host.as_ref().and_then(|host| whole.host_named(host));
-        problem.planned = [AlarmCode::HostDrained, AlarmCode::WorkloadUnmanaged].contains(&alarm.code)
-            || (alarm.code == AlarmCode::HostInMaintenance
-                && host.is_none_or(|host| host.maintenance_remaining_ms != Some(0)));
-        if let Some(host) = host.filter(|_| alarm.code == AlarmCode::HostDrained) {
-            name_plan(&mut problem, &host.name, whole);
-        }
-        problems.push(problem);
     }
-    problems.extend(
-        without_alarm(status, &has).into_iter().map(|(name, what)| Problem::with_topic_name(name, what)),
-    );
-    problems.extend(silent(status, &has));
-    problems.extend(hosts(status, outages));
-    // A single failed look at a probe does not count as a problem: the next one may succeed.
-    let unhealthy_probes =
-        status.unhealthy_probes.iter().filter(|unhealthy| unhealthy.verdict != Grade::Healthy);
-    let unhealthy_probes = unhealthy_probes.filter_map(|unhealthy| up_to_date(unhealthy, whole));
-    problems.extend(unhealthy_probes.map(|unhealthy| {
-        Problem::with_topic(
-            ProblemTopic::FailingProbe(unhealthy.probe.clone()),
-            describe_unhealthy_probe(&unhealthy),
-        )
-    }));
-    let itself = status.hosts.iter().find(|host| host.name == status.host).filter(|host| is_unhealthy(host));
-    if let Some(itself) =
-        itself.filter(|_| problems.is_empty() && outages.is_empty() && status.unhealthy_probes.is_empty())
-    {
-        // Its own probes and alarms say why. Without any of them its agent was held up.
-        let what = format!("{} is degraded: its agent got too little CPU time", itself.name);
-        problems.push(Problem::with_topic_name(format!("degraded {}", itself.name), what));
+    problems.extend(problems_without_alarm(status));
+    problems.extend(health_check_problems(status));
+    problems.extend(missing_host_problems(status, outages));
+    problems.extend(unhealthy_members_problem(status));
+    problems.extend(probe_problems(status, full_status));
+
+    // An unhealthy host normally has a probe or an alarm that explains why. The only other cause is a stalled
+    // agent.
+    let has_explanation = !problems.is_empty() || !outages.is_empty() || !status.unhealthy_probes.is_empty();
+    if !has_explanation && status.host_named(&status.host).is_some_and(is_unhealthy) {
+        let description = format!("{} is degraded: its agent got too little CPU time", status.host);
+        problems.push(Problem::with_topic_name(format!("degraded {}", status.host), description));
     }
-    problems.extend(wanted(status));
+
+    problems.extend(operator_reminders(status));
     problems
 }
 
-/// What an alarm about a part means for its host. The alarm's own sentence begins with the part.
+fn has_alarm(status: &Status, code: AlarmCode) -> bool {
+    status.alarm(code).is_some()
+}
+
+/// Whether `alarm` is about a probe that [`probe_problems`] handles.
+fn is_covered_by_probe(alarm: &ActiveAlarm<'_>, status: &Status) -> bool {
+    alarm.code == AlarmCode::ProbeFailed
+        && status
+            .unhealthy_probes
+            .iter()
+            .any(|unhealthy| Some(&unhealthy.probe) == alarm.subject.probe.as_ref())
+}
+
+fn alarm_problem(alarm: &ActiveAlarm<'_>, status: &Status, full_status: &Status) -> Problem {
+    // Alarms that have neither a known code nor a subject can only be told apart by their messages.
+    let is_identifiable = alarm.code != AlarmCode::Other || !alarm.subject.is_whole_cluster();
+    let topic = if is_identifiable {
+        ProblemTopic::Alarm(alarm.code, alarm.subject.clone())
+    } else {
+        ProblemTopic::Other
+    };
+    let mut problem = Problem::with_topic(topic, alarm.message);
+    problem.duration_ms = alarm.active_for_ms;
+    problem.headline = part_headline(alarm, status);
+    if alarm.code == AlarmCode::SplitBrain {
+        problem.condition = ClusterCondition::Down;
+    }
+    if alarm.code == AlarmCode::FencingDisarmed {
+        problem.cluster_response = status
+            .disarmed_remaining_ms
+            .map(|remaining_ms| format!("This ends in {}", format_duration(remaining_ms)));
+    }
+
+    let host = alarm.subject.host.as_ref().and_then(|host| full_status.host_named(host));
+    let is_maintenance_overdue = host.is_some_and(|host| host.maintenance_remaining_ms == Some(0));
+    problem.planned = [AlarmCode::HostDrained, AlarmCode::WorkloadUnmanaged].contains(&alarm.code)
+        || (alarm.code == AlarmCode::HostInMaintenance && !is_maintenance_overdue);
+    if alarm.code == AlarmCode::HostDrained
+        && let Some(host) = host
+    {
+        attribute_drain_to_plan(&mut problem, &host.name, full_status);
+    }
+    problem
+}
+
+fn probe_problems(status: &Status, full_status: &Status) -> Vec<Problem> {
+    status
+        .unhealthy_probes
+        .iter()
+        // A probe is listed after a single failed sample, but is not a problem until its verdict changes.
+        .filter(|probe| probe.verdict != ProbeVerdict::Healthy)
+        .filter_map(|probe| refresh_probe(probe, full_status))
+        .map(|probe| {
+            Problem::with_topic(
+                ProblemTopic::FailingProbe(probe.probe.clone()),
+                describe_unhealthy_probe(&probe),
+            )
+        })
+        .collect()
+}
+
+/// Returns a headline that says what a faulty hardware part means for its host. The alarm's own message
+/// starts with the part instead.
 fn part_headline(alarm: &ActiveAlarm<'_>, status: &Status) -> Option<String> {
     let part = alarm.subject.host_part.as_ref()?;
     if alarm.code == AlarmCode::HostFailing {
@@ -94,25 +120,24 @@ fn part_headline(alarm: &ActiveAlarm<'_>, status: &Status) -> Option<String> {
     }
 }
 
-/// Whether the alarm is about the loss of hosts that still have time to return.
-fn is_early(alarm: &ActiveAlarm<'_>, status: &Status) -> bool {
-    let workload = alarm.subject.workload.as_ref().and_then(|name| status.workload_named(name));
-    (alarm.code == AlarmCode::RunsNowhere
-        && workload.is_some_and(|one| host_in_fence_delay(status, one).is_some()))
-        || (alarm.code == AlarmCode::SiteLost
-            && status.quorate
-            && status.lost_site().is_some()
-            && lost_site(status).is_none())
+/// Whether the alarm is about the loss of hosts that still have time to return before they are fenced.
+fn is_premature(alarm: &ActiveAlarm<'_>, status: &Status) -> bool {
+    if alarm.code == AlarmCode::RunsNowhere {
+        let workload = alarm.subject.workload.as_ref().and_then(|name| status.workload_named(name));
+        return workload.is_some_and(|workload| host_in_fence_delay(status, workload).is_some());
+    }
+    let is_site_in_fence_delay = status.lost_site().is_some() && site_lost_past_fence_delay(status).is_none();
+    alarm.code == AlarmCode::SiteLost && status.quorate && is_site_in_fence_delay
 }
 
-/// A drain of a plan ends with a later step. If the plan was ended before that, no operator has wanted the drain to last.
-fn name_plan(drain: &mut Problem, host: &str, status: &Status) {
+/// Rewords the problem of a drained host if a plan has drained it.
+///
+/// A plan normally undrains the host in a later step. If the plan was stopped before that, nobody intends the
+/// drain to last, so it no longer counts as planned.
+fn attribute_drain_to_plan(drain: &mut Problem, host: &str, status: &Status) {
     let heads = status.notes.iter().filter(|head| head.drained_hosts.iter().any(|drained| drained == host));
-    let Some((head, plan)) =
-        heads.max_by_key(|head| head.time_ms).and_then(|head| Some((head, head.plan_name()?)))
-    else {
-        return;
-    };
+    let Some(head) = heads.max_by_key(|head| head.time_ms) else { return };
+    let Some(plan) = head.plan_name() else { return };
     if head.state == NoteState::Stopped {
         drain.planned = false;
         drain.description = format!(
@@ -124,174 +149,214 @@ fn name_plan(drain: &mut Problem, host: &str, status: &Status) {
     }
 }
 
-/// A probe about the cluster looks seldom, and the status has its present answer. `None`: it has nothing to add.
-fn up_to_date(unhealthy: &UnhealthyProbeStatus, status: &Status) -> Option<UnhealthyProbeStatus> {
-    let Some(asked) = ClusterProbe::ALL.into_iter().find(|asked| asked.label() == unhealthy.probe) else {
-        return (unhealthy.reason != NOT_A_MEMBER).then(|| unhealthy.clone());
+/// Returns the current state of an unhealthy probe, or `None` if the probe is not worth reporting.
+///
+/// Probes of the cluster's state run rarely, so their result is recomputed from `status`.
+fn refresh_probe(unhealthy: &UnhealthyProbeStatus, status: &Status) -> Option<UnhealthyProbeStatus> {
+    if unhealthy.reason == NOT_A_MEMBER {
+        return None;
+    }
+    let Some(cluster_probe) = ClusterProbe::ALL.into_iter().find(|probe| probe.label() == unhealthy.probe)
+    else {
+        return Some(unhealthy.clone());
     };
-    let now = status.answer_probe(asked);
-    // The outage tells of a missing quorum.
-    let is_told = !status.admitted
-        || (asked == ClusterProbe::QuorumMargin && !status.quorate)
-        || coverage::supersedes_probe(status, asked);
-    let is_over = now.verdict == Grade::Healthy || unhealthy.reason == NOT_A_MEMBER;
-    (!is_told && !is_over).then(|| UnhealthyProbeStatus {
-        verdict: now.verdict,
-        last_sample_verdict: Some(now.verdict),
-        reason: now.reason,
+
+    let current = status.answer_probe(cluster_probe);
+    // A missing admission or quorum is already reported as an outage.
+    let is_reported_elsewhere = !status.admitted
+        || (cluster_probe == ClusterProbe::QuorumMargin && !status.quorate)
+        || coverage::supersedes_probe(status, cluster_probe);
+    if is_reported_elsewhere || current.verdict == ProbeVerdict::Healthy {
+        return None;
+    }
+    Some(UnhealthyProbeStatus {
+        verdict: current.verdict,
+        last_sample_verdict: Some(current.verdict),
+        reason: current.reason,
         ..unhealthy.clone()
     })
 }
 
-/// What operators have switched off, and may forget.
-fn wanted(status: &Status) -> impl Iterator<Item = Problem> {
-    let planned = |name, what| Problem {
+/// Returns reminders of what operators have switched off and might forget: workloads and notifications.
+fn operator_reminders(status: &Status) -> Vec<Problem> {
+    let reminder = |name, description| Problem {
         condition: ClusterCondition::Well,
         planned: true,
-        ..Problem::with_topic_name(name, what)
+        ..Problem::with_topic_name(name, description)
     };
-    let stopped = status.workloads.iter().filter(|workload| workload.desired == DesiredState::Stopped);
-    let (stopped, unsure): (Vec<_>, Vec<_>) =
-        stopped.partition(|workload| workload.awaits_fencing_of.is_empty());
-    let unsure = unsure.iter().map(|one| {
-        format!("{} is to stop, but may still run on {}", one.name, join_with_and(&one.awaits_fencing_of))
-    });
-    let unsure = Some(unsure.collect::<Vec<_>>().join(". ")).filter(|words| !words.is_empty());
-    let stopped = match stopped.iter().map(|workload| workload.name.as_str()).collect::<Vec<_>>().as_slice() {
-        [] => None,
-        [one] => Some(format!("{one} is stopped. To start it, run `palisade workload start {one}`")),
-        several => Some(format!(
+    let mut reminders = Vec::new();
+    if let Some(description) = describe_stopped_workloads(status) {
+        reminders.push(reminder("stopped", description));
+    }
+    if let Some(head) = status.notes.iter().find(|head| head.state == NoteState::Muted) {
+        reminders.push(reminder("muted", head.summary.clone()));
+    }
+    reminders
+}
+
+fn describe_stopped_workloads(status: &Status) -> Option<String> {
+    let mut sentences = Vec::new();
+    let mut stopped = Vec::new();
+    for workload in status.workloads.iter().filter(|workload| workload.desired == DesiredState::Stopped) {
+        if workload.awaits_fencing_of.is_empty() {
+            stopped.push(workload.name.as_str());
+        } else {
+            let hosts = join_with_and(&workload.awaits_fencing_of);
+            sentences.push(format!("{} is to stop, but may still run on {hosts}", workload.name));
+        }
+    }
+    match stopped.as_slice() {
+        [] => {}
+        [name] => {
+            sentences.push(format!("{name} is stopped. To start it, run `palisade workload start {name}`"))
+        }
+        names => sentences.push(format!(
             "{} are stopped. To start one, run `palisade workload start NAME`",
-            join_with_and(several)
+            join_with_and(names)
         )),
-    };
-    let stopped = stopped.into_iter().chain(unsure).reduce(|sure, unsure| format!("{unsure}. {sure}"));
-    let muted = status.notes.iter().find(|head| head.state == NoteState::Muted);
-    let muted = muted.map(|head| planned("muted", head.summary.clone()));
-    stopped.map(|what| planned("stopped", what)).into_iter().chain(muted)
+    }
+    if sentences.is_empty() { None } else { Some(sentences.join(". ")) }
 }
 
-/// States for which an agent has an alarm too, but not each release and not at once. Each has a name and a sentence.
-fn without_alarm(status: &Status, has: &dyn Fn(AlarmCode) -> bool) -> Vec<(&'static str, String)> {
-    let mut wrong = Vec::new();
-    if !status.journal.is_writable && !has(AlarmCode::JournalFailed) {
+/// Reports states whose alarm is missing, because the agent is from an earlier release or has not raised the
+/// alarm yet.
+fn problems_without_alarm(status: &Status) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    if !status.journal.is_writable && !has_alarm(status, AlarmCode::JournalFailed) {
         let error = status.journal.error.as_deref().unwrap_or("no reason given");
-        wrong.push((
-            "journal",
-            format!("the audit log cannot be written, so this host cannot fence others: {error}"),
-        ));
+        let description =
+            format!("the audit log cannot be written, so this host cannot fence others: {error}");
+        problems.push(Problem::with_topic_name("journal", description));
     }
-    if let Some(left) = status.disarmed_remaining_ms.filter(|_| !has(AlarmCode::FencingDisarmed)) {
-        let left = format_duration(left);
-        wrong.push(("disarmed", format!(
-            "fencing is disarmed for another {left}: no host is fenced automatically. To end this, run `palisade arm`"
-        )));
-    }
-    if !has(AlarmCode::HostNotArmed) {
-        wrong.extend(
-            status
-                .not_armed_reasons
-                .iter()
-                .map(|reason| ("unfit", format!("this host takes over no workloads: {reason}"))),
+    if let Some(remaining_ms) = status.disarmed_remaining_ms
+        && !has_alarm(status, AlarmCode::FencingDisarmed)
+    {
+        let remaining = format_duration(remaining_ms);
+        let description = format!(
+            "fencing is disarmed for another {remaining}: no host is fenced automatically. To end this, run `palisade arm`"
         );
+        problems.push(Problem::with_topic_name("disarmed", description));
     }
-    // The forecast knows better, because a watchdog may do instead.
+    if !has_alarm(status, AlarmCode::HostNotArmed) {
+        for reason in &status.not_armed_reasons {
+            let description = format!("this host takes over no workloads: {reason}");
+            problems.push(Problem::with_topic_name("unfit", description));
+        }
+    }
+    // If the status has a coverage forecast, rely on that instead. Unlike this test, it knows whether
+    // watchdogs make up for the missing fence devices.
     if status.fence_paths.is_empty() && status.hosts.len() > 1 && status.coverage.is_none() {
-        wrong.push(("devices",
-            "no fence device is configured, so no host can be fenced. Add a [[device]] for each host to cluster.toml"
-                .to_owned(),
-        ));
+        let description = "no fence device is configured, so no host can be fenced. Add a [[device]] for each host to cluster.toml";
+        problems.push(Problem::with_topic_name("devices", description));
     }
-    if status.witness.is_silent() && !has(AlarmCode::WitnessSilent) {
-        wrong.push((
-            "witness",
-            "the witness does not answer: check the witness, its broker and the network".to_owned(),
-        ));
+    if status.witness.is_silent() && !has_alarm(status, AlarmCode::WitnessSilent) {
+        let description = "the witness does not answer: check the witness, its broker and the network";
+        problems.push(Problem::with_topic_name("witness", description));
     }
-    wrong
+    problems
 }
 
-/// Workloads on this host that did not answer their last check, or have not answered since their start.
-fn silent<'a>(status: &'a Status, has: &dyn Fn(AlarmCode) -> bool) -> impl Iterator<Item = Problem> + 'a {
-    let is_told = has(AlarmCode::CheckFailed);
-    status.workloads.iter().filter(|workload| workload.unmanaged_remaining_ms.is_none()).filter_map(
-        move |workload| {
-            let check = workload.check.as_ref().filter(|check| check.state != CheckState::Hangs)?;
-            let name = &workload.name;
-            if check.state == CheckState::Waiting {
-                return Some(Problem::with_topic_name(
-                    format!("{STARTING_TOPIC_PREFIX}{name}"),
-                    format!("{name} has not answered yet"),
-                ));
-            }
-            let why = check.last_failure.as_ref().filter(|_| !is_told)?;
-            Some(Problem::with_topic_name(
+/// Reports the local workloads that failed their last health check, or have not passed one since they
+/// started.
+fn health_check_problems(status: &Status) -> Vec<Problem> {
+    let has_check_alarm = has_alarm(status, AlarmCode::CheckFailed);
+    let mut problems = Vec::new();
+    for workload in status.workloads.iter().filter(|workload| workload.unmanaged_remaining_ms.is_none()) {
+        // A workload that hangs is reported as an outage.
+        let Some(check) = workload.check.as_ref().filter(|check| check.state != CheckState::Hangs) else {
+            continue;
+        };
+        let name = &workload.name;
+        if check.state == CheckState::Waiting {
+            problems.push(Problem::with_topic_name(
+                format!("{STARTING_TOPIC_PREFIX}{name}"),
+                format!("{name} has not answered yet"),
+            ));
+        } else if !has_check_alarm && let Some(failure) = &check.last_failure {
+            problems.push(Problem::with_topic_name(
                 format!("check {name}"),
-                format!("{name} did not answer its last check: {why}"),
-            ))
-        },
-    )
+                format!("{name} did not answer its last check: {failure}"),
+            ));
+        }
+    }
+    problems
 }
 
 pub(super) fn is_unhealthy(host: &HostStatus) -> bool {
     host.health.as_ref().is_some_and(|health| *health != HostHealth::Healthy)
 }
 
-/// The other hosts. A host that is not a member itself knows too little about them.
-fn hosts(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
-    let others = || {
-        let others = status.hosts.iter().filter(|host| host.name != status.host && status.admitted);
-        // An alarm tells of hosts in maintenance.
-        others.filter(|host| host.maintenance_remaining_ms.is_none())
+/// Reports the other hosts that are not members, unless an outage or an alarm already explains their absence.
+fn missing_host_problems(status: &Status, outages: &[Outage<'_>]) -> Vec<Problem> {
+    // A host that is not a member itself knows too little about the others.
+    if !status.admitted {
+        return Vec::new();
+    }
+    let is_reported_elsewhere = |host: &HostStatus| {
+        host.maintenance_remaining_ms.is_some()
+            || outages.iter().any(|outage| outage.lost_hosts.contains(&host.name))
+            || site_lost_past_fence_delay(status).is_some_and(|(_, site)| host.site.as_deref() == Some(site))
     };
-    let is_told = |host: &&HostStatus| {
-        outages.iter().any(|outage| outage.lost_hosts.contains(&host.name))
-            || lost_site(status).is_some_and(|(_, site)| host.site.as_deref() == Some(site))
-    };
-    let missing = others().filter(|host| host.state != HostState::Member && !is_told(host)).map(|host| {
-        let mut problem = match causes::planned_absence_reason(host, status) {
-            Some(plan) => Problem { planned: true, ..Problem::alarm(format!("{} {plan}", host.name)) },
-            None if host.fence_delay_remaining_ms.is_some() => Problem {
-                reason: (!host.last_workloads.is_empty())
-                    .then(|| format!("{} may still be running there", join_with_and(&host.last_workloads))),
-                cluster_response: describe_fence_delay(status, host),
-                ..Problem::alarm(format!("{} is unreachable, and has time to return", host.name))
-            },
-            None if host.is_rebooting => Problem {
-                headline: Some(format!("{} is not back yet", host.name)),
-                ..Problem::alarm(format!("{} is powered on, and has not joined the cluster yet", host.name))
-            },
-            None if host.state == HostState::Joining => Problem {
-                headline: Some(format!("{} is not a member yet", host.name)),
-                ..Problem::alarm(format!("{} runs, and is not admitted to the cluster yet", host.name))
-            },
-            None if host.state == HostState::Dead && host.has_left => {
-                Problem::alarm(format!("{} has left the cluster", host.name))
-            }
-            None if host.state == HostState::Dead => Problem {
-                headline: Some(format!("{} is off", host.name)),
-                ..Problem::alarm(format!("{} is not connected, and is confirmed off", host.name))
-            },
-            None => Problem::alarm(format!("{} is not connected: its state is `{}`", host.name, host.state)),
-        };
-        // A joining host is heard all the time, so its last heartbeat does not tell how long it has waited.
-        problem.duration_ms =
-            if host.state == HostState::Joining { host.state_for_ms } else { host.heard_ago_ms };
-        problem.topic = ProblemTopic::HostMissing(host.name.clone());
-        problem
-    });
-    let ailing: Vec<&str> = super::unhealthy_members(status).collect();
-    let ailing = match ailing.as_slice() {
-        [] => None,
-        [one] => Some(format!("{one} reports a problem: run `palisade status` on {one}")),
-        several => {
-            Some(format!("{} report problems: run `palisade status` on these hosts", join_with_and(several)))
-        }
-    };
-    missing.chain(ailing.map(|what| Problem::with_topic_name("hosts", what))).collect()
+    status
+        .hosts
+        .iter()
+        .filter(|host| {
+            host.name != status.host && host.state != HostState::Member && !is_reported_elsewhere(host)
+        })
+        .map(|host| Problem {
+            // A joining host keeps sending heartbeats, so their age does not show how long it has waited.
+            duration_ms: if host.state == HostState::Joining { host.state_for_ms } else { host.heard_ago_ms },
+            topic: ProblemTopic::HostMissing(host.name.clone()),
+            ..describe_absence(host, status)
+        })
+        .collect()
 }
 
-fn consequence(policy: FailurePolicy) -> &'static str {
+fn describe_absence(host: &HostStatus, status: &Status) -> Problem {
+    let name = &host.name;
+    if let Some(reason) = causes::planned_absence_reason(host, status) {
+        Problem { planned: true, ..Problem::alarm(format!("{name} {reason}")) }
+    } else if host.fence_delay_remaining_ms.is_some() {
+        let mut problem = Problem::alarm(format!("{name} is unreachable, and has time to return"));
+        if !host.last_workloads.is_empty() {
+            problem.reason =
+                Some(format!("{} may still be running there", join_with_and(&host.last_workloads)));
+        }
+        problem.cluster_response = describe_fence_delay(status, host);
+        problem
+    } else if host.is_rebooting {
+        Problem {
+            headline: Some(format!("{name} is not back yet")),
+            ..Problem::alarm(format!("{name} is powered on, and has not joined the cluster yet"))
+        }
+    } else if host.state == HostState::Joining {
+        Problem {
+            headline: Some(format!("{name} is not a member yet")),
+            ..Problem::alarm(format!("{name} runs, and is not admitted to the cluster yet"))
+        }
+    } else if host.state == HostState::Dead && host.has_left {
+        Problem::alarm(format!("{name} has left the cluster"))
+    } else if host.state == HostState::Dead {
+        Problem {
+            headline: Some(format!("{name} is off")),
+            ..Problem::alarm(format!("{name} is not connected, and is confirmed off"))
+        }
+    } else {
+        Problem::alarm(format!("{name} is not connected: its state is `{}`", host.state))
+    }
+}
+
+fn unhealthy_members_problem(status: &Status) -> Option<Problem> {
+    let hosts: Vec<&str> = super::unhealthy_members(status).collect();
+    let description = match hosts.as_slice() {
+        [] => return None,
+        [host] => format!("{host} reports a problem: run `palisade status` on {host}"),
+        hosts => format!("{} report problems: run `palisade status` on these hosts", join_with_and(hosts)),
+    };
+    Some(Problem::with_topic_name("hosts", description))
+}
+
+fn describe_policy(policy: FailurePolicy) -> &'static str {
     match policy {
         FailurePolicy::Report => "",
         FailurePolicy::Drain => ". A failure of this probe drains the host",
@@ -299,19 +364,20 @@ fn consequence(policy: FailurePolicy) -> &'static str {
     }
 }
 
-/// The sentence about a failing probe of this host. A verdict changes only after several looks, so the last look may already be better.
+/// Describes an unhealthy probe of this host. A probe's verdict changes only after several samples, so the
+/// last sample may differ from the verdict.
 pub fn describe_unhealthy_probe(unhealthy: &UnhealthyProbeStatus) -> String {
-    let why = &unhealthy.reason;
-    // An agent of an earlier version does not tell the last look.
-    let found = match (unhealthy.verdict, unhealthy.last_sample_verdict.unwrap_or(unhealthy.verdict)) {
-        (verdict, Grade::Healthy) if why.is_empty() => {
+    let reason = &unhealthy.reason;
+    // Agents of earlier releases do not report the last sample.
+    let state = match (unhealthy.verdict, unhealthy.last_sample_verdict.unwrap_or(unhealthy.verdict)) {
+        (verdict, ProbeVerdict::Healthy) if reason.is_empty() => {
             format!("was {verdict}, and has passed its last check. It is healthy when it has passed more")
         }
-        (Grade::Healthy, _) => {
-            format!("not healthy at the last check, but not yet confirmed by further checks: {why}")
+        (ProbeVerdict::Healthy, _) => {
+            format!("not healthy at the last check, but not yet confirmed by further checks: {reason}")
         }
-        (verdict, last) if verdict == last => format!("{verdict}, {why}"),
-        (verdict, last) => format!("{verdict}, and {last} at the last check: {why}"),
+        (verdict, last) if verdict == last => format!("{verdict}, {reason}"),
+        (verdict, last) => format!("{verdict}, and {last} at the last check: {reason}"),
     };
-    format!("probe {}: {found}{}", unhealthy.probe, consequence(unhealthy.policy))
+    format!("probe {}: {state}{}", unhealthy.probe, describe_policy(unhealthy.policy))
 }

@@ -1,4 +1,5 @@
-//! Which absences are planned, and which problems only follow from the absence of a host.
+//! Decides whether a host's absence is planned, and groups the problems that result from an absence under
+//! that absence. An operator then sees one cause instead of many alarms.
 
 use palisade_config::ClusterProbe;
 use palisade_core::record::AlarmCode;
@@ -7,57 +8,75 @@ use super::outages::Outage;
 use super::{Problem, ProblemTopic};
 use crate::status::{CoverageGapCause, HostState, HostStatus, Status};
 
-/// For so long, a host that has left the cluster counts as rebooting. A large server tests its memory for minutes.
-const REBOOT_MS: u64 = 600_000;
+/// How long a host that has left the cluster is assumed to be rebooting. A large server spends minutes
+/// testing its memory.
+const REBOOT_MAX_MS: u64 = 600_000;
 
-/// Why the host is away, if an operator has wanted that, and it has not lasted too long.
+/// Returns why `host` is absent, if the absence is planned and not overdue. The text follows the host's name
+/// in a sentence.
 pub(super) fn planned_absence_reason(host: &HostStatus, status: &Status) -> Option<&'static str> {
-    let is_recent = host.heard_ago_ms.is_some_and(|ms| ms < REBOOT_MS);
-    match () {
-        () if host.maintenance_remaining_ms.is_some() => {
-            (host.maintenance_remaining_ms > Some(0)).then_some("is in maintenance")
-        }
-        () if status.budget_exemption.as_ref().is_some_and(|exempt| exempt.host == host.name) => {
-            Some("is away for a drill")
-        }
-        () if (host.has_left || host.state == HostState::Left) && is_recent => {
-            Some("has left the cluster, as for a reboot. This becomes an alarm after 10 min")
-        }
-        () if host.state == HostState::Away && is_recent => Some("restarts its agent"),
-        () => None,
+    let is_recent = host.heard_ago_ms.is_some_and(|ms| ms < REBOOT_MAX_MS);
+    if let Some(remaining_ms) = host.maintenance_remaining_ms {
+        return if remaining_ms > 0 { Some("is in maintenance") } else { None };
+    }
+    let is_drill_target =
+        status.budget_exemption.as_ref().is_some_and(|exemption| exemption.host == host.name);
+    if is_drill_target {
+        Some("is away for a drill")
+    } else if is_recent && (host.has_left || host.state == HostState::Left) {
+        Some("has left the cluster, as for a reboot. This becomes an alarm after 10 min")
+    } else if is_recent && host.state == HostState::Away {
+        Some("restarts its agent")
+    } else {
+        None
     }
 }
 
-/// The outages and the alarms, each consequence under its cause.
+/// A problem under which other problems may be grouped.
+struct Cause {
+    problem: Problem,
+    /// The hosts whose absence the problem reports.
+    absent_hosts: Vec<String>,
+}
+
+/// Combines outages and alarms into one list. An alarm that results from a host's absence becomes a
+/// consequence of the problem that reports the absence.
 pub(super) fn group_by_cause(
     outages: Vec<Outage<'_>>,
     alarms: Vec<Problem>,
     status: &Status,
 ) -> Vec<Problem> {
-    let outages = outages.into_iter().map(|outage| {
-        (outage.lost_hosts, Problem { topic: ProblemTopic::Down(outage.title_names), ..outage.problem })
-    });
-    let (follows, alarms): (Vec<_>, Vec<_>) =
-        alarms.into_iter().partition(|alarm| absent_host(alarm, status).is_some());
-    let mut causes: Vec<(Vec<String>, Problem)> = outages
-        .chain(alarms.into_iter().map(|alarm| (told_host(&alarm).into_iter().collect(), alarm)))
-        .collect();
-    for problem in follows {
-        let host = absent_host(&problem, status);
-        match causes.iter_mut().find(|(hosts, _)| host.is_some_and(|host| hosts.contains(&host.name))) {
-            Some((_, cause)) => cause.consequences.push(problem),
-            None => causes.push((Vec::new(), problem)),
+    let mut causes = Vec::new();
+    for outage in outages {
+        let problem = Problem { topic: ProblemTopic::Down(outage.title_names), ..outage.problem };
+        causes.push(Cause { problem, absent_hosts: outage.lost_hosts });
+    }
+
+    let mut consequences = Vec::new();
+    for alarm in alarms {
+        if let Some(host) = absent_host(&alarm, status) {
+            consequences.push((host, alarm));
+        } else {
+            let absent_hosts = host_reported_absent(&alarm).into_iter().collect();
+            causes.push(Cause { problem: alarm, absent_hosts });
         }
     }
-    causes.into_iter().map(|(_, problem)| problem).collect()
+
+    for (host, problem) in consequences {
+        match causes.iter_mut().find(|cause| cause.absent_hosts.contains(&host.name)) {
+            Some(cause) => cause.problem.consequences.push(problem),
+            None => causes.push(Cause { problem, absent_hosts: Vec::new() }),
+        }
+    }
+    causes.into_iter().map(|cause| cause.problem).collect()
 }
 
-/// The host of which this problem says that it is missing, in maintenance or drained.
-fn told_host(problem: &Problem) -> Option<String> {
+/// Returns the host that `problem` reports as missing, in maintenance or drained.
+fn host_reported_absent(problem: &Problem) -> Option<String> {
     match &problem.topic {
         ProblemTopic::HostMissing(host) => Some(host.clone()),
-        ProblemTopic::Alarm(AlarmCode::HostInMaintenance | AlarmCode::HostDrained, about) => {
-            about.host.clone()
+        ProblemTopic::Alarm(AlarmCode::HostInMaintenance | AlarmCode::HostDrained, subject) => {
+            subject.host.clone()
         }
         ProblemTopic::Alarm(..)
         | ProblemTopic::Down(_)
@@ -68,39 +87,47 @@ fn told_host(problem: &Problem) -> Option<String> {
     }
 }
 
-/// The host without which there would be no such problem.
+/// Returns the host whose absence has caused `problem`, if there is one.
 pub(super) fn absent_host<'a>(problem: &Problem, status: &'a Status) -> Option<&'a HostStatus> {
+    if !status.quorate {
+        return None;
+    }
     let is_absent = |host: &&HostStatus| host.state != HostState::Member && host.name != status.host;
-    let mut absent = status.hosts.iter().filter(is_absent);
+    let mut absent_hosts = status.hosts.iter().filter(is_absent);
     match &problem.topic {
-        _ if !status.quorate => None,
-        ProblemTopic::Alarm(AlarmCode::ReplicaMissing, about) => {
-            let copies = status.workload_named(about.workload.as_ref()?)?.replication.as_ref()?;
-            let mut incomplete = copies.replicas.iter().filter(|copy| !copy.is_in_sync && !copy.is_primary());
-            let has_other_cause = incomplete.any(|copy| status.view.contains(&copy.host));
-            absent.find(|host| copies.replica_on(&host.name).is_some()).filter(|_| !has_other_cause)
+        ProblemTopic::Alarm(AlarmCode::ReplicaMissing, subject) => {
+            let replication = status.workload_named(subject.workload.as_ref()?)?.replication.as_ref()?;
+            let has_lagging_member = replication.replicas.iter().any(|replica| {
+                !replica.is_in_sync && !replica.is_primary() && status.view.contains(&replica.host)
+            });
+            if has_lagging_member {
+                return None;
+            }
+            absent_hosts.find(|host| replication.replica_on(&host.name).is_some())
         }
-        ProblemTopic::Alarm(AlarmCode::LinkSilent, about) => {
-            absent.find(|host| about.host.as_ref() == Some(&host.name))
+        ProblemTopic::Alarm(AlarmCode::LinkSilent, subject) => {
+            absent_hosts.find(|host| subject.host.as_ref() == Some(&host.name))
         }
-        // The fence device of a lost host is needed now. That of a host on the workbench may have no power.
-        ProblemTopic::Alarm(AlarmCode::FencePathFailed, about) => {
-            let path = status.fence_paths.iter().find(|path| about.device.as_ref() == Some(&path.device))?;
-            absent
+        // During planned work, a host's fence device may be unplugged with it. For a host that was lost
+        // unexpectedly, the device is needed now, so its failure is a problem of its own.
+        ProblemTopic::Alarm(AlarmCode::FencePathFailed, subject) => {
+            let path =
+                status.fence_paths.iter().find(|path| subject.device.as_ref() == Some(&path.device))?;
+            absent_hosts
                 .find(|host| host.name == path.fenced_host && planned_absence_reason(host, status).is_some())
         }
-        ProblemTopic::FailingProbe(name) if name == ClusterProbe::QuorumMargin.label() => absent.next(),
-        // A member that cannot start a workload needs a person, whichever other host is away.
+        ProblemTopic::FailingProbe(name) if name == ClusterProbe::QuorumMargin.label() => absent_hosts.next(),
+        // These gaps are caused by a member, and need attention regardless of any absent host.
         ProblemTopic::CoverageGap(
             CoverageGapCause::WorkloadPrerequisite | CoverageGapCause::MemberUnreported,
             _,
         ) => None,
-        // A member is unsettled for a moment on its way into maintenance.
-        ProblemTopic::CoverageGap(..) => {
-            absent.next().or_else(|| status.hosts.iter().find(|host| host.maintenance_remaining_ms.is_some()))
-        }
+        // A host that is entering maintenance still counts as a member for a moment.
+        ProblemTopic::CoverageGap(..) => absent_hosts
+            .next()
+            .or_else(|| status.hosts.iter().find(|host| host.maintenance_remaining_ms.is_some())),
         ProblemTopic::FailingProbe(name) if name == ClusterProbe::FailoverCapacity.label() => {
-            absent.next().or_else(|| status.hosts.iter().find(|host| host.drained))
+            absent_hosts.next().or_else(|| status.hosts.iter().find(|host| host.drained))
         }
         ProblemTopic::Alarm(..)
         | ProblemTopic::FailingProbe(_)

@@ -1,4 +1,8 @@
-//! The losses that are not covered, by the agent's forecast, and the problems that explain them.
+//! Reports the gaps in failover *coverage*: the hosts whose loss would leave workloads down, according to the
+//! agent's forecast.
+//!
+//! A gap often results from another problem, such as a broken fence device. The gap is then listed as a
+//! consequence of that problem.
 
 use palisade_config::ClusterProbe;
 use palisade_core::record::AlarmCode;
@@ -7,20 +11,24 @@ use super::{Problem, ProblemTopic};
 use crate::status::{CoverageGapCause, Status};
 use crate::wording::join_with_and;
 
-/// A host without a quorum has no forecast, and neither has an agent before 0.5.0.
+/// Returns one problem for each gap. A host without a quorum has no forecast, and neither does an agent
+/// before 0.5.0.
 pub(super) fn problems(status: &Status) -> Vec<Problem> {
-    let Some(coverage) = status.coverage.as_ref().filter(|_| status.quorate) else { return Vec::new() };
-    let problem = |cause, workloads, what: String| {
-        Problem::with_topic(ProblemTopic::CoverageGap(cause, workloads), what)
+    if !status.quorate {
+        return Vec::new();
+    }
+    let Some(coverage) = &status.coverage else { return Vec::new() };
+    let problem = |cause, workloads, description: String| {
+        Problem::with_topic(ProblemTopic::CoverageGap(cause, workloads), description)
     };
     if coverage.age_ms.is_none() {
-        let what = "it is not known yet whether the loss of a host is covered".to_owned();
-        return vec![problem(CoverageGapCause::Other, Vec::new(), what)];
+        let description = "it is not known yet whether the loss of a host is covered".to_owned();
+        return vec![problem(CoverageGapCause::Other, Vec::new(), description)];
     }
     coverage.gaps.iter().map(|gap| problem(gap.cause, gap.workloads.clone(), gap.to_string())).collect()
 }
 
-/// Whether the forecast says what this probe says, and more.
+/// Whether the forecast already reports the problem that `probe` tests for, in more detail.
 pub(super) fn supersedes_probe(status: &Status, probe: ClusterProbe) -> bool {
     let cause = match probe {
         ClusterProbe::FailoverCapacity => CoverageGapCause::NoCapacity,
@@ -30,23 +38,23 @@ pub(super) fn supersedes_probe(status: &Status, probe: ClusterProbe) -> bool {
     status.coverage.iter().flat_map(|coverage| &coverage.gaps).any(|gap| gap.cause == cause)
 }
 
-/// Puts each loss that is not covered under the problem that explains it, if there is one.
+/// Moves each gap into the consequences of the problem that explains it, if there is one.
 pub(super) fn group_by_cause(problems: Vec<Problem>) -> Vec<Problem> {
-    let (gaps, mut all): (Vec<_>, Vec<_>) =
+    let (gaps, mut grouped): (Vec<_>, Vec<_>) =
         problems.into_iter().partition(|problem| matches!(problem.topic, ProblemTopic::CoverageGap(..)));
     for gap in gaps {
-        match all.iter_mut().find(|cause| explains(&cause.topic, &gap.topic)) {
+        match grouped.iter_mut().find(|cause| explains(&cause.topic, &gap.topic)) {
             Some(cause) => cause.consequences.push(gap),
-            None => all.push(gap),
+            None => grouped.push(gap),
         }
     }
-    all
+    grouped
 }
 
 fn explains(cause: &ProblemTopic, gap: &ProblemTopic) -> bool {
     use AlarmCode as Code;
-    let ProblemTopic::CoverageGap(missing, workloads) = gap else { return false };
-    let codes: &[Code] = match missing {
+    let ProblemTopic::CoverageGap(gap_cause, workloads) = gap else { return false };
+    let explaining_codes: &[Code] = match gap_cause {
         CoverageGapCause::NoQuorum => &[Code::WitnessSilent, Code::WitnessSlow, Code::WitnessBrokerFailed],
         CoverageGapCause::NoFenceProof => &[
             Code::FencingDisarmed,
@@ -61,18 +69,19 @@ fn explains(cause: &ProblemTopic, gap: &ProblemTopic) -> bool {
         CoverageGapCause::Other => &[Code::ConfigurationMismatch],
         CoverageGapCause::MemberUnreported | CoverageGapCause::NoCapacity => &[],
     };
-    let is_about = |name: &String| matches!(workloads.as_slice(), [only] if only == name);
+    let is_only_workload = |name: &String| matches!(workloads.as_slice(), [only] if only == name);
     match cause {
-        // An agent of version 0.5.0 raises this alarm for the whole host.
-        ProblemTopic::Alarm(Code::HostNotArmed, about) if about.workload.is_some() => {
-            about.workload.as_ref().is_some_and(is_about)
+        // Agents of version 0.5.0 raise this alarm for the whole host, which the next arm handles. An alarm
+        // about one workload explains only that workload's gap.
+        ProblemTopic::Alarm(Code::HostNotArmed, subject) if subject.workload.is_some() => {
+            subject.workload.as_ref().is_some_and(is_only_workload)
         }
-        ProblemTopic::Alarm(code, about) => {
-            codes.contains(code) || about.workload.as_ref().is_some_and(is_about)
+        ProblemTopic::Alarm(code, subject) => {
+            explaining_codes.contains(code) || subject.workload.as_ref().is_some_and(is_only_workload)
         }
-        ProblemTopic::Down(names) => names.iter().any(is_about),
+        ProblemTopic::Down(names) => names.iter().any(is_only_workload),
         ProblemTopic::CoverageGap(CoverageGapCause::MemberUnreported, _) => {
-            matches!(missing, CoverageGapCause::NoQuorum | CoverageGapCause::NoFenceProof)
+            matches!(gap_cause, CoverageGapCause::NoQuorum | CoverageGapCause::NoFenceProof)
         }
         ProblemTopic::CoverageGap(..)
         | ProblemTopic::HostMissing(_)
@@ -82,7 +91,7 @@ fn explains(cause: &ProblemTopic, gap: &ProblemTopic) -> bool {
     }
 }
 
-/// What runs in a cluster that is well, and what the loss of a host leads to.
+/// Describes what is running in a healthy cluster, and what the loss of a host would lead to.
 #[must_use]
 pub fn describe_coverage(status: &Status) -> String {
     let running = match status.workloads.iter().filter(|workload| workload.should_run()).count() {
@@ -90,18 +99,17 @@ pub fn describe_coverage(status: &Status) -> String {
         count => format!("{count} workloads run"),
     };
     let members = status.view.len();
-    let first = format!("{running} on {members} {}.", if members == 1 { "host" } else { "hosts" });
-    let promise = format!("{first} If a host is lost now, its workloads start elsewhere");
-    match status
-        .coverage
-        .as_ref()
-        .filter(|_| members > 1)
-        .map(|coverage| coverage.manual_failover_workloads.as_slice())
-    {
-        None => first,
-        Some([]) => format!("{promise}."),
-        Some(limits) => {
-            format!("{promise}. The configuration does not allow that for {}.", join_with_and(limits))
-        }
+    let summary = format!("{running} on {members} {}.", if members == 1 { "host" } else { "hosts" });
+    let Some(coverage) = &status.coverage else { return summary };
+    if members <= 1 {
+        return summary;
+    }
+
+    let promise = format!("{summary} If a host is lost now, its workloads start elsewhere");
+    let exceptions = &coverage.manual_failover_workloads;
+    if exceptions.is_empty() {
+        format!("{promise}.")
+    } else {
+        format!("{promise}. The configuration does not allow that for {}.", join_with_and(exceptions))
     }
 }

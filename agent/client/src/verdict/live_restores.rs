@@ -1,4 +1,7 @@
-//! What an unfinished live restore limits, and whether it needs an operator.
+//! Reports unfinished live restores in the cluster's verdict.
+//!
+//! In a live restore, a virtual machine runs from its backup while its disks are being copied. Until the copy
+//! ends, the machine cannot fail over or migrate.
 
 use palisade_core::record::{AlarmCode, AlarmSubject};
 
@@ -6,29 +9,30 @@ use super::{Problem, ProblemTopic};
 use crate::running_restores::{self, LiveRestoreTrouble, RunningRestore};
 use crate::status::{CoverageGapCause, Status};
 
-/// One problem for each live restore. It is planned work while the copy advances.
+/// Returns one problem for each live restore. A restore counts as planned work for as long as it makes
+/// progress.
 pub(super) fn problems(status: &Status) -> Vec<Problem> {
     let restores = running_restores::in_cluster(status);
     restores.iter().filter(|restore| restore.is_live).map(|restore| problem(restore, status)).collect()
 }
 
-/// Removes the problems which say that no other host can start a virtual machine during its live restore. The problem of the restore says
-/// that too, with the reason.
+/// Removes the problems which say that other hosts cannot start a virtual machine during its live restore.
+/// The restore's own problem reports that already, and gives the reason.
 pub(super) fn remove_explained(problems: &mut Vec<Problem>, status: &Status) {
     let restores = running_restores::in_cluster(status);
     let restoring_host = |workload: &String| {
-        let is_meant =
+        let restores_workload =
             |restore: &&RunningRestore| restore.is_live && restore.workload.as_ref() == Some(workload);
-        restores.iter().find(is_meant).map(|restore| &restore.host)
+        restores.iter().find(restores_workload).map(|restore| &restore.host)
     };
     problems.retain(|problem| {
         if let ProblemTopic::CoverageGap(CoverageGapCause::WorkloadPrerequisite, workloads) = &problem.topic {
             return workloads.is_empty() || workloads.iter().any(|name| restoring_host(name).is_none());
         }
-        if let ProblemTopic::Alarm(AlarmCode::GuestCannotStart, about) = &problem.topic
-            && let Some(host) = about.workload.as_ref().and_then(restoring_host)
+        if let ProblemTopic::Alarm(AlarmCode::GuestCannotStart, subject) = &problem.topic
+            && let Some(host) = subject.workload.as_ref().and_then(restoring_host)
         {
-            return about.host.as_ref() == Some(host);
+            return subject.host.as_ref() == Some(host);
         }
         true
     });
@@ -87,13 +91,13 @@ fn problem(restore: &RunningRestore, status: &Status) -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{alarm, well};
+    use super::super::tests::{add_alarm, healthy_status};
     use super::super::{ClusterCondition, ClusterVerdict};
     use super::*;
     use crate::notes::NoteHead;
     use crate::status::{CoverageGap, FailoverCoverage};
 
-    /// Host b restores db, as host a sees it.
+    /// Returns the status of host a while host b is restoring db.
     fn with_restore(is_live: bool, trouble: Option<LiveRestoreTrouble>) -> Status {
         let restore = RunningRestore {
             backup: "nightly".to_owned(),
@@ -103,7 +107,7 @@ mod tests {
             trouble,
             ..RunningRestore::default()
         };
-        let mut status = well();
+        let mut status = healthy_status();
         let head = running_restores::to_note_head(&[restore]);
         status.add_notes(&[NoteHead { name: running_restores::note_name(1), ..head }]);
         status
@@ -138,12 +142,12 @@ mod tests {
             [(true, "db", true), (true, "log", false), (false, "db", false)]
         {
             let mut status = with_restore(is_live, None);
-            let about = AlarmSubject {
+            let subject = AlarmSubject {
                 host: Some("a".to_owned()),
                 workload: Some(workload.to_owned()),
                 ..AlarmSubject::default()
             };
-            alarm(&mut status, AlarmCode::GuestCannotStart, about, "it cannot start on a");
+            add_alarm(&mut status, AlarmCode::GuestCannotStart, subject, "it cannot start on a");
             let gap = CoverageGap {
                 cause: CoverageGapCause::WorkloadPrerequisite,
                 hosts: vec!["b".to_owned()],

@@ -1,29 +1,30 @@
-//! Whether a host can be taken away now, for a reboot or for work on it: the forecast in the form of `status --before-reboot`.
+//! The result of `palisade status --before-reboot`: whether a host can safely be taken out of service now.
 
 use serde::{Deserialize, Serialize};
 
 use crate::status::Forecast;
 
-/// The answer.
+/// Whether it is safe to reboot a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RebootVerdict {
-    /// Which host.
+    /// The name of the host.
     pub host: String,
-    /// What speaks against it, a sentence each. Empty: it is safe.
+    /// One sentence for each reason against the reboot. The reboot is safe if there are none.
     #[serde(rename = "against")]
     pub objections: Vec<String>,
-    /// What an operator should know all the same.
+    /// Other things that the operator should know.
     pub notes: Vec<String>,
 }
 
 impl RebootVerdict {
-    /// Of the forecast that `host` leaves, or of the reason why there is none.
+    /// Creates the verdict from the forecast for the departure of `host`. If there is no forecast, the reason
+    /// for that is an objection.
     #[must_use]
-    pub fn from_forecast(host: &str, prediction: Result<Forecast, String>) -> Self {
-        let (against, notes) = match prediction {
-            Ok(prediction) => (prediction.objections(), prediction.notes()),
-            Err(why) => (vec![why], Vec::new()),
+    pub fn from_forecast(host: &str, forecast: Result<Forecast, String>) -> Self {
+        let (objections, notes) = match forecast {
+            Ok(forecast) => (forecast.objections(), forecast.notes()),
+            Err(reason) => (vec![reason], Vec::new()),
         };
-        Self { host: host.to_owned(), objections: against, notes }
+        Self { host: host.to_owned(), objections, notes }
     }
 }

@@ -1,5 +1,7 @@
+//! Tests of the verdict: its title, the order of its problems, and their wording.
+
 use palisade_config::{FailurePolicy, ProbeLevel};
-use palisade_core::health::ProbeVerdict as Grade;
+use palisade_core::health::ProbeVerdict;
 use palisade_core::record::{AlarmCode, AlarmSubject};
 
 use super::*;
@@ -14,19 +16,20 @@ fn names(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
-/// Hosts a, b and c. db runs on b, and log on c, which alone may run it.
-pub(super) fn well() -> Status {
+/// Returns a healthy cluster of the hosts a, b and c. db runs on b, and log runs on c, its only possible
+/// host.
+pub(super) fn healthy_status() -> Status {
     let host = |name: &str| HostStatus {
         name: name.to_owned(),
         state: "member".into(),
         heard_ago_ms: Some(90),
         ..HostStatus::default()
     };
-    let workload = |name: &str, on: &str, others: &[&str]| WorkloadStatus {
+    let workload = |name: &str, running_host: &str, candidates: &[&str]| WorkloadStatus {
         name: name.to_owned(),
         desired: "running".into(),
-        busy_hosts: names(&[on]),
-        takeover_candidates: Some(names(others)),
+        busy_hosts: names(&[running_host]),
+        takeover_candidates: Some(names(candidates)),
         ..WorkloadStatus::default()
     };
     let path = |host: &str| FencePathStatus {
@@ -50,14 +53,14 @@ pub(super) fn well() -> Status {
     }
 }
 
-pub(super) fn alarm(status: &mut Status, code: AlarmCode, about: AlarmSubject, what: &str) {
-    status.alarms.push(what.to_owned());
-    status.alarm_codes.push(AlarmStatus { code, subject: about, active_for_ms: Some(2 * MINUTE) });
+pub(super) fn add_alarm(status: &mut Status, code: AlarmCode, subject: AlarmSubject, message: &str) {
+    status.alarms.push(message.to_owned());
+    status.alarm_codes.push(AlarmStatus { code, subject, active_for_ms: Some(2 * MINUTE) });
 }
 
 #[test]
-fn a_drain_names_its_plan_and_is_an_alarm_when_the_plan_was_given_up() {
-    for (state, drained, title, words) in [
+fn a_drain_by_a_plan_becomes_an_alarm_if_the_plan_is_stopped() {
+    for (state, drained, title, expected_start) in [
         ("waiting", "c", "Planned work", "c is drained by plan update-all. `palisade plan show update-all`"),
         (
             "stopped",
@@ -68,9 +71,9 @@ fn a_drain_names_its_plan_and_is_an_alarm_when_the_plan_was_given_up() {
         ("done", "c", "Planned work", "by an operator"),
         ("stopped", "b", "Planned work", "by an operator"),
     ] {
-        let mut status = well();
-        let about = AlarmSubject { host: Some("c".to_owned()), ..AlarmSubject::default() };
-        alarm(&mut status, AlarmCode::HostDrained, about, "by an operator");
+        let mut status = healthy_status();
+        let subject = AlarmSubject { host: Some("c".to_owned()), ..AlarmSubject::default() };
+        add_alarm(&mut status, AlarmCode::HostDrained, subject, "by an operator");
         status.add_notes(&[crate::status::NoteHead {
             name: "plan-update-all".to_owned(),
             state: state.into(),
@@ -79,20 +82,20 @@ fn a_drain_names_its_plan_and_is_an_alarm_when_the_plan_was_given_up() {
         }]);
         let verdict = ClusterVerdict::from_status(&status);
         assert!(
-            verdict.title == title && verdict.problems[0].description.starts_with(words),
+            verdict.title == title && verdict.problems[0].description.starts_with(expected_start),
             "{state}: {verdict:?}"
         );
     }
 }
 
 #[test]
-fn a_reboot_is_planned_with_its_consequences_until_it_lasts_too_long() {
+fn a_reboot_counts_as_planned_until_it_takes_too_long() {
     for (has_left, minutes, title) in [
         (true, 1, "Planned work"),
         (true, 11, "Alarm: a has left the cluster"),
         (false, 1, "Alarm: a is off"),
     ] {
-        let mut status = well();
+        let mut status = healthy_status();
         status.view = names(&["b", "c"]);
         status.host = "b".to_owned();
         status.hosts[0] = HostStatus {
@@ -101,7 +104,7 @@ fn a_reboot_is_planned_with_its_consequences_until_it_lasts_too_long() {
             heard_ago_ms: Some(minutes * MINUTE),
             ..status.hosts[0].clone()
         };
-        alarm(
+        add_alarm(
             &mut status,
             AlarmCode::LinkSilent,
             AlarmSubject { host: Some("a".to_owned()), ..AlarmSubject::default() },
@@ -115,30 +118,35 @@ fn a_reboot_is_planned_with_its_consequences_until_it_lasts_too_long() {
 
 #[test]
 fn a_joining_host_has_waited_since_it_began_to_join() {
-    let mut status = well();
+    let mut status = healthy_status();
     status.host = "b".to_owned();
     status.hosts[0].state = "joining".into();
     status.hosts[0].state_for_ms = Some(2 * MINUTE);
     assert_eq!(ClusterVerdict::from_status(&status).problems[0].duration_ms, Some(2 * MINUTE));
 }
 
-/// Host b was lost six minutes ago, with db.
-fn lost() -> Status {
-    let mut status = well();
+/// Returns a cluster in which host b, which ran db, was lost six minutes ago.
+fn status_with_lost_host() -> Status {
+    let mut status = healthy_status();
     status.view = names(&["a", "c"]);
     let b = &mut status.hosts[1];
-    (b.state, b.heard_ago_ms, b.last_workloads) = ("fencing".into(), Some(6 * MINUTE), names(&["db"]));
+    b.state = "fencing".into();
+    b.heard_ago_ms = Some(6 * MINUTE);
+    b.last_workloads = names(&["db"]);
     let db = &mut status.workloads[0];
-    // Host a has claimed it, and may not start it yet.
-    (db.busy_hosts, db.transitioning_hosts, db.claimed_on) = (names(&["a"]), names(&["a"]), names(&["a"]));
-    (db.awaits_fencing_of, db.down_for_ms) = (names(&["b"]), Some(6 * MINUTE));
+    // Host a has announced that it will start db, but has to wait for the fence.
+    db.busy_hosts = names(&["a"]);
+    db.transitioning_hosts = names(&["a"]);
+    db.claimed_on = names(&["a"]);
+    db.awaits_fencing_of = names(&["b"]);
+    db.down_for_ms = Some(6 * MINUTE);
     db.takeover_candidates = Some(names(&["c"]));
     status
 }
 
 #[test]
-fn a_cluster_that_is_well_promises_nothing_without_a_forecast() {
-    let status = well();
+fn a_healthy_cluster_promises_no_failover_without_a_forecast() {
+    let status = healthy_status();
     assert_eq!(
         ClusterVerdict::from_status(&status),
         ClusterVerdict {
@@ -147,7 +155,6 @@ fn a_cluster_that_is_well_promises_nothing_without_a_forecast() {
             problems: vec![]
         }
     );
-    // Without a forecast, nothing is promised.
     assert_eq!(describe_coverage(&status), "2 workloads run on 3 hosts.");
     assert_eq!(RebootVerdict::from_forecast("b", Err("no forecast".to_owned())).objections, ["no forecast"]);
 }
@@ -161,7 +168,7 @@ fn with_gap(cause: CoverageGapCause, workloads: &[&str]) -> Status {
             gaps: vec![gap],
             manual_failover_workloads: Vec::new(),
         }),
-        ..well()
+        ..healthy_status()
     }
 }
 
@@ -169,14 +176,14 @@ fn with_gap(cause: CoverageGapCause, workloads: &[&str]) -> Status {
 fn all_is_well_only_if_the_loss_of_each_host_is_known_to_be_covered() {
     let covered =
         FailoverCoverage { age_ms: Some(0), gaps: Vec::new(), manual_failover_workloads: names(&["log"]) };
-    let status = Status { coverage: Some(covered), fence_paths: Vec::new(), ..well() };
+    let status = Status { coverage: Some(covered), fence_paths: Vec::new(), ..healthy_status() };
     assert_eq!(
         ClusterVerdict::from_status(&status).title,
         "All is well",
         "watchdogs may take the place of fence devices"
     );
     assert!(describe_coverage(&status).ends_with("The configuration does not allow that for log."));
-    let unknown = Status { coverage: Some(FailoverCoverage::default()), ..well() };
+    let unknown = Status { coverage: Some(FailoverCoverage::default()), ..healthy_status() };
     assert_eq!(ClusterVerdict::from_status(&unknown).condition, ClusterCondition::Alarm);
     let verdict = ClusterVerdict::from_status(&with_gap(CoverageGapCause::NoFenceProof, &[]));
     assert_eq!(
@@ -186,8 +193,8 @@ fn all_is_well_only_if_the_loss_of_each_host_is_known_to_be_covered() {
 }
 
 #[test]
-fn a_loss_that_is_not_covered_stands_under_its_cause_also_on_another_host() {
-    let about = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
+fn a_coverage_gap_is_grouped_under_a_cause_on_another_host() {
+    let subject = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
     for (cause, code, is_explained) in [
         (CoverageGapCause::WorkloadPrerequisite, AlarmCode::ReplicaFailed, true),
         (CoverageGapCause::NoFenceProof, AlarmCode::ReplicaFailed, false),
@@ -196,7 +203,7 @@ fn a_loss_that_is_not_covered_stands_under_its_cause_also_on_another_host() {
         let status =
             with_gap(cause, if cause == CoverageGapCause::WorkloadPrerequisite { &["db"] } else { &[] });
         let mut other = Status { host: "c".to_owned(), ..status.clone() };
-        alarm(&mut other, code, about.clone(), "it is broken: badly");
+        add_alarm(&mut other, code, subject.clone(), "it is broken: badly");
         let verdict = ClusterVerdict::with_members(&status, &[other]);
         let title =
             if is_explained { "it is broken (c)" } else { "the loss of b is not covered, and 1 more" };
@@ -207,7 +214,7 @@ fn a_loss_that_is_not_covered_stands_under_its_cause_also_on_another_host() {
 #[test]
 fn the_same_alarm_of_several_hosts_is_one_line() {
     let [a, b, c] = ["a", "b", "c"].map(|host| {
-        let mut status = Status { host: host.to_owned(), ..well() };
+        let mut status = Status { host: host.to_owned(), ..healthy_status() };
         status.add_alarm(AlarmCode::PrivilegeMissing, "memory is not locked".to_owned());
         status
     });
@@ -215,33 +222,34 @@ fn the_same_alarm_of_several_hosts_is_one_line() {
         ClusterVerdict::with_members(status, &[b.clone(), c.clone()])
             .problems
             .into_iter()
-            .map(|one| one.description)
+            .map(|problem| problem.description)
             .collect()
     };
     assert_eq!(lines(&a), ["memory is not locked (on a, b and c)"]);
-    assert_eq!(lines(&well()), ["b, c: memory is not locked"]);
+    assert_eq!(lines(&healthy_status()), ["b, c: memory is not locked"]);
 }
 
 #[test]
 fn a_workload_that_has_not_answered_on_another_host_is_not_well() {
-    let mut other = Status { host: "b".to_owned(), ..well() };
+    let mut other = Status { host: "b".to_owned(), ..healthy_status() };
     other.workloads[0].check = Some(CheckStatus { state: "waiting".into(), last_failure: None });
     assert_eq!(
-        ClusterVerdict::with_members(&well(), &[other.clone()]).title,
+        ClusterVerdict::with_members(&healthy_status(), &[other.clone()]).title,
         "Alarm: db has not answered yet (b)"
     );
-    assert!(is_report_current(&other, &well()));
-    let mut later = well();
+    assert!(is_report_current(&other, &healthy_status()));
+    let mut later = healthy_status();
     later.hosts[1].needs_attention = true;
     assert!(!is_report_current(&other, &later), "the report lacks the new alarm");
 }
 
-/// What is down comes first, with its reason, the next step and the command that helps, in the state in which it is told.
+/// The outage is listed first, with its reason, the cluster's next step and a remedy that fits the state of
+/// the fence.
 #[test]
 fn a_workload_that_waits_for_a_lost_host_is_one_problem() {
-    type Spoil = fn(&mut Status);
-    let confirm = "No fence device could confirm that the host is off. Once you are sure that b is off, run `palisade confirm b --checked TEXT`";
-    let cases: [(Spoil, Option<&str>, Option<&str>); 5] = [
+    type Change = fn(&mut Status);
+    let confirm_advice = "No fence device could confirm that the host is off. Once you are sure that b is off, run `palisade confirm b --checked TEXT`";
+    let cases: [(Change, Option<&str>, Option<&str>); 5] = [
         (|_| {}, Some("a fences b"), None),
         (
             |status| {
@@ -249,12 +257,12 @@ fn a_workload_that_waits_for_a_lost_host_is_one_problem() {
                 status.hosts[1].unconfirmed_reason = Some("No fence device could confirm that the host is off. Once you are sure that b is off, run `palisade confirm b --checked TEXT`".to_owned());
             },
             Some("The next attempt to fence b follows in 21.0 s"),
-            Some(confirm),
+            Some(confirm_advice),
         ),
         (
             |status| {
-                let about = AlarmSubject { host: Some("b".to_owned()), ..AlarmSubject::default() };
-                alarm(status, AlarmCode::FenceFailed, about, "b cannot be fenced (bmc-b: no answer)");
+                let subject = AlarmSubject { host: Some("b".to_owned()), ..AlarmSubject::default() };
+                add_alarm(status, AlarmCode::FenceFailed, subject, "b cannot be fenced (bmc-b: no answer)");
                 status.hosts[1].unconfirmed_reason = Some("No fence device could confirm".to_owned());
             },
             Some("a fences b"),
@@ -267,23 +275,25 @@ fn a_workload_that_waits_for_a_lost_host_is_one_problem() {
         ),
         (
             |status| {
-                (status.coordinator, status.hosts[1].state) = (Some("c".to_owned()), "suspect".into());
+                status.coordinator = Some("c".to_owned());
+                status.hosts[1].state = "suspect".into();
             },
             None,
             Some("c fences lost hosts: `palisade status` shows there what helps"),
         ),
     ];
-    for (spoil, now, remedy) in cases {
-        let mut status = lost();
-        spoil(&mut status);
-        let about = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
-        alarm(&mut status, AlarmCode::RunsNowhere, about, "workload db runs nowhere");
-        alarm(&mut status, AlarmCode::HostDrained, AlarmSubject::default(), "c is drained");
-        alarm(&mut status, AlarmCode::WitnessSlow, AlarmSubject::default(), "the witness is too slow");
+    for (change, response, remedy) in cases {
+        let mut status = status_with_lost_host();
+        change(&mut status);
+        let subject = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
+        add_alarm(&mut status, AlarmCode::RunsNowhere, subject, "workload db runs nowhere");
+        add_alarm(&mut status, AlarmCode::HostDrained, AlarmSubject::default(), "c is drained");
+        add_alarm(&mut status, AlarmCode::WitnessSlow, AlarmSubject::default(), "the witness is too slow");
         let verdict = ClusterVerdict::from_status(&status);
         assert_eq!((verdict.condition, verdict.title.as_str()), (ClusterCondition::Down, "DOWN: db"));
-        let told: Vec<&str> = verdict.problems.iter().map(|problem| problem.description.as_str()).collect();
-        assert_eq!(told, ["db is down", "the witness is too slow", "c is drained"]);
+        let descriptions: Vec<&str> =
+            verdict.problems.iter().map(|problem| problem.description.as_str()).collect();
+        assert_eq!(descriptions, ["db is down", "the witness is too slow", "c is drained"]);
         let db = &verdict.problems[0];
         assert_eq!(
             (db.duration_ms, db.reason.as_deref()),
@@ -294,18 +304,18 @@ fn a_workload_that_waits_for_a_lost_host_is_one_problem() {
                 )
             )
         );
-        let then = ". When b is off, these workloads can start: db on a or c";
-        assert_eq!(db.cluster_response, now.map(|now| format!("{now}{then}")));
+        let starts = ". When b is off, these workloads can start: db on a or c";
+        assert_eq!(db.cluster_response, response.map(|response| format!("{response}{starts}")));
         assert_eq!(db.remedy.as_deref(), remedy);
     }
 }
 
 #[test]
 fn a_workload_is_not_down_while_its_host_has_time_to_return() {
-    let mut status = lost();
+    let mut status = status_with_lost_host();
     status.hosts[1].fence_delay_remaining_ms = Some(7_500);
-    let about = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
-    alarm(&mut status, AlarmCode::RunsNowhere, about, "workload db runs nowhere");
+    let subject = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
+    add_alarm(&mut status, AlarmCode::RunsNowhere, subject, "workload db runs nowhere");
     let verdict = ClusterVerdict::from_status(&status);
     let b = &verdict.problems[0];
     assert_eq!(
@@ -320,19 +330,22 @@ fn a_workload_is_not_down_while_its_host_has_time_to_return() {
 
 #[test]
 fn an_unmanaged_workload_is_planned_work_until_it_is_overdue() {
-    let mut status = well();
-    (status.workloads[0].busy_hosts, status.workloads[0].unmanaged_remaining_ms) = (Vec::new(), Some(MINUTE));
-    let about = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
-    alarm(&mut status, AlarmCode::WorkloadUnmanaged, about.clone(), "db is unmanaged");
+    let mut status = healthy_status();
+    status.workloads[0].busy_hosts = Vec::new();
+    status.workloads[0].unmanaged_remaining_ms = Some(MINUTE);
+    let subject = AlarmSubject { workload: Some("db".to_owned()), ..AlarmSubject::default() };
+    add_alarm(&mut status, AlarmCode::WorkloadUnmanaged, subject.clone(), "db is unmanaged");
     assert_eq!(ClusterVerdict::from_status(&status).title, "Planned work");
-    alarm(&mut status, AlarmCode::UnmanagedOverdue, about, "db is still unmanaged");
+    add_alarm(&mut status, AlarmCode::UnmanagedOverdue, subject, "db is still unmanaged");
     assert_eq!(ClusterVerdict::from_status(&status).title, "Alarm: db is still unmanaged");
 }
 
 #[test]
-fn a_host_without_a_quorum_says_whom_it_misses() {
-    let mut status = well();
-    (status.quorate, status.coordinator, status.no_quorum_for_ms) = (false, None, Some(MINUTE));
+fn a_host_without_a_quorum_lists_the_unreachable_hosts() {
+    let mut status = healthy_status();
+    status.quorate = false;
+    status.coordinator = None;
+    status.no_quorum_for_ms = Some(MINUTE);
     status.view = names(&["a"]);
     status.workloads[0].busy_hosts.clear();
     let verdict = ClusterVerdict::from_status(&status);
@@ -344,7 +357,7 @@ fn a_host_without_a_quorum_says_whom_it_misses() {
         Some("db is still running on a")
     );
     status.hosts[0].maintenance_remaining_ms = Some(MINUTE);
-    alarm(&mut status, AlarmCode::HostInMaintenance, AlarmSubject::default(), "a is in maintenance");
+    add_alarm(&mut status, AlarmCode::HostInMaintenance, AlarmSubject::default(), "a is in maintenance");
     assert_eq!(
         ClusterVerdict::from_status(&status).condition,
         ClusterCondition::Alarm,
@@ -354,7 +367,7 @@ fn a_host_without_a_quorum_says_whom_it_misses() {
 
 #[test]
 fn a_host_without_a_quorum_does_not_blame_a_host_that_it_hears() {
-    let mut status = well();
+    let mut status = healthy_status();
     status.quorate = false;
     status.view = names(&["a"]);
     status.hosts[1].state = "joining".into();
@@ -375,57 +388,55 @@ fn a_host_without_a_quorum_does_not_blame_a_host_that_it_hears() {
 }
 
 #[test]
-fn a_failing_look_is_never_called_healthy() {
-    let words = |verdict, last, why: &str| {
-        let (probe, why) = ("gate".to_owned(), why.to_owned());
-        let (level, policy) = (ProbeLevel::Readiness, FailurePolicy::Drain);
+fn a_probe_with_a_failed_sample_is_not_described_as_healthy() {
+    let describe = |verdict, last, reason: &str| {
         describe_unhealthy_probe(&UnhealthyProbeStatus {
-            probe,
-            level,
+            probe: "gate".to_owned(),
+            level: ProbeLevel::Readiness,
             verdict,
-            policy,
-            reason: why,
+            policy: FailurePolicy::Drain,
+            reason: reason.to_owned(),
             last_sample_verdict: Some(last),
         })
     };
-    for (verdict, last, why, expected) in [
+    for (verdict, last, reason, expected) in [
         (
-            Grade::Healthy,
-            Grade::Failed,
+            ProbeVerdict::Healthy,
+            ProbeVerdict::Failed,
             "no echo",
             "not healthy at the last check, but not yet confirmed by further checks: no echo",
         ),
-        (Grade::Failed, Grade::Failed, "no echo", "failed, no echo"),
+        (ProbeVerdict::Failed, ProbeVerdict::Failed, "no echo", "failed, no echo"),
         (
-            Grade::Failed,
-            Grade::Healthy,
+            ProbeVerdict::Failed,
+            ProbeVerdict::Healthy,
             "",
             "was failed, and has passed its last check. It is healthy when it has passed more",
         ),
         (
-            Grade::Failed,
-            Grade::Degraded,
+            ProbeVerdict::Failed,
+            ProbeVerdict::Degraded,
             "it took 600 ms",
             "failed, and degraded at the last check: it took 600 ms",
         ),
     ] {
-        let told = words(verdict, last, why);
-        assert_eq!(told, format!("probe gate: {expected}. A failure of this probe drains the host"));
+        let description = describe(verdict, last, reason);
+        assert_eq!(description, format!("probe gate: {expected}. A failure of this probe drains the host"));
     }
 }
 
 #[test]
-fn the_title_tells_a_lost_redundancy_from_a_host_that_is_about_to_fail() {
-    let about = |part: &str| AlarmSubject {
+fn the_title_distinguishes_lost_redundancy_from_a_failing_host() {
+    let subject = |part: &str| AlarmSubject {
         host: Some("a".to_owned()),
         host_part: Some(part.to_owned()),
         ..AlarmSubject::default()
     };
-    let mut status = well();
-    alarm(&mut status, AlarmCode::HostPartFaulty, about("PS2"), "PS2 has failed. Replace it");
+    let mut status = healthy_status();
+    add_alarm(&mut status, AlarmCode::HostPartFaulty, subject("PS2"), "PS2 has failed. Replace it");
     assert_eq!(ClusterVerdict::from_status(&status).title, "Alarm: PS2 has failed");
     status.host_parts.lost_redundancy.push("PS2".to_owned());
     assert_eq!(ClusterVerdict::from_status(&status).title, "Alarm: a has lost redundancy (PS2)");
-    alarm(&mut status, AlarmCode::HostFailing, about("DIMM1"), "DIMM1 has had an uncorrectable error");
+    add_alarm(&mut status, AlarmCode::HostFailing, subject("DIMM1"), "DIMM1 has had an uncorrectable error");
     assert_eq!(ClusterVerdict::from_status(&status).title, "Alarm: a is about to fail (DIMM1), and 1 more");
 }

@@ -1,25 +1,32 @@
-//! The headline of a verdict. It names the worst cause.
+//! Builds the one-line title of a cluster's verdict from its worst problem.
 
 use palisade_core::record::AlarmCode;
 
 use super::{ClusterCondition, Problem, ProblemTopic};
 use crate::wording::join_with_and;
 
-/// The first clause of a sentence ends before one of these.
+/// The separators that end the first clause of a problem's description.
 const CLAUSE_ENDS: [&str; 6] = [": ", ". ", ", because ", ", so ", ", and ", " ("];
-/// The most characters of a cause, so that the headline fits on a line.
-const CAUSE_MAX: usize = 64;
+/// The maximum length of a problem's summary, so that the title fits on one line.
+const SUMMARY_CHARS_MAX: usize = 64;
 
-/// `problems` has the worst first. `host` is the host that gives the verdict.
+/// Returns the title for `problems`, which must be sorted worst first. `host` is the host whose verdict this
+/// is.
 pub(super) fn from_problems(problems: &[Problem], host: &str) -> String {
     let Some(worst) = problems.first() else { return "All is well".to_owned() };
+    if worst.planned {
+        return "Planned work".to_owned();
+    }
+    if worst.code == Some(AlarmCode::SplitBrain) {
+        return "SPLIT BRAIN".to_owned();
+    }
     match worst.condition {
-        _ if worst.planned => "Planned work".to_owned(),
-        _ if worst.code == Some(AlarmCode::SplitBrain) => "SPLIT BRAIN".to_owned(),
         ClusterCondition::Down => {
             let mut down: Vec<&str> = Vec::new();
             for name in problems.iter().flat_map(Problem::workloads_down) {
-                down.extend((!down.contains(&name.as_str())).then_some(name.as_str()));
+                if !down.contains(&name.as_str()) {
+                    down.push(name);
+                }
             }
             format!("DOWN: {}", down.join(", "))
         }
@@ -28,12 +35,12 @@ pub(super) fn from_problems(problems: &[Problem], host: &str) -> String {
                 0 => String::new(),
                 more => format!(", and {more} more"),
             };
-            format!("Alarm: {}{more}", cause(worst, host))
+            format!("Alarm: {}{more}", summarize(worst, host))
         }
     }
 }
 
-fn cause(problem: &Problem, host: &str) -> String {
+fn summarize(problem: &Problem, host: &str) -> String {
     if let Some(headline) = &problem.headline {
         return headline.clone();
     }
@@ -41,20 +48,21 @@ fn cause(problem: &Problem, host: &str) -> String {
     if let ProblemTopic::FailingProbe(name) = &problem.topic {
         return format!("probe {name} is not healthy on {reporters}");
     }
-    // Its sentence has a parenthesis in the middle of its first clause.
-    if let ProblemTopic::Alarm(AlarmCode::LinkFlaps, about) = &problem.topic
-        && let Some(other) = &about.host
+    // This alarm has a parenthesis in the middle of its first clause, so the general rule would cut it too
+    // early.
+    if let ProblemTopic::Alarm(AlarmCode::LinkFlaps, subject) = &problem.topic
+        && let Some(other) = &subject.host
     {
         return format!("the link to {other} is unstable");
     }
-    let what = &problem.description;
-    let end = CLAUSE_ENDS.iter().filter_map(|end| what.find(end)).min().unwrap_or(what.len());
-    let clause = what.get(..end).unwrap_or(what);
-    let cut = if clause.chars().count() > CAUSE_MAX { "…" } else { "" };
-    let clause: String = clause.chars().take(CAUSE_MAX).chain(cut.chars()).collect();
-    let names_host = clause.split(' ').any(|word| problem.reported_by.iter().any(|name| name == word));
+    let description = &problem.description;
+    let end = CLAUSE_ENDS.iter().filter_map(|end| description.find(end)).min().unwrap_or(description.len());
+    let clause = description.get(..end).unwrap_or(description);
+    let ellipsis = if clause.chars().count() > SUMMARY_CHARS_MAX { "…" } else { "" };
+    let clause: String = clause.chars().take(SUMMARY_CHARS_MAX).chain(ellipsis.chars()).collect();
+    let mentions_reporter = clause.split(' ').any(|word| problem.reported_by.iter().any(|name| name == word));
     match problem.reported_by.as_slice() {
-        [other] if other != host && !names_host => format!("{clause} ({other})"),
+        [other] if other != host && !mentions_reporter => format!("{clause} ({other})"),
         _ => clause,
     }
 }
