@@ -21,8 +21,9 @@ use crate::common::{
 
 pub(crate) const HOUR: Duration = Duration::secs(3600);
 
-/// Returns host a with workload 0 running, in a cluster with b and c. Host a is the coordinator, the member
-/// that fences hosts and places workloads. `change` edits its saved state before the engine starts.
+/// Returns a test bench in which host a runs workload 0, in a cluster with b and c. Host a is the
+/// coordinator, the member that fences hosts and places workloads. `change` edits its saved state before the
+/// engine starts.
 pub(crate) fn running_coordinator(change: impl Fn(&mut PersistedState)) -> Bench {
     let mut saved = admitted_state();
     let me =
@@ -133,7 +134,7 @@ fn a_drained_host_that_cannot_stop_its_workload_does_not_reboot() {
 }
 
 #[test]
-fn a_workload_stays_on_a_drained_host_while_all_alternatives_are_drained() {
+fn a_workload_stays_on_a_drained_host_if_its_other_hosts_are_drained_too() {
     let mut bench = running_coordinator(|_| ());
     bench.drain_host(HOST_B, true).unwrap();
     bench.drain_host(HOST_A, true).unwrap();
@@ -208,7 +209,7 @@ fn orders_with_a_higher_version_are_adopted_and_passed_on() {
         "{announced:?}"
     );
 
-    // Orders with an older or equal version are ignored, so they cannot extend the time.
+    // Orders with an older or equal version are ignored, so they cannot extend the disarm period.
     let older_version =
         AdminOrders { version: 6, drained_hosts_mask: 0, disarmed_for: HOUR, ..AdminOrders::default() };
     bench.run_with_edited_peers(1_000, &peers(), |heartbeat| heartbeat.admin_orders = older_version.clone());
@@ -223,8 +224,8 @@ fn orders_with_a_higher_version_are_adopted_and_passed_on() {
     );
 }
 
-/// After a reboot, a host restores the orders from its journal (the audit log), but only a peer knows how
-/// long fencing stays disarmed.
+/// After a reboot, a host restores the orders from its journal (the audit log). The host cannot tell how much
+/// of the disarm period has elapsed since then, so it adopts the remaining time that a peer announces.
 #[test]
 fn a_rebooted_host_learns_the_remaining_disarm_time_from_a_peer() {
     let restore_from_journal = |saved: &mut PersistedState| {
@@ -259,7 +260,7 @@ fn concurrent_orders_with_the_same_version_are_merged() {
         "the version stays the same once the hosts agree"
     );
 
-    // If one operator arms fencing while another disarms it, the longer time wins.
+    // If one operator arms fencing while another disarms it, the longer disarm period wins.
     bench.disarm(Duration(0)).unwrap();
     bench.run_with_edited_peers(100, &peers(), |heartbeat| {
         heartbeat.admin_orders =

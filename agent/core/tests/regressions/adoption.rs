@@ -2,7 +2,7 @@
 //!
 //! An *unmanaged* workload is neither restarted nor moved by the agents. If an operator starts it after a
 //! reboot, the agent on that host *adopts* the running workload: the agent takes it over instead of killing
-//! it. The workload must run exactly once when it is managed again.
+//! it. The workload must run on exactly one host when it is managed again.
 //!
 //! A test prefix such as `safe_1` refers to a safety rule in `agent/ARCHITECTURE.md`.
 
@@ -28,14 +28,14 @@ fn set_unmanaged(world: &mut World, duration: Option<Duration>) {
     );
 }
 
-fn unmanage(world: &mut World) {
+fn make_unmanaged(world: &mut World) {
     // Give host b, which receives the order, time to learn that the workload is running.
     world.run(500);
     set_unmanaged(world, Some(Duration::secs(3_600)));
     world.run(500);
 }
 
-fn manage(world: &mut World) {
+fn make_managed(world: &mut World) {
     set_unmanaged(world, None);
 }
 
@@ -47,7 +47,7 @@ fn is_member(world: &World, host: u8) -> bool {
 /// the workload is unmanaged, but is not a member yet.
 fn joining_after_reboot() -> World {
     let mut world = World::settled(3, 1);
-    unmanage(&mut world);
+    make_unmanaged(&mut world);
     world.crash(HOST_A);
     world.boot(HOST_A);
     world.run_until(5_000, "a hears a member", |world| {
@@ -92,26 +92,26 @@ pub(crate) fn a_workload_that_is_started_by_hand_after_a_reboot_is_left_alone() 
         assert_stays_on(&mut world, HOST_C);
         world.restart_agent(HOST_C);
         world.run_until(20_000, "all quorate", World::all_quorate);
-        manage(&mut world);
+        make_managed(&mut world);
         assert_stays_on(&mut world, HOST_C);
         assert_eq!(world.start_count(), 1, "{}", world.event_log());
     }
 }
 
 #[test]
-pub(crate) fn safe_1_a_workload_that_another_host_holds_is_not_adopted() {
+pub(crate) fn safe_1_a_workload_that_runs_on_another_host_is_not_adopted() {
     let mut world = World::settled(3, 1);
-    unmanage(&mut world);
+    make_unmanaged(&mut world);
     start_and_poll(&mut world, HOST_C);
     assert_stays_on(&mut world, HOST_A);
 }
 
 #[test]
-pub(crate) fn safe_1_a_workload_that_is_managed_again_before_the_next_poll_runs_once() {
+pub(crate) fn safe_1_managing_a_workload_right_after_a_manual_start_does_not_duplicate_it() {
     for host in [HOST_A, HOST_B, HOST_C] {
         let mut world = member_after_reboot();
         world.start_by_hand(host, WORKLOAD);
-        manage(&mut world);
+        make_managed(&mut world);
         assert_stays_on(&mut world, host);
         assert_eq!(world.start_count(), 1, "{}", world.event_log());
     }
@@ -120,7 +120,7 @@ pub(crate) fn safe_1_a_workload_that_is_managed_again_before_the_next_poll_runs_
 #[test]
 fn a_stopped_workload_starts_when_it_is_managed_again() {
     let mut world = member_after_reboot();
-    manage(&mut world);
+    make_managed(&mut world);
     world.run_until(2_000, "the workload runs", World::each_runs_once);
 }
 
@@ -140,13 +140,13 @@ fn a_joining_host_keeps_an_adopted_workload() {
     start_and_poll(&mut world, HOST_A);
     world.restart_agent(HOST_A);
     world.run_until(60_000, "all quorate", World::all_quorate);
-    manage(&mut world);
+    make_managed(&mut world);
     assert_stays_on(&mut world, HOST_A);
     assert_eq!(world.start_count(), 1, "{}", world.event_log());
 }
 
 /// Returns a cluster in which the workload was started by hand on host a, which is still joining. Hosts b and
-/// c have a quorum without it.
+/// c have a quorum without a. If `is_polled` is set, the agent on a has already noticed the running workload.
 fn started_on_joining_host(is_polled: bool) -> World {
     let mut world = joining_after_reboot();
     world.run_until(5_000, "b has a quorum", |world| {
@@ -165,7 +165,7 @@ fn started_on_joining_host(is_polled: bool) -> World {
 pub(crate) fn safe_1_a_joining_host_kills_a_workload_that_the_members_may_start() {
     for is_polled in [true, false] {
         let mut world = started_on_joining_host(is_polled);
-        manage(&mut world);
+        make_managed(&mut world);
         world.run_until(1_000, "a member starts it", |world| world.start_count() == 2);
         world.run(100);
         assert_stays_on(&mut world, HOST_B);
@@ -178,21 +178,23 @@ pub(crate) fn safe_1_a_joining_host_kills_a_workload_that_the_members_may_start(
 }
 
 #[test]
-pub(crate) fn safe_1_a_start_waits_for_a_joining_host_that_may_run_the_workload() {
+pub(crate) fn safe_1_a_start_waits_for_a_joining_host_that_may_be_running_the_workload() {
     for is_polled in [true, false] {
         let mut world = started_on_joining_host(is_polled);
         // The members cannot tell this crash from a network failure, after which a would still be running the
         // workload.
         world.panic(HOST_A);
-        manage(&mut world);
+        make_managed(&mut world);
         world.run(5_000);
         assert_eq!(world.start_count(), 1, "{}", world.event_log());
         world.run_until(30_000, "the workload runs", World::each_runs_once);
     }
 }
 
+/// The *sync set* lists the replicas that have every acknowledged write. A higher term in the sync set shows
+/// that a host has taken over as the primary.
 #[test]
-fn safe_13_an_adopted_workload_takes_over_its_replica() {
+fn safe_13_adopting_a_replicated_workload_makes_the_local_replica_the_primary() {
     let workload = "[[workload]]\nid = 0\nname = \"w0\"\nhosts = [\"a\", \"b\"]\n\
         parts = [ { drbd = \"r0\" }, { systemd = \"w0.service\" } ]\n";
     let mut world = World::new(&(world_config(3, 0) + workload), 3);
@@ -201,7 +203,7 @@ fn safe_13_an_adopted_workload_takes_over_its_replica() {
         world.query(HOST_A, |engine, _| engine.sync_set_in_force(WORKLOAD).cloned())
     };
     let before = sync_set(&world).unwrap();
-    unmanage(&mut world);
+    make_unmanaged(&mut world);
     world.crash(HOST_A);
     world.boot(HOST_A);
     world.report_for_all_replicas(

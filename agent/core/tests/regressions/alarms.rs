@@ -29,7 +29,7 @@ impl Bench {
     }
 
     /// Returns how often this alarm was raised, and how often it was cleared.
-    fn raised_and_cleared(&self, code: AlarmCode) -> (usize, usize) {
+    fn raise_and_clear_counts(&self, code: AlarmCode) -> (usize, usize) {
         let is_raised = |event: &Event| {
             matches!(event, Event::Alarm(record::Alarm { code: Some(actual), .. })
                 if *actual == code)
@@ -163,7 +163,7 @@ fn a_workload_that_waits_for_a_fence_has_one_alarm_with_the_reason() {
         assert_eq!(lost_host.watchdog_bound_ms, if case == "watchdog" { Some(60_000) } else { None });
         let budget_is_spent = case.starts_with("budget");
         assert_eq!(lost_host.next_fence_in_ms > Some(500_000), budget_is_spent, "{case}: {lost_host:?}");
-        assert_eq!(bench.raised_and_cleared(AlarmCode::RunsNowhere), (1, 0), "{case}");
+        assert_eq!(bench.raise_and_clear_counts(AlarmCode::RunsNowhere), (1, 0), "{case}");
 
         bench.engine.handle_journal_state(None, Time(bench.now));
         bench.process_actions();
@@ -177,11 +177,11 @@ fn a_workload_that_waits_for_a_fence_has_one_alarm_with_the_reason() {
         } else {
             bench.report(WorkloadReport::Started);
         }
-        assert_eq!(bench.raised_and_cleared(AlarmCode::RunsNowhere), (1, 1), "{case}");
+        assert_eq!(bench.raise_and_clear_counts(AlarmCode::RunsNowhere), (1, 1), "{case}");
     }
 }
 
-/// A host that is powered on after its fence is expected to boot. Without this alarm, a failed boot would go
+/// A host that is powered on after its fence is expected to boot. Without an alarm, a failed boot would go
 /// unnoticed.
 #[test]
 fn a_fenced_host_that_does_not_return_raises_an_alarm() {
@@ -216,7 +216,7 @@ fn a_fenced_host_that_does_not_return_raises_an_alarm() {
         run_with_joining_host(&mut bench, b, incarnation(HOST_C, 2), 12_000);
         assert!(bench.engine.voters().contains(&incarnation(HOST_C, 2)) && !bench.has_alarm("c was fenced"));
         let alarm_count = usize::from(is_powered_on);
-        assert_eq!(bench.raised_and_cleared(AlarmCode::HostNotBack), (alarm_count, alarm_count));
+        assert_eq!(bench.raise_and_clear_counts(AlarmCode::HostNotBack), (alarm_count, alarm_count));
     }
 }
 
@@ -281,7 +281,7 @@ fn alarms_about_a_lost_host_end_when_it_is_back() {
 
 /// All other hosts send heartbeats, so the alarm must not say that the host waits for them to start.
 #[test]
-fn a_host_that_hears_all_others_reports_why_it_cannot_join() {
+fn a_host_that_receives_all_heartbeats_reports_why_it_cannot_join() {
     let [b, c] = peers();
     for (has_same_config, is_heard, reason) in [
         (false, true, "its configuration differs from that of b, c: run `palisade push`"),
@@ -311,7 +311,7 @@ fn a_host_that_hears_all_others_reports_why_it_cannot_join() {
 /// The cluster is being formed (a cold start). Host b sends heartbeats, but has not yet agreed to take part.
 /// The alarm must mention only c, which is silent.
 #[test]
-fn a_cold_start_does_not_ask_the_operator_to_start_a_host_that_is_heard() {
+fn the_cold_start_alarm_lists_only_silent_hosts() {
     let mut bench = Bench::new(3, "", &[]);
     for _ in 0..620 {
         bench.advance(100);
@@ -323,7 +323,7 @@ fn a_cold_start_does_not_ask_the_operator_to_start_a_host_that_is_heard() {
 }
 
 #[test]
-fn a_host_without_a_quorum_names_the_silent_hosts_that_may_run_a_workload() {
+fn a_host_without_a_quorum_lists_the_silent_hosts_that_may_be_running_a_workload() {
     let members = peers();
     let mut bench = Bench::new(3, "", &members);
     bench.run_with_peers(2_500, &members);
@@ -335,7 +335,7 @@ fn a_host_without_a_quorum_names_the_silent_hosts_that_may_run_a_workload() {
     assert!(status.workloads[0].awaits_fencing_of.is_empty());
 }
 
-/// A process that is stuck in the kernel may still exit later.
+/// A process that survives a kill because it is stuck in the kernel may still exit later.
 #[test]
 fn the_alarm_about_an_unkillable_workload_ends_when_the_workload_stops() {
     let [b, c] = peers();
@@ -413,8 +413,9 @@ fn a_host_announces_that_it_has_alarms() {
     assert_eq!(attention, [true, true, false]);
 }
 
-/// The ages survive a restart of the agent. A host that joins later knows only the age of the outage, which
-/// it derives from the last heartbeat of the lost host.
+/// The status shows how long each alarm, drain and workload outage has lasted, even after a restart of the
+/// agent. An agent without saved ages knows only the age of the outage, which it derives from the last
+/// heartbeat of the lost host.
 #[test]
 fn the_status_shows_the_age_of_alarms_drains_and_outages() {
     let [b, c] = peers();

@@ -1,6 +1,7 @@
-//! Tests workloads that a host would start without the agent, for example by a container's restart policy.
+//! Tests workloads with an *autostart*: a setting, such as a container's restart policy, that makes a host
+//! start the workload without the agent.
 //!
-//! After a reboot, such a workload could run on two hosts at once. So the affected host refuses this
+//! After a reboot, such a workload could run on two hosts at once. So the affected host refuses to start this
 //! workload, but still runs all others.
 //!
 //! A test prefix such as `safe_9` refers to a safety rule in `agent/ARCHITECTURE.md`.
@@ -20,7 +21,7 @@ fn restart_policy() -> WorkloadReport {
 }
 
 #[test]
-fn safe_9_only_the_workload_with_an_autostart_is_held_back() {
+fn safe_9_a_host_refuses_only_the_workload_with_an_autostart() {
     let mut world = World::settled(3, 2);
     assert_eq!([world.runs_on(0), world.runs_on(1)], [Some(0); 2]);
     for host in 0..3 {

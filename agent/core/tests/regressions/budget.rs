@@ -22,7 +22,7 @@ use palisade_proto::{HostId, Incarnation, Time};
 use crate::common::{Bench, HOST_B, HOST_C, HOST_D, HOST_E, incarnation, peers, successful_fence_responses};
 
 /// Heartbeats list the hosts that were fenced (SAFE-8). Otherwise a host that returns from a fence and
-/// becomes the coordinator would start with an unused budget.
+/// becomes the coordinator (the member that fences the others) would start with an unused budget.
 #[test]
 fn a_joining_host_counts_the_fences_that_its_peers_report() {
     let b = incarnation(HOST_B, 1);
@@ -52,7 +52,8 @@ fn a_joining_host_counts_the_fences_that_its_peers_report() {
 }
 
 /// Host c has rebooted, which already proves that its first incarnation is dead. When a member reports later
-/// that a fence caused this, the fence still counts (SAFE-8). The simulation found this with seed 12558.
+/// that a fence caused the reboot, the fence still counts (SAFE-8). The simulation found this with seed
+/// 12558.
 #[test]
 fn a_fence_counts_although_it_is_reported_after_its_target_has_returned() {
     let b = incarnation(HOST_B, 1);
@@ -97,8 +98,8 @@ fn a_fence_is_no_longer_announced_after_the_budget_window() {
     assert_eq!(announces_dead_and_fenced(&bench), (true, false));
 }
 
-/// The budget window begins at the fence, and not when a host learns of it. Otherwise a rolling update would
-/// extend the window with each host.
+/// The budget window begins at the fence, and not when a host learns of it. Otherwise every host that
+/// restarts during a rolling update would begin the window again.
 #[test]
 fn the_age_of_a_fence_is_passed_from_host_to_host() {
     let [b, c] = peers();
@@ -200,7 +201,7 @@ fn an_operator_can_fence_a_host_although_the_budget_is_spent() {
 /// A power-off that the BMC has acknowledged counts against the budget, even if the host is proven dead by
 /// other evidence. Here, that evidence is a heartbeat from after its reboot.
 #[test]
-fn an_acknowledged_power_off_counts_although_another_proof_came_first() {
+fn an_acknowledged_power_off_counts_even_if_the_target_reboots_first() {
     let b = incarnation(HOST_B, 1);
     let c = incarnation(HOST_C, 1);
     let rebooted = incarnation(HOST_C, 2);
@@ -223,9 +224,9 @@ fn an_acknowledged_power_off_counts_although_another_proof_came_first() {
 
 /// The agent crashes right after it has sent the power-off. The fence must be in the saved state by then.
 /// Otherwise the next agent process would assume that a person had switched the host off, and would not count
-/// it.
+/// the fence.
 #[test]
-pub(crate) fn safe_8_a_fence_counts_although_its_agent_has_crashed() {
+pub(crate) fn safe_8_a_fence_counts_even_if_the_fencing_agent_crashes() {
     let [b, c] = peers();
     for (reading, expected) in [(DeviceReading::On, vec![c]), (DeviceReading::Off, vec![])] {
         let mut bench = Bench::new(3, "", &[b, c]);
@@ -263,7 +264,7 @@ pub(crate) fn safe_8_a_fence_counts_although_its_agent_has_crashed() {
 
 /// The list of past fences must stay bounded, also on a host that never fences.
 #[test]
-fn fences_are_forgotten_when_their_window_is_over() {
+fn fences_older_than_the_quarantine_window_are_forgotten() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "[fencing]\nquarantine_window = \"10min\"\n", &[b, c]);
     bench.run_with_peers(2_000, &[b, c]);
@@ -415,8 +416,8 @@ fn a_quarantine_persists_when_the_coordinator_leaves_and_rejoins() {
     assert!(!restarted.engine.voters().contains(&incarnation(HOST_C, 3)));
 }
 
-/// The power-off has no effect, and c stays a member. That fence must not keep c out when it leaves and
-/// rejoins a month later.
+/// Host c is fenced, but the power-off has no effect, and c stays a member. The failed fence must not prevent
+/// c from rejoining after it leaves a month later.
 #[test]
 fn a_host_that_survives_its_fence_is_not_quarantined() {
     let [b, c] = peers();

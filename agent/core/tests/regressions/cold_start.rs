@@ -51,7 +51,8 @@ fn run_with_consent(bench: &mut Bench, ms: u64, locked: &[Incarnation]) {
     }
 }
 
-/// Returns the settings for a witness, and for a wait of only one minute before a silent host is powered off.
+/// Returns settings that add a witness, and shorten the wait before a silent host is powered off to one
+/// minute.
 fn short_wait_config() -> String {
     format!("[timing]\ncold_off_wait = \"60s\"\n{WITNESS}")
 }
@@ -104,7 +105,7 @@ fn two_of_five_hosts_form_the_cluster_when_the_others_are_confirmed_off() {
 /// An operator confirms that c is off. If a heartbeat from c arrives afterwards, c is evidently running, and
 /// the confirmation no longer counts.
 #[test]
-fn a_heartbeat_cancels_an_operators_confirmation() {
+fn a_heartbeat_cancels_the_confirmation_that_its_sender_is_off() {
     let [b, c] = peers();
     for (returns, admitted) in [(false, true), (true, false)] {
         let mut bench = Bench::new(3, "", &[]);
@@ -123,7 +124,7 @@ fn a_heartbeat_cancels_an_operators_confirmation() {
 /// The decider raises an alarm that asks for the confirmation, and clears the alarm when the missing host
 /// sends a heartbeat.
 #[test]
-fn only_the_decider_accepts_a_confirmation() {
+fn only_the_decider_accepts_a_confirmation_that_a_host_is_off() {
     let a = incarnation(HOST_A, 1);
     let b = incarnation(HOST_B, 1);
     let c = incarnation(HOST_C, 1);
@@ -148,9 +149,10 @@ fn only_the_decider_accepts_a_confirmation() {
     assert!(!bench.has_alarm("the start of the cluster waits for c"));
 }
 
-/// A host that began its own cold start under a mistyped id can join once the id is corrected.
+/// A host began a cold start while its configuration had a mistyped host id, so its lock names that id as the
+/// decider. Once the id is corrected, the host must recognise the lock as its own, and join.
 #[test]
-fn a_lock_on_the_hosts_own_former_id_does_not_keep_it_from_joining() {
+fn a_host_can_join_after_its_mistyped_id_is_corrected() {
     let [b, c] = peers();
     let first = Bench::new(3, "", &[]);
     for is_own_lock in [true, false] {
@@ -175,10 +177,10 @@ fn a_lock_on_the_hosts_own_former_id_does_not_keep_it_from_joining() {
     }
 }
 
-/// A host without a quorum may be the one that is cut off. If an operator confirms there that the other host
-/// is off, this counts only if the witness agrees or does not answer.
+/// A host without a quorum may be the one that is cut off. If an operator confirms on such a host that its
+/// peer is off, the confirmation counts only if the witness agrees or does not answer.
 #[test]
-fn ce27_a_confirmation_without_a_quorum_waits_for_the_witness() {
+fn ce27_confirming_a_host_off_without_a_quorum_waits_for_the_witness() {
     let b = incarnation(HOST_B, 1);
     let witness_answer = |bench: &Bench, request: &WitnessRequest, verdict| {
         let witness_start_id = [1; 8];
@@ -212,8 +214,8 @@ fn ce27_a_confirmation_without_a_quorum_waits_for_the_witness() {
                     handled = bench.witness_requests.len();
                 }
             };
-            // The witness refuses its vote at first. Otherwise a member would have a quorum before the
-            // confirmation.
+            // The witness refuses its vote at first, so that host a has no quorum when the operator confirms
+            // that b is off.
             run(&mut bench, Some(WitnessVerdict::ConflictingView), 5_000);
             assert!(!bench.engine.is_quorate(Time(bench.now)));
             bench.confirm_off(HOST_B).unwrap();
@@ -287,13 +289,14 @@ fn consent_lapses_when_a_participant_drops_out() {
     }
 }
 
-/// The decider asks for consent only after a silent host reads `on`, or cannot be read.
+/// The decider asks for consent only after the BMC of a silent host has reported `on`, or has failed to
+/// answer.
 #[test]
 fn the_power_of_a_silent_host_is_read_before_consent_is_requested() {
     let [b, c] = peers();
     let mut bench = Bench::new(4, &short_wait_config(), &[]);
 
-    // Host c is heard, but takes no lock. Only d is silent.
+    // Host c sends heartbeats, but takes no lock. Only d is silent.
     for _ in 0..650 {
         bench.advance(100);
         let heartbeat = joining_heartbeat_from_b(&bench, bench.engine.cold_start_lock());
@@ -332,8 +335,8 @@ fn a_reading_requested_before_the_participants_changed_does_not_count() {
     assert_only_the_later_reading_counts(&mut bench, &before, &after);
 }
 
-/// Answers both orders with `off`, and asserts that they count as only one of the two readings that must
-/// precede the power-off.
+/// Answers the power queries `before` and `after` with `off`, and asserts that only one answer counts. A
+/// silent host is powered off after two such answers, so no power-off may follow yet.
 fn assert_only_the_later_reading_counts(bench: &mut Bench, before: &DeviceOrder, after: &DeviceOrder) {
     let b = incarnation(HOST_B, 1);
     bench.device_orders.clear();
@@ -348,7 +351,7 @@ fn assert_only_the_later_reading_counts(bench: &mut Bench, before: &DeviceOrder,
 /// After a configuration reload, a device index may refer to a different device. The engine therefore ignores
 /// the answers to earlier queries, and sends new queries without waiting for them.
 #[test]
-fn a_reload_discards_pending_readings() {
+fn a_reload_discards_unanswered_power_queries() {
     let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(3, "", &[]);
     run_cold_start(&mut bench, 3_000, &[b], None);
@@ -363,7 +366,7 @@ fn a_reload_discards_pending_readings() {
 }
 
 #[test]
-fn a_reload_discards_pending_orders() {
+fn a_reload_discards_an_unanswered_power_off() {
     let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(3, &short_wait_config(), &[]);
     let run_until_power_off = |bench: &mut Bench, count: usize| {
@@ -486,7 +489,8 @@ fn a_host_that_is_confirmed_off_during_a_cold_start_stays_off() {
     assert!(bench.device_orders.iter().all(|order| order.command != DeviceCommand::On));
 }
 
-/// The consent of the witness does not override the operator's order.
+/// An operator can *disarm* fencing, which suspends it for some time. The consent of the witness does not
+/// override that.
 #[test]
 fn a_cold_start_powers_no_host_off_while_fencing_is_disarmed() {
     let b = incarnation(HOST_B, 1);

@@ -48,7 +48,7 @@ fn ce02_a_reordered_old_vote_request_does_not_replace_a_newer_lease() {
 }
 
 #[test]
-fn ce04_a_delayed_heartbeat_from_before_a_reboot_proves_nothing() {
+fn ce04_a_delayed_heartbeat_does_not_prove_a_rebooted_host_dead() {
     let old = incarnation(HOST_B, 1);
     let new = incarnation(HOST_B, 2);
     let c = incarnation(HOST_C, 1);
@@ -107,8 +107,10 @@ fn ce05_a_late_bmc_answer_applies_only_to_the_fenced_incarnation() {
     assert!(!bench.is_dead(rebooted));
 }
 
+/// A host with an armed watchdog announces a *bound*: the time within which the watchdog resets the host once
+/// it is cut off. The observer must keep its quorum for that whole time.
 #[test]
-fn ce06_a_watchdog_proof_needs_an_armed_watchdog_and_an_unbroken_quorum() {
+fn ce06_silence_proves_a_host_dead_only_with_an_armed_watchdog_and_a_steady_quorum() {
     let [b, c] = peers();
     let bound = Duration::secs(32);
     let with_last_heartbeat_of_c = |armed: bool| {
@@ -139,7 +141,7 @@ fn ce06_a_watchdog_proof_needs_an_armed_watchdog_and_an_unbroken_quorum() {
 }
 
 #[test]
-fn ce07_an_agent_restart_forgets_neither_electorate_nor_deaths() {
+fn ce07_a_restarted_agent_remembers_the_electorate_and_the_dead_hosts() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.run_with_peers(2_500, &[b, c]);
@@ -162,7 +164,7 @@ fn ce07_an_agent_restart_forgets_neither_electorate_nor_deaths() {
 }
 
 #[test]
-fn ce08_a_joining_host_is_admitted_once_every_member_counts_it() {
+fn ce08_a_joining_host_is_admitted_once_every_member_counts_it_as_a_voter() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[]);
     bench.advance(400);
@@ -202,7 +204,7 @@ fn ce09_no_cold_start_while_a_silent_host_may_be_running() {
 }
 
 #[test]
-fn ce10_a_cold_start_completes_only_after_every_locked_host_has_confirmed() {
+fn ce10_a_cold_start_completes_only_after_every_host_has_confirmed_its_lock() {
     let mut bench = Bench::new(2, WITNESS, &[]);
     bench.advance(700);
     let lock = bench.engine.cold_start_lock();
@@ -223,7 +225,7 @@ fn ce10_a_cold_start_completes_only_after_every_locked_host_has_confirmed() {
 }
 
 #[test]
-fn ce11_a_locked_host_joins_only_the_cold_start_of_its_lock() {
+fn ce11_a_host_joins_only_the_cold_start_that_it_has_promised_to_follow() {
     // Host a has promised to follow a cold start that b decides.
     let [b, c] = peers();
     let lock = ColdStartId { decider: b, epoch: 50 };
@@ -287,18 +289,20 @@ fn ce12_a_start_waits_until_every_member_has_acknowledged_the_claim() {
     assert!(bench.last_heartbeat().busy_workloads.contains(WorkloadId(0)), "the workload is claimed");
     assert_eq!(bench.workload_actions, [], "c has not sent a heartbeat since the claim");
 
-    // Host c reports that it is busy with the workload, so a withdraws its claim.
+    // Host c reports that it has claimed or started the workload, so a withdraws its claim.
     bench.advance(50);
     let mut heartbeat = bench.heartbeat_from(c, bench.peer_seq(), &[b, c]);
     heartbeat.busy_workloads.insert(WorkloadId(0));
     bench.receive(heartbeat);
     assert_eq!(bench.workload_actions, []);
 
-    // The workload starts once no other host is busy with it.
+    // The workload starts once no other host reports it.
     bench.run_with_peers(1_000, &[b, c]);
     assert_eq!(bench.workload_actions, [(WorkloadId(0), WorkloadAction::Start)]);
 }
 
+/// A *placement* assigns a workload to a host. Only the coordinator, which is the member with the lowest id
+/// among those with a quorum, may make one.
 #[test]
 fn only_the_coordinators_placements_count() {
     let [b, c] = peers();
@@ -314,8 +318,8 @@ fn only_the_coordinators_placements_count() {
     );
 }
 
-/// A restarted agent does not vote during its *silent period*, so the other host needs the vote of the
-/// witness, the tie-breaker on a third machine.
+/// A restarted agent does not vote for a short time (its *silent period*), so the other host needs the vote
+/// of the witness, the tie-breaker on a third machine.
 #[test]
 fn ce14_the_witness_is_asked_while_the_only_peer_cannot_vote() {
     let b = incarnation(HOST_B, 1);

@@ -22,12 +22,13 @@ use crate::pending_power_offs::run_with_bmcs;
 const FENCE_DELAY: &str = "[timing]\nfence_delay = \"10s\"\n";
 const WORKLOAD: WorkloadId = WorkloadId(0);
 
-/// Returns host a of three with a running workload. The watchdog is armed if `tables` configures one.
-fn with_running_workload(tables: &str) -> Bench {
-    let mut bench = Bench::new(3, tables, &peers());
+/// Returns a test bench in which host a runs a workload, in a cluster of three hosts. The watchdog is armed
+/// if `extra_config` configures one.
+fn with_running_workload(extra_config: &str) -> Bench {
+    let mut bench = Bench::new(3, extra_config, &peers());
     run_for(&mut bench, 3_000, &peers());
     bench.report(WorkloadReport::Started);
-    if tables.contains(WATCHDOG) {
+    if extra_config.contains(WATCHDOG) {
         bench.engine.handle_watchdog_armed(Ok(()), Time(bench.now));
     }
     run_for(&mut bench, 500, &peers());
@@ -58,7 +59,7 @@ fn try_order(bench: &mut Bench, request: impl FnOnce(String, String) -> OrderReq
 
 /// Apart from the changes of reachability and quorum, the incident produces a single audit log record.
 #[test]
-fn ce62_a_host_that_returns_within_the_delay_is_not_fenced() {
+fn ce62_a_host_that_returns_within_fence_delay_is_not_fenced() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, FENCE_DELAY, &peers());
     let runs_on_b = |heartbeat: &mut Heartbeat| {
@@ -79,9 +80,9 @@ fn ce62_a_host_that_returns_within_the_delay_is_not_fenced() {
 }
 
 #[test]
-pub(crate) fn ce63_the_delay_does_not_apply_to_a_host_that_is_off() {
-    let time_until_power_off = |tables, reading| {
-        let mut bench = with_running_workload(tables);
+pub(crate) fn ce63_fence_delay_does_not_apply_to_a_host_that_is_off() {
+    let time_until_power_off = |extra_config, reading| {
+        let mut bench = with_running_workload(extra_config);
         let lost_at = bench.now;
         while bench.hosts_ordered_off().is_empty() {
             run_with_bmcs(&mut bench, 50, &peers()[..1], reading, |heartbeat| {
@@ -116,7 +117,7 @@ pub(crate) fn ce63_a_link_that_flaps_raises_an_alarm_and_ends_in_a_fence() {
 }
 
 #[test]
-pub(crate) fn ce64_a_check_has_time_to_recover_from_a_disturbance() {
+pub(crate) fn ce64_a_failed_health_check_gets_time_to_recover_after_a_network_outage() {
     let mut bench = with_running_workload(FENCE_DELAY);
     run_for(&mut bench, 300_000, &[]);
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning(
@@ -159,7 +160,7 @@ pub(crate) fn ce65_a_longer_watchdog_bound_applies_only_once_all_members_know_it
 }
 
 #[test]
-pub(crate) fn ce65_a_watchdog_bound_from_before_the_agent_started_proves_nothing() {
+pub(crate) fn ce65_a_watchdog_bound_sent_before_the_agent_started_is_ignored() {
     let [b, c] = peers();
     for is_delayed in [false, true] {
         let previous = with_running_workload(WATCHDOG);
@@ -181,10 +182,10 @@ pub(crate) fn ce65_a_watchdog_bound_from_before_the_agent_started_proves_nothing
     }
 }
 
-/// When fencing is disarmed, the host first withdraws its watchdog bound. The watchdog is stopped only after
-/// every member has received that heartbeat.
+/// When an operator disarms (suspends) fencing, the host first withdraws its watchdog bound. The watchdog is
+/// stopped only after every member has received that heartbeat.
 #[test]
-fn ce66_disarming_stops_the_watchdog_only_once_all_members_know() {
+fn ce66_the_watchdog_stops_only_after_all_members_know_that_fencing_is_disarmed() {
     let mut bench = with_running_workload(WATCHDOG);
     let is_stopped = |bench: &Bench| {
         last_action_time(bench, |action| matches!(action, EngineAction::DisarmWatchdog)).is_some()
@@ -216,8 +217,10 @@ fn ce66_disarming_stops_the_watchdog_only_once_all_members_know() {
     );
 }
 
+/// The host has killed its workload, and may leave the cluster instead of being reset. Any writes that are
+/// still cached could reach the disk after the workload has started elsewhere, so they must be flushed first.
 #[test]
-pub(crate) fn ce67_a_host_leaves_instead_of_being_reset_once_its_disks_are_flushed() {
+pub(crate) fn ce67_a_host_without_a_quorum_stops_its_watchdog_only_after_flushing_its_disks() {
     let mut bench = with_running_workload(WATCHDOG);
     run_for(&mut bench, 4_500, &[]);
     let flush_requested_at =
@@ -238,8 +241,10 @@ pub(crate) fn ce67_a_host_leaves_instead_of_being_reset_once_its_disks_are_flush
     }
 }
 
+/// An operator confirms that b is off, but the witness (the tie-breaker on a third machine) answers that
+/// other members may be alive. If the witness objects for long enough, the confirmation is discarded.
 #[test]
-pub(crate) fn ce68_a_confirmation_that_the_witness_has_refuted_never_counts() {
+pub(crate) fn ce68_confirming_a_host_off_has_no_effect_if_the_witness_keeps_objecting() {
     for (refused_for_ms, is_accepted) in [(15_000, true), (25_000, false)] {
         let b = incarnation(HOST_B, 1);
         let mut bench = Bench::new(3, &format!("{FENCE_DELAY}{WITNESS}"), &peers());
@@ -272,6 +277,7 @@ pub(crate) fn ce68_a_confirmation_that_the_witness_has_refuted_never_counts() {
     }
 }
 
+/// An operator marks a workload as *unmanaged* so that the agents neither restart nor move it.
 #[test]
 pub(crate) fn an_unmanaged_workload_is_left_alone_until_it_is_managed_again() {
     let mut bench = with_running_workload("");
@@ -331,7 +337,7 @@ pub(crate) fn an_unmanaged_workload_is_left_alone_until_it_is_managed_again() {
 }
 
 #[test]
-fn a_stopped_workload_waits_for_the_lost_host_that_ran_it() {
+fn the_status_of_a_stopped_workload_lists_the_lost_host_that_ran_it() {
     let [b, c] = peers();
     for (lost, waits_for) in [(b, vec!["b"]), (c, vec![])] {
         let mut bench = Bench::new(3, FENCE_DELAY, &peers());

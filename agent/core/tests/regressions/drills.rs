@@ -22,7 +22,7 @@ fn submit(bench: &mut Bench, request: OrderRequest) -> Result<String, RequestRef
     outcome
 }
 
-fn exemption(host: u8, seconds: u64) -> OrderRequest {
+fn budget_exemption_order(host: u8, seconds: u64) -> OrderRequest {
     let host = HostId::new(host).unwrap();
     let duration = Duration::secs(seconds);
     OrderRequest::ExemptFromFenceBudget {
@@ -33,8 +33,8 @@ fn exemption(host: u8, seconds: u64) -> OrderRequest {
     }
 }
 
-/// Lets incarnation `number` of host c fall silent, and lets the next one join. Returns whether c was powered
-/// off.
+/// Simulates the loss of incarnation `number` of host c, after which c rejoins as its next incarnation.
+/// Returns whether c was powered off.
 fn is_fenced_after_loss(bench: &mut Bench, number: u8) -> bool {
     let b = incarnation(HOST_B, 1);
     let before = bench.hosts_ordered_off().len();
@@ -55,35 +55,36 @@ fn is_fenced_after_loss(bench: &mut Bench, number: u8) -> bool {
 
 /// With three hosts, the budget allows one fence. A second fence that counted would also put c in quarantine.
 #[test]
-pub(crate) fn safe_8_a_drill_counts_neither_in_the_budget_nor_towards_a_quarantine() {
+pub(crate) fn safe_8_a_drill_counts_towards_neither_the_budget_nor_a_quarantine() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "[fencing]\nquarantine_after = 2\n", &[b, c]);
     bench.run_with_peers(2_500, &[b, c]);
     for number in 1..=2 {
-        submit(&mut bench, exemption(HOST_C, 300)).unwrap();
+        submit(&mut bench, budget_exemption_order(HOST_C, 300)).unwrap();
         assert!(is_fenced_after_loss(&mut bench, number), "drill {number}");
         assert_eq!(bench.saved.fence_times, []);
     }
 
-    // The exemption has not expired, but it applies to the previous incarnation.
+    // The last exemption from the budget has not expired, but it applies only to the previous incarnation of
+    // c. So this fence counts.
     assert!(is_fenced_after_loss(&mut bench, 3));
     assert_eq!(bench.saved.fence_times.len(), 1);
     assert!(!bench.has_alarm("quarantined"));
-    submit(&mut bench, exemption(HOST_C, 300)).unwrap();
+    submit(&mut bench, budget_exemption_order(HOST_C, 300)).unwrap();
     assert!(is_fenced_after_loss(&mut bench, 4), "a drill needs no budget");
     assert!(!is_fenced_after_loss(&mut bench, 5), "a real loss needs budget");
 }
 
 #[test]
-fn safe_8_an_exemption_survives_a_restart_and_then_expires() {
+fn safe_8_a_budget_exemption_survives_an_agent_restart_and_then_expires() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.run_with_peers(2_500, &[b, c]);
     assert!(matches!(
-        submit(&mut bench, exemption(HOST_C, 601)),
+        submit(&mut bench, budget_exemption_order(HOST_C, 601)),
         Err(RequestRefusedError::DurationTooLong { .. })
     ));
-    submit(&mut bench, exemption(HOST_C, 5)).unwrap();
+    submit(&mut bench, budget_exemption_order(HOST_C, 5)).unwrap();
     let mut bench = Bench::start(
         bench.cluster.clone(),
         StateFileContent::Found(bench.saved.clone().into()),
@@ -96,7 +97,8 @@ fn safe_8_an_exemption_survives_a_restart_and_then_expires() {
     assert_eq!(bench.saved.fence_times.len(), 1);
 }
 
-/// Also checks that the forecast, which a drill requests beforehand, has no side effects.
+/// Before a drill, the engine is asked for a forecast of what the fault would cause. This test also checks
+/// that the forecast has no side effects.
 #[test]
 fn a_drill_can_kill_only_a_running_workload() {
     let [b, c] = peers();

@@ -1,4 +1,4 @@
-//! Tests to which host an operator's order is forwarded.
+//! Tests which host an operator's order is forwarded to.
 //!
 //! Some orders need a quorum, or have to be carried out by the coordinator (the member that fences). The
 //! engine under test runs on host c. An expected host of `None` means that c handles the order itself.

@@ -1,8 +1,8 @@
 //! Tests which hosts are fenced and when, and what happens to a power-off order that waits for the disk.
 //!
 //! The *coordinator* fences the members that drop out of its *view*, the set of members that can all reach
-//! each other. A fence first reads the power state, and then records its intent before it sends the order.
-//! The engine under test runs on host a, and the test plays the other hosts.
+//! each other. A fence first reads the power state, and then writes its intent to the audit log on disk
+//! before it sends the order. The engine under test runs on host a, and the test plays the other hosts.
 //!
 //! A tag such as SAFE-2, or the test prefix `safe_2`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
@@ -14,8 +14,8 @@ use palisade_proto::message::{IncarnationSet, MemberPresence};
 
 use crate::common::{Bench, HOST_B, HOST_C, HOST_D, HOST_E, WITNESS, incarnation, peers};
 
-/// The driver may repeat an order, and each transmission needs a quorum (SAFE-2). So the deadline of a
-/// pending order is extended only as long as this host keeps its quorum.
+/// The driver of a fence device may resend an order, and each transmission needs a quorum (SAFE-2). So the
+/// deadline of a pending order is extended only as long as this host keeps its quorum.
 #[test]
 fn safe_2_a_pending_power_off_is_valid_only_as_long_as_the_quorum() {
     let [b, c] = peers();
@@ -51,7 +51,7 @@ fn safe_2_a_pending_power_off_is_valid_only_as_long_as_the_quorum() {
 /// The record of a power-off's intent reaches the disk only after that order has expired. The engine must not
 /// send the expired order, and must keep waiting for the answer to its newer query.
 #[test]
-fn a_late_intent_does_not_affect_the_pending_order() {
+fn a_power_off_that_expires_while_it_waits_for_the_disk_is_not_sent() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.run_with_peers(2_500, &[b, c]);
@@ -88,7 +88,7 @@ pub(crate) fn a_member_that_may_be_restarting_is_not_fenced() {
     let [b, c] = peers();
     let restart_hold = |bench: &Bench| bench.cluster.timing.restart_hold.0;
 
-    // Host c is not heard at all.
+    // No heartbeat arrives from c.
     let mut bench = Bench::new(3, "", &[b, c]);
     let started_at = bench.now;
     bench.run_with_peers(restart_hold(&bench) - 200, &[b]);
@@ -116,7 +116,7 @@ pub(crate) fn a_member_that_may_be_restarting_is_not_fenced() {
 /// If the configuration lists operators, a confirmation that a host is off counts only if one of them has
 /// signed it (SAFE-7). The confirmation is recorded whether or not it counts.
 #[test]
-fn an_unsigned_confirmation_counts_only_if_no_operator_is_configured() {
+fn confirming_a_host_off_needs_a_signature_if_operators_are_configured() {
     const ANNA: &str = "[[operator]]\nname = \"anna\"\nkey = \"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIEbhDzOQfy0ZC42T0lRFxLcYUPqhEwjSQxMf9JperkpT\"\n";
     let [b, c] = peers();
     let statement_by = |signer: Option<&str>| VerifiedStatement {
@@ -146,6 +146,7 @@ fn an_unsigned_confirmation_counts_only_if_no_operator_is_configured() {
     }
 }
 
+/// Shadow mode is a dry run, in which no order reaches a fence device.
 #[test]
 fn in_shadow_mode_a_fence_is_recorded_but_not_sent() {
     let [b, c] = peers();
@@ -170,10 +171,10 @@ fn fence_decision_count(bench: &Bench) -> usize {
     bench.count_events(|event| matches!(event, Event::FenceDecided(_)))
 }
 
-/// A network partition heals, and the witness answers before the two hosts can reach each other in both
-/// directions.
+/// A network partition heals, and the witness (the tie-breaker on a third machine) answers before the two
+/// hosts can reach each other in both directions.
 #[test]
-fn a_host_that_has_only_just_been_heard_again_is_not_fenced_at_once() {
+fn a_peer_is_not_fenced_right_after_its_heartbeats_resume() {
     let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, WITNESS, &[b]);
     bench.run_with_peers(2_500, &[b]);
@@ -208,8 +209,8 @@ fn a_host_that_has_only_just_been_heard_again_is_not_fenced_at_once() {
 }
 
 /// This host was cut off completely, and the witness is the first to answer when the network returns. The
-/// peer gets some time to be heard too. A peer that is lost while the witness is reachable gets no extra
-/// time.
+/// host then waits a little longer for a heartbeat from its peer. A peer that is lost while the witness is
+/// reachable gets no extra time.
 #[test]
 fn a_host_that_was_cut_off_does_not_fence_its_peer_at_once() {
     let b = incarnation(HOST_B, 1);
@@ -273,11 +274,11 @@ fn a_host_that_receives_nothing_is_fenced_despite_occasional_heartbeats() {
     assert!(bench.is_dead(c));
 }
 
-/// The agent on b has just restarted and has not heard e yet, so only one of them can be in the view. Host e
-/// must not be fenced for that, unless the situation lasts. The simulation found this with agents that
-/// restart together on a slow network.
+/// The agent on b has just restarted and has not received a heartbeat from e yet, so only one of b and e can
+/// be in the view. Host e must not be fenced for that, unless the situation lasts. The simulation found this
+/// with agents that restart together on a slow network.
 #[test]
-fn a_host_that_a_restarted_agent_has_yet_to_hear_is_not_fenced() {
+fn a_host_is_not_fenced_while_a_restarted_peer_awaits_its_first_heartbeat() {
     let members =
         [incarnation(HOST_B, 1), incarnation(HOST_C, 1), incarnation(HOST_D, 1), incarnation(HOST_E, 1)];
     let [b, _, _, e] = members;

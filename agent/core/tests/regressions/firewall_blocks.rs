@@ -1,8 +1,9 @@
 //! Tests isolation by firewall: every other host blocks the traffic of a lost host with rules of its own.
 //!
-//! The coordinator orders the *block*, and each member applies it, reads it back and announces the result.
-//! Only the reports of all members together prove that the lost host is isolated. The engine treats the
-//! firewall as a fence device, which reports `off` while the block is in place.
+//! The coordinator (the member that fences lost hosts) orders the *block*, and each member applies it, reads
+//! it back and announces the result. Only the reports of all members together prove that the lost host is
+//! isolated. The engine treats the firewall as a fence device, which reports `off` while the block is in
+//! place.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. An *incarnation* is one
 //! membership of a host, which lasts until the host reboots or leaves.
@@ -37,7 +38,8 @@ fn firewall_config() -> String {
     text.replacen("hosts = [\"a\", \"b\"]", "hosts = [\"c\", \"a\"]\nproofs = [\"network_cut\"]", 1)
 }
 
-/// Returns host a just after it has lost c. The firewall of a does not block any host yet.
+/// Returns a test bench in which host a has just lost contact with c. The firewall of a does not block any
+/// host yet.
 fn after_losing_c() -> Bench {
     after_losing_c_in(&firewall_cluster())
 }
@@ -70,7 +72,8 @@ impl Bench {
         self.answer_order(&order, DeviceResponse::Reading(reading));
     }
 
-    /// Acknowledges the pending `command` to the firewall of host a, and answers the reading that follows it.
+    /// Acknowledges the pending `command` to the firewall of host a, and answers the following state query
+    /// with `reading`.
     fn complete_firewall_order(&mut self, command: DeviceCommand, reading: DeviceReading) {
         let order = self.last_firewall_order().unwrap();
         assert_eq!(order.command, command);
@@ -152,7 +155,7 @@ fn safe_4_a_block_counts_only_once_every_member_has_verified_it() {
 /// The firewalls of the hosts do not stop clients, which can still reach a virtual IP on the blocked host
 /// (SAFE-1).
 #[test]
-fn safe_1_a_block_does_not_release_a_workload_with_a_virtual_ip() {
+fn safe_1_a_block_is_not_enough_to_fail_over_a_workload_with_a_virtual_ip() {
     let [b, c] = peers();
     let program = "[workload.command]\nstart = [\"/s\", \"0\"]\nstop = [\"/s\"]\nstatus = [\"/s\"]\n";
     let parts = "parts = [ { command = { start = [\"/s\"], stop = [\"/s\"], status = [\"/s\"] } }, { address = \"10.0.0.50/24\" } ]\n";
@@ -170,7 +173,7 @@ fn safe_1_a_block_does_not_release_a_workload_with_a_virtual_ip() {
     assert_eq!(bench.workload_actions, [(WorkloadId(0), WorkloadAction::Start)]);
 }
 
-/// A person flushes the rules. The agent notices that within a second.
+/// A person flushes the firewall rules. The agent notices the missing block within a second.
 #[test]
 fn a_block_that_disappears_is_restored_while_its_target_is_alive() {
     let [b, c] = peers();
@@ -188,7 +191,8 @@ fn a_block_that_disappears_is_restored_while_its_target_is_alive() {
     );
     bench.complete_firewall_order(DeviceCommand::Off, DeviceReading::Off);
 
-    // The block stays although c is heard again, because other hosts may have acted on the proof.
+    // The block stays although c sends heartbeats again, because other hosts may already have taken over the
+    // workloads of c.
     bench.run_with_block_on_b(1_000, c);
     let mut heartbeat = bench.heartbeat_from(c, bench.peer_seq() + 2, &[b, c]);
     heartbeat.busy_workloads = [WorkloadId(0)].into_iter().collect();
@@ -250,7 +254,7 @@ fn a_restarted_agent_keeps_only_the_saved_blocks() {
     assert!(without_saved_block.saved.firewall_blocks.is_empty());
 }
 
-/// A joining host applies and removes a block only when a coordinator with a quorum announces that.
+/// A joining host applies and removes a block only on the order of a coordinator that has a quorum.
 #[test]
 fn a_joining_host_follows_only_the_blocks_of_the_coordinator() {
     let [b, c] = peers();
@@ -354,7 +358,8 @@ fn a_blocked_member_starts_a_new_incarnation() {
     assert_eq!(bench.exits(), [ExitKind::NewIncarnation]);
 }
 
-/// An existing block is removed once its target is dead. Otherwise that host could never join again.
+/// Shadow mode is a dry run of fencing. An existing block is still removed once its target is dead. Otherwise
+/// that host could never join again.
 #[test]
 fn shadow_mode_adds_no_block_but_removes_an_existing_one() {
     let [b, c] = peers();
@@ -381,7 +386,7 @@ fn shadow_mode_adds_no_block_but_removes_an_existing_one() {
     assert!(bench.saved.firewall_blocks.is_empty());
 }
 
-/// Each attempt is recorded, so frequent retries would fill the journal.
+/// Each attempt is recorded, so frequent retries would fill the audit log.
 #[test]
 fn a_failing_firewall_is_retried_at_growing_intervals() {
     let c = incarnation(HOST_C, 1);
@@ -405,7 +410,7 @@ fn a_failing_firewall_is_retried_at_growing_intervals() {
 }
 
 #[test]
-fn a_block_that_cannot_be_applied_raises_an_alarm_and_proves_nothing() {
+fn a_block_that_cannot_be_applied_raises_an_alarm_and_isolates_no_host() {
     let c = incarnation(HOST_C, 1);
     let mut bench = after_losing_c();
     let order = bench.last_firewall_order().unwrap();

@@ -28,7 +28,8 @@ fn settled_world(text: &str, hosts: u8) -> World {
 }
 
 /// Returns the forecast for the loss of these hosts, and asserts that all hosts agree on it. The fence
-/// devices and the witness count as reachable, unless `edit` changes that.
+/// devices and the witness (the tie-breaker on a third machine) count as reachable, unless `edit` changes
+/// that.
 fn agreed_forecast(world: &World, lost: &[u8], departure: DepartureKind, edit: ReportEdit) -> Forecast {
     let hosts = 0..u8::try_from(world.status(HOST_A).view.len()).unwrap();
     let mut reports: Vec<Status> = hosts.clone().map(|host| world.status(host)).collect();
@@ -69,6 +70,8 @@ fn four_hosts() -> String {
     world_config(4, 1).replace("[\"a\", \"b\", \"c\", \"d\"]", "[\"a\", \"b\"]")
 }
 
+/// An operator *drains* a host to move its workloads away. A drained host still accepts a workload that would
+/// otherwise stay down.
 #[test]
 fn a_drained_host_takes_a_workload_that_no_other_host_can_run() {
     let mut world = settled_world(&four_hosts(), 4);
@@ -99,7 +102,8 @@ fn a_drained_host_takes_a_workload_that_no_other_host_can_run() {
         [""; 0]
     );
 
-    // An agent of version 0.3 does not report whether its drain is its only reason to refuse the workload.
+    // An agent of version 0.3 does not report why it refuses a workload. The forecast therefore cannot tell
+    // whether b refuses it only because b is drained.
     let mut reports_with_older_agent = reports;
     reports_with_older_agent[1].workloads[0].refusals = None;
     assert_objection(
@@ -138,8 +142,8 @@ fn the_witness_must_answer_each_remaining_host() {
     }
 }
 
-/// In a cluster of two hosts, the fencing host needs the witness's vote between the power-off and the proof
-/// that its peer is off. The operator is warned if the witness does not answer.
+/// In a cluster of two hosts, the fencing host needs the witness's vote from the power-off until the fence
+/// device confirms that the peer is off. The operator is warned if the witness does not answer.
 #[test]
 fn a_manual_fence_warns_about_a_temporary_loss_of_quorum() {
     let world = settled_world(&(world_config(2, 1) + WITNESS), 2);
@@ -158,7 +162,7 @@ fn a_manual_fence_warns_about_a_temporary_loss_of_quorum() {
 }
 
 #[test]
-fn the_remaining_hosts_must_regain_their_quorum_within_grace() {
+fn the_remaining_hosts_must_regain_their_quorum_within_the_grace_period() {
     for (grace, expected) in [("3s", ""), ("1s", "may kill their workloads before they have a quorum again")]
     {
         let world = settled_world(&format!("{}[timing]\ngrace = \"{grace}\"\n", world_config(2, 1)), 2);
@@ -167,7 +171,7 @@ fn the_remaining_hosts_must_regain_their_quorum_within_grace() {
 }
 
 #[test]
-fn the_host_that_would_fence_must_reach_a_device() {
+fn the_host_that_would_fence_must_be_able_to_reach_a_fence_device() {
     let world = settled_world(&four_hosts(), 4);
     let cases: [(ReportEdit, &str); 6] = [
         (|_| {}, ""),
@@ -244,7 +248,8 @@ fn the_forecast_considers_memory_and_start_dependencies() {
     );
 }
 
-/// A warning is known to be harmless if the workload's current host had the same warning, and started the
+/// A host reports a *start warning* if it finds something that may prevent a workload from starting there.
+/// The warning is known to be harmless if the workload's current host had the same warning, and started the
 /// workload anyway.
 #[test]
 fn a_start_warning_is_an_objection_unless_known_to_be_harmless() {
@@ -262,7 +267,7 @@ fn a_start_warning_is_an_objection_unless_known_to_be_harmless() {
 }
 
 #[test]
-fn no_reboot_is_safe_while_a_workload_does_not_answer() {
+fn no_reboot_is_safe_while_a_workload_fails_its_health_check() {
     let hangs: ReportEdit = |reports| {
         reports[0].workloads[0].check = Some(CheckStatus { state: "hangs".into(), last_failure: None });
     };
@@ -274,7 +279,7 @@ fn no_reboot_is_safe_while_a_workload_does_not_answer() {
 
 /// The *margin* is the number of further hosts that could fail without ending the quorum.
 #[test]
-fn losing_the_quorum_margin_blocks_a_reboot_only_if_a_host_is_missing() {
+fn a_reboot_that_leaves_no_quorum_margin_is_unsafe_only_if_a_host_is_already_missing() {
     let mut world = settled_world(&world_config(3, 1), 3);
     let with_all_hosts = agreed_forecast(&world, &[1], DepartureKind::Leave, |_| {});
     assert!(

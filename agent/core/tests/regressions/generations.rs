@@ -38,7 +38,7 @@ impl Shop {
 }
 
 #[test]
-fn safe_13_a_restore_is_stored_once_the_standby_knows_that_it_is_superseded() {
+fn safe_13_a_new_generation_is_stored_only_after_the_standby_has_learned_of_it() {
     let mut shop = Shop::with_standby(WORKLOAD, None);
     let refused = shop.begin_generation().unwrap_err().to_string();
     assert!(refused.starts_with("shop is not stopped"), "{refused}");
@@ -139,8 +139,10 @@ fn safe_13_a_host_that_has_booted_waits_for_the_first_report_of_each_keeper() {
     assert!(shop.is_primary());
 }
 
+/// Replication has just been set up with the data on host a, but b still announces an earlier sync set. Host
+/// a replaces that sync set only if b has no usable replica.
 #[test]
-fn safe_13_a_setup_supersedes_a_remembered_sync_set_but_not_a_usable_replica() {
+fn safe_13_setting_up_replication_does_not_override_a_usable_replica() {
     let remembered = sync_set(&[FIRST_GENERATION], 7, host_b(), &[host_b()]);
     for (state, supersedes) in
         [(ReplicaState::Absent, true), (ReplicaState::Partial, true), (ReplicaState::Usable, false)]
@@ -153,7 +155,7 @@ fn safe_13_a_setup_supersedes_a_remembered_sync_set_but_not_a_usable_replica() {
 }
 
 #[test]
-fn safe_13_a_recovery_by_an_administrator_starts_in_a_new_generation() {
+fn safe_13_data_that_an_administrator_has_replaced_begins_a_new_generation() {
     let mut shop = Shop::with_standby(WORKLOAD, None);
     shop.submit(|reason, ordered_by| OrderRequest::SetDesiredState {
         workload: SHOP,
@@ -163,7 +165,7 @@ fn safe_13_a_recovery_by_an_administrator_starts_in_a_new_generation() {
     })
     .unwrap();
     shop.run_with_standby(1_000);
-    shop.script.awaits_recovery = true;
+    shop.script.reports_replaced_data = true;
     shop.submit(|reason, ordered_by| OrderRequest::SetDesiredState {
         workload: SHOP,
         should_run: true,
@@ -181,7 +183,7 @@ fn safe_13_a_recovery_by_an_administrator_starts_in_a_new_generation() {
 }
 
 #[test]
-fn an_operator_can_return_to_superseded_data_when_the_new_data_does_not_start() {
+fn an_operator_can_return_to_an_older_generation_while_the_workload_is_down() {
     let mut shop = Shop::new(sync_set(&[], 0, host_b(), &[host_b()]));
     let recovered = sync_set(&[FIRST_GENERATION], 0, host_b(), &[host_b()]);
     shop.run_with_peers(2_500, Some(&notice(recovered.clone(), ReplicaState::Usable, true)));

@@ -22,7 +22,7 @@ use crate::common::{
 /// A host with a lock may join only the cluster of that cold start, even if it had begun to join another one
 /// before it took the lock.
 #[test]
-fn a_locked_host_is_not_admitted_into_a_lineage_it_was_joining() {
+fn a_host_with_a_lock_is_not_admitted_to_another_cluster() {
     let b = incarnation(HOST_B, 1);
     let c = incarnation(HOST_C, 1);
     let d = incarnation(HOST_D, 1);
@@ -96,8 +96,8 @@ fn a_joining_host_switches_lineage_only_on_a_fresh_heartbeat() {
 }
 
 /// Host d dies just before this host is admitted. Host b knows that, but c still counts the vote of d. If
-/// this host did not count d, it could have a quorum with b (2 of 3) while c has one with d and the witness
-/// (2 of 4).
+/// this host did not count d, it could have a quorum with b (2 of 3) while c has one with d and the
+/// tie-breaking witness (2 of 4).
 #[test]
 fn ce26_a_joining_host_counts_dead_hosts_whose_votes_may_still_be_valid() {
     let b = incarnation(HOST_B, 1);
@@ -123,8 +123,8 @@ fn ce26_a_joining_host_counts_dead_hosts_whose_votes_may_still_be_valid() {
         receive_from_peers(&mut bench, vec![b, c, d]);
     }
 
-    // Host b drops d a little earlier than this host, and c much later. Neither makes this host count d
-    // again.
+    // Host b now removes d from its voters, while c still lists d. Host a removes d too, and must not add it
+    // back because of the list from c.
     bench.advance(50);
     receive_from_peers(&mut bench, vec![b, c]);
     assert!(bench.engine.admitted() && !bench.engine.voters().contains(&d));
@@ -133,7 +133,7 @@ fn ce26_a_joining_host_counts_dead_hosts_whose_votes_may_still_be_valid() {
 /// Hosts may boot minutes apart. So `join_timeout` begins when a host is counted as a voter, and not when the
 /// counting agent started.
 #[test]
-fn the_join_timeout_begins_when_a_host_is_counted() {
+fn the_join_timeout_begins_when_a_host_becomes_a_voter() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[]);
     for _ in 0..300 {
@@ -173,8 +173,9 @@ fn the_join_timeout_begins_when_a_host_is_counted() {
     );
 }
 
-/// A host has only one living incarnation, so a fresh heartbeat proves all others dead. This must also hold
-/// for an old incarnation that this host learns of only after it has first heard the new one.
+/// A host has only one living incarnation, so a fresh heartbeat (one that acknowledges a recent heartbeat of
+/// the receiver) proves all other incarnations of its sender dead. This must also hold for an old incarnation
+/// that this host learns of only after it has first heard the new one.
 #[test]
 fn each_fresh_heartbeat_proves_the_other_incarnations_of_its_host_dead() {
     let b = incarnation(HOST_B, 1);
@@ -193,7 +194,8 @@ fn each_fresh_heartbeat_proves_the_other_incarnations_of_its_host_dead() {
     assert!(bench.engine.voters().contains(&old) && !bench.is_dead(old));
     bench.advance(250);
 
-    // A heartbeat proves nothing if it may have been sent before the old incarnation was counted.
+    // This heartbeat may have been sent before host a learned of the old incarnation, so it does not prove
+    // that incarnation dead.
     let mut heartbeat = from_new_incarnation(&bench);
     heartbeat.echoes = [HeartbeatEcho { sender: bench.me(), seq: earlier_seq }].into_iter().collect();
     bench.receive(heartbeat);
@@ -207,7 +209,7 @@ fn each_fresh_heartbeat_proves_the_other_incarnations_of_its_host_dead() {
 /// A host that is locked on another cold start cannot join. If the members counted it as a voter, it would be
 /// fenced at the end of its `join_timeout`.
 #[test]
-fn a_host_that_is_bound_by_a_lock_is_not_counted() {
+fn a_host_with_a_lock_on_another_cold_start_does_not_become_a_voter() {
     let b = incarnation(HOST_B, 1);
     let c = incarnation(HOST_C, 1);
     let d = incarnation(HOST_D, 1);
@@ -217,7 +219,7 @@ fn a_host_that_is_bound_by_a_lock_is_not_counted() {
         for _ in 0..ms / 50 {
             bench.run_with_peers(50, &[b]);
             let heard: IncarnationSet = joining.iter().copied().chain([bench.me(), b]).collect();
-            // Host b hears only d. Host c is connected to no member but a.
+            // Host b receives heartbeats from d, but not from c. The only member that c can reach is a.
             let mut heartbeat = bench.heartbeat_from(b, bench.peer_seq() + 1, &[b]);
             heartbeat.recently_heard = [bench.me(), d].into_iter().collect();
             bench.receive(heartbeat);

@@ -1,8 +1,9 @@
-//! Tests how a host reacts when its own health probes fail, and has the fixtures for `self_fencing.rs`.
+//! Tests how a host reacts when its own health probes fail. `self_fencing.rs` uses the same fixtures.
 //!
 //! Depending on the probe's `on_failure`, the host only reports the failure, hands its workloads to other
-//! hosts, or reboots. A probe gets its *verdict* after several samples in a row. The host does nothing if
-//! half of the hosts fail the same probe, because the cause is then probably shared (SAFE-8).
+//! hosts, or reboots. A probe gets its *verdict*, such as healthy or failed, after several samples in a row
+//! with the same result. The host does nothing if half of the hosts fail the same probe, because the cause is
+//! then probably shared (SAFE-8).
 //!
 //! The engine under test runs on host a, and the test plays the other hosts.
 //!
@@ -24,7 +25,7 @@ use crate::common::{
 
 /// How long a host waits after a failed verdict before it acts. Within this time, each peer either reports
 /// its own probe results or is declared unreachable.
-pub(crate) const HOLD_MS: u64 = 1_020;
+pub(crate) const PEER_REPORT_WAIT_MS: u64 = 1_020;
 
 /// Returns a cluster of hosts a, b and c with four probes: `gate` drains the host, `core` reboots it, `rack`
 /// only reports, and `disk` checks a storage that no workload needs. Hosts a and b may run workload 0.
@@ -44,7 +45,7 @@ pub(crate) fn config_with_probes(extra_config: &str) -> String {
     config_text(3, &format!("{extra_config}{probes}"), &[0])
 }
 
-/// Returns host a as a healthy member of a cluster with b and c, with workload 0 running.
+/// Returns a test bench in which host a is a healthy member of a cluster with b and c, and runs workload 0.
 pub(crate) fn healthy_member(extra_config: &str) -> Bench {
     healthy_member_of(cluster_with_probes(extra_config), |_| ())
 }
@@ -128,7 +129,7 @@ fn a_host_with_a_failed_probe_hands_over_its_workloads() {
         "a single failed sample does not change the host's health"
     );
     bench.fail_probe("gate");
-    bench.run_with_failures_on_b(HOLD_MS - 50, &[]);
+    bench.run_with_failures_on_b(PEER_REPORT_WAIT_MS - 50, &[]);
     assert_eq!(
         (bench.last_heartbeat().health, bench.workload_actions.len()),
         (HealthClass::Degraded, 0),
@@ -164,7 +165,7 @@ fn a_host_with_a_failed_probe_hands_over_its_workloads() {
 /// A probe that fails on half of the hosts or more points to a shared cause, which a move would not cure
 /// (SAFE-8).
 #[test]
-fn safe_8_a_cause_that_half_of_the_hosts_share_moves_nothing() {
+fn safe_8_no_workload_moves_if_a_probe_fails_on_half_of_the_hosts() {
     for probe in ["gate", "core"] {
         let mut bench = healthy_member("");
         bench.fail_probe(probe);
@@ -201,7 +202,7 @@ fn safe_8_probes_with_the_same_cause_count_as_one() {
             bench.run_with_failures_on_b(300, &[]);
             assert_eq!(bench.last_heartbeat().failed_probes.as_slice(), [ProbeId::from_name("array").0]);
             let extra_wait_ms = if interval_on_c == "2s" { 3 * 2_000 - 3 * 500 } else { 0 };
-            bench.run_with_failures_on_b(HOLD_MS + extra_wait_ms - 350, &["array"]);
+            bench.run_with_failures_on_b(PEER_REPORT_WAIT_MS + extra_wait_ms - 350, &["array"]);
             assert!(bench.workload_actions.is_empty() && !bench.has_rebooted());
             bench.run_with_failures_on_b(5_000, &["array"]);
             assert!(bench.has_alarm("probe array-a (cause: array) fails on 2 of 3 hosts"));
@@ -216,7 +217,7 @@ fn safe_8_probes_with_the_same_cause_count_as_one() {
 
 /// The probe's last sample has succeeded, although its verdict stays `Failed` for a few more samples.
 #[test]
-fn a_probe_that_is_recovering_moves_nothing() {
+fn no_workload_moves_while_a_probe_is_recovering() {
     let mut bench = healthy_member("");
     bench.fail_probe("core");
     bench.run_with_failures_on_b(900, &[]);
@@ -255,7 +256,7 @@ fn a_host_announces_its_probes_as_failed_until_it_has_results() {
 
 /// The workload could not start on b while the other workload of its `anti_affinity` group runs there.
 #[test]
-fn a_workload_is_not_handed_over_against_its_anti_affinity() {
+fn a_workload_is_not_handed_over_if_that_would_violate_its_anti_affinity() {
     let text = config_with_probes("").replace("name = \"w0\"\n", "name = \"w0\"\nanti_affinity = \"db\"\n");
     let neighbour = "[[workload]]\nid = 1\nname = \"w1\"\nhosts = [\"b\"]\nanti_affinity = \"db\"\n[workload.command]\n\
                      start = [\"/s\"]\nstop = [\"/s\"]\nstatus = [\"/s\"]\n";
@@ -349,7 +350,7 @@ fn a_workload_stays_on_a_failed_host_if_no_other_host_can_run_it() {
 /// A workload that has to stay on a failed or drained host is restarted there like any other, until another
 /// host can take it.
 #[test]
-fn a_workload_that_has_to_stay_is_restarted_when_it_ends() {
+fn a_workload_that_cannot_move_is_restarted_in_place_when_it_exits() {
     let b_has_failed = |heartbeat: &mut Heartbeat| heartbeat.health = HealthClass::Failed;
     for drained in [false, true] {
         let mut bench = healthy_member("");
@@ -407,7 +408,8 @@ fn a_workload_that_has_to_stay_is_restarted_when_it_ends() {
     }
 }
 
-/// A failed host refuses all workloads except those that have to stay on it. The coordinator relies on that.
+/// A failed host refuses all workloads except those that have to stay on it. The coordinator, which assigns
+/// workloads to hosts, may therefore choose a failed host that does not refuse the workload.
 #[test]
 fn the_coordinator_places_a_workload_on_a_failed_host_that_does_not_refuse_it() {
     let only_on_b = "[[workload]]\nid = 1\nname = \"w1\"\nhosts = [\"b\"]\n[workload.command]\n\
@@ -462,7 +464,7 @@ fn a_failed_storage_does_not_move_workloads_that_do_not_use_it() {
 }
 
 #[test]
-fn a_probe_that_only_reports_raises_an_alarm_and_moves_nothing() {
+fn a_report_only_probe_raises_an_alarm_and_moves_no_workload() {
     let mut bench = healthy_member("");
     bench.fail_probe("rack");
     bench.run_with_failures_on_b(2_500, &[]);
@@ -491,7 +493,8 @@ fn a_probe_that_only_reports_raises_an_alarm_and_moves_nothing() {
     assert!(bench.has_alarm("probe rack has failed on a: no route") && !bench.has_alarm("no answer"));
 }
 
-/// Placement prefers healthy hosts, and a failed backup says nothing about the host that has made it.
+/// A failed backup does not mean that the host is faulty. If the host counted as degraded, it would
+/// needlessly be avoided when workloads are placed.
 #[test]
 fn a_failed_backup_raises_an_alarm_and_leaves_the_host_healthy() {
     let mut bench = healthy_member(

@@ -17,7 +17,7 @@ use crate::common::{Bench, HOST_B, incarnation, peers};
 const WORKLOAD: WorkloadId = WorkloadId(0);
 const RESTART: (WorkloadId, WorkloadAction) = (WORKLOAD, WorkloadAction::Restart { first_part: 1 });
 
-/// Returns host a with a running workload that passes its check.
+/// Returns a test bench in which host a runs a workload that passes its health check.
 fn with_healthy_workload() -> Bench {
     let mut bench = Bench::new(3, "", &peers());
     run_for(&mut bench, 2_500);
@@ -55,7 +55,8 @@ fn run_with_refusing_peers_of_version(bench: &mut Bench, ms: u64, version: u8) {
     }
 }
 
-/// Reports a failed check. `has_answered` says whether the workload has passed a check since its start.
+/// Simulates a failed health check. `has_answered` says whether the workload has passed a check since its
+/// start.
 fn report_unresponsive(bench: &mut Bench, has_answered: bool) {
     let reason = "the http check failed: no answer".to_owned();
     bench.report(WorkloadReport::ServiceHealthChanged(ServiceHealth::Unresponsive {
@@ -65,12 +66,12 @@ fn report_unresponsive(bench: &mut Bench, has_answered: bool) {
     }));
 }
 
-/// Reports that the workload has stopped answering, after it has passed a check.
+/// Reports that the workload fails its health check, after it has passed at least once.
 fn report_hang(bench: &mut Bench) {
     report_unresponsive(bench, true);
 }
 
-/// Reports that the workload has not answered once since its start.
+/// Reports that the workload has not passed its health check once since its start.
 fn report_never_answered(bench: &mut Bench) {
     report_unresponsive(bench, false);
 }
@@ -82,7 +83,7 @@ fn is_placed_on_b(bench: &Bench) -> bool {
 }
 
 #[test]
-fn a_hanging_service_restarts_in_place_twice_and_then_moves() {
+fn a_hanging_workload_restarts_in_place_twice_and_then_moves() {
     let mut bench = with_healthy_workload();
     for failure in 1..=2 {
         report_hang(&mut bench);
@@ -100,28 +101,28 @@ fn a_hanging_service_restarts_in_place_twice_and_then_moves() {
     bench.report(WorkloadReport::Stopped);
     run_for(&mut bench, 500);
     assert!(is_placed_on_b(&bench));
-    let is_checks_pass = |event: &Event| {
+    let is_recovery = |event: &Event| {
         matches!(
             event,
             Event::Workload(record::Workload { reason: Some(WorkloadChangeReason::ChecksPass), .. })
         )
     };
     assert_eq!(
-        bench.count_events(is_checks_pass),
+        bench.count_events(is_recovery),
         3,
         "each recovery is recorded, so that its duration is known"
     );
 }
 
 #[test]
-fn a_service_moves_after_one_failed_restart_in_place() {
+fn a_workload_moves_after_one_failed_restart_in_place() {
     for start_fails in [false, true] {
         let mut bench = with_healthy_workload();
         report_hang(&mut bench);
         if start_fails {
             bench.report(WorkloadReport::StartFailed("exit status 1".to_owned()));
         } else {
-            // The service starts, but does not answer in time.
+            // The workload starts, but does not pass its check in time.
             bench.report(WorkloadReport::Started);
             report_never_answered(&mut bench);
             assert_eq!(bench.workload_actions[1..], [(WORKLOAD, WorkloadAction::Stop)]);
@@ -132,10 +133,10 @@ fn a_service_moves_after_one_failed_restart_in_place() {
     }
 }
 
-/// The service has failed its check on every host. Moving it again would only cause another interruption, so
+/// The workload has failed its check on every host. Moving it again would only cause another interruption, so
 /// it is restarted in place.
 #[test]
-fn a_service_that_answers_on_no_host_stays_and_is_tried_again() {
+fn a_workload_that_is_unhealthy_on_every_host_is_retried_in_place() {
     let mut bench = with_healthy_workload();
     run_with_refusing_peers(&mut bench, 500);
     let alarm = "workload w0 runs on a, but does not answer, and no other host can take it over";
@@ -155,7 +156,7 @@ fn a_service_that_answers_on_no_host_stays_and_is_tried_again() {
     bench.report(WorkloadReport::ServiceHealthChanged(ServiceHealth::Healthy));
     assert!(!bench.has_alarm(alarm));
 
-    // A service that has answered since its start is restarted at once, however often it hangs.
+    // A workload that has passed a check since its start is restarted at once, however often it hangs.
     for failure in 2..=5 {
         report_hang(&mut bench);
         assert_eq!(bench.workload_actions, vec![RESTART; failure]);
@@ -165,10 +166,11 @@ fn a_service_that_answers_on_no_host_stays_and_is_tried_again() {
     }
 }
 
-/// An operator has drained the other hosts, so the workload has moved to host a, where it never answers. A
-/// drained host is a better choice than a host on which the workload does not work.
+/// An operator has drained the other hosts (ordered them to hand over their workloads). So the workload has
+/// moved to host a, where it never passes its check. A drained host is a better choice than a host on which
+/// the workload does not work.
 #[test]
-fn a_service_that_has_never_answered_goes_back_to_a_drained_host() {
+fn a_workload_that_never_passes_its_check_returns_to_a_drained_host() {
     let mut bench = with_healthy_workload();
     run_with_refusing_peers_of_version(&mut bench, 500, HEARTBEAT_VERSION);
     for host in [1, 2] {
@@ -191,9 +193,10 @@ fn a_service_that_has_never_answered_goes_back_to_a_drained_host() {
     assert_eq!(bench.workload_actions[1..], [(WORKLOAD, WorkloadAction::Start)]);
 }
 
-/// Like any start, a restart waits until its intent is on the disk (SAFE-5), and needs a quorum (SAFE-3).
+/// Like any start, a restart waits until it has been recorded in the audit log on disk (SAFE-5), and needs a
+/// quorum (SAFE-3).
 #[test]
-fn safe_3_and_5_a_restart_in_place_needs_a_quorum_and_a_durable_intent() {
+fn safe_3_and_5_a_restart_in_place_needs_a_quorum_and_an_audit_record() {
     let mut bench = with_healthy_workload();
     bench.disk_hangs = true;
     report_hang(&mut bench);

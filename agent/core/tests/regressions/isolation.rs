@@ -57,7 +57,7 @@ fn san_cluster_with_bmc_level(san_settings: &str, bmc_level: u8) -> Arc<Cluster>
     parse_cluster(&text)
 }
 
-/// Returns host a just after it has lost c, which was running all workloads.
+/// Returns a test bench in which host a has just lost contact with c, which was running all workloads.
 pub(crate) fn after_losing_c(san_settings: &str) -> Bench {
     after_losing_c_in(san_cluster(san_settings))
 }
@@ -114,7 +114,8 @@ impl Bench {
         }
     }
 
-    /// Acknowledges the pending `command` to the storage fence, and answers the reading that follows it.
+    /// Acknowledges the pending `command` to the storage fence, and answers the following state query with
+    /// `reading`. A storage fence reports `Off` while it blocks the access.
     pub(crate) fn complete_san_order(&mut self, command: DeviceCommand, reading: DeviceReading) {
         let order = self.last_order(SAN).unwrap();
         assert_eq!(order.command, command);
@@ -239,9 +240,10 @@ fn a_storage_fence_starts_at_once_with_race_or_on_the_first_level() {
     }
 }
 
-/// An acknowledgement proves nothing while the device still reports the storage as accessible.
+/// The device acknowledges the order to block the storage, but then reports the storage as accessible. The
+/// host must not count as isolated.
 #[test]
-fn safe_4_no_workload_starts_while_the_storage_reads_accessible() {
+fn safe_4_no_workload_starts_while_the_lost_host_can_access_the_storage() {
     let [b, c] = peers();
     let mut bench = after_losing_c("level = 2\nrace = true");
     bench.complete_san_order(DeviceCommand::Off, DeviceReading::On);
@@ -282,7 +284,8 @@ fn a_host_acts_on_an_isolation_that_a_peer_reports() {
     }
 }
 
-/// The reading of a storage fence says nothing about the power of its host.
+/// When hosts form a new cluster (a cold start), they check whether the silent hosts are off. The state of a
+/// storage fence says nothing about the power of its host.
 #[test]
 fn a_cold_start_reads_only_power_devices() {
     let cluster = san_cluster("level = 1");
@@ -326,10 +329,10 @@ fn a_reload_does_not_widen_an_isolation() {
     assert!(ordered.contains(&SAN) && ordered.contains(&DeviceId(4)), "both devices are blocked again");
 }
 
-/// The coordinator's agent has restarted, in an upgrade or in the incident itself, and has never heard the
-/// lost host.
+/// The coordinator is the member that fences lost hosts. Its agent has restarted, and the new process has
+/// never received a heartbeat from the lost host.
 #[test]
-fn a_restarted_coordinator_isolates_a_member_that_it_has_never_heard() {
+fn a_restarted_coordinator_isolates_a_member_that_was_lost_before_the_restart() {
     let b = incarnation(HOST_B, 1);
     let bench = after_losing_c("level = 2");
     let mut restarted = Bench::start(
@@ -460,8 +463,8 @@ fn a_host_that_was_isolated_before_a_reload_causes_no_split_brain() {
     }
 }
 
-/// Hosts a and b both report that they run w0. If b acknowledges the heartbeats of a, but does not list a
-/// among the hosts that it hears, then b must have isolated a. Host a must then kill its instance.
+/// Hosts a and b both report that they run w0. Host b acknowledges the heartbeats of a, but does not list a
+/// as reachable, which a host does only for a peer that it has isolated. Host a must then kill its instance.
 #[test]
 fn a_host_that_infers_its_own_isolation_kills_a_duplicate_workload() {
     let [b, c] = peers();
@@ -509,7 +512,8 @@ fn a_host_that_infers_its_own_isolation_kills_a_duplicate_workload() {
     }
 }
 
-/// A power-off long after the isolation of the same incarnation counts in the current budget window (SAFE-8).
+/// A power-off long after the isolation of the same incarnation counts again towards the limit on fences
+/// within a time window (SAFE-8).
 #[test]
 fn a_later_power_off_of_an_isolated_host_counts_as_a_new_fence() {
     let [b, c] = peers();

@@ -1,9 +1,9 @@
 //! Tests when a workload may start although a lost host cannot be fenced.
 //!
 //! A start normally waits until every lost host is proven off. The exception is a workload that was running
-//! on a reachable host when the other host was lost. The lost host cannot have started such a workload, so
-//! the workload may start again on the host where it last ran. The engine under test runs on host a, and the
-//! test plays the other hosts.
+//! on a reachable host when the other host was lost. The lost host cannot have started such a workload,
+//! because every start needs the agreement of the other members. So the workload may start again on the host
+//! where it last ran. The engine under test runs on host a, and the test plays the other hosts.
 //!
 //! A test prefix such as `safe_1` refers to a safety rule in `agent/ARCHITECTURE.md`.
 
@@ -18,8 +18,9 @@ use crate::common::{Bench, HOST_B, HOST_C, incarnation};
 use crate::pending_power_offs::run_with_bmcs;
 
 const WORKLOAD: WorkloadId = WorkloadId(0);
-/// Long enough for the cluster to declare a silent host unreachable, and for its fence to fail.
-const LOSS_MS: u64 = 30_000;
+/// A time that is long enough for the cluster to declare a silent host unreachable, and for its fence to
+/// fail.
+const FAILED_FENCE_MS: u64 = 30_000;
 
 fn host_b() -> Incarnation {
     incarnation(HOST_B, 1)
@@ -50,7 +51,7 @@ fn set_desired_state(bench: &mut Bench, workload: WorkloadId, should_run: bool) 
     bench.process_actions();
 }
 
-/// Returns host a of three with a running workload.
+/// Returns a test bench in which host a runs the workload, in a cluster of three hosts.
 fn running_on_a() -> Bench {
     let mut bench = Bench::new(3, "", &[host_b(), host_c()]);
     run_without_fencing(&mut bench, 3_000, &[host_b(), host_c()]);
@@ -80,7 +81,7 @@ fn awaited_hosts(bench: &Bench) -> Vec<String> {
 #[test]
 fn a_stopped_workload_starts_again_on_its_host_while_an_idle_host_is_lost() {
     let mut bench = running_on_a();
-    run_without_fencing(&mut bench, LOSS_MS, &[host_c()]);
+    run_without_fencing(&mut bench, FAILED_FENCE_MS, &[host_c()]);
     stop(&mut bench);
     run_without_fencing(&mut bench, 2_000, &[host_c()]);
     set_desired_state(&mut bench, WORKLOAD, true);
@@ -91,16 +92,17 @@ fn a_stopped_workload_starts_again_on_its_host_while_an_idle_host_is_lost() {
 }
 
 #[test]
-pub(crate) fn safe_1_a_workload_that_stopped_before_the_loss_waits_for_the_lost_host() {
+pub(crate) fn safe_1_a_workload_that_stopped_before_a_host_was_lost_waits_for_that_host() {
     let mut bench = running_on_a();
     stop(&mut bench);
-    run_without_fencing(&mut bench, LOSS_MS, &[host_c()]);
+    run_without_fencing(&mut bench, FAILED_FENCE_MS, &[host_c()]);
     set_desired_state(&mut bench, WORKLOAD, true);
     run_without_fencing(&mut bench, 2_000, &[host_c()]);
     assert!(!has_started(&bench, WORKLOAD));
     assert_eq!(awaited_hosts(&bench), ["b"]);
 }
 
+/// A host *claims* a workload to announce that it is about to start it.
 #[test]
 pub(crate) fn safe_1_a_workload_waits_for_a_lost_host_that_has_claimed_it() {
     let mut bench = running_on_a();
@@ -108,20 +110,20 @@ pub(crate) fn safe_1_a_workload_waits_for_a_lost_host_that_has_claimed_it() {
     claim.busy_workloads.insert(WORKLOAD);
     claim.placements.push(Placement { workload: WORKLOAD, target: host_b() }).unwrap();
     bench.receive(claim);
-    run_without_fencing(&mut bench, LOSS_MS, &[host_c()]);
+    run_without_fencing(&mut bench, FAILED_FENCE_MS, &[host_c()]);
     stop(&mut bench);
     set_desired_state(&mut bench, WORKLOAD, true);
     run_without_fencing(&mut bench, 2_000, &[host_c()]);
     assert!(!has_started(&bench, WORKLOAD));
 }
 
-/// A *stray* is a running instance that the agent did not start. Such an instance does not show that the lost
-/// host is idle.
+/// A *stray* is a running instance that the agent did not start. The members never agreed to that start, so
+/// the lost host may be running the workload too.
 #[test]
 pub(crate) fn safe_1_a_workload_that_was_killed_as_a_stray_waits_for_the_lost_host() {
     let mut bench = running_on_a();
     stop(&mut bench);
-    run_without_fencing(&mut bench, LOSS_MS, &[host_c()]);
+    run_without_fencing(&mut bench, FAILED_FENCE_MS, &[host_c()]);
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::Running));
     assert!(bench.workload_actions.contains(&(WORKLOAD, WorkloadAction::Kill)));
     bench.report(WorkloadReport::Stopped);
@@ -139,7 +141,7 @@ pub(crate) fn safe_1_a_guest_that_was_migrated_away_waits_for_the_lost_host() {
     run_without_fencing(&mut bench, 3_000, &[host_b(), host_c()]);
     assert!(has_started(&bench, VM));
     report(&mut bench, VM, WorkloadReport::Started);
-    run_without_fencing(&mut bench, LOSS_MS, &[host_c()]);
+    run_without_fencing(&mut bench, FAILED_FENCE_MS, &[host_c()]);
     bench.workload_actions.clear();
 
     // The agent on b is gone, but libvirt on b still accepts the migration of the virtual machine.
@@ -160,7 +162,7 @@ pub(crate) fn the_coordinator_places_a_workload_where_it_last_ran_while_a_host_i
     };
     let mut bench = Bench::new(3, "", &[host_b(), host_c()]);
     run_with_bmcs(&mut bench, 3_000, &[host_b(), host_c()], DeviceReading::Unknown, runs_on_b);
-    run_with_bmcs(&mut bench, LOSS_MS, &[host_b()], DeviceReading::Unknown, runs_on_b);
+    run_with_bmcs(&mut bench, FAILED_FENCE_MS, &[host_b()], DeviceReading::Unknown, runs_on_b);
     set_desired_state(&mut bench, WORKLOAD, false);
     run_without_fencing(&mut bench, 1_000, &[host_b()]);
     set_desired_state(&mut bench, WORKLOAD, true);
@@ -175,7 +177,7 @@ pub(crate) fn the_coordinator_places_a_workload_where_it_last_ran_while_a_host_i
 #[test]
 fn a_move_is_refused_while_a_lost_host_would_keep_the_workload_down() {
     let mut bench = running_on_a();
-    run_without_fencing(&mut bench, LOSS_MS, &[host_b()]);
+    run_without_fencing(&mut bench, FAILED_FENCE_MS, &[host_b()]);
     let request = OrderRequest::Move {
         workload: WORKLOAD,
         target_host: Some(host_b().host),
@@ -189,7 +191,7 @@ fn a_move_is_refused_while_a_lost_host_would_keep_the_workload_down() {
 #[test]
 fn a_workload_that_another_host_has_claimed_waits_for_the_lost_host() {
     let mut bench = running_on_a();
-    run_without_fencing(&mut bench, LOSS_MS, &[host_c()]);
+    run_without_fencing(&mut bench, FAILED_FENCE_MS, &[host_c()]);
     stop(&mut bench);
     let claims = |heartbeat: &mut Heartbeat| {
         heartbeat.busy_workloads.insert(WORKLOAD);

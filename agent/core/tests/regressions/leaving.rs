@@ -52,7 +52,7 @@ fn a_host_that_has_not_polled_its_workloads_leaves_silently() {
     assert_eq!(bench.last_heartbeat().presence, MemberPresence::Left);
 }
 
-/// The announcement has an empty view and no votes, and the agent exits afterwards.
+/// The announcement lists no reachable members and grants no votes, and the agent exits afterwards.
 #[test]
 fn a_restart_is_announced_at_most_three_times_and_nothing_else_is_sent() {
     let [b, c] = peers();
@@ -121,14 +121,15 @@ fn nothing_is_sent_after_the_last_announcement_of_a_leave() {
     assert!(is_exit_last_action(&bench));
 }
 
-fn heartbeat_declaring_a_dead(bench: &Bench) -> Heartbeat {
+fn heartbeat_declaring_host_a_dead(bench: &Bench) -> Heartbeat {
     let mut heartbeat =
         bench.heartbeat_from(incarnation(HOST_B, 1), bench.peer_seq() + 1, &[incarnation(HOST_C, 1)]);
     heartbeat.dead = [bench.me()].into_iter().collect();
     heartbeat
 }
 
-/// The host stops as soon as a peer reports it dead, without waiting until its workloads have been killed.
+/// The host stops taking part in the cluster as soon as a peer reports it dead, without waiting until its
+/// workloads have been killed.
 #[test]
 fn a_host_that_is_declared_dead_stops_sending_voting_and_fencing() {
     let [b, c] = peers();
@@ -136,7 +137,7 @@ fn a_host_that_is_declared_dead_stops_sending_voting_and_fencing() {
     bench.run_with_peers(2_500, &[b, c]);
     bench.report(WorkloadReport::Started);
     bench.run_with_peers(500, &[b, c]);
-    let heartbeat = heartbeat_declaring_a_dead(&bench);
+    let heartbeat = heartbeat_declaring_host_a_dead(&bench);
     bench.receive(heartbeat);
     assert_eq!(bench.workload_actions.last(), Some(&(WorkloadId(0), WorkloadAction::Kill)));
     let now = Time(bench.now);
@@ -163,7 +164,7 @@ fn a_host_that_is_declared_dead_stops_sending_voting_and_fencing() {
 fn a_joining_host_that_is_declared_dead_starts_a_new_incarnation() {
     let mut bench = Bench::new(3, "", &[]);
     bench.advance(400);
-    let mut heartbeat = heartbeat_declaring_a_dead(&bench);
+    let mut heartbeat = heartbeat_declaring_host_a_dead(&bench);
     heartbeat.electorate = peers().into_iter().collect::<IncarnationSet>();
     bench.receive(heartbeat);
     bench.advance(1_000);
@@ -173,7 +174,7 @@ fn a_joining_host_that_is_declared_dead_starts_a_new_incarnation() {
 /// A poll that finds the workload stopped may have begun before the workload started. A stop is therefore
 /// complete only when the driver reports the result of the stop itself.
 #[test]
-fn a_poll_does_not_complete_a_stop() {
+fn polling_a_workload_as_stopped_does_not_complete_a_pending_stop() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.run_with_peers(2_500, &[b, c]);
@@ -196,11 +197,11 @@ fn a_poll_does_not_complete_a_stop() {
     assert!(bench.saved.has_left);
 }
 
-/// A joining host announces the restart of its agent by sending a heartbeat with an empty list of heard
-/// hosts. The members then postpone making it a voter. If it is already a voter, they give it time to return
-/// instead of fencing it.
+/// A joining host announces the restart of its agent by sending a heartbeat with an empty `recently_heard`
+/// list. The members then postpone making the host a voter. If the host is already a voter, they give it time
+/// to return instead of fencing it.
 #[test]
-fn a_restart_before_the_admission_causes_no_fence() {
+fn restarting_the_agent_of_a_joining_host_causes_no_fence() {
     let [b, c] = peers();
     let run_with_joining_c = |bench: &mut Bench, ms: u64| {
         for _ in 0..ms / 50 {
@@ -240,10 +241,11 @@ fn a_restart_before_the_admission_causes_no_fence() {
     assert!(bench.power_read_count(HOST_C) > 0);
 }
 
-/// A restarting host must return to the view only when its new process is heard. If reports about the old
-/// process brought it back, the view would flicker, and each change interrupts the quorum.
+/// A restarting host must count as reachable again only when its new agent process sends a heartbeat. If
+/// peers still reported the old process as reachable, the set of reachable members would change back and
+/// forth, and each change interrupts the quorum.
 #[test]
-fn a_restarting_host_is_not_announced_as_heard() {
+fn a_restarting_host_is_not_announced_as_reachable() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.run_with_peers(2_500, &[b, c]);

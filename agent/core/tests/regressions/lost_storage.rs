@@ -2,7 +2,8 @@
 //!
 //! The guest is killed, so that it can start on a host that still reaches the storage. If its I/O hangs, a
 //! kill is not enough, and the host has to be fenced. The host then asks all members for their consent, moves
-//! its other workloads away, and *withdraws*: it falls silent, so that the coordinator fences it.
+//! its other workloads away, and *withdraws*: it falls silent, so that the other members fence it. A guest
+//! that has lost one of its disks is called *stranded*.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts.
 //!
@@ -22,7 +23,8 @@ const SERVICE: WorkloadId = WorkloadId(0);
 const ERP: WorkloadId = WorkloadId(1);
 const MAIL: WorkloadId = WorkloadId(2);
 
-/// Host a of three, with a service and two guests that b may run too.
+/// A test bench in which host a runs a service and two guests, in a cluster of three hosts. Host b may run
+/// these workloads too.
 struct GuestHost {
     bench: Bench,
     refused_by_peers: Vec<WorkloadId>,
@@ -154,7 +156,7 @@ fn storage_lost(impact: StorageFaultImpact) -> GuestReading {
 }
 
 #[test]
-fn a_guest_whose_disk_fails_only_on_this_host_is_killed_and_refused() {
+fn a_guest_whose_disk_fails_only_on_this_host_is_killed_and_not_restarted_here() {
     let mut host = GuestHost::new();
     host.report_reading(ERP, storage_lost(StorageFaultImpact::IoFails));
     assert_eq!(host.run_for_secs(179), []);
@@ -216,7 +218,7 @@ fn a_missing_disk_file_raises_only_the_alarm_of_its_guest() {
 }
 
 #[test]
-fn storage_timeout_sets_the_time_until_the_kill() {
+fn storage_timeout_sets_the_time_until_a_guest_is_killed() {
     for (setting, killed_after) in [("\"20s\"", Some(20)), ("\"10min\"", Some(600)), ("\"never\"", None)] {
         let mut host = GuestHost::with_fencing(&format!("storage_timeout = {setting}"));
         host.report_reading(ERP, storage_lost(StorageFaultImpact::IoFails));
@@ -224,7 +226,7 @@ fn storage_timeout_sets_the_time_until_the_kill() {
     }
 }
 
-/// The host first stops its other workloads, so that they can start elsewhere.
+/// Before it withdraws, the host stops its other workloads, so that they can start elsewhere.
 #[test]
 fn safe_1_a_host_with_hung_storage_withdraws_once_all_members_consent() {
     let mut host = GuestHost { notices: [Some(CONSENTS_TO_A), Some(NO_LOSS)], ..GuestHost::new() };
@@ -264,8 +266,9 @@ fn a_host_that_has_not_withdrawn_ignores_an_order_to_reboot() {
     assert!(host.run_for_secs(200).is_empty() && !host.has_rebooted());
 }
 
+/// A member gives no consent while another member is silent, or in shadow mode (a dry run of fencing).
 #[test]
-fn safe_8_a_member_consents_to_one_fence_that_the_cluster_can_afford() {
+fn safe_8_a_member_consents_to_at_most_one_fence_at_a_time() {
     for (settings, notices, consent_mask) in [
         ("", [Some(NO_LOSS), Some(REQUESTS_FENCE)], 0b100),
         ("", [Some(REQUESTS_FENCE), Some(REQUESTS_FENCE)], 0b010),
@@ -299,7 +302,7 @@ fn a_withdrawn_host_is_ordered_to_reboot_only_if_fencing_fails() {
 }
 
 #[test]
-fn a_host_is_not_fenced_if_a_working_guest_cannot_move_or_a_member_is_too_old() {
+fn a_host_does_not_withdraw_if_a_working_guest_cannot_move_or_a_peer_runs_an_old_release() {
     for (refused_by_peers, unprotected_guest, peer_wire_version, alarm) in [
         (vec![MAIL], None, HEARTBEAT_VERSION, "no other host can run mail"),
         (vec![], Some("lab".to_owned()), HEARTBEAT_VERSION, "the unprotected guest lab"),
@@ -318,7 +321,7 @@ fn a_host_is_not_fenced_if_a_working_guest_cannot_move_or_a_member_is_too_old() 
 }
 
 #[test]
-fn a_hung_guest_that_cannot_move_does_not_prevent_the_fence() {
+fn a_host_withdraws_even_if_one_of_its_hung_guests_cannot_move() {
     let mut host = GuestHost { refused_by_peers: vec![MAIL], ..GuestHost::with_consent() };
     for id in [ERP, MAIL] {
         host.report_reading(id, storage_lost(StorageFaultImpact::IoHangs));
@@ -329,7 +332,7 @@ fn a_hung_guest_that_cannot_move_does_not_prevent_the_fence() {
 }
 
 #[test]
-fn safe_1_a_killed_guest_that_leaves_writes_behind_stays_claimed_until_the_fence() {
+fn safe_1_a_host_withdraws_if_a_killed_guest_still_has_pending_writes() {
     let mut host = GuestHost::with_consent();
     host.report_reading(ERP, storage_lost(StorageFaultImpact::IoFails));
     assert_eq!(host.run_for_secs(181), [(ERP, WorkloadAction::Kill)]);

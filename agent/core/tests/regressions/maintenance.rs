@@ -123,7 +123,7 @@ fn a_host_that_boots_in_maintenance_kills_its_workloads_and_does_not_join() {
     assert!(!bench.has_alarm("has not joined"), "a host in maintenance is not expected to join");
 }
 
-/// The next agent process is in maintenance too, after a restart as well as after a stop.
+/// The host stays in maintenance when its agent starts again, whether the agent was restarted or stopped.
 #[test]
 fn an_agent_in_maintenance_exits_on_a_stop_or_a_restart() {
     for restarts in [false, true] {
@@ -243,8 +243,11 @@ fn an_overdue_maintenance_raises_an_alarm_and_continues() {
     assert!(!bench.has_alarm("maintenance") && bench.last_heartbeat().admin_orders.maintenance.is_empty());
 }
 
+/// An operator has marked a workload as *unmanaged*, so that the agents leave it alone. The peers then run a
+/// release that cannot parse this order, which blocks all other orders. The operator must still be able to
+/// revoke it.
 #[test]
-fn an_older_agent_that_returns_does_not_keep_a_workload_unmanaged() {
+fn a_workload_can_be_managed_again_while_a_peer_runs_an_older_release() {
     let mut bench = running_coordinator(|saved| {
         saved.admin_state.version = 1;
         saved.admin_state.unmanaged_until.insert(WorkloadId(0), Time(START_MS).after(HOUR));

@@ -1,7 +1,8 @@
 //! Tests the progress that the status shows for an operator's `palisade fence` and `palisade unfence`.
 //!
-//! Both commands wait for the state in the status, so that state must become `Off` or `On` only after the BMC
-//! has reported that. The engine under test runs on host a, and the test plays the other hosts.
+//! Both commands poll the status until it shows a result. The status must therefore show `Off` or `On` only
+//! after the BMC has reported that power state (a *reading*). The engine under test runs on host a, and the
+//! test plays the other hosts.
 
 use palisade_core::action::OrderRequest;
 use palisade_core::status::ManualFenceState;
@@ -29,7 +30,8 @@ pub(crate) fn manual_fence_state(bench: &Bench) -> Option<ManualFenceState> {
     bench.engine.status(Time(bench.now)).hosts[2].manual_fence.clone().map(|last| last.state)
 }
 
-/// Returns host a, on which an operator has just ordered the fence of c, and the members b and c.
+/// Returns a test bench in which an operator has just ordered host a to fence c. Also returns the peers b and
+/// c.
 fn after_fence_order() -> (Bench, Incarnation, Incarnation) {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
@@ -53,7 +55,7 @@ fn run_with_reading(bench: &mut Bench, power: DeviceReading, members: &[Incarnat
 }
 
 #[test]
-fn a_fence_counts_as_failed_until_the_silent_bmc_reports_off() {
+fn a_fence_is_shown_as_failed_until_an_unresponsive_bmc_reports_off() {
     let (mut bench, b, c) = after_fence_order();
     bench.run_with_peers(60_000, &[b, c]);
     assert_eq!(manual_fence_state(&bench), Some(ManualFenceState::Failed));
@@ -82,7 +84,7 @@ fn a_fence_that_ends_without_a_reading_is_not_shown_as_off() {
 
     let (mut bench, ..) = after_fence_order();
 
-    // The quorum is lost before the order is on the disk.
+    // The quorum is lost before the order has been written to the audit log.
     bench.disk_hangs = true;
     bench.advance(3_000);
     assert_eq!(manual_fence_state(&bench), Some(ManualFenceState::GivenUp));
@@ -115,7 +117,7 @@ fn an_unfence_is_shown_as_on_only_after_a_reading() {
     }
 }
 
-/// A host that has left may still hang in its shutdown.
+/// A host that has left the cluster may still hang in its shutdown, so an operator can fence it.
 #[test]
 fn the_fence_of_a_host_that_has_left_shows_its_result() {
     for (bmc_answers, result) in [(true, ManualFenceState::Off), (false, ManualFenceState::GivenUp)] {

@@ -18,7 +18,7 @@ const VM: WorkloadId = WorkloadId(1);
 const GUEST: &str = "[[workload]]\nid = 1\nname = \"vm\"\nhosts = [\"a\", \"b\"]\n\
     libvirt = { domain = \"vm\", xml = \"/srv/vm.xml\", migrate = true }\n";
 
-/// Advances the clock while b reports that it runs the guest if `b_runs` is set.
+/// Advances the clock while b and c send heartbeats. If `b_runs` is set, b reports that it runs the guest.
 fn run_with_guest_state(bench: &mut Bench, ms: u64, b_runs: bool) {
     run_editing_b(bench, ms, |heartbeat| {
         if b_runs {
@@ -128,7 +128,7 @@ fn a_manual_start_that_looks_like_a_migration_is_adopted() {
 }
 
 #[test]
-fn safe_1_a_guest_that_vanishes_from_its_host_is_polled_here_and_adopted() {
+fn safe_1_a_guest_that_vanishes_from_a_peer_is_adopted_if_it_has_arrived_here() {
     for arrives in [true, false] {
         let mut bench = with_guest_on_b();
         if arrives {
@@ -230,7 +230,7 @@ pub(crate) fn safe_1_a_guest_whose_migration_failed_is_killed_if_the_other_host_
 }
 
 /// Host b polls the guest as soon as host a announces the migration, and the migration waits for that poll.
-/// Afterwards, a remains busy with the guest until b reports it, so that no host starts it in between.
+/// Afterwards, host a remains busy with the guest until b reports it, so that no host starts it in between.
 #[test]
 fn safe_1_the_source_stays_busy_until_the_destination_reports_the_guest() {
     let mut bench = with_guest_on_b();

@@ -39,7 +39,7 @@ fn unrestricted_cluster() -> Arc<Cluster> {
     cluster_from_template("", "[[workload]]\nid = 0\nname = \"db\"\nhosts = [\"a\", \"b\", \"c\"]\nCOMMAND")
 }
 
-/// Returns host a as the coordinator of b and c, with these workloads running.
+/// Returns a test bench in which host a is the coordinator of b and c, and runs the workloads in `claims`.
 fn coordinator_running(cluster: &Arc<Cluster>, claims: &[WorkloadId]) -> Bench {
     coordinator_with_peers(cluster, claims, |_| ())
 }
@@ -159,6 +159,8 @@ fn a_move_without_a_destination_uses_the_normal_placement() {
     assert_eq!(bench.placement_targets(), [incarnation(HOST_B, 1)]);
 }
 
+/// Both peers report degraded health, but b also announces that it is about to fail. Host a produces the
+/// marker for that announcement, which the test then copies into the heartbeats of b.
 #[test]
 fn a_degraded_host_is_preferred_to_one_that_is_about_to_fail() {
     let mut bench = coordinator_running(&unrestricted_cluster(), &[WORKLOAD]);
@@ -178,6 +180,8 @@ fn a_degraded_host_is_preferred_to_one_that_is_about_to_fail() {
     assert_eq!(bench.placement_targets(), [incarnation(HOST_C, 1)]);
 }
 
+/// The source host of a move asks the coordinator for a destination, and announces that it refuses to run the
+/// workload itself. Without that refusal, the coordinator ignores the request.
 #[test]
 fn a_placement_request_counts_only_if_its_sender_refuses_the_workload() {
     for refuses in [true, false] {

@@ -1,8 +1,9 @@
 //! Checks that the regression tests notice when a rule of the engine is broken.
 //!
 //! A *mutant* is a switch in debug builds that disables one rule. This file covers the mutants that neither
-//! the randomised simulation nor the exhaustive state exploration in `tests/simulation` detects. Each mutant
-//! is mapped to a test, which must pass normally and fail while the mutant is active.
+//! the randomised simulation nor the exhaustive state exploration in `tests/simulation` detects. The prefixes
+//! and terms in the test names are explained in the modules of those tests. Each mutant is mapped to a test,
+//! which must pass normally and fail while the mutant is active.
 
 #![allow(clippy::disallowed_methods, reason = "these tests enable mutants on purpose")]
 
@@ -36,28 +37,28 @@ fn a_broken_rule_fails_its_test() {
                 disturbances::ce63_a_link_that_flaps_raises_an_alarm_and_ends_in_a_fence
             }
             Mutant::DelayFenceOfPoweredOffHost => {
-                disturbances::ce63_the_delay_does_not_apply_to_a_host_that_is_off
+                disturbances::ce63_fence_delay_does_not_apply_to_a_host_that_is_off
             }
             Mutant::RecoverWorkloadsRightAfterOutage => {
-                disturbances::ce64_a_check_has_time_to_recover_from_a_disturbance
+                disturbances::ce64_a_failed_health_check_gets_time_to_recover_after_a_network_outage
             }
             Mutant::OmitGraceFeedingFromWatchdogBound | Mutant::ApplyUnconfirmedWatchdogChange => {
                 disturbances::ce65_a_longer_watchdog_bound_applies_only_once_all_members_know_it
             }
             Mutant::AcceptOutdatedWatchdogBound => {
-                disturbances::ce65_a_watchdog_bound_from_before_the_agent_started_proves_nothing
+                disturbances::ce65_a_watchdog_bound_sent_before_the_agent_started_is_ignored
             }
             Mutant::LeaveWithoutFlushingWrites => {
-                disturbances::ce67_a_host_leaves_instead_of_being_reset_once_its_disks_are_flushed
+                disturbances::ce67_a_host_without_a_quorum_stops_its_watchdog_only_after_flushing_its_disks
             }
             Mutant::KeepRefutedOperatorConfirmation => {
-                disturbances::ce68_a_confirmation_that_the_witness_has_refuted_never_counts
+                disturbances::ce68_confirming_a_host_off_has_no_effect_if_the_witness_keeps_objecting
             }
             Mutant::TreatUnmanagedExitAsFailure => {
                 disturbances::an_unmanaged_workload_is_left_alone_until_it_is_managed_again
             }
             Mutant::KeepLastRunAfterQuorumLoss => {
-                last_run::safe_1_a_workload_that_stopped_before_the_loss_waits_for_the_lost_host
+                last_run::safe_1_a_workload_that_stopped_before_a_host_was_lost_waits_for_that_host
             }
             Mutant::KeepLastRunAfterMigration => {
                 last_run::safe_1_a_guest_that_was_migrated_away_waits_for_the_lost_host
@@ -75,13 +76,13 @@ fn a_broken_rule_fails_its_test() {
                 adoption::a_workload_that_is_started_by_hand_after_a_reboot_is_left_alone
             }
             Mutant::AdoptWorkloadClaimedElsewhere => {
-                adoption::safe_1_a_workload_that_another_host_holds_is_not_adopted
+                adoption::safe_1_a_workload_that_runs_on_another_host_is_not_adopted
             }
             Mutant::SkipWorkloadCheckWhenManagedAgain => {
-                adoption::safe_1_a_workload_that_is_managed_again_before_the_next_poll_runs_once
+                adoption::safe_1_managing_a_workload_right_after_a_manual_start_does_not_duplicate_it
             }
             Mutant::IgnoreWorkloadsOfJoiningHost => {
-                adoption::safe_1_a_start_waits_for_a_joining_host_that_may_run_the_workload
+                adoption::safe_1_a_start_waits_for_a_joining_host_that_may_be_running_the_workload
             }
             Mutant::KeepAdoptedWorkloadWhileJoining => {
                 adoption::safe_1_a_joining_host_kills_a_workload_that_the_members_may_start
@@ -92,9 +93,9 @@ fn a_broken_rule_fails_its_test() {
             Mutant::StopMigratedVmGracefully => {
                 migration::safe_1_a_guest_whose_migration_failed_is_killed_if_the_other_host_may_run_it
             }
-            Mutant::SkipSavingUnprovenFences => budget::safe_8_a_fence_counts_although_its_agent_has_crashed,
+            Mutant::SkipSavingUnprovenFences => budget::safe_8_a_fence_counts_even_if_the_fencing_agent_crashes,
             Mutant::ChargeDrillToFenceBudget => {
-                drills::safe_8_a_drill_counts_neither_in_the_budget_nor_towards_a_quarantine
+                drills::safe_8_a_drill_counts_towards_neither_the_budget_nor_a_quarantine
             }
             Mutant::AssumeSilentHostReleasedAddress => {
                 neighbours::the_mac_addresses_of_a_dead_host_are_remembered
@@ -122,11 +123,11 @@ fn a_broken_rule_fails_its_test() {
                 standby_timeout::safe_13_a_primary_drops_only_a_standby_that_has_promised_a_timeout
             }
             Mutant::DropSuccessorNotHeardSinceRestart => {
-                replicas::safe_13_a_successor_is_removed_only_when_it_is_heard
+                replicas::safe_13_a_successor_is_removed_only_once_it_is_reachable
             }
             Mutant::AcceptOutdatedReplicaNotice => replicas::safe_13_an_outdated_notice_allows_no_takeover,
             Mutant::AdoptSyncSetWhileReplicaOpen => {
-                replicas::safe_13_an_open_replica_is_closed_before_it_leaves_the_sync_set
+                replicas::safe_13_a_replica_opened_for_a_migration_is_closed_before_it_leaves_the_sync_set
             }
             Mutant::AcceptSyncSetFromDeadHost => {
                 replicas::safe_13_a_delayed_heartbeat_of_a_dead_host_changes_no_sync_set
@@ -139,7 +140,7 @@ fn a_broken_rule_fails_its_test() {
                 sites::rule_3_the_old_site_layout_applies_until_all_members_have_reloaded
             }
             Mutant::ConfirmSiteChangeByOldHeartbeat => {
-                sites::rule_3_a_heartbeat_from_before_the_change_shows_no_agreement
+                sites::rule_3_a_heartbeat_from_before_a_site_change_does_not_confirm_the_change
             }
             Mutant::IgnoreReplicasInSiteRanking => {
                 sites::rule_4_the_site_with_the_only_in_sync_replica_survives_a_partition
@@ -152,10 +153,10 @@ fn a_broken_rule_fails_its_test() {
             | Mutant::IgnorePowerDownDeadline
             | Mutant::NeverExpirePowerDown => power_down::workloads_stop_in_reverse_order_within_the_deadline,
             Mutant::SkipReplicaCatchUpInPowerDown => {
-                power_down::an_asynchronous_replica_receives_all_writes_before_the_shutdown
+                power_down::an_asynchronous_replica_receives_all_writes_before_its_primary_shuts_down
             }
             Mutant::AcceptDataLossAfterBootingAlone => {
-                replica_takeover::safe_13_a_host_that_has_booted_alone_accepts_no_loss
+                replica_takeover::safe_13_a_successor_that_has_booted_alone_does_not_take_over
             }
             Mutant::SkipRecordingDataLoss => {
                 replica_takeover::safe_13_a_successor_takes_over_only_within_max_loss
@@ -164,26 +165,26 @@ fn a_broken_rule_fails_its_test() {
                 owed_power_on::ce69_a_host_that_leaves_before_it_goes_off_is_powered_on
             }
             Mutant::ForgetPendingPowerOnsOnRestart => {
-                owed_power_on::ce69_a_debt_survives_a_restart_of_the_agent_or_the_host
+                owed_power_on::ce69_an_owed_power_on_survives_a_restart_of_the_agent_or_the_host
             }
             Mutant::SkipInheritingPendingPowerOns => {
-                owed_power_on::ce69_the_other_members_take_over_the_debts_of_a_dead_member
+                owed_power_on::ce69_the_other_members_take_over_the_owed_power_ons_of_a_dead_member
             }
             Mutant::AbandonSentFenceOnQuorumLoss => {
-                owed_power_on::ce71_the_readings_after_an_order_need_no_quorum
+                owed_power_on::ce71_verifying_a_power_off_needs_no_quorum
             }
             Mutant::IgnoreVoterHistoryAfterQuorumGap | Mutant::AcceptTooShortVoterHistory => {
-                voters::ce70_a_witness_that_has_voted_for_no_other_host_ends_the_wait
+                voters::ce70_a_host_fences_at_once_if_the_witness_has_not_voted_to_exclude_it
             }
             Mutant::TrustVoterHistoryAfterElectorateChange => {
-                voters::ce70_the_wait_continues_if_a_voter_has_left_since_the_gap
+                voters::ce70_a_host_delays_its_fence_if_a_voter_has_left_since_the_quorum_gap
             }
             Mutant::ForgetWatchdogBoundsOnRestart => {
                 restarts::ce72_a_restarted_agent_restarts_the_wait_for_a_peers_watchdog
             }
             Mutant::DateEarlierFencesToBoot => restarts::ce72_a_fence_from_before_the_boot_keeps_its_age,
             Mutant::SkipAlarmWhenPresumedDead => {
-                split_brain::ce73_a_host_that_is_declared_dead_while_it_runs_a_workload_raises_the_alarm
+                split_brain::ce73_a_host_that_is_declared_dead_while_it_runs_a_workload_reports_a_split_brain
             }
             Mutant::IgnoreQuorumWhenRankingRivals => {
                 split_brain::ce73_a_side_without_a_quorum_gives_way_to_one_with_a_quorum
@@ -193,10 +194,10 @@ fn a_broken_rule_fails_its_test() {
             }
             Mutant::RaiseAlarmPerHostOfLostSite => sites::rule_8_an_unreachable_site_raises_one_alarm,
             Mutant::AcceptExcessiveSuspectTimeout => {
-                sites::rule_10_the_survivors_must_get_the_witness_before_their_grace_ends
+                sites::rule_10_a_suspect_time_that_outlasts_the_grace_period_is_reported_as_unsafe
             }
             Mutant::IgnorePowerTimeout => {
-                pending_power_offs::a_slow_bmc_gets_one_order_and_the_operator_is_not_asked_to_confirm
+                pending_power_offs::a_fence_waits_for_a_slow_bmc_without_resending_the_power_off
             }
             Mutant::OmitPendingPowerOffsFromHeartbeat | Mutant::ForgetPowerOffOrdersOnRestart => {
                 pending_power_offs::ce57_a_power_off_is_announced_until_it_expires_even_after_a_restart
@@ -208,15 +209,15 @@ fn a_broken_rule_fails_its_test() {
                 pending_power_offs::ce57_a_host_that_is_about_to_lose_its_power_is_not_admitted
             }
             Mutant::SendOrderAfterSingleOffReading => {
-                pending_power_offs::ce58_after_a_quorum_gap_a_host_waits_before_it_fences
+                pending_power_offs::ce58_a_host_that_regains_its_quorum_waits_before_it_fences
             }
             Mutant::AcceptSingleReadingInColdStart
             | Mutant::SkipPowerOffOrderInColdStart
             | Mutant::SkipAskingWitnessInColdStart => {
-                pending_power_offs::ce56_a_cold_start_needs_two_readings_the_witness_and_an_order
+                pending_power_offs::ce56_a_cold_start_does_not_trust_a_single_report_of_off
             }
             Mutant::SkipPowerOffWaitAfterWitnessConsent => {
-                pending_power_offs::ce58_a_cold_start_waits_after_the_consent_before_it_powers_a_host_off
+                pending_power_offs::ce58_a_cold_start_delays_its_power_off_after_the_witness_has_agreed
             }
             Mutant::IgnoreDoubleRun => {
                 split_brain::ce59_the_member_with_the_higher_id_kills_a_duplicate_workload
@@ -225,26 +226,26 @@ fn a_broken_rule_fails_its_test() {
                 replica_takeover::safe_13_a_replica_follows_no_primary_after_a_split_brain
             }
             Mutant::DropClaimOfRemovedWorkload | Mutant::LeaveWhileRemovedWorkloadRuns => {
-                outside_cluster::ce60_a_removed_workload_stays_claimed_until_no_member_has_it
+                outside_cluster::ce60_a_host_stays_busy_with_a_removed_workload_until_all_members_have_removed_it
             }
             Mutant::RestartVmMigratedToUnknownHost => {
-                outside_cluster::ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_back
+                outside_cluster::ce61_a_guest_that_was_migrated_out_of_the_cluster_is_not_started_again
             }
             Mutant::LetWatchdogResetIdleHost => {
                 quorum::a_host_that_runs_nothing_leaves_before_its_watchdog_resets_it
             }
             Mutant::AnnounceUnappliedWatchdogTimeout => {
-                quorum::the_short_bound_is_announced_only_for_a_shortened_watchdog
+                quorum::a_shorter_bound_is_announced_only_after_the_watchdog_timeout_is_shortened
             }
             Mutant::IgnoreOutletMinOffTime => {
-                readings::ce75_an_outlet_stays_off_for_min_off_time_before_the_proof_and_the_power_on
+                readings::ce75_a_host_counts_as_dead_only_after_its_outlet_was_off_for_min_off_time
             }
-            Mutant::ChargeUnsentOrderToFenceBudget => readings::an_order_that_was_never_sent_uses_no_budget,
+            Mutant::ChargeUnsentOrderToFenceBudget => readings::a_power_off_that_was_never_sent_does_not_use_the_fence_budget,
             Mutant::FenceImmediatelyWhenBmcReturns => {
-                readings::ce78_a_bmc_that_answers_again_gives_its_host_the_delay_once_more
+                readings::ce78_fence_delay_restarts_once_when_a_silent_bmc_answers_again
             }
             Mutant::CheckOnlyOneSilentMember => {
-                without_quorum::ce76_nothing_is_ordered_while_one_silent_host_has_power
+                without_quorum::ce76_no_power_off_is_sent_while_any_silent_host_has_power
             }
             Mutant::KeepWorkloadsDespitePossibleIsolation => {
                 without_quorum::ce76_a_host_that_may_have_been_isolated_must_rejoin
@@ -253,12 +254,12 @@ fn a_broken_rule_fails_its_test() {
                 without_quorum::ce77_the_only_member_asks_for_the_vote_of_the_witness_but_does_not_need_it
             }
             Mutant::CountDisarmedTimeTowardsGrace => {
-                without_quorum::ce66_grace_does_not_run_while_fencing_is_disarmed
+                without_quorum::ce66_the_grace_period_is_paused_while_fencing_is_disarmed
             }
             Mutant::DelayFenceAfterAcknowledgedRestart
             | Mutant::TrustUnacknowledgedRestartHold
             | Mutant::TrustRestartHoldAfterReturn => {
-                voters::ce79_a_member_that_has_heard_a_restart_sends_no_order_during_restart_hold
+                voters::ce79_a_restarted_agent_fences_at_once_if_its_peer_acknowledged_the_restart
             }
             Mutant::FenceNeverHeardMemberImmediately => fences::a_member_that_may_be_restarting_is_not_fenced,
             other => panic!("no test covers the mutant {}", other.name()),

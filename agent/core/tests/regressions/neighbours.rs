@@ -27,7 +27,8 @@ fn known_neighbours(bench: &Bench) -> Vec<(String, NeighbourInfo)> {
     bench.engine.neighbours().map(|(name, info, _)| (name.to_owned(), info)).collect()
 }
 
-/// A switch may answer for a host long after that host has died, and long after this agent has restarted.
+/// A network switch may answer address queries with the MAC address of a host long after that host has died.
+/// The agent must still recognise the address then, even if it has restarted in the meantime.
 #[test]
 pub(crate) fn the_mac_addresses_of_a_dead_host_are_remembered() {
     let b = incarnation(HOST_B, 1);
@@ -38,7 +39,7 @@ pub(crate) fn the_mac_addresses_of_a_dead_host_are_remembered() {
     heartbeat.neighbour_info = neighbour_info(2, &[0]);
     bench.receive(heartbeat);
 
-    // Most heartbeats omit the information, which stays valid.
+    // Most heartbeats omit the addresses. The addresses that were announced last then stay valid.
     bench.run_with_peers(500, &[b]);
     assert_eq!(known_neighbours(&bench), [("b".to_owned(), neighbour_info(2, &[0]))]);
 

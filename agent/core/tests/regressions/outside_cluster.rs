@@ -26,7 +26,7 @@ fn report_guest(bench: &mut Bench, report: WorkloadReport) {
     bench.process_actions();
 }
 
-/// Returns host a of three with a running guest.
+/// Returns a test bench in which host a runs a guest, in a cluster of three hosts.
 fn with_running_guest() -> Bench {
     let mut bench = Bench::new(3, GUEST, &peers());
     run_with_bmcs(&mut bench, 2_500, &peers(), DeviceReading::On, |_| ());
@@ -38,7 +38,7 @@ fn with_running_guest() -> Bench {
 }
 
 #[test]
-pub(crate) fn ce60_a_removed_workload_stays_claimed_until_no_member_has_it() {
+pub(crate) fn ce60_a_host_stays_busy_with_a_removed_workload_until_all_members_have_removed_it() {
     for others_remove_it_too in [true, false] {
         let bench = with_running_guest();
         let old_digest = bench.cluster.digest();
@@ -88,7 +88,7 @@ fn ce60_a_workload_that_a_leaving_host_has_left_running_is_not_started() {
 }
 
 #[test]
-pub(crate) fn ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_back() {
+pub(crate) fn ce61_a_guest_that_was_migrated_out_of_the_cluster_is_not_started_again() {
     let mut bench = with_running_guest();
     let observe = |bench: &mut Bench, condition, state| {
         report_guest(bench, WorkloadReport::Guest(GuestReport::Condition(condition)));
@@ -112,10 +112,11 @@ pub(crate) fn ce61_a_guest_that_was_migrated_away_starts_nowhere_until_it_is_bac
     );
 }
 
-/// The guest was migrated to host a, which is not in its `hosts` setting, and then on to b. Without a poll, a
-/// would keep reporting the guest, and b would kill the only instance as a duplicate.
+/// The guest was migrated to host a, which is not listed in the guest's `hosts` setting, and then on to b.
+/// Unless it checks the guest's state again, host a would keep reporting the guest, and b would kill the only
+/// instance as a duplicate.
 #[test]
-fn an_unlisted_host_polls_a_guest_that_another_host_reports() {
+fn a_host_rechecks_a_guest_that_a_peer_also_reports() {
     let mut bench = Bench::new(3, &GUEST.replace("\"a\", ", ""), &peers());
     run_with_bmcs(&mut bench, 2_500, &peers(), DeviceReading::On, |_| ());
     report_guest(&mut bench, WorkloadReport::Guest(GuestReport::Condition(GuestCondition::Arrived)));

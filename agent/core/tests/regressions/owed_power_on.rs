@@ -1,11 +1,12 @@
 //! Tests that a host that was powered off by a fence is powered on again, even if the fence never finishes.
 //!
-//! A power-off order creates a *debt*: the obligation to power the target on again. Debts are saved, and
-//! announced in heartbeats so that other members can take them over. A host that a person has switched off is
-//! owed nothing, because that person may be working on it.
+//! A host that orders a power-off must later power the target on again. Until then, the power-on is *owed*.
+//! Owed power-ons are saved, and announced in heartbeats so that other members can take them over. A host
+//! that a person has switched off is not powered on, because that person may be working on it.
 //!
-//! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ce69` gives
-//! the number of a counterexample in `witness/proto/PROTOCOL.md`.
+//! The engine under test runs on host a, and the test plays the other hosts. A *reading* is a BMC's answer to
+//! a query of the power state. A prefix such as `ce69` gives the number of a counterexample in
+//! `witness/proto/PROTOCOL.md`.
 //!
 //! Tags such as SAFE-2 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
@@ -39,8 +40,9 @@ fn receive_leave(bench: &mut Bench, member: Incarnation, change: impl Fn(&mut He
     bench.receive(heartbeat);
 }
 
-/// Returns the hosts to which this host would owe a power-on after a reboot, according to its journal.
-fn debts_in_journal(bench: &Bench) -> Vec<u8> {
+/// Returns the hosts to which this host would owe a power-on after a reboot, according to its journal (the
+/// audit log).
+fn owed_power_ons_in_journal(bench: &Bench) -> Vec<u8> {
     let mut owed = BTreeSet::new();
     for (_, action) in &bench.actions {
         if let EngineAction::Record { event, .. } = action {
@@ -71,13 +73,14 @@ pub(crate) fn ce69_a_host_that_leaves_before_it_goes_off_is_powered_on() {
 
     // A technician switches it off again.
     run_with_bmcs(&mut bench, 60_000, &[b], DeviceReading::Off, |_| ());
-    assert_eq!((bench.hosts_ordered_on(), debts_in_journal(&bench)), (vec![2], vec![]));
+    assert_eq!((bench.hosts_ordered_on(), owed_power_ons_in_journal(&bench)), (vec![2], vec![]));
 }
 
-/// The BMC reports `off` before the order, but a heartbeat of the host arrives afterwards. A recent heartbeat
-/// shows that the reading was wrong and the order has cut the power. A delayed heartbeat does not.
+/// The BMC reports `off` before the power-off is sent, but a heartbeat of the host arrives afterwards. A
+/// recent heartbeat shows that the host was still on, so the fence has cut the power and must restore it. A
+/// delayed heartbeat may predate the reading, so the host stays off.
 #[test]
-fn a_host_that_answers_after_a_reading_of_off_is_powered_on() {
+fn a_host_that_was_wrongly_reported_off_before_its_fence_is_powered_on() {
     let [b, c] = peers();
     for (is_current, presence, is_owed) in [
         (true, MemberPresence::Admitted, true),
@@ -107,7 +110,7 @@ fn a_host_that_answers_after_a_reading_of_off_is_powered_on() {
     }
 }
 
-/// Returns host a of three just after it has powered c off and on again, and the members b and c.
+/// Returns a test bench in which host a has just powered c off and on again. Also returns the peers b and c.
 fn powered_on_again() -> (Bench, Incarnation, Incarnation) {
     let (mut bench, b, c) = after_ordering_c_off();
     while bench.hosts_ordered_on().is_empty() {
@@ -119,7 +122,7 @@ fn powered_on_again() -> (Bench, Incarnation, Incarnation) {
 
 /// A technician has pulled the host's power cords, and plugged them in again.
 #[test]
-fn a_host_that_is_found_off_long_after_the_order_stays_off() {
+fn a_host_that_is_found_off_long_after_its_fence_stays_off() {
     let (mut bench, b, _) = powered_on_again();
     run_with_bmcs(&mut bench, 70_000, &[b], DeviceReading::Unknown, |_| ());
     run_with_bmcs(&mut bench, 10_000, &[b], DeviceReading::Off, |_| ());
@@ -149,11 +152,11 @@ fn a_host_is_powered_on_again_if_the_power_off_takes_effect_twice() {
 }
 
 #[test]
-pub(crate) fn ce69_a_debt_survives_a_restart_of_the_agent_or_the_host() {
+pub(crate) fn ce69_an_owed_power_on_survives_a_restart_of_the_agent_or_the_host() {
     let (mut bench, b, c) = after_ordering_c_off();
     receive_leave(&mut bench, c, |_| ());
     run_with_bmcs(&mut bench, 300, &[b], DeviceReading::On, |_| ());
-    assert_eq!(debts_in_journal(&bench), [2]);
+    assert_eq!(owed_power_ons_in_journal(&bench), [2]);
     let saved = StateFileContent::Found(Box::new(bench.saved.clone()));
     let mut bench = Bench::start(bench.cluster.clone(), saved, bench.now + 50);
     run_with_bmcs(&mut bench, 5_000, &[b], DeviceReading::Off, |_| ());
@@ -161,7 +164,7 @@ pub(crate) fn ce69_a_debt_survives_a_restart_of_the_agent_or_the_host() {
 }
 
 #[test]
-pub(crate) fn ce69_the_other_members_take_over_the_debts_of_a_dead_member() {
+pub(crate) fn ce69_the_other_members_take_over_the_owed_power_ons_of_a_dead_member() {
     let (mut bench, b, c) = after_ordering_c_off();
     assert_eq!(bench.last_heartbeat().pending_power_offs.power_on_owed_mask, 0b100);
 
@@ -178,8 +181,10 @@ pub(crate) fn ce69_the_other_members_take_over_the_debts_of_a_dead_member() {
     assert_eq!(bench.hosts_ordered_on(), [HOST_C]);
 }
 
+/// Host b reports that c is dead. Host a still powers c on, unless b also reports that an operator has
+/// confirmed c to be off, or b runs a release that is too old to report that.
 #[test]
-fn only_an_operators_confirmation_on_another_member_cancels_a_debt() {
+fn a_peer_cancels_an_owed_power_on_by_reporting_the_host_as_confirmed_off() {
     for (confirmed_off_mask, wire_version, expected_power_ons) in
         [(0, HEARTBEAT_VERSION, 1), (0b100, HEARTBEAT_VERSION, 0), (0, 12, 0)]
     {
@@ -198,17 +203,17 @@ fn only_an_operators_confirmation_on_another_member_cancels_a_debt() {
 }
 
 #[test]
-fn a_host_that_outlives_the_order_is_owed_nothing() {
+fn no_power_on_is_owed_to_a_host_that_survives_its_power_off() {
     let (mut bench, b, c) = after_ordering_c_off();
     run_with_bmcs(&mut bench, 35_000, &[b, c], DeviceReading::On, |_| ());
     receive_leave(&mut bench, c, |_| ());
     run_with_bmcs(&mut bench, 35_000, &[b], DeviceReading::Off, |_| ());
-    assert_eq!((bench.hosts_ordered_on(), debts_in_journal(&bench)), (vec![], vec![]));
+    assert_eq!((bench.hosts_ordered_on(), owed_power_ons_in_journal(&bench)), (vec![], vec![]));
 }
 
-/// The witness is down, so the quorum ends when b loses its power.
+/// The witness (the tie-breaker on a third machine) is down, so the quorum ends when b loses its power.
 #[test]
-pub(crate) fn ce71_the_readings_after_an_order_need_no_quorum() {
+pub(crate) fn ce71_verifying_a_power_off_needs_no_quorum() {
     let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, WITNESS, &[b]);
     run_with_bmcs(&mut bench, 2_500, &[b], DeviceReading::On, |_| ());
@@ -225,7 +230,7 @@ pub(crate) fn ce71_the_readings_after_an_order_need_no_quorum() {
 
 /// Without a quorum, the engine keeps querying the power state, but does not repeat the power-off (SAFE-2).
 #[test]
-fn no_second_order_is_sent_without_a_quorum() {
+fn a_power_off_is_not_repeated_without_a_quorum() {
     let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, WITNESS, &[b]);
     run_with_bmcs(&mut bench, 2_500, &[b], DeviceReading::On, |_| ());
@@ -296,14 +301,14 @@ fn the_failed_fence_of_a_host_that_has_left_is_not_retried_when_the_bmc_recovers
     assert_eq!((bench.hosts_ordered_off().len(), bench.hosts_ordered_on()), (order_count, vec![]));
 }
 
-/// The BMC answers too slowly for the reading that precedes an ordinary fence.
+/// Host c is already off, but its BMC answers the first power query later than an ordinary fence would wait.
 #[test]
 fn the_fence_of_a_host_that_has_left_does_not_power_it_on_if_it_was_off() {
     let (mut bench, b, c) = after_c_has_left();
     order_fence(&mut bench, c.host).unwrap();
     bench.run_with_peers(1_000, &[b]);
     run_with_bmcs(&mut bench, 40_000, &[b], DeviceReading::Off, |_| ());
-    assert_eq!((bench.hosts_ordered_on(), debts_in_journal(&bench)), (vec![], vec![]));
+    assert_eq!((bench.hosts_ordered_on(), owed_power_ons_in_journal(&bench)), (vec![], vec![]));
     assert_eq!(
         bench.count_events(|event| matches!(event, Event::Dead(dead) if dead.proof_kind == "power_off")),
         1
@@ -312,7 +317,7 @@ fn the_fence_of_a_host_that_has_left_does_not_power_it_on_if_it_was_off() {
 
 /// Host c has left, and its BMC no longer answers. An operator then confirms that c is off.
 #[test]
-fn a_confirmation_on_any_member_cancels_the_debt_to_a_dead_host() {
+fn confirming_a_dead_host_off_on_any_member_cancels_its_owed_power_on() {
     for is_here in [true, false] {
         let (mut bench, b, c) = after_ordering_c_off();
         receive_leave(&mut bench, c, |_| ());
@@ -327,13 +332,16 @@ fn a_confirmation_on_any_member_cancels_the_debt_to_a_dead_host() {
         let order_count = bench.hosts_ordered_on().len();
         bench.device_orders.clear();
         run_with_bmcs(&mut bench, 70_000, &[b], DeviceReading::Off, |_| ());
-        assert_eq!((bench.hosts_ordered_on().len(), debts_in_journal(&bench)), (order_count, vec![]));
+        assert_eq!(
+            (bench.hosts_ordered_on().len(), owed_power_ons_in_journal(&bench)),
+            (order_count, vec![])
+        );
         assert_eq!(bench.confirm_off(HOST_C), Err(RequestRefusedError::NotInElectorate));
     }
 }
 
 #[test]
-fn each_new_debt_of_another_member_can_be_ended_by_a_confirmation() {
+fn a_host_can_be_confirmed_off_each_time_a_peer_owes_it_a_power_on() {
     let (mut bench, b, _) = after_c_has_left();
     for _ in 0..2 {
         run_with_bmcs(&mut bench, 500, &[b], DeviceReading::Off, |heartbeat| {
@@ -348,7 +356,7 @@ fn each_new_debt_of_another_member_can_be_ended_by_a_confirmation() {
 
 /// Host c and its BMC are silent, and another member has proven c dead by its watchdog.
 #[test]
-fn a_debt_for_an_order_that_may_never_have_arrived_ends_with_an_alarm() {
+fn an_owed_power_on_is_abandoned_with_an_alarm_if_the_bmc_never_answers() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     run_with_bmcs(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
@@ -360,7 +368,7 @@ fn a_debt_for_an_order_that_may_never_have_arrived_ends_with_an_alarm() {
     bench.run_with_peers(100_000, &[b]);
     assert!(!bench.hosts_ordered_on().is_empty() && !bench.has_alarm("power it on"));
     bench.run_with_peers(960_000, &[b]);
-    assert!(bench.has_alarm("c stays off") && debts_in_journal(&bench).is_empty());
+    assert!(bench.has_alarm("c stays off") && owed_power_ons_in_journal(&bench).is_empty());
 }
 
 /// An operator may have told the other three hosts that b is off, in which case b must stay off. Host a is

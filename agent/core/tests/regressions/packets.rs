@@ -11,7 +11,7 @@ use crate::common::{Bench, HOST_B, HOST_C, incarnation, peers};
 
 /// An attacker who replays the heartbeats of a dead incarnation must not affect its successor (SAFE-7).
 #[test]
-fn replayed_heartbeats_do_not_cost_the_current_incarnation_a_vote() {
+fn replayed_heartbeats_do_not_stop_votes_for_the_current_incarnation() {
     let dead = incarnation(HOST_B, 9);
     let b = incarnation(HOST_B, 1);
     let c = incarnation(HOST_C, 1);
@@ -29,8 +29,8 @@ fn replayed_heartbeats_do_not_cost_the_current_incarnation_a_vote() {
     assert!(!bench.is_dead(b));
 }
 
-/// A host that was suspended cannot rely on the age of any vote. So it drops them all, and does not vote
-/// during a *silent period*, in which its earlier votes expire.
+/// A host that was suspended cannot tell how old the votes that it holds are, so it drops them all. The host
+/// also stops voting for a *silent period*, during which the votes that it granted earlier expire.
 #[test]
 fn a_suspend_drops_all_votes_and_starts_a_silent_period() {
     let [b, c] = peers();

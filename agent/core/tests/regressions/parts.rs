@@ -15,7 +15,7 @@ use crate::common::{Bench, HOST_B, incarnation, peers};
 
 const WORKLOAD: WorkloadId = WorkloadId(0);
 
-/// Returns host a with a running workload.
+/// Returns a test bench in which host a runs the workload.
 fn with_running_workload() -> Bench {
     let mut bench = Bench::new(3, "", &peers());
     run_for(&mut bench, 2_500);
@@ -105,10 +105,10 @@ fn a_stopped_part_restarts_in_place() {
     assert_eq!(bench.engine.status(Time(bench.now)).workloads.remove(0).last_failure, None);
 }
 
-/// A start waits until its intent has been written to the journal, the host's audit log (SAFE-5), and needs a
-/// quorum (SAFE-3).
+/// A start waits until it has been recorded in the journal, the host's audit log (SAFE-5), and needs a quorum
+/// (SAFE-3).
 #[test]
-fn safe_5_a_part_restarts_only_with_a_durable_intent_and_a_quorum() {
+fn safe_5_a_part_restarts_only_with_an_audit_record_and_a_quorum() {
     let fail_journal = |bench: &mut Bench| {
         bench.engine.handle_journal_state(Some("no space".to_owned()), Time(bench.now));
         bench.process_actions();
@@ -154,7 +154,7 @@ fn safe_5_a_part_restarts_only_with_a_durable_intent_and_a_quorum() {
 /// After a failed start, the driver reports an unknown state while it keeps trying to stop the remaining
 /// parts.
 #[test]
-fn a_failed_start_that_cannot_be_cleaned_up_has_an_unknown_state() {
+fn a_workload_has_an_unknown_state_until_its_failed_start_is_cleaned_up() {
     let mut bench = with_running_workload();
     report_stopped_part(&mut bench);
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::Unknown(
@@ -166,7 +166,7 @@ fn a_failed_start_that_cannot_be_cleaned_up_has_an_unknown_state() {
 }
 
 #[test]
-fn a_killed_start_no_longer_shows_a_starting_part() {
+fn the_status_shows_no_starting_part_after_the_workload_is_killed() {
     let mut bench = with_running_workload();
     report_stopped_part(&mut bench);
     bench.report(WorkloadReport::PartStarting("part 2 (systemd db.service)".to_owned()));

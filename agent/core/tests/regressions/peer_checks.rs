@@ -1,4 +1,4 @@
-//! Tests workloads that pass their check on their own host, but that other hosts cannot connect to.
+//! Tests workloads that pass their health check on their own host, but that other hosts cannot connect to.
 //!
 //! If a peer could reach the workload on its previous host just before a move, the new host is at fault, and
 //! the workload goes back. In less clear cases the engine only raises an alarm. The engine under test runs on
@@ -17,7 +17,8 @@ fn host(id: u8) -> HostId {
     incarnation(id, 1).host
 }
 
-/// Returns host a with a running workload that passes its local check. Host b may run it too.
+/// Returns a test bench in which host a runs a workload that passes its local health check. Host b may run
+/// the workload too.
 fn with_healthy_workload() -> Bench {
     let mut bench = Bench::new(3, "", &peers());
     run_for(&mut bench, 2_500, false);
@@ -102,10 +103,11 @@ fn a_workload_goes_back_to_the_drained_host_that_it_came_from() {
     assert_eq!(bench.workload_actions, [(WORKLOAD, WorkloadAction::Stop)]);
 }
 
-/// After a failover, the previous host may return at any time, which is no reason to interrupt the workload.
-/// The alarm ends when the peer can connect again.
+/// The workload cannot move back at first, so the engine raises an alarm. When the previous host becomes
+/// available later, the workload must not be interrupted for a move. The alarm ends when the peer can connect
+/// again.
 #[test]
-fn a_workload_does_not_move_back_once_the_alarm_is_raised() {
+fn a_workload_does_not_move_back_if_its_previous_host_returns_later() {
     let mut bench = with_healthy_workload();
     run_with_results(&mut bench, 11, &[never_reached(), lost(Some(1))], true);
     run_with_results(&mut bench, 20, &[never_reached(), lost(Some(1))], false);
@@ -116,7 +118,7 @@ fn a_workload_does_not_move_back_once_the_alarm_is_raised() {
 }
 
 #[test]
-fn failures_do_not_count_while_the_workload_fails_its_own_check() {
+fn failed_peer_checks_are_ignored_while_the_local_check_fails_too() {
     let mut bench = with_healthy_workload();
     let results = [lost(Some(1)), lost(Some(1))];
     run_with_results(&mut bench, 5, &results, false);

@@ -52,7 +52,8 @@ pub(crate) fn run_with_bmcs(
     }
 }
 
-/// Returns host a of three after the BMC of c has accepted a power-off, and the members b and c.
+/// Returns a test bench in which the BMC of c has just accepted a power-off from host a. Also returns the
+/// peers b and c.
 pub(crate) fn after_ordering_c_off() -> (Bench, Incarnation, Incarnation) {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
@@ -62,8 +63,9 @@ pub(crate) fn after_ordering_c_off() -> (Bench, Incarnation, Incarnation) {
     (bench, b, c)
 }
 
+/// While the BMC is still switching, the status must not ask an operator to confirm that the host is off.
 #[test]
-pub(crate) fn a_slow_bmc_gets_one_order_and_the_operator_is_not_asked_to_confirm() {
+pub(crate) fn a_fence_waits_for_a_slow_bmc_without_resending_the_power_off() {
     let (mut bench, b, c) = after_ordering_c_off();
     run_with_bmcs(&mut bench, 20_000, &[b], DeviceReading::On, |_| ());
     let status = bench.engine.status(Time(bench.now));
@@ -88,7 +90,7 @@ pub(crate) fn ce57_a_power_off_is_announced_until_it_expires_even_after_a_restar
 }
 
 #[test]
-fn a_pending_power_off_is_not_announced_while_a_member_cannot_read_it() {
+fn a_pending_power_off_is_not_announced_while_a_member_runs_an_older_release() {
     let (mut bench, b, _) = after_ordering_c_off();
     run_with_bmcs(&mut bench, 500, &[b], DeviceReading::On, |heartbeat| {
         heartbeat.max_wire_version = POWER_OFFS_VERSION - 1
@@ -137,7 +139,8 @@ pub(crate) fn ce57_a_host_that_is_about_to_lose_its_power_is_not_admitted() {
     }
 }
 
-/// Advances the clock while the only peer is silent, and the witness answers each request with `verdict`.
+/// Advances the clock while the only peer is silent, and the witness (the tie-breaker on a third machine)
+/// answers each request with `verdict`.
 fn run_alone(bench: &mut Bench, ms: u64, verdict: WitnessVerdict, reading: DeviceReading) {
     for _ in 0..ms / 50 {
         run_with_bmcs(bench, 50, &[], reading, |_| ());
@@ -160,17 +163,17 @@ fn run_alone(bench: &mut Bench, ms: u64, verdict: WitnessVerdict, reading: Devic
     }
 }
 
-/// While host a had no quorum, b may have had a quorum and ordered a BMC to power a off. If a fenced b right
-/// away, both hosts could end up off.
+/// While host a had no quorum, host b may have had one, and may have sent a power-off to the BMC of host a.
+/// If host a fenced b right away, both hosts could end up off.
 #[test]
-pub(crate) fn ce58_after_a_quorum_gap_a_host_waits_before_it_fences() {
+pub(crate) fn ce58_a_host_that_regains_its_quorum_waits_before_it_fences() {
     let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, WITNESS, &[b]);
     run_with_bmcs(&mut bench, 2_500, &[b], DeviceReading::On, |_| ());
     run_alone(&mut bench, 2_500, WitnessVerdict::ConflictingView, DeviceReading::On);
     run_alone(&mut bench, 5_000, WitnessVerdict::Granted, DeviceReading::On);
 
-    // A single wrong reading of `off` must not count as a proof.
+    // The BMC wrongly reports `off` once, which must not make b count as off.
     let read_count = bench.power_read_count(HOST_B);
     while bench.power_read_count(HOST_B) == read_count {
         run_alone(&mut bench, 50, WitnessVerdict::Granted, DeviceReading::Off);
@@ -190,9 +193,9 @@ fn booted_host() -> Bench {
 }
 
 /// In a cold start, hosts form a new cluster. A silent host counts as off only after its BMC has reported
-/// `off` twice, the witness (the tie-breaker on a third machine) has agreed, and a power-off has been sent.
+/// `off` twice, the witness has agreed, and a power-off has been sent.
 #[test]
-pub(crate) fn ce56_a_cold_start_needs_two_readings_the_witness_and_an_order() {
+pub(crate) fn ce56_a_cold_start_does_not_trust_a_single_report_of_off() {
     let mut bench = booted_host();
     run_alone(&mut bench, 5_000, WitnessVerdict::Granted, DeviceReading::On);
     let read_count = bench.power_read_count(HOST_B);
@@ -210,7 +213,7 @@ pub(crate) fn ce56_a_cold_start_needs_two_readings_the_witness_and_an_order() {
 }
 
 #[test]
-pub(crate) fn ce58_a_cold_start_waits_after_the_consent_before_it_powers_a_host_off() {
+pub(crate) fn ce58_a_cold_start_delays_its_power_off_after_the_witness_has_agreed() {
     let mut bench = booted_host();
     run_alone(&mut bench, 85_000, WitnessVerdict::Granted, DeviceReading::On);
     assert!(bench.hosts_ordered_off().is_empty());
@@ -220,7 +223,7 @@ pub(crate) fn ce58_a_cold_start_waits_after_the_consent_before_it_powers_a_host_
 
 /// A BMC that restarts can interrupt its host's network for a moment, and report `off` meanwhile.
 #[test]
-fn ce55_a_reading_of_off_before_the_order_counts_only_if_it_lasts() {
+fn ce55_a_brief_report_of_off_does_not_prove_a_host_dead() {
     for (earlier_reading, is_dead) in [(DeviceReading::Off, true), (DeviceReading::On, false)] {
         let [b, c] = peers();
         let mut bench = Bench::new(3, "", &[b, c]);

@@ -52,7 +52,8 @@ fn a_host_that_reboots_during_its_fence_is_powered_on_again() {
         assert!(!has_ordered_on(&bench));
         bench.run_with_peers(31_000, &[b]);
         assert!(has_ordered_on(&bench));
-        // The power-on is verified by a reading, and repeated if that fails.
+        // The engine queries the power state to verify the power-on, and repeats the power-on if the query is
+        // not answered.
         let power_on = *bench.device_orders.iter().rfind(|order| order.command == DeviceCommand::On).unwrap();
         bench.answer_order(&power_on, DeviceResponse::Acknowledged);
         let read = *bench.device_orders.last().unwrap();
@@ -82,7 +83,7 @@ fn a_host_that_is_confirmed_off_is_not_powered_on() {
 
 /// The engine keeps trying until the power-on has succeeded.
 #[test]
-fn a_pending_power_on_survives_a_gap_in_the_quorum() {
+fn a_pending_power_on_survives_a_temporary_loss_of_quorum() {
     let b = incarnation(HOST_B, 1);
     let c = incarnation(HOST_C, 1);
     let rebooted = incarnation(HOST_C, 2);
@@ -105,9 +106,10 @@ fn a_pending_power_on_survives_a_gap_in_the_quorum() {
     assert!(power_on_count(&bench) > before);
 }
 
-/// A confirmed host stays off, even if the fence of an earlier incarnation has left a power-on pending.
+/// A host that an operator has confirmed to be off stays off, even if the fence of an earlier incarnation has
+/// left a power-on pending.
 #[test]
-fn a_confirmation_cancels_a_pending_power_on() {
+fn confirming_a_host_off_cancels_its_pending_power_on() {
     let b = incarnation(HOST_B, 1);
     let c = incarnation(HOST_C, 1);
     let rebooted = incarnation(HOST_C, 2);
@@ -149,7 +151,7 @@ fn a_pending_power_on_survives_a_reload() {
     assert!(bench.device_orders[first_new..].iter().any(|order| order.command == DeviceCommand::On));
 }
 
-/// Plays the BMC of this host through a successful fence, which begins with this reading.
+/// Answers the orders to the BMC of `host` so that its fence succeeds. The BMC first reports `first_reading`.
 fn complete_fence(bench: &mut Bench, host: u8, first_reading: DeviceReading) {
     let last_order = |bench: &Bench| {
         *bench
@@ -167,8 +169,8 @@ fn complete_fence(bench: &mut Bench, host: u8, first_reading: DeviceReading) {
     }
 }
 
-/// `after_off = "on"` only undoes what a fence has done. A host that was off before any order was switched
-/// off by a person, who may be working on it.
+/// `after_off = "on"` only undoes what a fence has done. If a host is already off when its fence begins, a
+/// person may have switched it off, and may be working on it.
 #[test]
 fn a_host_that_was_already_off_stays_off_until_it_is_unfenced() {
     let [b, c] = peers();
@@ -214,8 +216,9 @@ fn a_host_that_was_already_off_stays_off_until_it_is_unfenced() {
     }
 }
 
-/// A coordinator that is lost between its power-off and the proof leaves a host that reads `off`. The next
-/// coordinator must power that host on. The lost coordinator itself was not fenced, so it stays off.
+/// The *coordinator* is the member that fences lost hosts. If it is lost right after it has powered a host
+/// off, the next coordinator finds that host already off, and must power it on. The lost coordinator itself
+/// was not fenced, so it stays off.
 #[test]
 fn a_host_that_a_lost_coordinator_may_have_fenced_is_powered_on() {
     let a = incarnation(HOST_A, 1);
@@ -291,14 +294,14 @@ fn an_operator_powers_on_a_host_that_has_left() {
     assert_eq!(bench.hosts_ordered_on(), [HOST_C, HOST_C]);
 }
 
-/// Receives the announcement that this host leaves.
+/// Passes the engine a heartbeat in which `member` announces that it has left.
 fn receive_leave(bench: &mut Bench, member: Incarnation) {
     let mut heartbeat = bench.heartbeat_from(member, bench.peer_seq() + 1, &[]);
     heartbeat.presence = MemberPresence::Left;
     bench.receive(heartbeat);
 }
 
-/// Reports the result of the test of the BMC of c, which the agent runs every few minutes.
+/// Tells the engine that the agent's periodic test of the BMC of c has found this power state.
 fn report_device_test(bench: &mut Bench, reading: DeviceReading) {
     let verified_path =
         VerifiedFencePath { identity: DeviceIdentity("0a".to_owned()), may_fence: true, reading };
@@ -306,7 +309,7 @@ fn report_device_test(bench: &mut Bench, reading: DeviceReading) {
     bench.process_actions();
 }
 
-/// The UPS probe shows whether a power failure has caused a shutdown, and when the mains are back.
+/// The UPS probe shows whether a power failure has caused a shutdown, and when mains power is back.
 #[test]
 pub(crate) fn hosts_that_shut_down_on_battery_are_powered_on_if_configured() {
     let [b, c] = peers();

@@ -71,7 +71,7 @@ pub(crate) fn workloads_stop_in_reverse_order_within_the_deadline() {
 }
 
 #[test]
-pub(crate) fn an_asynchronous_replica_receives_all_writes_before_the_shutdown() {
+pub(crate) fn an_asynchronous_replica_receives_all_writes_before_its_primary_shuts_down() {
     let mut world = with_database("replication = \"async\"\nmax_loss = \"1min\"\n");
     power_down(&mut world, &[2, 3], 60);
     world.run_until(5_000, "a runs the database", |world| world.runs_on(1) == Some(0));

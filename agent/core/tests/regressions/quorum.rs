@@ -62,7 +62,7 @@ fn a_watchdog_bound_counts_from_the_last_heartbeat_of_its_host() {
 }
 
 #[test]
-pub(crate) fn the_short_bound_is_announced_only_for_a_shortened_watchdog() {
+pub(crate) fn a_shorter_bound_is_announced_only_after_the_watchdog_timeout_is_shortened() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, WATCHDOG, &[b, c]);
     bench.run_with_peers(2_500, &[b, c]);
@@ -79,7 +79,7 @@ pub(crate) fn the_short_bound_is_announced_only_for_a_shortened_watchdog() {
 
 /// A host that sends heartbeats has evidently not been reset, even if it is outside the view.
 #[test]
-fn a_host_that_is_heard_is_not_proven_dead_by_its_watchdog() {
+fn a_host_that_sends_heartbeats_is_not_proven_dead_by_its_watchdog() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.run_with_peers(2_500, &[b, c]);
@@ -105,10 +105,10 @@ fn admission_arms_the_watchdog() {
     assert_eq!(arm_count(&bench), 1);
 }
 
-/// The quorum is checked immediately before each order (SAFE-2). Votes for a view that has just ended do not
-/// count.
+/// The quorum is checked immediately before each power-off is sent (SAFE-2). Votes for a view that has just
+/// ended do not count.
 #[test]
-fn an_order_is_sent_only_with_a_quorum_for_the_current_view() {
+fn a_power_off_is_sent_only_with_a_quorum_for_the_current_view() {
     let members =
         [incarnation(HOST_B, 1), incarnation(HOST_C, 1), incarnation(HOST_D, 1), incarnation(HOST_E, 1)];
     let [b, c, d, _] = members;
@@ -120,7 +120,8 @@ fn an_order_is_sent_only_with_a_quorum_for_the_current_view() {
     bench.answer_order(&read_order, DeviceResponse::Reading(DeviceReading::On));
     assert_eq!(bench.pending_records.len(), 1, "the power-off order waits until its intent is on disk");
 
-    // Host c falls silent. The disk answers at the very moment at which c drops out of the view.
+    // Host c falls silent. The power-off has been waiting for its audit log record, which reaches the disk
+    // just as c drops out of the view.
     let silent_at = bench.now + bench.cluster.timing.suspect_after.0;
     bench.run_with_view(1_000, &[b, d], &[b, c, d]);
     assert!(bench.engine.is_quorate(Time(silent_at)) && bench.engine.view().contains(&c));
@@ -135,7 +136,7 @@ fn an_order_is_sent_only_with_a_quorum_for_the_current_view() {
     );
 }
 
-/// The host stops its watchdog only after its workloads have stopped, and it has saved that it has left.
+/// The host stops its watchdog only after its workloads have stopped and its departure has been saved.
 #[test]
 fn a_leaving_host_feeds_its_watchdog_until_it_has_left() {
     let [b, c] = peers();
@@ -193,7 +194,8 @@ fn a_leaving_host_stops_a_watchdog_whose_feed_has_failed() {
     assert!(disarm_count(&bench) == 1 && bench.saved.has_left);
 }
 
-/// Returns host a of three, whose watchdog is armed with the short timeout.
+/// Returns a test bench for host a in a cluster of three hosts. The watchdog of host a is armed, and its
+/// timeout has been shortened to 3 s.
 fn with_armed_watchdog() -> Bench {
     let [b, c] = peers();
     let mut bench = Bench::new(3, WATCHDOG, &[b, c]);
@@ -206,8 +208,8 @@ fn with_armed_watchdog() -> Bench {
     bench
 }
 
-fn reload(bench: &mut Bench, tables: &str) {
-    bench.cluster = test_cluster(3, tables);
+fn reload(bench: &mut Bench, extra_config: &str) {
+    bench.cluster = test_cluster(3, extra_config);
     bench.engine.handle_reload(bench.cluster.clone(), Time(bench.now)).unwrap();
     bench.sent_heartbeats.clear();
     bench.process_actions();
@@ -221,7 +223,7 @@ fn announces_no_bound(bench: &Bench) -> bool {
 /// healthy host. The host must first have a quorum, and withdraw its bound from all members. Otherwise a peer
 /// could wrongly conclude that the watchdog has reset the host.
 #[test]
-fn a_removed_watchdog_is_stopped_only_once_all_members_know() {
+fn a_removed_watchdog_is_stopped_only_after_its_bound_is_withdrawn() {
     let [b, c] = peers();
     let before = with_armed_watchdog();
     let saved = StateFileContent::Found(Box::new(before.saved.clone()));
@@ -258,7 +260,7 @@ fn a_reload_adds_a_watchdog() {
 /// to a minute. Otherwise c could still rely on the old bound, and count the host as dead after 15.8 s
 /// (SAFE-4).
 #[test]
-fn safe_4_watchdog_settings_change_only_once_all_members_know() {
+fn safe_4_watchdog_settings_change_only_after_the_old_bound_is_withdrawn() {
     let [b, c] = peers();
     for restarts in [false, true] {
         let mut bench = with_armed_watchdog();
@@ -280,7 +282,7 @@ fn safe_4_watchdog_settings_change_only_once_all_members_know() {
 }
 
 #[test]
-fn a_watchdog_change_on_a_peer_is_detected_if_nothing_else_differs() {
+fn a_peers_new_watchdog_settings_are_detected_only_if_no_other_setting_differs() {
     let [b, c] = peers();
     let delay = "[timing]\nfence_delay = \"10s\"\n";
     let with_watchdog = test_cluster(3, &format!("{delay}{WATCHDOG}"));
@@ -322,7 +324,7 @@ fn a_crash_of_the_agent_does_not_restart_the_grace_period() {
     restarted.advance(2_500);
     assert!(!restarted.workload_actions.contains(&(WorkloadId(0), WorkloadAction::Kill)));
 
-    // The time also runs while the agent keeps crashing before its first heartbeat.
+    // The grace period also elapses while the agent keeps crashing before its first heartbeat.
     let mut restarted = restart_after_crash(&bench);
     for _ in 0..30 {
         restarted.advance(100);
@@ -344,7 +346,8 @@ fn a_crash_of_the_agent_does_not_restart_the_grace_period() {
     assert!(restarted.workload_actions.contains(&(WorkloadId(0), WorkloadAction::Kill)));
 }
 
-/// A host that may not feed its watchdog must sleep until its next input or heartbeat.
+/// A host without a quorum stops feeding its watchdog. The engine must then sleep until its next input or
+/// heartbeat.
 #[test]
 fn an_unfed_watchdog_causes_no_busy_loop() {
     let [b, c] = peers();
@@ -359,8 +362,8 @@ fn an_unfed_watchdog_causes_no_busy_loop() {
     assert!(bench.ticks - before <= 200, "{} ticks in 10 s", bench.ticks - before);
 }
 
-/// A host whose view has changed has no quorum until it gets new votes. So the answer must not wait for the
-/// next periodic heartbeat.
+/// A host whose view has changed has no quorum until it gets new votes. So its peers must send their votes at
+/// once, and not with their next periodic heartbeat.
 #[test]
 fn a_vote_request_for_a_new_view_is_answered_at_once() {
     let [b, c] = peers();

@@ -1,8 +1,9 @@
 //! Tests that the engine concludes no more from a power device than the device has reported.
 //!
-//! A power supply can bridge a short gap, so a switched outlet counts as off only after its `min_off_time`. A
-//! BMC that has been silent may be behind the same restarting switch as its host, so the host gets more time
-//! to return.
+//! A *reading* is a device's answer to a query of the power state. A power supply can ride out a short
+//! interruption, so a switched outlet counts as off only after its `min_off_time`. A silent host has
+//! `fence_delay` to return before it is fenced. If its BMC was silent too, both may be behind a network
+//! switch that is restarting. So `fence_delay` starts again when the BMC answers.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ce75` gives
 //! the number of a counterexample in `witness/proto/PROTOCOL.md`.
@@ -20,8 +21,8 @@ use crate::pending_power_offs::run_with_bmcs;
 
 const FENCE_DELAY: &str = "[timing]\nfence_delay = \"10s\"\n";
 
-/// Returns host a of three, whose devices have this `min_off_time`. With `is_member`, it has already joined b
-/// and c.
+/// Returns a test bench for host a in a cluster of three hosts, whose fence devices have this `min_off_time`.
+/// If `is_member` is set, host a has already formed a cluster with b and c.
 fn with_outlets(min_off_time: &str, is_member: bool) -> Bench {
     let cluster = parse_cluster(
         &config_text(3, "", &[0])
@@ -52,12 +53,13 @@ fn no_answer() -> DeviceError {
     DeviceError::NoAnswer { waited_ms: 2_000 }
 }
 
-/// A reading of `off` proves that the host is off only once it has lasted for `min_off_time` (SAFE-4).
+/// A reading of `off` proves that the host is off only once it has lasted for `min_off_time` (SAFE-4). The
+/// outlet is not switched on again before then.
 #[test]
-pub(crate) fn ce75_an_outlet_stays_off_for_min_off_time_before_the_proof_and_the_power_on() {
+pub(crate) fn ce75_a_host_counts_as_dead_only_after_its_outlet_was_off_for_min_off_time() {
     let [b, c] = peers();
 
-    // The second `min_off_time` is longer than `order_deadline`.
+    // In the second case, `min_off_time` is longer than the time limit for a device order (`order_deadline`).
     for (min_off_time, ms) in [("5s", 5_000), ("55s", 55_000)] {
         let mut bench = with_outlets(min_off_time, true);
         run_with_bmcs(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
@@ -82,6 +84,7 @@ fn a_reading_of_on_restarts_the_min_off_time() {
     assert!(!bench.is_dead(c));
 }
 
+/// In a *cold start*, a host forms a new cluster once it knows that all silent hosts are off.
 #[test]
 fn a_cold_start_also_waits_for_the_min_off_time() {
     let time_until_admitted = |min_off_time| {
@@ -99,7 +102,7 @@ fn a_cold_start_also_waits_for_the_min_off_time() {
 }
 
 #[test]
-pub(crate) fn ce78_a_bmc_that_answers_again_gives_its_host_the_delay_once_more() {
+pub(crate) fn ce78_fence_delay_restarts_once_when_a_silent_bmc_answers_again() {
     let [b, c] = peers();
     for silent_ms in [9_000, 11_500, 14_000, 20_000] {
         let mut bench = Bench::new(3, FENCE_DELAY, &[b, c]);
@@ -107,7 +110,7 @@ pub(crate) fn ce78_a_bmc_that_answers_again_gives_its_host_the_delay_once_more()
         run_with_failing_devices(&mut bench, silent_ms, &[b], &no_answer());
         run_with_bmcs(&mut bench, 9_500, &[b], DeviceReading::On, |_| ());
         assert!(bench.hosts_ordered_off().is_empty(), "{silent_ms}");
-        // A second silence of the BMC does not cause a third delay.
+        // If the BMC falls silent and returns a second time, `fence_delay` does not start again.
         run_with_failing_devices(&mut bench, 8_000, &[b], &no_answer());
         run_with_bmcs(&mut bench, 3_000, &[b], DeviceReading::On, |_| ());
         assert_eq!(bench.hosts_ordered_off().first(), Some(&2), "{silent_ms}");
@@ -115,7 +118,7 @@ pub(crate) fn ce78_a_bmc_that_answers_again_gives_its_host_the_delay_once_more()
 }
 
 #[test]
-fn a_bmc_that_reports_off_after_a_silence_causes_no_delay() {
+fn fence_delay_does_not_restart_if_a_silent_bmc_returns_and_reports_off() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, FENCE_DELAY, &[b, c]);
     run_with_bmcs(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
@@ -124,9 +127,10 @@ fn a_bmc_that_reports_off_after_a_silence_causes_no_delay() {
     assert!(bench.is_dead(c));
 }
 
-/// The fence budget counts only orders that may have reached the device (SAFE-8).
+/// The fence budget limits the number of fences within a time window, and counts only power-offs that may
+/// have reached the device (SAFE-8).
 #[test]
-pub(crate) fn an_order_that_was_never_sent_uses_no_budget() {
+pub(crate) fn a_power_off_that_was_never_sent_does_not_use_the_fence_budget() {
     let [b, c] = peers();
     let not_sent = DeviceError::NotSent { reason: "no answer within 2000 ms".to_owned() };
     for (failure, counted_fences) in [(not_sent, 0), (no_answer(), 1)] {
@@ -141,7 +145,7 @@ pub(crate) fn an_order_that_was_never_sent_uses_no_budget() {
 }
 
 #[test]
-fn a_confirmed_host_is_shown_as_off_until_it_is_powered_on() {
+fn a_host_that_an_operator_confirmed_off_is_shown_as_rebooting_only_after_a_power_on() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     run_with_bmcs(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());

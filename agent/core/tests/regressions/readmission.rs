@@ -2,7 +2,7 @@
 //!
 //! A lost host is *isolated* by a fence device that blocks its storage or its network. The members undo that
 //! block once the isolated incarnation is dead, and admit the host again only after the device has confirmed
-//! this.
+//! that the block is gone.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. An *incarnation* is one
 //! membership of a host, which lasts until the host reboots or leaves.
@@ -21,7 +21,8 @@ use crate::common::{
 };
 use crate::isolation::{BMC, SAN, after_losing_c};
 
-/// Returns host a as the only member. The given host has a device that cuts its network.
+/// Returns a test bench in which host a is the only member. The given host has a fence device that cuts its
+/// network.
 fn only_member(host: &str) -> Bench {
     let network_device = format!(
         "[[device]]\nname = \"net\"\nkind = \"agent\"\nfences = \"{host}\"\nagent = \"fence_net\"\n\
@@ -111,7 +112,7 @@ fn a_host_is_not_admitted_until_an_unanswered_unblock_order_has_expired() {
 
 /// The storage is unblocked once the isolated incarnation is dead, even if the quorum is lost at that moment.
 #[test]
-fn the_storage_of_a_dead_host_is_unblocked_despite_a_gap_in_the_quorum() {
+fn the_storage_of_a_dead_host_is_unblocked_despite_a_temporary_loss_of_quorum() {
     let [b, c] = peers();
     for lapse in [false, true] {
         let mut bench = after_losing_c("level = 2\nrace = true");

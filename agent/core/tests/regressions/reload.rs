@@ -20,7 +20,8 @@ use crate::common::{
     Bench, HOST_B, HOST_C, START_MS, admitted_state, config_text, incarnation, parse_cluster, peers,
 };
 
-/// If the definition changed, the old program would keep running unnoticed alongside the new one (SAFE-1).
+/// If the workload's definition changed, the old program would keep running unnoticed alongside the new one
+/// (SAFE-1).
 #[test]
 fn a_reload_cannot_redefine_a_running_workload() {
     let [b, c] = peers();
@@ -36,7 +37,7 @@ fn a_reload_cannot_redefine_a_running_workload() {
 /// The new configuration moves the start command of workload 0 to workload 1, while b still runs workload 0.
 /// If host a accepted that, it could start the same program a second time (SAFE-1).
 #[test]
-fn safe_1_a_reload_cannot_reassign_a_part_that_runs_on_another_host() {
+fn safe_1_a_reload_cannot_reassign_a_command_that_runs_on_another_host() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     let new = config_text(3, "", &[0, 1]).replace("[\"/s\", \"0\"]", "[\"/other\"]");
@@ -84,9 +85,10 @@ fn safe_1_a_restart_cannot_redefine_a_running_workload() {
     );
 }
 
-/// A mistyped address would silence the member, and its peers would fence it.
+/// If all heartbeat addresses (`links`) of a member could change at once, a typo would make the member
+/// unreachable, and its peers would fence it.
 #[test]
-fn a_reload_must_keep_one_link_of_each_member() {
+fn a_reload_must_keep_at_least_one_address_of_each_member() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.run_with_peers(2_500, &[b, c]);
@@ -102,7 +104,7 @@ fn a_reload_must_keep_one_link_of_each_member() {
 /// Two workloads with the same start command would run one service on two hosts (SAFE-1). An earlier release
 /// accepted such a file, so the agent still starts with it, but runs neither workload.
 #[test]
-fn safe_1_workloads_with_the_same_start_command_are_held_back() {
+fn safe_1_workloads_with_the_same_start_command_are_not_started() {
     let [b, c] = peers();
     let duplicated = config_text(3, "", &[0, 1]).replace("[\"/s\", \"1\"]", "[\"/s\", \"0\"]");
     let cluster = parse_cluster(&duplicated);
@@ -205,8 +207,8 @@ fn a_host_is_busy_with_an_added_workload_until_it_has_polled_it() {
     assert!(bench.has_alarm("because the agent did not start it"));
 }
 
-/// A removed host is never tested again, so the reload has to clear its alarms. Otherwise they would stay
-/// until the agent restarts.
+/// The fence device and the links of a removed host are never tested again, so the reload has to clear its
+/// alarms. Otherwise they would stay until the agent restarts.
 #[test]
 fn alarms_about_a_host_end_when_it_is_removed_from_the_configuration() {
     let [b, c] = peers();
@@ -227,7 +229,7 @@ fn alarms_about_a_host_end_when_it_is_removed_from_the_configuration() {
     assert!(!bench.has_alarm("bmc-d") && !bench.has_alarm("d is unreachable"));
 }
 
-/// Returns a cluster in which workload 0 has a virtual IP as its second part.
+/// Returns a cluster in which workload 0 consists of two parts: a command and a virtual IP.
 fn with_address() -> Arc<Cluster> {
     let parts = config_text(3, "", &[0])
         .replace("[workload.command]", "[[workload.parts]]\n[workload.parts.command]");
@@ -236,7 +238,7 @@ fn with_address() -> Arc<Cluster> {
 
 /// Host b is busy until it has checked that the new part does not run there (SAFE-1).
 #[test]
-fn safe_1_a_part_that_is_added_starts_in_place_once_no_other_host_is_busy() {
+fn safe_1_a_part_added_to_a_running_workload_starts_once_no_other_host_is_busy() {
     let b = incarnation(HOST_B, 1);
     let c = incarnation(HOST_C, 1);
     let id = WorkloadId(0);

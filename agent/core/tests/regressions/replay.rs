@@ -119,7 +119,7 @@ impl Recording {
     }
 }
 
-/// Records how host c falls silent for 1.7 s, and then returns.
+/// Returns a recording in which host c is silent for 1.7 s before it comes back.
 fn record_brief_silence(extra_config: &str) -> Recording {
     let [b, c] = peers();
     let mut recording = Recording::begin(extra_config);
@@ -185,7 +185,8 @@ fn a_replay_reports_the_first_input_with_a_different_outcome() {
     let mut other_events = recording.steps.clone();
     other_events[fence_step].outcome.events.clear();
 
-    // A recording of an earlier release is compared without its messages, but still with its decisions.
+    // For a recording from an earlier release, only the decisions are compared. A fence of a different host
+    // must still be detected.
     let mut other_victim = recording.steps.clone();
     for step in &mut other_victim {
         step.compares_records_only = true;
@@ -225,14 +226,14 @@ fn alarms_are_not_compared_in_a_recording_of_an_earlier_release() {
 }
 
 #[test]
-fn with_a_shorter_suspect_time_the_fence_comes_earlier() {
+fn a_what_if_replay_with_a_shorter_suspect_time_fences_earlier() {
     let recording = record_brief_silence("[timing]\nsuspect = \"1400ms\"\n");
     let decisions = recording.what_if("suspect=1020ms");
     let recorded_at = recorded_time(&decisions, is_fence).unwrap();
     let what_if_at = what_if_time(&decisions, is_fence).unwrap();
 
-    // The setting is 380 ms shorter. The fence may gain less than that, because it needs a new vote, which
-    // only arrives with the next recorded heartbeat.
+    // `suspect`, the silence after which a host counts as lost, is 380 ms shorter. The fence may move forward
+    // by less than that, because it needs a new vote, which only arrives with the next recorded heartbeat.
     assert!((180..=380).contains(&(recorded_at - what_if_at)), "{recorded_at} and {what_if_at}");
 
     // That is early enough for the power-off to be ordered before the host is back.
@@ -242,7 +243,7 @@ fn with_a_shorter_suspect_time_the_fence_comes_earlier() {
 }
 
 #[test]
-fn with_a_longer_suspect_time_there_is_no_fence_and_the_quorum_stays() {
+fn a_what_if_replay_with_a_longer_suspect_time_does_not_fence() {
     let recording = record_brief_silence("");
     let decisions = recording.what_if("suspect=2s");
     assert!(recorded_time(&decisions, is_fence).is_some());
@@ -257,7 +258,7 @@ fn with_a_longer_suspect_time_there_is_no_fence_and_the_quorum_stays() {
 }
 
 #[test]
-fn with_the_same_settings_nothing_differs() {
+fn a_what_if_replay_with_unchanged_settings_gives_the_same_decisions() {
     let recording = record_brief_silence("");
     for decision in recording.what_if("suspect=1020ms") {
         assert!(matches!(decision, ComparedDecision::Both(_)), "{decision:?}");

@@ -17,7 +17,7 @@ use crate::shop::{SHOP, Shop, WORKLOAD, host_b, initial_sync_set, notice, sync_s
 
 /// While the workload waits, the status and an alarm say which host has the newer data.
 #[test]
-fn safe_13_an_outdated_replica_waits_until_an_operator_accepts_the_loss() {
+fn safe_13_an_outdated_replica_waits_until_an_operator_accepts_the_data_loss() {
     let mut shop = Shop::new(SyncSet::default());
     let a = shop.bench.me();
     let primary_notice = |version, in_sync: &[Incarnation]| {
@@ -33,7 +33,7 @@ fn safe_13_an_outdated_replica_waits_until_an_operator_accepts_the_loss() {
     let refused = shop.accept_loss().unwrap_err().to_string();
     assert!(refused.starts_with("the replica of shop on b is in sync"), "{refused}");
 
-    // Host b continues without this replica, and is then lost for good.
+    // Host b continues without the replica on a, and is then lost for good.
     shop.run_with_peers(500, Some(&primary_notice(1, &[host_b()])));
     assert_eq!(
         replica_states(&shop.replication()),
@@ -125,8 +125,10 @@ fn writes_that_wait_for_a_lost_standby_raise_an_alarm_until_it_is_confirmed_off(
     assert_eq!(shop.alarm(AlarmCode::ReplicaFailed), None);
 }
 
+/// The order to rebuild a replica is carried out by the host of that replica, and warns the operator that
+/// only one in-sync replica will remain.
 #[test]
-fn an_operator_rebuilds_a_standby_on_the_standbys_host() {
+fn a_standby_is_rebuilt_only_after_it_has_left_the_sync_set() {
     let mut shop = Shop::new(SyncSet::default());
     let a = shop.bench.me();
     let primary_notice = |version, in_sync: &[Incarnation]| {
@@ -162,8 +164,9 @@ fn an_operator_rebuilds_a_standby_on_the_standbys_host() {
     );
 }
 
+/// Operators have accepted a loss of data on both hosts, so each replica has writes that the other lacks.
 #[test]
-fn after_two_accepted_losses_an_operator_chooses_the_data() {
+fn an_operator_chooses_the_data_when_replicas_have_diverged() {
     let mut shop = Shop::new(sync_set(&[1], 0, incarnation(HOST_A, 8), &[incarnation(HOST_A, 8)]));
     let notice_of_b = notice(
         sync_set(&[2], 0, incarnation(HOST_B, 8), &[incarnation(HOST_B, 8)]),
@@ -201,7 +204,7 @@ fn the_status_advises_adding_back_a_removed_host_that_has_the_data() {
 /// The only in-sync replica turns out to have been rolled back. The replica on b is not in the sync set, so
 /// it does not start by itself.
 #[test]
-fn a_host_whose_replica_is_unusable_reports_where_to_accept_the_loss() {
+fn a_host_whose_replica_is_unusable_tells_the_operator_how_to_recover() {
     let only_a = sync_set(&[], 1, incarnation(HOST_A, 8), &[incarnation(HOST_A, 8)]);
     for (state_on_b, remedy) in [
         (ReplicaState::Usable, "--accept-loss` on b"),

@@ -1,8 +1,8 @@
 //! Tests when a host may take over a workload with its replica after a failure or a split brain.
 //!
 //! The *sync set* lists the replicas that have every acknowledged write. Any other replica starts only if an
-//! operator accepts the loss, or if its host is a *successor*, which may lose writes up to `max_loss`. Hosts
-//! announce the sync set that they know in a *notice* in their heartbeats.
+//! operator accepts the loss of data, or if its host is a *successor*, which may lose writes up to
+//! `max_loss`. Hosts announce the sync set that they know in a *notice* in their heartbeats.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. Hosts a and b have a replica,
 //! and c has none.
@@ -29,7 +29,7 @@ use crate::replicas::{
 use crate::split_brain::report_workload_running;
 use crate::world::{World, world_config};
 
-/// Host b runs the workload without this replica, and then dies.
+/// Host b runs the workload without the replica on a, and then dies.
 #[test]
 pub(crate) fn safe_13_a_restarted_agent_remembers_that_its_replica_is_out_of_sync() {
     let mut bench = member_with_database("");
@@ -134,10 +134,10 @@ pub(crate) fn safe_13_a_successor_takes_over_only_within_max_loss() {
     }
 }
 
-/// Host b may have kept running the workload for weeks, with a configuration that does not list this host as
-/// a successor.
+/// Host a boots while b is off. Host b may have kept running the workload for weeks, with a configuration
+/// that does not list a as a successor. So host a must not take over by itself.
 #[test]
-pub(crate) fn safe_13_a_host_that_has_booted_alone_accepts_no_loss() {
+pub(crate) fn safe_13_a_successor_that_has_booted_alone_does_not_take_over() {
     let shop = "[[workload]]\nid = 0\nname = \"shop\"\nhosts = [\"a\", \"b\"]\npostgres = \"15/main\"\nmax_loss = \"1min\"\n";
     let mut world = World::new(&(world_config(2, 0) + shop), 1);
     let b = incarnation(HOST_B, 1);
@@ -152,7 +152,7 @@ pub(crate) fn safe_13_a_host_that_has_booted_alone_accepts_no_loss() {
     assert_eq!(world.runs_on(0), None, "{}", world.event_log());
 }
 
-/// Two hosts have written independently, each after an operator accepted a loss there.
+/// Two hosts have written independently, each after an operator accepted a loss of data there.
 #[test]
 fn safe_13_an_operator_chooses_between_diverged_replicas() {
     let mut bench = member_with_database("");
@@ -262,10 +262,10 @@ pub(crate) fn safe_13_a_replica_follows_no_primary_after_a_split_brain() {
     assert!(bench.has_alarm("Choose the data to keep"));
 }
 
-/// This host ran the workload alone after an operator accepted a loss, and has rebooted since. Host b has run
-/// the workload all the time.
+/// Host a ran the workload alone after an operator accepted a loss of data, and has rebooted since. Host b
+/// has run the workload all the time.
 #[test]
-fn safe_13_the_sync_sets_reveal_a_split_brain_that_a_reboot_has_ended() {
+fn safe_13_a_past_split_brain_is_detected_from_the_sync_sets() {
     let mut bench = member_with_database("");
     let b = incarnation(HOST_B, 1);
     let before = incarnation(HOST_A, 9);
@@ -336,8 +336,8 @@ fn the_status_shows_the_takeover_delay_while_the_agent_of_the_primary_restarts()
     assert_eq!(wait_ms(&bench), Some(bench.cluster.timing.restart_hold.0 - 500));
 }
 
-/// A restore may have replaced the data on the last primary, so the database must start there. The host may
-/// be degraded only because of the load of that restore.
+/// A restore may have replaced the data on the last primary, so the database must start there. This holds
+/// even if that host reports degraded health, which the load of the restore itself can cause.
 #[test]
 fn a_stopped_database_starts_on_its_last_primary_even_if_degraded() {
     let mut bench = member_with_database("");

@@ -31,12 +31,14 @@ use crate::common::{
 
 pub(crate) const SHOP: WorkloadId = WorkloadId(0);
 
-/// Returns host a as a member, with a replica of a PostgreSQL database that has these extra settings.
+/// Returns a test bench in which host a is a member, and has a replica of a PostgreSQL database with these
+/// extra settings.
 pub(crate) fn member_with_database(extra_config: &str) -> Bench {
     with_database(extra_config, true)
 }
 
-/// Returns host a with a replica of a PostgreSQL database, before it has been admitted.
+/// Returns a test bench in which host a has a replica of a PostgreSQL database, but has not been admitted
+/// yet.
 fn joining_host_with_database() -> Bench {
     with_database("", false)
 }
@@ -107,8 +109,8 @@ pub(crate) fn run_with_notice(
                 && from == incarnation(HOST_B, 1)
             {
                 heartbeat.replica_notices = [notice.clone()].into_iter().collect();
-                // A generation in the sync set means that an operator has accepted a loss of data on b. Host
-                // b may then lack writes from host a, so it refuses the workload.
+                // An entry in `generations` means that an operator has accepted a loss of data on b. Host b
+                // may then lack writes from host a, so it refuses the workload.
                 if !notice.sync_set.generations.is_empty() {
                     heartbeat.refused_workloads.insert(SHOP);
                 }
@@ -235,7 +237,7 @@ pub(crate) fn safe_13_an_outdated_notice_allows_no_takeover() {
 /// here. Host b then removes a from the sync set, and stops replicating to it once a has confirmed that. Host
 /// a must close its replica before it confirms, so that the virtual machine cannot arrive on outdated data.
 #[test]
-pub(crate) fn safe_13_an_open_replica_is_closed_before_it_leaves_the_sync_set() {
+pub(crate) fn safe_13_a_replica_opened_for_a_migration_is_closed_before_it_leaves_the_sync_set() {
     let parts = r#"parts = [{ drbd = "shop" }, { libvirt = { domain = "shop", migrate = true, state = "/dev/drbd100" } }]"#;
     let mut bench = with_replicated_parts(parts, true);
     let [b, c] = peers();
@@ -263,7 +265,7 @@ pub(crate) fn safe_13_an_open_replica_is_closed_before_it_leaves_the_sync_set() 
     run_with_b_as_primary(&mut bench, 200, &alone);
     assert_eq!(announced_sync_set(&bench), alone);
 
-    // The kill has not closed the replica, so it is repeated.
+    // The replica is still open after the kill, so the kill is repeated.
     bench.workload_actions.clear();
     report_replica(&mut bench, ReplicaReport::OpenForMigration);
     report_workload(&mut bench, WorkloadReport::StateObserved(WorkloadRunState::Stopped));
@@ -271,8 +273,8 @@ pub(crate) fn safe_13_an_open_replica_is_closed_before_it_leaves_the_sync_set() 
     assert_eq!(bench.workload_actions.last(), Some(&(SHOP, WorkloadAction::Kill)));
 }
 
-/// The power may fail between any two steps. Their order must ensure that every replica that is allowed to
-/// start afterwards has all acknowledged writes.
+/// Removing or adding a replica takes several steps, and the power may fail between any two of them. At each
+/// point, every replica that would be allowed to start must have all acknowledged writes.
 #[test]
 pub(crate) fn safe_13_a_primary_removes_a_replica_and_adds_it_again_in_a_safe_order() {
     let mut bench = member_with_database("");
@@ -345,7 +347,8 @@ pub(crate) fn safe_13_a_primary_removes_a_replica_and_adds_it_again_in_a_safe_or
     assert_eq!(announced_sync_set(&bench), rejoined);
 }
 
-/// Returns the hosts and the number of the last order that says which standbys a write must wait for.
+/// Returns the standbys that writes must wait for according to the engine's last order, and the sequence
+/// number of that order.
 pub(crate) fn last_wait_order(bench: &Bench) -> (Vec<HostId>, u64) {
     let last = bench.actions.iter().rev().find_map(|(_, action)| match action {
         EngineAction::Replica {
@@ -360,7 +363,7 @@ pub(crate) fn last_wait_order(bench: &Bench) -> (Vec<HostId>, u64) {
 /// unreachable, it still considers itself a successor, and could take over. So the primary stores a sync set
 /// without c only after it has heard from c.
 #[test]
-pub(crate) fn safe_13_a_successor_is_removed_only_when_it_is_heard() {
+pub(crate) fn safe_13_a_successor_is_removed_only_once_it_is_reachable() {
     let before = member_with_database("max_loss = \"1min\"\n");
     let me = before.me();
     let b = incarnation(HOST_B, 1);
@@ -398,7 +401,8 @@ pub(crate) fn safe_13_a_delayed_heartbeat_of_a_dead_host_changes_no_sync_set() {
     assert!(announced_sync_set(&bench).complete_replicas.contains(&me), "{:?}", announced_sync_set(&bench));
 }
 
-/// The members do not wait for a joining host to confirm a sync set, so that host must not pass one on.
+/// The members do not wait for a joining host to confirm a sync set, so that host must not adopt and announce
+/// the sync sets of other hosts.
 #[test]
 pub(crate) fn safe_13_a_joining_host_adopts_no_sync_set() {
     let mut bench = joining_host_with_database();

@@ -1,6 +1,6 @@
 //! Tests isolation by SCSI persistent reservations.
 //!
-//! Each host registers a key with the shared disk before it joins the cluster. The coordinator *isolates* a
+//! Each host registers a key with the shared disk before it joins the cluster. Another member *isolates* a
 //! lost host by removing that key, after which the disk rejects the host's writes. A host must never undo
 //! this by registering again.
 //!
@@ -50,10 +50,9 @@ fn cluster_with_reservations() -> Arc<Cluster> {
 /// The device that registers and removes the key of host a.
 const OWN_KEY: DeviceId = DeviceId(4);
 
-/// A host registers its key only before it is admitted. If the host registered later, it could undo its own
-/// isolation.
+/// Once it is admitted, the host does not repeat the registration, because that could undo its own isolation.
 #[test]
-fn a_host_registers_its_key_before_it_is_admitted_and_never_again() {
+fn a_host_registers_its_key_before_it_is_admitted() {
     let [b, c] = peers();
     let mut bench = Bench::start(cluster_with_reservations(), StateFileContent::Absent, START_MS);
     bench.process_actions();
@@ -130,7 +129,7 @@ fn a_key_is_removed_only_from_a_host_that_has_announced_its_admission() {
     bench.complete_san_order(DeviceCommand::Off, DeviceReading::Off);
     assert!(bench.announces_isolated(incarnation(HOST_C, 1)));
 
-    // This agent process has never heard c, so c may still be registering its key.
+    // This agent process has never received a heartbeat from c, so c may still be registering its key.
     let mut saved = admitted_state();
     saved.electorate = vec![bench.me(), b, incarnation(HOST_C, 1)];
     let mut restarted =
@@ -141,7 +140,7 @@ fn a_key_is_removed_only_from_a_host_that_has_announced_its_admission() {
     assert_eq!(restarted.last_order(SAN), None);
 }
 
-/// Returns host a as a member of a cluster with b and c that uses reservations.
+/// Returns a test bench in which host a is a member of a cluster with b and c that uses reservations.
 fn member_with_reservations() -> Bench {
     let [b, c] = peers();
     let mut saved = admitted_state();
@@ -155,8 +154,8 @@ fn member_with_reservations() -> Bench {
     bench
 }
 
-/// Reports a failed test of the key of host a. Returns how often the engine has ordered its registration so
-/// far.
+/// Tells the engine that the periodic test of the device `OWN_KEY` has failed. Returns how often the engine
+/// has ordered the key of host a to be registered so far.
 fn fail_own_device_test(bench: &mut Bench, failure: DeviceError) -> usize {
     bench.engine.handle_fence_path_test(OWN_KEY, Err(failure), Time(bench.now));
     bench.process_actions();
@@ -171,7 +170,8 @@ fn not_reserved() -> DeviceError {
     DeviceError::NotReserved { detail: "the disk is not reserved".to_owned() }
 }
 
-/// The device's acknowledgement does not clear the alarm. Only a successful test of the device does.
+/// The disk has lost its reservation, so the host raises an alarm and registers its key again. An
+/// acknowledgement of the registration does not clear the alarm. Only a successful test of the device does.
 #[test]
 fn a_member_restores_a_lost_reservation() {
     let [b, c] = peers();

@@ -19,7 +19,8 @@ fn restarted(bench: &Bench) -> Bench {
     )
 }
 
-/// The BMC of c is lost together with its host, so only the watchdog can prove that c is dead.
+/// Host c and its BMC are both lost, so c counts as dead only once its watchdog must have reset it. If the
+/// agent on host a restarts, it begins that wait again.
 #[test]
 pub(crate) fn ce72_a_restarted_agent_restarts_the_wait_for_a_peers_watchdog() {
     let [b, c] = peers();
@@ -35,6 +36,8 @@ pub(crate) fn ce72_a_restarted_agent_restarts_the_wait_for_a_peers_watchdog() {
     assert!(bench.is_dead(c));
 }
 
+/// Only one fence is allowed within `budget_window`. An earlier fence must stop counting when its own window
+/// ends, even if that fence happened before this host booted.
 #[test]
 pub(crate) fn ce72_a_fence_from_before_the_boot_keeps_its_age() {
     let b = incarnation(HOST_B, 1);
@@ -57,8 +60,9 @@ pub(crate) fn ce72_a_fence_from_before_the_boot_keeps_its_age() {
     assert!(bench.hosts_ordered_off() == [HOST_C] && bench.now < START_MS + 15_000);
 }
 
-/// Host b crashes, and c notices that first. For a moment, the view of host a consists of a and b. If a then
-/// granted the old vote request from b, it could not vote for its own next view until that vote had expired.
+/// Host b crashes, and c notices that first. For a moment, the view of host a consists of a and b. If host a
+/// then granted the last vote request of b, that vote would block host a from voting for the new view of a
+/// and c until the vote expired.
 #[test]
 fn ce74_a_crashed_host_gets_no_late_vote() {
     let [b, c] = peers();

@@ -65,7 +65,7 @@ fn a_workload_that_fails_on_every_host_is_retried_at_growing_intervals() {
     assert_eq!((bench.start_times().len(), bench.next_try_ms()), (starts.len(), None));
     assert!(bench.last_heartbeat().refused_workloads.contains(WORKLOAD));
 
-    // Host b has failed too. The last failure on a is older, so a retries first.
+    // Host b has failed too. The last failure on host a is older, so host a retries first.
     bench.run_with_edited_peers(500, &peers(), b_refuses);
     assert_eq!(bench.start_times().len(), starts.len() + 1);
     bench.report(WorkloadReport::Started);
@@ -106,8 +106,8 @@ fn a_workload_that_no_other_host_can_start_returns_to_the_drained_host() {
     assert_eq!(bench.workload_actions[3..], [(WORKLOAD, WorkloadAction::Stop)]);
 }
 
-/// The workload runs on the drained host b, after it has failed on a. Host a keeps refusing it until an
-/// operator reports a repair, so that the working instance is not stopped.
+/// The workload runs on the drained host b, after it has failed on a. Host a keeps refusing the workload
+/// until an operator reports a repair, so that the working instance is not stopped.
 #[test]
 fn a_workload_does_not_leave_a_drained_host_for_one_where_it_failed() {
     let mut bench = Bench::new(3, "", &peers());

@@ -3,7 +3,8 @@
 //!
 //! The host first gives its peers time to report the same fault, and does not reboot if that would do more
 //! harm than good. The probe `core` asks for a reboot when it fails, and the probe `gate` only for a move of
-//! the workloads. A probe gets its *verdict* after several samples in a row.
+//! the workloads. A probe gets its *verdict*, such as healthy or failed, after several samples in a row with
+//! the same result.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts.
 //!
@@ -16,13 +17,15 @@ use palisade_proto::message::MemberPresence;
 use palisade_proto::{Time, WorkloadId};
 
 use crate::common::{HOST_B, HOST_C, START_MS, incarnation, parse_cluster};
-use crate::health::{HOLD_MS, cluster_with_probes, config_with_probes, healthy_member, healthy_member_of};
+use crate::health::{
+    PEER_REPORT_WAIT_MS, cluster_with_probes, config_with_probes, healthy_member, healthy_member_of,
+};
 
 #[test]
 fn a_host_fences_itself_after_the_peers_have_had_time_to_report() {
     let mut bench = healthy_member("");
     bench.fail_probe("core");
-    bench.run_with_failures_on_b(HOLD_MS - 50, &[]);
+    bench.run_with_failures_on_b(PEER_REPORT_WAIT_MS - 50, &[]);
     assert!(!bench.has_rebooted());
     bench.run_with_failures_on_b(100, &[]);
     assert!(bench.has_rebooted());
@@ -35,8 +38,8 @@ fn a_host_fences_itself_after_the_peers_have_had_time_to_report() {
     assert_eq!(bench.sent_heartbeats.len(), sent_count);
 }
 
-/// A peer may lack the probe, have no room to list it in its heartbeat, or be too old to report it. In each
-/// case the probe may be failing there too (SAFE-8).
+/// A peer may lack the probe, have no room to list it in its heartbeat, or run a release that is too old to
+/// report it. In each case the probe may be failing there too (SAFE-8).
 #[test]
 fn safe_8_a_peer_that_cannot_report_a_probe_does_not_count_as_healthy() {
     for case in ["another configuration", "no room", "an older agent"] {
@@ -62,21 +65,22 @@ fn safe_8_an_early_verdict_waits_for_the_samples_of_the_peers() {
     bench.report_probes(&[("core", ProbeVerdict::Unknown, ProbeVerdict::Failed)]);
     bench.run_with_failures_on_b(100, &[]);
     bench.fail_probe("core");
-    bench.run_with_failures_on_b(3 * 500 + HOLD_MS - 50, &[]);
+    bench.run_with_failures_on_b(3 * 500 + PEER_REPORT_WAIT_MS - 50, &[]);
     assert!(!bench.has_rebooted());
     bench.run_with_failures_on_b(100, &[]);
     assert!(bench.has_rebooted());
 }
 
-/// Self-fencing must not depend on the journal, whether that fails or never answers (SAFE-5).
+/// Self-fencing must not depend on the journal (the audit log), whether writing to it fails or hangs
+/// (SAFE-5).
 #[test]
-fn safe_5_a_host_fences_itself_although_its_journal_is_lost() {
+fn safe_5_a_host_fences_itself_even_if_its_journal_is_unwritable() {
     let mut bench = healthy_member("");
     bench.disk_hangs = true;
     bench.engine.handle_journal_state(Some("no answer".to_owned()), Time(bench.now));
     bench.process_actions();
     bench.fail_probe("core");
-    bench.run_with_failures_on_b(HOLD_MS + 50, &[]);
+    bench.run_with_failures_on_b(PEER_REPORT_WAIT_MS + 50, &[]);
     assert!(bench.has_rebooted());
 }
 
@@ -121,7 +125,7 @@ fn a_host_that_the_others_need_for_their_quorum_does_not_fence_itself() {
     let c = incarnation(HOST_C, 1);
     bench.run_editing_b(1_500, |_| ());
 
-    // Host c leaves, so that a and b remain without a witness.
+    // Host c leaves, so that a and b remain, with no tie-breaker.
     let mut heartbeat = bench.heartbeat_from(c, bench.peer_seq() + 1, &[incarnation(HOST_B, 1), c]);
     heartbeat.max_wire_version = 3;
     heartbeat.presence = MemberPresence::Left;
@@ -146,7 +150,7 @@ fn a_host_that_the_others_need_for_their_quorum_does_not_fence_itself() {
 fn a_host_that_cannot_stop_a_workload_for_a_move_fences_itself() {
     let mut bench = healthy_member("");
     bench.fail_probe("gate");
-    bench.run_with_failures_on_b(HOLD_MS + 50, &[]);
+    bench.run_with_failures_on_b(PEER_REPORT_WAIT_MS + 50, &[]);
     assert_eq!(bench.workload_actions, [(WorkloadId(0), WorkloadAction::Stop)]);
     bench.report(WorkloadReport::StopFailed("no end".to_owned()));
     assert_eq!(bench.workload_actions.last(), Some(&(WorkloadId(0), WorkloadAction::Kill)));
@@ -160,7 +164,7 @@ fn a_host_that_cannot_stop_a_workload_for_a_move_fences_itself() {
 /// A failed start may leave a process that survives a kill. The driver reports an unknown state while it
 /// keeps trying.
 #[test]
-fn a_host_that_cannot_end_a_failed_start_fences_itself() {
+fn a_host_that_cannot_clean_up_after_a_failed_start_fences_itself() {
     let mut bench = healthy_member("");
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::PartlyRunning(
         "part 2 has stopped".to_owned(),
@@ -168,10 +172,11 @@ fn a_host_that_cannot_end_a_failed_start_fences_itself() {
     assert_eq!(bench.workload_actions, [(WorkloadId(0), WorkloadAction::Start)]);
     bench.report(WorkloadReport::StateObserved(WorkloadRunState::Unknown("in the kernel".to_owned())));
     bench.fail_probe("gate");
-    bench.run_with_failures_on_b(HOLD_MS + 50, &[]);
+    bench.run_with_failures_on_b(PEER_REPORT_WAIT_MS + 50, &[]);
     assert!(bench.has_rebooted());
 }
 
+/// Shadow mode is a dry run of fencing.
 #[test]
 fn in_shadow_mode_no_host_fences_itself() {
     let mut bench = healthy_member("[fencing]\nmode = \"shadow\"\n");

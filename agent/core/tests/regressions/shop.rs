@@ -59,13 +59,13 @@ pub(crate) struct Shop {
 #[derive(Default)]
 pub(crate) struct Script {
     /// Whether the keeper reports that an administrator has replaced the data.
-    pub(crate) awaits_recovery: bool,
+    pub(crate) reports_replaced_data: bool,
     /// The `standby_timeout` that b announces.
     standby_timeout: Option<Duration>,
 }
 
 impl Shop {
-    /// Returns host a with a usable replica, and with this sync set stored on its disk.
+    /// Creates a fixture in which host a has a usable replica, with this sync set stored on its disk.
     pub(crate) fn new(sync_set: SyncSet) -> Self {
         Self::with_workload(WORKLOAD, sync_set)
     }
@@ -88,7 +88,8 @@ impl Shop {
         shop
     }
 
-    /// Returns host a as the primary, with b as a standby that is in sync and announces this timeout.
+    /// Creates a fixture in which host a is the primary, and b is an in-sync standby that announces this
+    /// timeout.
     pub(crate) fn with_standby(workload: &str, standby_timeout: Option<Duration>) -> Self {
         let mut shop = Self::with_workload(workload, initial_sync_set());
         shop.script.standby_timeout = standby_timeout;
@@ -104,8 +105,9 @@ impl Shop {
         self.bench.process_actions();
     }
 
-    /// Advances the clock while c sends heartbeats, and b too if it has a notice. Host b reports that it runs
-    /// the workload if the notice has `is_in_force` set. The keeper on a carries out all orders.
+    /// Advances the clock while c sends heartbeats. If `notice_of_b` is set, b also sends heartbeats, which
+    /// carry that notice. Host b reports that it runs the workload if the notice has `is_in_force` set. The
+    /// keeper on a carries out all orders.
     pub(crate) fn run_with_peers(&mut self, ms: u64, notice_of_b: Option<&ReplicaNotice>) {
         let members: &[Incarnation] = if notice_of_b.is_some() { &[host_b(), host_c()] } else { &[host_c()] };
         for _ in 0..ms / 50 {
@@ -138,7 +140,7 @@ impl Shop {
         while let Some(index) = self.bench.actions.iter().position(|(_, action)| is_order(action)) {
             match self.bench.actions.remove(index).1 {
                 EngineAction::Replica { order: ReplicaOrder::StoreSyncSet(sync_set), .. } => {
-                    if self.script.awaits_recovery {
+                    if self.script.reports_replaced_data {
                         self.report(ReplicaReport::DataReplaced);
                     }
                     self.report(ReplicaReport::SyncSetStored(sync_set));
@@ -169,7 +171,7 @@ impl Shop {
         }
     }
 
-    /// Advances the clock while b follows the primary on a, and repeats its sync set.
+    /// Advances the clock while b follows the primary on a, and confirms each sync set that a announces.
     pub(crate) fn run_with_standby(&mut self, ms: u64) {
         self.run_with_lagging_standby(ms, None);
     }

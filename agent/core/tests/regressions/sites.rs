@@ -38,15 +38,16 @@ fn uneven_sites() -> String {
         + WITNESS
 }
 
-/// A reload removes the sites from the configuration. Under the new rule, a and b form a quorum, and under
-/// the old rule, c and the witness do. The old rule must therefore apply until all members have reloaded.
+/// A reload removes the sites from the configuration. Without sites, a and b form a quorum, and with sites, c
+/// and the witness do. The old site layout must therefore apply until all members have reloaded.
 #[test]
 pub(crate) fn rule_3_the_old_site_layout_applies_until_all_members_have_reloaded() {
     for (reloaded, is_quorate) in [(&[0, 1][..], false), (&[0, 1, 2], true)] {
         let mut world = World::new(&uneven_sites(), 3);
         world.run_until(20_000, "all quorate", World::all_quorate);
         world.reload(&(world_config(3, 1) + WITNESS), reloaded);
-        // The agent restarts twice, because only the second process finds the new sites in its saved state.
+        // The old layout must survive restarts of the agent. The test restarts it twice, because only the
+        // second process starts from a saved state that already contains the new layout.
         for _ in 0..2 {
             world.restart_agent(HOST_A);
             world.run_until(3_000, "all quorate", World::all_quorate);
@@ -59,7 +60,7 @@ pub(crate) fn rule_3_the_old_site_layout_applies_until_all_members_have_reloaded
 }
 
 #[test]
-pub(crate) fn rule_3_a_heartbeat_from_before_the_change_shows_no_agreement() {
+pub(crate) fn rule_3_a_heartbeat_from_before_a_site_change_does_not_confirm_the_change() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, WITNESS, &[b, c]);
     bench.run_with_peers(1_500, &[b, c]);
@@ -79,7 +80,8 @@ pub(crate) fn rule_3_a_heartbeat_from_before_the_change_shows_no_agreement() {
     assert_eq!(bench.saved.former_sites, []);
 }
 
-/// Returns two sites, of which north is preferred. A database runs on c, and has a replica on a.
+/// Returns a simulated cluster with two sites, of which north is preferred. A database runs on c, and has a
+/// replica on a.
 pub(crate) fn with_database(settings: &str) -> World {
     let text = two_sites().replace("name = \"t\"\n", "name = \"t\"\npreferred_site = \"north\"\n");
     let shop = "[[workload]]\nid = 1\nname = \"shop\"\nhosts = [\"c\", \"a\"]\npostgres = \"15/main\"\n";
@@ -135,8 +137,10 @@ pub(crate) fn rule_8_an_unreachable_site_raises_one_alarm() {
     assert_eq!(status.sites[1].state, SiteState::Unreachable);
 }
 
+/// Hosts declare a silent site lost after `suspect`, and only then ask the witness for its vote. That vote
+/// must arrive before the grace period ends, when hosts without a quorum kill their workloads.
 #[test]
-pub(crate) fn rule_10_the_survivors_must_get_the_witness_before_their_grace_ends() {
+pub(crate) fn rule_10_a_suspect_time_that_outlasts_the_grace_period_is_reported_as_unsafe() {
     let hazards =
         |suspect: &str| parse(&format!("{}[timing]\nsuspect = \"{suspect}\"\n", two_sites())).hazards.len();
     assert_eq!(["2999ms", "3s", "5s"].map(hazards), [0, 1, 1]);

@@ -1,8 +1,9 @@
 //! Tests the last line of defence: what happens if a workload runs on two hosts despite all other rules.
 //!
 //! Both sides raise an alarm, and a fixed rule decides which of them kills the workload. The sides may be
-//! members of one cluster, or two clusters. A *lineage* identifies a cluster by the cold start that formed
-//! it. A prefix such as `ce59` gives the number of a counterexample in `witness/proto/PROTOCOL.md`.
+//! members of one cluster, or two clusters. A *lineage* identifies a cluster by the event in which its first
+//! hosts formed it (a cold start). The side that *gives way* kills its instance. A prefix such as `ce59`
+//! gives the number of a counterexample in `witness/proto/PROTOCOL.md`.
 
 use palisade_core::action::{WorkloadAction, WorkloadReport, WorkloadRunState};
 use palisade_core::persisted::{PersistedState, StateFileContent};
@@ -18,7 +19,7 @@ use crate::pending_power_offs::run_with_bmcs;
 
 const DB: WorkloadId = WorkloadId(0);
 
-/// Returns `host` as a member of a cluster with `others`, with the workload running.
+/// Returns a test bench in which `host` runs the workload, as a member of a cluster with `others`.
 fn running_member(host: u8, others: &[Incarnation]) -> Bench {
     let start = |saved| {
         Bench::start_on_host(host, test_cluster(3, ""), StateFileContent::Found(Box::new(saved)), START_MS)
@@ -91,7 +92,7 @@ pub(crate) fn ce59_the_member_with_the_higher_id_kills_a_duplicate_workload() {
 /// A host that resumes after a freeze first learns that it has been declared dead, and only later that its
 /// workload runs elsewhere. The first of these messages must be enough to raise the alarm.
 #[test]
-pub(crate) fn ce73_a_host_that_is_declared_dead_while_it_runs_a_workload_raises_the_alarm() {
+pub(crate) fn ce73_a_host_that_is_declared_dead_while_it_runs_a_workload_reports_a_split_brain() {
     let members = peers();
     for (mut bench, alarms) in [(running_member(0, &members), 1), (Bench::new(3, "", &members), 0)] {
         let me = bench.me();

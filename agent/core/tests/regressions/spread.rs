@@ -1,7 +1,8 @@
 //! Tests the setting `spread`, which places each workload on the host with the most free memory.
 //!
-//! The placement and the forecast of a drain must choose the same hosts. The engine under test runs on host
-//! a, and the test plays the other hosts.
+//! The forecast, which predicts where workloads would go if a host were emptied (drained), must choose the
+//! same hosts as the actual placement. The engine under test runs on host a, and the test plays the other
+//! hosts.
 
 use palisade_core::status::DepartureKind;
 use palisade_proto::message::MEMORY_UNIT;
@@ -10,8 +11,9 @@ use palisade_proto::{Time, WorkloadId};
 
 use crate::common::{Bench, HOST_B, HOST_C, HOST_D, incarnation};
 
-/// Returns host a as the coordinator of six guests of 4 GiB each. Host b runs the first two. Host d runs the
-/// others if `d_runs` is set, and refuses them otherwise.
+/// Returns a test bench in which host a decides where six guests (virtual machines) of 4 GiB each run. Hosts
+/// b and c have `b_gib` and `c_gib` of memory. Host b runs the first two guests. Host d runs the others if
+/// `d_runs` is set, and refuses them otherwise.
 fn coordinator_of_guests(setting: &str, [b_gib, c_gib]: [u64; 2], d_runs: bool) -> Bench {
     let guest = |id| {
         format!(

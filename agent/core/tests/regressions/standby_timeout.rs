@@ -43,7 +43,7 @@ pub(crate) fn safe_13_a_primary_drops_only_a_standby_that_has_promised_a_timeout
 }
 
 #[test]
-fn safe_13_the_timeout_restarts_after_the_primary_has_lost_its_quorum() {
+fn safe_13_standby_timeout_restarts_after_the_primary_has_lost_its_quorum() {
     let mut shop = Shop::with_standby(&workload_config(Some("10s")), Some(Duration::secs(10)));
     shop.report(ReplicaReport::StandbyLagging(host_b().host));
     shop.run_with_peers(8_000, None);
@@ -53,7 +53,7 @@ fn safe_13_the_timeout_restarts_after_the_primary_has_lost_its_quorum() {
 }
 
 #[test]
-fn safe_13_a_timed_out_standby_must_hear_the_primary_before_a_takeover() {
+fn safe_13_a_timed_out_standby_takes_over_only_after_new_contact_with_the_primary() {
     for (silence_ms, hears_primary, takes_over) in
         [(5_000, false, true), (11_000, false, false), (11_000, true, true)]
     {

@@ -1,8 +1,8 @@
 //! Tests that the limits on the timing settings are needed (SAFE-10).
 //!
 //! With a setting just inside a limit, a healthy host keeps its workload. With one beyond the limit, the host
-//! kills it, and the configuration reports a *hazard*: a setting that is known to be unsafe. The engine under
-//! test runs on host a, and the test plays the other hosts.
+//! kills the workload, and the configuration reports a *hazard*: a setting that is known to be unsafe. The
+//! engine under test runs on host a, and the test plays the other hosts.
 //!
 //! A tag such as SAFE-10, or the test prefix `safe_10`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
@@ -12,10 +12,10 @@ use palisade_proto::{Incarnation, Time, WorkloadId};
 
 use crate::common::{Bench, HOST_B, WITNESS, incarnation, test_cluster};
 
-/// Returns whether host a kills its workload after it has lost b, if the witness takes `round_trip` ms to
-/// answer. The witness is the tie-breaker on a third machine. Host b ran more workloads, so a gives b a head
-/// start before it asks the witness.
-fn survivor_kills_workload(timing: &str, round_trip: u64) -> bool {
+/// Returns whether host a kills its workload after it has lost b, if the witness takes `round_trip_ms` to
+/// answer. The witness is the tie-breaker on a third machine. Host b ran more workloads, so host a gives b a
+/// head start before it asks the witness.
+fn survivor_kills_workload(timing: &str, round_trip_ms: u64) -> bool {
     let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, &format!("[timing]\n{timing}\n{WITNESS}"), &[b]);
     bench.run_with_peers(2_500, &[b]);
@@ -36,7 +36,7 @@ fn survivor_kills_workload(timing: &str, round_trip: u64) -> bool {
     for _ in 0..12_000 {
         bench.advance(1);
         while let Some((requested_at, action)) = bench.actions.get(answered).cloned()
-            && requested_at + round_trip <= bench.now
+            && requested_at + round_trip_ms <= bench.now
         {
             answered += 1;
             if let EngineAction::AskWitness(request) = action {
@@ -47,19 +47,22 @@ fn survivor_kills_workload(timing: &str, round_trip: u64) -> bool {
     bench.workload_actions.iter().any(|(_, action)| *action == WorkloadAction::Kill)
 }
 
+/// A host asks the witness only after its peer has been silent for `suspect`. The vote must arrive before the
+/// host has been without a quorum for `grace`, when it kills its workloads.
 #[test]
-fn safe_10_a_survivor_has_the_vote_of_the_witness_before_its_grace_is_over() {
+fn safe_10_the_suspect_time_must_leave_a_survivor_time_to_ask_the_witness() {
     for (suspect, kills) in [("3199ms", false), ("3300ms", true)] {
         let timing = format!("suspect = \"{suspect}\"\nrestart_hold = \"5s\"");
-        let round_trip = 200;
-        assert_eq!(survivor_kills_workload(&timing, round_trip), kills, "suspect = {suspect}");
+        let round_trip_ms = 200;
+        assert_eq!(survivor_kills_workload(&timing, round_trip_ms), kills, "suspect = {suspect}");
         let cluster = test_cluster(2, &format!("[timing]\n{timing}\n{WITNESS}"));
         assert_eq!(cluster.hazards.is_empty(), !kills, "{:?}", cluster.hazards);
     }
 }
 
+/// In a cluster of two hosts without a witness, a host has no quorum while the agent of its peer restarts.
 #[test]
-fn safe_10_without_a_witness_the_restart_of_one_agent_does_not_kill_the_workload_of_the_other() {
+fn safe_10_the_grace_period_must_cover_the_restart_of_a_peers_agent() {
     for (grace, kills) in [(1412, false), (1300, true)] {
         assert_eq!(
             kills_workload_when_peer_departs(grace, MemberPresence::AgentRestarting),
@@ -72,7 +75,7 @@ fn safe_10_without_a_witness_the_restart_of_one_agent_does_not_kill_the_workload
     }
 }
 
-/// The agent uses such a configuration, but warns about it.
+/// The agent accepts a configuration with unsafe timing settings, but warns about it.
 #[test]
 fn safe_10_unsafe_timing_settings_raise_an_alarm() {
     let b = incarnation(HOST_B, 1);

@@ -19,9 +19,9 @@ use crate::pending_power_offs::run_with_bmcs;
 
 const ONE_HOUR_MS: u32 = 3_600_000;
 
-/// Advances the clock while no peer is heard, and the witness votes for this host. The witness reports for
-/// how long it has not voted for a group without this host. `None` stands for an older witness, which cannot
-/// report that.
+/// Advances the clock while all peers are silent, and the witness votes for this host. The witness reports
+/// for how long it has not voted for a group without this host. `None` stands for an older witness, which
+/// cannot report that.
 fn run_with_witness_only(bench: &mut Bench, ms: u64, not_excluded_for_ms: Option<u32>) {
     for _ in 0..ms / 50 {
         run_with_bmcs(bench, 50, &[], DeviceReading::On, |_| ());
@@ -47,7 +47,8 @@ fn run_with_witness_only(bench: &mut Bench, ms: u64, not_excluded_for_ms: Option
     }
 }
 
-/// Returns host a of two, after both its peer and the witness have been silent for a while.
+/// Returns a test bench for host a in a cluster of two hosts. Host a has lost its quorum, because both its
+/// peer and the witness have been silent for a while.
 fn after_quorum_gap(timing: &str) -> Bench {
     let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, &format!("{timing}{WITNESS}"), &[b]);
@@ -58,7 +59,7 @@ fn after_quorum_gap(timing: &str) -> Bench {
 }
 
 #[test]
-pub(crate) fn ce70_a_witness_that_has_voted_for_no_other_host_ends_the_wait() {
+pub(crate) fn ce70_a_host_fences_at_once_if_the_witness_has_not_voted_to_exclude_it() {
     for (not_excluded_for_ms, is_fenced) in [(Some(ONE_HOUR_MS), true), (Some(2_000), false), (None, false)] {
         let mut bench = after_quorum_gap("");
         run_with_witness_only(&mut bench, 3_000, not_excluded_for_ms);
@@ -76,7 +77,7 @@ fn a_late_witness_is_not_mistaken_for_the_restart_of_a_switch() {
 }
 
 #[test]
-fn a_peer_that_has_voted_for_no_other_host_ends_the_wait() {
+fn a_host_fences_at_once_if_its_peer_has_not_voted_to_exclude_it() {
     let [b, c] = peers();
     for (not_excluded_ms, is_fenced) in [(ONE_HOUR_MS, true), (2_000, false)] {
         let mut bench = Bench::new(3, "", &[b, c]);
@@ -93,7 +94,7 @@ fn a_peer_that_has_voted_for_no_other_host_ends_the_wait() {
 /// The vote history says for how long a host has not voted for a group that excludes a member. A host
 /// announces it only if all hosts that it can reach have been without a quorum.
 #[test]
-fn the_vote_history_is_announced_only_after_a_shared_gap() {
+fn the_vote_history_is_announced_only_after_all_reachable_hosts_lost_their_quorum() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     run_with_bmcs(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
@@ -112,7 +113,7 @@ fn the_vote_history_is_announced_only_after_a_shared_gap() {
 /// During the gap, b and c may have had a quorum without the witness. Host c has left since, so the reports
 /// of the remaining voters do not rule out a power-off, and the wait continues.
 #[test]
-pub(crate) fn ce70_the_wait_continues_if_a_voter_has_left_since_the_gap() {
+pub(crate) fn ce70_a_host_delays_its_fence_if_a_voter_has_left_since_the_quorum_gap() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, WITNESS, &[b, c]);
     run_with_bmcs(&mut bench, 2_500, &[b, c], DeviceReading::On, |_| ());
@@ -123,16 +124,22 @@ pub(crate) fn ce70_the_wait_continues_if_a_voter_has_left_since_the_gap() {
     assert!(bench.engine.is_quorate(Time(bench.now)) && bench.hosts_ordered_off().is_empty());
 }
 
-/// Restarts the agent on host a of two, after which b is silent. Returns whether b is fenced within 8 s. The
-/// witness has voted for b alone until `voted_until_ms` after the restart.
-fn is_fenced_after_restart(echoes_restart: bool, is_heard_afterwards: bool, voted_until_ms: u64) -> bool {
+/// Restarts the agent on host a in a cluster of two hosts, after which b is silent. Returns whether b is
+/// fenced within 8 s. `acknowledges_restart` says whether b acknowledges the announcement of the restart, and
+/// `is_heard_afterwards` whether the new agent process receives one last heartbeat from b. The witness has
+/// voted for b alone until `voted_until_ms` after the restart.
+fn is_fenced_after_restart(
+    acknowledges_restart: bool,
+    is_heard_afterwards: bool,
+    voted_until_ms: u64,
+) -> bool {
     let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, WITNESS, &[b]);
     run_with_bmcs(&mut bench, 2_500, &[b], DeviceReading::On, |_| ());
     let restart = bench.now;
     bench.engine.handle_restart(Time(restart));
     bench.process_actions();
-    let senders = if echoes_restart { vec![b] } else { Vec::new() };
+    let senders = if acknowledges_restart { vec![b] } else { Vec::new() };
     run_with_bmcs(&mut bench, 250, &senders, DeviceReading::On, |_| ());
     assert_eq!(bench.exits(), [ExitKind::AgentRestart]);
 
@@ -154,7 +161,7 @@ fn is_fenced_after_restart(echoes_restart: bool, is_heard_afterwards: bool, vote
 /// A peer that has acknowledged the restart of this agent sends no power-off for `restart_hold`. So if the
 /// peer's quorum has ended within that time, this host may fence without waiting.
 #[test]
-pub(crate) fn ce79_a_member_that_has_heard_a_restart_sends_no_order_during_restart_hold() {
+pub(crate) fn ce79_a_restarted_agent_fences_at_once_if_its_peer_acknowledged_the_restart() {
     assert!(is_fenced_after_restart(true, false, 100));
     assert!(is_fenced_after_restart(true, true, 100));
     assert!(is_fenced_after_restart(true, false, 3_000));

@@ -1,8 +1,9 @@
 //! Tests what a host does after it has lost its quorum, and how the last member keeps one.
 //!
-//! If the BMCs of all silent hosts report `off`, the remaining host may confirm that with a power-off order,
-//! and continue alone. Otherwise it may have to kill its workloads when the grace period (the `grace`
-//! setting) has elapsed.
+//! If the BMCs of all silent hosts report `off`, the remaining host may send each BMC a power-off to make
+//! sure, and continue alone. With a *witness* (a tie-breaker on a third machine), the host asks the witness
+//! first. Otherwise it may have to kill its workloads when the grace period (the `grace` setting) has
+//! elapsed.
 //!
 //! The engine under test runs on host a, and the test plays the other hosts. A prefix such as `ce76` gives
 //! the number of a counterexample in `witness/proto/PROTOCOL.md`.
@@ -22,7 +23,7 @@ use crate::pending_power_offs::run_with_bmcs;
 const FENCE_DELAY: &str = "[timing]\nfence_delay = \"10s\"\n";
 const SWITCH_OF_A: &str = "[[device]]\nname = \"net-a\"\nkind = \"agent\"\nfences = \"a\"\nagent = \"fence_net\"\nproof = \"network_cut\"\nlevel = 2\n";
 
-/// Returns host a as a member of a cluster with `members`, with a running workload.
+/// Returns a test bench in which host a runs a workload, in a cluster with `members`.
 fn with_running_workload(tables: &str, members: &[Incarnation]) -> Bench {
     let mut bench = Bench::new(u8::try_from(members.len() + 1).unwrap(), tables, members);
     run_with_bmcs(&mut bench, 3_000, members, DeviceReading::On, |_| ());
@@ -39,7 +40,7 @@ fn has_killed(bench: &Bench) -> bool {
     bench.workload_actions.contains(&(WorkloadId(0), WorkloadAction::Kill))
 }
 
-/// Advances the clock while no peer is heard, every BMC reports `off`, and the witness answers with
+/// Advances the clock while all peers are silent, every BMC reports `off`, and the witness answers with
 /// `verdict`.
 pub(crate) fn run_with_witness(bench: &mut Bench, ms: u64, verdict: WitnessVerdict) {
     for _ in 0..ms / 50 {
@@ -59,7 +60,7 @@ pub(crate) fn run_with_witness(bench: &mut Bench, ms: u64, verdict: WitnessVerdi
 }
 
 #[test]
-fn ce76_the_last_host_confirms_the_others_off_and_keeps_its_workload() {
+fn ce76_the_last_host_keeps_its_workload_if_all_others_are_off() {
     for members in [vec![incarnation(HOST_B, 1)], peers().to_vec()] {
         let mut bench = with_running_workload(FENCE_DELAY, &members);
         run_with_bmcs(&mut bench, 8_000, &[], DeviceReading::Off, |_| ());
@@ -75,13 +76,14 @@ fn ce76_the_last_host_confirms_the_others_off_and_keeps_its_workload() {
     }
 }
 
-/// A host that is on may still be serving, so a host without a quorum must not switch anything (SAFE-2).
+/// A host that is on may still be serving, so a host without a quorum must not power any host off (SAFE-2).
 #[test]
-pub(crate) fn ce76_nothing_is_ordered_while_one_silent_host_has_power() {
+pub(crate) fn ce76_no_power_off_is_sent_while_any_silent_host_has_power() {
     let [b, c] = peers();
     let mut bench = with_running_workload(&format!("{FENCE_DELAY}{WITNESS}"), &[b, c]);
 
-    // The loop runs for longer than `cold_off_wait`.
+    // The loop runs for longer than `cold_off_wait`, after which a host that forms a new cluster would power
+    // a silent host off.
     for _ in 0..700_000 / 200 {
         bench.advance(200);
         for order in std::mem::take(&mut bench.device_orders) {
@@ -97,7 +99,7 @@ pub(crate) fn ce76_nothing_is_ordered_while_one_silent_host_has_power() {
 }
 
 #[test]
-fn a_witness_that_hears_a_running_cluster_forbids_the_confirmation() {
+fn silent_hosts_do_not_count_as_off_while_the_witness_sees_a_running_cluster() {
     let [b, c] = peers();
     let mut bench = with_running_workload(&format!("{FENCE_DELAY}{WITNESS}"), &[b, c]);
     run_with_witness(&mut bench, 60_000, WitnessVerdict::ElectorateMayBeAlive);
@@ -120,8 +122,8 @@ pub(crate) fn ce76_a_host_that_may_have_been_isolated_must_rejoin() {
     }
 }
 
-/// The last member keeps holding the witness's vote, so that a host that was wrongly confirmed off cannot
-/// obtain it.
+/// The last member keeps holding the witness's vote, so that a host that an operator wrongly confirmed to be
+/// off cannot obtain that vote.
 #[test]
 pub(crate) fn ce77_the_only_member_asks_for_the_vote_of_the_witness_but_does_not_need_it() {
     let mut bench = with_running_workload(WITNESS, &[incarnation(HOST_B, 1)]);
@@ -140,8 +142,9 @@ pub(crate) fn ce77_the_only_member_asks_for_the_vote_of_the_witness_but_does_not
     assert!(bench.engine.is_quorate(Time(bench.now)) && !has_killed(&bench));
 }
 
+/// An operator *disarms* fencing to suspend it during planned work, such as the replacement of a switch.
 #[test]
-pub(crate) fn ce66_grace_does_not_run_while_fencing_is_disarmed() {
+pub(crate) fn ce66_the_grace_period_is_paused_while_fencing_is_disarmed() {
     let members = peers();
     let cases = [
         (format!("{FENCE_DELAY}{WATCHDOG}"), None),
@@ -173,7 +176,7 @@ pub(crate) fn ce66_grace_does_not_run_while_fencing_is_disarmed() {
 }
 
 #[test]
-fn hosts_that_were_off_stay_off_if_the_agent_restarts_before_the_proof() {
+fn hosts_that_were_already_off_stay_off_if_the_agent_restarts_during_their_fence() {
     let members = peers();
     let mut bench = with_running_workload(FENCE_DELAY, &members);
     while bench.hosts_ordered_off().is_empty() {
@@ -187,7 +190,7 @@ fn hosts_that_were_off_stay_off_if_the_agent_restarts_before_the_proof() {
 }
 
 #[test]
-fn an_alarm_says_that_only_the_witness_is_awaited() {
+fn an_alarm_reports_that_the_peers_are_off_while_the_witness_is_silent() {
     let mut bench = with_running_workload(&format!("{FENCE_DELAY}{WITNESS}"), &peers());
     run_with_bmcs(&mut bench, 10_000, &[], DeviceReading::Off, |_| ());
     assert!(bench.has_alarm("the fence device of b reports `off`"));

@@ -31,9 +31,9 @@ fn view_changed_at(bench: &Bench) -> u64 {
     changes.next_back().expect("the view has changed at least once")
 }
 
-/// The request is sent when the wait ends, and is not postponed until the next periodic heartbeat.
+/// The vote request is not postponed until the next periodic heartbeat.
 #[test]
-fn the_witness_is_asked_as_soon_as_the_wait_ends() {
+fn a_degraded_host_asks_the_witness_after_exactly_two_heartbeat_intervals() {
     let b = incarnation(HOST_B, 1);
     let mut bench = Bench::new(2, WITNESS, &[b]);
     bench.run_with_peers(2_500, &[b]);
@@ -42,8 +42,8 @@ fn the_witness_is_asked_as_soon_as_the_wait_ends() {
     let changed_at = view_changed_at(&bench);
     assert_eq!(bench.engine.view().len(), 1);
 
-    // A change of health sends an extra heartbeat, so that no periodic one coincides with the end of the
-    // wait.
+    // A change of health sends an extra heartbeat. The test uses this to shift the periodic heartbeats, so
+    // that none of them is due when the two intervals end.
     bench.advance(changed_at + 130 - bench.now);
     bench.engine.handle_health(HealthClass::Failed, Time(bench.now));
     bench.process_actions();
@@ -54,7 +54,7 @@ fn the_witness_is_asked_as_soon_as_the_wait_ends() {
 /// A host that is unfit to run workloads announces its health as `Failed`. Both halves compare the announced
 /// health, so they agree on which half has to wait.
 #[test]
-fn a_host_that_cannot_run_workloads_waits_before_it_asks() {
+fn a_host_that_cannot_run_workloads_waits_before_it_asks_the_witness() {
     let b = incarnation(HOST_B, 1);
     for (unfit, wait_ms) in [(false, 0), (true, 400)] {
         let mut bench = Bench::new(2, WITNESS, &[b]);

@@ -24,8 +24,8 @@ const STORAGE: &str = "[[storage]]\nname = \"images\"\npath = \"/srv/images\"\n\
     [[workload]]\nid = 1\nname = \"stored\"\nhosts = [\"a\", \"b\"]\nstorage = [\"images\"]\n\
     [workload.command]\nstart = [\"/s\"]\nstop = [\"/s\"]\nstatus = [\"/s\"]\n";
 
-/// Returns host a after it has claimed its workloads. The starts still wait for c, which has acknowledged
-/// only a heartbeat from before the claim.
+/// Returns a test bench in which host a has claimed its workloads. The starts still wait for c, which has
+/// acknowledged only a heartbeat from before the claim.
 fn with_pending_claim(extra_config: &str) -> Bench {
     let [b, c] = peers();
     let mut bench = Bench::new(3, extra_config, &[b, c]);
@@ -56,8 +56,8 @@ fn run_with_stale_echoes(bench: &mut Bench, ms: u64) {
     }
 }
 
-/// The coordinator places only workloads with which no host is busy. So a host that can no longer start a
-/// workload has to withdraw its claim.
+/// A workload is assigned to another host only if no host is busy with it. So a host that can no longer start
+/// a workload has to withdraw its claim.
 #[test]
 fn a_claim_is_withdrawn_if_the_workload_can_no_longer_start_here() {
     let [fail_journal, forbid_arming, fail_storage]: [fn(&mut Bench); 3] = [
@@ -88,10 +88,10 @@ fn a_claim_is_withdrawn_if_the_workload_can_no_longer_start_here() {
     }
 }
 
-/// A start waits until its intent has been written to the audit log. Here, the disk hangs, so the write never
+/// A start waits until it has been recorded in the audit log. Here, the disk hangs, so the write never
 /// completes in time.
 #[test]
-fn a_claim_is_withdrawn_if_its_start_waits_for_a_dead_disk() {
+fn a_claim_is_withdrawn_if_the_audit_log_disk_hangs() {
     let [b, c] = peers();
     let mut bench = Bench::new(3, "", &[b, c]);
     bench.disk_hangs = true;
@@ -102,7 +102,7 @@ fn a_claim_is_withdrawn_if_its_start_waits_for_a_dead_disk() {
     bench.run_with_peers(100, &[b, c]);
     assert!(!bench.last_heartbeat().busy_workloads.contains(WORKLOAD));
 
-    // The disk answers late, which must not start the workload any more.
+    // The write completes after the claim was withdrawn, so the workload must not start.
     bench.release_disk();
     assert_eq!(bench.workload_actions, []);
 }
@@ -266,7 +266,7 @@ fn safe_1_an_unknown_state_prevents_a_start_however_many_alarms_there_are() {
 
 /// An agent that is killed right after the start must find the claim in its state file.
 #[test]
-fn a_claim_is_saved_before_its_start() {
+fn a_claim_is_saved_before_the_workload_starts() {
     let mut saved = admitted_state();
     let me = Bench::start(test_cluster(2, ""), StateFileContent::Absent, START_MS).me();
     saved.electorate = vec![me];

@@ -50,7 +50,7 @@ pub(crate) struct World {
     /// The recorded events, each with its time and its host.
     log: Vec<(u64, u8, Event)>,
     pub(crate) exits: Vec<(u8, ExitKind)>,
-    /// The workloads that ignore a stop, and end only when they are killed.
+    /// The workloads that ignore a request to stop, and end only when they are killed.
     pub(crate) unstoppable: BTreeSet<WorkloadId>,
 }
 
@@ -101,7 +101,7 @@ impl World {
         world
     }
 
-    /// Returns a cluster in which all hosts have a quorum, and each workload runs once.
+    /// Returns a cluster in which all hosts have a quorum, and each workload runs on exactly one host.
     pub(crate) fn settled(hosts: u8, workloads: u8) -> Self {
         let mut world = Self::new(&world_config(hosts, workloads), hosts);
         world.run_until(20_000, "all quorate", Self::all_quorate);
@@ -317,7 +317,7 @@ impl World {
         }
     }
 
-    /// Reports that the host's regular test of this fence device has found the power on.
+    /// Tells the engine on `host` that its periodic test of this fence device has found the power on.
     pub(crate) fn report_device_on(&mut self, host: u8, device: u16) {
         let verified_path = VerifiedFencePath {
             identity: DeviceIdentity("0a".to_owned()),
@@ -342,7 +342,7 @@ impl World {
         }
     }
 
-    /// Starts a workload as an operator would. The agent notices that at its next poll.
+    /// Starts a workload by hand, as an operator would, without telling the agent.
     pub(crate) fn start_by_hand(&mut self, host: u8, id: WorkloadId) {
         self.hosts.get_mut(&host).unwrap().runs.insert(id);
     }
@@ -408,6 +408,7 @@ impl World {
         self.now - begin
     }
 
+    /// Returns whether every running host has a quorum, and reaches and counts exactly the running hosts.
     pub(crate) fn all_quorate(&self) -> bool {
         let running_hosts = self.hosts.len();
         let now = Time(self.now);
@@ -418,6 +419,7 @@ impl World {
         })
     }
 
+    /// Returns whether each workload runs on exactly one host.
     pub(crate) fn each_runs_once(&self) -> bool {
         let runs = |id| self.hosts.values().filter(|state| state.runs.contains(&id)).count();
         self.cluster.workloads.iter().all(|workload| runs(workload.id) == 1)
