@@ -24,8 +24,9 @@ use palisade_config::{Cluster, ProbeId};
 /// The maximum number of active alarms. Further alarms are dropped, unless they are in [`NEVER_DROPPED`].
 const MAX_ALARMS: usize = 256;
 
-/// The alarms on which decisions of the engine depend, so that dropping one could let a workload run twice
-/// (SAFE-1). Their number is bounded by the number of workloads and hosts.
+/// The alarms that the engine itself consults when it makes decisions. Dropping one could let a workload run
+/// twice (rule SAFE-1 in `agent/ARCHITECTURE.md`). Their number is bounded by the number of workloads and
+/// hosts.
 const NEVER_DROPPED: [AlarmCode; 3] =
     [AlarmCode::WorkloadStateUnknown, AlarmCode::HostStaysOff, AlarmCode::HostNotArmed];
 
@@ -233,8 +234,8 @@ impl AlarmSet {
         site_index.is_some_and(|index| self.is_active((AlarmScope::Site(index), AlarmCode::SiteLost)))
     }
 
-    /// Returns the configured names of the things that an alarm is about. A problem that exists only on this
-    /// host also names this host.
+    /// Returns the configured names of the things that an alarm is about. If the problem exists only on this
+    /// host, the result includes this host's name.
     fn subject(&self, AlarmKey { scope, code }: AlarmKey) -> AlarmSubject {
         let host_name = |id: HostId| self.cluster.host(id).map(|host| host.name.clone());
         let local_host_name = || self.local_host.and_then(host_name);

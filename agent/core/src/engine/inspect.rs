@@ -1,7 +1,8 @@
 //! Read-only access to the state of the engine, for the daemon, the simulation and tests.
 //!
-//! The documentation of the parent module defines the terms *incarnation*, *electorate*, *view* and
-//! *coordinator*.
+//! An *incarnation* is one membership of a host, which ends when the host reboots or leaves. The
+//! *coordinator* is the host that runs fences: the one with the lowest id in a connected group that has a
+//! quorum. A *cold start* forms a new cluster when none is running.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -77,7 +78,8 @@ impl Engine {
         self.membership.cold_start_id()
     }
 
-    /// Returns the cold start that this host has promised to follow, if any.
+    /// Returns the id of the cold start in which this host is taking part, if any. Until that cold start is
+    /// over, the host joins no other cluster.
     #[must_use]
     pub fn cold_start_lock(&self) -> Option<ColdStartId> {
         self.cold_start.lock()
@@ -110,8 +112,8 @@ impl Engine {
         &self.cluster
     }
 
-    /// Returns the votes that this host has received for its current view, each as its voter and its expiry
-    /// time. The voter `None` is the witness.
+    /// Returns the votes that this host has received for its current view, as pairs of voter and expiry time.
+    /// The voter `None` is the witness, the external tie-breaker.
     pub fn votes(&self) -> impl Iterator<Item = (Option<Incarnation>, Time)> {
         self.view_support.held_grants()
     }
@@ -136,14 +138,14 @@ impl Engine {
         self.exit_state.is_restart_pending()
     }
 
-    /// Returns the lasting orders of operators, such as drains and maintenance, as this host knows them.
+    /// Returns this host's copy of the state that operators have set, such as drains and maintenance.
     #[must_use]
     pub fn admin_state(&self) -> &AdminState {
         self.operator_state.admin_state()
     }
 
-    /// Returns the unexpired votes that this host has given, each as its holder, the view that it supports,
-    /// and its expiry time.
+    /// Returns the unexpired votes that this host has given, as tuples of recipient, supported view and
+    /// expiry time.
     pub fn granted_leases(&self) -> impl Iterator<Item = (Incarnation, &[Incarnation], Time)> {
         self.voter.leases(self.now).map(|lease| (lease.holder, lease.view.as_slice(), lease.expires))
     }

@@ -50,8 +50,8 @@ impl Engine {
         let key = (peer.id, AlarmCode::ConfigurationMismatch);
         let name = &peer.name;
         let Some(heartbeat) = self.current_heartbeat(peer.id) else {
-            // A member that is only silent is assumed to have kept its configuration, so its alarm stays as
-            // it is.
+            // A silent peer that is still a member is assumed to have kept its configuration, so its alarm is
+            // left unchanged.
             if !self.is_host_living_voter(peer.id) {
                 self.alarms.clear(&mut self.actions, key);
             }
@@ -99,8 +99,8 @@ impl Engine {
         }
     }
 
-    /// Tells the operator what keeps this host from joining the cluster. Causes on this host are checked
-    /// first.
+    /// Returns a message that explains what keeps this host from joining the cluster. Causes on this host are
+    /// checked first.
     fn explain_missing_admission(&self) -> String {
         let name = self.host_name(self.me.host);
         if !self.health.must_not_arm_reasons().is_empty() {

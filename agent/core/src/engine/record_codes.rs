@@ -1,8 +1,8 @@
 //! Builds the contents of the journal records about fences and operators' orders.
 //!
-//! Such a record explains itself twice: in a sentence for people, and in a code with fields for programs. The
-//! functions in this module produce both forms, and translate the engine's ids into the configured names of
-//! hosts, workloads and devices.
+//! Each of these records gives its reason in two forms: a human-readable sentence and a machine-readable
+//! code. The functions in this module produce both forms, and translate the engine's ids into the configured
+//! names of hosts, workloads and devices.
 
 use palisade_ladder::{FenceProof, ProofEvidence};
 use palisade_proto::message::{HealthClass, MemberPresence};
@@ -24,7 +24,7 @@ pub(super) struct OrderDescription {
 }
 
 impl Engine {
-    /// Returns the evidence by which `proof` shows that a host is dead or isolated.
+    /// Returns the evidence that a host is dead or isolated, in machine-readable form.
     pub(super) fn proof_basis(&self, proof: &FenceProof) -> Option<ProofBasis> {
         Some(match proof.evidence() {
             ProofEvidence::PowerOff { readings, has_cut_power: has_switched }
@@ -109,7 +109,7 @@ impl Engine {
     }
 
     /// Returns the names of the health probes that `peer` listed as failing in its last heartbeat. A probe
-    /// with a configured `common_cause` is named after that cause.
+    /// with a configured `common_cause` is listed under the name of that cause.
     fn failing_probes_of(&self, peer: Incarnation) -> Vec<String> {
         let Some(heartbeat) = self.heartbeat_of(peer) else { return Vec::new() };
         // Ignore the list if the host reported itself as healthy. The list then contains no real failures,

@@ -40,9 +40,9 @@ impl Engine {
     /// Whether `file` differs from the configuration in use only in `[watchdog]`, and a peer already runs
     /// with it.
     ///
-    /// This happens when an operator changes that table on all hosts, and then restarts them one by one. The
-    /// remaining hosts should then reload the file, because a restarted host cannot rejoin members that have
-    /// a different configuration.
+    /// This happens when an operator changes the `[watchdog]` section on all hosts, and then restarts the
+    /// hosts one by one. The remaining hosts should then reload the file, because a restarted host cannot
+    /// rejoin members that have a different configuration.
     #[must_use]
     pub fn is_watchdog_change_under_way(&self, file: &Cluster) -> bool {
         let digest = file.digest();
@@ -78,8 +78,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Rejects a configuration that removes this host or another member, or assigns it to a different
-    /// machine.
+    /// Rejects a configuration that removes this host or another member, or changes the machine id of any of
+    /// them.
     fn check_host_changes(&self, old: &Cluster, new: &Cluster) -> Result<(), String> {
         if new.host(self.me.host).is_none_or(|host| host.machine_id.bytes() != self.machine_id) {
             return Err(
@@ -154,7 +154,8 @@ impl Engine {
         self.check_no_running_part_is_reassigned(old, new)
     }
 
-    /// Checks a change to the parts of a workload that is starting, running or stopping on this host.
+    /// Rejects an unsafe change to the parts of a workload that is starting, running or stopping on this
+    /// host.
     fn check_active_workload_change(&self, old: &Workload, new: &Workload) -> Result<(), String> {
         let name = &old.name;
         if !new.can_replace_running(old) {

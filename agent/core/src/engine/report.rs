@@ -287,7 +287,8 @@ impl Engine {
         }
     }
 
-    /// Sums up the state of `host`. `recent_heartbeat` is `None` for a silent peer, and for this host itself.
+    /// Returns the overall state of `host`. `recent_heartbeat` is `None` for a silent peer, and for this host
+    /// itself.
     fn host_state(&self, host: HostId, recent_heartbeat: Option<&Heartbeat>) -> HostState {
         let is_local = host == self.me.host;
         let is_heard = recent_heartbeat.is_some();
@@ -315,7 +316,8 @@ impl Engine {
             (Some(MemberPresence::Left), _) => HostState::Left,
             (Some(MemberPresence::AgentRestarting), _) => HostState::Away,
             (Some(MemberPresence::Joining), _) => HostState::Joining,
-            // Until this host is admitted, it has no view, and relies on what each peer says about itself.
+            // Until this host is admitted, it has no view (set of connected members), and relies on what each
+            // peer says about itself.
             (Some(MemberPresence::Admitted), _) if is_local || is_in_view || !self.is_admitted() => {
                 HostState::Member
             }
@@ -352,7 +354,7 @@ impl Engine {
 
         let mut busy_hosts = Vec::new();
         if let Some(phase) = self.workloads.local_phases().get(&id) {
-            let reason = if is_migrating { BusyReason::Running } else { busy_reason_in(*phase) };
+            let reason = if is_migrating { BusyReason::Running } else { busy_reason_for_phase(*phase) };
             busy_hosts.push((self.me.host, reason));
         }
         busy_hosts.extend(self.busy_peers_with_reasons(id));
@@ -368,7 +370,7 @@ impl Engine {
             if is_quorate {
                 awaits_fencing_of = self.hosts_awaiting_proof(id);
             } else {
-                possibly_running_on = self.silent_hosts_of(workload, now);
+                possibly_running_on = self.silent_hosts_that_may_run(workload, now);
             }
         }
         if is_stopped {
@@ -459,8 +461,8 @@ impl Engine {
                 continue;
             }
 
-            // Heartbeats do not distinguish a start from a stop, but a host that hands a workload over also
-            // refuses to run it.
+            // Heartbeats do not distinguish a start from a stop, but a host that is stopping a workload in
+            // order to move it also lists that workload as refused.
             let reason = if heartbeat.is_running(id) {
                 BusyReason::Running
             } else if is_stopped || heartbeat.refused_workloads.contains(id) {
@@ -499,9 +501,10 @@ impl Engine {
         }
     }
 
-    /// Returns the hosts of a workload that are neither heard nor known to be off. These hosts may have a
-    /// quorum of their own, so any of them may have started the workload since its last heartbeat.
-    fn silent_hosts_of(&self, workload: &Workload, now: Time) -> Vec<HostId> {
+    /// Returns the hosts that are configured for a workload, and are neither heard nor known to be off. These
+    /// hosts may have a quorum of their own, so any of them may have started the workload since we last heard
+    /// from it.
+    fn silent_hosts_that_may_run(&self, workload: &Workload, now: Time) -> Vec<HostId> {
         let mut silent = Vec::new();
         for host in workload.hosts.iter().filter_map(|host| self.cluster.host(*host)) {
             if host.id == self.me.host || self.heard_peers().any(|last| last.heartbeat.from.host == host.id) {
@@ -533,7 +536,7 @@ impl Engine {
     }
 }
 
-fn busy_reason_in(phase: WorkloadPhase) -> BusyReason {
+fn busy_reason_for_phase(phase: WorkloadPhase) -> BusyReason {
     match phase {
         WorkloadPhase::Running => BusyReason::Running,
         WorkloadPhase::Claimed(_)

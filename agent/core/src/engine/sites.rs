@@ -54,15 +54,15 @@ impl Engine {
         if is_pinned && !home.contains(host) && !self.is_site_away(home) { Some(home) } else { None }
     }
 
-    /// Tells the operator how to let a pinned workload start on `host`. Returns `None` if no pinning prevents
-    /// that.
+    /// Returns a message that explains how to let a pinned workload start on `host`. Returns `None` if no
+    /// pinning prevents that.
     pub(super) fn describe_site_pinning(&self, workload: &Workload, host: HostId) -> Option<String> {
         let home = &self.pinned_home_site(workload, host)?.name;
         let name = self.host_name(host);
         Some(format!("{name} takes it only after `palisade site away {home}`, because of `other_site`"))
     }
 
-    /// Whether `host` is at the other site, and this host is connected with no member there.
+    /// Whether `host` is at the other site, and this host has lost contact with all members there.
     pub(super) fn is_at_lost_site(&self, host: HostId) -> bool {
         let other_site = self.cluster.other_site(self.me.host);
         other_site.is_some_and(|site| site.contains(host) && !self.has_site_member_in_view(site))
@@ -72,8 +72,8 @@ impl Engine {
         self.quorum.view().iter().any(|member| site.contains(member.host))
     }
 
-    /// Whether no host of a remote site is heard, and no announced restart, maintenance or leave explains
-    /// that.
+    /// Whether `site` is the remote site and has fallen silent unexpectedly. Silence is expected if a host
+    /// there is restarting its agent, or if all hosts there have left or are in maintenance.
     fn is_silent_site(&self, site: &Site) -> bool {
         let hosts = || self.cluster.hosts_at(site).map(|host| host.id);
         !site.contains(self.me.host)
@@ -97,8 +97,8 @@ impl Engine {
             return;
         }
 
-        // The message depends on whether this host keeps its quorum, which it does not know right after the
-        // loss of the site.
+        // The message depends on whether this host has a quorum. Right after the loss of a site, the quorum
+        // may lapse briefly, so wait until the outcome is clear.
         let may_regain_quorum = self.is_admitted()
             && self
                 .quorum
@@ -154,8 +154,8 @@ impl Engine {
         )
     }
 
-    /// Returns the time by which the watchdogs of all `voters` have reset them, or `None` if that is not
-    /// certain for one of them.
+    /// Returns the time by which all `voters` will have been reset by their watchdogs, or `None` if any of
+    /// these resets is not guaranteed.
     fn last_watchdog_reset_at(&self, voters: &[Incarnation]) -> Option<Time> {
         let mut latest = None;
         for voter in voters {

@@ -19,7 +19,7 @@ impl Engine {
         if let Some(expiry) = self.quorum.held_until()
             && now >= expiry
         {
-            // The gap in the quorum began when the quorum expired, even if this host was frozen at that time.
+            // Date the loss of the quorum to its expiry, which may be long ago if this host was frozen.
             self.end_quorum(expiry);
         }
         self.refresh_view();
@@ -40,8 +40,8 @@ impl Engine {
 
     /// Phase 1: decides which hosts are members, and which of them this host can reach.
     ///
-    /// The view is chosen from the electorate, so dead members are removed first. A cold start and an
-    /// admission then use that view.
+    /// The view (the connected members) is chosen from the electorate (all voters), so dead voters are
+    /// removed first. The steps that form a new cluster or admit a new member then use that view.
     fn update_membership(&mut self) {
         self.run_agent_restart();
         self.shrink_electorate();
@@ -53,9 +53,9 @@ impl Engine {
 
     /// Phase 2: counts the votes, and reacts if this host has no quorum.
     ///
-    /// The count follows phase 1, because the number of votes needed depends on the electorate. Workloads are
-    /// killed at the end of the grace period before the host considers leaving, because both ways of leaving
-    /// check whether that has happened.
+    /// The count follows phase 1, because the number of votes needed depends on the electorate. A host
+    /// without a quorum kills its workloads after a grace period. The two steps that can make the host leave
+    /// the cluster check whether the workloads have been killed, so they run afterwards.
     fn update_quorum(&mut self) {
         self.refresh_quorum();
         self.enforce_quorum_grace();
@@ -76,8 +76,9 @@ impl Engine {
     /// Phase 4: decides which workloads stop, move or start on this host.
     ///
     /// The steps that make this host give up or refuse a workload come first, so that the placement sees
-    /// their results. Claims come last: a claim acts on the placement, and may start a replicated workload
-    /// only if its replica is ready to become the primary.
+    /// their results. Claims, in which this host announces that it will start a workload, come last. They
+    /// depend on the placement, and on whether the local replica of the workload's data is ready to become
+    /// the primary.
     fn manage_workloads(&mut self) {
         self.run_admin_orders();
         self.run_power_down();
@@ -88,7 +89,8 @@ impl Engine {
         self.run_arrivals();
         self.resolve_double_runs();
         self.run_outside_workloads();
-        // The guests report lost storage, for which the next step may have a host fenced.
+        // `run_guests` detects virtual machines that have lost their storage. `run_storage_fences` may then
+        // have their host fenced.
         self.run_guests();
         self.run_storage_fences();
         self.run_affinity();
@@ -102,7 +104,7 @@ impl Engine {
     /// Phase 5: feeds the watchdog, and sends the results of this turn to the peers and the witness.
     ///
     /// This phase is last, so that a heartbeat describes the state after all decisions. A host that is
-    /// leaving sends only its announcements.
+    /// leaving sends only the announcements of its exit.
     fn communicate(&mut self) {
         self.run_leave();
         if self.has_exited || self.is_announcing_exit() {

@@ -1,6 +1,7 @@
 //! Proves that silent hosts are off, so that a cluster can form or continue without them.
 //!
-//! The proof has to be as strong as that of a fence, but is made without a quorum. It has four steps:
+//! The evidence has to be as reliable as that from fencing a host, but it must be obtained without a quorum.
+//! This takes four steps:
 //!
 //! 1. The power devices of every silent host read `off` twice.
 //! 2. The witness, a tie-breaker outside the cluster, consents or stays silent. It objects if it hears a
@@ -8,8 +9,8 @@
 //! 3. The devices accept a power-off order. This is harmless, because the hosts already read `off`.
 //! 4. The devices read `off` twice more.
 //!
-//! Where no order may be sent, for example while fencing is disarmed, more readings replace the last two
-//! steps. The full rules are in `witness/proto/PROTOCOL.md`, "Cold start", rule 4.
+//! If no power-off order may be sent, for example while fencing is disarmed, steps 3 and 4 are skipped and
+//! step 1 requires more readings. The full rules are in `witness/proto/PROTOCOL.md`, "Cold start", rule 4.
 
 use palisade_proto::arbiter::BEACON_TTL;
 use palisade_proto::mutant::{self, Mutant};
@@ -39,7 +40,7 @@ impl Engine {
             } else {
                 READINGS_WITHOUT_ORDER
             };
-            all_read_off &= self.poll_off_with_alarm(host, since, required_readings);
+            all_read_off &= self.poll_power_off_with_alarm(host, since, required_readings);
         }
         if !all_read_off {
             self.cold_start.asking_witness_since = None;
@@ -94,7 +95,7 @@ impl Engine {
         false
     }
 
-    /// SAFE-2: whether the confirming power-off order for `host` may be sent. This is checked again
+    /// SAFE-2: whether the power-off order of step 3 may be sent for `host`. This is checked again
     /// immediately before the order goes out. No quorum is needed, because the host already reads `off`.
     pub(in crate::engine) fn may_confirm_off(&self, host: HostId) -> bool {
         let Some(since) = self.off_confirmation_started_at(host) else { return false };
@@ -108,16 +109,16 @@ impl Engine {
         if self.is_admitted() {
             return self.cold_start.lost_members.as_ref()?.readings_count_since(host);
         }
-        let commit = self.cold_start.commit.as_ref()?;
-        match commit.host_states.get(&host)? {
-            ColdStartHostState::Silent => Some(commit.started_at),
+        let attempt = self.cold_start.attempt.as_ref()?;
+        match attempt.host_states.get(&host)? {
+            ColdStartHostState::Silent => Some(attempt.started_at),
             ColdStartHostState::Locked(_) | ColdStartHostState::Left(_) => None,
         }
     }
 
     /// Calls [`Self::poll_power_off`], and updates the alarm that says why the cluster cannot start without
     /// `host`.
-    pub(super) fn poll_off_with_alarm(
+    pub(super) fn poll_power_off_with_alarm(
         &mut self,
         host: HostId,
         since: Time,

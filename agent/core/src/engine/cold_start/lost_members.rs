@@ -2,9 +2,9 @@
 //!
 //! After a power dip, the hosts that are still running may be too few for a quorum. They can then neither
 //! fence the others nor admit a host that has rebooted. If every silent member reads `off`, they use the
-//! procedure in `confirm_off`, which needs no quorum because it switches off no running host. The same
-//! procedure helps a cluster that has quorum, but no member at the site from which a lost host's power
-//! devices can be switched.
+//! procedure in `confirm_off`, which needs no quorum because it switches off no running host. A cluster with
+//! quorum uses that procedure too, if a lost host's power devices can be switched only from a site that has
+//! no members left.
 //!
 //! The work is done by the host with the lowest id in the *view*, the set of fully connected members. The
 //! full rules are in `witness/proto/PROTOCOL.md`, "Cold start", rule 6.
@@ -15,7 +15,7 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{HostId, Incarnation, Time};
 use serde::{Deserialize, Serialize};
 
-use super::HINT_READINGS;
+use super::PRELIMINARY_READINGS;
 use crate::engine::Engine;
 use crate::record;
 
@@ -25,7 +25,7 @@ pub(super) struct LostMembers {
     members: Vec<Incarnation>,
     /// Only readings from this time on count, because an earlier one may date from before the member booted.
     since: Time,
-    /// Whether the decision has been written to the journal.
+    /// Whether the decision to continue without these members has been written to the journal.
     is_recorded: bool,
 }
 
@@ -52,9 +52,9 @@ impl Engine {
         let since = self.cold_start.lost_members.get_or_insert(new_attempt).since;
         let hosts: Vec<HostId> = members.iter().map(|member| member.host).collect();
 
-        // Stop at the first host that is not off. Otherwise, a failed switch would make every host poll every
-        // BMC.
-        if !hosts.iter().all(|host| self.poll_power_off(*host, since, HINT_READINGS)) {
+        // Stop at the first host that is not off. Otherwise, the failure of a network switch would make every
+        // host poll every BMC.
+        if !hosts.iter().all(|host| self.poll_power_off(*host, since, PRELIMINARY_READINGS)) {
             self.cold_start.asking_witness_since = None;
             return;
         }
@@ -121,7 +121,8 @@ impl Engine {
         ))
     }
 
-    /// Writes the decision to the journal, once, before the first order is sent or the proof is applied.
+    /// Records in the journal that this host has decided to continue without the lost members. The record is
+    /// written once, before a power-off order is sent or a member is marked as dead.
     pub(super) fn record_lost_members(&mut self) {
         let Some(attempt) = &mut self.cold_start.lost_members else { return };
         if attempt.is_recorded {
@@ -144,8 +145,8 @@ impl Engine {
             && !mutant::is_active(Mutant::KeepWorkloadsDespitePossibleIsolation)
         {
             // The lost members may have cut this host off from its storage or network, and access is restored
-            // only when a host rejoins. So this host leaves. The cold start that follows will confirm again
-            // that the members are off.
+            // only when a host rejoins. So this host leaves the cluster. When it then forms a new one, it
+            // will confirm again that the members are off.
             self.end_incarnation("the other members are off, and may have isolated this host before that");
             return;
         }

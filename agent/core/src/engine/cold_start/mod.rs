@@ -33,11 +33,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::action::DeviceOrderId;
 use lost_members::LostMembers;
-pub(crate) use readings::{CONFIRMING_READINGS, HINT_READINGS};
+pub(crate) use readings::{CONFIRMING_READINGS, PRELIMINARY_READINGS};
 use statement::DeathStatement;
 
-/// The number of unanswered consent requests to remember. An answer to an older one would have expired on
-/// arrival.
+/// The number of unanswered consent requests to remember. Older requests can be forgotten, because any
+/// consent given to them would already have expired.
 const MAX_CONSENT_REQUESTS: usize = 64;
 
 /// This host's state in a cold start.
@@ -45,7 +45,8 @@ const MAX_CONSENT_REQUESTS: usize = 64;
 pub(crate) struct ColdStart {
     lock: Option<ColdStartId>,
     /// Set only on the decider.
-    commit: Option<ColdStartCommit>,
+    #[serde(rename = "commit")]
+    attempt: Option<FormationAttempt>,
     power_readings: BTreeMap<HostId, PowerReadings>,
     /// The hosts that an operator has confirmed to be dead during this cold start.
     confirmed_dead_hosts: BTreeSet<HostId>,
@@ -57,9 +58,10 @@ pub(crate) struct ColdStart {
     /// The unanswered requests, each with the time at which its consent would expire.
     consent_requests: BTreeMap<Seq, Time>,
     consent_until: Option<Time>,
-    /// The group of hosts to name in the next request, or `None` if no consent is needed.
+    /// The group of hosts to list in the next request, or `None` if no consent is needed.
     next_consent_request: Option<BTreeSet<Incarnation>>,
-    /// The confirmations that operators gave while this host had no quorum. Members use these too.
+    /// The statements by operators that a host is dead, made while this host had no quorum. This field is
+    /// also used outside a cold start.
     #[serde(default)]
     death_statements: BTreeMap<HostId, DeathStatement>,
     /// Since when the witness has consented without interruption.
@@ -76,7 +78,8 @@ pub(crate) struct ColdStart {
 /// decider, has left or is silent, and starts over if any of that changes. Only evidence from after its start
 /// counts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct ColdStartCommit {
+#[serde(rename = "ColdStartCommit")]
+struct FormationAttempt {
     /// The sequence number of the decider's first message in this attempt.
     start_seq: Seq,
     started_at: Time,
@@ -118,8 +121,8 @@ struct PowerReadings {
     /// The error of the last power-off order, if it failed.
     #[serde(default)]
     order_error: Option<String>,
-    /// The arrival time of the host's last heartbeat when its power was last read in anticipation of a fence.
-    /// This limits such readings to one each time the host falls silent.
+    /// A host's power is read once when it falls silent, to speed up a later fence. This is the arrival time
+    /// of the heartbeat after which that was last done, and prevents a second reading in the same silence.
     #[serde(default)]
     read_ahead_heartbeat_at: Option<Time>,
     /// Since when each device is known to have been off without interruption.
@@ -154,12 +157,12 @@ impl ColdStart {
     /// reloaded.
     pub(crate) fn forget_devices(&mut self) {
         self.power_readings.clear();
-        self.commit = None;
+        self.attempt = None;
         self.lost_members = None;
     }
 
     /// Applies a device's answer to a power-off order, and makes the next reading due at once.
-    pub(crate) fn apply_off_answer(
+    pub(crate) fn apply_power_off_answer(
         &mut self,
         host: HostId,
         device: DeviceId,
@@ -173,7 +176,8 @@ impl ColdStart {
             readings.ordered_off_at.insert(device, now);
         }
         if *answer != Ok(DeviceResponse::AlreadyInState) {
-            // SAFE-4: an outlet may have been on since its last reading, so its `min_off_time` starts over.
+            // SAFE-4: the device may have been on until this order. A device must stay off for its
+            // `min_off_time`, so that time starts over.
             readings.off_since.insert(device, now);
         }
     }
@@ -187,8 +191,10 @@ impl ColdStart {
         }
     }
 
-    /// SAFE-4: a proof needs consecutive `off` readings. So they are discarded whenever the device reports
-    /// `on`, even if a fence or a device test requested that reading.
+    /// Discards the `off` readings of `device`.
+    ///
+    /// SAFE-4: a proof needs consecutive `off` readings. So call this whenever the device reports `on`, even
+    /// if a fence or a device test requested that reading.
     pub(crate) fn forget_off_readings(&mut self, host: HostId, device: DeviceId) {
         if let Some(readings) = self.power_readings.get_mut(&host) {
             readings.read_off_at.remove(&device);
@@ -213,7 +219,7 @@ impl ColdStart {
         match self.lock {
             Some(lock) if lock.decider == me => {
                 self.lock = None;
-                self.commit = None;
+                self.attempt = None;
                 true
             }
             Some(lock) => cluster_origin == Some(lock) || mutant::is_active(Mutant::JoinDespiteColdStartLock),
@@ -221,14 +227,15 @@ impl ColdStart {
         }
     }
 
-    /// Checks whether a heartbeat from `sender` shows that our decider has restarted.
+    /// Marks our decider as gone if `sender` is a new incarnation of the decider's host, which shows that the
+    /// decider has restarted.
     pub(crate) fn check_decider_restart(&mut self, sender: Incarnation) {
         if self.lock.is_some_and(|lock| lock.decider.host == sender.host && lock.decider != sender) {
             self.decider_gone_reason = Some("the host that should form the cluster has restarted".to_owned());
         }
     }
 
-    /// Checks whether a peer's list of `dead` members includes our decider.
+    /// Marks our decider as gone if a peer's list of `dead` members includes it.
     pub(crate) fn check_decider_death(&mut self, dead: &IncarnationSet) {
         if self.lock.is_some_and(|lock| dead.contains(lock.decider)) {
             self.decider_gone_reason =

@@ -1,4 +1,4 @@
-//! Reads the power of other hosts outside a fence.
+//! Reads the power state of other hosts while no fence is running.
 //!
 //! A cold start polls silent hosts to find out whether they are off. Fencing also polls a host while it waits
 //! for the host to return, or for an order to take effect. A device can briefly report `off` by mistake, so a
@@ -19,11 +19,10 @@ use crate::action::DeviceOrderId;
 use crate::engine::Engine;
 use crate::engine::fences::reading_from_answer;
 
-/// The time between two readings. It is longer than [`MAX_FALSE_OFF_DURATION`], so one glitch cannot affect
-/// both.
+/// The time between two readings. This exceeds [`MAX_FALSE_OFF_DURATION`], so one glitch cannot affect both.
 const POLL_INTERVAL: Duration = Duration::secs(1);
-/// The number of `off` readings that suggests that a host is off. No proof may rely on so few.
-pub(crate) const HINT_READINGS: usize = 1;
+/// The number of `off` readings after which a host is probably off. This is too few to prove that it is off.
+pub(crate) const PRELIMINARY_READINGS: usize = 1;
 /// The number of consecutive `off` readings that shows that a host is off.
 pub(crate) const CONFIRMING_READINGS: usize = 2;
 /// The number of consecutive `off` readings that a proof needs if no power-off order may be sent.
@@ -53,7 +52,7 @@ impl Engine {
     ) -> bool {
         let Some(readings) = self.cold_start.power_readings.get(&host) else { return false };
         let required_readings = if mutant::is_active(Mutant::AcceptSingleReadingInColdStart) {
-            HINT_READINGS
+            PRELIMINARY_READINGS
         } else {
             required_readings
         };
@@ -65,7 +64,7 @@ impl Engine {
             let count = off_times.iter().filter(|time| **time >= since).count();
             let has_enough = (is_recent && count >= required_readings)
                 || mutant::is_active(Mutant::AcceptOutdatedReadingInColdStart);
-            has_enough && (required_readings == HINT_READINGS || self.has_stayed_off(host, device.id))
+            has_enough && (required_readings == PRELIMINARY_READINGS || self.has_stayed_off(host, device.id))
         };
         let devices = self.first_level_devices(host);
         !devices.is_empty() && devices.iter().all(is_device_off)
@@ -210,7 +209,7 @@ impl Engine {
     }
 }
 
-// Reading ahead of a fence.
+// Reading ahead: reading a silent member's power before its fence begins.
 impl Engine {
     /// Reads the power of each member that has been silent for half of `suspect_after`, if this host would be
     /// the one to fence it. A fence needs two `off` readings some time apart. If the member has lost its
@@ -263,7 +262,7 @@ impl Engine {
         }
     }
 
-    /// Returns the minimum time between a reading ahead and the start of a fence. This is somewhat less than
+    /// Returns the minimum time between the read-ahead and the start of a fence. This is somewhat less than
     /// half of `suspect_after`, to leave a margin.
     pub(in crate::engine) fn read_ahead_lead_time(&self) -> Duration {
         Duration(self.timing().suspect_after.0 * 2 / 5)
@@ -279,8 +278,8 @@ impl Engine {
         read_off_at > last_heartbeat.received_at && self.now >= read_off_at.after(min_age)
     }
 
-    /// Discards the reading ahead once a fence has used it. The fence's own readings supersede it.
-    pub(in crate::engine) fn forget_reading_ahead(&mut self, host: HostId) {
+    /// Discards the result of the read-ahead once a fence has used it. The fence's own readings supersede it.
+    pub(in crate::engine) fn forget_read_ahead_result(&mut self, host: HostId) {
         if let Some(readings) = self.cold_start.power_readings.get_mut(&host) {
             readings.read_off_at.clear();
         }

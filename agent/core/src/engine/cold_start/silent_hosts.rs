@@ -1,19 +1,21 @@
 //! Powers off a host that blocks a cold start, because it stays silent and does not read `off`.
 //!
-//! Such a host may hang in its boot, but it may also be running workloads behind a broken network. So it is
-//! powered off only after `cold_off_wait`, by a group of at least half of the configured hosts, and with the
-//! *consent* of the witness: a tie-breaker outside the cluster, which confirms that it hears no other group.
+//! Such a host may have hung while booting, but it may also be running workloads behind a broken network. So
+//! it is powered off only after `cold_off_wait`, by a group of at least half of the configured hosts, and
+//! with the *consent* of the witness: a tie-breaker outside the cluster, which confirms that it hears no
+//! other group.
 //!
-//! The *decider* is the host that forms the cluster, and the other hosts of the group hold a *lock* on it.
-//! Normally the decider sends the order. If the decider is the silent host, the lowest host of the group
-//! does. The full rules are in `witness/proto/PROTOCOL.md`, "Cold start", rule 5.
+//! The *decider* is the host that forms the cluster, and the other hosts of the group hold a *lock* on it,
+//! which is a promise to join only its cluster. Normally the decider sends the order. If the decider is the
+//! silent host, the host with the lowest id in the group does. The full rules are in
+//! `witness/proto/PROTOCOL.md`, "Cold start", rule 5.
 
 use std::collections::BTreeSet;
 
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{ColdStartId, Duration, HostId, Incarnation};
 
-use super::{CONFIRMING_READINGS, HINT_READINGS, PowerReadings};
+use super::{CONFIRMING_READINGS, PRELIMINARY_READINGS, PowerReadings};
 use crate::engine::Engine;
 
 impl Engine {
@@ -86,7 +88,7 @@ impl Engine {
         }
 
         // No order is sent before at least one attempt to read the host has ended.
-        let is_off = self.poll_off_with_alarm(host, overdue_at, HINT_READINGS);
+        let is_off = self.poll_power_off_with_alarm(host, overdue_at, PRELIMINARY_READINGS);
         !is_off
             && self
                 .cold_start
@@ -106,8 +108,8 @@ impl Engine {
         self.cold_start.has_consent(self.now)
     }
 
-    /// Returns the hosts that share our lock, if they may power a silent host off and this host acts for
-    /// them.
+    /// Returns the group of hosts that share our lock. Returns `None` if that group may not power a silent
+    /// host off, or if another host of the group has to send the order.
     fn group_allowed_to_power_off(&self) -> Option<BTreeSet<Incarnation>> {
         let lock = self.cold_start.lock?;
         let group = self.hosts_sharing_lock(lock);
@@ -154,8 +156,8 @@ impl Engine {
 
 // Silent hosts whose power devices the decider cannot reach, because it is at another site.
 impl Engine {
-    /// Polls the power of the silent hosts that the decider cannot reach. The decider cannot power them on
-    /// later, so we have to know which ones are off.
+    /// Polls the power of the silent hosts whose power devices the decider cannot reach. This host will have
+    /// to power them on instead of the decider, so it needs to know which ones are off.
     pub(super) fn read_local_site_power(&mut self, decider: HostId) {
         if !self.cluster.fencing.powers_on_after_outage {
             return;
@@ -164,14 +166,14 @@ impl Engine {
             if !self.cluster.can_reach_power_devices(decider, host)
                 && let Some(since) = self.boot_wait_ended_at(host)
             {
-                self.poll_off_with_alarm(host, since, CONFIRMING_READINGS);
+                self.poll_power_off_with_alarm(host, since, CONFIRMING_READINGS);
             }
         }
     }
 
     /// Schedules a power-on for each host that has read `off`, and whose power devices we can reach but the
     /// decider cannot. This is called when we join the decider's cluster.
-    pub(in crate::engine) fn note_local_hosts_off(&mut self) {
+    pub(in crate::engine) fn schedule_local_site_power_ons(&mut self) {
         let Some(lock) = self.cold_start.lock else { return };
         if self.membership.cold_start_id() != Some(lock) {
             return;

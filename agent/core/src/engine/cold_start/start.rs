@@ -22,7 +22,7 @@ use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::wire::KNOWN_WORKLOADS_VERSION;
 use palisade_proto::{ColdStartId, HostId, Incarnation, Seq, Time};
 
-use super::{CONFIRMING_READINGS, ColdStartCommit, ColdStartHostState};
+use super::{CONFIRMING_READINGS, ColdStartHostState, FormationAttempt};
 use crate::engine::Engine;
 use crate::engine::workloads::echoes_seq;
 use crate::record::{self, AlarmCode};
@@ -50,12 +50,12 @@ impl Engine {
         match self.cold_start.lock {
             Some(lock) if lock.decider == self.me => self.try_form_cluster(lock),
             Some(lock) => {
-                self.cold_start.commit = None;
+                self.cold_start.attempt = None;
                 self.read_local_site_power(lock.decider.host);
             }
-            None => self.cold_start.commit = None,
+            None => self.cold_start.attempt = None,
         }
-        if self.cold_start.commit.is_none() {
+        if self.cold_start.attempt.is_none() {
             self.cold_start.asking_witness_since = None;
         }
         self.power_off_silent_hosts();
@@ -105,8 +105,8 @@ impl Engine {
         self.last_accepted(host).map_or(self.started_at, |last| last.received_at.max(self.started_at))
     }
 
-    /// Returns the time at which `host` had been silent for `boot_wait`, and so began to count as silent. If
-    /// that time is still to come, this schedules a wakeup for it and returns `None`.
+    /// Returns the time at which the silence of `host` reached `boot_wait`, the time that a host gets to
+    /// boot. If that time is still to come, this schedules a wakeup for it and returns `None`.
     pub(super) fn boot_wait_ended_at(&mut self, host: HostId) -> Option<Time> {
         let wait_end = self.host_silent_since(host).after(self.timing().boot_wait);
         if self.now < wait_end {
@@ -124,7 +124,7 @@ impl Engine {
             return;
         }
         self.cold_start.lock = lock;
-        self.cold_start.commit = None;
+        self.cold_start.attempt = None;
         self.cold_start.consent_until = None;
         self.cold_start.consent_requests.clear();
         self.cold_start.decider_gone_reason = None;
@@ -148,8 +148,9 @@ impl Engine {
             return;
         }
 
-        // We can lock on a host only after it has declared itself a decider. An unlocked host waits for the
-        // lowest host to do so, while a decider moves to any lower one.
+        // We can lock on a host only after it has declared itself a decider. A host without a lock waits for
+        // the host with the lowest id to do so. A host that is a decider itself gives way to any decider with
+        // a lower id.
         let lower_hosts: Vec<Incarnation> =
             self.linked_joining_hosts().into_iter().filter(|peer| peer.host < self.me.host).collect();
         let lock_offered_by = |peer: &Incarnation| {
@@ -161,7 +162,7 @@ impl Engine {
             lower_hosts.first().and_then(lock_offered_by)
         };
 
-        // Before it has sent a heartbeat, this host cannot know that no lower host is within reach.
+        // Before it has sent a heartbeat, this host cannot know that no host with a lower id is reachable.
         let has_sent_heartbeat = self.heartbeat_sender.last_sent_at().is_some();
         if offered_lock.is_some() {
             self.set_lock(offered_lock, "the reachable host with the lowest id forms the cluster");
@@ -190,7 +191,7 @@ impl Engine {
             self.set_lock(None, "the host that should form the cluster has ended this attempt to form it");
         } else if let Some(silent_since) = self.boot_wait_ended_at(lock.decider.host)
             && (mutant::is_active(Mutant::ReleaseColdStartLockOnSilence)
-                || self.poll_off_with_alarm(lock.decider.host, silent_since, CONFIRMING_READINGS))
+                || self.poll_power_off_with_alarm(lock.decider.host, silent_since, CONFIRMING_READINGS))
         {
             self.set_lock(None, "the host that should form the cluster is confirmed off");
         }
@@ -216,32 +217,33 @@ impl Engine {
     fn try_form_cluster(&mut self, lock: ColdStartId) {
         // Step 1: every other host is locked on us, has left or is silent.
         let Some(host_states) = self.classify_other_hosts(lock) else {
-            self.cold_start.commit = None;
+            self.cold_start.attempt = None;
             return;
         };
-        // No workload may be left running on this host from before.
+        // This host must not form a cluster while any workload may still be running on it.
         if !self.workloads.not_checked_yet().is_empty() || !self.is_host_idle() {
             return;
         }
         if self.is_single_host_with_witness() && !self.has_witness_consent() {
             return;
         }
-        let mut commit = self.resume_or_restart_commit(host_states);
+        let mut attempt = self.resume_or_restart_attempt(host_states);
 
-        // Step 2: fresh evidence shows that the hosts which take no part run no cluster.
-        if !self.try_confirm_absent_hosts(&commit) {
-            commit.confirm_seq = None;
-        } else if commit.confirm_seq.is_none() {
-            commit.confirm_seq = Some(self.next_seq);
+        // Step 2: fresh evidence shows that the hosts which have left or are silent are not running another
+        // cluster.
+        if !self.try_confirm_absent_hosts(&attempt) {
+            attempt.confirm_seq = None;
+        } else if attempt.confirm_seq.is_none() {
+            attempt.confirm_seq = Some(self.next_seq);
             self.has_unsent_changes = true;
         }
-        self.cold_start.commit = Some(commit.clone());
-        let Some(confirm_seq) = commit.confirm_seq else { return };
+        self.cold_start.attempt = Some(attempt.clone());
+        let Some(confirm_seq) = attempt.confirm_seq else { return };
 
         // Step 3: every locked host was still locked after that evidence was complete.
-        let have_all_confirmed = locked_hosts(&commit).all(|peer| self.has_peer_echoed(peer, confirm_seq));
+        let have_all_confirmed = locked_hosts(&attempt).all(|peer| self.has_peer_echoed(peer, confirm_seq));
         if have_all_confirmed || mutant::is_active(Mutant::SkipColdStartConfirmation) {
-            self.form_cluster(lock, &commit);
+            self.form_cluster(lock, &attempt);
         }
     }
 
@@ -289,7 +291,8 @@ impl Engine {
     }
 
     /// SAFE-1: whether the configuration of `peer` contains all of our workloads. A host that leaves stops
-    /// only the workloads that it knows, so any other one might still be running there.
+    /// only the workloads that it knows, so a workload that is missing from its configuration might still be
+    /// running there.
     fn knows_all_workloads(&self, peer: Incarnation) -> bool {
         let Some(heartbeat) = self.heartbeat_of(peer) else { return true };
         // A peer lists its workloads only if its configuration differs, and an older agent never does.
@@ -301,14 +304,14 @@ impl Engine {
 
     /// Returns the current attempt to form the cluster. If the state of any host has changed, a new attempt
     /// begins.
-    fn resume_or_restart_commit(
+    fn resume_or_restart_attempt(
         &mut self,
         host_states: BTreeMap<HostId, ColdStartHostState>,
-    ) -> ColdStartCommit {
-        if let Some(commit) = &self.cold_start.commit
-            && commit.host_states == host_states
+    ) -> FormationAttempt {
+        if let Some(attempt) = &self.cold_start.attempt
+            && attempt.host_states == host_states
         {
-            return commit.clone();
+            return attempt.clone();
         }
 
         self.has_unsent_changes = true;
@@ -316,26 +319,26 @@ impl Engine {
         if !mutant::is_active(Mutant::AcceptOutdatedReadingInColdStart) {
             self.cold_start.power_readings.clear();
         }
-        let commit = ColdStartCommit {
+        let attempt = FormationAttempt {
             start_seq: self.next_seq,
             started_at: self.now,
             host_states,
             confirm_seq: None,
         };
-        self.cold_start.commit = Some(commit.clone());
-        commit
+        self.cold_start.attempt = Some(attempt.clone());
+        attempt
     }
 
     /// Returns whether each host that has left has said so again during this attempt, and each silent host is
     /// confirmed to be off. This also takes the next step towards that confirmation.
-    fn try_confirm_absent_hosts(&mut self, commit: &ColdStartCommit) -> bool {
+    fn try_confirm_absent_hosts(&mut self, attempt: &FormationAttempt) -> bool {
         let mut are_departures_confirmed = true;
         let mut hosts_to_confirm_off = Vec::new();
-        for (&host, state) in &commit.host_states {
+        for (&host, state) in &attempt.host_states {
             match state {
                 ColdStartHostState::Locked(_) => {}
                 ColdStartHostState::Left(peer) => {
-                    are_departures_confirmed &= self.has_peer_echoed(*peer, commit.start_seq)
+                    are_departures_confirmed &= self.has_peer_echoed(*peer, attempt.start_seq)
                         || mutant::is_active(Mutant::AcceptOutdatedLeaveInColdStart);
                 }
                 ColdStartHostState::Silent if mutant::is_active(Mutant::AssumeSilentHostsOffInColdStart) => {}
@@ -348,21 +351,21 @@ impl Engine {
                 }
             }
         }
-        let are_silent_hosts_off = self.try_confirm_hosts_off(&hosts_to_confirm_off, commit.started_at);
+        let are_silent_hosts_off = self.try_confirm_hosts_off(&hosts_to_confirm_off, attempt.started_at);
         are_silent_hosts_off && are_departures_confirmed
     }
 
-    fn form_cluster(&mut self, lock: ColdStartId, commit: &ColdStartCommit) {
+    fn form_cluster(&mut self, lock: ColdStartId, attempt: &FormationAttempt) {
         // The hosts that are off can be powered on now, except for those that an operator has confirmed dead
         // and may be working on.
-        for (&host, state) in &commit.host_states {
+        for (&host, state) in &attempt.host_states {
             if *state == ColdStartHostState::Silent && !self.cold_start.confirmed_dead_hosts.contains(&host) {
-                self.note_off_proven(host, self.now);
+                self.note_host_proven_off(host, self.now);
                 self.power_on_when_mains_return(host);
             }
         }
 
-        let members: BTreeSet<Incarnation> = locked_hosts(commit).chain([self.me]).collect();
+        let members: BTreeSet<Incarnation> = locked_hosts(attempt).chain([self.me]).collect();
         self.record(record::Founded { electorate: self.named_incarnations(&members) });
         self.electorate.set_founding_members(members);
         self.membership.note_founded(lock);
@@ -374,8 +377,8 @@ impl Engine {
     }
 }
 
-fn locked_hosts(commit: &ColdStartCommit) -> impl Iterator<Item = Incarnation> {
-    commit.host_states.values().filter_map(|state| match state {
+fn locked_hosts(attempt: &FormationAttempt) -> impl Iterator<Item = Incarnation> {
+    attempt.host_states.values().filter_map(|state| match state {
         ColdStartHostState::Locked(peer) => Some(*peer),
         ColdStartHostState::Left(_) | ColdStartHostState::Silent => None,
     })

@@ -16,7 +16,8 @@ use crate::engine::Engine;
 use crate::record::{AlarmCode, WithheldReason, WithheldStep};
 
 /// A witness that has not answered for this long is considered to be down. A working witness reaches its
-/// verdict sooner, because it forgets a cluster 15 s (`BEACON_TTL`) after it last heard it.
+/// verdict sooner, because it forgets a cluster after 15 s (`BEACON_TTL`) without a message from that
+/// cluster.
 const WITNESS_SILENCE_TIMEOUT: Duration = Duration::secs(20);
 
 /// An operator's statement that a host is dead.
@@ -50,24 +51,25 @@ impl Engine {
     /// Whether a statement about `host` is waiting for the witness.
     pub(super) fn has_pending_statement(&self, host: HostId) -> bool {
         let Some(statement) = self.cold_start.death_statements.get(&host) else { return false };
-        !self.must_other_hosts_have_stopped()
+        !self.are_other_hosts_known_stopped()
             && self.witness_may_object(statement.at)
             && !mutant::is_active(Mutant::TrustOperatorWithoutAskingWitness)
     }
 
     /// Whether this host has had quorum for so long that all hosts outside its group must have killed their
     /// workloads. Those hosts cannot have had quorum during that time.
-    fn must_other_hosts_have_stopped(&self) -> bool {
+    fn are_other_hosts_known_stopped(&self) -> bool {
         let Some(quorum_since) = self.quorum.held_since() else { return false };
-        // The grace period of a host without quorum does not run while fencing is disarmed.
+        // A host without quorum kills its workloads after a grace period. That period does not run while an
+        // operator has disarmed fencing.
         let grace_start = quorum_since.max(self.quorum.disarm_end().unwrap_or(quorum_since));
         let stopped_at = grace_start.after(self.timing().quorum_loss_grace).after(KILL_TIMEOUT);
-        self.is_quorate(self.now) && self.now >= stopped_at && !self.may_workloads_outlast_quorum()
+        self.is_quorate(self.now) && self.now >= stopped_at && !self.may_workloads_run_without_quorum()
     }
 
     /// Whether a host that has lost quorum may keep running its workloads after the witness has forgotten
     /// about it.
-    fn may_workloads_outlast_quorum(&self) -> bool {
+    fn may_workloads_run_without_quorum(&self) -> bool {
         let keeps_running = self.cluster.on_quorum_loss == OnQuorumLoss::Keep
             || self.timing().watchdog_grace().0 > 0
             || self.cluster.stop_implied_by_watchdog
@@ -88,7 +90,7 @@ impl Engine {
     /// operator may have been wrong. Waiting for a later consent would be unsafe: those hosts could lose
     /// quorum and still keep running their workloads.
     fn drop_refuted_statements(&mut self) {
-        if !self.may_workloads_outlast_quorum() {
+        if !self.may_workloads_run_without_quorum() {
             return;
         }
         if !self.witness_hears_other_hosts() && !self.is_quorate(self.now) {
@@ -121,8 +123,8 @@ impl Engine {
         }
     }
 
-    /// Whether the witness, which we first asked at `asked_at`, has neither consented nor been silent for
-    /// long enough.
+    /// Whether we still have to wait for the witness, which we first asked at `asked_at`. The wait ends when
+    /// the witness consents, or has been silent for [`WITNESS_SILENCE_TIMEOUT`].
     pub(super) fn witness_may_object(&self, asked_at: Time) -> bool {
         if self.cluster.witness.is_none() || self.has_witness_consent() {
             return false;
@@ -136,8 +138,8 @@ impl Engine {
         silent_since.is_none_or(|since| self.now < since.max(asked_at).after(WITNESS_SILENCE_TIMEOUT))
     }
 
-    /// On a member, applies the statements that are no longer pending, and keeps asking the witness about the
-    /// rest.
+    /// Applies the statements that are no longer pending, and keeps asking the witness about the rest. This
+    /// has no effect until this host is a cluster member.
     pub(super) fn apply_death_statements(&mut self) {
         if !self.is_admitted() || self.cold_start.death_statements.is_empty() {
             return;
@@ -173,8 +175,8 @@ impl Engine {
         }
     }
 
-    /// Drops refuted statements, and keeps an alarm raised for each host whose death is waiting for the
-    /// witness.
+    /// Drops refuted statements, and keeps an alarm raised for each host that cannot be marked as dead until
+    /// the witness consents.
     pub(super) fn review_pending_statements(&mut self) {
         if self.cold_start.death_statements.is_empty()
             && self.cold_start.lost_members.is_none()

@@ -19,12 +19,12 @@ use serde::{Deserialize, Serialize};
 
 use super::FenceAuthority;
 use crate::engine::Engine;
-use crate::engine::cold_start::HINT_READINGS;
+use crate::engine::cold_start::PRELIMINARY_READINGS;
 use crate::record::{AlarmCode, WithheldReason, WithheldStep};
 
 /// The total delay that a member gets for repeated absences, as a multiple of `fence_delay`.
 const TOTAL_DELAY_FACTOR: u64 = 3;
-/// The used delay shrinks by one second for every this many seconds that the member stays connected.
+/// A member earns back one second of used delay each time it has stayed connected for this many seconds.
 const DELAY_REFILL_DIVISOR: u64 = 10;
 /// A link is reported as flapping when its host has returned this many times within [`FLAP_WINDOW`].
 const FLAP_THRESHOLD: usize = 3;
@@ -56,13 +56,17 @@ struct Absence {
     from: Time,
     /// How much delay the member had already used when this absence began.
     used: Duration,
-    /// This host has been in a quorum gap during the absence.
-    follows_gap: bool,
-    /// The member dropped out unexpectedly: it is not joining or restarting, and fencing is not disarmed.
-    is_loss: bool,
-    /// This host has had quorum without the member.
-    was_outvoted: bool,
-    /// No quorum gap during the absence was long enough to count as an outage.
+    /// Whether this host has been in a quorum gap during the absence.
+    #[serde(rename = "follows_gap")]
+    overlaps_quorum_gap: bool,
+    /// Whether the member dropped out unexpectedly: it is not joining or restarting, and fencing is not
+    /// disarmed.
+    #[serde(rename = "is_loss")]
+    is_unexpected: bool,
+    /// Whether this host has had quorum without the member.
+    #[serde(rename = "was_outvoted")]
+    had_quorum_without_member: bool,
+    /// Whether all quorum gaps during the absence were too short to count as an outage.
     #[serde(default)]
     was_gap_brief: bool,
     /// The member's power devices that have failed to give a reading during the absence, and have not
@@ -84,7 +88,7 @@ impl Engine {
         }
 
         let timing = self.timing();
-        let follows_outage = absence.follows_gap && !absence.was_gap_brief;
+        let follows_outage = absence.overlaps_quorum_gap && !absence.was_gap_brief;
         let delay = if follows_outage && !mutant::is_active(Mutant::UseNormalFenceDelayAfterOutage) {
             // The ports of a restarted switch come back one by one.
             timing.fence_delay_after_outage()
@@ -103,9 +107,9 @@ impl Engine {
     }
 
     /// Tracks which power devices of an absent host are silent, and restarts the delay if one recovers and
-    /// reads `on`. Such a device probably shares a switch with its host, whose port may be the next to come
-    /// back.
-    pub(super) fn note_reading_in_delay(
+    /// reads `on`. Such a device is probably on the same network switch as its host, so the host may be about
+    /// to reconnect too.
+    pub(super) fn note_reading_of_absent_host(
         &mut self,
         host: HostId,
         device: DeviceId,
@@ -171,7 +175,7 @@ impl Engine {
 
     /// Whether the fence of `member` has to wait for its delay. This also polls the member's power devices.
     /// One reading of `off` ends the wait, and the fence that follows then confirms the reading.
-    pub(super) fn may_still_return(&mut self, member: Incarnation) -> bool {
+    pub(super) fn should_wait_for_return(&mut self, member: Incarnation) -> bool {
         if self.return_awaited_until(member).is_none() {
             return false;
         }
@@ -181,8 +185,8 @@ impl Engine {
             return true;
         }
         let last_heard_at = self.last_accepted(member.host).map_or(self.started_at, |last| last.received_at);
-        let appears_off = self.has_read_off(member.host, last_heard_at, HINT_READINGS)
-            || self.poll_power_off(member.host, last_heard_at, HINT_READINGS);
+        let appears_off = self.has_read_off(member.host, last_heard_at, PRELIMINARY_READINGS)
+            || self.poll_power_off(member.host, last_heard_at, PRELIMINARY_READINGS);
         !appears_off
     }
 
@@ -240,9 +244,9 @@ impl Engine {
         let delays = &mut self.lost_hosts.fence_delays;
         let previous_gap_since = std::mem::replace(&mut delays.gap_since, gap_since);
         for absence in delays.absent.values_mut() {
-            absence.follows_gap |= gap_since.is_some();
+            absence.overlaps_quorum_gap |= gap_since.is_some();
             absence.was_gap_brief &= !is_outage;
-            absence.was_outvoted |= is_quorate;
+            absence.had_quorum_without_member |= is_quorate;
             // When a gap ends, extend the delay by the part of the absence that fell into the gap.
             if gap_since.is_none()
                 && let Some(gap_start) = previous_gap_since
@@ -253,8 +257,8 @@ impl Engine {
         }
     }
 
-    /// Schedules a wakeup for the end of each delay, and marks the network as disturbed while a lost member
-    /// is waited for.
+    /// Schedules a wakeup for the end of each delay, and marks the network as disturbed while this host is
+    /// waiting for a lost member.
     fn watch_running_delays(&mut self) {
         let is_in_gap = self.lost_hosts.fence_delays.gap_since.is_some();
         let recovery_time = self.timing().fence_delay.times(RECOVERY_DELAY_FACTOR);
@@ -263,7 +267,7 @@ impl Engine {
             if let Some(delay_end) = delay_end {
                 self.wake_at(delay_end);
             }
-            if absence.is_loss && (delay_end.is_some() || is_in_gap) {
+            if absence.is_unexpected && (delay_end.is_some() || is_in_gap) {
                 self.lost_hosts.fence_delays.disturbed_until = Some(self.now.after(recovery_time));
             }
         }
@@ -283,9 +287,9 @@ impl Engine {
         let absence = Absence {
             from: self.member_lost_at(member),
             used: used_delay,
-            follows_gap: false,
-            is_loss: was_in_view && !is_restarting && !self.is_disarmed(),
-            was_outvoted: false,
+            overlaps_quorum_gap: false,
+            is_unexpected: was_in_view && !is_restarting && !self.is_disarmed(),
+            had_quorum_without_member: false,
             was_gap_brief: true,
             silent_devices: BTreeSet::new(),
             renewed_until: None,
@@ -294,15 +298,15 @@ impl Engine {
     }
 
     fn end_absence(&mut self, member: Incarnation, absence: Absence) {
-        if !absence.is_loss {
+        if !absence.is_unexpected {
             return;
         }
         let returns = self.lost_hosts.fence_delays.returns.entry(member.host).or_default();
         returns.push(self.now);
         returns.drain(..returns.len().saturating_sub(FLAP_THRESHOLD));
 
-        // The absence is not charged to the member if this host may have been the one that was cut off.
-        if !absence.was_outvoted || absence.follows_gap {
+        // The absence does not use up the member's delay if this host may have been the one that was cut off.
+        if !absence.had_quorum_without_member || absence.overlaps_quorum_gap {
             return;
         }
         // The member had been silent for `suspect_after` before it left the view.

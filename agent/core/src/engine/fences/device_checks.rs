@@ -47,7 +47,7 @@ impl Engine {
                 test.has_read_on = reading == DeviceReading::On;
                 test.error = None;
                 self.alarms.clear(&mut self.actions, (device, AlarmCode::FencePathFailed));
-                // A test succeeds only if the device has the configured identity.
+                // A successful test also shows that the device has the configured identity.
                 self.alarms.clear(&mut self.actions, (device, AlarmCode::DeviceIdentityMismatch));
             }
             Err(error) => {
@@ -68,10 +68,10 @@ impl Engine {
             return;
         }
         let host = config.target_host;
-        // We do not know when the test began, so assume that it took as long as it may.
+        // We do not know when the test began, so assume that it took the whole timeout.
         let requested_at = Time(self.now.0.saturating_sub(config.answer_timeout.0));
         self.note_reading(device, reading, requested_at);
-        self.note_tested_power(host, reading);
+        self.note_power_reading_from_test(host, reading);
     }
 
     /// Returns an alarm message if `reading` contradicts what the cluster knows about the device's host.

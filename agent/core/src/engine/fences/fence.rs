@@ -30,7 +30,7 @@ use super::{FenceAuthority, OrderPurpose, RunningFence};
 use crate::engine::Engine;
 use crate::record::{self, AlarmCode, FenceReason, WithheldReason, WithheldStep};
 
-/// No automatic fence starts while this many fences are waiting for their proof.
+/// No automatic fence starts while this many fences have yet to prove their victims off.
 const MAX_CONCURRENT_FENCES: usize = 4;
 
 impl Engine {
@@ -63,7 +63,8 @@ impl Engine {
         }
     }
 
-    /// In shadow mode, the agent records what it would do, but switches no device.
+    /// Whether fencing is in shadow mode, in which the agent records what it would do, but switches no
+    /// device.
     pub(super) fn is_fencing_in_shadow_mode(&self) -> bool {
         self.cluster.fencing.mode == FencingMode::Shadow
     }
@@ -78,8 +79,8 @@ impl Engine {
         if !self.electorate.is_living_voter(member) || view.contains(&member) || member == self.me {
             return false;
         }
-        // If the host is back as another incarnation, its heartbeats prove the old one dead. A fence would
-        // hit the new one.
+        // If the host is back as a new incarnation, its heartbeats prove that the old incarnation is dead. A
+        // fence would only power off the new incarnation.
         if view.iter().any(|connected| connected.host == member.host) {
             return false;
         }
@@ -97,9 +98,9 @@ impl Engine {
 
     /// Returns the time until which `member` is not fenced because its agent may be restarting.
     ///
-    /// The hold normally begins when the member announces its restart. Agents that restart together, as in an
-    /// upgrade, miss each other's announcements. So a member that this process has never had in its view gets
-    /// the same hold, from the time at which this process began to count it.
+    /// This period, the *restart hold*, normally begins when the member announces its restart. Agents that
+    /// restart together, as in an upgrade, miss each other's announcements. So a member that this process has
+    /// never had in its view gets the same hold, starting when this process began to count it as a voter.
     pub(in crate::engine) fn restart_hold_end(&self, member: Incarnation) -> Option<Time> {
         let mut hold_start = None;
         if self.heartbeat_of(member).is_some() && !mutant::is_active(Mutant::IgnoreRestartHold) {
@@ -130,8 +131,8 @@ impl Engine {
     ///
     /// When a network partition heals, one side may regain quorum through the witness before the two sides
     /// have exchanged heartbeats. A healthy member can also drop out of the view because a newly started
-    /// agent has not heard it yet. The grace period is granted once per loss, and does not stop a running
-    /// fence.
+    /// agent has not heard it yet. A member gets this extra time once each time it is lost, and a fence that
+    /// is already running continues.
     fn track_reconnecting_members(&mut self) {
         let lost_members: Vec<Incarnation> = self
             .electorate
@@ -149,7 +150,7 @@ impl Engine {
             let starts_grace_period = match entry {
                 // The member was silent, and this may be the first time that it is heard again.
                 Some(heard_again_at) => heard_again_at.is_none(),
-                None => self.lacks_only_links_to_new_agents(member),
+                None => self.are_missing_links_due_to_agent_start(member),
             };
             if starts_grace_period {
                 self.lost_hosts.heard_again_at.insert(member, Some(self.now));
@@ -157,8 +158,8 @@ impl Engine {
         }
     }
 
-    /// Handles the witness answering again after a silence. This host may have been the one that was cut off,
-    /// so the members that it lost get time to reconnect too.
+    /// Handles the first answer of the witness (the external tie-breaker) after a silence. This host may have
+    /// been the one that was cut off, so the members that it lost get time to reconnect too.
     pub(in crate::engine) fn note_witness_returned(&mut self) {
         for heard_again_at in self.lost_hosts.heard_again_at.values_mut() {
             heard_again_at.get_or_insert(self.now);
@@ -172,7 +173,7 @@ impl Engine {
 
     /// Whether every missing link between `member` and our view has a newly started agent at one end. Such an
     /// agent is still in its *silent period*, in which it cannot vote and may not have heard all hosts.
-    fn lacks_only_links_to_new_agents(&self, member: Incarnation) -> bool {
+    fn are_missing_links_due_to_agent_start(&self, member: Incarnation) -> bool {
         let Some(member_heartbeat) = self.recent_heartbeat_of(member) else { return false };
         self.quorum.view().iter().filter(|peer| **peer != self.me).all(|peer| {
             let Some(peer_heartbeat) = self.recent_heartbeat_of(*peer) else { return false };
@@ -187,7 +188,8 @@ impl Engine {
         self.peers.counted_since(member).unwrap_or(self.started_at)
     }
 
-    /// Returns when `member` left the view. If it was never in it, this is when we began to count it.
+    /// Returns when `member` left the view. If it was never in it, this is when we began to count it as a
+    /// voter.
     pub(super) fn member_lost_at(&self, member: Incarnation) -> Time {
         self.quorum.outside_since(member).unwrap_or_else(|| self.counted_since(member))
     }
@@ -209,7 +211,7 @@ impl Engine {
         // Normally only the coordinator fences. Other members do so only if each site can reach just its own
         // power devices.
         if !self.is_coordinator(self.now) && !self.cluster.fencing.power_devices_site_local {
-            self.lost_hosts.shadow_fenced.clear();
+            self.lost_hosts.withheld_fence_victims.clear();
             self.alarms.clear(&mut self.actions, AlarmCode::FenceBudgetSpent);
             self.alarms.clear(&mut self.actions, AlarmCode::FencingSuspended);
             return;
@@ -217,7 +219,7 @@ impl Engine {
 
         let mut victims = self.members_due_for_fencing();
         if victims.is_empty() {
-            self.lost_hosts.shadow_fenced.clear();
+            self.lost_hosts.withheld_fence_victims.clear();
             self.alarms.clear(&mut self.actions, AlarmCode::FencingSuspended);
             self.alarms.clear(&mut self.actions, AlarmCode::FenceBudgetSpent);
             return;
@@ -262,14 +264,13 @@ impl Engine {
             .living_voters()
             .filter(|member| self.needs_fencing(*member) && self.is_responsible_for_fence(*member))
             .collect();
-        victims.retain(|victim| !self.may_still_return(*victim));
+        victims.retain(|victim| !self.should_wait_for_return(*victim));
         victims
     }
 
     fn start_fences_of(&mut self, victims: Vec<Incarnation>) {
         for victim in victims {
-            if let Some(wait_until) =
-                self.reconnect_deadline(victim).max(self.other_site_spared_until(victim))
+            if let Some(wait_until) = self.reconnect_deadline(victim).max(self.other_site_grace_end(victim))
                 && self.now < wait_until
                 && !self.fences.running.contains_key(&victim)
             {
@@ -279,7 +280,7 @@ impl Engine {
 
             let may_power_off = self.fence_delay_end(victim).is_none()
                 && self.has_fence_budget(victim)
-                && self.will_one_host_stay_on();
+                && self.is_any_member_sure_to_stay_on();
             if let Some(fence) = self.fences.running.get(&victim) {
                 // A read-only fence is replaced as soon as the victim may be powered off.
                 let needs_replacing = may_power_off
@@ -321,9 +322,9 @@ impl Engine {
         explanation: &str,
         reason: WithheldReason,
     ) {
-        self.lost_hosts.shadow_fenced.retain(|recorded| victims.contains(recorded));
+        self.lost_hosts.withheld_fence_victims.retain(|recorded| victims.contains(recorded));
         for victim in victims {
-            let is_new = self.lost_hosts.shadow_fenced.insert(victim);
+            let is_new = self.lost_hosts.withheld_fence_victims.insert(victim);
             if !is_new {
                 continue;
             }
@@ -376,7 +377,7 @@ impl Engine {
         };
 
         self.fences.power.clear_confirmed_off(victim.host);
-        self.forget_reading_ahead(victim.host);
+        self.forget_read_ahead_result(victim.host);
         self.fences.recorded_readings.clear();
         if authority != FenceAuthority::Coordinator {
             self.note_manual_fence(victim);
@@ -458,7 +459,8 @@ impl Engine {
 
 // Driving running fences.
 impl Engine {
-    /// Sends the orders that are due, and applies the outcomes, for all fences and restores.
+    /// Sends the orders that are due, and applies the outcomes, for all fences and for all restores, which
+    /// undo fences.
     pub(super) fn drive_fences(&mut self) {
         let victims: Vec<Incarnation> = self.fences.running.keys().copied().collect();
         for victim in victims {
@@ -474,7 +476,7 @@ impl Engine {
             return;
         }
 
-        // An outcome can make further orders due, such as the power-on after a proof.
+        // An outcome can make further orders due, such as the power-on after the victim is proven off.
         self.begin_isolation_if_due(victim);
         let isolation_effect = self.isolation_effect(victim.host).unwrap_or(FenceEffect::Storage);
         while self.step_fence(victim, FenceEffect::Power) || self.step_fence(victim, isolation_effect) {
@@ -482,8 +484,8 @@ impl Engine {
         }
 
         let Some(fence) = self.fences.running.get(&victim) else { return };
-        // The fence of a non-member is not retried. No workload waits for it, and it must not take effect
-        // long after the operator has given up.
+        // The fence of a non-member is not retried. No workload waits for it, and a late retry could power
+        // the host off when the operator no longer expects that.
         let has_failed_for_good =
             fence.authority == FenceAuthority::OperatorForNonMember && fence.has_power_fence_failed();
         if fence.power_fence.is_done() || has_failed_for_good {
@@ -595,7 +597,8 @@ impl Engine {
             self.give_up_fence(victim);
         }
 
-        // SAFE-2: an order that is still queued in the driver must not be transmitted under a later quorum.
+        // SAFE-2: the quorum that authorized these orders is gone. If an order is still queued in the driver,
+        // it must not be transmitted, even if quorum returns.
         let without_quorum: Vec<Incarnation> = self
             .fences
             .running
@@ -682,7 +685,8 @@ impl Engine {
         }
 
         self.fences.unfenced_incarnations.clear();
-        // Like a new coordinator, we now have to wait for earlier orders to settle before we open any paths.
+        // We lose track of our earlier orders here. So, like a new coordinator, we must wait until they can
+        // no longer take effect before we end the isolation of any host.
         self.lost_hosts.coordinator_since = None;
         self.fences.orders_awaiting_journal.clear();
         self.fences.in_flight.clear();

@@ -25,7 +25,8 @@ impl Engine {
         self.cluster.devices_of(host).map(|device| device.effect).find(|effect| *effect != FenceEffect::Power)
     }
 
-    /// Whether `host` opens its own paths, as with SCSI reservations. Otherwise the coordinator opens them.
+    /// Whether `host` opens its own paths, as with SCSI reservations. Otherwise the coordinator (the host in
+    /// charge of fencing) opens them.
     pub(super) fn is_self_unfencing(&self, host: HostId) -> bool {
         self.cluster.devices_of(host).any(|device| device.kind.is_unfenced_by_own_host())
     }
@@ -58,8 +59,8 @@ impl Engine {
         }
     }
 
-    /// Adds isolation to the running fence of `victim`, once the power devices that rank before it have
-    /// failed.
+    /// Adds isolation to the running fence of `victim`, once all power devices that are configured to be
+    /// tried first have failed.
     pub(super) fn begin_isolation_if_due(&mut self, victim: Incarnation) {
         let Some(effect) = self.isolation_effect(victim.host) else { return };
         let Some(fence) = self.fences.running.get(&victim) else { return };
@@ -132,11 +133,13 @@ impl Engine {
             self.end_incarnation(&reason);
             return;
         }
-        // With another configuration, the peer may have used other devices, which protect other workloads.
+        // Ignore a peer with a different configuration. That peer may have used different devices, so the
+        // isolation may not cover the workloads that we would expect.
         if heartbeat.config_digest != self.config_digest {
             return;
         }
-        // A firewall block stays until its incarnation is dead, even if the fence was given up.
+        // A peer's firewall keeps blocking an incarnation until it is dead, even if the fence was given up.
+        // So a blocked host can get rid of the block only by rejoining as a new incarnation.
         if heartbeat.verified_firewall_blocks.contains(self.me) && heartbeat.view.contains(self.me) {
             let reason = format!("{} still blocks this host with its firewall", self.host_name(reporter));
             self.end_incarnation(&reason);
@@ -172,7 +175,8 @@ impl Engine {
             && self.isolation_frees_workload(member.host, id)
     }
 
-    /// Whether isolating `host` lets the workload start elsewhere, whichever of its devices achieve that.
+    /// Whether isolating `host` lets the workload start elsewhere, regardless of which of the host's devices
+    /// perform the isolation.
     pub(in crate::engine) fn isolation_frees_workload(&self, host: HostId, id: WorkloadId) -> bool {
         let Some(workload) = self.cluster.workload(id) else { return false };
         if mutant::is_active(Mutant::ReleaseAllWorkloadsOnIsolation) {

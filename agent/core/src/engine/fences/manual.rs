@@ -91,6 +91,7 @@ impl Engine {
         };
     }
 
+    /// Notes that an operator has run `palisade unfence` for `host`.
     pub(in crate::engine) fn note_unfence(&mut self, host: HostId) {
         let can_power_on = self.reachable_fence_devices(host, FenceEffect::Power).next().is_some();
         let state = if can_power_on { ManualFenceState::PoweringOn } else { ManualFenceState::MayReturn };

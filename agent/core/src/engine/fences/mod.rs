@@ -51,7 +51,7 @@ use peer_firewall::PeerFirewall;
 use power::PowerStates;
 use restore::PendingRestore;
 
-/// The value of [`RunningFence::failed_power_level`] once the power fence has run out of options.
+/// The value of [`RunningFence::failed_power_level`] once all levels of power devices have failed.
 const ALL_POWER_LEVELS: u8 = u8::MAX;
 
 /// The expiry time of an order whose authorization does not depend on a quorum.
@@ -61,6 +61,7 @@ const NEVER_EXPIRES: Time = Time(u64::MAX);
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct FencingState {
     running: BTreeMap<Incarnation, RunningFence>,
+    /// The pending *restores*, which undo a fence by powering a host on or by opening its paths.
     restores: BTreeMap<(HostId, FenceEffect), PendingRestore>,
     /// The joining incarnations whose paths are open, with no earlier order pending that could close them
     /// again.
@@ -71,8 +72,9 @@ pub(crate) struct FencingState {
     hosts_with_closed_paths: BTreeSet<HostId>,
     /// The state of the local firewall's rules against each other host.
     peer_firewalls: BTreeMap<HostId, PeerFirewall>,
-    /// For each host, the first heartbeat that carried our latest order to block or unblock it. A peer's
-    /// report about its firewall counts only if the peer has received that heartbeat or a later one.
+    /// For each host, the sequence number of the first heartbeat that carried our latest order to block or
+    /// unblock it. A peer's report about its firewall counts only if the peer has received that heartbeat or
+    /// a later one.
     firewall_order_seqs: BTreeMap<HostId, Seq>,
     orders_awaiting_journal: BTreeMap<JournalTicket, OrderAwaitingJournal>,
     in_flight: BTreeMap<DeviceOrderId, InFlightOrder>,
@@ -84,13 +86,14 @@ pub(crate) struct FencingState {
     /// The votes that this agent process has given to other hosts.
     #[serde(default)]
     vote_history: VoteHistory<MAX_HOSTS>,
-    /// The witness's last report about its votes: the sequence number of our request, the time of the answer,
-    /// and for how long every vote of the witness had included this host.
+    /// The last report from the witness (the external tie-breaker) about its votes: the sequence number of
+    /// our request, the time of the answer, and for how long the witness had voted only for views that
+    /// include this host.
     #[serde(default)]
     witness_vote_report: Option<(Seq, Time, Duration)>,
     #[serde(default)]
     power: PowerStates,
-    /// Used only for status output, so it is left out of recordings.
+    /// The last manual fence or unfence of each host. Used only for status output, so snapshots omit it.
     #[serde(skip)]
     manual_orders: BTreeMap<HostId, manual::ManualFenceOrder>,
 }
@@ -131,7 +134,7 @@ pub(crate) struct FencePathTest {
     /// Whether the device read `on` in the last successful test.
     #[serde(default)]
     pub(crate) has_read_on: bool,
-    /// When the last test ended. Used only for status output, so it is left out of recordings.
+    /// When the last test ended. Used only for status output, so snapshots omit it.
     #[serde(skip)]
     pub(crate) tested_at: Option<Time>,
 }
@@ -139,8 +142,8 @@ pub(crate) struct FencePathTest {
 /// Who ordered a fence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FenceAuthority {
-    /// SAFE-2: an automatic fence needs quorum. It is run by the coordinator, or by the member that switches
-    /// the victim's power on the coordinator's behalf.
+    /// The fence is automatic, and needs quorum (SAFE-2). The coordinator runs it, unless only another member
+    /// can reach the victim's power devices.
     Coordinator,
     /// An operator ordered the fence through this host, which must have quorum.
     Operator,
@@ -213,11 +216,12 @@ struct InFlightOrder {
     command: DeviceCommand,
     attempt: u32,
     sent_at: Time,
-    /// The previous power-off order to this device, which is still pending if the device rejects this one.
+    /// The previous power-off order to this device. If the device rejects the new order, the previous one can
+    /// still take effect.
     #[serde(default)]
     earlier_power_off: Option<LocalPowerOff>,
-    /// The quorum that authorized the order has been lost. The driver may no longer transmit the order, but
-    /// an answer is still processed.
+    /// Whether the quorum that authorized the order has been lost. If so, the driver may no longer transmit
+    /// the order, but an answer is still processed.
     #[serde(default)]
     has_outlived_quorum: bool,
 }
@@ -225,28 +229,30 @@ struct InFlightOrder {
 /// What this host remembers about the hosts that were lost or fenced.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct LostHosts {
-    /// The fences that count towards the fence budget and quarantine (SAFE-8), oldest first.
+    /// The recent fences, oldest first. They count towards the limit on automatic fences (SAFE-8), and decide
+    /// whether a host is quarantined.
     fence_times: Vec<(Incarnation, Time)>,
-    /// The hosts that were fenced too often. A quarantine ends when an operator lets the host return, or when
-    /// the host becomes a voter again.
+    /// The hosts that are kept out of the cluster because they were fenced too often. A quarantine ends when
+    /// an operator lets the host return, or when the host becomes a voter again.
     quarantined: BTreeSet<HostId>,
     /// The hosts that an operator has allowed to return, and that are not voters yet.
     allowed_to_return: BTreeSet<HostId>,
     /// When each host was last allowed to return. Earlier fences do not count towards its next quarantine.
     fences_counted_from: BTreeMap<HostId, Time>,
-    /// For each lost member, the start of the time that it gets to reconnect. `None` while neither the member
-    /// nor the witness has been heard again. See `track_reconnecting_members`.
+    /// For each lost member, when that member or the witness was first heard again, or `None` until then. The
+    /// member then gets some time to reconnect before it is fenced. See `track_reconnecting_members`.
     heard_again_at: BTreeMap<Incarnation, Option<Time>>,
     /// The incarnations that would have been fenced, had fencing not been in shadow mode or disarmed.
-    shadow_fenced: BTreeSet<Incarnation>,
+    #[serde(rename = "shadow_fenced")]
+    withheld_fence_victims: BTreeSet<Incarnation>,
     coordinator_since: Option<Time>,
     /// Since when each fenced host has been expected to boot and rejoin.
     #[serde(default)]
     expected_back_since: BTreeMap<HostId, Time>,
     #[serde(default)]
     fence_delays: delay::FenceDelays,
-    /// How long before this host's boot each fence happened. The clock starts at boot, so `fence_times` lists
-    /// these fences at time zero.
+    /// For each fence that happened before this host booted, its age at boot. The clock starts at boot, so
+    /// `fence_times` lists these fences at time zero.
     #[serde(default)]
     fences_before_boot: BTreeMap<Incarnation, Duration>,
     #[serde(default)]
@@ -261,7 +267,7 @@ impl LostHosts {
             allowed_to_return: BTreeSet::new(),
             fences_counted_from: BTreeMap::new(),
             heard_again_at: BTreeMap::new(),
-            shadow_fenced: BTreeSet::new(),
+            withheld_fence_victims: BTreeSet::new(),
             coordinator_since: None,
             expected_back_since: BTreeMap::new(),
             fence_delays: delay::FenceDelays::default(),
@@ -300,7 +306,8 @@ impl LostHosts {
     }
 }
 
-/// Returns a stand-in for orders and records that concern a host, and no particular incarnation of it.
+/// Returns a placeholder for use in orders and records that concern a host rather than one of its
+/// incarnations.
 fn placeholder_incarnation(host: HostId) -> Incarnation {
     Incarnation::new(host, [0; 8])
 }

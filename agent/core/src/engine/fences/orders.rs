@@ -1,7 +1,8 @@
 //! Sends commands to fence devices, and routes their answers back.
 //!
 //! A command to a device is called an *order*. A reading is sent at once. An order that switches a device
-//! passes three steps, so that it is never sent without a record or on the strength of an expired quorum:
+//! goes through three steps, so that it is never sent without a journal record, or after the quorum has
+//! expired:
 //!
 //! 1. The intent is written to the journal, and the order waits until the record is on disk.
 //! 2. The authorization is checked again, because it may have lapsed during the write.
@@ -104,8 +105,8 @@ impl Engine {
             self.postpone_firewall_order(target.host);
         }
         let Some(fence) = self.fence_mut(purpose, order.device) else { return };
-        // After the deadline, the fence has counted the order as unanswered and may already have sent
-        // another.
+        // Withdraw the order only before its deadline. After that, the fence has already counted the order as
+        // unanswered, and may have issued a new one.
         if is_in_time {
             fence.withdraw(order.device, now);
         }
@@ -126,9 +127,10 @@ impl Engine {
     fn dispatch_order(&mut self, purpose: OrderPurpose, order: LadderOrder) {
         let LadderOrder { device, command, attempt, deadline } = order;
         let is_power_off = self.is_power_off_order(device, command);
-        let earlier_power_off = if is_power_off { self.note_off_sent(purpose, device) } else { None };
+        let earlier_power_off = if is_power_off { self.note_power_off_sent(purpose, device) } else { None };
         if is_power_off || matches!((purpose, command), (OrderPurpose::Fence(_), DeviceCommand::Off)) {
-            // SAFE-8: the fence must count against the budget even if the agent crashes before the answer.
+            // SAFE-8: the fence must count towards the limit on automatic fences even if the agent crashes
+            // before the answer.
             self.save_state();
         }
 
@@ -250,11 +252,12 @@ impl Engine {
     fn may_switch_off_for_fence(&self, victim: Incarnation, device: DeviceId) -> bool {
         let Some(fence) = self.fences.running.get(&victim) else { return false };
         let may_use_device = if self.device_effect(device) == FenceEffect::Power {
-            // An automatic fence must never leave the cluster without a powered host. A read-only fence
-            // cannot do that, because it sends its order only to a host that is already off.
+            // An automatic fence must never leave the cluster without a powered host. A read-only fence is
+            // always safe in this respect, because it sends a power-off order only to a host that is already
+            // off.
             fence.authority != FenceAuthority::Coordinator
                 || self.has_read_only_fence(victim)
-                || self.will_one_host_stay_on()
+                || self.is_any_member_sure_to_stay_on()
         } else {
             !self.is_power_only_fence(fence)
         };
@@ -267,7 +270,7 @@ impl Engine {
         let one_lease_from_now = self.now.after(self.timing().lease);
         match purpose {
             OrderPurpose::PeerFirewall(target) => self.firewall_order_valid_until(target, command),
-            // A joining host needs no permission to open its own paths.
+            // A joining host needs no quorum to restore its own access to storage or the network.
             OrderPurpose::Restore(host, FenceEffect::Storage | FenceEffect::Network)
                 if host == self.me.host && self.is_self_unfencing(host) && !self.is_admitted() =>
             {
@@ -279,7 +282,8 @@ impl Engine {
             }
             OrderPurpose::Fence(_) | OrderPurpose::Restore(..) | OrderPurpose::ColdStart(_) => {
                 if command == DeviceCommand::Off && !self.is_admitted() {
-                    // There is no quorum during a cold start. The witness's consent takes its place.
+                    // There is no quorum during a cold start. The consent of the witness (the external
+                    // tie-breaker) takes its place.
                     self.cold_start.consent_until()
                 } else {
                     self.quorum.held_until()
@@ -317,7 +321,7 @@ impl Engine {
         self.fences.in_flight.get(&id).map(|order| self.order_subject(order.purpose))
     }
 
-    /// Returns the incarnation that journal records name for an order with this `purpose`.
+    /// Returns the incarnation that journal records show for an order with this `purpose`.
     pub(super) fn order_subject(&self, purpose: OrderPurpose) -> Incarnation {
         let incarnation = match purpose {
             OrderPurpose::Fence(victim) | OrderPurpose::PeerFirewall(victim) => Some(victim),
@@ -346,8 +350,8 @@ impl Engine {
         let was_polled_reading = self.apply_polled_reading(order, &answer);
         if !was_polled_reading && let Some(in_flight) = self.fences.in_flight.remove(&order) {
             self.apply_order_answer(in_flight, answer);
-            // The answer may complete a proof. Apply that first, so that a failover starts on this same
-            // input.
+            // The answer may prove that the victim is off or isolated. Advance the fences first, so that the
+            // failover can start without waiting for the next input.
             self.drive_fences();
         }
         self.run_state_machines();
@@ -357,7 +361,7 @@ impl Engine {
         let InFlightOrder { purpose, device, command, attempt, sent_at, .. } = order;
         let now = self.now;
         if self.is_power_off_order(device, command) {
-            self.note_off_answered(&order, &answer);
+            self.note_power_off_answered(&order, &answer);
         } else if command == DeviceCommand::Read {
             self.note_reading(device, reading_from_answer(&answer), sent_at);
         }
@@ -375,7 +379,7 @@ impl Engine {
         }
 
         if let (OrderPurpose::ColdStart(host), DeviceCommand::Off) = (purpose, command) {
-            self.cold_start.apply_off_answer(host, device, &answer, now);
+            self.cold_start.apply_power_off_answer(host, device, &answer, now);
         }
         if let Some(fence) = self.fence_mut(purpose, device) {
             fence.handle_answer(device, command, attempt, answer, now);
@@ -397,7 +401,7 @@ impl Engine {
     }
 
     /// Returns whether `answer` belongs in the journal. A slow BMC is read ten times a second until it
-    /// reports `off`, so repeats of any other reading are left out.
+    /// reports `off`, so repeated readings of `on` or `unknown` are left out.
     fn note_answer_for_journal(
         &mut self,
         device: DeviceId,
@@ -412,7 +416,7 @@ impl Engine {
     }
 
     /// Records that `device` has read `off` while it was polled outside a fence. Polled readings are too
-    /// frequent for the journal, so only the one that settles the matter is recorded.
+    /// frequent for the journal, so only the final one, which confirms that the host is off, is recorded.
     pub(in crate::engine) fn record_off_reading(&mut self, victim: Incarnation, device: DeviceId) {
         let answer = Ok(DeviceResponse::Reading(DeviceReading::Off));
         self.record(self.answer_record(victim, device, DeviceCommand::Read, &answer, Duration(0)));

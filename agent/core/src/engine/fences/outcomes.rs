@@ -96,8 +96,9 @@ impl Engine {
         }
         let settles_at =
             self.fences.running.get(&victim).map_or(self.now, |fence| fence.power_fence.settles_at());
-        self.note_off_proven(host, settles_at);
-        // Any isolation has to be lifted before the host comes back, or no other host might hear it.
+        self.note_host_proven_off(host, settles_at);
+        // Lift any isolation before the host boots. A host that is still cut off from the network could not
+        // ask to rejoin.
         self.end_isolation(victim);
 
         if self.is_kept_out_for_maintenance(host) {
@@ -110,6 +111,7 @@ impl Engine {
         }
     }
 
+    /// Schedules the power-on of a fenced host, unless a person had switched it off before the fence.
     /// `settles_at` is the time after which no unanswered order of the fence can take effect.
     fn power_on_after_fence(&mut self, victim: Incarnation, settles_at: Time) {
         let host = victim.host;
@@ -127,7 +129,7 @@ impl Engine {
         }
 
         // The fence itself powers the host on if it can do so now. Otherwise the `power` module does it, once
-        // quorum is back and no repeated power-off order is pending.
+        // quorum is back and no duplicate power-off order can switch the host off again.
         self.fences.power.schedule_power_on(host, settles_at.max(self.now));
         if self.is_quorate(self.now)
             && !self.has_repeated_power_off(host)
@@ -164,7 +166,7 @@ impl Engine {
         };
         let (cause, reason) = if self.fence_delay_end(victim).is_some() {
             ("the host may still return", WithheldReason::WithinFenceDelay)
-        } else if self.will_one_host_stay_on() {
+        } else if self.is_any_member_sure_to_stay_on() {
             ("the fence budget is spent", WithheldReason::BudgetSpent)
         } else {
             ("a command to power this host off may still take effect", WithheldReason::OwnPowerOffPending)
@@ -271,8 +273,9 @@ impl Engine {
             device_answers,
         });
 
-        // A fence that was only allowed to read is covered by the alarm about the fence budget. The fence of
-        // a non-member needs no alarm, because no workload waits for it.
+        // A fence that was only allowed to read needs no alarm of its own, because there is already one about
+        // the fence budget (the limit on automatic fences). The fence of a non-member needs no alarm, because
+        // no workload waits for it.
         if self.has_read_only_fence(victim) || !self.electorate.is_living_voter(victim) {
             return;
         }

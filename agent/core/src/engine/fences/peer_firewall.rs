@@ -29,16 +29,18 @@ use crate::record::AlarmCode;
 const RECHECK_INTERVAL: Duration = Duration::secs(1);
 /// A block counts as verified only for this long after it was last read back.
 const MAX_READING_AGE: Duration = Duration::secs(3);
-/// The delay after the first failed change. It doubles with each failure, up to [`MAX_RETRY_DELAY`].
+/// The delay before a failed change of the rules is retried. The delay doubles with each failure, up to
+/// [`MAX_RETRY_DELAY`].
 const INITIAL_RETRY_DELAY: Duration = Duration::secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::secs(60);
 
 /// The state of the local firewall's rules against one other host.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct PeerFirewall {
-    /// The incarnation that is or was blocked. A placeholder while a new agent checks for leftover rules.
+    /// The incarnation that is or was blocked. This is a placeholder while a new agent checks for leftover
+    /// rules.
     incarnation: Incarnation,
-    /// If false, the rules are removed, and then this entry is too.
+    /// Whether the host has to be blocked. If not, this entry is dropped once the rules have been removed.
     should_block: bool,
     /// `None` if the firewall has not been read since the last change.
     last_reading: Option<DeviceReading>,
@@ -136,7 +138,8 @@ impl PeerFirewall {
 
 // Deciding which hosts the local firewall blocks.
 impl Engine {
-    /// Returns the configured device that stands for all other hosts' rules against `host`.
+    /// Returns the configured device that represents the firewall rules with which all other hosts block
+    /// `host`.
     fn peer_firewall_device(&self, host: HostId) -> Option<(DeviceId, &Device)> {
         self.fence_devices_with_ids()
             .find(|(_, device)| device.target_host == host && device.kind.is_peer_firewall())
@@ -206,8 +209,8 @@ impl Engine {
         }
 
         for target in heartbeat.firewall_blocks.iter() {
-            // The list also contains old blocks that are still being removed, so check that the target is
-            // lost.
+            // The list also contains old blocks that the coordinator is still removing. So block only a
+            // target that still has to be fenced.
             let is_lost = if is_joining {
                 !heartbeat.view.contains(target) && !heartbeat.dead.contains(target)
             } else {
@@ -274,7 +277,8 @@ impl Engine {
     fn is_firewall_block_obsolete(&self, target: Incarnation) -> bool {
         let is_living = self.electorate.is_living_voter(target);
         match self.membership.presence() {
-            // A joining host may not know the members yet, so it needs a coordinator to tell it.
+            // A joining host may not know the members yet, so it waits until a coordinator reports the end of
+            // `target`.
             MemberPresence::Joining => {
                 let reports_end = |heartbeat: &Heartbeat| {
                     let is_known =
@@ -493,8 +497,8 @@ impl Engine {
 
 // On the coordinator: presenting the firewalls of all hosts to a fence as a single device.
 impl Engine {
-    /// Executes an order of a fence or a restore, and answers it at once. A change is passed on in our
-    /// heartbeats, and a reading is derived from the heartbeats of the other hosts.
+    /// Executes an order of a fence, or of a restore that undoes a fence, and answers it at once. A change is
+    /// passed on in our heartbeats, and a reading is derived from the heartbeats of the other hosts.
     pub(super) fn order_all_firewalls(&mut self, purpose: OrderPurpose, order: LadderOrder) {
         let host = purpose.host();
         let answer = match (purpose, order.command) {
@@ -537,6 +541,8 @@ impl Engine {
         }
     }
 
+    /// Returns the combined reading of all firewalls for the fence of `victim`.
+    ///
     /// SAFE-4: the result is `Off` only if this host and all others have read the block back after the order.
     fn firewall_reading_for_fence(&self, victim: Incarnation) -> DeviceReading {
         let local =
@@ -580,8 +586,9 @@ impl Engine {
         missing.into_iter().collect()
     }
 
-    /// The result is `On` only if this host has no rules against `host`, and all other members have reported
-    /// the same after the order.
+    /// Returns the combined reading of all firewalls while `host` is being unblocked. The result is `On` only
+    /// if this host has no rules against `host`, and all other members have reported the same after the
+    /// order.
     fn firewall_reading_for_restore(&self, host: HostId) -> DeviceReading {
         let may_block_locally = self.fences.peer_firewalls.get(&host).is_some_and(|firewall| {
             firewall.has_incarnation()
@@ -603,8 +610,8 @@ impl Engine {
         if have_all_confirmed { DeviceReading::On } else { DeviceReading::Unknown }
     }
 
-    /// Whether `heartbeat` was sent after its sender received our last order about `host`. A sender with
-    /// another configuration does not count, because it may block other addresses.
+    /// Whether `heartbeat` was sent after its sender received our last order about `host`. A sender with a
+    /// different configuration does not count, because it may be blocking the wrong addresses.
     fn is_reply_to_firewall_order(&self, heartbeat: &Heartbeat, host: HostId) -> bool {
         let Some(order_seq) = self.fences.firewall_order_seqs.get(&host) else { return false };
         echoes_seq(heartbeat, self.me, *order_seq) && heartbeat.config_digest == self.config_digest

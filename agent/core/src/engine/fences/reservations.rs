@@ -16,7 +16,8 @@ use crate::engine::Engine;
 use crate::persisted::OutsideControlReason;
 
 impl Engine {
-    /// Registers this host again, after the test of `device` has found a disk without a reservation.
+    /// Registers this host's key again, after the periodic test of `device` has found a disk without a
+    /// reservation.
     pub(super) fn renew_reservation(&mut self, device: DeviceId) {
         let host = self.me.host;
         let own_device =
@@ -40,7 +41,7 @@ impl Engine {
     /// SAFE-1: registering needs quorum. A host without quorum may have been isolated without knowing it, and
     /// an unreserved disk would not reject its key.
     pub(super) fn may_renew_reservation(&self) -> bool {
-        // A host that left the cluster with a workload still running has no agent that could register it
+        // A host that left the cluster with a workload still running has no agent that could register its key
         // again. A new reservation would cut that workload off from its disk.
         let has_workload_outside_cluster = self
             .workloads

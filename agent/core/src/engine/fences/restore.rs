@@ -21,14 +21,16 @@ use crate::engine::alarms::AlarmKey;
 use crate::record::AlarmCode;
 use crate::status::ManualFenceState;
 
-/// The delay after the first failed attempt. It doubles with each failure, up to [`MAX_RETRY_DELAY`].
+/// The delay before a failed attempt is retried. The delay doubles with each failure, up to
+/// [`MAX_RETRY_DELAY`].
 const INITIAL_RETRY_DELAY: Duration = Duration::secs(5);
 const MAX_RETRY_DELAY: Duration = Duration::secs(60);
 
 /// A restore that has not succeeded yet.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct PendingRestore {
-    /// The incarnation that the restore is for. A power-on has a placeholder, since it precedes the boot.
+    /// The incarnation that the restore is for. This is a placeholder if the host's next incarnation is not
+    /// known yet, as in a power-on.
     pub(super) incarnation: Incarnation,
     /// `None` while the restore waits for its next attempt.
     pub(super) running_attempt: Option<Fence>,
@@ -69,8 +71,8 @@ impl Engine {
             self.fences.hosts_with_closed_paths.remove(&host);
             return;
         }
-        // An existing restore can be reused for this incarnation. It began after all earlier incarnations had
-        // died, so none of their fences can undo it.
+        // An existing restore can be reused for this incarnation. That restore began after all earlier
+        // incarnations had died, so no fence against them can switch the devices off again.
         if let Some(restore) = self.fences.restores.get_mut(&(host, effect)) {
             restore.incarnation = incarnation;
             return;
@@ -78,12 +80,15 @@ impl Engine {
 
         let first_attempt_at = match effect {
             FenceEffect::Power => self.now,
-            FenceEffect::Storage | FenceEffect::Network => self.previous_coordinator_settles_at(host, effect),
+            FenceEffect::Storage | FenceEffect::Network => {
+                self.previous_coordinator_orders_settle_at(host, effect)
+            }
         };
         self.fences.restores.insert((host, effect), PendingRestore::new(incarnation, first_attempt_at));
     }
 
-    /// Cancels a restore. This does not cancel the obligation behind it, so the restore may be started again.
+    /// Cancels a restore and its outstanding orders. If the host still has to be powered on, or its paths are
+    /// still closed, a new restore is started later.
     pub(super) fn drop_restore(&mut self, host: HostId, effect: FenceEffect) {
         let Some(restore) = self.fences.restores.remove(&(host, effect)) else { return };
 
@@ -96,8 +101,8 @@ impl Engine {
         self.note_unanswered_order(host, effect, all_settled_at);
         self.alarms.clear(&mut self.actions, restore_alarm_key(host, effect));
 
-        // An incarnation that is still joining triggers a new restore through `ensure_paths_open`. In any
-        // other case, we have to remember the closed paths.
+        // If the incarnation is still trying to join, `ensure_paths_open` will start a new restore. If it is
+        // gone, remember that the paths are closed, so that `open_closed_paths` starts one instead.
         let is_gone =
             self.electorate.is_dead(restore.incarnation) || self.heartbeat_of(restore.incarnation).is_none();
         if effect != FenceEffect::Power && is_gone {
@@ -105,13 +110,15 @@ impl Engine {
         }
     }
 
-    /// Notes that an order to these devices may still take effect until `settles_at`.
+    /// Notes that an order to the devices of `host` that have the given `effect` may still take effect until
+    /// `settles_at`.
     pub(super) fn note_unanswered_order(&mut self, host: HostId, effect: FenceEffect, settles_at: Time) {
         let until = self.fences.unanswered_orders_until.entry((host, effect)).or_insert(settles_at);
         *until = (*until).max(settles_at);
     }
 
-    /// Returns the time at which our unanswered orders to these devices have settled.
+    /// Returns the time at which our unanswered orders to the devices of `host` that have the given `effect`
+    /// will have settled.
     pub(super) fn unanswered_orders_settle_at(&self, host: HostId, effect: FenceEffect) -> Time {
         self.fences.unanswered_orders_until.get(&(host, effect)).copied().unwrap_or_default()
     }
@@ -128,8 +135,11 @@ impl Engine {
         }
     }
 
-    /// SAFE-2: whether this host may switch these devices on. Paths stay closed while the host has a living
-    /// incarnation, because other hosts may be relying on its isolation.
+    /// Whether this host may switch on the devices of `host` that have the given `effect` (rule SAFE-2 in
+    /// `agent/ARCHITECTURE.md`).
+    ///
+    /// Paths stay closed while `host` has a living incarnation, because other hosts may be relying on its
+    /// isolation. Only the *coordinator*, the host in charge of fencing, opens the paths of another host.
     pub(super) fn may_restore(&self, host: HostId, effect: FenceEffect) -> bool {
         match effect {
             FenceEffect::Power => self.may_power_on(host),
@@ -221,7 +231,8 @@ impl Engine {
             return;
         }
 
-        // Wait for all unanswered orders. A late `on` could otherwise undo the host's next fence.
+        // Wait until all unanswered orders have settled. Otherwise, a device could execute an `on` order
+        // late, and so undo the host's next fence.
         let incarnation = restore.incarnation;
         let settles_at = attempt_settles_at.max(self.unanswered_orders_settle_at(host, effect));
         if self.now < settles_at {
@@ -234,8 +245,9 @@ impl Engine {
     fn report_failed_restore(&mut self, host: HostId, effect: FenceEffect, error: &str) {
         if effect == FenceEffect::Power {
             self.note_unfence_result(host, ManualFenceState::PowerOnFailed);
-            // If our power-off order may never have arrived, an alarm is raised only when we give up.
-            if self.is_owed_power_on_in_doubt(host) {
+            // If the host may never have received our power-off order, it may not need the power-on, so raise
+            // no alarm yet. The `power` module raises one if the attempts keep failing.
+            if self.may_have_missed_power_off(host) {
                 return;
             }
         }
@@ -265,9 +277,11 @@ impl Engine {
         }
     }
 
-    /// Returns whether the coordinator may admit `candidate` as far as its paths are concerned. If they may
-    /// still be closed, this starts opening them. A host that opens its own paths uses
-    /// [`Engine::unfence_self`] instead.
+    /// Starts opening the paths of the joining host `candidate` if they may still be closed. Returns `true`
+    /// if its admission does not have to wait for that.
+    ///
+    /// Some hosts open their own paths, with [`Engine::unfence_self`]. For such a host, this always returns
+    /// `true`.
     pub(in crate::engine) fn ensure_paths_open(&mut self, candidate: Incarnation) -> bool {
         let Some(effect) = self.isolation_effect(candidate.host) else { return true };
         if self.is_fencing_in_shadow_mode()
@@ -281,9 +295,12 @@ impl Engine {
         false
     }
 
-    /// Returns the time after which no order of a previous coordinator to these devices can take effect. Peer
-    /// firewalls need no such wait, because each host reports its own rules until they are gone.
-    fn previous_coordinator_settles_at(&self, host: HostId, effect: FenceEffect) -> Time {
+    /// Returns the time after which no order that a previous coordinator sent to the devices of `host` can
+    /// take effect.
+    ///
+    /// Isolation by the other hosts' firewalls needs no such wait, because each of those hosts reports its
+    /// blocking rules in its heartbeats until it has removed them.
+    fn previous_coordinator_orders_settle_at(&self, host: HostId, effect: FenceEffect) -> Time {
         let longest_timeout = self
             .reachable_fence_devices(host, effect)
             .filter(|(_, device)| !device.kind.is_peer_firewall())

@@ -19,7 +19,8 @@ use crate::record::AlarmCode;
 pub(super) const RETURN_TIMEOUT: Duration = Duration::secs(15 * 60);
 
 impl Engine {
-    /// Carries out `palisade unfence`: lifts the quarantine of `host`, powers it on and ends its isolation.
+    /// Carries out `palisade unfence`: powers `host` on and ends its isolation. This also lifts the
+    /// quarantine that keeps a host out after too many fences.
     pub(in crate::engine) fn allow_return(&mut self, host: HostId) {
         self.lost_hosts.quarantined.remove(&host);
         self.power_on(host);
@@ -38,9 +39,10 @@ impl Engine {
     }
 
     /// Handles a reading from the periodic test of one of the power devices of `host`.
-    pub(super) fn note_tested_power(&mut self, host: HostId, reading: DeviceReading) {
+    pub(super) fn note_power_reading_from_test(&mut self, host: HostId, reading: DeviceReading) {
         match reading {
-            // The power-on had no effect if the host was still shutting down at that time, so repeat it.
+            // The host is still off although we have recently powered it on. A power-on has no effect on a
+            // host that is still shutting down, so try again.
             DeviceReading::Off
                 if self.was_recently_allowed_to_return(host) && self.is_out_of_cluster(host) =>
             {
@@ -60,7 +62,7 @@ impl Engine {
     }
 
     /// Stops waiting for `host`, which has become a voter again.
-    pub(in crate::engine) fn note_host_up(&mut self, host: HostId) {
+    pub(in crate::engine) fn note_host_joined(&mut self, host: HostId) {
         self.lost_hosts.allowed_to_return.remove(&host);
         self.lost_hosts.quarantined.remove(&host);
         self.lost_hosts.expected_back_since.remove(&host);

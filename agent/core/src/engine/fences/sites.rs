@@ -47,8 +47,9 @@ impl Engine {
                 && self.cluster.can_reach_power_devices(self.me.host, host))
     }
 
-    /// SAFE-2: whether it is up to this host to fence `victim`. The coordinator does whatever it has the
-    /// devices for. Another power switcher acts only if the coordinator has lost the victim too.
+    /// SAFE-2: whether it is up to this host to fence `victim`. The coordinator fences the victim if it can
+    /// power it off or isolate it. Any other power switcher acts only if the victim is outside the
+    /// coordinator's view too.
     pub(super) fn is_responsible_for_fence(&self, victim: Incarnation) -> bool {
         if self.is_coordinator(self.now) {
             return self.cluster.can_reach_power_devices(self.me.host, victim.host)
@@ -90,12 +91,12 @@ impl Engine {
 
     /// Returns the time until which a `victim` at the other site is not fenced. If only the link between the
     /// sites is down, the victim will have killed its workloads and left the cluster by then.
-    pub(super) fn other_site_spared_until(&self, victim: Incarnation) -> Option<Time> {
+    pub(super) fn other_site_grace_end(&self, victim: Incarnation) -> Option<Time> {
         let other_site = self.cluster.site_of(victim.host).filter(|site| !site.contains(self.me.host))?;
 
-        // The link is not the cause if a member at the victim's own site cannot hear it either. The report of
-        // a newly started agent (`in_silent_period`) does not count, because it may not have heard all hosts
-        // yet.
+        // The link between the sites is not the cause if a member at the victim's own site cannot hear the
+        // victim either. The report of a newly started agent (`in_silent_period`) does not count, because it
+        // may not have heard all hosts yet.
         let is_lost_at_its_own_site = self
             .quorum
             .view()
@@ -107,8 +108,9 @@ impl Engine {
             return None;
         }
 
-        // One extra lease is usually enough for the victim to kill its workloads, and for the announcement of
-        // its leave to reach us through the witness's message broker.
+        // The victim begins to leave at `grace_end`. One more lease period (the lifetime of a vote) is
+        // usually enough for the victim to kill its workloads, and for the announcement of its leave to reach
+        // us through the message broker that both sites can reach.
         let grace_end = self.member_lost_at(victim).after(self.cluster.losing_site_grace());
         Some(grace_end.after(self.timing().lease))
     }

@@ -1,12 +1,13 @@
-//! Fences a member whose guests hang because it has lost its storage, so that they can start on another host.
+//! Fences a member whose guests (virtual machines) hang because it has lost its storage, so that they can
+//! start on another host.
 //!
 //! The kernel of such a host holds on to the last writes of its guests, and would send them when the storage
 //! returns. So the guests may start elsewhere only after a fence. The host *requests* that fence, and every
 //! other member *consents* if the cluster can afford to lose it. The host then *withdraws*: it stops sending
 //! heartbeats, and is fenced like any other lost member. If no device can power it off, it is told to reboot.
 //!
-//! All members have to consent, because each has its own connection to the witness and its own count of
-//! recent fences. The full rules are in `witness/proto/PROTOCOL.md`, "Lost storage".
+//! All members have to consent, because each has its own connection to the witness (the external tie-breaker)
+//! and its own count of recent fences. The full rules are in `witness/proto/PROTOCOL.md`, "Lost storage".
 
 use std::collections::BTreeSet;
 
@@ -97,7 +98,8 @@ impl Engine {
 
         let mut other_members = self.quorum.view().iter().filter(|member| **member != self.me);
         let undecided_host = other_members.find(|member| !self.has_consent_of(**member))?.host;
-        // This host applies the same rules as the others, so it can usually name their reason.
+        // This host applies the same rules as the others, so it can usually tell why a member has not
+        // consented.
         Some(match self.storage_fence_obstacle(self.me) {
             Some(obstacle) => obstacle.to_owned(),
             None => format!("{} has not agreed to the fence", self.host_name(undecided_host)),
@@ -116,8 +118,8 @@ impl Engine {
         })
     }
 
-    /// Ends this host's membership and kills its guests. If they do exit after all, the host announces that
-    /// it has left, and no fence is needed.
+    /// Ends this host's membership and kills its guests. If the guests exit despite the hung storage, the
+    /// host announces that it has left, and no fence is needed.
     pub(in crate::engine) fn withdraw_for_storage_fence(&mut self, reason: &str) {
         self.lost_hosts.storage_fence.own = OwnRequest::Withdrawn;
         self.end_incarnation(reason);
@@ -192,7 +194,10 @@ impl Engine {
         }
     }
 
-    /// SAFE-8: a withdrawal counts as a fence, whether it ends by a fence device, a reboot or the watchdog.
+    /// Updates the set of withdrawn members, and counts those that have died towards the limit on automatic
+    /// fences.
+    ///
+    /// SAFE-8: such a death counts as a fence, whether a fence device, a reboot or the watchdog caused it.
     /// Only a host that manages to leave cleanly is not counted.
     fn track_withdrawn_hosts(&mut self) {
         let withdrawn = self

@@ -55,8 +55,8 @@ impl Engine {
         None
     }
 
-    /// Whether only a member at another site can power `victim` off, and there is no such member or it is
-    /// overdue.
+    /// Whether only a member at another site can power `victim` off, and either there is no such member or
+    /// its fence is taking too long.
     fn is_fence_at_other_site_stuck(&self, victim: Incarnation) -> bool {
         if self.cluster.can_reach_power_devices(self.me.host, victim.host) {
             return false;
@@ -91,7 +91,7 @@ impl Engine {
         // A fence is also read-only while the victim still has time to return, or while all remaining hosts
         // may be about to lose power. Neither case is due to the budget.
         let is_held_back_by_budget = self.has_read_only_fence(victim)
-            && self.will_one_host_stay_on()
+            && self.is_any_member_sure_to_stay_on()
             && self.fence_delay_end(victim).is_none();
         if !is_held_back_by_budget {
             return None;
@@ -138,14 +138,15 @@ impl Engine {
             fence.power_fence.retry_at()
         } else if let Some(delay_end) = self.fence_delay_end(victim) {
             Some(delay_end)
-        } else if self.will_one_host_stay_on() {
+        } else if self.is_any_member_sure_to_stay_on() {
             self.budget_free_at()
         } else {
             self.gap_expires_at()
         }
     }
 
-    /// Tells the operator what to do when the fence devices of `victim` cannot prove that it is off.
+    /// Returns a hint that tells the operator what to do when the fence devices of `victim` cannot prove that
+    /// it is off.
     pub(in crate::engine) fn not_proven_dead_hint(&self, victim: Incarnation) -> String {
         let name = self.host_name(victim.host);
         if self.awaits_power_off(victim.host) {

@@ -15,8 +15,8 @@ use crate::persisted::PersistedState;
 /// regular interval.
 pub(crate) const MIN_HEARTBEAT_INTERVAL: Duration = Duration::ms(10);
 
-/// Fields that are not urgent are sent only once in this many sequence numbers: the ages of past fences, and
-/// the sender's MAC addresses.
+/// The period, in sequence numbers, at which heartbeats include the fields that are not urgent: the ages of
+/// past fences, and the sender's MAC addresses.
 pub(crate) const OCCASIONAL_FIELDS_PERIOD: Seq = 8;
 
 /// The schedule of this host's heartbeats, and a copy of the state that it has last saved.
@@ -26,7 +26,8 @@ pub(crate) struct HeartbeatSender {
     last_sent_at: Option<Time>,
     next_send_at: Time,
     /// Whether heartbeats are sent right after those of the connected member with the lowest id. This is
-    /// false only when a recording of a release without that feature is replayed.
+    /// false only in a snapshot from an older release, so that its recorded inputs replay with the original
+    /// timing.
     #[serde(default)]
     aligns_with_lowest_host: bool,
 }

@@ -20,8 +20,8 @@ use crate::engine::Engine;
 use crate::engine::workloads::WorkloadPhase;
 use crate::persisted::PersistedState;
 
-/// Hosts other than the leader lengthen their heartbeat interval by a fraction of one over this number, so
-/// that the leader's heartbeat normally arrives first.
+/// Hosts other than the leader add `interval / FOLLOWER_DELAY_DIVISOR` to their heartbeat interval, so that
+/// the leader's heartbeat normally arrives first.
 const FOLLOWER_DELAY_DIVISOR: u64 = 16;
 
 impl Engine {
@@ -145,8 +145,8 @@ impl Engine {
             dead,
             fenced_secs_ago: self.advertised_fence_ages(seq, &fenced),
             fenced,
-            // The receivers interpret an isolation by the current configuration, so isolations under an
-            // earlier one are left out.
+            // Receivers use the current configuration to work out what an isolated host is cut off from. So
+            // hosts that were isolated under an earlier configuration are left out.
             isolated: self
                 .electorate
                 .isolated()
@@ -178,8 +178,8 @@ impl Engine {
         }
     }
 
-    /// Returns the dead incarnations. In case not all of them fit, those that are still voters come first,
-    /// followed by the most recent.
+    /// Returns the dead incarnations (memberships of hosts) to list in a heartbeat. The list has a limited
+    /// size, so those that are still voters come first, followed by the most recent deaths.
     fn advertised_deaths(&self) -> IncarnationSet {
         let voters = self.electorate.voters();
         let dead = || self.electorate.deaths().iter().map(|death| death.incarnation);
@@ -210,8 +210,9 @@ impl Engine {
         if self.is_announcing_exit() {
             return IncarnationSet::new();
         }
-        // A restarting peer is left out until its new process is heard. Otherwise this report could bring it
-        // back into a view too early, which would end its protection from fencing.
+        // A restarting peer is left out until its new process is heard. A peer is protected from fencing from
+        // the announcement of its restart until it is back in a view, so listing it too early could end that
+        // protection.
         self.heard_peers()
             .filter(|accepted| accepted.heartbeat.presence != MemberPresence::AgentRestarting)
             .map(|accepted| accepted.heartbeat.from)
@@ -219,8 +220,8 @@ impl Engine {
             .collect()
     }
 
-    /// Returns the last vote that this host has given to each peer, if it was given to the incarnation that
-    /// the heartbeat echoes.
+    /// Returns the last vote that this host has given to each peer. A vote is left out if it went to an
+    /// incarnation other than the one that we last received a heartbeat from.
     fn advertised_votes(&self) -> impl Iterator<Item = VoteGrant> {
         let may_vote = self.is_admitted() || mutant::is_active(Mutant::VoteBeforeAdmission);
         self.peers.all().filter_map(move |peer| {

@@ -4,8 +4,8 @@
 //! all members have added it to their *electorate*, the set of incarnations whose votes they count. This
 //! takes three steps (`witness/proto/PROTOCOL.md`, "Growing"):
 //!
-//! 1. The *coordinator*, the lowest host of the group that has the quorum, adds the newcomer to its
-//!    electorate. The other members copy that from its heartbeats.
+//! 1. The *coordinator*, the host with the lowest id in the group that has the quorum, adds the newcomer to
+//!    its electorate. The other members copy that from its heartbeats.
 //! 2. The newcomer copies the electorate from a member that counts it.
 //! 3. The newcomer is admitted once every other voter has reported that it counts the newcomer.
 //!
@@ -20,7 +20,7 @@ use palisade_proto::{Heartbeat, Incarnation, Time, mutant};
 use crate::engine::Engine;
 use crate::record;
 
-/// The maximum size of the electorate, including dead voters. It stays well below the number of incarnations
+/// The maximum size of the electorate, including dead voters. This is well below the number of incarnations
 /// that a heartbeat can list.
 const MAX_VOTERS: usize = MAX_INCARNATIONS * 3 / 4;
 
@@ -75,8 +75,8 @@ impl Engine {
             return;
         }
 
-        // An isolated host first needs its access to storage and network back. While that is pending, the
-        // next newcomer gets its turn.
+        // An isolated host first needs its access to storage and network back. While that is pending, try the
+        // next newcomer.
         for (newcomer, ready_at) in newcomers {
             if self.now >= ready_at && self.ensure_paths_open(newcomer) {
                 self.add_voters(vec![newcomer]);
@@ -167,8 +167,8 @@ impl Engine {
         if is_other_lineage && !self.may_switch_lineage(heartbeat) {
             return;
         }
-        // A host that has promised to follow another decider may join only that decider's cluster. A decider
-        // drops its own lock here.
+        // A host that has promised to follow another decider may join only that decider's cluster. If this
+        // host is a decider itself, `may_join` releases its lock and allows the join.
         if !self.cold_start.may_join(self.me, heartbeat.lineage) {
             return;
         }
@@ -199,7 +199,8 @@ impl Engine {
     }
 
     /// Copies the sender's voters. This includes those that have died within the last lease, because another
-    /// member may still count a vote that they gave just before their death (`PROTOCOL.md`, "Quorum", S2).
+    /// member may still count a vote that they gave just before their death (`PROTOCOL.md`, "Quorum", rule
+    /// S2).
     fn copy_voters_from(&mut self, heartbeat: &Heartbeat) {
         let voter_lease = self.timing().voter_lease();
         let voters: Vec<Incarnation> = heartbeat
@@ -210,7 +211,7 @@ impl Engine {
         for voter in voters {
             if self.electorate.add_voter(voter) {
                 if self.electorate.is_living_voter(voter) {
-                    self.note_host_up(voter.host);
+                    self.note_host_joined(voter.host);
                 }
                 if let Some(peer) = self.peers.by_host.get_mut(&voter.host) {
                     peer.min_fresh_seq = self.next_seq;
@@ -222,8 +223,8 @@ impl Engine {
     /// Whether this host may stop joining its current cluster, and join the sender's instead.
     ///
     /// The current cluster may already count this host, and the heartbeat may be a delayed one from a cluster
-    /// that no longer exists. So the heartbeat must echo a message that this host has sent since it chose its
-    /// current cluster.
+    /// that no longer exists. So the heartbeat must echo (acknowledge) a message that this host has sent
+    /// since it chose its current cluster.
     fn may_switch_lineage(&self, heartbeat: &Heartbeat) -> bool {
         let sent_since_choice = self.membership.cold_start_seq..self.next_seq;
         let is_fresh = heartbeat
@@ -232,8 +233,8 @@ impl Engine {
         self.membership.cold_start_id.is_none() || is_fresh
     }
 
-    /// Step 3: whether this host runs no workloads, all other voters count it, and at least one of them is
-    /// admitted.
+    /// Step 3: whether this host can be admitted. That requires that it runs no workloads, that all other
+    /// voters count it, and that at least one of those voters is already admitted.
     fn is_ready_for_admission(&self) -> bool {
         let Some(lineage) = self.membership.cold_start_id else { return false };
         // While this host follows another decider, heartbeats from any other cluster may be delayed ones, and
@@ -273,8 +274,8 @@ impl Engine {
     pub(in crate::engine) fn admit(&mut self) {
         self.membership.presence = MemberPresence::Admitted;
         self.membership.cold_start_seq = self.next_seq;
-        self.update_power_debts_on_admission();
-        self.note_local_hosts_off();
+        self.prune_owed_power_ons_on_admission();
+        self.schedule_local_site_power_ons();
         self.cold_start.clear();
 
         // This host does not know when the other voters began to join, so each gets a full `join_timeout`

@@ -23,7 +23,7 @@ use crate::engine::Engine;
 use crate::engine::workloads::echoes_seq;
 use crate::record::{self, WorkloadChangeReason};
 
-/// How often an exit is announced, and at what interval. The repetitions make up for lost packets.
+/// How many times an exit is announced, and at what interval. The repetitions make up for lost packets.
 struct AnnouncementSchedule {
     count: u8,
     interval: Duration,
@@ -31,11 +31,11 @@ struct AnnouncementSchedule {
 
 const LEFT_ANNOUNCEMENTS: AnnouncementSchedule =
     AnnouncementSchedule { count: 4, interval: Duration::ms(60) };
-/// The schedule for a `Left` that can reach the members only through the witness's MQTT broker. It lasts long
-/// enough for TCP to retransmit lost segments.
+/// The schedule for a `Left` that can reach the members only through the MQTT broker of the witness (the
+/// external tie-breaker). The schedule lasts long enough for TCP to retransmit lost segments.
 const RELAYED_LEFT_ANNOUNCEMENTS: AnnouncementSchedule =
     AnnouncementSchedule { count: 12, interval: Duration::ms(250) };
-/// The schedule for a restart is short, so that the agent is back soon.
+/// The schedule for a restart of the agent. This is short, so that the agent is back soon.
 const RESTART_ANNOUNCEMENTS: AnnouncementSchedule =
     AnnouncementSchedule { count: 3, interval: Duration::ms(20) };
 
@@ -149,8 +149,8 @@ impl Engine {
         }
 
         self.exit_state.pending_exit = Some(PendingExit::new(ExitKind::AgentRestart, "restart", self.now));
-        // The peers withdraw their votes for this host when they hear of the restart, so it must stop
-        // counting them first.
+        // The peers withdraw their votes for this host when they hear of the restart. So this host must
+        // discard those votes before it announces the restart.
         if !mutant::is_active(Mutant::KeepVotesOfRestartingAgent) {
             self.view_support.void_all();
         }
@@ -212,8 +212,8 @@ impl Engine {
         let is_joining = self.membership.presence == MemberPresence::Joining;
         let has_unchecked_workloads = !self.workloads.not_checked_yet().is_empty();
         if process_keeps_running && is_joining {
-            // This process is in no hurry, so it completes its start first: it checks its workloads, and
-            // listens to its peers.
+            // This process keeps running after the leave, so it can finish starting up first: it checks its
+            // workloads, and listens to its peers until its first heartbeat is due.
             if has_unchecked_workloads {
                 return;
             }
@@ -304,8 +304,8 @@ impl Engine {
         false
     }
 
-    /// Ends the process, unless it is meant to keep running for as long as the host `must_stay_out` of the
-    /// cluster.
+    /// Ends the process. A process that is meant to keep running instead repeats its announcement for as long
+    /// as `must_stay_out` is true.
     fn finish_exit(&mut self, must_stay_out: bool) {
         let Some(PendingExit { kind, process_keeps_running, .. }) = self.exit_state.pending_exit else {
             return;
@@ -314,12 +314,12 @@ impl Engine {
             self.repeat_left_announcement();
             return;
         }
-        if self.awaits_echo_of_restart() {
+        if self.should_wait_for_restart_echoes() {
             return;
         }
 
-        // A process that has kept running has waited for the host to be allowed back, so the host now
-        // rejoins.
+        // If the process kept running, it was waiting until the host may rejoin. That is now the case, so
+        // exit in a way that starts a new incarnation.
         let kind = if process_keeps_running { ExitKind::NewIncarnation } else { kind };
         // The state may have changed since the last heartbeat. For example, the next process must not resume
         // a finished maintenance.
@@ -334,7 +334,7 @@ impl Engine {
     /// A member that has heard the announcement does not fence this host during `restart_hold`. If all have
     /// heard it, the next process knows that no power-off order for this host is under way, and can fence
     /// other hosts without delay. The wait lasts for at most one heartbeat interval.
-    fn awaits_echo_of_restart(&mut self) -> bool {
+    fn should_wait_for_restart_echoes(&mut self) -> bool {
         let Some((announced_at, seq)) = self.exit_state.awaited_echo else { return false };
         let has_echoed =
             |voter| self.heartbeat_of(voter).is_some_and(|heartbeat| echoes_seq(heartbeat, self.me, seq));

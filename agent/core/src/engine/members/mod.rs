@@ -14,7 +14,7 @@
 //!   afterwards.
 //! - `admission` adds new incarnations to the electorate.
 //! - `leave` ends an incarnation, or restarts the agent.
-//! - `yielding` makes the losing site leave after two sites have lost their link.
+//! - `yielding` makes the hosts of the site without quorum leave when the link between two sites fails.
 //! - `rivals` resolves a split brain.
 
 mod admission;
@@ -62,8 +62,8 @@ pub(crate) struct Peer {
     /// The incarnation of the peer for which a split brain has already been reported.
     #[serde(default)]
     rival_incarnation: Option<Incarnation>,
-    /// The time within which the peer's watchdog resets it after a loss of quorum, with the incarnation that
-    /// has announced this time.
+    /// The peer's *watchdog bound*, and the incarnation that has announced it. The bound is the maximum time
+    /// from a loss of quorum until the peer's watchdog resets it.
     #[serde(default)]
     pub(crate) watchdog_bound: Option<(Incarnation, Duration)>,
 }
@@ -81,8 +81,8 @@ pub(crate) struct AcceptedHeartbeat {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Membership {
     presence: MemberPresence,
-    /// The cold start in which the cluster was formed. Two hosts belong to the same cluster only if they
-    /// agree on this id.
+    /// The id of the *cold start*, the procedure that formed the cluster when none was running. Two hosts
+    /// belong to the same cluster only if they agree on this id.
     cold_start_id: Option<ColdStartId>,
     /// The first seq that this host sent after it last adopted a `cold_start_id` or was admitted. A heartbeat
     /// that echoes this seq or a later one was built after that event.
@@ -139,8 +139,8 @@ impl Peers {
         self.all().filter(|peer| peer.armed_since.is_some()).filter_map(|peer| peer.watchdog_bound)
     }
 
-    /// Restores the watchdog bounds that the previous process has saved. The wait for each bound starts again
-    /// at `now`.
+    /// Restores the watchdog bounds that the previous process has saved. A silent peer counts as reset only
+    /// once its whole bound has passed after `now`.
     pub(crate) fn restore_watchdog_bounds(&mut self, bounds: &[(Incarnation, Duration)], now: Time) {
         if mutant::is_active(Mutant::ForgetWatchdogBoundsOnRestart) {
             return;
@@ -190,7 +190,7 @@ pub(crate) struct DuplicateHosts {
     last_heard: BTreeMap<HostId, Time>,
 }
 
-/// A leave of this host or a restart of its agent that is in progress.
+/// An exit in progress: this host is leaving the cluster, or its agent is restarting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct PendingExit {
     kind: ExitKind,
@@ -225,8 +225,8 @@ pub(crate) struct ExitState {
     /// Whether this host is leaving because another host has sent an order to power it off.
     #[serde(default)]
     is_for_power_off: bool,
-    /// The time and the seq of the first announcement of a restart, if the process waits for all members to
-    /// echo that announcement.
+    /// The time and the seq of the first announcement of a restart. Set only if the process has to wait for
+    /// all members to echo that announcement.
     #[serde(default)]
     awaited_echo: Option<(Time, Seq)>,
 }

@@ -29,8 +29,8 @@ impl Engine {
     /// Checks whether an accepted heartbeat reveals a split brain. Call this before the sender's lists of
     /// voters and deaths are merged.
     pub(super) fn check_for_rival_cluster(&mut self, heartbeat: &Heartbeat) {
-        // The echo shows that the heartbeat was sent after this host's admission, so both hosts have been
-        // members at the same time.
+        // If the heartbeat echoes (acknowledges) a message that this host sent after its admission, it is not
+        // an old one, and both hosts have been members at the same time.
         let are_both_members = self.is_admitted()
             && heartbeat.presence == MemberPresence::Admitted
             && echoes_seq(heartbeat, self.me, self.membership.cold_start_seq);
@@ -45,7 +45,7 @@ impl Engine {
             return;
         }
         if has_same_lineage && self.electorate.is_living_voter(heartbeat.from) {
-            self.end_as_declared_dead(heartbeat);
+            self.rejoin_after_being_declared_dead(heartbeat);
             return;
         }
 
@@ -79,16 +79,17 @@ impl Engine {
 
     /// Kills the workloads and rejoins the cluster, because the member that has sent `heartbeat` considers
     /// this host dead.
-    pub(super) fn end_as_declared_dead(&mut self, heartbeat: &Heartbeat) {
+    pub(super) fn rejoin_after_being_declared_dead(&mut self, heartbeat: &Heartbeat) {
         if self.is_incarnation_ending() {
             return;
         }
         let local_name = self.host_name(self.me.host).to_owned();
         let sender_name = self.host_name(heartbeat.from.host).to_owned();
 
-        // A workload may have run twice even if the heartbeat does not show it, because it shows only what
-        // the sender runs right now.
-        let had_workloads = !self.workloads.local_phases().is_empty() || self.quorum.has_killed_writers();
+        // A workload may have run twice even if the heartbeat does not list it, because a heartbeat lists
+        // only what the sender runs right now.
+        let had_workloads =
+            !self.workloads.local_phases().is_empty() || self.quorum.has_unflushed_killed_workloads();
         let has_reported_double_run = self.report_double_runs_with(heartbeat, &local_name);
         if !has_reported_double_run && had_workloads && !mutant::is_active(Mutant::SkipAlarmWhenPresumedDead)
         {
@@ -110,12 +111,14 @@ impl Engine {
     /// Decides which side loses, or returns `None` if it is too early to tell. A side with a quorum beats a
     /// side without one.
     fn losing_side_against(&self, rival: &Heartbeat) -> Option<LosingSide> {
-        // Such an old agent does not detect a split brain, so it would never give way.
+        // An agent older than this version does not detect a split brain and would never give way, so this
+        // side must.
         if rival.max_wire_version < POWER_OFFS_VERSION {
             return Some(LosingSide::Local);
         }
 
-        // Both sides must apply the same rules, and the rule about the quorum is newer than the others.
+        // Both sides must apply the same rules. Older agents do not compare quorums, so that rule is skipped
+        // if the rival is one of them.
         let rival_compares_quorums = rival.max_wire_version >= POWER_DEBT_VERSION
             && !mutant::is_active(Mutant::IgnoreQuorumWhenRankingRivals);
         let is_quorate = self.is_quorate(self.now);

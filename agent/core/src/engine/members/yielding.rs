@@ -16,8 +16,8 @@ use palisade_proto::{Incarnation, Time, WitnessVerdict};
 use crate::action::EngineAction;
 use crate::engine::Engine;
 
-/// A reachable witness answers a host within this multiple of `suspect_after` after the host has lost its
-/// quorum.
+/// The time within which a host that has lost its quorum expects an answer from a reachable witness, as a
+/// multiple of `suspect_after`.
 const WITNESS_ANSWER_TIME_FACTOR: u64 = 2;
 
 impl Engine {
@@ -68,7 +68,7 @@ impl Engine {
     /// such deadline.
     ///
     /// With `fence_delay`, the other site waits for a while in case the link recovers. This host keeps its
-    /// workloads for as long.
+    /// workloads for the same amount of time.
     fn yield_deadline(&self) -> Option<Time> {
         let timing = self.timing();
         if timing.fence_delay.0 == 0 || self.is_disarmed() {

@@ -59,7 +59,7 @@ pub(crate) struct QuorumState {
     recorded_quorate: bool,
     /// The votes at the last count, kept so that only changes are recorded.
     recorded_votes: CountedVotes,
-    /// Whether the grace period has ended since the quorum was lost.
+    /// Whether this host has been without a quorum for the whole grace period, and has killed its workloads.
     has_self_fenced: bool,
     #[serde(default)]
     site_change: SiteChange,
@@ -70,7 +70,8 @@ pub(crate) struct QuorumState {
     /// When the daemon was asked to flush that data to the disks.
     #[serde(default)]
     flush_requested_at: Option<Time>,
-    /// When the last period of disarmed fencing that this host has acknowledged ends, or has ended.
+    /// The end of the most recent period for which an operator has disarmed fencing. The time may be in the
+    /// future. Only a period that has taken effect on this host counts.
     #[serde(default)]
     disarm_end: Option<Time>,
 }
@@ -137,7 +138,7 @@ impl QuorumState {
 
     /// Whether workloads have been killed since the quorum was lost, and their data may not have been flushed
     /// yet.
-    pub(crate) fn has_killed_writers(&self) -> bool {
+    pub(crate) fn has_unflushed_killed_workloads(&self) -> bool {
         self.has_self_fenced && self.may_have_pending_writes
     }
 
@@ -213,7 +214,8 @@ impl WitnessLink {
         self.unanswered_since
     }
 
-    /// Returns the last verdict of the witness on a request for its vote or its consent.
+    /// Returns the last verdict of the witness on a request for its vote, or for its consent to form a new
+    /// cluster.
     pub(crate) fn verdict(&self) -> Option<WitnessVerdict> {
         self.verdict
     }
@@ -232,15 +234,15 @@ pub(crate) struct WatchdogState {
     /// The timeout of the device, once the daemon has shortened it.
     #[serde(default)]
     short_timeout: Option<Duration>,
-    /// How long the watchdog may still be fed after a loss of the quorum. This grows only after all members
-    /// have heard the new value.
+    /// How long the watchdog may still be fed after a loss of the quorum. An increase takes effect only after
+    /// all members have acknowledged it.
     #[serde(default)]
     quorum_loss_allowance: Duration,
-    /// When that allowance runs out, if the quorum is lost at present.
+    /// When `quorum_loss_allowance` runs out. Set only while the quorum is lost.
     #[serde(default)]
     feeds_until: Option<Time>,
-    /// Whether the watchdog may be stopped while fencing is disarmed, because all members know that they
-    /// cannot rely on it.
+    /// Whether the watchdog is paused because fencing is disarmed. This is set only once all members know
+    /// that they cannot rely on the watchdog to reset this host.
     #[serde(default)]
     is_paused: bool,
     /// The change that is being announced, with the sequence number of the heartbeat that all members must

@@ -22,7 +22,7 @@ struct GroupRank {
     undrained_hosts_at_preferred_site: Reverse<usize>,
     /// Always zero in a cluster without sites.
     undrained_hosts_at_any_site: Reverse<usize>,
-    /// The sum of the hosts' health weights, which grow with their failures.
+    /// The sum of the hosts' health weights. A healthy host has weight zero, and an unhealthy one has more.
     health_weight: u32,
     workload_count: Reverse<usize>,
     lowest_host_id: u8,
@@ -31,8 +31,8 @@ struct GroupRank {
 impl Engine {
     /// Whether `group` should ask the witness before `others` do.
     pub(in crate::engine) fn ranks_above(&self, group: &[Incarnation], others: &[Incarnation]) -> bool {
-        // If only one side has the current data of a replicated workload, the side that is the only option
-        // for more workloads goes first.
+        // Count the workloads that only one of the two sides can run. If any of them is replicated, the wrong
+        // choice could lose data, so the side with more such workloads ranks higher.
         let exclusive_to_group = self.workloads_only_runnable_in(group, others);
         let exclusive_to_others = self.workloads_only_runnable_in(others, group);
         let is_data_at_stake =

@@ -2,9 +2,9 @@
 //! (`witness/proto/PROTOCOL.md`, "Sites", rule 3).
 //!
 //! The number of votes that make a quorum depends on the *site layout*: which host is at which site. The
-//! hosts reload their configurations one after the other, and two hosts that count by different layouts could
-//! both find a quorum. So after a change, a host requires enough votes under the new layout and under the
-//! former ones, until all members are known to use the new layout.
+//! hosts reload their configurations one after the other, and two separate groups that use different layouts
+//! could each conclude that they have a quorum. So after a change, a host requires enough votes under the new
+//! layout and under the former ones, until all members are known to use the new layout.
 
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Incarnation, QuorumThreshold, Seq, Time};
@@ -15,14 +15,15 @@ use crate::engine::workloads::echoes_seq;
 use crate::persisted::PersistedState;
 use palisade_config::{Cluster, SiteLayout};
 
-/// The maximum number of former layouts that a host remembers. SAFE-12 requires a bound on everything that is
-/// held in memory.
+/// The maximum number of former layouts that a host remembers. Rule SAFE-12 in `agent/ARCHITECTURE.md`
+/// requires a bound on everything that is held in memory.
 const MAX_FORMER_LAYOUTS: usize = 8;
 
 /// A change of the site layout that some members may not have made yet.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SiteChange {
-    /// The layouts by which another member may still count. The list is empty if no change is in progress.
+    /// The layouts that another member may still be using to count votes. The list is empty if no change is
+    /// in progress.
     #[serde(rename = "former")]
     former_layouts: Vec<SiteLayout>,
     /// The sequence number of the first message that this host has sent under its current layout.
@@ -102,7 +103,7 @@ impl Engine {
         }
 
         // A quorum that a member has counted under a former layout stays valid until its votes expire, which
-        // takes up to one lease.
+        // takes up to `voter_lease`.
         let agreed_since = *self.quorum.site_change.agreed_since.get_or_insert(self.now);
         if self.now >= agreed_since.after(self.timing().voter_lease()) {
             self.quorum.site_change = SiteChange::default();

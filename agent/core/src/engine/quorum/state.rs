@@ -87,8 +87,9 @@ impl Engine {
 
     /// Notes that the quorum was lost at `lost_at`, which starts the grace period.
     pub(in crate::engine) fn end_quorum(&mut self, lost_at: Time) {
-        // If the machine was suspended, the votes may have expired earlier. The peers expect the watchdog
-        // reset relative to that expiry, so the feeding deadline has to count from it too.
+        // If the machine was suspended, the votes may have expired earlier. The peers calculate the time of
+        // this host's watchdog reset from that expiry, so the deadline for feeding the watchdog must be based
+        // on it too.
         let expired_at = self.quorum.held_until.take().map_or(lost_at, |expiry| expiry.min(lost_at));
         let allowance = self.watchdog.quorum_loss_allowance;
         self.watchdog.feeds_until = if allowance.0 > 0 { Some(expired_at.after(allowance)) } else { None };
@@ -161,8 +162,7 @@ impl Engine {
     /// workloads) maintains.
     ///
     /// That is the case if another host is the coordinator, or if this host has had no quorum for some time.
-    /// The brief loss of the quorum while the votes are counted again for a smaller group of hosts does not
-    /// clear them.
+    /// The quorum also lapses briefly whenever a member drops out, which must not clear the alarms.
     pub(in crate::engine) fn should_clear_coordinator_alarms(&self) -> bool {
         let is_quorum_loss_lasting = self
             .quorum

@@ -73,7 +73,7 @@ impl Engine {
         self.witness.next_request_at =
             self.witness.next_request_at.min(self.now.after(MIN_HEARTBEAT_INTERVAL));
         self.has_unsent_changes = true;
-        self.reconsider_grants();
+        self.reconsider_vote_requests();
 
         if !self.quorum.view.is_empty() {
             let view = self.named_incarnations(&self.quorum.view);
@@ -90,11 +90,12 @@ impl Engine {
         }
     }
 
-    /// Whether this host keeps `peer` out of its view because of an isolation under an earlier configuration.
+    /// Whether this host keeps `peer` out of its view because the peer was isolated before the last change of
+    /// the configuration.
     ///
     /// Heartbeats do not announce such an isolation, so this host must report that it does not hear the peer.
-    /// Otherwise the other hosts could keep both in their views, and would never vote for the view of this
-    /// host.
+    /// Otherwise the other hosts could keep both this host and the peer in their views, and would never vote
+    /// for the view of this host.
     pub(in crate::engine) fn excludes_unannounced_isolation(&self, peer: Incarnation) -> bool {
         self.is_admitted()
             && self.electorate.is_isolated(peer)

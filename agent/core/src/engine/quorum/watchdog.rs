@@ -19,7 +19,7 @@ use palisade_config::OnQuorumLoss;
 /// The delay before the next attempt to arm the watchdog, after an attempt has failed or the device was
 /// stopped.
 pub(super) const REARM_DELAY: Duration = Duration::secs(1);
-/// A feed interval that suits any device: a quarter of the shortest possible timeout.
+/// A feed interval that is safe for any device: a quarter of the shortest possible timeout.
 const SHORTEST_FEED_INTERVAL: Duration = Duration::ms(250);
 /// An upper bound on the time that a host without workloads needs to leave the cluster and stop its watchdog.
 const MAX_LEAVE_DURATION: Duration = Duration::secs(1);
@@ -84,7 +84,8 @@ impl Engine {
         }
 
         // The kernel could still write the data of killed workloads after another host has taken them over.
-        // If the flush does not finish in time, only the reset prevents that.
+        // So this host leaves only after a flush. If the flush does not finish in time, the watchdog resets
+        // the host, which discards the data.
         if self.quorum.may_have_pending_writes && !mutant::is_active(Mutant::LeaveWithoutFlushingWrites) {
             if self.quorum.flush_requested_at.is_none() {
                 self.quorum.flush_requested_at = Some(self.now);
@@ -158,8 +159,8 @@ impl Engine {
 
     /// Handles a report that the daemon has shortened the timeout of the device, which shortens the bound.
     ///
-    /// From then on, a helper process also feeds the device, but only until a deadline that each feed by the
-    /// agent extends.
+    /// From then on, a helper process also feeds the device, but only until a deadline. The agent extends
+    /// that deadline each time it feeds the watchdog.
     pub fn handle_watchdog_shortened(&mut self, timeout: Duration, now: Time) {
         self.begin_input(now);
         self.watchdog.short_timeout = Some(timeout);

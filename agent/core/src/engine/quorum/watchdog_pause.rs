@@ -47,9 +47,11 @@ impl Engine {
         }
     }
 
-    /// Brings the allowance and the pause into line with the configuration and the operators' orders.
+    /// Updates the allowance to match the configuration, and pauses the watchdog while an operator has
+    /// disarmed fencing.
     ///
-    /// The heartbeats already carry the resulting bound, so they serve as the announcement.
+    /// No separate announcement is needed, because this host's heartbeats already carry the new watchdog
+    /// bound.
     pub(super) fn apply_watchdog_change(&mut self) {
         let configured_allowance = self.timing().watchdog_grace();
         let change = if self.is_disarmed() {
@@ -58,7 +60,8 @@ impl Engine {
             WatchdogChange::Allowance(configured_allowance)
         };
 
-        // A shorter allowance and the end of a pause only bring a reset forward, so they take effect at once.
+        // A shorter allowance and the end of a pause can only make a reset happen sooner, so they take effect
+        // at once.
         let watchdog = &mut self.watchdog;
         watchdog.quorum_loss_allowance = watchdog.quorum_loss_allowance.min(configured_allowance);
         if change != WatchdogChange::Pause {

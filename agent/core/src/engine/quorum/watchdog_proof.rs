@@ -48,7 +48,8 @@ impl Engine {
         let bound = bound?;
         let armed_since = armed_since?;
 
-        // The wait starts only when all conditions of the proof hold.
+        // The wait starts once this host has a quorum, and the peer is outside the view, is silent, and has
+        // an armed watchdog.
         let outside_since = self.quorum.outside_since(absent).unwrap_or(self.started_at);
         let silent_since = self.last_accepted(absent.host).map_or(armed_since, |last| last.received_at);
         let start = quorate_since.max(outside_since).max(armed_since).max(silent_since);
@@ -60,19 +61,20 @@ impl Engine {
         }
     }
 
-    /// Returns the bound on which this host may rely for the sender of `heartbeat` from now on, or `None` if
-    /// there is none.
+    /// Returns the watchdog bound that this host may assume for the sender of `heartbeat` from now on, or
+    /// `None` if it must not rely on the sender's watchdog.
     ///
-    /// The bound is saved before this host acknowledges (echoes) the heartbeat, because the sender may then
-    /// delay its reset accordingly.
-    pub(in crate::engine) fn watchdog_bound_after(&self, heartbeat: &Heartbeat) -> Option<Duration> {
+    /// The result is saved before this host acknowledges (echoes) the heartbeat. Once the sender has that
+    /// acknowledgement, it may delay its reset up to the new bound.
+    pub(in crate::engine) fn reliable_watchdog_bound(&self, heartbeat: &Heartbeat) -> Option<Duration> {
         let announced_bound = heartbeat.watchdog_bound;
         if announced_bound.0 == 0 {
             return None;
         }
 
-        // A snapshot from a release without this check has no first sequence number, and is replayed without
-        // the check.
+        // Trust the announced bound only if the heartbeat echoes a message from this process. The check is
+        // skipped if `first_seq` is zero, which happens only when a snapshot from an older release is
+        // replayed.
         let first_seq = self.watchdog.first_seq;
         let was_sent_after_process_start = first_seq == 0 || echoes_seq(heartbeat, self.me, first_seq);
         if was_sent_after_process_start || mutant::is_active(Mutant::AcceptOutdatedWatchdogBound) {
@@ -80,7 +82,7 @@ impl Engine {
         }
 
         // The heartbeat may be a delayed one, and an earlier process of this host may have acknowledged a
-        // longer bound since.
+        // longer bound since. So never shorten the known bound.
         self.known_watchdog_bound(heartbeat.from).map(|known_bound| known_bound.max(announced_bound))
     }
 

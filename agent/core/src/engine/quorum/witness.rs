@@ -8,8 +8,8 @@
 //! - `Beacon` tells the witness regularly that a cluster with a quorum exists.
 //! - `ColdStartConsent` asks whether hosts may form a new cluster. The witness agrees only if it has had no
 //!   sign of a running one.
-//! - `VoteHistoryQuery` asks for how long the witness has not voted for a view without this host. The answer
-//!   can rule out that another host has ordered this host's power off.
+//! - `VoteHistoryQuery` asks how long ago the witness last voted for a view that excluded this host. The
+//!   answer can show that no other host was in a position to power this host off.
 
 use palisade_proto::message::{IncarnationSet, MemberPresence, WitnessVerdict};
 use palisade_proto::mutant::Mutant;
@@ -155,8 +155,8 @@ impl Engine {
     /// Whether this host should request the witness's vote now. If it should do so a little later, a wake-up
     /// is scheduled.
     fn should_request_witness_vote(&mut self) -> bool {
-        // A sole member has a quorum without the witness, but requests its vote anyway. This keeps the vote
-        // from going to a host that is still running although it was confirmed off.
+        // A sole member has a quorum without the witness, but requests its vote anyway. If another host was
+        // wrongly declared to be off and is still running, that host then cannot get the vote.
         if self.electorate.living_voters().all(|voter| voter == self.me)
             && !mutant::is_active(Mutant::SkipWitnessVoteAsSoleMember)
         {
@@ -181,7 +181,8 @@ impl Engine {
             return false;
         }
 
-        // The group that ranks lower waits, so that the other group gets the vote if it is still alive.
+        // The group that is less able to run the workloads waits, so that the other group gets the vote if it
+        // is still alive.
         let view: Vec<Incarnation> = self.quorum.view.iter().copied().collect();
         if self.ranks_above(&view, &absent_voters) {
             return true;

@@ -7,8 +7,8 @@
 //! Otherwise it is only *possible*.
 //!
 //! This module feeds orders, device readings and heartbeats into each host's [`HostPower`] state machine.
-//! That includes *power debts*, the obligations to power a host on again, which the `power_on` module
-//! fulfils.
+//! That state machine also tracks whether a power-on is *owed*: whether the cluster may have switched the
+//! host off, and so has to power it on again. The `power_on` module carries that out.
 
 use palisade_ladder::{DeviceCommand, DeviceError, DeviceId, DeviceReading, DeviceResponse, FenceEffect};
 use palisade_proto::message::{MemberPresence, PendingPowerOffs};
@@ -31,8 +31,8 @@ impl Engine {
         crate::owed_power_on::power_timeout(&self.cluster, host)
     }
 
-    /// Whether a power-off order that is sent now creates a power debt. It does not if the host is known to
-    /// be off already, unless we are in the middle of powering the host on.
+    /// Whether the host would have to be powered on again after a power-off order that is sent now. That is
+    /// the case unless the host is known to be off already, and we are not in the middle of powering it on.
     pub(in crate::engine::fences) fn would_require_power_on(&self, purpose: OrderPurpose) -> bool {
         self.reading_before_order(purpose) != Some(DeviceReading::Off) || self.is_powering_on(purpose.host())
     }
@@ -47,7 +47,7 @@ impl Engine {
 
     /// Starts tracking a power-off order that is about to be sent. Returns the pending order that it
     /// replaces.
-    pub(in crate::engine::fences) fn note_off_sent(
+    pub(in crate::engine::fences) fn note_power_off_sent(
         &mut self,
         purpose: OrderPurpose,
         device: DeviceId,
@@ -55,10 +55,10 @@ impl Engine {
         let victim = self.order_subject(purpose);
         let reading = self.reading_before_order(purpose);
         let may_find_power = reading != Some(DeviceReading::Off);
-        // A victim in our view is being fenced by an operator, who wants to see the fence device work. So
-        // that victim is not asked to leave beforehand.
+        // Only an operator fences a victim that is still connected with us, and does so to test the fence
+        // device. So such a victim is not asked to leave the cluster before it goes off.
         let must_leave_if_accepted = may_find_power && !self.quorum.view().contains(&victim);
-        let is_known_on = reading == Some(DeviceReading::On) || self.has_fence_agent_tested_on(device);
+        let is_known_on = reading == Some(DeviceReading::On) || self.did_fence_agent_last_read_on(device);
         let order = LocalPowerOff {
             victim,
             device,
@@ -76,14 +76,14 @@ impl Engine {
 
     /// Whether `device` is an external fence agent that read `on` in its last test. Such an agent is too slow
     /// to be read before an order, so the test result is used instead.
-    fn has_fence_agent_tested_on(&self, device: DeviceId) -> bool {
+    fn did_fence_agent_last_read_on(&self, device: DeviceId) -> bool {
         let is_fence_agent =
             self.fence_device_config(device).is_some_and(|config| config.kind.verifies_own_commands());
         let last_test = self.fences.path_tests.get(&device);
         is_fence_agent && last_test.is_some_and(|test| test.has_read_on && test.error.is_none())
     }
 
-    pub(in crate::engine::fences) fn note_off_answered(
+    pub(in crate::engine::fences) fn note_power_off_answered(
         &mut self,
         order: &InFlightOrder,
         answer: &Result<DeviceResponse, DeviceError>,
@@ -111,7 +111,7 @@ impl Engine {
             self.fences.power.host_mut(host).note_device_reads_on(device, requested_at, self.now);
             self.cold_start.forget_off_readings(host, device);
         }
-        self.note_reading_in_delay(host, device, reading, requested_at);
+        self.note_reading_of_absent_host(host, device, reading, requested_at);
 
         // Only the devices that a fence tries first show the state of the host. A fallback such as a switched
         // outlet reads `on` even when the BMC has powered the host off.
@@ -122,7 +122,7 @@ impl Engine {
     }
 
     /// Notes that `host` is proven off. An unanswered order can still take effect until `settles_at`.
-    pub(in crate::engine) fn note_off_proven(&mut self, host: HostId, settles_at: Time) {
+    pub(in crate::engine) fn note_host_proven_off(&mut self, host: HostId, settles_at: Time) {
         self.fences.power.host_mut(host).note_proven_off(settles_at, self.now);
     }
 
@@ -143,7 +143,7 @@ impl Engine {
         self.run_power_on();
     }
 
-    /// Follows an order until the host is off or the order has expired, even if its fence has been given up.
+    /// Tracks an order until the host is off or the order has expired, even if its fence has been given up.
     fn follow_power_off_order(&mut self, order: LocalPowerOff) {
         let host = order.victim.host;
         let is_victim_heard =
@@ -170,8 +170,8 @@ impl Engine {
             return;
         }
 
-        // A running fence reads the device itself. After a repeated order, readings are of no use, because
-        // `off` would not show which of the orders has been executed.
+        // A running fence reads the device itself. If the host was sent several orders, readings are of no
+        // use: `off` would show that one order has been executed, but another could still follow.
         let needs_readings = order.victim_must_leave && !order.is_repeated && !self.has_running_fence(host);
         let is_off = needs_readings && self.poll_power_off(host, order.sent_at, CONFIRMING_READINGS);
         if !is_off && self.now < order.may_act_until {
@@ -248,14 +248,15 @@ impl Engine {
         merge_orders(self.own_power_offs(), self.power_offs_of_peers())
     }
 
-    /// Whether we have a power debt to `host`, or have just paid one and may have to power the host on again.
+    /// Whether we owe `host` a power-on, or have just powered it on and may have to repeat that because a
+    /// late order can still switch it off.
     pub(super) fn is_powering_on(&self, host: HostId) -> bool {
         self.fences.power.is_power_on_owed(host)
             || self.fences.power.hosts.get(&host).is_some_and(HostPower::may_lose_power_again)
     }
 }
 
-// Exchanging orders, debts and operators' confirmations in heartbeats.
+// Exchanging orders, owed power-ons and operators' confirmations in heartbeats.
 impl Engine {
     /// Returns the field `pending_power_offs` of this host's heartbeat.
     pub(in crate::engine) fn advertised_power_offs(&self) -> PendingPowerOffs {
@@ -265,7 +266,7 @@ impl Engine {
             return PendingPowerOffs::default();
         }
 
-        // A host uses its own bit to say that it may be about to lose power itself.
+        // A host sets its own bit in these masks to report that it may be about to lose power.
         let PendingPowerOffs { mut expected_off_mask, mut possibly_off_mask, .. } = self.own_power_offs();
         if self.exit_state.is_for_power_off() {
             expected_off_mask |= host_bit(self.me.host);
@@ -292,8 +293,8 @@ impl Engine {
         advertised
     }
 
-    /// Applies the orders, debts and confirmations in `heartbeat`. `previous` is its sender's previous
-    /// heartbeat.
+    /// Applies the pending orders and owed power-ons in `heartbeat`, and the confirmations by operators that
+    /// a host is off. `previous` is its sender's previous heartbeat.
     pub(in crate::engine) fn learn_power_states(
         &mut self,
         heartbeat: &Heartbeat,
@@ -304,8 +305,8 @@ impl Engine {
 
         let known = previous.map(|previous| previous.pending_power_offs).unwrap_or_default();
         let new_confirmations = heartbeat.pending_power_offs.confirmed_off_mask & !known.confirmed_off_mask;
-        let new_debts = heartbeat.pending_power_offs.power_on_owed_mask & !known.power_on_owed_mask;
-        if new_confirmations == 0 && new_debts == 0 {
+        let newly_owed = heartbeat.pending_power_offs.power_on_owed_mask & !known.power_on_owed_mask;
+        if new_confirmations == 0 && newly_owed == 0 {
             return;
         }
 
@@ -315,9 +316,9 @@ impl Engine {
             if new_confirmations & host_bit(host) != 0 {
                 self.apply_peer_off_confirmation(heartbeat, host);
             }
-            // A new debt means that the host was switched off again, so an earlier confirmation must not keep
-            // it off.
-            if new_debts & host_bit(host) != 0 {
+            // A newly owed power-on means that the cluster has switched the host off again. An operator's
+            // earlier confirmation is then outdated, and must not keep the host off.
+            if newly_owed & host_bit(host) != 0 {
                 self.fences.power.clear_confirmed_off(host);
             }
         }
@@ -340,7 +341,7 @@ impl Engine {
         }
     }
 
-    /// Replaces the stored orders and debts of the sender of `heartbeat`.
+    /// Replaces the stored orders and owed power-ons of the sender of `heartbeat`.
     fn store_peer_power_report(&mut self, heartbeat: &Heartbeat) {
         let reported = heartbeat.pending_power_offs;
         // The sender sets its own bit to say that it may lose power itself, so that bit is not an order.
@@ -350,14 +351,15 @@ impl Engine {
             reported.possibly_off_mask & other_hosts_mask,
         );
 
-        // A member ignores a dead sender, whose debts it has already taken over. A joining host keeps the
-        // debts of current and former members, because it may have to form the next cluster.
-        let may_inherit_debts = if self.is_admitted() {
+        // A member has already taken over the power-ons that a dead sender owed, so it does not store them
+        // again. A joining host stores those of current and former members, because it may have to carry them
+        // out if it forms the next cluster.
+        let may_inherit_power_ons = if self.is_admitted() {
             self.electorate.is_living_voter(heartbeat.from)
         } else {
             heartbeat.presence != MemberPresence::Joining
         };
-        if may_inherit_debts {
+        if may_inherit_power_ons {
             stored.power_on_owed_mask = reported.power_on_owed_mask;
         }
 

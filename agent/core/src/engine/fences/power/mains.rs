@@ -1,8 +1,8 @@
 //! Powers hosts on again after a mains failure.
 //!
-//! A host that goes down while the UPS is on battery was shut down for that reason, or has lost its power. It
-//! is powered on once the mains are back. The same applies to a host that is off when the cluster starts. A
-//! host that goes down at any other time was switched off by a person, and stays off.
+//! A host that goes down while the UPS is on battery was shut down for that reason, or has lost its power.
+//! Such a host is powered on once the mains are back. The same applies to a host that is off when the cluster
+//! starts. A host that goes down at any other time was switched off by a person, and stays off.
 
 use palisade_config::Probe;
 use palisade_ladder::ProofKind;
@@ -14,7 +14,11 @@ use crate::engine::Engine;
 impl Engine {
     /// Checks whether a mains failure explains the death of `member`. If so, its host is powered on when the
     /// mains return.
-    pub(in crate::engine) fn note_power_failure(&mut self, member: Incarnation, proof_kind: ProofKind) {
+    pub(in crate::engine) fn check_death_for_mains_failure(
+        &mut self,
+        member: Incarnation,
+        proof_kind: ProofKind,
+    ) {
         let went_off = match proof_kind {
             ProofKind::Left | ProofKind::PowerOff => true,
             ProofKind::Gossiped => self.has_left(member.host),
@@ -53,11 +57,11 @@ impl Engine {
     /// Whether every UPS has mains power and a charged battery, according to this host and all peers that it
     /// hears.
     fn has_mains(&self) -> bool {
-        let is_in_doubt = |probe: &Probe| {
+        let is_failing_or_unchecked = |probe: &Probe| {
             self.unhealthy_probes().any(|(unhealthy, _)| unhealthy.id == probe.id)
                 || (probe.runs_on(self.me.host) && !self.health.has_probe_results())
         };
-        !self.ups_probes().any(is_in_doubt)
+        !self.ups_probes().any(is_failing_or_unchecked)
             && !self.heard_peers().any(|peer| self.reports_failed_ups(&peer.heartbeat))
     }
 

@@ -2,8 +2,7 @@
 //!
 //! - `state` is the state machine for one host.
 //! - `inputs` feeds it with power-off orders, device readings and heartbeats.
-//! - `power_on` pays *power debts*, which are the obligations to power a host on again after a power-off
-//!   order.
+//! - `power_on` powers a host on again after a power-off order. Until then, the power-on is *owed*.
 //! - `mains` powers hosts on after a mains failure.
 //! - `quorum_gap` decides whether other hosts may have sent an order to power this one off.
 //!
@@ -26,21 +25,22 @@ pub(super) use power_on::stays_off_alarm_key;
 use quorum_gap::QuorumGap;
 use state::{HostPower, HostPowerState};
 
-/// The state file stores [`HostPowerState::AwaitsMains`] as a debt that is due at this time.
+/// The due time that represents [`HostPowerState::AwaitsMains`] in the state file's list of owed power-ons.
 const STORED_AWAITS_MAINS: Time = Time(u64::MAX);
-/// The stored due time of a debt whose power-off order is still pending. The order is saved too, and delays
-/// the power-on.
+/// The due time in the state file for a power-on that has to wait for a pending power-off order. Zero is
+/// safe, because the order is saved too, and holds the power-on back until it has ended.
 const STORED_DUE_AFTER_ORDER: Time = Time(0);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(in crate::engine) struct PowerStates {
     hosts: BTreeMap<HostId, HostPower>,
-    /// The orders and debts that each peer has last reported. A report is kept after its sender has died.
+    /// The pending power-off orders and owed power-ons that each peer has last reported. A report is kept
+    /// after its sender has died.
     peer_reports: Vec<PeerPowerOffs>,
     /// Set while other hosts may have sent an order to power this one off.
     quorum_gap: Option<QuorumGap>,
-    /// When this host lost quorum, and the voters at that time. The voters can change before the loss counts
-    /// as a gap.
+    /// When this host lost quorum, and the voters at that time. A loss becomes a [`QuorumGap`] only after
+    /// some time, during which the voters can change.
     voters_at_quorum_loss: Option<(Time, BTreeSet<Incarnation>)>,
     /// The members that the previous agent process had lost, and that no other host can have powered off.
     lost_before_restart: BTreeSet<Incarnation>,
@@ -83,19 +83,19 @@ impl PowerStates {
         }
     }
 
-    /// Returns the power-off orders and the debts in the format of the state file, which other releases also
-    /// read.
+    /// Returns the power-off orders and the owed power-ons in the format of the state file, which other
+    /// releases also read.
     pub(in crate::engine) fn to_saved(&self) -> (SavedPowerOffs, Vec<(HostId, Time)>) {
         let mut saved = self.quorum_gap.as_ref().map(QuorumGap::to_saved).unwrap_or_default();
         saved.peer_reports.clone_from(&self.peer_reports);
-        let mut debts = Vec::new();
+        let mut owed_power_ons = Vec::new();
         for (host, power) in &self.hosts {
             saved.local_orders.extend(&power.pending_power_offs);
             let mut powered_on_at = None;
             match power.state {
-                HostPowerState::PowerOnDue(due_at) => debts.push((*host, due_at)),
-                _ if power.is_power_on_owed() => debts.push((*host, STORED_DUE_AFTER_ORDER)),
-                HostPowerState::AwaitsMains => debts.push((*host, STORED_AWAITS_MAINS)),
+                HostPowerState::PowerOnDue(due_at) => owed_power_ons.push((*host, due_at)),
+                _ if power.is_power_on_owed() => owed_power_ons.push((*host, STORED_DUE_AFTER_ORDER)),
+                HostPowerState::AwaitsMains => owed_power_ons.push((*host, STORED_AWAITS_MAINS)),
                 HostPowerState::PoweredOn(since) => powered_on_at = Some(since),
                 HostPowerState::ConfirmedOff => {
                     saved.confirmed_off.insert(*host);
@@ -106,7 +106,7 @@ impl PowerStates {
                 saved.late_orders.insert(*host, LatePowerOff { may_act_until, powered_on_at });
             }
         }
-        (saved, debts)
+        (saved, owed_power_ons)
     }
 
     fn state(&self, host: HostId) -> HostPowerState {

@@ -1,11 +1,11 @@
 //! Powers a fenced host on again, even if the fence that switched it off never finishes.
 //!
 //! With `after_off = "on"`, a fence powers its victim off and back on. It can be interrupted in between, for
-//! example because the fencing host loses quorum or crashes. So a power-off order creates a *power debt*: the
-//! obligation to power the victim on again. Debts are saved across restarts and advertised in heartbeats, so
-//! that other members can take them over.
+//! example because the fencing host loses quorum or crashes. So once a host has sent a power-off order, it
+//! *owes* the victim a power-on until the victim has power again. Owed power-ons are saved across restarts
+//! and advertised in heartbeats, so that other members can take them over.
 //!
-//! A host that was off before any order, or that an operator has confirmed off, is owed nothing, because a
+//! A host that was off before any order, or that an operator has confirmed off, is not powered on, because a
 //! technician may be working on it. The full rules are in `witness/proto/PROTOCOL.md`, "Power".
 //!
 //! An *incarnation* is one membership of a host, which lasts until it reboots or leaves. A host is in a
@@ -29,19 +29,20 @@ use crate::engine::fences::{FenceAuthority, placeholder_incarnation};
 use crate::record::{AlarmCode, WithheldReason, WithheldStep};
 use crate::status::ManualFenceState;
 
-/// The age up to which a rejoining host keeps a debt that another member may already have paid. The risk
-/// would be to power on a host that a person has switched off since. Within this time, the host cannot have
-/// booted and been shut down again.
-const RECENT_DEBT_MAX_AGE: Duration = Duration::secs(60);
+/// The maximum age of an owed power-on that this host keeps when it rejoins the cluster.
+///
+/// Another member may already have powered the victim on, and a person may have shut it down since. Powering
+/// it on again would then be wrong. This limit is too short for a boot and a shutdown.
+const MAX_AGE_KEPT_ON_REJOIN: Duration = Duration::secs(60);
 
 /// The transit time assumed for a heartbeat that shows signs of having been delayed.
 const STALE_HEARTBEAT_MAX_DELAY: Duration = Duration::secs(60);
 
-// Paying debts.
+// Carrying out owed power-ons.
 impl Engine {
     /// Takes the next step for each host that has to be powered on, or has just been.
     pub(super) fn run_power_on(&mut self) {
-        self.inherit_power_debts();
+        self.inherit_owed_power_ons();
         let states: Vec<(HostId, HostPowerState)> = self
             .fences
             .power
@@ -54,11 +55,11 @@ impl Engine {
             .collect();
         for (host, state) in states {
             match state {
-                HostPowerState::PowerOnDue(due_at) => self.process_power_debt(host, due_at),
+                HostPowerState::PowerOnDue(due_at) => self.process_owed_power_on(host, due_at),
                 HostPowerState::PoweredOn(powered_on_at) => self.watch_powered_host(host, powered_on_at),
                 HostPowerState::AwaitsMains => self.power_on_if_mains_returned(host),
                 // The host has come back without our help, but our last order may still take effect late.
-                HostPowerState::Untouched if self.is_heard_alive(host) => {
+                HostPowerState::Untouched if self.is_sending_heartbeats(host) => {
                     self.fences.power.host_mut(host).state = HostPowerState::PoweredOn(self.now);
                 }
                 HostPowerState::Untouched | HostPowerState::ConfirmedOff => {
@@ -68,24 +69,24 @@ impl Engine {
         }
     }
 
-    fn is_heard_alive(&self, host: HostId) -> bool {
+    fn is_sending_heartbeats(&self, host: HostId) -> bool {
         self.current_heartbeat(host).is_some_and(|heartbeat| {
             heartbeat.presence != MemberPresence::Left && !self.electorate.is_dead(heartbeat.from)
         })
     }
 
-    /// Starts the power-on if the debt to `host` is due, or drops the debt if it no longer applies.
-    fn process_power_debt(&mut self, host: HostId, due_at: Time) {
+    /// Starts the owed power-on of `host` if it is due, or drops it if it is no longer needed.
+    fn process_owed_power_on(&mut self, host: HostId, due_at: Time) {
         if self.pending_power_offs().is_possible(host) {
-            // A power-off order can still take effect, so postpone the debt.
+            // A power-off order can still take effect, so postpone the power-on.
             self.fences.power.schedule_power_on(host, self.now);
         } else if self.is_kept_out_for_maintenance(host) {
-            self.cancel_power_debt(host, "the host is in maintenance", WithheldReason::Maintenance);
+            self.withhold_power_on_if_owed(host, "the host is in maintenance", WithheldReason::Maintenance);
         } else if self.should_give_up_power_on(host, due_at) {
             self.give_up_power_on(host);
         } else if !self.is_responsible_for_power_on(host) {
-            self.clear_power_debt(host);
-        } else if self.has_shown_power_since(host, due_at) {
+            self.clear_owed_power_on(host);
+        } else if self.has_sent_heartbeat_since(host, due_at) {
             self.note_powered_on(host);
         } else if self.now < due_at {
             // An unanswered power-off order may still be queued in the device.
@@ -105,7 +106,7 @@ impl Engine {
     }
 
     /// Whether `host` is sending heartbeats, and the latest one must have been sent after `since`.
-    fn has_shown_power_since(&self, host: HostId, since: Time) -> bool {
+    fn has_sent_heartbeat_since(&self, host: HostId, since: Time) -> bool {
         let Some(last) = self.last_accepted(host) else { return false };
         let Some(heartbeat) = self.current_heartbeat(host) else { return false };
         // A heartbeat from an incarnation that is known to be fenced can only be a delayed one.
@@ -144,11 +145,12 @@ impl Engine {
             && !self.quorum.view().iter().any(|member| member.host == host)
     }
 
-    /// SAFE-2: whether this host may pay its debt to `host` during a quorum gap. This is allowed because
-    /// quorum may be impossible until `host` is back.
+    /// SAFE-2: whether this host may carry out the owed power-on of `host` during a quorum gap. This is
+    /// allowed because quorum may be impossible until `host` is back.
     pub(in crate::engine::fences) fn may_power_on_without_quorum(&self, host: HostId) -> bool {
-        // SAFE-4: another partition may be fencing the host. It does not check one power feed again while it
-        // switches off the next, so it would not notice that we had switched the first one back on.
+        // SAFE-4: hosts that we cannot reach may be fencing `host`, one power feed after the other. If we
+        // switched the first feed back on in the meantime, they would not notice, and would wrongly conclude
+        // that `host` is off.
         let may_spoil_another_fence = self.has_redundant_power_feeds(host) && !self.is_out_of_cluster(host);
         self.is_in_quorum_gap()
             && !self.could_absent_members_have_quorum()
@@ -178,9 +180,10 @@ impl Engine {
         possibly_running.count() >= self.quorum_threshold().min_votes(has_witness)
     }
 
-    /// Whether `host` has a debt from an order that may never have arrived. This happens when a host and its
-    /// BMC go silent together, for example because the power cord was pulled.
-    pub(in crate::engine::fences) fn is_owed_power_on_in_doubt(&self, host: HostId) -> bool {
+    /// Whether we owe `host` a power-on only because of a power-off order that may never have reached its
+    /// device. This happens when a host and its BMC go silent together, for example because the power cord
+    /// was pulled.
+    pub(in crate::engine::fences) fn may_have_missed_power_off(&self, host: HostId) -> bool {
         let has_left =
             self.last_accepted(host).is_some_and(|last| last.heartbeat.presence == MemberPresence::Left);
         let is_known_down =
@@ -190,16 +193,16 @@ impl Engine {
             && !is_known_down
     }
 
-    /// Whether to stop retrying a failed power-on. We give up only if our power-off order may never have
-    /// arrived, and [`RETURN_TIMEOUT`] has passed.
+    /// Whether to stop retrying a failed power-on. The retries stop only if our power-off order may never
+    /// have reached the device, and the power-on is overdue by [`RETURN_TIMEOUT`].
     fn should_give_up_power_on(&self, host: HostId, due_at: Time) -> bool {
         let restore = self.fences.restores.get(&(host, FenceEffect::Power));
         let has_failed = restore.is_some_and(|restore| restore.last_error.is_some());
-        has_failed && self.is_owed_power_on_in_doubt(host) && self.now >= due_at.after(RETURN_TIMEOUT)
+        has_failed && self.may_have_missed_power_off(host) && self.now >= due_at.after(RETURN_TIMEOUT)
     }
 
     fn give_up_power_on(&mut self, host: HostId) {
-        self.cancel_power_debt(
+        self.withhold_power_on_if_owed(
             host,
             "its fence device has failed for too long",
             WithheldReason::NotConfirmed,
@@ -211,14 +214,15 @@ impl Engine {
         self.alarms.raise(&mut self.actions, stays_off_alarm_key(host), message);
     }
 
-    /// Ends the debt to `host`, if there is one, without paying it.
-    fn cancel_power_debt(&mut self, host: HostId, explanation: &str, reason: WithheldReason) {
+    /// Calls [`Self::withhold_power_on`] if we owe `host` a power-on.
+    fn withhold_power_on_if_owed(&mut self, host: HostId, explanation: &str, reason: WithheldReason) {
         if self.fences.power.is_power_on_owed(host) {
             self.withhold_power_on(host, explanation, reason);
         }
     }
 
-    /// Leaves `host` off, and records why. The journal record keeps the debt from coming back after a reboot.
+    /// Leaves `host` off, and records why. After a reboot, the agent reads its owed power-ons from the
+    /// journal, and this record tells it that this one was cancelled.
     pub(in crate::engine::fences) fn withhold_power_on(
         &mut self,
         host: HostId,
@@ -231,10 +235,10 @@ impl Engine {
             (action, WithheldStep::RestorePower),
             (explanation.to_owned(), reason),
         );
-        self.clear_power_debt(host);
+        self.clear_owed_power_on(host);
     }
 
-    fn clear_power_debt(&mut self, host: HostId) {
+    fn clear_owed_power_on(&mut self, host: HostId) {
         self.drop_restore(host, FenceEffect::Power);
         self.fences.power.host_mut(host).cancel_owed_power_on();
     }
@@ -250,8 +254,8 @@ impl Engine {
         self.cold_start.forget_readings(host);
     }
 
-    /// Updates the power state of a host that has become a voter, and so evidently has power. The debt to
-    /// that host stays only if a power-off order can still take effect.
+    /// Updates the power state of a host that has become a voter, and so evidently has power. A power-on
+    /// remains owed to that host only if a power-off order can still take effect.
     pub(in crate::engine::fences) fn update_power_state_on_join(&mut self, host: HostId) {
         match self.fences.power.state(host) {
             HostPowerState::PowerOnDue(due_at)
@@ -270,7 +274,7 @@ impl Engine {
     /// Checks that a host stays on after we have powered it on.
     ///
     /// A BMC can execute a power-off order late or twice. So once the last order has expired, this reads the
-    /// power of a host that is still silent, and renews the debt if the host is off.
+    /// power of a host that is still silent, and schedules another power-on if the host is off.
     fn watch_powered_host(&mut self, host: HostId, powered_on_at: Time) {
         let Some(risk_ends_at) = self.fences.power.host_mut(host).late_power_off_until else {
             if !self.is_out_of_cluster(host) {
@@ -334,19 +338,19 @@ impl Engine {
     }
 }
 
-// Passing debts on.
+// Passing owed power-ons between hosts.
 impl Engine {
-    /// Takes over the debts that members advertised before they disappeared.
-    fn inherit_power_debts(&mut self) {
+    /// Takes over the power-ons that other members still owed when they died or fell silent.
+    fn inherit_owed_power_ons(&mut self) {
         if !self.is_admitted() {
             return;
         }
         let mut inherited_mask = 0;
         let mut reports = std::mem::take(&mut self.fences.power.peer_reports);
         for report in &mut reports {
-            let debts_mask = &mut report.pending_power_offs.power_on_owed_mask;
-            if *debts_mask != 0 && self.is_debtor_gone(report.sender) {
-                inherited_mask |= std::mem::take(debts_mask);
+            let owed_mask = &mut report.pending_power_offs.power_on_owed_mask;
+            if *owed_mask != 0 && self.is_peer_presumed_dead(report.sender) {
+                inherited_mask |= std::mem::take(owed_mask);
             }
         }
         self.fences.power.peer_reports = reports;
@@ -358,26 +362,27 @@ impl Engine {
         }
     }
 
-    fn is_debtor_gone(&self, debtor: Incarnation) -> bool {
+    fn is_peer_presumed_dead(&self, peer: Incarnation) -> bool {
         // Without quorum we cannot prove that a member is dead, so its silence has to be enough.
-        !self.electorate.is_living_voter(debtor)
-            || (self.is_in_quorum_gap() && self.recent_heartbeat_of(debtor).is_none())
+        !self.electorate.is_living_voter(peer)
+            || (self.is_in_quorum_gap() && self.recent_heartbeat_of(peer).is_none())
     }
 
-    /// Decides which debts this host keeps when it is admitted. A cluster that kept running has taken over
-    /// the debts of our earlier incarnations, so we keep only those that it may not have heard of. A newly
-    /// formed cluster has heard of none.
-    pub(in crate::engine) fn update_power_debts_on_admission(&mut self) {
+    /// Drops the owed power-ons that are no longer up to this host once it is admitted.
+    ///
+    /// A cluster that kept running has taken over the power-ons that our earlier incarnations owed, so we
+    /// keep only those that it may not have heard of. If the cluster is newly formed, we keep them all.
+    pub(in crate::engine) fn prune_owed_power_ons_on_admission(&mut self) {
         let took_part_in_cold_start = self.cold_start.lock() == self.membership.cold_start_id();
         if took_part_in_cold_start {
             return;
         }
         for power in self.fences.power.hosts.values_mut() {
             let HostPowerState::PowerOnDue(due_at) = power.state else { continue };
-            // The first incarnation after a boot reads its debts from the journal, and does not know their
-            // age.
+            // The first incarnation after a boot reads its owed power-ons from the journal, and does not know
+            // their age.
             let is_age_known = self.incarnation_number > 0 || power.late_power_off_until.is_some();
-            let is_recent = is_age_known && self.now < due_at.after(RECENT_DEBT_MAX_AGE);
+            let is_recent = is_age_known && self.now < due_at.after(MAX_AGE_KEPT_ON_REJOIN);
             if !is_recent && power.unexpired_orders(self.now).next().is_none() {
                 power.cancel_owed_power_on();
             }
@@ -398,22 +403,27 @@ impl Engine {
 
 // Hosts that an operator has confirmed off with `palisade confirm`.
 impl Engine {
-    /// Makes sure that no earlier power-off order leads to a power-on, because the operator may be working on
-    /// the host.
+    /// Cancels all fences of `host`, and any power-on that is owed to it, because the operator may be working
+    /// on the host.
     pub(in crate::engine) fn cancel_power_on(&mut self, host: HostId) {
         let victims: Vec<Incarnation> =
             self.fences.running.keys().copied().filter(|victim| victim.host == host).collect();
         for victim in victims {
             self.abandon_fence(victim);
         }
-        self.cancel_power_debt(host, "an operator may be working on the host", WithheldReason::AlreadyDead);
+        self.withhold_power_on_if_owed(
+            host,
+            "an operator may be working on the host",
+            WithheldReason::AlreadyDead,
+        );
         self.fences.power.host_mut(host).prevent_power_on();
         for report in &mut self.fences.power.peer_reports {
             report.pending_power_offs.power_on_owed_mask &= !host_bit(host);
         }
     }
 
-    /// Keeps `host` off, and advertises the confirmation so that the other members drop their debts too.
+    /// Keeps `host` off, and advertises the confirmation so that the other members cancel their power-ons
+    /// too.
     pub(in crate::engine) fn note_confirmed_off(&mut self, host: HostId) {
         self.cancel_power_on(host);
         self.fences.power.host_mut(host).state = HostPowerState::ConfirmedOff;
@@ -451,7 +461,8 @@ impl Engine {
             return false;
         }
         let was_fenced_recently = self.has_spent_budget(victim);
-        // The fence of a failover drill does not show up in the fence budget.
+        // A fence in a failover drill (a test that an operator has started) is not counted among the recent
+        // fences, so check for it separately.
         let is_drill_target = self.is_exempt_from_budget(victim);
         was_fenced_recently || is_drill_target || self.may_be_fenced_by_another(victim)
     }

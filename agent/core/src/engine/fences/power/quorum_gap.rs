@@ -6,7 +6,7 @@
 //! fence powers a host off only while some member of our *view*, the set of fully connected members, is sure
 //! to stay on.
 //!
-//! The doubt after a gap ends when one of these things happens:
+//! A gap is *resolved*, and this host is again sure to stay on, when one of these things happens:
 //!
 //! - Every other member has been heard after the gap, so we know all of their orders.
 //! - Enough voters report that they have not voted for any view without this host, so no other quorum has
@@ -72,8 +72,8 @@ impl Engine {
             && self.quorum.lost_since().is_some_and(|lost_at| self.now >= lost_at.after(tolerance))
     }
 
-    /// Begins a gap if quorum has been missing for long enough. Also call this before a member is removed
-    /// from the voters, because it may have sent an order before it died.
+    /// Begins a gap if quorum has been missing for long enough. This must also be called before a dead member
+    /// is removed from the voters, because that member may have sent an order before it died.
     pub(in crate::engine) fn note_quorum_gap(&mut self) {
         let snapshot = &mut self.fences.power.voters_at_quorum_loss;
         let Some(lost_at) = self.quorum.lost_since() else {
@@ -113,8 +113,8 @@ impl Engine {
         }
     }
 
-    /// Whether this host has quorum, cannot be about to lose power, and is in the view of every member and
-    /// vice versa.
+    /// Whether this host has quorum, is sure to stay on, has all members in its view, and is in the view of
+    /// each of them.
     pub(in crate::engine) fn is_view_undisputed(&self) -> bool {
         let is_mutually_connected = |member: Incarnation| {
             self.quorum.view().contains(&member)
@@ -142,8 +142,9 @@ impl Engine {
     /// back into the peer's view, and the peer then ends the hold early. The peer would need new votes to
     /// fence this host afterwards, so only the votes from now on matter.
     pub(in crate::engine) fn end_restart_hold(&mut self) {
-        // The gap is resolved by checking all votes from one lease before `gap.start`. A start of one lease
-        // from now therefore makes that check cover the votes from now on.
+        // Resolving a gap checks all votes since `gap.start` minus one lease (the time for which a vote is
+        // valid). For that check to include every vote from now on, `gap.start` must be at most one lease in
+        // the future.
         let latest_start = self.now.after(self.timing().voter_lease());
         if let Some(gap) = &mut self.fences.power.quorum_gap
             && !mutant::is_active(Mutant::TrustRestartHoldAfterReturn)
@@ -175,7 +176,7 @@ impl Engine {
     }
 
     /// Removes the sender from the unheard members if `heartbeat` is sure to list all of its orders. That is
-    /// the case if the sender has left, or has heard from us after the gap.
+    /// the case if the sender has left, or echoes (acknowledges) a message that we sent after the gap.
     pub(super) fn note_heartbeat_in_gap(&mut self, heartbeat: &Heartbeat) {
         let Some(gap) = &mut self.fences.power.quorum_gap else { return };
         let is_after_gap = gap.end.is_some_and(|(_, first_seq)| echoes_seq(heartbeat, self.me, first_seq));
@@ -191,7 +192,7 @@ impl Engine {
     pub(super) fn run_quorum_gap(&mut self) {
         self.note_quorum_gap();
         let Some(expires_at) = self.gap_expires_at() else { return };
-        if self.now >= expires_at || self.voters_rule_out_an_order() {
+        if self.now >= expires_at || self.voters_rule_out_pending_power_off() {
             self.fences.power.quorum_gap = None;
             self.has_unsent_changes = true;
         }
@@ -218,13 +219,13 @@ impl Engine {
 
     /// Whether some member of the view is sure to keep its power, so that this host may power another one
     /// off.
-    pub(in crate::engine) fn will_one_host_stay_on(&self) -> bool {
+    pub(in crate::engine) fn is_any_member_sure_to_stay_on(&self) -> bool {
         self.quorum.view().iter().any(|member| !self.may_lose_power(*member))
     }
 
-    /// Whether the voters' reports show that no other quorum has existed recently enough for one of its
-    /// orders to be still pending.
-    fn voters_rule_out_an_order(&self) -> bool {
+    /// Whether the voters' reports show that no order to power this host off can be pending, because no
+    /// quorum without this host has existed recently.
+    fn voters_rule_out_pending_power_off(&self) -> bool {
         let Some(gap) = &self.fences.power.quorum_gap else { return false };
         let Some((_, first_seq_after_gap)) = gap.end else { return false };
         // A device may take `power_timeout` to answer, and as long again to act.
@@ -279,21 +280,22 @@ impl Engine {
         reporting_peers.count() + 1 >= self.quorum_threshold().min_votes(has_witness_report)
     }
 
-    /// Whether to ask the witness about its past votes, because its report could let a fence or a takeover
-    /// proceed.
+    /// Whether to ask the witness about its past votes, because its report could allow a fence or the
+    /// takeover of a workload to proceed.
     pub(in crate::engine) fn needs_witness_vote_history(&self) -> bool {
         let is_fence_held_back = self.gap_expires_at().is_some()
             && self.quorum.has_witness_vote()
-            && !self.will_one_host_stay_on();
+            && !self.is_any_member_sure_to_stay_on();
         is_fence_held_back || self.has_expired_standby()
     }
 
-    /// Returns for how long all of this host's votes have included every other member of its view. The result
-    /// is zero while no host needs this report.
+    /// Returns the time since this host last voted for a view that excluded any of its current view's
+    /// members. Peers use this to resolve their gaps. The result is zero while some member is sure to stay
+    /// on, because no peer needs the report then.
     pub(super) fn advertised_vote_history_ms(&self) -> u32 {
         let peers = self.quorum.view().iter().filter(|member| **member != self.me);
         match peers.map(|peer| self.fences.vote_history.last_excluded_at(peer.host)).max() {
-            Some(last_excluded_at) if !self.will_one_host_stay_on() => {
+            Some(last_excluded_at) if !self.is_any_member_sure_to_stay_on() => {
                 u32::try_from(self.now.since(last_excluded_at).0).unwrap_or(u32::MAX)
             }
             Some(_) | None => 0,

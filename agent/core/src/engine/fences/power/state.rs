@@ -129,9 +129,9 @@ impl HostPower {
         }
     }
 
-    /// Applies the proof that the host is off. A repeated order stays pending, because the proof does not
-    /// show which of the orders was executed. Any other order ends by `settles_at`, when the device can no
-    /// longer have it queued.
+    /// Notes that the host has been proven to be off. If the host was sent several orders, they stay pending,
+    /// because one of them may not have been executed yet. A single order ends by `settles_at`, when the
+    /// device can no longer have it queued.
     pub(super) fn note_proven_off(&mut self, settles_at: Time, now: Time) {
         if self.is_power_on_owed() {
             self.schedule_power_on(settles_at.max(now));
@@ -164,8 +164,8 @@ impl HostPower {
         }
     }
 
-    /// Applies a reading of one of the power devices that a fence tries first. `is_expected_to_join` says
-    /// that the host is not a member, and has not left voluntarily.
+    /// Applies a reading of one of the power devices that a fence tries first. `is_expected_to_join` is true
+    /// if the host is not a member, and has not left voluntarily.
     pub(super) fn note_reading(
         &mut self,
         reading: DeviceReading,
@@ -174,8 +174,9 @@ impl HostPower {
     ) {
         let previous = self.last_reading.replace(reading);
         match (self.state, reading) {
-            // An outlet reads `on` even if the host is unplugged, so only a change to `on` overrides a
-            // confirmation.
+            // A switched outlet keeps reading `on` after an operator has unplugged the host. So the
+            // operator's confirmation that the host is off is overridden only when the reading changes to
+            // `on`.
             (HostPowerState::ConfirmedOff, DeviceReading::On) if previous == Some(DeviceReading::On) => {}
             (
                 HostPowerState::Untouched | HostPowerState::AwaitsMains | HostPowerState::ConfirmedOff,
@@ -224,8 +225,8 @@ impl HostPower {
         }
     }
 
-    /// Makes sure that nothing that has happened so far leads to a power-on, because a person may be working
-    /// on the host.
+    /// Cancels every scheduled power-on, and keeps the pending orders from causing a new one, because a
+    /// person may be working on the host.
     pub(super) fn prevent_power_on(&mut self) {
         if self.state != HostPowerState::ConfirmedOff {
             self.state = HostPowerState::Untouched;
