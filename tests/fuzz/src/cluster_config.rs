@@ -1,23 +1,24 @@
-//! The cluster's configuration: any text is a cluster or a message that an operator can use.
+//! Fuzzes the parser of the cluster configuration with arbitrary text.
 
 use palisade_config::Cluster;
 use palisade_proto::fuzz::assert_printable;
 use palisade_proto::{MAX_HOSTS, MAX_WORKLOADS};
 
-/// A cluster that is in itself consistent, or an error with a place in the text, short and harmless to a terminal.
+/// Checks that the text yields either a consistent cluster or an error. An error must be safe to print on a
+/// terminal, and its position must lie within the text.
 pub(crate) fn target(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
-    let read = Cluster::parse(text, "cluster.toml");
-    assert_eq!(read, Cluster::parse(text, "cluster.toml"), "a text means one thing");
-    let cluster = match read {
+    let parsed = Cluster::parse(text, "cluster.toml");
+    assert_eq!(parsed, Cluster::parse(text, "cluster.toml"), "a text means one thing");
+    let cluster = match parsed {
         Ok(cluster) => cluster,
         Err(error) => {
             assert_printable(&error);
             assert!(!error.message().is_empty());
             if let Some((line, column)) = error.line_column() {
-                let longest = text.split('\n').map(|line| line.chars().count()).max().unwrap_or(0);
+                let longest_line = text.split('\n').map(|line| line.chars().count()).max().unwrap_or(0);
                 assert!((1..=text.split('\n').count()).contains(&line), "line {line}");
-                assert!((1..=longest + 1).contains(&column), "column {column}");
+                assert!((1..=longest_line + 1).contains(&column), "column {column}");
             }
             return;
         }

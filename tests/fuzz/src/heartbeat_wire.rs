@@ -1,4 +1,4 @@
-//! A peer's message once it is unsealed: bytes to meaning and back.
+//! Fuzzes the wire format of the messages between hosts and the witness, after decryption.
 
 use palisade_proto::fuzz::{FuzzInput, assert_printable};
 use palisade_proto::wire::{
@@ -7,7 +7,8 @@ use palisade_proto::wire::{
 };
 use palisade_proto::{HostId, Incarnation};
 
-/// Reads the bytes as a heartbeat, an ask and an answer. What decodes encodes again into no more bytes, and means the same.
+/// Decodes the bytes as a heartbeat, a witness request and a witness answer. Any message that decodes must
+/// survive a round trip through the encoder without growing.
 pub(crate) fn target(bytes: &[u8]) {
     let mut header = FuzzInput::new(bytes);
     let host = HostId::new(header.read_u8() % 32);
@@ -15,12 +16,15 @@ pub(crate) fn target(bytes: &[u8]) {
     let Some(from) = from else { return };
     let message = header.rest();
     let decode = |bytes: &[u8]| decode_heartbeat(from, seq, bytes);
-    round(message, decode, encode_heartbeat);
-    round(message, |bytes| decode_request(from, seq, bytes), encode_request);
-    round(message, |bytes| decode_answer(from.id.0, seq, bytes), encode_answer);
+    check_round_trip(message, decode, encode_heartbeat);
+    check_round_trip(message, |bytes| decode_request(from, seq, bytes), encode_request);
+    check_round_trip(message, |bytes| decode_answer(from.id.0, seq, bytes), encode_answer);
     if let Ok(heartbeat) = decode(message) {
         assert!(heartbeat.from == from && heartbeat.seq == seq, "the sealed header names sender and seq");
-        assert!(heartbeat.fenced.iter().all(|who| heartbeat.dead.contains(who)), "fenced and not dead");
+        assert!(
+            heartbeat.fenced.iter().all(|incarnation| heartbeat.dead.contains(incarnation)),
+            "fenced and not dead"
+        );
         assert!(
             heartbeat
                 .grants
@@ -30,27 +34,27 @@ pub(crate) fn target(bytes: &[u8]) {
     }
 }
 
-fn round<T: PartialEq + std::fmt::Debug, E: std::fmt::Debug>(
+fn check_round_trip<T: PartialEq + std::fmt::Debug, E: std::fmt::Debug>(
     bytes: &[u8],
     decode: impl Fn(&[u8]) -> Result<T, DecodeError>,
     encode: impl Fn(&T, &mut [u8]) -> Result<usize, E>,
 ) {
-    let meant = match decode(bytes) {
-        Ok(meant) => meant,
+    let message = match decode(bytes) {
+        Ok(message) => message,
         Err(error) => return assert_printable(&error),
     };
-    let mut out = vec![0; bytes.len().min(MAX_MESSAGE)];
-    let len = match encode(&meant, &mut out) {
+    let mut buffer = vec![0; bytes.len().min(MAX_MESSAGE)];
+    let len = match encode(&message, &mut buffer) {
         Ok(len) => len,
         Err(_) if bytes.len() > MAX_MESSAGE => return,
-        Err(error) => panic!("{meant:?} came in {} bytes and does not fit them: {error:?}", bytes.len()),
+        Err(error) => panic!("{message:?} came in {} bytes and does not fit them: {error:?}", bytes.len()),
     };
-    let written = &out[..len];
-    assert_eq!(decode(written).as_ref(), Ok(&meant), "another meaning after a round");
-    let mut again = vec![0; len];
-    assert!(encode(&meant, &mut again).is_ok_and(|again| again == len) && again == written);
-    // A message has one end: cut or grown, it is none.
+    let written = &buffer[..len];
+    assert_eq!(decode(written).as_ref(), Ok(&message), "another meaning after a round");
+    let mut reencoded = vec![0; len];
+    assert!(encode(&message, &mut reencoded).is_ok_and(|reencoded| reencoded == len) && reencoded == written);
+    // The decoder must reject a message that is one byte too short or too long.
     assert_eq!(decode(&written[..len - 1]), Err(DecodeError::Truncated));
-    again.push(0);
-    assert_eq!(decode(&again), Err(DecodeError::TrailingBytes { count: 1 }));
+    reencoded.push(0);
+    assert_eq!(decode(&reencoded), Err(DecodeError::TrailingBytes { count: 1 }));
 }

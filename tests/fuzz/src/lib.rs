@@ -1,6 +1,8 @@
-//! What is fuzzed, and the properties that hold for every input. Each target takes bytes and panics if one does not.
+//! The list of all fuzz targets. Each target takes arbitrary bytes and panics if the code under test violates
+//! one of the properties in `README.md`.
 //!
-//! The program `fuzz` runs them under libFuzzer, the test `corpus` over the committed corpus.
+//! The `fuzz` binary runs a target under libFuzzer. The `corpus` test runs all targets on the committed
+//! inputs.
 
 #![allow(
     clippy::unwrap_used,
@@ -17,10 +19,10 @@ mod heartbeat_wire;
 
 use palisade_devices::fuzz as devices;
 
-/// One target; its name is that of its folder in `corpus`.
+/// The name and entry point of a fuzz target. The name is also that of its directory in `corpus`.
 pub type Target = (&'static str, fn(&[u8]));
 
-/// All of them.
+/// All fuzz targets.
 pub const TARGETS: &[Target] = &[
     ("agent_reply", devices::agent_reply),
     ("cluster_config", cluster_config::target),
@@ -51,7 +53,7 @@ pub const TARGETS: &[Target] = &[
     ("witness_config", palisade_witness::fuzz::fuzz_witness_config),
 ];
 
-/// The target of this name.
+/// Looks up a target by name.
 #[must_use]
 pub fn find_target(name: &str) -> Option<fn(&[u8])> {
     TARGETS.iter().find(|(known, _)| *known == name).map(|(_, target)| *target)

@@ -1,4 +1,6 @@
-//! One engine, its clock, what it wants done, and what must hold of that.
+//! Drives one engine with a virtual clock, and checks each action that the engine requests.
+//!
+//! The SAFE tags refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::sync::{Arc, OnceLock};
 
@@ -14,22 +16,24 @@ use palisade_proto::fuzz::FuzzInput;
 use palisade_proto::wire::{MAX_MESSAGE, decode_heartbeat, encode_heartbeat};
 use palisade_proto::{ColdStartId, Heartbeat, HostId, Incarnation, Time, WitnessRequest};
 
-const BEGIN_MS: u64 = 1_000_000;
-/// The most actions that one input may draw: a heartbeat, a save, and a few records for each of 3 hosts and 2 workloads.
-const ACTIONS_MAX: usize = 512;
-/// So many ticks may a step of time take, and one more for each ms of it.
-const TICKS_MIN: u64 = 64;
-/// The most ticks of one run: an input that only lets time pass is slow and finds nothing.
-const TICKS_MAX: u64 = 1024;
+const START_MS: u64 = 1_000_000;
+/// The maximum number of actions that one input may cause. This leaves room for a heartbeat, a state save,
+/// and a few journal records for each of the 3 hosts and 2 workloads.
+const MAX_ACTIONS_PER_INPUT: usize = 512;
+/// Advancing the clock may take this many ticks, plus one per millisecond.
+const BASE_TICK_ALLOWANCE: u64 = 64;
+/// A run ends after this many ticks, because an input that only advances time is slow and finds nothing.
+const MAX_TICKS: u64 = 1024;
 
-/// What an engine intended, as far as it is durable: nothing else may leave the host (SAFE-5).
+/// An action that the engine has announced in its journal. The engine may only carry out the action once that
+/// record is durable (SAFE-5).
 #[derive(Clone, PartialEq, Eq)]
 enum Intent {
     Order { device: String, command: DeviceCommand },
     Start { workload: u8 },
 }
 
-/// See the module.
+/// The engine under test, together with its clock and its outstanding requests.
 pub(super) struct EngineHarness {
     pub(super) engine: Engine,
     pub(super) witness_requests: Vec<WitnessRequest>,
@@ -40,13 +44,13 @@ pub(super) struct EngineHarness {
     now_ms: u64,
     ticks: u64,
     orders: Vec<DeviceOrder>,
-    waiting: Vec<(JournalTicket, Option<Intent>)>,
-    durable: Vec<Intent>,
+    pending_records: Vec<(JournalTicket, Option<Intent>)>,
+    durable_intents: Vec<Intent>,
 }
 
 fn cluster() -> Arc<Cluster> {
     static CLUSTER: OnceLock<Arc<Cluster>> = OnceLock::new();
-    let read = || {
+    let parse = || {
         let mut text = "[cluster]\nname = \"t\"\nkeys = [ { id = 1, file = \"/k\" } ]\n\
              [witness]\nbroker = \"mqtt://10.0.0.9\"\nkeys = [ { id = 1, file = \"/w\" } ]\n\
              [watchdog]\ndevice = \"/dev/watchdog0\"\ntimeout = \"10s\"\nruns_while_frozen = true\n\
@@ -72,33 +76,35 @@ fn cluster() -> Arc<Cluster> {
         }
         Arc::new(Cluster::parse(&text, "test").unwrap_or_else(|error| panic!("{error}")))
     };
-    Arc::clone(CLUSTER.get_or_init(read))
+    Arc::clone(CLUSTER.get_or_init(parse))
 }
 
 impl EngineHarness {
-    /// One of the probes of the configuration, or none of them.
+    /// Picks the id of a configured probe, or an id that is not configured.
     pub(super) fn pick_probe(&self, bytes: &mut FuzzInput<'_>) -> u32 {
-        let at = usize::from(bytes.read_u8() % 8);
-        self.cluster.probes.get(at).map_or(7, |probe| probe.id.0)
+        let index = usize::from(bytes.read_u8() % 8);
+        self.cluster.probes.get(index).map_or(7, |probe| probe.id.0)
     }
 
-    /// Host a: in a first life that nobody has admitted, or one that counts b and c.
+    /// Creates the engine of host `a`. Depending on `bytes`, the host is either not yet admitted to the
+    /// cluster, or is a member with `b` and `c` as fellow voters.
     pub(super) fn new(bytes: &mut FuzzInput<'_>) -> Self {
         let cluster = cluster();
         let host = HostId::new(0).unwrap();
         let mut saved = PersistedState::new(bytes.read_u8().into());
         let kind = bytes.read_u8();
         let machine = cluster.host(host).unwrap().machine_id.bytes();
-        let birth = |saved: &PersistedState| StartupFacts {
+        let startup_facts = |saved: &PersistedState| StartupFacts {
             host,
             boot_id: [7; 16],
             machine_id: machine,
-            first_seq: BEGIN_MS * 1000,
+            first_seq: START_MS * 1000,
             state_file: StateFileContent::Found(Box::new(saved.clone())),
             was_admitted_this_boot: false,
         };
         if !kind.is_multiple_of(4) {
-            let StartupDecision::Proceed { incarnation: me, .. } = decide_startup(&birth(&saved)) else {
+            let StartupDecision::Proceed { incarnation: me, .. } = decide_startup(&startup_facts(&saved))
+            else {
                 unreachable!("it is there")
             };
             saved.admitted = true;
@@ -106,30 +112,31 @@ impl EngineHarness {
             saved.electorate =
                 vec![me, super::heartbeats::incarnation(1, 0), super::heartbeats::incarnation(2, 0)];
             saved.claims = if kind & 8 == 0 { Vec::new() } else { vec![palisade_proto::WorkloadId(1)] };
-            saved.quorum_lost_since = (kind & 16 == 0).then_some(Time(BEGIN_MS - 500));
+            saved.quorum_lost_since = (kind & 16 == 0).then_some(Time(START_MS - 500));
         }
-        let birth = birth(&saved);
-        let StartupDecision::Proceed { incarnation: me, state: saved, is_resumed: resumed } =
-            decide_startup(&birth)
+        let startup_facts = startup_facts(&saved);
+        let StartupDecision::Proceed { incarnation: me, state: saved, is_resumed } =
+            decide_startup(&startup_facts)
         else {
             unreachable!("it is there")
         };
-        let engine = Engine::new(Arc::clone(&cluster), &birth, me, *saved, resumed, Time(BEGIN_MS));
-        let mut bench = Self {
+        let engine =
+            Engine::new(Arc::clone(&cluster), &startup_facts, me, *saved, is_resumed, Time(START_MS));
+        let mut harness = Self {
             engine,
             witness_requests: Vec::new(),
             last_seq: 0,
             disk_hangs: false,
             exited: false,
             cluster,
-            now_ms: BEGIN_MS,
+            now_ms: START_MS,
             ticks: 0,
             orders: Vec::new(),
-            waiting: Vec::new(),
-            durable: Vec::new(),
+            pending_records: Vec::new(),
+            durable_intents: Vec::new(),
         };
-        bench.drain_actions();
-        bench
+        harness.drain_actions();
+        harness
     }
 
     pub(super) fn now(&self) -> Time {
@@ -140,19 +147,19 @@ impl EngineHarness {
         self.engine.cold_start_id().or(Some(super::heartbeats::FOUNDING_COLD_START))
     }
 
-    /// Lets time pass as the run loop does, with a tick whenever one is due.
+    /// Advances the clock and delivers each tick when it is due, as the daemon's run loop does.
     pub(super) fn advance_time(&mut self, step_ms: u64) {
-        let (end, before) = (self.now_ms + step_ms, self.ticks);
+        let (end, ticks_before) = (self.now_ms + step_ms, self.ticks);
         while !self.is_over() && self.engine.next_wakeup().0 <= end {
             self.now_ms = self.now_ms.max(self.engine.next_wakeup().0);
             self.tick();
-            let ticks = self.ticks - before;
-            assert!(ticks <= TICKS_MIN + step_ms, "{ticks} ticks in {step_ms} ms");
+            let ticks = self.ticks - ticks_before;
+            assert!(ticks <= BASE_TICK_ALLOWANCE + step_ms, "{ticks} ticks in {step_ms} ms");
         }
         self.now_ms = end;
     }
 
-    /// The whole host stands still for a while, and then goes on.
+    /// Advances the clock without any ticks in between, as if the whole host had been frozen.
     pub(super) fn freeze(&mut self, frozen_ms: u64) {
         self.now_ms += frozen_ms;
         self.tick();
@@ -165,47 +172,47 @@ impl EngineHarness {
         assert!(self.exited || self.engine.next_wakeup() > self.now(), "the clock stands still");
     }
 
-    /// Whether nothing more is to be seen of this run.
+    /// Whether the agent has exited or the run has used up its ticks.
     pub(super) fn is_over(&self) -> bool {
-        self.exited || self.ticks >= TICKS_MAX
+        self.exited || self.ticks >= MAX_TICKS
     }
 
     pub(super) fn receive_heartbeat(&mut self, heartbeat: Heartbeat) {
         self.engine.handle_heartbeat(Arc::new(heartbeat), self.now());
     }
 
-    /// The disk has taken one of the records that wait.
-    pub(super) fn confirm_durable(&mut self, at: usize) {
-        if at < self.waiting.len() {
-            let (ticket, intent) = self.waiting.remove(at);
-            self.durable.extend(intent);
+    /// Reports to the engine that the pending journal record at `index` has reached the disk.
+    pub(super) fn confirm_durable(&mut self, index: usize) {
+        if index < self.pending_records.len() {
+            let (ticket, intent) = self.pending_records.remove(index);
+            self.durable_intents.extend(intent);
             self.engine.handle_record_durable(ticket, self.now());
         }
     }
 
-    pub(super) fn take_order(&mut self, at: usize) -> Option<DeviceOrder> {
-        (at < self.orders.len()).then(|| self.orders.remove(at))
+    pub(super) fn take_order(&mut self, index: usize) -> Option<DeviceOrder> {
+        (index < self.orders.len()).then(|| self.orders.remove(index))
     }
 
-    /// Polls until there is nothing more to do, and looks at each thing.
+    /// Polls the engine until it has no more actions, and checks each action.
     pub(super) fn drain_actions(&mut self) {
         let mut count = 0;
         while let Some(action) = self.engine.poll_action() {
             count += 1;
-            assert!(count <= ACTIONS_MAX, "one input draws {count} actions and more");
-            self.act(action);
+            assert!(count <= MAX_ACTIONS_PER_INPUT, "one input draws {count} actions and more");
+            self.handle_action(action);
             if !self.disk_hangs {
                 self.confirm_durable(0);
             }
         }
     }
 
-    fn act(&mut self, action: EngineAction) {
+    fn handle_action(&mut self, action: EngineAction) {
         match action {
-            EngineAction::SendHeartbeat(heartbeat) => self.sent(&heartbeat),
-            EngineAction::AskWitness(ask) => {
-                assert_eq!(ask.from, self.engine.me());
-                self.witness_requests.push(*ask);
+            EngineAction::SendHeartbeat(heartbeat) => self.check_sent_heartbeat(&heartbeat),
+            EngineAction::AskWitness(request) => {
+                assert_eq!(request.from, self.engine.me());
+                self.witness_requests.push(*request);
             }
             EngineAction::Record { ticket, event } => {
                 palisade_proto::fuzz::assert_printable(&event);
@@ -218,12 +225,12 @@ impl EngineHarness {
                     }
                     _ => None,
                 };
-                self.waiting.extend(ticket.map(|ticket| (ticket, intent)));
+                self.pending_records.extend(ticket.map(|ticket| (ticket, intent)));
             }
-            EngineAction::SendDeviceOrder(order) => self.ordered(order),
+            EngineAction::SendDeviceOrder(order) => self.check_device_order(order),
             EngineAction::CancelDeviceOrder(id) => self.orders.retain(|order| order.id != id),
             EngineAction::Workload { id, action: WorkloadAction::Start | WorkloadAction::Restart { .. } } => {
-                self.spend(&Intent::Start { workload: id.0 })
+                self.consume_intent(&Intent::Start { workload: id.0 })
             }
             EngineAction::Exit(_) => self.exited = true,
             EngineAction::SaveState(_)
@@ -239,26 +246,27 @@ impl EngineHarness {
         }
     }
 
-    fn sent(&mut self, heartbeat: &Heartbeat) {
+    fn check_sent_heartbeat(&mut self, heartbeat: &Heartbeat) {
         assert!(heartbeat.from == self.engine.me() && heartbeat.seq > self.last_seq, "a nonce twice");
         self.last_seq = heartbeat.seq;
         let mut message = [0; MAX_MESSAGE];
         let len = encode_heartbeat(heartbeat, &mut message)
             .unwrap_or_else(|error| panic!("{error}: {heartbeat:?}"));
-        let read = decode_heartbeat(heartbeat.from, heartbeat.seq, &message[..len]).unwrap();
+        let decoded = decode_heartbeat(heartbeat.from, heartbeat.seq, &message[..len]).unwrap();
         assert_eq!(
-            (&read.view, &read.electorate, &read.cold_start_lock),
+            (&decoded.view, &decoded.electorate, &decoded.cold_start_lock),
             (&heartbeat.view, &heartbeat.electorate, &heartbeat.cold_start_lock)
         );
     }
 
-    /// SAFE-2 and SAFE-5: a power order has a quorum, and its intent is durable.
-    fn ordered(&mut self, order: DeviceOrder) {
+    /// Checks that a power order is sent with a valid quorum (SAFE-2) and after its intent is durable
+    /// (SAFE-5).
+    fn check_device_order(&mut self, order: DeviceOrder) {
         if matches!(order.command, DeviceCommand::Off | DeviceCommand::On) {
             let until = order.send_until.expect("a power order without an end to its standing");
             assert!(until > self.now(), "{:?} of host {} without standing", order.command, order.host);
             let device = self.cluster.devices.get(usize::from(order.device.0)).unwrap().name.clone();
-            self.spend(&Intent::Order { device, command: order.command });
+            self.consume_intent(&Intent::Order { device, command: order.command });
         }
         assert!(
             order.host != self.engine.me().host || order.command != DeviceCommand::Off,
@@ -267,12 +275,13 @@ impl EngineHarness {
         self.orders.push(order);
     }
 
-    fn spend(&mut self, intent: &Intent) {
-        let at = self.durable.iter().position(|durable| durable == intent);
-        self.durable.remove(at.expect("it acts before its intent is durable"));
+    fn consume_intent(&mut self, intent: &Intent) {
+        let index = self.durable_intents.iter().position(|durable| durable == intent);
+        self.durable_intents.remove(index.expect("it acts before its intent is durable"));
     }
 
-    /// What only reads must hold, too: a status that can be told, and no death of this life while it lives on.
+    /// Checks that the engine's read-only queries are consistent. For example, a running engine must not
+    /// regard itself as dead.
     pub(super) fn check_read_only_queries(&self) {
         let status = self.engine.status(self.now());
         assert_eq!(status.hosts.len(), self.cluster.hosts.len());
@@ -280,9 +289,13 @@ impl EngineHarness {
             self.exited || self.engine.dead_incarnations().all(|dead| dead != self.engine.me()),
             "dead and alive"
         );
-        let coordinates = self.engine.is_coordinator(self.now());
-        assert!(!coordinates || self.engine.is_quorate(self.now()), "SAFE-2: who acts has a quorum");
+        let is_coordinator = self.engine.is_coordinator(self.now());
+        assert!(!is_coordinator || self.engine.is_quorate(self.now()), "SAFE-2: who acts has a quorum");
         let holders: Vec<Incarnation> = self.engine.granted_leases().map(|(holder, ..)| holder).collect();
-        assert!(holders.iter().all(|who| holders.iter().filter(|other| *other == who).count() == 1));
+        assert!(
+            holders
+                .iter()
+                .all(|incarnation| holders.iter().filter(|other| *other == incarnation).count() == 1)
+        );
     }
 }

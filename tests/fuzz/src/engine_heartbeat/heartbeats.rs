@@ -1,4 +1,7 @@
-//! What a peer says: a sound word of a live member, with any part of it changed.
+//! Generates heartbeats from peers. Each starts as a plausible heartbeat of a live member, and then has some
+//! fields mutated.
+//!
+//! An *incarnation* is one run of a host, which lasts until the host reboots or leaves the cluster.
 
 use palisade_proto::fuzz::FuzzInput;
 use palisade_proto::message::{
@@ -12,54 +15,54 @@ use palisade_proto::{
 
 use super::harness::EngineHarness;
 
-/// The cold start that an admitted life stems from.
+/// The cold start that formed the cluster, in runs where the host under test begins as a member.
 pub(super) const FOUNDING_COLD_START: ColdStartId = ColdStartId { decider: incarnation(1, 0), epoch: 1 };
 
-/// A life of a host.
-pub(super) const fn incarnation(host: u8, life: u8) -> Incarnation {
+/// Returns the incarnation of `host` with the given number.
+pub(super) const fn incarnation(host: u8, number: u8) -> Incarnation {
     match HostId::new(host) {
-        Some(host) => Incarnation::new(host, [life; 8]),
+        Some(host) => Incarnation::new(host, [number; 8]),
         None => unreachable!(),
     }
 }
 
-/// One of four lives of host 0, 1, 2, or 3, which is not configured.
+/// Picks one of four incarnations of one of the hosts 0 to 3. Host 3 is not configured.
 pub(super) fn arbitrary_incarnation(bytes: &mut FuzzInput<'_>) -> Incarnation {
     let byte = bytes.read_u8();
     incarnation((byte & 7) % 4, byte >> 3 & 3)
 }
 
-/// Any set of these lives, and this host's own.
-fn names(bench: &EngineHarness, bytes: &mut FuzzInput<'_>) -> IncarnationSet {
+/// Picks a set of incarnations, which may include that of the host under test.
+fn arbitrary_incarnations(harness: &EngineHarness, bytes: &mut FuzzInput<'_>) -> IncarnationSet {
     let mask = bytes.read_u16();
-    let mut names: IncarnationSet =
+    let mut incarnations: IncarnationSet =
         (0..15).filter(|bit| mask >> bit & 1 == 1).map(|bit| incarnation(bit % 4, bit / 4)).collect();
     if mask >> 15 == 1 {
-        names.insert(bench.engine.me());
+        incarnations.insert(harness.engine.me());
     }
-    names
+    incarnations
 }
 
-/// A heartbeat as a member of a's view would say it now, then changed as the bytes say.
-pub(super) fn mutated_heartbeat(bench: &EngineHarness, bytes: &mut FuzzInput<'_>) -> Heartbeat {
-    let me = bench.engine.me();
+/// Builds the heartbeat that a fellow member would send now, and applies up to seven mutations.
+pub(super) fn mutated_heartbeat(harness: &EngineHarness, bytes: &mut FuzzInput<'_>) -> Heartbeat {
+    let me = harness.engine.me();
     let from = arbitrary_incarnation(bytes);
-    let all: IncarnationSet = [me, incarnation(1, 0), incarnation(2, 0), from].into_iter().collect();
-    let machine = bench.cluster.host(from.host).map_or([0; 16], |host| host.machine_id.bytes());
-    let timing = &bench.cluster.timing;
-    let mut word = Heartbeat {
+    let members: IncarnationSet = [me, incarnation(1, 0), incarnation(2, 0), from].into_iter().collect();
+    let machine = harness.cluster.host(from.host).map_or([0; 16], |host| host.machine_id.bytes());
+    let timing = &harness.cluster.timing;
+    let mut heartbeat = Heartbeat {
         from,
-        seq: bench.now().0 * 1000,
+        seq: harness.now().0 * 1000,
         machine_id: machine,
         max_wire_version: 1,
         presence: MemberPresence::Admitted,
         in_silent_period: false,
         quorate: true,
-        lineage: bench.cold_start_id(),
-        config_digest: bench.cluster.digest(),
+        lineage: harness.cold_start_id(),
+        config_digest: harness.cluster.digest(),
         lease: timing.lease,
         drift: timing.clock_drift,
-        electorate: all.clone(),
+        electorate: members.clone(),
         dead: IncarnationSet::new(),
         fenced: IncarnationSet::new(),
         isolated: IncarnationSet::new(),
@@ -67,10 +70,10 @@ pub(super) fn mutated_heartbeat(bench: &EngineHarness, bytes: &mut FuzzInput<'_>
         admin_orders: palisade_proto::message::AdminOrders::default(),
         firewall_blocks: IncarnationSet::new(),
         verified_firewall_blocks: IncarnationSet::new(),
-        view: all.clone(),
-        recently_heard: all,
-        echoes: [HeartbeatEcho { sender: me, seq: bench.last_seq }].into_iter().collect(),
-        grants: [VoteGrant { grantee: me, seq: bench.last_seq }].into_iter().collect(),
+        view: members.clone(),
+        recently_heard: members,
+        echoes: [HeartbeatEcho { sender: me, seq: harness.last_seq }].into_iter().collect(),
+        grants: [VoteGrant { grantee: me, seq: harness.last_seq }].into_iter().collect(),
         cold_start_lock: None,
         busy_workloads: WorkloadSet::EMPTY,
         refused_workloads: WorkloadSet::EMPTY,
@@ -89,39 +92,42 @@ pub(super) fn mutated_heartbeat(bench: &EngineHarness, bytes: &mut FuzzInput<'_>
         storage_loss: Default::default(),
     };
     for _ in 0..bytes.read_u8() % 8 {
-        change(&mut word, bench, bytes);
+        mutate_field(&mut heartbeat, harness, bytes);
     }
-    word
+    heartbeat
 }
 
-fn change(word: &mut Heartbeat, bench: &EngineHarness, bytes: &mut FuzzInput<'_>) {
+fn mutate_field(heartbeat: &mut Heartbeat, harness: &EngineHarness, bytes: &mut FuzzInput<'_>) {
     let workloads = |bytes: &mut FuzzInput<'_>| WorkloadSet::from_bytes(&[bytes.read_u8()]);
     match bytes.read_u8() % 24 {
-        0 => word.seq = word.seq.wrapping_add(u64::from(bytes.read_u8())).wrapping_sub(128),
-        1 => word.seq = bytes.read_u64(),
-        2 => word.machine_id = bytes.read_array(),
+        0 => heartbeat.seq = heartbeat.seq.wrapping_add(u64::from(bytes.read_u8())).wrapping_sub(128),
+        1 => heartbeat.seq = bytes.read_u64(),
+        2 => heartbeat.machine_id = bytes.read_array(),
         3 => {
-            word.presence = match bytes.read_u8() % 4 {
+            heartbeat.presence = match bytes.read_u8() % 4 {
                 0 => MemberPresence::Joining,
                 1 => MemberPresence::Admitted,
                 2 => MemberPresence::AgentRestarting,
                 _ => MemberPresence::Left,
             }
         }
-        4 => word.in_silent_period = !word.in_silent_period,
-        5 => word.quorate = !word.quorate,
-        6 => word.lineage = founding(bench, bytes),
-        7 => word.cold_start_lock = founding(bench, bytes),
-        8 => word.config_digest = bytes.read_array(),
-        9 => word.lease = Duration(bytes.read_u64()),
-        10 => word.drift = ClockDrift { ppm: bytes.read_u16().into() },
-        11 => word.electorate = names(bench, bytes),
-        12 => word.dead = names(bench, bytes),
-        13 => word.fenced = word.dead.clone(),
+        4 => heartbeat.in_silent_period = !heartbeat.in_silent_period,
+        5 => heartbeat.quorate = !heartbeat.quorate,
+        6 => heartbeat.lineage = arbitrary_cold_start(harness, bytes),
+        7 => heartbeat.cold_start_lock = arbitrary_cold_start(harness, bytes),
+        8 => heartbeat.config_digest = bytes.read_array(),
+        9 => heartbeat.lease = Duration(bytes.read_u64()),
+        10 => heartbeat.drift = ClockDrift { ppm: bytes.read_u16().into() },
+        11 => heartbeat.electorate = arbitrary_incarnations(harness, bytes),
+        12 => heartbeat.dead = arbitrary_incarnations(harness, bytes),
+        13 => heartbeat.fenced = heartbeat.dead.clone(),
         14 => match bytes.read_u8() % 6 {
-            0 => word.isolated = names(bench, bytes),
-            1 => word.firewall_blocks = names(bench, bytes),
-            2 => word.failed_probes = (0..bytes.read_below(8)).map(|_| bench.pick_probe(bytes)).collect(),
+            0 => heartbeat.isolated = arbitrary_incarnations(harness, bytes),
+            1 => heartbeat.firewall_blocks = arbitrary_incarnations(harness, bytes),
+            2 => {
+                heartbeat.failed_probes =
+                    (0..bytes.read_below(8)).map(|_| harness.pick_probe(bytes)).collect()
+            }
             3 => {
                 let (version, disarmed) = (bytes.read_u16().into(), Duration(bytes.read_u16().into()));
                 let maintained = (0..bytes.read_u8() % 4).map(|_| HostMaintenance {
@@ -129,7 +135,7 @@ fn change(word: &mut Heartbeat, bench: &EngineHarness, bytes: &mut FuzzInput<'_>
                     remaining: Duration(bytes.read_u16().into()),
                 });
                 let maintenance = maintained.collect();
-                word.admin_orders = AdminOrders {
+                heartbeat.admin_orders = AdminOrders {
                     version,
                     drained_hosts_mask: bytes.read_u8().into(),
                     disarmed_for: disarmed,
@@ -137,49 +143,50 @@ fn change(word: &mut Heartbeat, bench: &EngineHarness, bytes: &mut FuzzInput<'_>
                     ..AdminOrders::default()
                 };
             }
-            4 => word.known_workloads = workloads(bytes),
-            _ => word.verified_firewall_blocks = names(bench, bytes),
+            4 => heartbeat.known_workloads = workloads(bytes),
+            _ => heartbeat.verified_firewall_blocks = arbitrary_incarnations(harness, bytes),
         },
-        15 => word.view = names(bench, bytes),
-        16 => word.recently_heard = names(bench, bytes),
+        15 => heartbeat.view = arbitrary_incarnations(harness, bytes),
+        16 => heartbeat.recently_heard = arbitrary_incarnations(harness, bytes),
         17 => {
-            word.echoes = [HeartbeatEcho { sender: arbitrary_incarnation(bytes), seq: bytes.read_u64() }]
+            heartbeat.echoes = [HeartbeatEcho { sender: arbitrary_incarnation(bytes), seq: bytes.read_u64() }]
                 .into_iter()
                 .collect()
         }
         18 => {
-            word.grants.clear();
-            let seq = bench.last_seq.wrapping_add(u64::from(bytes.read_u8())).wrapping_sub(8);
-            word.grants = [VoteGrant { grantee: bench.engine.me(), seq }].into_iter().collect();
+            heartbeat.grants.clear();
+            let seq = harness.last_seq.wrapping_add(u64::from(bytes.read_u8())).wrapping_sub(8);
+            heartbeat.grants = [VoteGrant { grantee: harness.engine.me(), seq }].into_iter().collect();
         }
-        19 => word.busy_workloads = workloads(bytes),
-        20 => word.refused_workloads = workloads(bytes),
-        21 => word.awaited_claim_echoes = names(bench, bytes),
+        19 => heartbeat.busy_workloads = workloads(bytes),
+        20 => heartbeat.refused_workloads = workloads(bytes),
+        21 => heartbeat.awaited_claim_echoes = arbitrary_incarnations(harness, bytes),
         22 => {
-            let on = if bytes.read_u8().is_multiple_of(2) {
-                bench.engine.me()
+            let target = if bytes.read_u8().is_multiple_of(2) {
+                harness.engine.me()
             } else {
                 arbitrary_incarnation(bytes)
             };
-            // At most seven changes: there is room.
-            let _ = word.placements.push(Placement { workload: WorkloadId(bytes.read_u8() % 3), target: on });
+            // The list has room, because a heartbeat gets at most seven mutations.
+            let _ =
+                heartbeat.placements.push(Placement { workload: WorkloadId(bytes.read_u8() % 3), target });
         }
         _ => {
-            word.desired_workloads =
+            heartbeat.desired_workloads =
                 DesiredWorkloads { version: bytes.read_u16().into(), stopped: workloads(bytes) };
-            word.health =
+            heartbeat.health =
                 if bytes.read_u8().is_multiple_of(2) { HealthClass::Failed } else { HealthClass::Degraded };
-            word.watchdog_bound = Duration(bytes.read_u16().into());
-            word.guest_memory_units = bytes.read_u16();
+            heartbeat.watchdog_bound = Duration(bytes.read_u16().into());
+            heartbeat.guest_memory_units = bytes.read_u16();
         }
     }
 }
 
-fn founding(bench: &EngineHarness, bytes: &mut FuzzInput<'_>) -> Option<ColdStartId> {
+fn arbitrary_cold_start(harness: &EngineHarness, bytes: &mut FuzzInput<'_>) -> Option<ColdStartId> {
     match bytes.read_u8() % 4 {
         0 => None,
-        1 => bench.engine.cold_start_lock(),
-        2 => Some(ColdStartId { decider: bench.engine.me(), epoch: bench.last_seq }),
+        1 => harness.engine.cold_start_lock(),
+        2 => Some(ColdStartId { decider: harness.engine.me(), epoch: harness.last_seq }),
         _ => Some(ColdStartId { decider: arbitrary_incarnation(bytes), epoch: bytes.read_u16().into() }),
     }
 }
