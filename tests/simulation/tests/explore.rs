@@ -1,29 +1,32 @@
-//! The exploration as tests: every scene with few deviations, gone through to its end. The program `explore` goes further.
+//! Runs the model checker on every scene, with limits that are small enough for a test. The `explore` binary
+//! searches deeper.
 
 #![allow(clippy::expect_used, clippy::panic, reason = "a test may panic")]
 
 use palisade_simulation::explore::{Counterexample, SearchBounds, run, scenes};
 
-/// Every history of a scene with at most so many deviations keeps the invariants; there are at least so many states.
-fn holds(name: &str, deviations: u8, least: u64) {
+/// Asserts that all histories of a scene with up to `max_deviations` faults keep the invariants. `min_states`
+/// guards against a scene that has become trivial.
+fn assert_scene_passes(name: &str, max_deviations: u8, min_states: u64) {
     let scenes = scenes();
     let scene = scenes.iter().find(|scene| scene.name == name).expect("a scene of this name");
-    let outcome = run(scene, SearchBounds { max_deviations: deviations, max_states: 200_000, threads: 2 });
-    if let Some(Counterexample { violation: what, deviations: path }) = outcome.failure {
-        let path: Vec<String> = path.iter().map(|(at, index)| format!("{at}:{index}")).collect();
-        panic!("{what}; whole: explore {name} --path {}", path.join(","));
+    let outcome = run(scene, SearchBounds { max_deviations, max_states: 200_000, threads: 2 });
+    if let Some(Counterexample { violation, deviations: path }) = outcome.failure {
+        let path: Vec<String> = path.iter().map(|(step, index)| format!("{step}:{index}")).collect();
+        panic!("{violation}; whole: explore {name} --path {}", path.join(","));
     }
     assert!(outcome.is_exhaustive, "{name} was not gone through to its end");
-    assert!(outcome.states >= least, "{name} has {} states only", outcome.states);
+    assert!(outcome.states >= min_states, "{name} has {} states only", outcome.states);
 }
 
 macro_rules! scenes {
-    ($($test:ident $name:literal $deviations:literal $least:literal)*) => {
+    ($($test:ident $name:literal $max_deviations:literal $min_states:literal)*) => {
         $(
-            /// I0, P, I1, I2, I3, I4, I5, D1, SAFE-2, SAFE-9 in every history of this scene within the bound.
+            /// Checks every history of this scene against the invariants I0 to I5, P and D1 of
+            /// `witness/proto/PROTOCOL.md`, and the rules SAFE-2 and SAFE-9 of `agent/ARCHITECTURE.md`.
             #[test]
             fn $test() {
-                holds($name, $deviations, $least);
+                assert_scene_passes($name, $max_deviations, $min_states);
             }
         )*
     };
@@ -64,9 +67,9 @@ scenes! {
     power_dip_three "power-dip-three" 2 1_000
 }
 
-/// Nothing but the adversary's choice decides: the number of states is the same however the work is shared out.
+/// The search is deterministic: the number of states does not depend on how threads share the work.
 #[test]
-fn one_thread_finds_what_two_find() {
+fn state_count_is_independent_of_thread_count() {
     let scenes = scenes();
     let scene = scenes.iter().find(|scene| scene.name == "three").expect("a scene of this name");
     let states =

@@ -1,4 +1,5 @@
-//! Samples of the simulation and the exploration. One program: most of what a test costs is to build it.
+//! The tests of the simulation and the model checker. They share one binary, because building a test binary
+//! takes longer than running it.
 
 mod explore;
 mod manual;

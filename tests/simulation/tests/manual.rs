@@ -1,4 +1,5 @@
-//! The manual explains every alarm, by its code and by its words in simulated histories, and every alert and metric.
+//! Checks that the manual documents every alarm, alert and metric. Alarm texts are collected from simulated
+//! histories.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -12,22 +13,23 @@ use serde::Serialize;
 const MANUAL: &str = include_str!("../../../agent/manual/reference/alarms.md");
 const RULES: &str = include_str!("../../../agent/monitoring/palisade.rules.yml");
 const ALERTS: &str = include_str!("../../../agent/manual/reference/alerts.md");
-/// As many histories as bring up every alarm that a simulated world knows.
+/// Enough histories to raise every alarm that the simulation can cause.
 const SEEDS: u64 = 300;
 
-/// The alarms' words as the manual quotes them: a quoted line, in backticks, with `...` for what differs.
-fn explained() -> Vec<Vec<&'static str>> {
+/// Returns the alarm texts that the manual quotes. Each text is split into fixed pieces at `...`, which
+/// stands for a variable part.
+fn documented_alarm_patterns() -> Vec<Vec<&'static str>> {
     let quoted = |line: &'static str| line.strip_prefix("> `")?.strip_suffix('`');
-    MANUAL.lines().filter_map(quoted).map(|words| words.split("...").map(str::trim).collect()).collect()
+    MANUAL.lines().filter_map(quoted).map(|text| text.split("...").map(str::trim).collect()).collect()
 }
 
-/// Whether these pieces come one after another, the first one at the beginning.
-fn says(pieces: &[&str], alarm: &str) -> bool {
+/// Whether `alarm` starts with the first piece and contains the other pieces in order.
+fn matches_pattern(pieces: &[&str], alarm: &str) -> bool {
     let mut rest = Some(alarm);
-    for (at, piece) in pieces.iter().enumerate() {
+    for (index, piece) in pieces.iter().enumerate() {
         rest = rest.and_then(|rest| {
             let found = rest.find(piece)?;
-            (at > 0 || found == 0).then(|| rest.get(found + piece.len()..)).flatten()
+            (index > 0 || found == 0).then(|| rest.get(found + piece.len()..)).flatten()
         });
     }
     rest.is_some()
@@ -35,13 +37,13 @@ fn says(pieces: &[&str], alarm: &str) -> bool {
 
 #[test]
 fn every_alarm_of_an_agent_is_explained() {
-    let explained = explained();
+    let explained = documented_alarm_patterns();
     assert!(explained.len() > 30, "{explained:?}");
     let mut unexplained = BTreeMap::new();
     for seed in 0..SEEDS {
         for line in sim::run(seed, true).trace {
             let Some((_, alarm)) = line.split_once(": ALARM: ") else { continue };
-            if !explained.iter().any(|pieces| says(pieces, alarm)) {
+            if !explained.iter().any(|pieces| matches_pattern(pieces, alarm)) {
                 unexplained.entry(alarm.to_owned()).or_insert(seed);
             }
         }
@@ -52,26 +54,26 @@ fn every_alarm_of_an_agent_is_explained() {
     );
 }
 
-/// The text of every source file below a folder, with texts that go on in the next line as one.
-fn source(folder: &Path) -> String {
+/// Concatenates all files below `folder`, and joins string literals that continue on the next line.
+fn read_sources(folder: &Path) -> String {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let texts = entries.map(|path| match path.is_dir() {
-        true => source(&path),
+        true => read_sources(&path),
         false => fs::read_to_string(&path).unwrap_or_default(),
     });
     texts.collect::<Vec<_>>().concat().split("\\\n").map(str::trim_start).collect()
 }
 
 #[test]
-fn what_is_explained_is_what_agents_say() {
+fn every_documented_alarm_exists_in_the_source() {
     let agent = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../agent");
     let folders = ["core/src/engine", "core/src/record", "daemon/src", "client/src/health"];
-    let source = folders.map(|folder| source(&agent.join(folder))).concat();
-    let unsaid: Vec<&str> =
-        explained().into_iter().flatten().filter(|words| !source.contains(words)).collect();
+    let source = folders.map(|folder| read_sources(&agent.join(folder))).concat();
+    let missing_in_source: Vec<&str> =
+        documented_alarm_patterns().into_iter().flatten().filter(|text| !source.contains(text)).collect();
     assert!(
-        unsaid.is_empty(),
-        "agent/manual/reference/alarms.md explains alarms that no agent gives: {unsaid:#?}"
+        missing_in_source.is_empty(),
+        "agent/manual/reference/alarms.md explains alarms that no agent gives: {missing_in_source:#?}"
     );
 }
 
@@ -105,7 +107,8 @@ fn the_sections_are_the_codes_in_alphabetical_order() {
     assert_eq!(sections, codes);
 }
 
-/// The table is made from the sources, because an agent leaves out each metric that has no value.
+/// Regenerates the table of metrics from the source code, because a running agent omits metrics that have no
+/// value.
 #[test]
 fn every_metric_is_listed() {
     const HEAD: &str = "| metric | meaning |\n|---|---|\n";

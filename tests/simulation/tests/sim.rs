@@ -1,33 +1,39 @@
-//! The simulation as tests: a bounded number of seeds, and how fast recovery is.
+//! Runs the simulation on a fixed sample of seeds, on seeds that once revealed a bug, and on the recovery
+//! time limits.
+//!
+//! Tags such as I4, P and D1 refer to the invariants in `witness/proto/PROTOCOL.md`. SAFE tags refer to
+//! `agent/ARCHITECTURE.md`.
 
 use palisade_simulation::sim::{self, measure};
 
-/// A share of the seeds for each test, so that they run side by side.
-const SHARE: u64 = 100;
-/// Seed 504 is a cluster of 32 hosts, and takes as long as all of these: `sim --seeds 0..20000` has it.
-const FIRST: u64 = 1000;
+/// The seeds are split into batches of this size, so that the tests can run in parallel.
+const BATCH_SIZE: u64 = 100;
+/// This skips seed 504, whose cluster of 32 hosts takes as long as all batches together. `sim --seeds
+/// 0..20000` covers that seed.
+const FIRST_SEED: u64 = 1000;
 
-fn seeds(share: u64) {
-    let first = FIRST + share * SHARE;
-    let failed: Vec<String> = (first..first + SHARE)
+fn assert_batch_passes(batch: u64) {
+    let first = FIRST_SEED + batch * BATCH_SIZE;
+    let failed: Vec<String> = (first..first + BATCH_SIZE)
         .filter_map(|seed| Some(format!("seed {seed}: {}", sim::run(seed, false).failure?)))
         .collect();
     assert!(failed.is_empty(), "run `sim --seed N --trace` for:\n{}", failed.join("\n"));
 }
 
-macro_rules! shares {
-    ($($name:ident $share:literal)*) => {
+macro_rules! seed_batches {
+    ($($name:ident $batch:literal)*) => {
         $(
-            /// I0, P, I1, I2, I3, I4, I7, SAFE-1, SAFE-2, SAFE-3, SAFE-8, SAFE-9 over a share of the seeds.
+            /// Runs one batch of seeds, which checks the invariants I0 to I4, I7 and P, and the rules SAFE-1,
+            /// SAFE-2, SAFE-3, SAFE-8 and SAFE-9.
             #[test]
             fn $name() {
-                seeds($share);
+                assert_batch_passes($batch);
             }
         )*
     };
 }
 
-shares! {
+seed_batches! {
     seeds_0 0
     seeds_1 1
     seeds_2 2
@@ -36,17 +42,18 @@ shares! {
     seeds_5 5
 }
 
-/// SAFE-8, I4: restarts, leaves and short freezes of agents and witness cost nobody his power.
+/// SAFE-8, I4: restarts, planned leaves and short freezes never cause a fence.
 #[test]
 fn seeds_of_harmless_histories_fence_nobody() {
-    passes(sim::Plot::Harmless, 0..40);
+    assert_seeds_pass(sim::Plot::Harmless, 0..40);
 }
 
-/// I6: what the settings promise to bear does no harm. All other invariants hold with these settings too.
+/// I6: faults that the settings promise to tolerate do no harm. All other invariants hold with these settings
+/// too.
 #[test]
-fn seeds_with_a_delay_bear_what_is_promised() {
-    passes(sim::Plot::ToleratedFaults, 0..40);
-    let rare = [
+fn tolerated_faults_do_no_harm() {
+    assert_seeds_pass(sim::Plot::ToleratedFaults, 0..40);
+    let regression_seeds = [
         // The only host that knows of an isolation reloads its configuration before it has told the victim.
         212_355_151,
         // The agent crashes after its order, and heartbeats of the victim arrive seconds after its power is off.
@@ -54,18 +61,20 @@ fn seeds_with_a_delay_bear_what_is_promised() {
         // An isolated host thaws after a reload, while fencing is disarmed. Its workload runs elsewhere.
         84_817_357,
     ];
-    passes(sim::Plot::FenceDelay, (0..40).chain(rare));
+    assert_seeds_pass(sim::Plot::FenceDelay, (0..40).chain(regression_seeds));
 }
 
-/// I7: an order is repeated, its sender reboots, leaves or stands still, or no quorum is left.
+/// I7: a fenced host is powered on again, even if the order is repeated, the sender reboots, leaves or
+/// freezes, or the quorum is lost.
 #[test]
-fn seeds_with_owed_power_end_with_all_hosts_on() {
+fn fenced_hosts_are_powered_on_again() {
     for seed in [447, 785, 870, 1929, 2368, 15_991, 17_297, 38_271, 117_545, 149_690, 159_291] {
         assert_eq!(sim::run(seed, false).failure, None, "seed {seed}");
     }
 }
 
-/// I5: a voter that has helped another quorum leaves the electorate just before this host's gap begins.
+/// I5: a voter that has supported another quorum leaves the electorate just before this host's gap without a
+/// quorum begins.
 #[test]
 fn a_gap_counts_the_voters_from_the_loss_of_the_quorum() {
     assert_eq!(sim::run(14_622, false).failure, None);
@@ -73,72 +82,80 @@ fn a_gap_counts_the_voters_from_the_loss_of_the_quorum() {
 
 /// P: an operator fences a member whose heartbeats are late, and whose BMC reads `off` wrongly again and again.
 #[test]
-fn no_other_reading_takes_an_on_away_from_a_fence() {
+fn repeated_false_off_readings_prove_no_death() {
     assert_eq!(sim::run(36_150, false).failure, None);
 }
 
 /// I9: hosts that stay off need no operator.
 #[test]
 fn seeds_with_a_power_dip_recover() {
-    passes(sim::Plot::PowerDip, 0..100);
+    assert_seeds_pass(sim::Plot::PowerDip, 0..100);
     // Two of six hosts form the cluster after an operator has confirmed the hosts that they cannot read.
-    passes(sim::Plot::Sites, [803].into_iter());
+    assert_seeds_pass(sim::Plot::Sites, [803].into_iter());
 }
 
 /// I8: a single failure is recovered within the stated time.
 #[test]
 fn seeds_with_a_single_failure_recover_in_time() {
     // In the last two, the BMC stalls just between the reading and the order.
-    passes(sim::Plot::SingleFailure, (0..60).chain([98_544_849, 98_550_192]));
+    assert_seeds_pass(sim::Plot::SingleFailure, (0..60).chain([98_544_849, 98_550_192]));
 }
 
-/// I0, I2, P: an operator at the part of a cluster that is cut off takes the other part for dead.
+/// I0, I2, P: an operator on the cut-off side of a partition wrongly confirms the other side as dead.
 #[test]
 fn seeds_with_operators_who_are_wrong_run_nothing_twice() {
-    passes(sim::Plot::WrongConfirmations, 0..20);
+    assert_seeds_pass(sim::Plot::WrongConfirmations, 0..20);
 }
 
-/// SAFE-4: a BMC reads `off` for a moment. It has not answered the look, it was read ahead late, or that reading was for an earlier fence.
+/// SAFE-4: a brief false `off` reading proves nothing. In these seeds, the BMC missed the initial reading, an
+/// advance reading came late, or a reading belonged to an earlier fence.
 #[test]
 fn seeds_with_a_bmc_that_restarts_prove_nothing_too_early() {
     assert_eq!([562, 2507, 4209].map(|seed| sim::run(seed, false).failure), [None, None, None]);
-    // It has read `on` between two wrong readings, and has lost the first order.
-    passes(sim::Plot::SingleFailure, [669_644, 699_154].into_iter());
-    // The reading of a silent host follows that of an order under way at once, and one wrong moment gives both.
+    // The BMC reads `on` between two false readings, and loses the first order.
+    assert_seeds_pass(sim::Plot::SingleFailure, [669_644, 699_154].into_iter());
+    // The readings for a pending order and for a silent host follow each other so closely that one glitch
+    // affects both.
     assert_eq!(sim::run(86_894_365, false).failure, None);
 }
 
-/// I5: hosts that lose each other by turns never power each other off.
+/// I5: hosts that take turns losing contact never all power each other off.
 #[test]
 fn seeds_with_orders_under_way_leave_a_host_on() {
-    passes(sim::Plot::AlternatingSilence, 0..40);
+    assert_seeds_pass(sim::Plot::AlternatingSilence, 0..40);
 }
 
-/// PROTOCOL, "Split brain": what a lying BMC causes is reported, and ends.
+/// The split brain that a lying BMC causes is reported, and ends.
 #[test]
 fn seeds_with_a_lying_bmc_end_the_split_brain() {
-    passes(sim::Plot::LyingBmc, 0..20);
+    assert_seeds_pass(sim::Plot::LyingBmc, 0..20);
 }
 
-/// SAFE-13, D1, D2: a database that several hosts copy loses no acknowledged write.
+/// SAFE-13, D1, D2: a replicated database loses no acknowledged write.
 #[test]
-fn seeds_with_copies_lose_nothing() {
-    let rare = [
+fn replicas_lose_no_acknowledged_write() {
+    #[rustfmt::skip]
+    let regression_seeds = [
         // The witness's clock is far too fast during a part of its wait before a cold start.
-        111_854, // The host with the only usable copy is taken out of the configuration.
-        173_334, // Two hosts accept a loss within `max_loss`, and neither knows of the other. The operator chooses one of two complete copies.
+        111_854,
+        // The host with the only usable replica is removed from the configuration.
+        173_334,
+        // Two hosts accept a loss within `max_loss`, and neither knows of the other. The operator chooses one of
+        // two complete replicas.
         175_892,
-        // A copy is made anew, and its host loses its power before the sync set is beside it. An old sync set of another host names it.
+        // A replica is rebuilt, and its host loses power before the sync set is stored. An old sync set on
+        // another host still lists that replica.
         807_090, 815_636, 867_618, 970_049,
         // A successor is cut off and taken out of the configuration, and the primary's agent restarts.
         1_277_047,
         // The coordinator's agent crashes after it has powered a host off, and another host is lost within the budget's window.
         2_779_378,
-        // A question whether a copy has caught up is open when the primary loses its power. The next agent uses the same number.
+        // A catch-up query is unanswered when the primary loses power. The next agent uses the same order
+        // number.
         1_367_187,
     ];
-    passes(sim::Plot::Replicas, (0..40).chain(rare));
-    passes(sim::Plot::DiskFailures, 0..30);
+    assert_seeds_pass(sim::Plot::Replicas, (0..40).chain(regression_seeds));
+    assert_seeds_pass(sim::Plot::DiskFailures, 0..30);
 }
 
 /// SAFE-13, D5: older data never undoes a restore, and a standby that was left out by its timeout never takes over.
@@ -146,85 +163,92 @@ fn seeds_with_copies_lose_nothing() {
 fn seeds_with_generations_and_silent_standbys_lose_nothing() {
     // 534: a host learns one generation before its keeper reports an independent one.
     // 2980: a host that is not a member during a setup remembers another generation, so the operator chooses.
-    // 16261: three copies have diverged, and the longest one is not the one that is in sync.
+    // 16261: three replicas have diverged, and the longest one is not the one that is in sync.
     // 20460: the only host with the newest generation is taken out of the configuration.
     // 21301: a rebuild has been ordered, and has not begun when all seems well.
     // 65638: the agent leaves the cluster during a restore, and forgets the generation before it has stored it.
     // 88620: a BMC wrongly reads `off` outside a fence, then `on` during the fence, and wrongly `off` again for the next fence.
-    let rare = [534, 2980, 16_261, 20_460, 21_301, 65_638, 88_620];
-    passes(sim::Plot::DataGenerations, (0..25).chain(rare));
-    passes(sim::Plot::SilentStandby, 0..15);
+    let regression_seeds = [534, 2980, 16_261, 20_460, 21_301, 65_638, 88_620];
+    assert_seeds_pass(sim::Plot::DataGenerations, (0..25).chain(regression_seeds));
+    assert_seeds_pass(sim::Plot::SilentStandby, 0..15);
 }
 
-/// PROTOCOL, "Lost storage", with SAFE-1 and SAFE-8.
+/// SAFE-1, SAFE-8: see "Lost storage" in the protocol.
 #[test]
 fn safe_8_lost_storage_never_costs_the_quorum_or_exceeds_the_budget() {
-    passes(sim::Plot::LostStorage, 0..12);
+    assert_seeds_pass(sim::Plot::LostStorage, 0..12);
 }
 
-/// PROTOCOL, "Sites", with SAFE-2, SAFE-8 and SAFE-11: all invariants with two sites, and each story a few times.
+/// SAFE-2, SAFE-8, SAFE-11: all invariants hold with two sites, and each scripted scenario passes a few
+/// times.
 #[test]
 fn seeds_with_sites_pass() {
-    let rare = [
+    let regression_seeds = [
         // A host that isolates a lost one stops being the coordinator, and goes on switching the power.
         214_478,
-        // The only complete copy is away from the home of a workload with `other_site = "operator"`.
+        // The only complete replica is away from the home of a workload with `other_site = "operator"`.
         272_549,
         // One host of a lost site has fenced the other, and the two count as one fence.
         2_090_929,
         // In these two histories, a host is fenced, and the rest of its site is lost before that fence has its proof.
         2_748_366, 2_908_569,
     ];
-    passes(sim::Plot::Sites, (0..60).chain(rare));
-    let rare = [
+    assert_seeds_pass(sim::Plot::Sites, (0..60).chain(regression_seeds));
+    #[rustfmt::skip]
+    let regression_seeds = [
         // The last member of a site reboots while it powers off the host beside it, whose BMC no other member reaches.
-        38_763_146, // The budget is spent, and an operator fences the last member of a site.
+        38_763_146,
+        // The budget is spent, and an operator fences the last member of a site.
         38_765_928,
     ];
-    passes(sim::Plot::LargeSites, (0..8).chain(rare));
-    passes(sim::Plot::SiteScenarios, 0..36);
+    assert_seeds_pass(sim::Plot::LargeSites, (0..8).chain(regression_seeds));
+    assert_seeds_pass(sim::Plot::SiteScenarios, 0..36);
 }
 
-/// SAFE-1, I2: a guest that migrates runs once, and no two hosts answer each other's looks for ever.
+/// SAFE-1, I2: a migrating VM never runs twice, and two hosts never trigger each other's polls endlessly.
 #[test]
-fn seeds_with_guests_run_each_once_and_come_to_rest() {
-    let rare = [
+fn migrating_guests_never_run_twice() {
+    #[rustfmt::skip]
+    let regression_seeds = [
         // The sender claims the guest again in the step in which the migration ends.
         332, 370,
         // The receiver has not heard that the sender runs the guest, or that the guest leaves.
-        339, 259, // The receiver has claimed the guest when the sender is proven dead.
-        337, // The receiver leaves before it has seen the guest.
-        782, // The guest is sent back to a host that still waits for the end of its own migration.
+        339, 259,
+        // The receiver has claimed the guest when the sender is proven dead.
+        337,
+        // The receiver leaves before it has seen the guest.
+        782,
+        // The guest is sent back to a host that still waits for the end of its own migration.
         3481,
     ];
-    passes(sim::Plot::Guests, (0..60).chain(rare));
-    let rare = [
+    assert_seeds_pass(sim::Plot::Guests, (0..60).chain(regression_seeds));
+    let regression_seeds = [
         // A BMC wrongly reads `off` before the order, and the host is heard again before it goes off.
         84_794_087,
         // A guest is migrated to a host that has just become a member, after a long wait.
         84_799_915,
     ];
-    passes(sim::Plot::ReplicatedGuests, (0..30).chain(rare));
+    assert_seeds_pass(sim::Plot::ReplicatedGuests, (0..30).chain(regression_seeds));
 }
 
-/// No "yes" of the forecast turns out wrong, all members give the same answer, and the comparison is not empty.
+/// No positive forecast turns out wrong, members rarely disagree, and enough forecasts are actually checked.
 #[test]
-fn seeds_keep_the_forecast() {
-    let tally = sim::sweep::sweep(0..300, Some(sim::Plot::Forecast), &|_| true, &mut std::io::sink());
-    assert!(tally.failed_seeds.is_empty(), "{:?}", tally.failed_seeds);
-    let counts = tally.forecasts;
+fn positive_forecasts_come_true() {
+    let summary = sim::sweep::sweep(0..300, Some(sim::Plot::Forecast), &|_| true, &mut std::io::sink());
+    assert!(summary.failed_seeds.is_empty(), "{:?}", summary.failed_seeds);
+    let counts = summary.forecasts;
     assert!(counts.fulfilled >= 100 && counts.new_host_compared >= 40 && counts.disputed <= 3, "{counts:?}");
     // A workload that stops frees a better host, and a fenced host returns before the start.
-    passes(sim::Plot::Forecast, [29_806, 79_434].into_iter());
+    assert_seeds_pass(sim::Plot::Forecast, [29_806, 79_434].into_iter());
     // A host with a failed probe is drained while fencing is disarmed.
-    passes(sim::Plot::Forecast, [624_241, 669_228].into_iter());
+    assert_seeds_pass(sim::Plot::Forecast, [624_241, 669_228].into_iter());
     // A fenced host returns with a full disk. A site is drained while its asynchronous primary stops for a maintenance.
-    passes(sim::Plot::Forecast, [226_618_298, 226_696_252].into_iter());
+    assert_seeds_pass(sim::Plot::Forecast, [226_618_298, 226_696_252].into_iter());
     // A restarted agent reads its replica just after the forecast.
-    passes(sim::Plot::Forecast, [263_054_531].into_iter());
+    assert_seeds_pass(sim::Plot::Forecast, [263_054_531].into_iter());
 }
 
-fn passes(plot: sim::Plot, seeds: impl Iterator<Item = u64>) {
+fn assert_seeds_pass(plot: sim::Plot, seeds: impl Iterator<Item = u64>) {
     let run = |seed| sim::run(sim::HistorySpec { seed, plot: Some(plot) }, false).failure;
     let failed = seeds.filter_map(|seed| Some(format!("{} seed {seed}: {}", plot.name(), run(seed)?)));
     let failed: Vec<String> = failed.collect();
@@ -232,44 +256,46 @@ fn passes(plot: sim::Plot, seeds: impl Iterator<Item = u64>) {
 }
 
 #[test]
-fn a_seed_is_one_history() {
+fn the_same_seed_gives_the_same_trace() {
     let (one, other) = (sim::run(42, true), sim::run(42, true));
     assert!(one.trace.len() > 10);
     assert_eq!(one.trace, other.trace);
 }
 
-/// A snapshot is the whole engine: one that is read back goes on exactly as the one it was taken of.
+/// A snapshot captures the whole engine, so a restored engine behaves exactly like the original.
 #[test]
-fn a_snapshot_goes_on_as_the_engine_it_was_taken_of() {
+fn snapshots_do_not_change_the_trace() {
     for seed in 0..20 {
         let (plain, through) = (sim::run(seed, true), sim::run_through_snapshots(seed));
         assert_eq!(plain.trace, through.trace, "seed {seed}");
     }
 }
 
-/// The budgets of ARCHITECTURE.md, in virtual time; the benchmark measures them in real time.
+/// Checks the recovery time budgets of `agent/ARCHITECTURE.md` in virtual time. The benchmark measures them
+/// in real time.
 #[test]
 fn recovery_is_within_its_budget() {
-    for (subject, budget) in measure::MEASURED_CLUSTERS.into_iter().zip([1500, 1800, 500, 700]) {
-        let took = (0..40).map(|seed| measure::recovery_time(subject, seed).map_err(|report| report.failure));
+    for (cluster, budget) in measure::MEASURED_CLUSTERS.into_iter().zip([1500, 1800, 500, 700]) {
+        let took = (0..40).map(|seed| measure::recovery_time(cluster, seed).map_err(|report| report.failure));
         let took: Vec<u64> = took.collect::<Result<_, _>>().expect("a recovery");
         let [median, ..] = measure::percentiles(took).expect("some");
-        assert!(median / 1000 <= budget, "{}: {} ms", subject.name, median / 1000);
+        assert!(median / 1000 <= budget, "{}: {} ms", cluster.name, median / 1000);
     }
 }
 
-/// Recovery takes a second plus the time of the BMC, with one order, and no person is called.
+/// With a slow BMC, recovery takes at most two seconds more than the power-off, and needs only one order and
+/// no operator.
 #[test]
 fn a_slow_bmc_gets_one_order_and_adds_only_its_own_time() {
-    for (subject, off_takes) in
-        measure::MEASURED_CLUSTERS.into_iter().flat_map(|subject| [(subject, 7000), (subject, 20_000)])
+    for (cluster, power_off_ms) in
+        measure::MEASURED_CLUSTERS.into_iter().flat_map(|cluster| [(cluster, 7000), (cluster, 20_000)])
     {
         for seed in 0..5 {
-            let report = measure::run_with_slow_bmc(subject, seed, off_takes);
+            let report = measure::run_with_slow_bmc(cluster, seed, power_off_ms);
             let took = report.recovery_time.expect("a recovery") / 1000;
-            assert!((off_takes..=off_takes + 2000).contains(&took), "{}: {took} ms", subject.name);
+            assert!((power_off_ms..=power_off_ms + 2000).contains(&took), "{}: {took} ms", cluster.name);
             let lines = |word| report.trace.iter().filter(|line| line.contains(word)).collect::<Vec<_>>();
-            assert_eq!((lines("orders Off").len(), lines("confirm ")), (1, vec![]), "{}", subject.name);
+            assert_eq!((lines("orders Off").len(), lines("confirm ")), (1, vec![]), "{}", cluster.name);
         }
     }
 }

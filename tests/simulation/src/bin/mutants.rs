@@ -1,7 +1,8 @@
-//! `mutants [NAME...]`: breaks one rule of the shipped code at a time and looks for the first seed, or for the scene of the
-//! exploration, that sees it.
+//! Mutation testing of the protocol: `mutants [NAME...]`.
 //!
-//! A mutant that survives is a hole in the checks. Prints a table of the rules.
+//! A *mutant* is a switch that disables one safety rule in the production code. This program enables one
+//! mutant at a time, and checks that either a simulated history or a scene of the model checker then fails. A
+//! mutant that survives reveals a gap in the checks. The results are printed as Markdown tables.
 
 #![allow(clippy::disallowed_methods, reason = "it breaks rules on purpose")]
 
@@ -14,8 +15,8 @@ use palisade_simulation::explore::{self, DETECTED_MUTANTS, Scene, SearchBounds, 
 use palisade_simulation::sim::mutant_search::{MutantSearch, all_searches};
 use palisade_simulation::sim::{self, Plot};
 
-/// Where the exploration of a broken rule gives up.
-const MOST_STATES: u64 = 500_000;
+/// The exploration of a scene gives up after this many states.
+const MAX_STATES: u64 = 500_000;
 
 /// Breaks one rule at a time; each must be caught within its number of seeds, or by its scene.
 #[derive(Parser)]
@@ -39,26 +40,29 @@ struct Arguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let unknown = |name: &&String| !Mutant::ALL.iter().any(|mutant| mutant.name() == **name);
-    if let Some(name) = arguments.names.iter().find(unknown) {
-        eprintln!("mutants: there is none called `{name}`; all are: {}", names());
+    let is_unknown = |name: &&String| !Mutant::ALL.iter().any(|mutant| mutant.name() == **name);
+    if let Some(name) = arguments.names.iter().find(is_unknown) {
+        eprintln!("mutants: there is none called `{name}`; all are: {}", all_mutant_names());
         return ExitCode::FAILURE;
     }
-    if let Some(within) = arguments.everywhere {
-        let named = |mutant: &&Mutant| arguments.names.iter().any(|name| name == mutant.name());
-        let wanted =
+    if let Some(max_seeds) = arguments.everywhere {
+        let is_named = |mutant: &&Mutant| arguments.names.iter().any(|name| name == mutant.name());
+        let is_selected =
             |place: &str| arguments.places.is_empty() || arguments.places.iter().any(|name| name == place);
-        Mutant::ALL.iter().filter(named).for_each(|mutant| everywhere(*mutant, within, wanted));
+        Mutant::ALL
+            .iter()
+            .filter(is_named)
+            .for_each(|mutant| search_everywhere(*mutant, max_seeds, is_selected));
         return ExitCode::SUCCESS;
     }
-    let chosen = |mutant: Mutant| {
+    let is_chosen = |mutant: Mutant| {
         arguments.names.is_empty() || arguments.names.iter().any(|name| name == mutant.name())
     };
     let (mut caught, mut survived) = (0, 0);
     println!("| mutant | what is broken | caught by | plot | seed | within |");
     println!("|---|---|---|---|---|---|");
-    for hunt in all_searches().iter().filter(|hunt| chosen(hunt.mutant)) {
-        if by_a_history(hunt, arguments.search.then_some(arguments.times)) {
+    for search in all_searches().iter().filter(|search| is_chosen(search.mutant)) {
+        if is_caught_by_history(search, arguments.search.then_some(arguments.times)) {
             caught += 1
         } else {
             survived += 1
@@ -66,20 +70,20 @@ fn main() -> ExitCode {
     }
     println!("\n| mutant | what is broken | caught by | scene | states until then |");
     println!("|---|---|---|---|---|");
-    for (mutant, scene) in DETECTED_MUTANTS.into_iter().filter(|(mutant, _)| chosen(*mutant)) {
-        if by_a_scene(mutant, scene) { caught += 1 } else { survived += 1 }
+    for (mutant, scene) in DETECTED_MUTANTS.into_iter().filter(|(mutant, _)| is_chosen(*mutant)) {
+        if is_caught_by_scene(mutant, scene) { caught += 1 } else { survived += 1 }
     }
     println!("{caught} passed, {survived} failed");
     if survived == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn everywhere(mutant: Mutant, within: u64, wanted: impl Fn(&str) -> bool) {
+fn search_everywhere(mutant: Mutant, max_seeds: u64, is_selected: impl Fn(&str) -> bool) {
     println!("{}: {}", mutant.name(), mutant.words().trim());
     break_rule(Some(mutant));
     let plots = Plot::NAMES.iter().map(|(name, plot)| (*name, Some(*plot)));
-    for (name, plot) in std::iter::once(("any", None)).chain(plots).filter(|(name, _)| wanted(name)) {
+    for (name, plot) in std::iter::once(("any", None)).chain(plots).filter(|(name, _)| is_selected(name)) {
         let found = sim::mutant_search::first_failing_seed(
-            &MutantSearch { mutant, plot, known_seed: 0, max_seeds: within },
+            &MutantSearch { mutant, plot, known_seed: 0, max_seeds },
             1,
         );
         if let Some(found) = found {
@@ -87,60 +91,65 @@ fn everywhere(mutant: Mutant, within: u64, wanted: impl Fn(&str) -> bool) {
         }
     }
     break_rule(None);
-    for scene in scenes().into_iter().filter(|scene| wanted(scene.name)) {
-        if let Some((what, states)) = explore_broken(mutant, &scene) {
-            println!("  {}, {states} states: {what}", scene.name);
+    for scene in scenes().into_iter().filter(|scene| is_selected(scene.name)) {
+        if let Some((invariant, states)) = explore_with_mutant(mutant, &scene) {
+            println!("  {}, {states} states: {invariant}", scene.name);
         }
     }
 }
 
-/// The first failure of a scene under a broken rule, and after how many states.
-fn explore_broken(mutant: Mutant, scene: &Scene) -> Option<(String, u64)> {
+/// Explores `scene` with `mutant` enabled. Returns the violated invariant and the number of states visited.
+fn explore_with_mutant(mutant: Mutant, scene: &Scene) -> Option<(String, u64)> {
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     break_rule(Some(mutant));
     let outcome = explore::run(
         scene,
-        SearchBounds { max_deviations: scene.max_deviations, max_states: MOST_STATES, threads },
+        SearchBounds { max_deviations: scene.max_deviations, max_states: MAX_STATES, threads },
     );
     break_rule(None);
     let invariant = outcome.failure?.violation.split(':').next().unwrap_or_default().to_owned();
     Some((invariant, outcome.states))
 }
 
-fn by_a_history(hunt: &MutantSearch, search: Option<u64>) -> bool {
-    let began = Instant::now();
-    break_rule(Some(hunt.mutant));
-    let found = match search {
-        Some(times) => sim::mutant_search::first_failing_seed(hunt, times),
-        None => sim::mutant_search::detect(hunt),
+fn is_caught_by_history(search: &MutantSearch, search_factor: Option<u64>) -> bool {
+    let started_at = Instant::now();
+    break_rule(Some(search.mutant));
+    let found = match search_factor {
+        Some(times) => sim::mutant_search::first_failing_seed(search, times),
+        None => sim::mutant_search::detect(search),
     };
     break_rule(None);
-    let (name, words) = (hunt.mutant.name(), hunt.mutant.words().trim());
-    let (plot, within) = (hunt.plot.map_or("any", Plot::name), hunt.max_seeds);
+    let (name, description) = (search.mutant.name(), search.mutant.words().trim());
+    let (plot, max_seeds) = (search.plot.map_or("any", Plot::name), search.max_seeds);
     match &found {
         Some(found) => {
-            println!("| {name} | {words} | {} | {plot} | {} | {within} |", found.invariant, found.seed);
+            println!(
+                "| {name} | {description} | {} | {plot} | {} | {max_seeds} |",
+                found.invariant, found.seed
+            );
         }
         None => {
-            let took = began.elapsed().as_secs_f64();
-            println!("| {name} | {words} | **survived** | {plot} | {took:.0} s | {within} |");
+            let elapsed_secs = started_at.elapsed().as_secs_f64();
+            println!(
+                "| {name} | {description} | **survived** | {plot} | {elapsed_secs:.0} s | {max_seeds} |"
+            );
         }
     }
     found.is_some()
 }
 
-fn by_a_scene(mutant: Mutant, name: &str) -> bool {
+fn is_caught_by_scene(mutant: Mutant, name: &str) -> bool {
     let scenes = scenes();
     let Some(scene) = scenes.iter().find(|scene| scene.name == name) else {
         println!("| {} | | **there is no scene {name}** | | |", mutant.name());
         return false;
     };
-    let found = explore_broken(mutant, scene);
-    let (by, states) = found.clone().unwrap_or(("**survived**".to_owned(), MOST_STATES));
-    println!("| {} | {} | {by} | {name} | {states} |", mutant.name(), mutant.words().trim());
+    let found = explore_with_mutant(mutant, scene);
+    let (caught_by, states) = found.clone().unwrap_or(("**survived**".to_owned(), MAX_STATES));
+    println!("| {} | {} | {caught_by} | {name} | {states} |", mutant.name(), mutant.words().trim());
     found.is_some()
 }
 
-fn names() -> String {
+fn all_mutant_names() -> String {
     Mutant::ALL.iter().map(|mutant| mutant.name()).collect::<Vec<_>>().join(", ")
 }

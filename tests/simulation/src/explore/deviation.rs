@@ -1,4 +1,8 @@
-//! What the adversary may do at the beginning of a step. Each counts as one deviation, whatever it sets off.
+//! The faults that the model checker can inject at the start of a step.
+//!
+//! Each injected fault is one *deviation* from the fault-free course of events, however many consequences it
+//! has. A *link* is one direction between two hosts, and a BMC is the controller that switches a host's
+//! power.
 
 use core::fmt;
 
@@ -7,121 +11,127 @@ use palisade_core::Engine;
 
 use crate::sim::HOST_NAMES;
 
-/// The group of a host that the scene does not have.
+/// The partition group of a host that does not exist in the scene.
 pub(super) const NO_GROUP: u8 = u8::MAX;
-/// How long a short trouble lasts, in steps: longer than `suspect`, so that a view changes.
+/// The length of a short fault. This exceeds the `suspect` timeout, so the other hosts notice the fault.
 pub(super) const SHORT_FAULT_STEPS: u64 = 6;
-/// How long a long one lasts: longer than a fence, a boot and a return take together.
+/// The length of a long fault. This is enough time for a host to be fenced, to boot and to rejoin.
 pub(super) const LONG_FAULT_STEPS: u64 = 20;
 
-/// One deviation from what happens by itself. Hosts are given by position.
+/// A fault or repair. Hosts are identified by index, links by sender and receiver, and times are in steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deviation {
-    /// From now on hosts of different groups do not reach each other.
+    /// Assigns each host to a group. Hosts in different groups cannot reach each other.
     Partition([u8; 4]),
-    /// One way loses everything for a few steps.
+    /// A link drops all packets for a few steps.
     CutLinkBriefly(usize, usize),
-    /// A host receives nothing for so many steps, and is heard.
+    /// A host receives nothing for the given time, but can still send.
     DropIncoming(usize, u64),
-    /// One way loses everything until it is mended or released.
+    /// A link drops all packets until it is restored.
     CutLink(usize, usize),
-    /// A way is open again.
+    /// Restores a link that was cut.
     RestoreLink(usize, usize),
-    /// What is sent on one way in this step arrives so many steps later.
+    /// Delays the packets that are sent over a link in this step.
     DelayPackets(usize, usize, u64),
-    /// What is sent on one way is kept from now on, the first three packets.
+    /// A link holds back the next three packets, and drops the later ones.
     HoldPackets(usize, usize),
-    /// What was kept arrives now, in order, and the way is open again.
+    /// Delivers the held packets in order, and restores the link.
     ReleaseHeldPackets(usize, usize),
-    /// Only the first packet that was kept arrives now; the way stays as it is.
+    /// Delivers only the first held packet. The link keeps its state.
     ReleaseFirstPacket(usize, usize),
     /// A host does not reach the witness for a few steps.
     WitnessUnreachable(usize),
-    /// What a host asks the witness in this step arrives so many steps later.
+    /// Delays the requests that a host sends to the witness in this step.
     DelayWitnessRequest(usize, u64),
-    /// What the witness answers a host in this step arrives so many steps later.
+    /// Delays the answers that the witness sends to a host in this step.
     DelayWitnessAnswer(usize, u64),
-    /// The witness's process is gone and starts anew after so many steps.
+    /// The witness process dies, and starts again after the given time.
     WitnessRestart(u64),
-    /// Power is lost and comes back after so many steps.
+    /// A host loses power, and boots after the given time.
     Reboot(usize, u64),
-    /// Power is lost until somebody gives it back.
+    /// A host loses power until it is powered on again.
     PowerLoss(usize),
-    /// Power is lost for good. The last host that could run is spared.
+    /// A host loses power permanently. This never happens to the last host that could run.
     PermanentPowerLoss(usize),
-    /// Power is given back.
+    /// Powers a host on.
     PowerOn(usize),
-    /// The agent's process dies and is started again after so many steps.
+    /// An agent crashes, and is started again after the given time.
     AgentCrash(usize, u64),
-    /// A planned restart of the agent; it is down for so many steps.
+    /// An agent restarts in an orderly way, and is down for the given time.
     AgentRestart(usize, u64),
-    /// A planned leave; the agent is started again so many steps after its end.
+    /// An agent leaves the cluster, and is started again the given time after it has exited.
     Leave(usize, u64),
-    /// The host stands still for so many steps.
+    /// A host freezes for the given time.
     Freeze(usize, u64),
-    /// The host's BMC acknowledges the next off at once and carries it out so many steps later.
+    /// A host's BMC acknowledges the next power-off at once, but executes it only after the given time.
     DelayPowerOff(usize, u64),
-    /// The host's BMC answers the next order or reading so many steps late.
+    /// A host's BMC delays its answer to the next command.
     DelayBmcAnswer(usize, u64),
-    /// The host's BMC neither does nor answers anything for so many steps.
+    /// A host's BMC ignores all commands for the given time.
     BmcOutage(usize, u64),
-    /// The next reading of the host's BMC says `off`.
+    /// A host's BMC wrongly reports `off` at the next reading.
     FalseOffReading(usize),
     /// An operator moves the guest away from this host.
     MoveGuest(usize),
 }
 
 impl ModelWorld {
-    /// Whether this would do anything now.
+    /// Whether `deviation` would have any effect in the current state.
     pub(super) fn can_deviate(&self, deviation: Deviation) -> bool {
-        let body = &self.state;
-        let runs = |host: usize| self.engines[host].is_some() && !body.machines[host].is_frozen;
-        let awaited = |host: usize| {
-            body.scheduled_events
-                .iter()
-                .any(|(_, later)| matches!(later, ScheduledEvent::Boot(of) if *of == host))
+        let state = &self.state;
+        let is_agent_running = |host: usize| self.engines[host].is_some() && !state.machines[host].is_frozen;
+        let is_boot_pending = |host: usize| {
+            state.scheduled_events.iter().any(
+                |(_, event)| matches!(event, ScheduledEvent::Boot(booting_host) if *booting_host == host),
+            )
         };
         match deviation {
             Deviation::Partition(groups) => {
-                body.partition_groups.iter().zip(groups).any(|(now, then)| *now != then)
+                state.partition_groups.iter().zip(groups).any(|(current, requested)| *current != requested)
             }
             Deviation::CutLinkBriefly(from, to)
             | Deviation::CutLink(from, to)
             | Deviation::DelayPackets(from, to, _)
             | Deviation::HoldPackets(from, to) => {
-                body.links[from][to] == LinkState::Open && body.machines[from].is_up
+                state.links[from][to] == LinkState::Open && state.machines[from].is_up
             }
             Deviation::DropIncoming(host, _) => {
-                (0..self.host_count()).all(|from| body.links[from][host] == LinkState::Open)
-                    && body.machines[host].is_up
+                (0..self.host_count()).all(|from| state.links[from][host] == LinkState::Open)
+                    && state.machines[host].is_up
             }
-            Deviation::RestoreLink(from, to) => body.links[from][to] == LinkState::Cut,
+            Deviation::RestoreLink(from, to) => state.links[from][to] == LinkState::Cut,
             Deviation::ReleaseHeldPackets(from, to) | Deviation::ReleaseFirstPacket(from, to) => {
-                body.machines[to].is_up && body.held_packets.iter().any(|(f, t, _)| (*f, *t) == (from, to))
+                state.machines[to].is_up
+                    && state
+                        .held_packets
+                        .iter()
+                        .any(|(sender, receiver, _)| (*sender, *receiver) == (from, to))
             }
             Deviation::WitnessUnreachable(host) | Deviation::DelayWitnessRequest(host, _) => {
-                body.witness_request_links[host] == LinkState::Open && self.engines[host].is_some()
+                state.witness_request_links[host] == LinkState::Open && self.engines[host].is_some()
             }
             Deviation::DelayWitnessAnswer(host, _) => {
-                body.witness_answer_links[host] == LinkState::Open && self.engines[host].is_some()
+                state.witness_answer_links[host] == LinkState::Open && self.engines[host].is_some()
             }
-            Deviation::WitnessRestart(_) => body.witness.is_some(),
-            Deviation::Reboot(host, _) => body.machines[host].has_power && !awaited(host),
-            Deviation::PowerLoss(host) => body.machines[host].has_power,
+            Deviation::WitnessRestart(_) => state.witness.is_some(),
+            Deviation::Reboot(host, _) => state.machines[host].has_power && !is_boot_pending(host),
+            Deviation::PowerLoss(host) => state.machines[host].has_power,
             Deviation::PermanentPowerLoss(host) => {
-                body.machines[host].has_power
-                    && body.machines.iter().filter(|machine| !machine.stays_off).count() > 1
+                state.machines[host].has_power
+                    && state.machines.iter().filter(|machine| !machine.stays_off).count() > 1
             }
-            Deviation::PowerOn(host) => !body.machines[host].has_power && !awaited(host),
+            Deviation::PowerOn(host) => !state.machines[host].has_power && !is_boot_pending(host),
             Deviation::AgentCrash(host, _) | Deviation::AgentRestart(host, _) | Deviation::Leave(host, _) => {
-                runs(host)
+                is_agent_running(host)
             }
-            Deviation::Freeze(host, _) => body.machines[host].is_up && !body.machines[host].is_frozen,
-            Deviation::DelayPowerOff(host, _) => body.machines[host].power_off_delay.is_none(),
-            Deviation::DelayBmcAnswer(host, _) => body.machines[host].bmc_answer_delay.is_none(),
-            Deviation::FalseOffReading(host) => !body.has_wrong_reading && body.machines[host].has_power,
-            Deviation::MoveGuest(host) => runs(host) && !body.machines[host].running_workloads.is_empty(),
-            Deviation::BmcOutage(host, _) => !body.machines[host].is_bmc_down,
+            Deviation::Freeze(host, _) => state.machines[host].is_up && !state.machines[host].is_frozen,
+            Deviation::DelayPowerOff(host, _) => state.machines[host].power_off_delay.is_none(),
+            Deviation::DelayBmcAnswer(host, _) => state.machines[host].bmc_answer_delay.is_none(),
+            Deviation::FalseOffReading(host) => !state.has_wrong_reading && state.machines[host].has_power,
+            Deviation::MoveGuest(host) => {
+                is_agent_running(host) && !state.machines[host].running_workloads.is_empty()
+            }
+            Deviation::BmcOutage(host, _) => !state.machines[host].is_bmc_down,
         }
     }
 
@@ -148,16 +158,22 @@ impl ModelWorld {
             Deviation::HoldPackets(from, to) => self.state.links[from][to] = LinkState::Held,
             Deviation::ReleaseHeldPackets(from, to) => {
                 self.state.links[from][to] = LinkState::Open;
-                let all: Vec<_> =
-                    self.state.held_packets.extract_if(.., |(f, t, _)| (*f, *t) == (from, to)).collect();
-                all.into_iter().for_each(|(_, to, heartbeat)| self.arrives(to, heartbeat));
+                let released: Vec<_> = self
+                    .state
+                    .held_packets
+                    .extract_if(.., |(sender, receiver, _)| (*sender, *receiver) == (from, to))
+                    .collect();
+                released.into_iter().for_each(|(_, to, heartbeat)| self.deliver_heartbeat(to, heartbeat));
             }
             Deviation::ReleaseFirstPacket(from, to) => {
-                if let Some(first) =
-                    self.state.held_packets.iter().position(|(f, t, _)| (*f, *t) == (from, to))
+                if let Some(first) = self
+                    .state
+                    .held_packets
+                    .iter()
+                    .position(|(sender, receiver, _)| (*sender, *receiver) == (from, to))
                 {
                     let (_, to, heartbeat) = self.state.held_packets.remove(first);
-                    self.arrives(to, heartbeat);
+                    self.deliver_heartbeat(to, heartbeat);
                 }
             }
             Deviation::WitnessUnreachable(host) => {
@@ -197,7 +213,7 @@ impl ModelWorld {
             }
             Deviation::Leave(host, steps) => {
                 self.state.machines[host].agent_returns_after = Some(steps);
-                self.with_engine(host, |engine, now| engine.handle_leave("stopped", now));
+                self.with_engine(host, |engine, current| engine.handle_leave("stopped", current));
             }
             Deviation::Freeze(host, steps) => {
                 self.state.machines[host].is_frozen = true;
@@ -214,14 +230,14 @@ impl ModelWorld {
         }
     }
 
-    fn arrives(&mut self, to: usize, heartbeat: std::sync::Arc<palisade_proto::Heartbeat>) {
+    fn deliver_heartbeat(&mut self, to: usize, heartbeat: std::sync::Arc<palisade_proto::Heartbeat>) {
         self.queue.push_back(super::world::NodeInput::Packet { to, heartbeat });
     }
 
-    /// Everything that is out of order is put in order; whoever has no power or agent gets it back.
+    /// Repairs all faults. This includes powering hosts on and starting agents that are not running.
     pub(super) fn repair_all(&mut self) {
         self.state.partition_groups.fill(0);
-        self.state.links.iter_mut().flatten().for_each(|way| *way = LinkState::Open);
+        self.state.links.iter_mut().flatten().for_each(|link| *link = LinkState::Open);
         self.state.witness_request_links.fill(LinkState::Open);
         self.state.witness_answer_links.fill(LinkState::Open);
         self.state.held_packets.clear();
@@ -232,12 +248,10 @@ impl ModelWorld {
             self.state.machines[host].power_off_delay = None;
             self.state.machines[host].bmc_answer_delay = None;
             self.state.machines[host].is_bmc_down = false;
-            let booting = self
-                .state
-                .scheduled_events
-                .iter()
-                .any(|(_, later)| matches!(later, ScheduledEvent::Boot(of) if *of == host));
-            if !self.state.machines[host].has_power && !booting {
+            let is_booting = self.state.scheduled_events.iter().any(
+                |(_, event)| matches!(event, ScheduledEvent::Boot(booting_host) if *booting_host == host),
+            );
+            if !self.state.machines[host].has_power && !is_booting {
                 self.power_on(host);
             }
             if self.state.machines[host].is_up && self.engines[host].is_none() {
@@ -246,66 +260,78 @@ impl ModelWorld {
         }
     }
 
-    /// Whether nothing is out of order.
+    /// Whether no fault is in effect.
     pub(super) fn is_repaired(&self) -> bool {
-        let body = &self.state;
-        let ways =
-            body.links.iter().flatten().chain(&body.witness_request_links).chain(&body.witness_answer_links);
-        body.partition_groups.iter().all(|group| *group == 0)
-            && ways.into_iter().all(|way| *way == LinkState::Open)
-            && body.held_packets.is_empty()
-            && (body.witness.is_some() || self.cluster.witness.is_none())
-            && body.machines.iter().all(|machine| {
-                let bmc = machine.power_off_delay.is_none()
+        let state = &self.state;
+        let links = state
+            .links
+            .iter()
+            .flatten()
+            .chain(&state.witness_request_links)
+            .chain(&state.witness_answer_links);
+        state.partition_groups.iter().all(|group| *group == 0)
+            && links.into_iter().all(|link| *link == LinkState::Open)
+            && state.held_packets.is_empty()
+            && (state.witness.is_some() || self.cluster.witness.is_none())
+            && state.machines.iter().all(|machine| {
+                let is_bmc_healthy = machine.power_off_delay.is_none()
                     && machine.bmc_answer_delay.is_none()
                     && !machine.is_bmc_down;
-                (machine.is_up || machine.stays_off) && bmc
+                (machine.is_up || machine.stays_off) && is_bmc_healthy
             })
             && self
                 .engines
                 .iter()
-                .zip(&body.machines)
+                .zip(&state.machines)
                 .all(|(engine, machine)| engine.is_some() || machine.stays_off)
     }
 }
 
-/// `part a|bc`, `crash b`: short, and the same in scenes and traces.
+/// The short form that traces use, such as `part a|bc|` or `power on b`.
 impl fmt::Display for Deviation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let n = |host: usize| HOST_NAMES[host % HOST_NAMES.len()];
+        let name_of = |host: usize| HOST_NAMES[host % HOST_NAMES.len()];
         match *self {
             Self::Partition(groups) => {
                 f.write_str("part ")?;
                 (0..4u8).try_for_each(|group| {
-                    let members: String = (0..4).filter(|host| groups[*host] == group).map(n).collect();
+                    let members: String = (0..4).filter(|host| groups[*host] == group).map(name_of).collect();
                     if members.is_empty() { Ok(()) } else { write!(f, "{members}|") }
                 })
             }
-            Self::CutLinkBriefly(from, to) => write!(f, "deaf {}>{} for {SHORT_FAULT_STEPS}", n(from), n(to)),
-            Self::CutLink(from, to) => write!(f, "cut {}>{}", n(from), n(to)),
-            Self::RestoreLink(from, to) => write!(f, "mend {}>{}", n(from), n(to)),
-            Self::DelayPackets(from, to, steps) => write!(f, "late {}>{} by {steps}", n(from), n(to)),
-            Self::HoldPackets(from, to) => write!(f, "hold {}>{}", n(from), n(to)),
-            Self::ReleaseHeldPackets(from, to) => write!(f, "release {}>{}", n(from), n(to)),
-            Self::ReleaseFirstPacket(from, to) => write!(f, "leak {}>{}", n(from), n(to)),
-            Self::DropIncoming(host, steps) => write!(f, "{} receives nothing for {steps}", n(host)),
-            Self::WitnessUnreachable(host) => write!(f, "no witness for {} for {SHORT_FAULT_STEPS}", n(host)),
-            Self::DelayWitnessRequest(host, steps) => write!(f, "ask of {} late by {steps}", n(host)),
-            Self::DelayWitnessAnswer(host, steps) => write!(f, "answer to {} late by {steps}", n(host)),
+            Self::CutLinkBriefly(from, to) => {
+                write!(f, "deaf {}>{} for {SHORT_FAULT_STEPS}", name_of(from), name_of(to))
+            }
+            Self::CutLink(from, to) => write!(f, "cut {}>{}", name_of(from), name_of(to)),
+            Self::RestoreLink(from, to) => write!(f, "mend {}>{}", name_of(from), name_of(to)),
+            Self::DelayPackets(from, to, steps) => {
+                write!(f, "late {}>{} by {steps}", name_of(from), name_of(to))
+            }
+            Self::HoldPackets(from, to) => write!(f, "hold {}>{}", name_of(from), name_of(to)),
+            Self::ReleaseHeldPackets(from, to) => write!(f, "release {}>{}", name_of(from), name_of(to)),
+            Self::ReleaseFirstPacket(from, to) => write!(f, "leak {}>{}", name_of(from), name_of(to)),
+            Self::DropIncoming(host, steps) => write!(f, "{} receives nothing for {steps}", name_of(host)),
+            Self::WitnessUnreachable(host) => {
+                write!(f, "no witness for {} for {SHORT_FAULT_STEPS}", name_of(host))
+            }
+            Self::DelayWitnessRequest(host, steps) => write!(f, "ask of {} late by {steps}", name_of(host)),
+            Self::DelayWitnessAnswer(host, steps) => write!(f, "answer to {} late by {steps}", name_of(host)),
             Self::WitnessRestart(steps) => write!(f, "witness restarts, down {steps}"),
-            Self::Reboot(host, steps) => write!(f, "reboot {}, off {steps}", n(host)),
-            Self::FalseOffReading(host) => write!(f, "BMC of {} reads off once", n(host)),
-            Self::MoveGuest(host) => write!(f, "move from {}", n(host)),
-            Self::PermanentPowerLoss(host) => write!(f, "{} stays off", n(host)),
-            Self::PowerLoss(host) => write!(f, "power loss {}", n(host)),
-            Self::PowerOn(host) => write!(f, "power on {}", n(host)),
-            Self::AgentCrash(host, steps) => write!(f, "crash {}, down {steps}", n(host)),
-            Self::AgentRestart(host, steps) => write!(f, "restart {}, down {steps}", n(host)),
-            Self::Leave(host, steps) => write!(f, "leave {}, back after {steps}", n(host)),
-            Self::Freeze(host, steps) => write!(f, "freeze {} for {steps}", n(host)),
-            Self::DelayPowerOff(host, steps) => write!(f, "off of {} late by {steps}", n(host)),
-            Self::BmcOutage(host, steps) => write!(f, "no BMC of {} for {steps}", n(host)),
-            Self::DelayBmcAnswer(host, steps) => write!(f, "BMC of {} answers late by {steps}", n(host)),
+            Self::Reboot(host, steps) => write!(f, "reboot {}, off {steps}", name_of(host)),
+            Self::FalseOffReading(host) => write!(f, "BMC of {} reads off once", name_of(host)),
+            Self::MoveGuest(host) => write!(f, "move from {}", name_of(host)),
+            Self::PermanentPowerLoss(host) => write!(f, "{} stays off", name_of(host)),
+            Self::PowerLoss(host) => write!(f, "power loss {}", name_of(host)),
+            Self::PowerOn(host) => write!(f, "power on {}", name_of(host)),
+            Self::AgentCrash(host, steps) => write!(f, "crash {}, down {steps}", name_of(host)),
+            Self::AgentRestart(host, steps) => write!(f, "restart {}, down {steps}", name_of(host)),
+            Self::Leave(host, steps) => write!(f, "leave {}, back after {steps}", name_of(host)),
+            Self::Freeze(host, steps) => write!(f, "freeze {} for {steps}", name_of(host)),
+            Self::DelayPowerOff(host, steps) => write!(f, "off of {} late by {steps}", name_of(host)),
+            Self::BmcOutage(host, steps) => write!(f, "no BMC of {} for {steps}", name_of(host)),
+            Self::DelayBmcAnswer(host, steps) => {
+                write!(f, "BMC of {} answers late by {steps}", name_of(host))
+            }
         }
     }
 }

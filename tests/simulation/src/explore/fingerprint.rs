@@ -1,11 +1,15 @@
-//! When two worlds are the same: a hash of everything that can decide what happens next, with what only names or counts
-//! replaced by what it stands for.
+//! Computes a hash of the model's state, so that the search can recognise states that it has already visited.
 //!
-//! Times become distances from now, and beyond [`OLD_MS`] in the past all are one. Seqs become their rank among those of their
-//! owner (only their order is ever looked at). Lives are named in the order in which they appear. Left out: what is only shown
-//! (alarms, answers of the witness, records), counters that only name, and what no scene reaches: the fence budget, and the
-//! beacons (the witness consents to every cold start). A beacon takes a seq, though: with a witness, which of two such worlds
-//! stands for both depends on the order of the work, and the number of states varies by about one in a thousand.
+//! States that will behave identically should hash identically. A custom serde serializer therefore
+//! normalises the state before it is hashed:
+//! - Times become offsets from the present. All times more than [`TIME_HORIZON_MS`] in the past are equal.
+//! - Sequence numbers become their rank among those of the same host, because only their order matters.
+//! - Incarnation ids, which identify one run of a host, are numbered in order of appearance.
+//! - The fields in [`IGNORED_FIELDS`] are skipped. They are only displayed, only generate ids, or belong to
+//!   features that no scene reaches, such as the fence budget.
+//!
+//! The periodic beacons to the witness are ignored too, but each beacon consumes a sequence number. In scenes
+//! with a witness, the number of states therefore varies by about 0.1 % with thread scheduling.
 
 use core::fmt;
 use std::collections::BTreeMap;
@@ -15,26 +19,29 @@ use serde::ser::{self, Serialize};
 
 use super::world::ModelWorld;
 
-/// Longer than any time-out of [`super::world::scene_setup`] that a scene can reach.
-const OLD_MS: u64 = 1600;
-/// Longer than the time-outs of a live migration.
-const MIGRATION_OLD_MS: u64 = 16_000;
-/// An ask of a host counts for one lease after it was sent, one to the witness makes an incumbent for three more.
-const ASK_MS: u64 = 4 * super::world::STEP_MS;
-const WITNESS_ASK_MS: u64 = 4 * ASK_MS;
-/// A seq has its host in the bits from here on; nothing else is as large.
+/// Exceeds every timeout in [`super::world::scene_setup`] that a scene can reach.
+const TIME_HORIZON_MS: u64 = 1600;
+/// Exceeds the timeouts of a live migration.
+const MIGRATION_TIME_HORIZON_MS: u64 = 16_000;
+/// How long a vote request matters after it was sent. A request to another host matters for one lease. A
+/// request to the witness gives its sender priority for three more leases.
+const REQUEST_LIFETIME_MS: u64 = 4 * super::world::STEP_MS;
+const WITNESS_REQUEST_LIFETIME_MS: u64 = 4 * REQUEST_LIFETIME_MS;
+/// A sequence number encodes its host from this bit upwards. No other number is this large, so the serializer
+/// can recognise sequence numbers by their size.
 const SEQ_OWNER_BITS: u32 = 48;
 const SEQ_PROCESS_BITS: u32 = 24;
-/// Names of orders and tickets lie above all seqs.
-const COUNTER: u64 = 1 << 60;
+/// Marks the ids of device orders and journal tickets, and places them above all sequence numbers.
+const ID_TAG: u64 = 1 << 60;
 
-/// The first seq of a process.
+/// Returns the first sequence number of the given agent process on `host`.
 pub(super) fn first_seq(host: usize, process: u64) -> u64 {
     ((host as u64 + 1) << SEQ_OWNER_BITS) | (process << SEQ_PROCESS_BITS)
 }
 
-/// Fields that decide nothing in a scene, by type. The ages of votes only shorten a wait that no scene sits out.
-const LEFT_OUT: &[(&str, &[&str])] = &[
+/// The fields that do not influence any scene, by the serde names of the type and the field. The ages of
+/// votes are ignored because they only shorten a wait that outlasts every scene.
+const IGNORED_FIELDS: &[(&str, &[&str])] = &[
     (
         "Engine",
         &[
@@ -52,7 +59,7 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
     ("LostHosts", &["fence_times", "fences_before_boot", "expected_back_since"]),
     ("FenceDelays", &["returns", "disturbed_until"]),
     ("WorkloadTable", &["desired_state"]),
-    // The program answers at once, so no order is open between two steps.
+    // The modelled database answers at once, so no order is outstanding between two steps.
     ("LocalReplica", &["last_order", "wait_order", "confirmed_wait_order"]),
     ("LocalHealth", &["storages"]),
     ("WatchdogState", &["next_feed_at", "next_arm_at", "first_seq"]),
@@ -72,7 +79,7 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
     ("Heard", &["at"]),
     (
         "Heartbeat",
-        // No probe fails in a scene: what `failed_probes` says there is for people.
+        // No probe fails in a scene, so `failed_probes` is only informational.
         &[
             "machine_id",
             "config_digest",
@@ -89,48 +96,48 @@ const LEFT_OUT: &[(&str, &[&str])] = &[
 ];
 
 impl ModelWorld {
-    /// Equal for worlds that are the same.
-    pub(super) fn fingerprint(&self, scratch: &mut FingerprintBuffers) -> u64 {
-        scratch.bytes.clear();
-        scratch.counted.clear();
-        scratch.lives.clear();
-        let mut writer = Writer {
+    /// Returns a hash that is equal for equivalent states.
+    pub(super) fn fingerprint(&self, buffers: &mut FingerprintBuffers) -> u64 {
+        buffers.bytes.clear();
+        buffers.counters.clear();
+        buffers.incarnation_numbers.clear();
+        let mut serializer = NormalizingSerializer {
             now: self.state.now.0,
             owner: 0,
-            kind: Kind::Plain,
-            life: Vec::new(),
-            ask_ms: ASK_MS,
-            old_ms: OLD_MS,
+            kind: ValueKind::Plain,
+            incarnation_bytes: Vec::new(),
+            request_lifetime_ms: REQUEST_LIFETIME_MS,
+            horizon_ms: TIME_HORIZON_MS,
             last_time: 0,
-            scratch,
+            buffers,
         };
-        self.state.serialize(&mut writer).expect("plain data");
+        self.state.serialize(&mut serializer).expect("plain data");
         for (host, engine) in self.engines.iter().enumerate() {
-            writer.owner = host as u64 + 1;
-            engine.serialize(&mut writer).expect("plain data");
+            serializer.owner = host as u64 + 1;
+            engine.serialize(&mut serializer).expect("plain data");
         }
-        scratch.finish()
+        buffers.finish()
     }
 }
 
-/// Room that is used again and again.
+/// Buffers that are reused between calls, to avoid allocations.
 #[derive(Default)]
 pub(super) struct FingerprintBuffers {
     bytes: Vec<u8>,
-    /// Seqs and names of orders, in the order in which they appear.
-    counted: Vec<u64>,
+    /// Sequence numbers and ids, in order of appearance.
+    counters: Vec<u64>,
     sorted: Vec<u64>,
-    lives: BTreeMap<Vec<u8>, u8>,
+    incarnation_numbers: BTreeMap<Vec<u8>, u8>,
 }
 
 impl FingerprintBuffers {
     fn finish(&mut self) -> u64 {
         let mut hasher = DefaultHasher::new();
         hasher.write(&self.bytes);
-        self.sorted.clone_from(&self.counted);
+        self.sorted.clone_from(&self.counters);
         self.sorted.sort_unstable();
         self.sorted.dedup();
-        for value in &self.counted {
+        for value in &self.counters {
             let owner = value >> SEQ_OWNER_BITS;
             let rank = self.sorted.partition_point(|other| other < value);
             let first = self.sorted.partition_point(|other| other >> SEQ_OWNER_BITS < owner);
@@ -140,123 +147,131 @@ impl FingerprintBuffers {
     }
 }
 
-/// What the next number means.
+/// The meaning of the next value, as derived from the newtype that wraps it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum ValueKind {
     Plain,
     Time,
     Counter,
-    Life,
+    IncarnationId,
 }
 
-struct Writer<'a> {
+struct NormalizingSerializer<'a> {
     now: u64,
-    /// Whose engine is written, from 1.
+    /// The host whose engine is being serialized, counted from 1.
     owner: u64,
-    kind: Kind,
-    life: Vec<u8>,
-    /// Beyond this age an ask counts for nothing.
-    ask_ms: u64,
-    /// Beyond this age all times are one.
-    old_ms: u64,
-    /// The last time that was written, as it was.
+    kind: ValueKind,
+    incarnation_bytes: Vec<u8>,
+    /// Vote requests older than this are left out.
+    request_lifetime_ms: u64,
+    /// Times older than this are all treated as equal.
+    horizon_ms: u64,
+    /// The most recently serialized time, before normalisation.
     last_time: u64,
-    scratch: &'a mut FingerprintBuffers,
+    buffers: &'a mut FingerprintBuffers,
 }
 
-impl Writer<'_> {
+impl NormalizingSerializer<'_> {
     fn put(&mut self, bytes: &[u8]) {
-        self.scratch.bytes.extend_from_slice(bytes);
+        self.buffers.bytes.extend_from_slice(bytes);
     }
 
-    fn put_time(&mut self, at: u64) {
-        self.last_time = at;
-        if at.saturating_add(self.old_ms) < self.now {
+    fn put_time(&mut self, time: u64) {
+        self.last_time = time;
+        if time.saturating_add(self.horizon_ms) < self.now {
             return self.put(&[0xff]);
         }
-        // No time-out that counts is as long as this: what lies further ahead never comes.
-        let distance = at.wrapping_sub(self.now) as i64;
+        // A time that overflows `i32` is too far in the future to be reached.
+        let distance = time.wrapping_sub(self.now) as i64;
         self.put(&i32::try_from(distance).unwrap_or(i32::MAX).to_le_bytes());
     }
 
     fn put_counter(&mut self, value: u64) {
         self.put(&[0xfe]);
-        self.scratch.counted.push(value);
+        self.buffers.counters.push(value);
     }
 }
 
-/// Nothing fails here.
+/// The error type that serde requires. Serialization is not expected to fail.
 #[derive(Debug)]
-pub(super) struct Never;
+pub(super) struct SerializeError;
 
-impl fmt::Display for Never {
+impl fmt::Display for SerializeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("cannot be")
     }
 }
-impl std::error::Error for Never {}
-impl ser::Error for Never {
+impl std::error::Error for SerializeError {}
+impl ser::Error for SerializeError {
     fn custom<T: fmt::Display>(_: T) -> Self {
         Self
     }
 }
 
-/// A struct on its way; what is not to be seen of it is taken back at its end.
-struct Fields<'w, 'a> {
-    writer: &'w mut Writer<'a>,
+/// Serializes the relevant fields of a struct. If the struct turns out to be an expired vote request, `end`
+/// removes its output again.
+struct StructSerializer<'w, 'a> {
+    serializer: &'w mut NormalizingSerializer<'a>,
     name: &'static str,
-    left_out: &'static [&'static str],
-    from: (usize, usize),
+    ignored_fields: &'static [&'static str],
+    start_lengths: (usize, usize),
 }
 
-impl ser::SerializeStruct for Fields<'_, '_> {
+impl ser::SerializeStruct for StructSerializer<'_, '_> {
     type Ok = ();
-    type Error = Never;
-    fn serialize_field<T: Serialize + ?Sized>(&mut self, key: &'static str, value: &T) -> Result<(), Never> {
-        if self.left_out.contains(&key) {
+    type Error = SerializeError;
+    fn serialize_field<T: Serialize + ?Sized>(
+        &mut self,
+        key: &'static str,
+        value: &T,
+    ) -> Result<(), SerializeError> {
+        if self.ignored_fields.contains(&key) {
             return Ok(());
         }
         if self.name == "ViewSupport" {
-            self.writer.ask_ms = if key == "witness_asks" { WITNESS_ASK_MS } else { ASK_MS };
+            self.serializer.request_lifetime_ms =
+                if key == "witness_asks" { WITNESS_REQUEST_LIFETIME_MS } else { REQUEST_LIFETIME_MS };
         }
-        let is_of_migration = matches!(
+        let is_migration_time = matches!(
             (self.name, key),
             ("LiveMigration", "sent_at") | ("LocalReplica", "migration_invited_at")
         );
-        self.writer.old_ms = if is_of_migration { MIGRATION_OLD_MS } else { OLD_MS };
-        value.serialize(&mut *self.writer)?;
-        self.writer.old_ms = OLD_MS;
+        self.serializer.horizon_ms =
+            if is_migration_time { MIGRATION_TIME_HORIZON_MS } else { TIME_HORIZON_MS };
+        value.serialize(&mut *self.serializer)?;
+        self.serializer.horizon_ms = TIME_HORIZON_MS;
         Ok(())
     }
-    fn end(self) -> Result<(), Never> {
-        let writer = self.writer;
-        if self.name == "SentAsk" && writer.last_time + writer.ask_ms <= writer.now {
-            writer.scratch.bytes.truncate(self.from.0);
-            writer.scratch.counted.truncate(self.from.1);
+    fn end(self) -> Result<(), SerializeError> {
+        let serializer = self.serializer;
+        if self.name == "SentAsk" && serializer.last_time + serializer.request_lifetime_ms <= serializer.now {
+            serializer.buffers.bytes.truncate(self.start_lengths.0);
+            serializer.buffers.counters.truncate(self.start_lengths.1);
         }
         Ok(())
     }
 }
 
-macro_rules! numbers {
+macro_rules! serialize_numbers {
     ($($name:ident $kind:ty),*) => {
-        $(fn $name(self, v: $kind) -> Result<(), Never> {
+        $(fn $name(self, v: $kind) -> Result<(), SerializeError> {
             self.put(&v.to_le_bytes());
             Ok(())
         })*
     };
 }
 
-/// What holds elements writes them one by one; its end needs a mark only where the length varies.
-macro_rules! parts {
+/// Implements a serde trait for compound values. The elements are followed by `$mark`, which is empty for
+/// types of fixed length.
+macro_rules! serialize_elements {
     ($($trait:ident $method:ident $mark:expr),*) => {
-        $(impl ser::$trait for &mut Writer<'_> {
+        $(impl ser::$trait for &mut NormalizingSerializer<'_> {
             type Ok = ();
-            type Error = Never;
-            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Never> {
+            type Error = SerializeError;
+            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), SerializeError> {
                 value.serialize(&mut **self)
             }
-            fn end(self) -> Result<(), Never> {
+            fn end(self) -> Result<(), SerializeError> {
                 self.put($mark);
                 Ok(())
             }
@@ -264,95 +279,106 @@ macro_rules! parts {
     };
 }
 
-parts!(SerializeSeq serialize_element &[0xf8], SerializeTuple serialize_element &[], SerializeTupleStruct serialize_field &[], SerializeTupleVariant serialize_field &[]);
+serialize_elements!(SerializeSeq serialize_element &[0xf8], SerializeTuple serialize_element &[], SerializeTupleStruct serialize_field &[], SerializeTupleVariant serialize_field &[]);
 
-impl ser::SerializeMap for &mut Writer<'_> {
+impl ser::SerializeMap for &mut NormalizingSerializer<'_> {
     type Ok = ();
-    type Error = Never;
-    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Never> {
+    type Error = SerializeError;
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), SerializeError> {
         key.serialize(&mut **self)
     }
-    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Never> {
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), SerializeError> {
         value.serialize(&mut **self)
     }
-    fn end(self) -> Result<(), Never> {
+    fn end(self) -> Result<(), SerializeError> {
         self.put(&[0xf8]);
         Ok(())
     }
 }
 
-impl ser::SerializeStructVariant for &mut Writer<'_> {
+impl ser::SerializeStructVariant for &mut NormalizingSerializer<'_> {
     type Ok = ();
-    type Error = Never;
-    fn serialize_field<T: Serialize + ?Sized>(&mut self, _: &'static str, value: &T) -> Result<(), Never> {
+    type Error = SerializeError;
+    fn serialize_field<T: Serialize + ?Sized>(
+        &mut self,
+        _: &'static str,
+        value: &T,
+    ) -> Result<(), SerializeError> {
         value.serialize(&mut **self)
     }
-    fn end(self) -> Result<(), Never> {
+    fn end(self) -> Result<(), SerializeError> {
         Ok(())
     }
 }
 
-impl<'w, 'a> ser::Serializer for &'w mut Writer<'a> {
+impl<'w, 'a> ser::Serializer for &'w mut NormalizingSerializer<'a> {
     type Ok = ();
-    type Error = Never;
+    type Error = SerializeError;
     type SerializeSeq = Self;
     type SerializeTuple = Self;
     type SerializeTupleStruct = Self;
     type SerializeTupleVariant = Self;
     type SerializeMap = Self;
-    type SerializeStruct = Fields<'w, 'a>;
+    type SerializeStruct = StructSerializer<'w, 'a>;
     type SerializeStructVariant = Self;
 
-    numbers!(serialize_i8 i8, serialize_i16 i16, serialize_i32 i32, serialize_i64 i64, serialize_u16 u16, serialize_u32 u32, serialize_f32 f32, serialize_f64 f64);
+    serialize_numbers!(serialize_i8 i8, serialize_i16 i16, serialize_i32 i32, serialize_i64 i64, serialize_u16 u16, serialize_u32 u32, serialize_f32 f32, serialize_f64 f64);
 
-    fn serialize_u8(self, v: u8) -> Result<(), Never> {
-        if self.kind == Kind::Life {
-            self.life.push(v);
+    fn serialize_u8(self, v: u8) -> Result<(), SerializeError> {
+        if self.kind == ValueKind::IncarnationId {
+            self.incarnation_bytes.push(v);
         } else {
             self.put(&[v]);
         }
         Ok(())
     }
-    fn serialize_u64(self, v: u64) -> Result<(), Never> {
-        match std::mem::replace(&mut self.kind, Kind::Plain) {
-            Kind::Time => self.put_time(v),
-            Kind::Counter => self.put_counter(COUNTER | self.owner << SEQ_OWNER_BITS | v),
-            Kind::Plain | Kind::Life if v >> SEQ_OWNER_BITS != 0 && v < COUNTER => self.put_counter(v),
-            Kind::Plain | Kind::Life => self.put(&v.to_le_bytes()),
+    fn serialize_u64(self, v: u64) -> Result<(), SerializeError> {
+        match std::mem::replace(&mut self.kind, ValueKind::Plain) {
+            ValueKind::Time => self.put_time(v),
+            ValueKind::Counter => self.put_counter(ID_TAG | self.owner << SEQ_OWNER_BITS | v),
+            ValueKind::Plain | ValueKind::IncarnationId if v >> SEQ_OWNER_BITS != 0 && v < ID_TAG => {
+                self.put_counter(v)
+            }
+            ValueKind::Plain | ValueKind::IncarnationId => self.put(&v.to_le_bytes()),
         }
         Ok(())
     }
-    fn serialize_bool(self, v: bool) -> Result<(), Never> {
+    fn serialize_bool(self, v: bool) -> Result<(), SerializeError> {
         self.put(&[u8::from(v)]);
         Ok(())
     }
-    fn serialize_char(self, v: char) -> Result<(), Never> {
+    fn serialize_char(self, v: char) -> Result<(), SerializeError> {
         self.serialize_u32(v as u32)
     }
-    fn serialize_str(self, v: &str) -> Result<(), Never> {
+    fn serialize_str(self, v: &str) -> Result<(), SerializeError> {
         self.put(v.as_bytes());
         self.put(&[0]);
         Ok(())
     }
-    fn serialize_bytes(self, v: &[u8]) -> Result<(), Never> {
+    fn serialize_bytes(self, v: &[u8]) -> Result<(), SerializeError> {
         self.put(v);
         Ok(())
     }
-    fn serialize_none(self) -> Result<(), Never> {
+    fn serialize_none(self) -> Result<(), SerializeError> {
         self.put(&[0xfd]);
         Ok(())
     }
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Never> {
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), SerializeError> {
         self.put(&[0xfc]);
         value.serialize(self)
     }
-    fn serialize_unit(self) -> Result<(), Never> {
+    fn serialize_unit(self) -> Result<(), SerializeError> {
         Ok(())
     }
-    fn serialize_unit_struct(self, _: &'static str) -> Result<(), Never> {
+    fn serialize_unit_struct(self, _: &'static str) -> Result<(), SerializeError> {
         Ok(())
     }
-    fn serialize_unit_variant(self, _: &'static str, index: u32, _: &'static str) -> Result<(), Never> {
+    fn serialize_unit_variant(
+        self,
+        _: &'static str,
+        index: u32,
+        _: &'static str,
+    ) -> Result<(), SerializeError> {
         self.put(&[0xfb, index as u8]);
         Ok(())
     }
@@ -360,19 +386,19 @@ impl<'w, 'a> ser::Serializer for &'w mut Writer<'a> {
         self,
         name: &'static str,
         value: &T,
-    ) -> Result<(), Never> {
+    ) -> Result<(), SerializeError> {
         self.kind = match name {
-            "Time" => Kind::Time,
-            "DeviceOrderId" | "JournalTicket" => Kind::Counter,
-            "IncarnationId" => Kind::Life,
-            _ => Kind::Plain,
+            "Time" => ValueKind::Time,
+            "DeviceOrderId" | "JournalTicket" => ValueKind::Counter,
+            "IncarnationId" => ValueKind::IncarnationId,
+            _ => ValueKind::Plain,
         };
         value.serialize(&mut *self)?;
-        if std::mem::replace(&mut self.kind, Kind::Plain) == Kind::Life {
-            let next = self.scratch.lives.len() as u8;
-            let life = std::mem::take(&mut self.life);
-            let short = *self.scratch.lives.entry(life).or_insert(next);
-            self.put(&[short]);
+        if std::mem::replace(&mut self.kind, ValueKind::Plain) == ValueKind::IncarnationId {
+            let next = self.buffers.incarnation_numbers.len() as u8;
+            let incarnation_bytes = std::mem::take(&mut self.incarnation_bytes);
+            let number = *self.buffers.incarnation_numbers.entry(incarnation_bytes).or_insert(next);
+            self.put(&[number]);
         }
         Ok(())
     }
@@ -382,17 +408,17 @@ impl<'w, 'a> ser::Serializer for &'w mut Writer<'a> {
         index: u32,
         _: &'static str,
         value: &T,
-    ) -> Result<(), Never> {
+    ) -> Result<(), SerializeError> {
         self.put(&[0xfb, index as u8]);
         value.serialize(self)
     }
-    fn serialize_seq(self, _: Option<usize>) -> Result<Self, Never> {
+    fn serialize_seq(self, _: Option<usize>) -> Result<Self, SerializeError> {
         Ok(self)
     }
-    fn serialize_tuple(self, _: usize) -> Result<Self, Never> {
+    fn serialize_tuple(self, _: usize) -> Result<Self, SerializeError> {
         Ok(self)
     }
-    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Self, Never> {
+    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Self, SerializeError> {
         Ok(self)
     }
     fn serialize_tuple_variant(
@@ -401,17 +427,24 @@ impl<'w, 'a> ser::Serializer for &'w mut Writer<'a> {
         index: u32,
         _: &'static str,
         _: usize,
-    ) -> Result<Self, Never> {
+    ) -> Result<Self, SerializeError> {
         self.put(&[0xfb, index as u8]);
         Ok(self)
     }
-    fn serialize_map(self, _: Option<usize>) -> Result<Self, Never> {
+    fn serialize_map(self, _: Option<usize>) -> Result<Self, SerializeError> {
         Ok(self)
     }
-    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Fields<'w, 'a>, Never> {
-        let left_out = LEFT_OUT.iter().find(|(of, _)| *of == name).map_or(&[][..], |(_, fields)| fields);
-        let from = (self.scratch.bytes.len(), self.scratch.counted.len());
-        Ok(Fields { writer: self, name, left_out, from })
+    fn serialize_struct(
+        self,
+        name: &'static str,
+        _: usize,
+    ) -> Result<StructSerializer<'w, 'a>, SerializeError> {
+        let ignored_fields = IGNORED_FIELDS
+            .iter()
+            .find(|(type_name, _)| *type_name == name)
+            .map_or(&[][..], |(_, fields)| fields);
+        let start_lengths = (self.buffers.bytes.len(), self.buffers.counters.len());
+        Ok(StructSerializer { serializer: self, name, ignored_fields, start_lengths })
     }
     fn serialize_struct_variant(
         self,
@@ -419,7 +452,7 @@ impl<'w, 'a> ser::Serializer for &'w mut Writer<'a> {
         index: u32,
         _: &'static str,
         _: usize,
-    ) -> Result<Self, Never> {
+    ) -> Result<Self, SerializeError> {
         self.put(&[0xfb, index as u8]);
         Ok(self)
     }

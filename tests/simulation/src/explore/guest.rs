@@ -1,4 +1,8 @@
-//! The workload with copies as a guest that migrates live between two hosts (PROTOCOL, "Live migration with copies").
+//! Models the live migration of a VM (a *guest*) whose disk is replicated between two hosts.
+//!
+//! Before a migration, the destination *opens* its standby replica, so that the guest can write to it on
+//! arrival. See `witness/proto/PROTOCOL.md`, "Live migration with copies". These scenes have exactly two
+//! hosts, so `1 - host` is the other host.
 
 use palisade_core::action::{OrderRequest, ReplicaReport, WorkloadReport, WorkloadRunState};
 use palisade_proto::replication::ReplicaState;
@@ -8,16 +12,16 @@ use super::replication::REPLICATED_WORKLOAD;
 use super::world::{ModelWorld, NodeInput, ScheduledEvent};
 use crate::sim::HOST_NAMES;
 
-/// From the order to libvirt until the guest runs on the other host, in steps.
-const MIGRATION_TAKES: u64 = 3;
+/// The number of steps from the start of a migration until the guest runs on the destination.
+const MIGRATION_STEPS: u64 = 3;
 
-/// A migration that libvirt works on.
+/// A migration in progress.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct Migration {
     from: usize,
-    /// The receiver still has the process that waits for the guest.
+    /// The destination still has the process that waits for the incoming guest.
     is_awaited: bool,
-    /// The agent that has ordered it still waits for the result.
+    /// The agent that started the migration is still waiting for the result.
     is_watched: bool,
 }
 
@@ -32,14 +36,15 @@ impl ModelWorld {
         self.with_engine(host, |engine, now| drop(engine.handle_request(request, now)));
     }
 
-    /// Only a standby opens that is connected to a primary which waits for it. From then on, each of them waits for the other.
+    /// Opens the standby replica on `host`, provided that it is connected and the primary replicates to it
+    /// synchronously. From then on, each replica waits for the other to confirm writes.
     pub(super) fn open_replica(&mut self, host: usize) {
-        let (primary, copies) = (1 - host, &self.state.replicas);
-        let waits = copies[primary].waits_for.iter().any(|other| other.index() == host);
-        if waits
+        let (primary, replicas) = (1 - host, &self.state.replicas);
+        let is_synchronous = replicas[primary].waits_for.iter().any(|other| other.index() == host);
+        if is_synchronous
             && self.runs_guest(primary)
             && self.are_linked()
-            && copies[host].state == ReplicaState::Usable
+            && replicas[host].state == ReplicaState::Usable
         {
             self.state.replicas[host].waits_for = vec![self.cluster.hosts[primary].id];
             self.state.machines[host].is_replica_open = true;
@@ -51,17 +56,17 @@ impl ModelWorld {
     pub(super) fn migrate(&mut self, from: usize) {
         self.state.migration = Some(Migration { from, is_awaited: true, is_watched: true });
         self.schedule(1, ScheduledEvent::PollGuest(1 - from));
-        self.schedule(MIGRATION_TAKES, ScheduledEvent::MigrationEnds);
+        self.schedule(MIGRATION_STEPS, ScheduledEvent::MigrationEnds);
     }
 
-    /// QEMU hands the guest over only when each of its writes is acknowledged.
+    /// Ends the migration. As in QEMU, the guest only moves if all its writes have been acknowledged.
     pub(super) fn end_migration(&mut self) {
         let Some(Migration { from, is_awaited, is_watched }) = self.state.migration.take() else { return };
-        let (to, body) = (1 - from, &self.state);
+        let (to, state) = (1 - from, &self.state);
         let arrives = is_awaited
             && self.are_linked()
-            && body.machines[to].is_replica_open
-            && body.replicas[from].writes == body.acknowledged_writes;
+            && state.machines[to].is_replica_open
+            && state.replicas[from].writes == state.acknowledged_writes;
         self.trace(|| format!("{}: the migration ends, and the guest arrives: {arrives}", HOST_NAMES[from]));
         let report = if arrives {
             self.state.machines[from].running_workloads.remove(&REPLICATED_WORKLOAD);
@@ -80,11 +85,12 @@ impl ModelWorld {
         self.poll_guest(to);
     }
 
-    /// A stop, a kill or a loss of power closes the host's copy, and ends its side of a migration.
+    /// Closes the replica on `host` and aborts the host's side of a migration, after a stop, a kill or a
+    /// power loss.
     pub(super) fn end_guest(&mut self, host: usize) {
         self.state.machines[host].is_replica_open = false;
         if self.state.migration.take_if(|migration| migration.from == host).is_some() {
-            self.state.scheduled_events.retain(|(_, later)| !matches!(later, ScheduledEvent::MigrationEnds));
+            self.state.scheduled_events.retain(|(_, event)| !matches!(event, ScheduledEvent::MigrationEnds));
             self.schedule(1, ScheduledEvent::PollGuest(1 - host));
         }
         self.state.migration.iter_mut().for_each(|migration| migration.is_awaited = false);
@@ -94,7 +100,8 @@ impl ModelWorld {
         self.state.migration.iter_mut().for_each(|migration| migration.is_watched &= migration.from != host);
     }
 
-    /// The agent's shell does not look at a guest while it works on it.
+    /// Reports the guest's state to the engine. As in the real agent, a guest is not polled while this agent
+    /// migrates it.
     pub(super) fn poll_guest(&mut self, host: usize) {
         if !self.state.migration.is_some_and(|migration| migration.from == host && migration.is_watched) {
             let report = WorkloadReport::StateObserved(self.guest_state(host));

@@ -1,9 +1,12 @@
-//! A bounded model checker over the shipped code: engines, voters and arbiter, never a model of them.
+//! A bounded model checker that runs the production code of the hosts and the witness.
 //!
-//! Time goes in steps of a heartbeat interval, in which everything sent arrives. An adversary deviates from that a bounded
-//! number of times, at any step: cuts ways, holds packets, takes power, ends processes. Every such history of a [`Scene`] is
-//! gone through; worlds that are the same (see `fingerprint`) once. What the random simulation rarely meets is met here for
-//! sure, within these bounds: all clocks go alike, a host looks at its clock once a step, and no more deviations than stated.
+//! Time advances in steps of one heartbeat interval, and by default every packet arrives within its step. At
+//! any step the checker may inject a [`Deviation`], such as a cut link, a delayed packet, a power loss or a
+//! crash. A [`Scene`] defines the starting state and the allowed deviations. The checker visits every history
+//! of a scene, and skips states that it has seen before (see `fingerprint`).
+//!
+//! This reliably finds interleavings that the random simulation rarely hits. In return, all clocks run at the
+//! same rate, each host gets one tick per step, and the number of deviations is limited.
 
 #![allow(
     clippy::indexing_slicing,
@@ -29,42 +32,44 @@ pub use deviation::Deviation;
 pub use scene::{Scene, scenes};
 pub use search::{replay, run};
 
-/// How far a scene is explored.
+/// The limits of a search.
 #[derive(Clone, Copy, Debug)]
 pub struct SearchBounds {
-    /// Deviations in one history.
+    /// The maximum number of deviations in one history.
     pub max_deviations: u8,
-    /// Distinct states; at this many the search ends unfinished.
+    /// The search stops unfinished after this many distinct states.
     pub max_states: u64,
-    /// Threads.
+    /// The number of worker threads.
     pub threads: usize,
 }
 
 /// What an exploration found.
 #[derive(Debug)]
 pub struct SearchResult {
-    /// Distinct states.
+    /// The number of distinct states visited.
     pub states: u64,
-    /// Steps taken.
+    /// The number of steps executed.
     pub transitions: u64,
-    /// Steps from the scene's beginning to its deepest new state.
+    /// The number of steps from the start of the scene to the deepest new state.
     pub max_depth: u64,
-    /// Every history within the number of deviations was gone through.
+    /// Whether every history within the limit on deviations was checked.
     pub is_exhaustive: bool,
-    /// The first failure found, with the fewest deviations of those found at the same time.
+    /// The first failure found. If several threads fail at once, this is the failure with the fewest
+    /// deviations.
     pub failure: Option<Counterexample>,
 }
 
 /// A history that fails.
 #[derive(Debug)]
 pub struct Counterexample {
-    /// Which invariant, and how.
+    /// The violated invariant, with a description.
     pub violation: String,
-    /// Which deviation of the scene's list, at which step of the scene.
+    /// The injected deviations, each as its step and its index in [`Scene::allowed_deviations`].
     pub deviations: Vec<(u64, usize)>,
 }
 
-/// Rules whose loss a scene shows within its own bounds and random histories do not, or late: which rule, and the scene.
+/// The mutants (deliberately disabled rules) that random histories detect late or never, each with the name
+/// of the scene that detects it.
 pub const DETECTED_MUTANTS: [(Mutant, &str); 10] = [
     (Mutant::LockedJoinsAnyone, "old-lineage"),
     (Mutant::LockReleasedOnSilence, "old-silence"),
@@ -84,12 +89,12 @@ mod tests {
     use crate::sim::mutant_search::all_searches;
 
     #[test]
-    fn every_rule_is_hunted_in_one_place() {
+    fn every_mutant_is_assigned_to_exactly_one_check() {
         for mutant in Mutant::ALL.iter().copied() {
-            let places = all_searches().iter().filter(|hunt| hunt.mutant == mutant).count()
-                + DETECTED_MUTANTS.iter().filter(|(seen, _)| *seen == mutant).count()
+            let check_count = all_searches().iter().filter(|search| search.mutant == mutant).count()
+                + DETECTED_MUTANTS.iter().filter(|(detected, _)| *detected == mutant).count()
                 + usize::from(Mutant::IN_REGRESSION_TESTS.contains(&mutant));
-            assert_eq!(places, 1, "{}", mutant.name());
+            assert_eq!(check_count, 1, "{}", mutant.name());
         }
     }
 }

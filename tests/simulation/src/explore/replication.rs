@@ -1,4 +1,8 @@
-//! A database that each host copies, and its clients (PROTOCOL, "Copies"). Its program answers an order at once, and copies once a step.
+//! Models a database with one replica per host, and the clients that write to it. See
+//! `witness/proto/PROTOCOL.md`, "Copies".
+//!
+//! The modelled database executes the agent's orders at once, and replicates once per step. The *sync set* is
+//! the stored list of the replicas that have every acknowledged write.
 
 use palisade_core::action::{ReplicaOrder, ReplicaReport};
 use palisade_proto::replication::{ReplicaState, SyncSet};
@@ -8,34 +12,36 @@ use serde::Serialize;
 use super::world::{LinkState, ModelWorld, NodeInput};
 use crate::sim::HOST_NAMES;
 
-/// The workload with copies, in each scene that has one.
+/// The replicated workload, in scenes that have one.
 pub(super) const REPLICATED_WORKLOAD: WorkloadId = WorkloadId(0);
-/// So many writes are told apart; those that every copy has are forgotten.
-const MOST_WRITES: usize = 3;
+/// The maximum length of a replica's log, which keeps the state space finite. Writes that all replicas have
+/// are removed from the logs.
+const MAX_WRITES: usize = 3;
 
-/// One host's copy. It outlives a boot.
+/// The replica on one host. This state survives a reboot.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct ModelReplica {
     pub(super) writes: Vec<u8>,
     pub(super) state: ReplicaState,
     sync_set: SyncSet,
     pub(super) waits_for: Vec<HostId>,
-    /// The primary that it was told to follow.
+    /// The primary that this replica was told to follow.
     pub(super) follows: Option<HostId>,
     asks_to_reinitialise: bool,
-    /// The host, the position, and the number of the order.
+    /// An unanswered `AwaitCatchUp` order: the standby, the log position that it must reach, and the order
+    /// number.
     catching_up: Option<(HostId, usize, u64)>,
-    /// What the primary's agent was told last: whether the copy follows.
-    told: Option<bool>,
+    /// The last report to the primary's agent on whether this replica is following.
+    reported_following: Option<bool>,
 }
 
 impl ModelReplica {
-    /// Copies that have never been used: all of them count.
+    /// Creates empty replicas that are all in sync.
     pub(super) fn initial_replicas(hosts: usize) -> Vec<Self> {
         let host = |id: usize| HostId::new(id as u8).expect("few hosts");
         let complete = (0..hosts).map(|id| Incarnation { host: host(id), id: IncarnationId([0; 8]) });
         let sync_set = SyncSet { term: 1, complete_replicas: complete.collect(), ..SyncSet::default() };
-        let copy = Self {
+        let replica = Self {
             writes: Vec::new(),
             state: ReplicaState::Usable,
             sync_set,
@@ -43,19 +49,20 @@ impl ModelReplica {
             follows: None,
             asks_to_reinitialise: false,
             catching_up: None,
-            told: None,
+            reported_following: None,
         };
-        vec![copy; hosts]
+        vec![replica; hosts]
     }
 }
 
 impl ModelWorld {
-    /// A new primary reports which copies follow it, and so does one whose agent is new.
+    /// Makes the primary report the state of each standby again, as it does after a promotion or an agent
+    /// restart.
     pub(super) fn resend_replica_reports(&mut self) {
-        self.state.replicas.iter_mut().for_each(|copy| copy.told = None);
+        self.state.replicas.iter_mut().for_each(|replica| replica.reported_following = None);
     }
 
-    /// A new agent reads what is on its disk.
+    /// Reports the replica's on-disk state to a newly started agent.
     pub(super) fn read_replica(&mut self, host: usize) {
         self.resend_replica_reports();
         if self.state.machines[host].is_replica_open {
@@ -63,9 +70,10 @@ impl ModelWorld {
                 engine.handle_replica_report(REPLICATED_WORKLOAD, ReplicaReport::OpenForMigration, now)
             });
         }
-        if let Some(copy) = self.state.replicas.get_mut(host) {
-            copy.asks_to_reinitialise = false;
-            let report = ReplicaReport::FoundOnDisk { state: copy.state, sync_set: copy.sync_set.clone() };
+        if let Some(replica) = self.state.replicas.get_mut(host) {
+            replica.asks_to_reinitialise = false;
+            let report =
+                ReplicaReport::FoundOnDisk { state: replica.state, sync_set: replica.sync_set.clone() };
             self.with_engine(host, |engine, now| {
                 engine.handle_replica_report(REPLICATED_WORKLOAD, report, now)
             });
@@ -74,33 +82,33 @@ impl ModelWorld {
 
     pub(super) fn handle_replica_order(&mut self, host: usize, order: ReplicaOrder) {
         self.trace(|| format!("{}: copy: {order:?}", HOST_NAMES[host]));
-        let Some(copy) = self.state.replicas.get_mut(host) else { return };
+        let Some(replica) = self.state.replicas.get_mut(host) else { return };
         let report = match order {
             ReplicaOrder::StoreSyncSet(sync_set) => {
-                copy.sync_set = sync_set.clone();
+                replica.sync_set = sync_set.clone();
                 ReplicaReport::SyncSetStored(sync_set)
             }
-            ReplicaOrder::WaitForStandbys { hosts, order_number: order } => {
-                copy.waits_for = hosts;
+            ReplicaOrder::WaitForStandbys { hosts, order_number } => {
+                replica.waits_for = hosts;
                 self.state.machines[host].is_replica_open = false;
-                ReplicaReport::WaitOrderConfirmed(order)
+                ReplicaReport::WaitOrderConfirmed(order_number)
             }
-            ReplicaOrder::AwaitCatchUp { host, order_number: order } => {
-                copy.catching_up = Some((host, copy.writes.len(), order));
+            ReplicaOrder::AwaitCatchUp { host, order_number } => {
+                replica.catching_up = Some((host, replica.writes.len(), order_number));
                 return;
             }
             ReplicaOrder::FollowPrimary(primary) => {
-                copy.follows = Some(primary);
+                replica.follows = Some(primary);
                 return;
             }
             ReplicaOrder::Reinitialise { primary: from, .. }
-                if std::mem::take(&mut copy.asks_to_reinitialise) =>
+                if std::mem::take(&mut replica.asks_to_reinitialise) =>
             {
-                copy.follows = Some(from);
-                copy.state = ReplicaState::Partial;
-                copy.sync_set = SyncSet::default();
-                copy.writes.clear();
-                ReplicaReport::FoundOnDisk { state: copy.state, sync_set: copy.sync_set.clone() }
+                replica.follows = Some(from);
+                replica.state = ReplicaState::Partial;
+                replica.sync_set = SyncSet::default();
+                replica.writes.clear();
+                ReplicaReport::FoundOnDisk { state: replica.state, sync_set: replica.sync_set.clone() }
             }
             ReplicaOrder::OpenForMigration => return self.open_replica(host),
             ReplicaOrder::Reinitialise { .. }
@@ -113,43 +121,50 @@ impl ModelWorld {
         self.queue.push_back(NodeInput::ReplicaReport { to: host, report });
     }
 
-    /// One step in the life of the database. D1: the primary has every acknowledged write.
+    /// Advances the database by one step: a client writes, the standbys receive, and writes are acknowledged.
+    /// Also checks invariant D1: the primary has every acknowledged write.
     pub(super) fn replicate(&mut self) {
-        let runs = |host: &usize| {
+        let is_active_primary = |host: &usize| {
             let machine = &self.state.machines[*host];
             machine.is_up && !machine.is_frozen && machine.running_workloads.contains(&REPLICATED_WORKLOAD)
         };
-        let Some(primary) = (0..self.state.replicas.len()).find(runs) else { return };
+        let Some(primary) = (0..self.state.replicas.len()).find(is_active_primary) else { return };
         if !self.state.replicas[primary].writes.starts_with(&self.state.acknowledged_writes) {
             return self
                 .fail(format!("D1: {} is primary and lacks an acknowledged write", HOST_NAMES[primary]));
         }
-        let longest = self.state.replicas.iter().map(|copy| copy.writes.len()).max().unwrap_or(0);
-        if longest < MOST_WRITES {
-            let last = self.state.replicas.iter().flat_map(|copy| &copy.writes).max().copied().unwrap_or(0);
+        let longest = self.state.replicas.iter().map(|replica| replica.writes.len()).max().unwrap_or(0);
+        if longest < MAX_WRITES {
+            let last =
+                self.state.replicas.iter().flat_map(|replica| &replica.writes).max().copied().unwrap_or(0);
             self.state.replicas[primary].writes.push(last + 1);
         }
         for standby in (0..self.state.replicas.len()).filter(|host| *host != primary) {
             self.send_writes(primary, standby);
         }
-        let copies = &self.state.replicas;
-        let has = |host: &HostId| {
-            let copy = &copies[host.index()];
-            let is_same =
-                copy.state == ReplicaState::Usable && copies[primary].writes.starts_with(&copy.writes);
-            if is_same { copy.writes.len() } else { 0 }
+        let replicas = &self.state.replicas;
+        let replicated_count = |host: &HostId| {
+            let replica = &replicas[host.index()];
+            let is_prefix = replica.state == ReplicaState::Usable
+                && replicas[primary].writes.starts_with(&replica.writes);
+            if is_prefix { replica.writes.len() } else { 0 }
         };
-        let safe = copies[primary].waits_for.iter().map(has).min().unwrap_or(copies[primary].writes.len());
-        if safe > self.state.acknowledged_writes.len() {
-            self.state.acknowledged_writes = copies[primary].writes[..safe].to_vec();
+        let acknowledged_count = replicas[primary]
+            .waits_for
+            .iter()
+            .map(replicated_count)
+            .min()
+            .unwrap_or(replicas[primary].writes.len());
+        if acknowledged_count > self.state.acknowledged_writes.len() {
+            self.state.acknowledged_writes = replicas[primary].writes[..acknowledged_count].to_vec();
         }
-        if let Some((host, position, order)) = copies[primary].catching_up
-            && has(&host) >= position
+        if let Some((host, position, order_number)) = replicas[primary].catching_up
+            && replicated_count(&host) >= position
         {
             self.state.replicas[primary].catching_up = None;
             self.queue.push_back(NodeInput::ReplicaReport {
                 to: primary,
-                report: ReplicaReport::CaughtUp { host, order_number: order },
+                report: ReplicaReport::CaughtUp { host, order_number },
             });
         }
         self.forget_common_writes();
@@ -165,30 +180,37 @@ impl ModelWorld {
 
     fn send_writes(&mut self, primary: usize, standby: usize) {
         let id = |host: usize| HostId::new(host as u8).expect("few hosts");
-        let (body, machine) = (&self.state, &self.state.machines[standby]);
+        let (state, machine) = (&self.state, &self.state.machines[standby]);
         let is_linked = self.is_linked(primary, standby);
-        let is_reached = is_linked
+        let is_reachable = is_linked
             && machine.is_up
             && !machine.is_frozen
             && !machine.running_workloads.contains(&REPLICATED_WORKLOAD);
-        let from = body.replicas[primary].writes.clone();
-        let copy = &mut self.state.replicas[standby];
-        let is_told = copy.follows == Some(id(primary));
-        let follows =
-            is_reached && is_told && copy.state == ReplicaState::Usable && from.starts_with(&copy.writes);
+        let primary_writes = state.replicas[primary].writes.clone();
+        let replica = &mut self.state.replicas[standby];
+        let follows_primary = replica.follows == Some(id(primary));
+        let follows = is_reachable
+            && follows_primary
+            && replica.state == ReplicaState::Usable
+            && primary_writes.starts_with(&replica.writes);
         let mut report = None;
         if follows {
-            copy.writes = from;
-        } else if is_reached && is_told && copy.state == ReplicaState::Partial && !copy.asks_to_reinitialise {
-            copy.writes = from;
-            copy.state = ReplicaState::Usable;
-            report = Some(ReplicaReport::FoundOnDisk { state: copy.state, sync_set: copy.sync_set.clone() });
-        } else if is_reached && is_told && !copy.asks_to_reinitialise {
-            copy.asks_to_reinitialise = true;
+            replica.writes = primary_writes;
+        } else if is_reachable
+            && follows_primary
+            && replica.state == ReplicaState::Partial
+            && !replica.asks_to_reinitialise
+        {
+            replica.writes = primary_writes;
+            replica.state = ReplicaState::Usable;
+            report =
+                Some(ReplicaReport::FoundOnDisk { state: replica.state, sync_set: replica.sync_set.clone() });
+        } else if is_reachable && follows_primary && !replica.asks_to_reinitialise {
+            replica.asks_to_reinitialise = true;
             report = Some(ReplicaReport::CannotFollow);
         }
-        if copy.told != Some(follows) {
-            copy.told = Some(follows);
+        if replica.reported_following != Some(follows) {
+            replica.reported_following = Some(follows);
             let report = if follows {
                 ReplicaReport::StandbyConnected(id(standby))
             } else {
@@ -199,34 +221,40 @@ impl ModelWorld {
         self.queue.extend(report.map(|report| NodeInput::ReplicaReport { to: standby, report }));
     }
 
-    /// Writes that are everywhere decide nothing any more, and worlds that differ in them are the same.
+    /// Removes the writes that all replicas have. These no longer affect anything, and would make equivalent
+    /// states look different.
     fn forget_common_writes(&mut self) {
-        let Some(first) = self.state.replicas.first().map(|copy| copy.writes.clone()) else { return };
-        let all =
-            self.state.replicas.iter().map(|copy| &copy.writes).chain([&self.state.acknowledged_writes]);
+        let Some(first) = self.state.replicas.first().map(|replica| replica.writes.clone()) else { return };
+        let all = self
+            .state
+            .replicas
+            .iter()
+            .map(|replica| &replica.writes)
+            .chain([&self.state.acknowledged_writes]);
         let common =
             all.map(|writes| first.iter().zip(writes).take_while(|(one, other)| one == other).count());
         let common = common.min().unwrap_or(0);
-        for copy in &mut self.state.replicas {
-            copy.writes.drain(..common);
-            if let Some((_, position, _)) = &mut copy.catching_up {
+        for replica in &mut self.state.replicas {
+            replica.writes.drain(..common);
+            if let Some((_, position, _)) = &mut replica.catching_up {
                 *position = position.saturating_sub(common);
             }
         }
         self.state.acknowledged_writes.drain(..common);
     }
 
-    /// What is not as it should be with the copies once everything is mended.
+    /// Describes how replication has failed to recover after all faults were repaired, or returns `None` if
+    /// it is healthy.
     pub(super) fn replication_problem(&self) -> Option<String> {
-        let all = self.state.replicas.len();
-        if let Some(host) = (0..all).find(|host| self.state.machines[*host].is_replica_open) {
+        let replica_count = self.state.replicas.len();
+        if let Some(host) = (0..replica_count).find(|host| self.state.machines[*host].is_replica_open) {
             return Some(format!("the copy of {} is open", HOST_NAMES[host]));
         }
-        let primary = (0..all)
+        let primary = (0..replica_count)
             .find(|host| self.state.machines[*host].running_workloads.contains(&REPLICATED_WORKLOAD))?;
         let sync_set =
             self.engines[primary].as_ref().and_then(|engine| engine.sync_set_in_force(REPLICATED_WORKLOAD));
         let complete = sync_set.map_or(0, |sync_set| sync_set.complete_replicas.len());
-        (complete != all).then(|| format!("only {complete} of {all} copies count"))
+        (complete != replica_count).then(|| format!("only {complete} of {replica_count} copies count"))
     }
 }

@@ -1,4 +1,8 @@
-//! Where an exploration begins, and what the adversary may do there.
+//! Defines the scenes that the model checker explores.
+//!
+//! A *scene* is a small cluster, a scripted *prelude* that brings it into an interesting state, and the
+//! faults (*deviations*) that the checker may then inject at any step. The comments call the hosts with the
+//! indexes 0 to 3 `a` to `d`. For protocol terms and tags such as I9, see `witness/proto/PROTOCOL.md`.
 
 use std::sync::Arc;
 
@@ -7,45 +11,47 @@ use palisade_config::Cluster;
 use super::deviation::{Deviation as D, LONG_FAULT_STEPS, NO_GROUP, SHORT_FAULT_STEPS};
 use super::world::ModelWorld;
 
-const ALL: [u8; 4] = [0, 0, 0, NO_GROUP];
+/// A partition assigns a group number to each host. The names of these constants show the groups.
+const CONNECTED: [u8; 4] = [0, 0, 0, NO_GROUP];
 const A_BC: [u8; 4] = [0, 1, 1, NO_GROUP];
 const B_AC: [u8; 4] = [1, 0, 1, NO_GROUP];
 const C_AB: [u8; 4] = [0, 0, 1, NO_GROUP];
-const ALONE: [u8; 4] = [0, 1, 2, NO_GROUP];
+const ALL_SEPARATE: [u8; 4] = [0, 1, 2, NO_GROUP];
 
-/// How a scene begins: what is done, and how many steps pass after it.
+/// The script that sets up a scene. Each entry is an optional deviation and the number of steps to run.
 type Prelude = Vec<(Option<D>, u64)>;
 
-/// One scene.
+/// A starting state, and the deviations to explore from there.
 #[derive(Clone, Debug)]
 pub struct Scene {
-    /// Its name.
+    /// The name on the command line.
     pub name: &'static str,
-    /// What it is about.
+    /// A summary for the output.
     pub description: &'static str,
-    /// How many hosts.
+    /// The number of hosts.
     pub host_count: usize,
     /// Whether there is a witness.
     pub has_witness: bool,
-    /// Whose power nothing that may happen costs.
+    /// The hosts that must never be fenced in this scene.
     pub spared_hosts: Vec<usize>,
-    /// In ms. With it, nothing that spares the hosts stops the workload either.
+    /// The `fence_delay` setting. If it is nonzero and there are spared hosts, the workload must never stop
+    /// either.
     pub fence_delay_ms: u64,
-    /// What may happen, at any step.
+    /// The deviations that may be injected at any step.
     pub allowed_deviations: Vec<D>,
-    /// Whether each host copies the data of a workload.
+    /// Whether the workload's data is replicated to every host.
     pub has_replication: bool,
-    /// Whether that workload is a guest that migrates live.
+    /// Whether the replicated workload is a VM that migrates live.
     pub has_migrating_guest: bool,
-    /// The bound that the program explores to.
+    /// The default limit on the number of deviations in one history.
     pub max_deviations: u8,
     prelude: Prelude,
 }
 
 impl Scene {
-    /// The world as the scene begins.
-    pub(super) fn initial_world(&self, cluster: &Arc<Cluster>, tells: bool) -> ModelWorld {
-        let mut world = ModelWorld::new(cluster, tells);
+    /// Creates the world and runs the prelude.
+    pub(super) fn initial_world(&self, cluster: &Arc<Cluster>, is_tracing: bool) -> ModelWorld {
+        let mut world = ModelWorld::new(cluster, is_tracing);
         (0..self.host_count).for_each(|host| world.power_on(host));
         for (deviation, steps) in &self.prelude {
             world.step(*deviation);
@@ -55,114 +61,121 @@ impl Scene {
         world
     }
 
-    /// Whether this may happen now. A harmless scene restarts only who stands in every view: a second restart beyond the
-    /// hold of the first is fenced as the protocol says.
+    /// Whether `deviation` may be injected now.
+    ///
+    /// In a scene with spared hosts, a member's agent only restarts while that member is in every view.
+    /// Otherwise a second restart could outlast the hold time of the first, and the protocol would rightly
+    /// fence the host.
     pub(super) fn allows(&self, deviation: D, world: &ModelWorld) -> bool {
-        let unheld = matches!(deviation, D::AgentRestart(host, _) if !self.spared_hosts.is_empty() && !world.is_stable_member(host) && !world.is_joining(host));
-        !unheld && world.can_deviate(deviation)
+        let may_outlast_hold = matches!(deviation, D::AgentRestart(host, _) if !self.spared_hosts.is_empty() && !world.is_stable_member(host) && !world.is_joining(host));
+        !may_outlast_hold && world.can_deviate(deviation)
     }
 
-    /// How many steps its beginning takes.
+    /// Returns the number of steps in the prelude.
     pub(super) fn setup_steps(&self) -> u64 {
         self.prelude.iter().map(|(_, steps)| (*steps).max(1)).sum()
     }
 }
 
-/// For each host one.
-fn each(hosts: usize, kind: impl Fn(usize) -> D) -> Vec<D> {
-    (0..hosts).map(kind).collect()
+/// Creates one deviation per host.
+fn per_host(hosts: usize, make_deviation: impl Fn(usize) -> D) -> Vec<D> {
+    (0..hosts).map(make_deviation).collect()
 }
 
-/// For each way between two hosts one.
-fn ways(hosts: usize, kind: impl Fn(usize, usize) -> D) -> Vec<D> {
+/// Creates one deviation per ordered pair of hosts.
+fn per_link(hosts: usize, make_deviation: impl Fn(usize, usize) -> D) -> Vec<D> {
     (0..hosts)
         .flat_map(|from| (0..hosts).map(move |to| (from, to)))
         .filter(|(from, to)| from != to)
-        .map(|(from, to)| kind(from, to))
+        .map(|(from, to)| make_deviation(from, to))
         .collect()
 }
 
-fn parts(hosts: usize) -> Vec<D> {
-    let all = if hosts == 2 { vec![ALL, ALONE] } else { vec![ALL, A_BC, B_AC, C_AB, ALONE] };
+fn partitions(hosts: usize) -> Vec<D> {
+    let all = if hosts == 2 {
+        vec![CONNECTED, ALL_SEPARATE]
+    } else {
+        vec![CONNECTED, A_BC, B_AC, C_AB, ALL_SEPARATE]
+    };
     all.into_iter().map(D::Partition).collect()
 }
 
-fn late_ways(hosts: usize) -> Vec<D> {
+fn packet_delays(hosts: usize) -> Vec<D> {
     [
-        ways(hosts, |from, to| D::DelayPackets(from, to, 2)),
-        ways(hosts, |from, to| D::DelayPackets(from, to, SHORT_FAULT_STEPS)),
+        per_link(hosts, |from, to| D::DelayPackets(from, to, 2)),
+        per_link(hosts, |from, to| D::DelayPackets(from, to, SHORT_FAULT_STEPS)),
     ]
     .concat()
 }
 
-/// A cluster that has formed and stands still.
+/// A prelude that runs until the cluster has formed and is idle.
 fn formed() -> Prelude {
     vec![(None, 40)]
 }
 
 fn scene(
     name: &'static str,
-    words: &'static str,
+    description: &'static str,
     hosts: usize,
-    deviations: u8,
+    max_deviations: u8,
     prelude: Prelude,
-    kinds: Vec<Vec<D>>,
+    deviations: Vec<Vec<D>>,
 ) -> Scene {
     Scene {
         name,
-        description: words,
+        description,
         host_count: hosts,
         has_witness: hosts == 2,
         spared_hosts: Vec::new(),
         fence_delay_ms: 0,
         has_replication: false,
         has_migrating_guest: false,
-        allowed_deviations: kinds.concat(),
-        max_deviations: deviations,
+        allowed_deviations: deviations.concat(),
+        max_deviations,
         prelude,
     }
 }
 
-/// The next off for each host is carried out late: a split lasts longer than the fence that would end it.
+/// A prelude that delays the next power-off of each host, so that a fence does not end a partition at once.
 fn slow_bmcs(hosts: usize) -> Prelude {
     (0..hosts).map(|host| (Some(D::DelayPowerOff(host, LONG_FAULT_STEPS)), 1)).collect()
 }
 
-/// Every scene.
+/// Returns all scenes.
 #[must_use]
 pub fn scenes() -> Vec<Scene> {
     [
-        quorum(),
-        real_bmcs(),
-        growing(),
-        cold(),
-        old_packets(),
-        old_answers(),
-        harmless(),
-        delayed(),
-        copies(),
-        power_dips(),
+        healthy_cluster_scenes(),
+        unreliable_bmc_scenes(),
+        join_scenes(),
+        cold_start_scenes(),
+        stale_packet_scenes(),
+        stale_knowledge_scenes(),
+        harmless_scenes(),
+        fence_delay_scenes(),
+        replication_scenes(),
+        power_dip_scenes(),
     ]
     .concat()
 }
 
-/// I9: hosts stay off, and the other ones go on without an operator.
-fn power_dips() -> Vec<Scene> {
+/// I9: some hosts stay off, and the others must recover without an operator.
+fn power_dip_scenes() -> Vec<Scene> {
     let dip = |name, hosts| {
-        let kinds = vec![
-            each(hosts, D::PermanentPowerLoss),
-            each(hosts, |host| D::Reboot(host, 1)),
-            each(hosts, |host| D::AgentCrash(host, 1)),
-            vec![D::Partition(ALONE), D::Partition(ALL)],
+        let deviations = vec![
+            per_host(hosts, D::PermanentPowerLoss),
+            per_host(hosts, |host| D::Reboot(host, 1)),
+            per_host(hosts, |host| D::AgentCrash(host, 1)),
+            vec![D::Partition(ALL_SEPARATE), D::Partition(CONNECTED)],
         ];
-        let words = "hosts without a witness lose their power, and some stay off";
-        Scene { has_witness: false, ..scene(name, words, hosts, 2, formed(), kinds) }
+        let description = "hosts without a witness lose their power, and some stay off";
+        Scene { has_witness: false, ..scene(name, description, hosts, 2, formed(), deviations) }
     };
     vec![dip("power-dip-two", 2), dip("power-dip-three", 3)]
 }
 
-/// Clusters that stand well when trouble begins.
-fn quorum() -> Vec<Scene> {
+/// Scenes that start from a healthy cluster.
+fn healthy_cluster_scenes() -> Vec<Scene> {
     let two = scene(
         "two-and-witness",
         "two hosts and the witness stand well",
@@ -170,20 +183,20 @@ fn quorum() -> Vec<Scene> {
         2,
         formed(),
         vec![
-            parts(2),
-            ways(2, D::CutLinkBriefly),
-            late_ways(2),
-            each(2, D::WitnessUnreachable),
-            each(2, |host| D::DelayWitnessRequest(host, LONG_FAULT_STEPS)),
-            each(2, |host| D::DelayWitnessAnswer(host, 2)),
+            partitions(2),
+            per_link(2, D::CutLinkBriefly),
+            packet_delays(2),
+            per_host(2, D::WitnessUnreachable),
+            per_host(2, |host| D::DelayWitnessRequest(host, LONG_FAULT_STEPS)),
+            per_host(2, |host| D::DelayWitnessAnswer(host, 2)),
             vec![D::WitnessRestart(1)],
-            each(2, |host| D::Reboot(host, 1)),
-            each(2, |host| D::AgentCrash(host, 1)),
-            each(2, |host| D::AgentRestart(host, 1)),
-            each(2, |host| D::Leave(host, 2)),
-            each(2, |host| D::Freeze(host, SHORT_FAULT_STEPS)),
-            each(2, |host| D::DelayPowerOff(host, LONG_FAULT_STEPS)),
-            each(2, |host| D::DelayBmcAnswer(host, LONG_FAULT_STEPS)),
+            per_host(2, |host| D::Reboot(host, 1)),
+            per_host(2, |host| D::AgentCrash(host, 1)),
+            per_host(2, |host| D::AgentRestart(host, 1)),
+            per_host(2, |host| D::Leave(host, 2)),
+            per_host(2, |host| D::Freeze(host, SHORT_FAULT_STEPS)),
+            per_host(2, |host| D::DelayPowerOff(host, LONG_FAULT_STEPS)),
+            per_host(2, |host| D::DelayBmcAnswer(host, LONG_FAULT_STEPS)),
         ],
     );
     let two_deep = scene(
@@ -193,10 +206,10 @@ fn quorum() -> Vec<Scene> {
         3,
         [formed(), slow_bmcs(2)].concat(),
         vec![
-            parts(2),
-            ways(2, D::CutLinkBriefly),
-            each(2, |host| D::DelayWitnessRequest(host, 3)),
-            each(2, |host| D::AgentCrash(host, 0)),
+            partitions(2),
+            per_link(2, D::CutLinkBriefly),
+            per_host(2, |host| D::DelayWitnessRequest(host, 3)),
+            per_host(2, |host| D::AgentCrash(host, 0)),
             vec![D::WitnessRestart(1)],
         ],
     );
@@ -207,14 +220,14 @@ fn quorum() -> Vec<Scene> {
         2,
         formed(),
         vec![
-            parts(3),
-            ways(3, D::CutLinkBriefly),
-            late_ways(3),
-            each(3, |host| D::Reboot(host, 1)),
-            each(3, |host| D::AgentCrash(host, 1)),
-            each(3, |host| D::AgentRestart(host, 1)),
-            each(3, |host| D::Leave(host, 2)),
-            each(3, |host| D::Freeze(host, SHORT_FAULT_STEPS)),
+            partitions(3),
+            per_link(3, D::CutLinkBriefly),
+            packet_delays(3),
+            per_host(3, |host| D::Reboot(host, 1)),
+            per_host(3, |host| D::AgentCrash(host, 1)),
+            per_host(3, |host| D::AgentRestart(host, 1)),
+            per_host(3, |host| D::Leave(host, 2)),
+            per_host(3, |host| D::Freeze(host, SHORT_FAULT_STEPS)),
         ],
     );
     let three_deep = scene(
@@ -224,9 +237,9 @@ fn quorum() -> Vec<Scene> {
         2,
         [formed(), slow_bmcs(3)].concat(),
         vec![
-            ways(3, D::CutLinkBriefly),
-            ways(3, |from, to| D::DelayPackets(from, to, 3)),
-            each(3, |host| D::AgentCrash(host, 0)),
+            per_link(3, D::CutLinkBriefly),
+            per_link(3, |from, to| D::DelayPackets(from, to, 3)),
+            per_host(3, |host| D::AgentCrash(host, 0)),
         ],
     );
     let three_and_witness = Scene {
@@ -237,12 +250,16 @@ fn quorum() -> Vec<Scene> {
             3,
             2,
             [formed(), slow_bmcs(3)].concat(),
-            vec![parts(3), each(3, |host| D::Reboot(host, 1))],
+            vec![partitions(3), per_host(3, |host| D::Reboot(host, 1))],
         )
     };
-    // a has the witness and cannot fence b yet: whatever becomes of the witness, b must not get it and fence a in turn.
-    let no_bmcs =
-        vec![(Some(D::BmcOutage(0, 40)), 1), (Some(D::BmcOutage(1, 40)), 1), (Some(D::Partition(ALONE)), 12)];
+    // Host a holds the witness's vote but cannot fence b yet. Whatever happens to the witness, b must not win
+    // the vote and fence a.
+    let no_bmcs = vec![
+        (Some(D::BmcOutage(0, 40)), 1),
+        (Some(D::BmcOutage(1, 40)), 1),
+        (Some(D::Partition(ALL_SEPARATE)), 12),
+    ];
     let split = Scene {
         spared_hosts: vec![0],
         ..scene(
@@ -252,19 +269,20 @@ fn quorum() -> Vec<Scene> {
             2,
             [formed(), no_bmcs].concat(),
             vec![
-                // Two longer restarts in a row would outlast a's incumbency, after which either host may get the vote.
+                // After two longer restarts in a row, the witness would no longer favour a, and could vote
+                // for either host.
                 vec![D::WitnessRestart(2)],
-                each(2, |host| D::DelayWitnessRequest(host, 2)),
-                each(2, |host| D::DelayWitnessAnswer(host, 2)),
+                per_host(2, |host| D::DelayWitnessRequest(host, 2)),
+                per_host(2, |host| D::DelayWitnessAnswer(host, 2)),
             ],
         )
     };
     vec![two, two_deep, three, three_deep, three_and_witness, split]
 }
 
-/// BMCs that are slow, or wrong once.
-fn real_bmcs() -> Vec<Scene> {
-    let wrong = each(2, D::FalseOffReading);
+/// Scenes with BMCs that are slow or give one wrong reading.
+fn unreliable_bmc_scenes() -> Vec<Scene> {
+    let false_readings = per_host(2, D::FalseOffReading);
     let by_turns = scene(
         "by-turns",
         "two hosts and the witness, a slow BMC each, and an order for a under way: freezes, crashes, a wrong reading",
@@ -272,9 +290,9 @@ fn real_bmcs() -> Vec<Scene> {
         2,
         [formed(), slow_bmcs(2), vec![(Some(D::Freeze(0, SHORT_FAULT_STEPS + 2)), 1)]].concat(),
         vec![
-            each(2, |host| D::Freeze(host, SHORT_FAULT_STEPS + 2)),
-            each(2, |host| D::AgentCrash(host, 1)),
-            wrong.clone(),
+            per_host(2, |host| D::Freeze(host, SHORT_FAULT_STEPS + 2)),
+            per_host(2, |host| D::AgentCrash(host, 1)),
+            false_readings.clone(),
         ],
     );
     let booted = scene(
@@ -282,19 +300,19 @@ fn real_bmcs() -> Vec<Scene> {
         "the link is broken, and the fenced host has booted and reads the BMC of the other one",
         2,
         2,
-        [formed(), vec![(Some(D::Partition(ALONE)), 20)]].concat(),
+        [formed(), vec![(Some(D::Partition(ALL_SEPARATE)), 20)]].concat(),
         vec![
-            wrong,
-            parts(2),
-            each(2, |host| D::Reboot(host, 1)),
-            each(2, |host| D::DelayBmcAnswer(host, SHORT_FAULT_STEPS)),
+            false_readings,
+            partitions(2),
+            per_host(2, |host| D::Reboot(host, 1)),
+            per_host(2, |host| D::DelayBmcAnswer(host, SHORT_FAULT_STEPS)),
         ],
     );
     vec![by_turns, booted]
 }
 
-/// A third host joins an electorate of two.
-fn growing() -> Vec<Scene> {
+/// Scenes in which a host joins an existing cluster.
+fn join_scenes() -> Vec<Scene> {
     let joining = [formed(), vec![(Some(D::Reboot(2, 1)), 4)]].concat();
     let wide = Scene {
         has_witness: true,
@@ -305,12 +323,12 @@ fn growing() -> Vec<Scene> {
             2,
             joining.clone(),
             vec![
-                parts(3),
-                ways(3, D::CutLinkBriefly),
-                ways(3, |from, to| D::DelayPackets(from, to, SHORT_FAULT_STEPS)),
-                each(3, |host| D::Reboot(host, 1)),
-                each(3, |host| D::AgentCrash(host, 1)),
-                each(3, |host| D::Leave(host, 2)),
+                partitions(3),
+                per_link(3, D::CutLinkBriefly),
+                per_link(3, |from, to| D::DelayPackets(from, to, SHORT_FAULT_STEPS)),
+                per_host(3, |host| D::Reboot(host, 1)),
+                per_host(3, |host| D::AgentCrash(host, 1)),
+                per_host(3, |host| D::Leave(host, 2)),
             ],
         )
     };
@@ -322,10 +340,11 @@ fn growing() -> Vec<Scene> {
             3,
             2,
             joining,
-            vec![parts(3), each(3, |host| D::Reboot(host, 1)), vec![D::AgentCrash(2, 1)]],
+            vec![partitions(3), per_host(3, |host| D::Reboot(host, 1)), vec![D::AgentCrash(2, 1)]],
         )
     };
-    // The others count d while it hears nobody. Then b hears nobody, and still counts the votes of a and c for a while.
+    // The others accept d as a voter while d receives nothing. Then b receives nothing, but still counts the
+    // votes of a and c for a while.
     let counted: Prelude = vec![
         (None, 40),
         (Some(D::Reboot(3, 1)), 7),
@@ -340,50 +359,51 @@ fn growing() -> Vec<Scene> {
             4,
             2,
             counted,
-            vec![each(4, |host| D::Leave(host, 2)), each(4, |host| D::Reboot(host, 1))],
+            vec![per_host(4, |host| D::Leave(host, 2)), per_host(4, |host| D::Reboot(host, 1))],
         )
     };
     vec![wide, deep, leaving]
 }
 
-/// Nothing stands yet.
-fn cold() -> Vec<Scene> {
-    let kinds = |hosts| {
+/// Scenes that start before the cluster has formed.
+fn cold_start_scenes() -> Vec<Scene> {
+    let deviations = |hosts| {
         vec![
-            parts(hosts),
-            ways(hosts, D::CutLinkBriefly),
-            ways(hosts, |from, to| D::DelayPackets(from, to, SHORT_FAULT_STEPS)),
-            each(hosts, |host| D::Reboot(host, 1)),
-            each(hosts, |host| D::AgentCrash(host, 1)),
-            each(hosts, D::PowerLoss),
-            each(hosts, D::PowerOn),
-            each(hosts, |host| D::Leave(host, 2)),
-            each(hosts, |host| D::DelayBmcAnswer(host, SHORT_FAULT_STEPS)),
+            partitions(hosts),
+            per_link(hosts, D::CutLinkBriefly),
+            per_link(hosts, |from, to| D::DelayPackets(from, to, SHORT_FAULT_STEPS)),
+            per_host(hosts, |host| D::Reboot(host, 1)),
+            per_host(hosts, |host| D::AgentCrash(host, 1)),
+            per_host(hosts, D::PowerLoss),
+            per_host(hosts, D::PowerOn),
+            per_host(hosts, |host| D::Leave(host, 2)),
+            per_host(hosts, |host| D::DelayBmcAnswer(host, SHORT_FAULT_STEPS)),
         ]
     };
     let boots = || vec![(None, 1)];
     vec![
-        scene("cold-two-witness", "two hosts found an electorate", 2, 2, boots(), kinds(2)),
-        scene("cold-three", "three hosts found an electorate", 3, 2, boots(), kinds(3)),
+        scene("cold-two-witness", "two hosts found an electorate", 2, 2, boots(), deviations(2)),
+        scene("cold-three", "three hosts found an electorate", 3, 2, boots(), deviations(3)),
     ]
 }
 
-/// A lineage of b's lives or has lived, and packets of it are still under way.
-fn old_packets() -> Vec<Scene> {
-    // c has been isolated and fenced, then a has lost its power: b stands alone with the witness, and a and c boot isolated.
+/// Scenes in which packets from an earlier cluster or an earlier boot are still in flight.
+fn stale_packet_scenes() -> Vec<Scene> {
+    // Host c is cut off and fenced, and then a loses power. This leaves b alone with the witness, while a and
+    // c boot without reaching anyone.
     let alone: Prelude = vec![
         (None, 40),
         (Some(D::Partition(C_AB)), 16),
-        (Some(D::Partition(ALONE)), 1),
+        (Some(D::Partition(ALL_SEPARATE)), 1),
         (Some(D::PowerLoss(0)), 18),
         (Some(D::PowerOn(0)), 12),
     ];
-    // b counts c, its word of it does not arrive, and b is gone.
+    // Host b accepts c as a voter. The heartbeat that announces this is held back, and b loses power.
     let counted: Prelude = vec![
         (Some(D::Partition(A_BC)), 5),
         (Some(D::HoldPackets(1, 2)), 4),
         (Some(D::PowerLoss(1)), 1),
-        (Some(D::Partition(ALL)), 1),
+        (Some(D::Partition(CONNECTED)), 1),
     ];
     let old_lineage = Scene {
         has_witness: true,
@@ -397,7 +417,7 @@ fn old_packets() -> Vec<Scene> {
                 vec![
                     D::ReleaseFirstPacket(1, 2),
                     D::Partition(C_AB),
-                    D::Partition(ALL),
+                    D::Partition(CONNECTED),
                     D::CutLinkBriefly(0, 2),
                     D::CutLinkBriefly(2, 0),
                     D::PowerOn(1),
@@ -419,8 +439,8 @@ fn old_packets() -> Vec<Scene> {
         prelude: [old_lineage.prelude.clone(), vec![(None, 12), (Some(D::HoldPackets(0, 2)), 1)]].concat(),
         ..old_lineage.clone()
     };
-    // b and d count c; d's word of it and one of b's are under way when both are gone. So is a's first word of its new life, from
-    // before it locked on itself.
+    // Hosts b and d accept c as a voter and then lose power, each with a heartbeat still in flight. Also in
+    // flight is a's first heartbeat after its reboot, sent before a committed to its own cold start.
     let before_lock: Prelude = vec![
         (None, 40),
         (Some(D::Partition([0, 1, 2, 1])), 20),
@@ -444,7 +464,8 @@ fn old_packets() -> Vec<Scene> {
             vec![vec![D::CutLinkBriefly(0, 2), D::AgentCrash(2, 1), D::AgentCrash(0, 1)]],
         )
     };
-    // c locks on a, its word of it does not arrive; c then begins a new life and joins b, which begins to leave.
+    // Host c commits to a's cold start, but the heartbeat that announces this is held back. Then c reboots
+    // and joins b, which begins to leave.
     let locked: Prelude = vec![
         (Some(D::Partition(B_AC)), 6),
         (Some(D::HoldPackets(2, 0)), 2),
@@ -467,21 +488,22 @@ fn old_packets() -> Vec<Scene> {
                     D::PowerLoss(1),
                     D::PowerOn(1),
                 ],
-                parts(3),
-                each(3, |host| D::Reboot(host, 1)),
+                partitions(3),
+                per_host(3, |host| D::Reboot(host, 1)),
             ],
         )
     };
-    // a is no member and has heard c leave; it is cut off before c comes back to b.
+    // Host a is not a member and has heard c leave. Then a is cut off, before c rejoins b.
     let left: Prelude = vec![
         (None, 40),
         (Some(D::Partition(A_BC)), 16),
         (Some(D::CutLinkBriefly(0, 1)), 1),
-        (Some(D::Partition(ALL)), 2),
+        (Some(D::Partition(CONNECTED)), 2),
         (Some(D::Leave(2, 8)), 2),
         (Some(D::Partition(A_BC)), 2),
     ];
-    // With a witness, the vote that the only member holds would keep a from forming a cluster anyway.
+    // This scene has no witness, because the witness's vote for the remaining member would by itself keep a
+    // from forming a cluster.
     let leaving = Scene {
         has_witness: false,
         ..scene(
@@ -491,17 +513,18 @@ fn old_packets() -> Vec<Scene> {
             2,
             left,
             vec![
-                parts(3),
-                each(3, |host| D::Leave(host, 2)),
-                each(3, |host| D::AgentRestart(host, 1)),
-                each(3, |host| D::Reboot(host, 1)),
-                each(3, |host| D::AgentCrash(host, 1)),
-                each(3, D::PowerLoss),
-                each(3, D::PowerOn),
+                partitions(3),
+                per_host(3, |host| D::Leave(host, 2)),
+                per_host(3, |host| D::AgentRestart(host, 1)),
+                per_host(3, |host| D::Reboot(host, 1)),
+                per_host(3, |host| D::AgentCrash(host, 1)),
+                per_host(3, D::PowerLoss),
+                per_host(3, D::PowerOn),
             ],
         )
     };
-    // a asks the witness for itself alone and loses its power before the ask arrives: its next life is a member by then.
+    // Host a asks the witness to support it alone, and reboots. By the time the request arrives, a is a
+    // member again.
     let asked: Prelude = vec![
         (None, 40),
         (Some(D::CutLinkBriefly(0, 1)), 5),
@@ -515,21 +538,22 @@ fn old_packets() -> Vec<Scene> {
         2,
         asked,
         vec![
-            parts(2),
-            late_ways(2),
-            each(2, |host| D::Reboot(host, 1)),
-            each(2, |host| D::AgentCrash(host, 1)),
-            each(2, |host| D::AgentRestart(host, 1)),
-            each(2, D::WitnessUnreachable),
+            partitions(2),
+            packet_delays(2),
+            per_host(2, |host| D::Reboot(host, 1)),
+            per_host(2, |host| D::AgentCrash(host, 1)),
+            per_host(2, |host| D::AgentRestart(host, 1)),
+            per_host(2, D::WitnessUnreachable),
             vec![D::WitnessRestart(1)],
         ],
     );
     vec![old_lineage, old_silence, old_unlocked, old_lock, leaving, old_ask]
 }
 
-/// What was so once is no more: words and readings that were true when they were said.
-fn old_answers() -> Vec<Scene> {
-    // a counts c and tells c alone before it is lost; b counts a's next life instead, and c hears nobody.
+/// Scenes with heartbeats and power readings that were once true and are now out of date.
+fn stale_knowledge_scenes() -> Vec<Scene> {
+    // Host a accepts c as a voter, tells only c, and loses power. Then b admits the rebooted a, while c hears
+    // from no other host.
     let counted_by_one: Prelude = vec![
         (None, 40),
         (Some(D::Reboot(2, 1)), 8),
@@ -548,18 +572,18 @@ fn old_answers() -> Vec<Scene> {
             2,
             counted_by_one,
             vec![
-                parts(3),
-                each(3, |host| D::Reboot(host, 1)),
-                each(3, |host| D::AgentCrash(host, 1)),
-                each(3, D::PowerLoss),
+                partitions(3),
+                per_host(3, |host| D::Reboot(host, 1)),
+                per_host(3, |host| D::AgentCrash(host, 1)),
+                per_host(3, D::PowerLoss),
             ],
         )
     };
-    // a reads c off, then c has power and joins b, and a hears neither.
+    // Host a reads c as off. Then c is powered on and joins b, while a hears from neither.
     let read_off: Prelude = vec![
         (None, 40),
         (Some(D::Partition(C_AB)), 16),
-        (Some(D::Partition(ALONE)), 1),
+        (Some(D::Partition(ALL_SEPARATE)), 1),
         (Some(D::PowerLoss(0)), 8),
         (Some(D::PowerOn(0)), 12),
         (Some(D::PowerLoss(2)), 12),
@@ -575,42 +599,43 @@ fn old_answers() -> Vec<Scene> {
             2,
             read_off,
             vec![
-                parts(3),
-                each(3, |host| D::Reboot(host, 1)),
-                each(3, |host| D::AgentCrash(host, 1)),
-                each(3, D::PowerLoss),
-                each(3, D::PowerOn),
+                partitions(3),
+                per_host(3, |host| D::Reboot(host, 1)),
+                per_host(3, |host| D::AgentCrash(host, 1)),
+                per_host(3, D::PowerLoss),
+                per_host(3, D::PowerOn),
             ],
         )
     };
     vec![lost_word, old_reading]
 }
 
-/// What must never cost anybody his power: restarts, leaves, packets late by less than `suspect`.
-fn harmless() -> Vec<Scene> {
-    let kinds = |hosts| {
+/// Scenes in which no host may be fenced: restarts, planned leaves, and delays below the `suspect` timeout.
+fn harmless_scenes() -> Vec<Scene> {
+    let deviations = |hosts| {
         vec![
-            ways(hosts, |from, to| D::DelayPackets(from, to, 2)),
-            each(hosts, |host| D::AgentRestart(host, 1)),
-            each(hosts, |host| D::AgentRestart(host, 8)),
-            each(hosts, |host| D::AgentRestart(host, 3)),
-            each(hosts, |host| D::Leave(host, 2)),
+            per_link(hosts, |from, to| D::DelayPackets(from, to, 2)),
+            per_host(hosts, |host| D::AgentRestart(host, 1)),
+            per_host(hosts, |host| D::AgentRestart(host, 8)),
+            per_host(hosts, |host| D::AgentRestart(host, 3)),
+            per_host(hosts, |host| D::Leave(host, 2)),
             vec![D::WitnessRestart(1)],
         ]
     };
-    let harmless = |scene: Scene| Scene { spared_hosts: (0..scene.host_count).collect(), ..scene };
-    // d has booted and is about to be counted.
+    let with_all_hosts_spared =
+        |scene: Scene| Scene { spared_hosts: (0..scene.host_count).collect(), ..scene };
+    // Host d has booted and is about to become a voter.
     let joins: Prelude = vec![(None, 40), (Some(D::Reboot(3, 1)), 4)];
     let joining = Scene {
         has_witness: true,
-        ..harmless(scene(
+        ..with_all_hosts_spared(scene(
             "harmless-join",
             "a fourth host joins three, agents are restarted, and words between it and them are late",
             4,
             2,
             joins,
             vec![
-                each(4, |host| D::AgentRestart(host, 1)),
+                per_host(4, |host| D::AgentRestart(host, 1)),
                 vec![D::DelayPackets(3, 0, 2), D::DelayPackets(3, 0, 3)],
                 (0..3).map(|host| D::DelayPackets(host, 3, 2)).collect(),
             ],
@@ -618,80 +643,82 @@ fn harmless() -> Vec<Scene> {
     };
     vec![
         joining,
-        harmless(scene(
+        with_all_hosts_spared(scene(
             "harmless-two",
             "nothing happens to two that should cost a host its power",
             2,
             2,
             formed(),
-            kinds(2),
+            deviations(2),
         )),
-        harmless(scene(
+        with_all_hosts_spared(scene(
             "harmless-three",
             "nothing happens to three that should cost a host its power",
             3,
             2,
             formed(),
-            kinds(3),
+            deviations(3),
         )),
     ]
 }
 
-/// With `fence_delay`: what it bears, and what it does not.
-fn delayed() -> Vec<Scene> {
-    let borne = |name, hosts| {
-        let kinds = vec![
-            ways(hosts, D::CutLinkBriefly),
-            each(hosts, |host| D::DropIncoming(host, SHORT_FAULT_STEPS)),
-            each(hosts, |host| D::Freeze(host, SHORT_FAULT_STEPS)),
-            each(hosts, D::FalseOffReading),
+/// Scenes with a `fence_delay`, and with faults that are shorter or longer than that delay.
+fn fence_delay_scenes() -> Vec<Scene> {
+    let tolerated = |name, hosts| {
+        let deviations = vec![
+            per_link(hosts, D::CutLinkBriefly),
+            per_host(hosts, |host| D::DropIncoming(host, SHORT_FAULT_STEPS)),
+            per_host(hosts, |host| D::Freeze(host, SHORT_FAULT_STEPS)),
+            per_host(hosts, D::FalseOffReading),
         ];
-        let words = "links and hosts are silent for less than `fence_delay`, and a BMC errs";
+        let description = "links and hosts are silent for less than `fence_delay`, and a BMC errs";
         Scene {
             spared_hosts: (0..hosts).collect(),
             fence_delay_ms: 1500,
-            ..scene(name, words, hosts, 2, formed(), kinds)
+            ..scene(name, description, hosts, 2, formed(), deviations)
         }
     };
-    let kinds = vec![
-        parts(2),
-        ways(2, D::CutLinkBriefly),
-        each(2, |host| D::Reboot(host, 1)),
-        each(2, |host| D::AgentCrash(host, 1)),
-        each(2, |host| D::Freeze(host, LONG_FAULT_STEPS)),
-        each(2, |host| D::DelayPowerOff(host, LONG_FAULT_STEPS)),
+    let deviations = vec![
+        partitions(2),
+        per_link(2, D::CutLinkBriefly),
+        per_host(2, |host| D::Reboot(host, 1)),
+        per_host(2, |host| D::AgentCrash(host, 1)),
+        per_host(2, |host| D::Freeze(host, LONG_FAULT_STEPS)),
+        per_host(2, |host| D::DelayPowerOff(host, LONG_FAULT_STEPS)),
     ];
-    let words = "two hosts and the witness keep their workload without a quorum: splits, reboots, crashes";
-    let longer = Scene { fence_delay_ms: 200, ..scene("delayed-two", words, 2, 2, formed(), kinds) };
-    vec![borne("borne-two", 2), borne("borne-three", 3), longer]
+    let description =
+        "two hosts and the witness keep their workload without a quorum: splits, reboots, crashes";
+    let longer =
+        Scene { fence_delay_ms: 200, ..scene("delayed-two", description, 2, 2, formed(), deviations) };
+    vec![tolerated("borne-two", 2), tolerated("borne-three", 3), longer]
 }
 
-/// Each host copies the data of the workload.
-fn copies() -> Vec<Scene> {
-    let kinds = |hosts| {
+/// Scenes with replicated data.
+fn replication_scenes() -> Vec<Scene> {
+    let deviations = |hosts| {
         vec![
-            each(hosts, |host| D::Reboot(host, 1)),
-            each(hosts, D::PowerLoss),
-            each(hosts, D::PowerOn),
-            each(hosts, |host| D::AgentCrash(host, 1)),
-            vec![D::Partition(ALONE), D::Partition(ALL)],
+            per_host(hosts, |host| D::Reboot(host, 1)),
+            per_host(hosts, D::PowerLoss),
+            per_host(hosts, D::PowerOn),
+            per_host(hosts, |host| D::AgentCrash(host, 1)),
+            vec![D::Partition(ALL_SEPARATE), D::Partition(CONNECTED)],
         ]
     };
-    let scene = |name, words, hosts| Scene {
+    let scene = |name, description, hosts| Scene {
         has_replication: true,
-        ..scene(name, words, hosts, 2, formed(), kinds(hosts))
+        ..scene(name, description, hosts, 2, formed(), deviations(hosts))
     };
     let two = scene("migration", "a guest with copies begins to migrate between two hosts", 2);
     let more = [
-        ways(2, D::CutLinkBriefly),
-        late_ways(2),
-        each(2, |host| D::Freeze(host, SHORT_FAULT_STEPS)),
-        each(2, D::MoveGuest),
+        per_link(2, D::CutLinkBriefly),
+        packet_delays(2),
+        per_host(2, |host| D::Freeze(host, SHORT_FAULT_STEPS)),
+        per_host(2, D::MoveGuest),
     ];
     let migration = Scene {
         has_migrating_guest: true,
         allowed_deviations: [two.allowed_deviations.clone(), more.concat()].concat(),
-        // The operator's order comes at the end, so a deviation can meet each step of the migration.
+        // The move is the last step of the prelude, so that a deviation can hit every step of the migration.
         prelude: [formed(), vec![(Some(D::MoveGuest(0)), 1)]].concat(),
         ..two
     };

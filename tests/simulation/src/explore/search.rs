@@ -1,8 +1,11 @@
-//! Every history of a scene with at most so many deviations, at any step.
+//! The search of the model checker: visits every history of a scene, up to a maximum number of injected
+//! faults (*deviations*).
 //!
-//! From each state the world goes on by itself until it comes to a state that was seen with no more deviations spent: so far,
-//! no depth bounds the search. Each new state with deviations left is put down, and each deviation is tried from it. Where a
-//! history comes round to itself, everything is mended and must become well (I4).
+//! From each state, the world runs without faults until it reaches a state that was already visited with no
+//! more deviations. Each new state on the way is saved as a job, and a worker later tries every deviation
+//! from it. When a history enters a cycle, all faults are repaired and the cluster must recover.
+//!
+//! The invariants I4 and I6 are defined in `witness/proto/PROTOCOL.md`.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,17 +19,19 @@ use super::world::{ModelWorld, WorldSnapshot, scene_setup};
 use super::{Counterexample, SearchBounds, SearchResult};
 use crate::sim::HOST_NAMES;
 
-/// The most steps from one deviation to a state that was seen, and from a mended world to its being well.
-const MAX_CHAIN: u64 = 1500;
-/// The set of seen states is kept in so many parts, so that threads seldom wait for one another.
+/// The maximum number of steps from a deviation to a known state, and from a repair to recovery.
+const MAX_STEPS_TO_SETTLE: u64 = 1500;
+/// The set of visited states is split into this many shards, to reduce lock contention.
 const SHARDS: u64 = 64;
-/// Above so many states put down those with the most deviations are gone on with first: they leave the fewest behind.
-const MANY_JOBS: usize = 20_000;
+/// With more queued jobs than this, workers prefer the jobs with the most deviations. Those create the fewest
+/// new jobs, which limits memory use.
+const LONG_QUEUE_LENGTH: usize = 20_000;
 
-/// How a state was reached: the deviation last taken, at which step of the scene.
+/// A linked list of the deviations that led to a state, newest first. `index` refers to the scene's list of
+/// allowed deviations.
 struct Path {
     before: Option<Arc<Path>>,
-    at: u64,
+    step_number: u64,
     index: usize,
 }
 
@@ -37,9 +42,9 @@ struct Job {
 
 #[derive(Default)]
 struct Jobs {
-    /// By deviations spent.
+    /// The queued jobs, indexed by the number of deviations used so far.
     waiting: Vec<Vec<Job>>,
-    working: usize,
+    busy_workers: usize,
 }
 
 struct Search<'s> {
@@ -47,14 +52,14 @@ struct Search<'s> {
     cluster: Arc<Cluster>,
     bounds: SearchBounds,
     seen: Vec<Mutex<HashMap<u64, u8>>>,
-    /// States that become well once everything is mended.
-    well: Mutex<HashSet<u64>>,
+    /// Fingerprints of the states that are known to recover.
+    recovering_states: Mutex<HashSet<u64>>,
     jobs: Mutex<Jobs>,
-    more: Condvar,
+    jobs_changed: Condvar,
     stop: AtomicBool,
     states: AtomicU64,
     transitions: AtomicU64,
-    deepest: AtomicU64,
+    max_depth: AtomicU64,
     failure: Mutex<Option<Counterexample>>,
 }
 
@@ -67,16 +72,16 @@ pub fn run(scene: &Scene, bounds: SearchBounds) -> SearchResult {
         cluster,
         bounds,
         seen: (0..SHARDS).map(|_| Mutex::default()).collect(),
-        well: Mutex::default(),
+        recovering_states: Mutex::default(),
         jobs: Mutex::new(Jobs {
             waiting: (0..=bounds.max_deviations).map(|_| Vec::new()).collect(),
-            working: 0,
+            busy_workers: 0,
         }),
-        more: Condvar::new(),
+        jobs_changed: Condvar::new(),
         stop: AtomicBool::new(false),
         states: AtomicU64::new(0),
         transitions: AtomicU64::new(0),
-        deepest: AtomicU64::new(0),
+        max_depth: AtomicU64::new(0),
         failure: Mutex::default(),
     };
     search.begin();
@@ -89,46 +94,47 @@ pub fn run(scene: &Scene, bounds: SearchBounds) -> SearchResult {
     SearchResult {
         states: search.states.into_inner(),
         transitions: search.transitions.into_inner(),
-        max_depth: search.deepest.into_inner(),
+        max_depth: search.max_depth.into_inner(),
         is_exhaustive: !search.stop.into_inner(),
         failure,
     }
 }
 
-/// One history again: the scene's, with the given deviations (step, position in the scene's list). Told line by line.
+/// Replays one history of a scene. Each entry of `path` is a step and an index into the scene's allowed
+/// deviations. Returns the trace and the violation, if any.
 #[must_use]
 pub fn replay(scene: &Scene, path: &[(u64, usize)]) -> (Vec<String>, Option<String>) {
     let cluster = scene_setup(scene).to_config();
     let mut world = scene.initial_world(&cluster, true);
-    let began = world.state.step_count;
-    let last = path.iter().map(|(at, _)| *at).max().unwrap_or(0);
-    let mut scratch = FingerprintBuffers::default();
+    let first_step = world.state.step_count;
+    let last = path.iter().map(|(step_number, _)| *step_number).max().unwrap_or(0);
+    let mut buffers = FingerprintBuffers::default();
     let mut chain = HashSet::new();
     let mut steps = 0;
     while world.failure.is_none() {
-        let at = world.state.step_count - began;
+        let step_number = world.state.step_count - first_step;
         let deviation = path
             .iter()
-            .find(|(when, _)| *when == at)
+            .find(|(deviation_step, _)| *deviation_step == step_number)
             .and_then(|(_, index)| scene.allowed_deviations.get(*index));
         world.step(deviation.copied());
-        check_cuts(scene, &mut world);
-        if at < last {
+        check_spared_hosts(scene, &mut world);
+        if step_number < last {
             continue;
         }
         steps += 1;
-        if !chain.insert(world.fingerprint(&mut scratch)) || steps > MAX_CHAIN {
-            become_well(&mut world, &mut scratch, &Mutex::default());
+        if !chain.insert(world.fingerprint(&mut buffers)) || steps > MAX_STEPS_TO_SETTLE {
+            check_recovery(&mut world, &mut buffers, &Mutex::default());
             break;
         }
     }
     (world.trace_lines.take().unwrap_or_default(), world.failure)
 }
 
-/// Nobody was fenced whom the scene spares.
-fn check_cuts(scene: &Scene, world: &mut ModelWorld) {
-    let is_borne = scene.fence_delay_ms > 0 && !scene.spared_hosts.is_empty();
-    if is_borne && world.state.machines.iter().all(|machine| machine.running_workloads.is_empty()) {
+/// Checks that no spared host was fenced, and that the workload kept running if the scene requires that.
+fn check_spared_hosts(scene: &Scene, world: &mut ModelWorld) {
+    let must_keep_running = scene.fence_delay_ms > 0 && !scene.spared_hosts.is_empty();
+    if must_keep_running && world.state.machines.iter().all(|machine| machine.running_workloads.is_empty()) {
         world.fail("I6: the workload has stopped in a disturbance that the settings bear".to_owned());
     }
     if let Some(host) = scene.spared_hosts.iter().find(|host| world.state.was_powered_off[**host]) {
@@ -139,50 +145,55 @@ fn check_cuts(scene: &Scene, world: &mut ModelWorld) {
     }
 }
 
-/// I4: mended, the world becomes well and stays so.
-fn become_well(world: &mut ModelWorld, scratch: &mut FingerprintBuffers, well: &Mutex<HashSet<u64>>) -> u64 {
+/// I4: repairs all faults, runs until the state repeats, and checks that the cluster has recovered. Returns
+/// the number of steps.
+fn check_recovery(
+    world: &mut ModelWorld,
+    buffers: &mut FingerprintBuffers,
+    recovering_states: &Mutex<HashSet<u64>>,
+) -> u64 {
     if !world.is_repaired() {
         world.trace(|| "=== everything is mended".to_owned());
         world.repair_all();
     }
     let mut chain = Vec::new();
-    let mut own = HashSet::new();
+    let mut this_run = HashSet::new();
     loop {
-        let print = world.fingerprint(scratch);
-        if well.lock().expect("nobody panicked").contains(&print) {
+        let fingerprint = world.fingerprint(buffers);
+        if recovering_states.lock().expect("nobody panicked").contains(&fingerprint) {
             break;
         }
-        if !own.insert(print) || chain.len() as u64 > MAX_CHAIN {
-            if let Some(lacks) = world.liveness_problem() {
-                world.fail(format!("I4: everything is mended, and for good {lacks}"));
+        if !this_run.insert(fingerprint) || chain.len() as u64 > MAX_STEPS_TO_SETTLE {
+            if let Some(problem) = world.liveness_problem() {
+                world.fail(format!("I4: everything is mended, and for good {problem}"));
                 return chain.len() as u64;
             }
             break;
         }
-        chain.push(print);
+        chain.push(fingerprint);
         world.step(None);
         if world.failure.is_some() {
             return chain.len() as u64;
         }
     }
     let steps = chain.len() as u64;
-    well.lock().expect("nobody panicked").extend(chain);
+    recovering_states.lock().expect("nobody panicked").extend(chain);
     steps
 }
 
 impl Search<'_> {
     fn begin(&self) {
         let mut world = self.scene.initial_world(&self.cluster, false);
-        if let Some(what) = world.failure.take() {
-            return self.found(what, None);
+        if let Some(violation) = world.failure.take() {
+            return self.report_failure(violation, None);
         }
-        self.follow(&mut world, &mut FingerprintBuffers::default(), 0, None);
+        self.run_until_known_state(&mut world, &mut FingerprintBuffers::default(), 0, None);
     }
 
     fn work(&self) {
         let mut world = ModelWorld::new(&self.cluster, false);
-        let mut scratch = FingerprintBuffers::default();
-        while let Some((used, job)) = self.next_job() {
+        let mut buffers = FingerprintBuffers::default();
+        while let Some((deviations_used, job)) = self.next_job() {
             for (index, deviation) in self.scene.allowed_deviations.iter().enumerate() {
                 if self.stop.load(Ordering::Relaxed) {
                     break;
@@ -191,14 +202,14 @@ impl Search<'_> {
                 if !self.scene.allows(*deviation, &world) {
                     continue;
                 }
-                let at = world.state.step_count - self.scene.setup_steps();
-                let path = Arc::new(Path { before: job.path.clone(), at, index });
+                let step_number = world.state.step_count - self.scene.setup_steps();
+                let path = Arc::new(Path { before: job.path.clone(), step_number, index });
                 world.step(Some(*deviation));
                 self.transitions.fetch_add(1, Ordering::Relaxed);
-                self.follow(&mut world, &mut scratch, used + 1, Some(&path));
+                self.run_until_known_state(&mut world, &mut buffers, deviations_used + 1, Some(&path));
             }
-            self.jobs.lock().expect("nobody panicked").working -= 1;
-            self.more.notify_all();
+            self.jobs.lock().expect("nobody panicked").busy_workers -= 1;
+            self.jobs_changed.notify_all();
         }
     }
 
@@ -208,57 +219,58 @@ impl Search<'_> {
             if self.stop.load(Ordering::Relaxed) {
                 return None;
             }
-            let many = jobs.waiting.iter().map(Vec::len).sum::<usize>() > MANY_JOBS;
-            let filled = |level: &usize| !jobs.waiting[*level].is_empty();
-            let level = if many {
-                (0..jobs.waiting.len()).rev().find(filled)
+            let is_queue_long = jobs.waiting.iter().map(Vec::len).sum::<usize>() > LONG_QUEUE_LENGTH;
+            let has_jobs = |level: &usize| !jobs.waiting[*level].is_empty();
+            let level = if is_queue_long {
+                (0..jobs.waiting.len()).rev().find(has_jobs)
             } else {
-                (0..jobs.waiting.len()).find(filled)
+                (0..jobs.waiting.len()).find(has_jobs)
             };
             if let Some(level) = level {
-                jobs.working += 1;
+                jobs.busy_workers += 1;
                 let job = jobs.waiting[level].pop()?;
                 return Some((level as u8, job));
             }
-            if jobs.working == 0 {
-                self.more.notify_all();
+            if jobs.busy_workers == 0 {
+                self.jobs_changed.notify_all();
                 return None;
             }
-            jobs = self.more.wait(jobs).expect("nobody panicked");
+            jobs = self.jobs_changed.wait(jobs).expect("nobody panicked");
         }
     }
 
-    /// Lets the world go on by itself until it comes to what was seen.
-    fn follow(
+    /// Runs the world without further deviations until it reaches a known state, and queues a job for each
+    /// new state.
+    fn run_until_known_state(
         &self,
         world: &mut ModelWorld,
-        scratch: &mut FingerprintBuffers,
-        used: u8,
+        buffers: &mut FingerprintBuffers,
+        deviations_used: u8,
         path: Option<&Arc<Path>>,
     ) {
-        let mut own = HashSet::new();
-        for _ in 0..MAX_CHAIN {
-            check_cuts(self.scene, world);
-            if let Some(what) = world.failure.take() {
-                return self.found(what, path);
+        let mut this_run = HashSet::new();
+        for _ in 0..MAX_STEPS_TO_SETTLE {
+            check_spared_hosts(self.scene, world);
+            if let Some(violation) = world.failure.take() {
+                return self.report_failure(violation, path);
             }
-            let print = world.fingerprint(scratch);
-            if self.was_seen(print, used) {
-                if own.contains(&print) {
-                    let steps = become_well(world, scratch, &self.well);
+            let fingerprint = world.fingerprint(buffers);
+            if self.was_seen(fingerprint, deviations_used) {
+                if this_run.contains(&fingerprint) {
+                    let steps = check_recovery(world, buffers, &self.recovering_states);
                     self.transitions.fetch_add(steps, Ordering::Relaxed);
-                    if let Some(what) = world.failure.take() {
-                        self.found(what, path);
+                    if let Some(violation) = world.failure.take() {
+                        self.report_failure(violation, path);
                     }
                 }
                 return;
             }
-            own.insert(print);
-            self.deepest.fetch_max(world.state.step_count - self.scene.setup_steps(), Ordering::Relaxed);
-            if used < self.bounds.max_deviations {
+            this_run.insert(fingerprint);
+            self.max_depth.fetch_max(world.state.step_count - self.scene.setup_steps(), Ordering::Relaxed);
+            if deviations_used < self.bounds.max_deviations {
                 let job = Job { snapshot: world.snapshot(), path: path.cloned() };
-                self.jobs.lock().expect("nobody panicked").waiting[usize::from(used)].push(job);
-                self.more.notify_one();
+                self.jobs.lock().expect("nobody panicked").waiting[usize::from(deviations_used)].push(job);
+                self.jobs_changed.notify_one();
             }
             if self.stop.load(Ordering::Relaxed) {
                 return;
@@ -266,19 +278,22 @@ impl Search<'_> {
             world.step(None);
             self.transitions.fetch_add(1, Ordering::Relaxed);
         }
-        self.found(format!("{MAX_CHAIN} steps without coming to a state that was seen"), path);
+        self.report_failure(
+            format!("{MAX_STEPS_TO_SETTLE} steps without coming to a state that was seen"),
+            path,
+        );
     }
 
-    fn was_seen(&self, print: u64, used: u8) -> bool {
-        let mut seen = self.seen[(print % SHARDS) as usize].lock().expect("nobody panicked");
-        match seen.get_mut(&print) {
-            Some(before) if *before <= used => true,
+    fn was_seen(&self, fingerprint: u64, deviations_used: u8) -> bool {
+        let mut seen = self.seen[(fingerprint % SHARDS) as usize].lock().expect("nobody panicked");
+        match seen.get_mut(&fingerprint) {
+            Some(before) if *before <= deviations_used => true,
             Some(before) => {
-                *before = used;
+                *before = deviations_used;
                 false
             }
             None => {
-                seen.insert(print, used);
+                seen.insert(fingerprint, deviations_used);
                 if self.states.fetch_add(1, Ordering::Relaxed) + 1 >= self.bounds.max_states {
                     self.halt();
                 }
@@ -289,20 +304,20 @@ impl Search<'_> {
 
     fn halt(&self) {
         self.stop.store(true, Ordering::Relaxed);
-        self.more.notify_all();
+        self.jobs_changed.notify_all();
     }
 
-    fn found(&self, what: String, path: Option<&Arc<Path>>) {
+    fn report_failure(&self, violation: String, path: Option<&Arc<Path>>) {
         let mut steps = Vec::new();
         let mut last = path;
         while let Some(path) = last {
-            steps.push((path.at, path.index));
+            steps.push((path.step_number, path.index));
             last = path.before.as_ref();
         }
         steps.reverse();
         let mut failure = self.failure.lock().expect("nobody panicked");
         if failure.as_ref().is_none_or(|other| other.deviations.len() > steps.len()) {
-            *failure = Some(Counterexample { violation: what, deviations: steps });
+            *failure = Some(Counterexample { violation, deviations: steps });
         }
         self.halt();
     }

@@ -1,7 +1,7 @@
-//! The world around the real engines: machines, network, witness, BMCs, and the step by which time passes.
+//! The model checker's world: the real engines, surrounded by modelled machines, network, witness and BMCs.
 //!
-//! Everything happens on a grid of [`STEP_MS`]: in each step every host looks at its clock once, in the order of ids, and what
-//! is sent arrives at once unless a deviation has put it off. All clocks read the same.
+//! Time advances in steps of [`STEP_MS`], and all clocks agree. In each step, every host gets one tick, in
+//! the order of host ids. Packets arrive at once unless an injected fault (a *deviation*) delays them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -26,15 +26,15 @@ use crate::sim::{ClusterSetup, HOST_NAMES};
 
 /// The length of a step: one heartbeat interval.
 pub(super) const STEP_MS: u64 = 100;
-/// The most packets that are kept of one way while it is held.
+/// The maximum number of packets that a link holds back.
 const MAX_HELD: usize = 3;
-/// The most inputs of one step; beyond it something spins.
+/// A step with more inputs than this is considered a livelock.
 const MAX_INPUTS: usize = 10_000;
 
-/// The witness of up to 4 hosts.
+/// The witness's decision logic, sized for up to 4 hosts.
 pub(super) type Witness = Arbiter<4, 8>;
 
-/// What reaches a node. Those of one instant are taken in the order in which they arose.
+/// An input for a host or the witness. The inputs of one step are delivered in the order of their creation.
 #[derive(Clone, Debug, Serialize)]
 pub(super) enum NodeInput {
     Packet {
@@ -84,7 +84,7 @@ impl NodeInput {
         }
     }
 
-    /// Whether it dies with the process that it is for.
+    /// Whether this input is discarded when the receiving agent process ends.
     fn dies_with_process(&self) -> bool {
         matches!(
             self,
@@ -96,7 +96,7 @@ impl NodeInput {
     }
 }
 
-/// What happens by itself later.
+/// An event that is due in a later step.
 #[derive(Clone, Debug, Serialize)]
 pub(super) enum ScheduledEvent {
     Input(NodeInput),
@@ -126,20 +126,20 @@ pub(super) enum ScheduledEvent {
     },
 }
 
-/// What becomes of what is sent on a way.
+/// What a link does with the packets that are sent over it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub(super) enum LinkState {
     #[default]
     Open,
     Cut,
-    /// Kept until it is released.
+    /// Holds packets back until they are released.
     Held,
-    /// Put off by so many steps; for one step.
+    /// Delays packets by this many steps. The link returns to `Open` at the end of the current step.
     #[serde(rename = "Late")]
     Delayed(u64),
 }
 
-/// One machine. See the simulation's for the meanings.
+/// The state of one machine. This is a reduced form of the random simulation's `SimMachine`.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct ModelMachine {
     #[serde(rename = "power")]
@@ -157,25 +157,25 @@ pub(super) struct ModelMachine {
     pub(super) incarnation: Option<Incarnation>,
     #[serde(rename = "runs")]
     pub(super) running_workloads: BTreeSet<WorkloadId>,
-    /// Its copy is open for a guest that migrates.
+    /// The standby replica is ready to accept an incoming live migration.
     #[serde(rename = "is_open")]
     pub(super) is_replica_open: bool,
-    /// When the agent comes back from a planned end.
+    /// The number of steps after a planned exit until the agent starts again.
     #[serde(rename = "back_after")]
     pub(super) agent_returns_after: Option<u64>,
-    /// Its BMC carries the next off out so many steps late.
+    /// The BMC executes the next power-off this many steps late.
     #[serde(rename = "late_off")]
     pub(super) power_off_delay: Option<u64>,
-    /// Its BMC answers the next off or reading so many steps late.
+    /// The BMC answers the next command this many steps late.
     #[serde(rename = "late_answer")]
     pub(super) bmc_answer_delay: Option<u64>,
-    /// Its BMC is not there.
+    /// The BMC ignores all commands.
     #[serde(rename = "no_bmc")]
     pub(super) is_bmc_down: bool,
-    /// The next reading of its BMC says `off`, whatever is so.
+    /// The next reading of the BMC says `off`, even if the host has power.
     #[serde(rename = "reads_off")]
     pub(super) next_reading_says_off: bool,
-    /// An order has taken its power.
+    /// The host is off because an agent powered it off.
     #[serde(rename = "is_cut")]
     pub(super) is_off_by_order: bool,
     /// The host has lost its power, and never gets it back.
@@ -186,9 +186,9 @@ pub(super) struct ModelMachine {
     pub(super) process_count: u64,
 }
 
-/// Everything but the engines.
+/// The whole state of the world except for the engines.
 #[derive(Clone, Serialize)]
-pub(super) struct Body {
+pub(super) struct WorldState {
     pub(super) now: Time,
     pub(super) machines: Vec<ModelMachine>,
     /// Hosts of different groups do not reach each other.
@@ -207,13 +207,13 @@ pub(super) struct Body {
     pub(super) scheduled_events: Vec<(Time, ScheduledEvent)>,
     #[serde(rename = "leases")]
     pub(super) witness_leases: Vec<WitnessLease>,
-    /// Of the first workload's data, if the hosts copy it, with the writes that clients know as acknowledged.
+    /// The replicas of the first workload's data. Empty if that workload is not replicated.
     #[serde(rename = "copies")]
     pub(super) replicas: Vec<ModelReplica>,
     #[serde(rename = "acknowledged")]
     pub(super) acknowledged_writes: Vec<u8>,
     pub(super) migration: Option<Migration>,
-    /// A history has one wrong reading at most.
+    /// Whether a false power reading has been injected. A history may have only one.
     pub(super) has_wrong_reading: bool,
     #[serde(skip)]
     pub(super) step_count: u64,
@@ -221,38 +221,31 @@ pub(super) struct Body {
     pub(super) was_powered_off: Vec<bool>,
 }
 
-/// A world, put down.
+/// A saved world, from which the search can continue.
 pub(super) struct WorldSnapshot {
-    body: Body,
+    state: WorldState,
     engines: Vec<Option<Vec<u8>>>,
 }
 
 /// A cluster and everything around it.
 pub(super) struct ModelWorld {
-    pub(super) state: Body,
+    pub(super) state: WorldState,
     pub(super) engines: Vec<Option<Engine>>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) queue: VecDeque<NodeInput>,
     pub(super) failure: Option<String>,
-    /// What happened, line by line, if it is told.
+    /// The trace, or `None` if tracing is off.
     pub(super) trace_lines: Option<Vec<String>>,
 }
 
-/// The timings of every scene: short, and each relation that the configuration checks holds.
+/// Returns the cluster settings for a scene. The timeouts are short, but still pass validation.
 pub(super) fn scene_setup(
-    &Scene {
-        host_count: hosts,
-        has_witness: witness,
-        has_replication: copies_data,
-        has_migrating_guest: is_guest,
-        fence_delay_ms: fence_delay,
-        ..
-    }: &Scene,
+    &Scene { host_count, has_witness, has_replication, has_migrating_guest, fence_delay_ms, .. }: &Scene,
 ) -> ClusterSetup {
     ClusterSetup {
-        fence_delay_ms: fence_delay,
-        has_guests: is_guest,
-        replica_count: if copies_data { hosts } else { 0 },
+        fence_delay_ms,
+        has_guests: has_migrating_guest,
+        replica_count: if has_replication { host_count } else { 0 },
         heartbeat_ms: STEP_MS,
         lease_ms: 4 * STEP_MS,
         suspect_ms: 410,
@@ -264,16 +257,16 @@ pub(super) fn scene_setup(
         fence_budget: 31,
         bmc_deadline_ms: 500,
         power_timeout_ms: (LONG_FAULT_STEPS + 2) * STEP_MS,
-        ..ClusterSetup::with_defaults(hosts, witness, false)
+        ..ClusterSetup::with_defaults(host_count, has_witness, false)
     }
 }
 
 impl ModelWorld {
-    /// Nothing has power yet.
-    pub(super) fn new(cluster: &Arc<Cluster>, tells: bool) -> Self {
+    /// Creates a world in which all hosts are off.
+    pub(super) fn new(cluster: &Arc<Cluster>, is_tracing: bool) -> Self {
         let hosts = cluster.hosts.len();
         let mut world = Self {
-            state: Body {
+            state: WorldState {
                 now: Time(1_000_000),
                 machines: vec![ModelMachine::default(); hosts],
                 partition_groups: vec![0; hosts],
@@ -299,7 +292,7 @@ impl ModelWorld {
             cluster: Arc::clone(cluster),
             queue: VecDeque::new(),
             failure: None,
-            trace_lines: tells.then(Vec::new),
+            trace_lines: is_tracing.then(Vec::new),
         };
         world.start_witness();
         world
@@ -309,30 +302,30 @@ impl ModelWorld {
         self.engines.len()
     }
 
-    /// Puts the world down. Only between two steps, when every action is polled.
+    /// Saves the world. Must only be called between steps, when the engines have no pending actions.
     pub(super) fn snapshot(&self) -> WorldSnapshot {
-        let put_down = |engine: &Option<Engine>| {
+        let serialize = |engine: &Option<Engine>| {
             engine.as_ref().map(|engine| postcard::to_stdvec(engine).expect("an engine is plain data"))
         };
-        WorldSnapshot { body: self.state.clone(), engines: self.engines.iter().map(put_down).collect() }
+        WorldSnapshot { state: self.state.clone(), engines: self.engines.iter().map(serialize).collect() }
     }
 
     /// Goes back to a snapshot.
     pub(super) fn restore(&mut self, snapshot: &WorldSnapshot) {
-        self.state = snapshot.body.clone();
+        self.state = snapshot.state.clone();
         self.failure = None;
         self.queue.clear();
         let cluster = &self.cluster;
-        let pick_up = |bytes: &Option<Vec<u8>>| {
+        let deserialize = |bytes: &Option<Vec<u8>>| {
             bytes.as_ref().map(|bytes| {
                 let engine: Engine = postcard::from_bytes(bytes).expect("what was written is read");
                 engine.with_cluster(Arc::clone(cluster))
             })
         };
-        self.engines = snapshot.engines.iter().map(pick_up).collect();
+        self.engines = snapshot.engines.iter().map(deserialize).collect();
     }
 
-    /// One step, with what the adversary does at its beginning.
+    /// Runs one step, starting with the injection of `deviation`.
     pub(super) fn step(&mut self, deviation: Option<Deviation>) {
         self.state.now = self.state.now.after(Duration(STEP_MS));
         self.state.step_count += 1;
@@ -341,7 +334,7 @@ impl ModelWorld {
             self.trace(|| format!("=== {deviation}"));
             self.apply_deviation(deviation);
         }
-        self.run_agenda();
+        self.run_due_events();
         self.drain_queue();
         for host in 0..self.host_count() {
             if !self.state.machines[host].is_frozen {
@@ -349,7 +342,7 @@ impl ModelWorld {
                 self.drain_queue();
             }
         }
-        for way in self
+        for link in self
             .state
             .links
             .iter_mut()
@@ -357,8 +350,8 @@ impl ModelWorld {
             .chain(&mut self.state.witness_request_links)
             .chain(&mut self.state.witness_answer_links)
         {
-            if matches!(way, LinkState::Delayed(_)) {
-                *way = LinkState::Open;
+            if matches!(link, LinkState::Delayed(_)) {
+                *link = LinkState::Open;
             }
         }
         self.replicate();
@@ -366,33 +359,33 @@ impl ModelWorld {
     }
 
     pub(super) fn trace(&mut self, line: impl FnOnce() -> String) {
-        if let Some(told) = &mut self.trace_lines {
-            told.push(format!("{:>4} {}", self.state.step_count, line()));
+        if let Some(lines) = &mut self.trace_lines {
+            lines.push(format!("{:>4} {}", self.state.step_count, line()));
         }
     }
 
-    pub(super) fn fail(&mut self, what: String) {
+    pub(super) fn fail(&mut self, violation: String) {
         if self.failure.is_none() {
-            self.trace(|| format!("FAILURE: {what}"));
-            self.failure = Some(what);
+            self.trace(|| format!("FAILURE: {violation}"));
+            self.failure = Some(violation);
         }
     }
 
-    pub(super) fn schedule(&mut self, steps: u64, later: ScheduledEvent) {
+    pub(super) fn schedule(&mut self, steps: u64, event: ScheduledEvent) {
         let at = self.state.now.after(Duration(steps * STEP_MS));
-        self.state.scheduled_events.push((at, later));
+        self.state.scheduled_events.push((at, event));
     }
 
-    fn run_agenda(&mut self) {
+    fn run_due_events(&mut self) {
         let now = self.state.now;
         let due: Vec<ScheduledEvent> = self
             .state
             .scheduled_events
             .extract_if(.., |(at, _)| *at <= now)
-            .map(|(_, later)| later)
+            .map(|(_, event)| event)
             .collect();
-        for later in due {
-            match later {
+        for event in due {
+            match event {
                 ScheduledEvent::Input(input) => self.queue.push_back(input),
                 ScheduledEvent::Boot(host) => self.boot(host),
                 ScheduledEvent::StartAgent(host) => self.start_agent(host),
@@ -406,20 +399,20 @@ impl ModelWorld {
                 ScheduledEvent::PollGuest(host) => self.poll_guest(host),
                 ScheduledEvent::MigrationEnds => self.end_migration(),
                 ScheduledEvent::LinkRestored { from, to } => self.state.links[from][to] = LinkState::Open,
-                ScheduledEvent::BmcExecutes { sender: by, order, host, command } => {
-                    self.execute_bmc_command(by, order, host, command, false)
+                ScheduledEvent::BmcExecutes { sender, order, host, command } => {
+                    self.execute_bmc_command(sender, order, host, command, false)
                 }
             }
             self.drain_queue();
         }
     }
 
-    /// Takes what arose until nothing is left.
+    /// Delivers queued inputs until none are left.
     pub(super) fn drain_queue(&mut self) {
-        let mut taken = 0;
+        let mut delivered = 0;
         while let Some(input) = self.queue.pop_front() {
-            taken += 1;
-            if taken > MAX_INPUTS {
+            delivered += 1;
+            if delivered > MAX_INPUTS {
                 return self.fail("one step does not end: something spins".to_owned());
             }
             if let Some(host) = input.host()
@@ -432,7 +425,7 @@ impl ModelWorld {
                 NodeInput::Packet { to, heartbeat } => {
                     self.with_engine(to, |engine, now| engine.handle_heartbeat(heartbeat, now));
                 }
-                NodeInput::Ask(ask) => self.witness_hears(&ask),
+                NodeInput::Ask(request) => self.deliver_to_witness(&request),
                 NodeInput::WitnessAnswer { to, answer } => {
                     self.with_engine(to, |engine, now| engine.handle_witness_answer(&answer, now))
                 }
@@ -454,14 +447,15 @@ impl ModelWorld {
         }
     }
 
-    /// What a process waited for means nothing to the next one; packets do.
+    /// Discards the answers that were meant for the agent process on `host`, which has ended. Packets are
+    /// kept, because the next process can receive them.
     pub(super) fn forget_inputs_of(&mut self, host: usize) {
-        let stale = |input: &NodeInput| input.host() == Some(host) && input.dies_with_process();
-        self.queue.retain(|input| !stale(input));
-        self.state.machines[host].deferred_inputs.retain(|input| !stale(input));
+        let is_stale = |input: &NodeInput| input.host() == Some(host) && input.dies_with_process();
+        self.queue.retain(|input| !is_stale(input));
+        self.state.machines[host].deferred_inputs.retain(|input| !is_stale(input));
         self.state
             .scheduled_events
-            .retain(|(_, later)| !matches!(later, ScheduledEvent::Input(input) if stale(input)));
+            .retain(|(_, event)| !matches!(event, ScheduledEvent::Input(input) if is_stale(input)));
     }
 
     // The network.
@@ -476,9 +470,13 @@ impl ModelWorld {
                 LinkState::Open if self.state.machines[to].is_up => self.queue.push_back(packet),
                 LinkState::Open | LinkState::Cut => {}
                 LinkState::Held => {
-                    let kept =
-                        self.state.held_packets.iter().filter(|(f, t, _)| (*f, *t) == (from, to)).count();
-                    if kept < MAX_HELD {
+                    let held_count = self
+                        .state
+                        .held_packets
+                        .iter()
+                        .filter(|(sender, receiver, _)| (*sender, *receiver) == (from, to))
+                        .count();
+                    if held_count < MAX_HELD {
                         self.state.held_packets.push((from, to, Arc::clone(heartbeat)));
                     }
                 }
@@ -487,13 +485,13 @@ impl ModelWorld {
         }
     }
 
-    pub(super) fn send_witness_request(&mut self, from: usize, ask: WitnessRequest) {
-        let ask = NodeInput::Ask(Arc::new(ask));
-        self.through(self.state.witness_request_links[from], ask);
+    pub(super) fn send_witness_request(&mut self, from: usize, request: WitnessRequest) {
+        let request = NodeInput::Ask(Arc::new(request));
+        self.send_over_link(self.state.witness_request_links[from], request);
     }
 
-    fn through(&mut self, way: LinkState, input: NodeInput) {
-        match way {
+    fn send_over_link(&mut self, link: LinkState, input: NodeInput) {
+        match link {
             LinkState::Open => self.queue.push_back(input),
             LinkState::Cut | LinkState::Held => {}
             LinkState::Delayed(steps) => self.schedule(steps, ScheduledEvent::Input(input)),
@@ -511,44 +509,50 @@ impl ModelWorld {
         }
     }
 
-    fn witness_hears(&mut self, ask: &WitnessRequest) {
+    fn deliver_to_witness(&mut self, request: &WitnessRequest) {
         let now = self.state.now;
         let Some(witness) = &mut self.state.witness else { return };
-        // This witness never forbids a cold start, which has to be safe without it. The simulation has the one that does.
-        if ask.kind == WitnessRequestKind::ColdStartConsent {
+        // This witness always consents to a cold start, because a cold start must be safe without a witness.
+        // The random simulation covers a witness that refuses.
+        if request.kind == WitnessRequestKind::ColdStartConsent {
             witness.note_reconnect(Time(0));
         }
-        let Ok(verdict) = witness.handle(ask, now) else { return };
+        let Ok(verdict) = witness.handle(request, now) else { return };
         self.trace(|| {
             format!(
                 "witness: {:?} of {} for {}: {verdict:?}",
-                ask.kind,
-                format_incarnation(ask.from),
-                format_incarnations(ask.view.iter())
+                request.kind,
+                format_incarnation(request.from),
+                format_incarnations(request.view.iter())
             )
         });
         if verdict == palisade_proto::WitnessVerdict::Granted {
-            self.check_witness_grant(ask);
+            self.check_witness_grant(request);
         }
-        // Nobody looks at the witness's life or counter.
+        // The engines ignore the witness's start id and sequence number.
         let answer = WitnessAnswer {
             witness_start_id: [0; 8],
             seq: 0,
-            requester: ask.from,
-            request_seq: ask.seq,
+            requester: request.from,
+            request_seq: request.seq,
             verdict,
         };
-        let to = ask.from.host.index();
-        self.through(self.state.witness_answer_links[to], NodeInput::WitnessAnswer { to, answer });
+        let to = request.from.host.index();
+        self.send_over_link(self.state.witness_answer_links[to], NodeInput::WitnessAnswer { to, answer });
     }
 }
 
-/// `b/1f3a`: a host's letter and enough of its life.
-pub(super) fn format_incarnation(who: Incarnation) -> String {
-    format!("{}/{:02x}{:02x}", HOST_NAMES[who.host.index() % HOST_NAMES.len()], who.id.0[0], who.id.0[1])
+/// Formats an incarnation (one run of a host) as the host's name and the start of its id, such as `b/1f3a`.
+pub(super) fn format_incarnation(incarnation: Incarnation) -> String {
+    format!(
+        "{}/{:02x}{:02x}",
+        HOST_NAMES[incarnation.host.index() % HOST_NAMES.len()],
+        incarnation.id.0[0],
+        incarnation.id.0[1]
+    )
 }
 
-pub(super) fn format_incarnations(who: impl IntoIterator<Item = Incarnation>) -> String {
-    let names: Vec<String> = who.into_iter().map(format_incarnation).collect();
+pub(super) fn format_incarnations(incarnations: impl IntoIterator<Item = Incarnation>) -> String {
+    let names: Vec<String> = incarnations.into_iter().map(format_incarnation).collect();
     format!("{{{}}}", names.join(" "))
 }

@@ -1,4 +1,8 @@
-//! Carrying out what an engine wants, as the daemon does: in order, one by one; a crash may come between any two.
+//! Carries out the engines' actions in the simulated world, in place of the real daemon.
+//!
+//! Actions are executed in order, and the agent may crash between any two. This file also models how
+//! workloads and fence devices respond. A fence device is either a BMC, which switches a host's power, or an
+//! isolation device, which cuts the host off from the network or storage.
 
 use palisade_core::Engine;
 use palisade_core::action::{DeviceOrder, EngineAction, WorkloadAction, WorkloadReport};
@@ -14,11 +18,11 @@ use super::machine::{JournaledIntent, RunPhase, SimWorkloadRun};
 use super::world::SimWorld;
 use super::{HOST_NAMES, IsolatedFrom, Micros, ms};
 
-/// What a healthy workload takes to start.
-const START_TAKES: Micros = ms(20);
+/// How long a healthy workload takes to start.
+const START_DURATION: Micros = ms(20);
 
 impl SimWorld {
-    /// One input for the agent of a host, if it runs, and everything that follows from it.
+    /// Passes one input to the engine of `host`, if its agent runs, and carries out the resulting actions.
     pub(super) fn with_engine(&mut self, host: usize, input: impl FnOnce(&mut Engine, Time)) {
         let machine = &mut self.machines[host];
         let now = machine.clock.time(self.now);
@@ -30,14 +34,14 @@ impl SimWorld {
     pub(super) fn drain_actions(&mut self, host: usize) {
         while let Some(process) = &mut self.machines[host].process {
             let Some(action) = process.engine.poll_action() else { break };
-            if let Some((left, down)) = self.machines[host].crash_after_actions {
-                if left == 0 {
+            if let Some((actions_left, downtime)) = self.machines[host].crash_after_actions {
+                if actions_left == 0 {
                     self.trace(|| format!("{}: agent dies", HOST_NAMES[host]));
-                    return self.kill_agent(host, Some(down));
+                    return self.kill_agent(host, Some(downtime));
                 }
-                self.machines[host].crash_after_actions = Some((left - 1, down));
+                self.machines[host].crash_after_actions = Some((actions_left - 1, downtime));
             }
-            self.act(host, action);
+            self.handle_action(host, action);
             if self.report.failure.is_some() {
                 return;
             }
@@ -46,13 +50,13 @@ impl SimWorld {
             && let Some(process) = &mut self.machines[host].process
         {
             let bytes = postcard::to_stdvec(&process.engine).expect("an engine is plain data");
-            let back: Engine = postcard::from_bytes(&bytes).expect("what was written is read");
-            process.engine = back.with_cluster(std::sync::Arc::clone(&self.cluster));
+            let restored: Engine = postcard::from_bytes(&bytes).expect("what was written is read");
+            process.engine = restored.with_cluster(std::sync::Arc::clone(&self.cluster));
         }
         self.check_after_input(host);
     }
 
-    fn act(&mut self, host: usize, action: EngineAction) {
+    fn handle_action(&mut self, host: usize, action: EngineAction) {
         match action {
             EngineAction::SaveState(saved) => self.machines[host].saved_state = Some(*saved),
             EngineAction::SendHeartbeat(heartbeat) => {
@@ -62,7 +66,7 @@ impl SimWorld {
                 }
                 self.send(host, &heartbeat);
             }
-            EngineAction::AskWitness(ask) => self.send_witness_request(host, *ask),
+            EngineAction::AskWitness(request) => self.send_witness_request(host, *request),
             EngineAction::PublishLeft(_) => self.relay_leave_notice(host),
             EngineAction::Record { ticket, event } => {
                 self.trace(|| format!("{}: {event}", HOST_NAMES[host]));
@@ -86,7 +90,7 @@ impl SimWorld {
                 }
                 if matches!(*event, Record::Admitted { .. }) {
                     self.machines[host].journal_says_admitted = true;
-                    // One more firewall that has to keep out whoever is cut.
+                    // The new member's firewall must also block every host that is isolated.
                     (0..self.machines.len()).for_each(|other| self.check_opened_path(other));
                 }
                 if let (Some(ticket), Some(process)) = (ticket, &mut self.machines[host].process) {
@@ -99,10 +103,10 @@ impl SimWorld {
                         }
                         _ => None,
                     };
-                    let fences = matches!(intent, Some(JournaledIntent::FenceOrder(..)));
+                    let is_fence_intent = matches!(intent, Some(JournaledIntent::FenceOrder(..)));
                     process.intents.extend(intent.map(|intent| (ticket, intent)));
                     let event = SimEvent::JournalDurable { host, process: process.id, ticket };
-                    if fences && let Some(length) = self.machines[host].freezes_at_intent.take() {
+                    if is_fence_intent && let Some(length) = self.machines[host].freezes_at_intent.take() {
                         self.freeze(host, length);
                     }
                     let slow = if !self.is_measuring() && self.rng.chance(20) { ms(400) } else { 1500 };
@@ -112,20 +116,20 @@ impl SimWorld {
             }
             EngineAction::SendDeviceOrder(order) => {
                 self.check_bmc_reachable(host, &order);
-                self.order(host, order);
+                self.send_device_order(host, order);
             }
             EngineAction::ReadDeviceVia { neighbour, order } => {
-                self.read_through(host, neighbour.index(), order)
+                self.read_via_neighbour(host, neighbour.index(), order)
             }
-            // What is on its way to a BMC cannot be called back; its answer is ignored.
+            // A command that was sent to a BMC cannot be cancelled. The engine ignores the answer.
             EngineAction::CancelDeviceOrder(_) => {}
-            EngineAction::Workload { id, action: act } => self.workload(host, id, act),
+            EngineAction::Workload { id, action } => self.handle_workload_action(host, id, action),
             EngineAction::Replica { order, .. } => self.queue_replica_order(host, order),
             EngineAction::ArmWatchdog => self.arm_watchdog(host),
             EngineAction::FeedWatchdog => self.feed_from_agent(host),
             EngineAction::DisarmWatchdog => self.machines[host].watchdog = None,
-            EngineAction::FlushDisks(asked) => self.flush_disks(host, asked),
-            // Now and then the kernel does not do it: then this life ends as well as it can.
+            EngineAction::FlushDisks(requested_at) => self.flush_disks(host, requested_at),
+            // The reboot sometimes fails, and the engine then has to cope without it.
             EngineAction::Reboot { .. } => {
                 if !self.rng.chance(200) {
                     self.trace(|| format!("{}: reboots itself", HOST_NAMES[host]));
@@ -136,71 +140,74 @@ impl SimWorld {
         }
     }
 
-    /// Who knows of whom that a fence cut its power: its prover, and whoever took the proof from somebody who knew.
-    fn note_death(&mut self, host: usize, life: &str, basis: Option<&ProofBasis>) {
+    /// Records whether `host` knows that a fence powered off the given incarnation (one run of a host). A
+    /// host knows this if it ran the fence itself, or got the proof from a host that knew.
+    fn note_death(&mut self, host: usize, incarnation_id: &str, basis: Option<&ProofBasis>) {
         let knows = match basis {
-            Some(ProofBasis::DevicesReadOff { was_already_off: was_off, .. }) => !was_off,
-            Some(ProofBasis::ReportedByPeer { reported_by: by }) => {
-                let from = HOST_NAMES.iter().position(|name| name == by);
-                from.is_some_and(|from| self.machines[from].known_fenced_incarnations.contains(life))
+            Some(ProofBasis::DevicesReadOff { was_already_off, .. }) => !was_already_off,
+            Some(ProofBasis::ReportedByPeer { reported_by }) => {
+                let from = HOST_NAMES.iter().position(|name| name == reported_by);
+                from.is_some_and(|from| {
+                    self.machines[from].known_fenced_incarnations.contains(incarnation_id)
+                })
             }
             _ => false,
         };
         if knows {
-            self.machines[host].known_fenced_incarnations.insert(life.to_owned());
+            self.machines[host].known_fenced_incarnations.insert(incarnation_id.to_owned());
         }
     }
 
     // Workloads.
 
-    fn workload(&mut self, host: usize, id: WorkloadId, act: WorkloadAction) {
+    fn handle_workload_action(&mut self, host: usize, id: WorkloadId, action: WorkloadAction) {
         self.next_step += 1;
         let (step, boot) = (self.next_step, self.machines[host].boot_count);
-        self.trace(|| format!("{}: {act:?} of w{id}", HOST_NAMES[host]));
-        if act != WorkloadAction::PollState && self.machines[host].workload_runs.contains_key(&id) {
+        self.trace(|| format!("{}: {action:?} of w{id}", HOST_NAMES[host]));
+        if action != WorkloadAction::PollState && self.machines[host].workload_runs.contains_key(&id) {
             self.check_fault_tolerated(host, "stops a workload");
         }
-        let (phase, takes) = match act {
+        let (phase, delay) = match action {
             WorkloadAction::Start => {
                 self.check_start(host, id);
                 self.check_site_of_start(host, id);
                 let slow = !self.is_measuring() && self.rng.chance(50);
-                (RunPhase::Starting, if slow { ms(self.rng.log_range(20, 3000)) } else { START_TAKES })
+                (RunPhase::Starting, if slow { ms(self.rng.log_range(20, 3000)) } else { START_DURATION })
             }
             WorkloadAction::Restart { .. } => {
                 self.check_restart(host, id);
-                (RunPhase::Starting, START_TAKES)
+                (RunPhase::Starting, START_DURATION)
             }
             WorkloadAction::Stop => (RunPhase::Stopping, ms(self.rng.log_range(5, 2000))),
             WorkloadAction::Kill => (RunPhase::Killing, ms(self.rng.log_range(1, 50))),
             WorkloadAction::PollState => return self.poll_for_guest(host, id),
             WorkloadAction::Migrate { destination: to } => return self.migrate(host, id, to.index()),
-            // No storage pauses a guest here.
+            // The simulation never pauses a guest because of its storage.
             WorkloadAction::Resume => return,
         };
         self.libvirt.note_disturbance();
         self.libvirt.end_incoming_migration(host, id);
-        let runs = self.machines[host].workload_runs.get(&id).copied();
+        let current_run = self.machines[host].workload_runs.get(&id).copied();
         let starts = phase == RunPhase::Starting;
         if !starts {
             self.close_replica(host, id);
         }
-        if starts || runs.is_some() {
-            let stray = !starts && runs.is_some_and(|run| run.is_stray);
-            let program = starts || runs.is_some_and(|run| run.has_program);
-            let address = self.keeps_address(host, id);
+        if starts || current_run.is_some() {
+            let is_stray = !starts && current_run.is_some_and(|run| run.is_stray);
+            let has_program = starts || current_run.is_some_and(|run| run.has_program);
+            let has_address = self.keeps_address(host, id);
             let run = SimWorkloadRun {
                 phase,
                 awaited_step: step,
-                is_stray: stray,
-                has_program: program,
-                has_address: address,
+                is_stray,
+                has_program,
+                has_address,
                 hangs: false,
             };
             self.machines[host].workload_runs.insert(id, run);
         }
         let fails = starts && (self.machines[host].starts_fail || self.storage.is_lost(host, id));
-        self.queue.push(self.now + takes, SimEvent::WorkloadDone { host, boot, id, step, fails });
+        self.queue.push(self.now + delay, SimEvent::WorkloadDone { host, boot, id, step, fails });
     }
 
     pub(super) fn finish_workload_step(
@@ -253,84 +260,93 @@ impl SimWorld {
 
     // BMCs.
 
-    /// The life of `victim` that `by` counts, and thus fences.
-    pub(super) fn counted_incarnation(&self, by: usize, victim: usize) -> Option<Incarnation> {
-        let engine = &self.machines[by].process.as_ref()?.engine;
+    /// Returns the live incarnation of `victim` in the electorate of `sender`. A fence by `sender` is aimed
+    /// at this incarnation.
+    pub(super) fn counted_incarnation(&self, sender: usize, victim: usize) -> Option<Incarnation> {
+        let engine = &self.machines[sender].process.as_ref()?.engine;
         let dead: Vec<Incarnation> = engine.dead_incarnations().collect();
-        let mut counted = engine.voters().iter().filter(|who| who.host.index() == victim);
-        counted.find(|who| !dead.contains(who)).copied()
+        let mut counted = engine.voters().iter().filter(|incarnation| incarnation.host.index() == victim);
+        counted.find(|incarnation| !dead.contains(incarnation)).copied()
     }
 
-    /// The request gets through if the two agents reach each other.
-    fn read_through(&mut self, by: usize, neighbour: usize, order: DeviceOrder) {
+    /// Reads a device by way of `neighbour`. The request times out unless the two agents can reach each
+    /// other.
+    fn read_via_neighbour(&mut self, sender: usize, neighbour: usize, order: DeviceOrder) {
         self.check_bmc_reachable(neighbour, &order);
-        let there = &self.machines[neighbour];
-        if there.process.is_some() && !there.is_frozen && !self.is_link_cut(by, neighbour) {
-            return self.order(by, order);
+        let neighbour_machine = &self.machines[neighbour];
+        if neighbour_machine.process.is_some()
+            && !neighbour_machine.is_frozen
+            && !self.is_link_cut(sender, neighbour)
+        {
+            return self.send_device_order(sender, order);
         }
-        let Some(process) = self.machines[by].process.as_ref().map(|process| process.id) else { return };
+        let Some(process) = self.machines[sender].process.as_ref().map(|process| process.id) else { return };
         let answer = Err(DeviceError::NoAnswer { waited_ms: 0 });
-        self.queue.push(self.now + ms(500), SimEvent::BmcAnswer { to: by, process, order: order.id, answer });
+        self.queue
+            .push(self.now + ms(500), SimEvent::BmcAnswer { to: sender, process, order: order.id, answer });
     }
 
-    fn order(&mut self, by: usize, order: DeviceOrder) {
-        let Some(process) = self.machines[by].process.as_ref().map(|process| process.id) else { return };
-        self.check_fence_order(by, &order);
-        self.check_maintenance(by, &order);
+    /// Sends an order to a fence device, and schedules its execution and its answer according to the device's
+    /// mode.
+    fn send_device_order(&mut self, sender: usize, order: DeviceOrder) {
+        let Some(process) = self.machines[sender].process.as_ref().map(|process| process.id) else { return };
+        self.check_fence_order(sender, &order);
+        self.check_maintenance(sender, &order);
         if order.command == DeviceCommand::Off {
             self.check_fault_tolerated(order.host.index(), "is fenced");
         }
-        self.note_lost_site(by);
-        let deadline = self.machines[by].clock.true_time_at(order.deadline).max(self.now);
+        self.note_lost_site(sender);
+        let deadline = self.machines[sender].clock.true_time_at(order.deadline).max(self.now);
         let victim = order.host.index();
-        // Whoever read off just before has spent nothing, also if the power came back in between.
+        // If the victim was off a moment ago, the sender may have read it as off. Such a fence does not count
+        // against the fence budget, even if the power has returned since.
         let machine = &self.machines[victim];
-        let on_for_long =
+        let was_on_for_long =
             machine.has_power && self.now >= machine.power_since + ms(self.setup.bmc_deadline_ms);
         let is_second_reading = !self.is_isolation_order(&order)
-            && self.machines[victim].bmc_readers.record_command(by, order.command);
-        let given = OrderContext {
+            && self.machines[victim].bmc_readers.record_command(sender, order.command);
+        let context = OrderContext {
             is_second_reading,
-            is_from_member: self.machines[by]
+            is_from_member: self.machines[sender]
                 .process
                 .as_ref()
                 .is_some_and(|process| process.engine.admitted()),
             issued_at: self.now,
-            sender_boot: self.machines[by].boot_count,
-            victim_boot: on_for_long.then_some(self.machines[victim].boot_count),
-            victim: self.counted_incarnation(by, victim).or(self.machines[victim].incarnation),
-            is_site_lost: self.has_lost_site_of(by, victim),
+            sender_boot: self.machines[sender].boot_count,
+            victim_boot: was_on_for_long.then_some(self.machines[victim].boot_count),
+            victim: self.counted_incarnation(sender, victim).or(self.machines[victim].incarnation),
+            is_site_lost: self.has_lost_site_of(sender, victim),
         };
         let mode = match self.is_isolation_order(&order) {
-            false if self.machines[by].unreachable_bmcs.contains(&victim) => BmcMode::Dead,
+            false if self.machines[sender].unreachable_bmcs.contains(&victim) => BmcMode::Dead,
             false => self.machines[victim].bmc.mode,
-            true if self.is_local_firewall_order(&order) => self.wall_mode(by),
-            true => self.path_mode(victim, order.command),
+            true if self.is_local_firewall_order(&order) => self.firewall_mode(sender),
+            true => self.isolation_device_mode(victim, order.command),
         };
         self.trace(|| {
-            format!("{}: orders {:?} of {} ({mode:?})", HOST_NAMES[by], order.command, HOST_NAMES[victim])
+            format!("{}: orders {:?} of {} ({mode:?})", HOST_NAMES[sender], order.command, HOST_NAMES[victim])
         });
-        let soon = ms(10);
-        let switches = matches!(order.command, DeviceCommand::Off | DeviceCommand::On);
-        // (acts after, says after, says without acting)
-        let (acts, says, instead) = match mode {
-            BmcMode::Healthy(takes) => (Some(takes / 2), Some(takes), None),
+        let latency = ms(10);
+        let is_switch_command = matches!(order.command, DeviceCommand::Off | DeviceCommand::On);
+        // `fake_answer` replaces the answer that executing the order would give.
+        let (executes_after, answers_after, fake_answer) = match mode {
+            BmcMode::Healthy(delay) => (Some(delay / 2), Some(delay), None),
             BmcMode::Dead => (None, None, None),
-            BmcMode::AnswersLost(takes) => (Some(takes), None, None),
-            BmcMode::AcksWithoutActing if switches => {
-                (None, Some(soon), Some(Ok(DeviceResponse::Acknowledged)))
+            BmcMode::AnswersLost(delay) => (Some(delay), None, None),
+            BmcMode::AcksWithoutActing if is_switch_command => {
+                (None, Some(latency), Some(Ok(DeviceResponse::Acknowledged)))
             }
-            BmcMode::ActsTwice(_) => (Some(soon / 2), Some(soon), None),
-            BmcMode::ActsLate(takes) if switches => {
-                (Some(takes), Some(soon), Some(Ok(DeviceResponse::Acknowledged)))
+            BmcMode::ActsTwice(_) => (Some(latency / 2), Some(latency), None),
+            BmcMode::ActsLate(delay) if is_switch_command => {
+                (Some(delay), Some(latency), Some(Ok(DeviceResponse::Acknowledged)))
             }
-            BmcMode::AcksWithoutActing | BmcMode::ActsLate(_) => (Some(soon / 2), Some(soon), None),
+            BmcMode::AcksWithoutActing | BmcMode::ActsLate(_) => (Some(latency / 2), Some(latency), None),
             BmcMode::AlwaysReadsOff => {
                 self.lying_bmc.has_lied = true;
                 (
                     None,
-                    Some(soon),
-                    Some(Ok(if switches {
+                    Some(latency),
+                    Some(Ok(if is_switch_command {
                         DeviceResponse::Acknowledged
                     } else {
                         DeviceResponse::Reading(DeviceReading::Off)
@@ -338,37 +354,38 @@ impl SimWorld {
                 )
             }
             BmcMode::Refusing => {
-                (None, Some(soon), Some(Err(DeviceError::Refused { code: "0xc0".to_owned() })))
+                (None, Some(latency), Some(Err(DeviceError::Refused { code: "0xc0".to_owned() })))
             }
-            BmcMode::SometimesUnknown if !switches && self.rng.chance(500) => {
-                (None, Some(soon), Some(Ok(DeviceResponse::Reading(DeviceReading::Unknown))))
+            BmcMode::SometimesUnknown if !is_switch_command && self.rng.chance(500) => {
+                (None, Some(latency), Some(Ok(DeviceResponse::Reading(DeviceReading::Unknown))))
             }
-            BmcMode::SometimesUnknown => (Some(soon / 2), Some(soon), None),
+            BmcMode::SometimesUnknown => (Some(latency / 2), Some(latency), None),
             BmcMode::WrongIdentity => {
                 let names = ["a1", "b2"].map(|name| DeviceIdentity(name.to_owned()));
                 let [expected, found] = names;
-                (None, Some(soon), Some(Err(DeviceError::WrongIdentity { expected, found })))
+                (None, Some(latency), Some(Err(DeviceError::WrongIdentity { expected, found })))
             }
         };
         if order.command == DeviceCommand::Off && matches!(mode, BmcMode::Dead) {
             self.allow_for_lost_power_off(deadline - self.now);
         }
-        let says_at = says.map(|says| self.now + says).filter(|at| *at < deadline);
-        if let Some(acts) = acts {
-            let say_at = says_at.filter(|_| instead.is_none()).unwrap_or(Micros::MAX);
+        let answer_time =
+            answers_after.map(|answers_after| self.now + answers_after).filter(|at| *at < deadline);
+        if let Some(executes_after) = executes_after {
+            let answer_at = answer_time.filter(|_| fake_answer.is_none()).unwrap_or(Micros::MAX);
             self.queue.push(
-                self.now + acts,
-                SimEvent::BmcExecutes { sender: by, process, order, context: given, answer_at: say_at },
+                self.now + executes_after,
+                SimEvent::BmcExecutes { sender, process, order, context, answer_at },
             );
         }
         if let BmcMode::ActsTwice(later) = mode
-            && switches
+            && is_switch_command
         {
-            let again =
-                SimEvent::BmcExecutes { sender: by, process, order, context: given, answer_at: Micros::MAX };
-            self.queue.push(self.now + later, again);
+            let repetition =
+                SimEvent::BmcExecutes { sender, process, order, context, answer_at: Micros::MAX };
+            self.queue.push(self.now + later, repetition);
         }
-        let answer = match (says_at, instead) {
+        let answer = match (answer_time, fake_answer) {
             (Some(at), Some(answer)) => Some((at, answer)),
             (Some(_), None) => None,
             (None, _) => {
@@ -376,51 +393,57 @@ impl SimWorld {
             }
         };
         if let Some((at, answer)) = answer {
-            self.queue.push(at, SimEvent::BmcAnswer { to: by, process, order: order.id, answer });
+            self.queue.push(at, SimEvent::BmcAnswer { to: sender, process, order: order.id, answer });
         }
     }
 
-    /// Whether an order is for what cuts a host off.
+    /// Whether `order` is for an isolation device rather than a BMC.
     pub(super) fn is_isolation_order(&self, order: &DeviceOrder) -> bool {
         let device = self.cluster.devices.get(usize::from(order.device.0));
         device.is_some_and(|device| device.effect != FenceEffect::Power)
     }
 
-    /// Whether it is about the firewall of the very host that sends it.
+    /// Whether `order` is for the sender's own firewall.
     pub(super) fn is_local_firewall_order(&self, order: &DeviceOrder) -> bool {
         self.setup.isolated_from == IsolatedFrom::Hosts && self.is_isolation_order(order)
     }
 
-    /// What a host does on itself ends with its deadline, done or not.
-    fn wall_mode(&self, by: usize) -> BmcMode {
-        let most = ms(self.setup.bmc_deadline_ms) * 9 / 10;
-        match self.machines[by].isolation_device.mode {
-            BmcMode::Healthy(takes) => BmcMode::Healthy(takes.min(most)),
-            BmcMode::AnswersLost(takes) | BmcMode::ActsLate(takes) | BmcMode::ActsTwice(takes) => {
-                BmcMode::AnswersLost(takes.min(most))
+    /// Returns how the firewall of `sender` behaves. A local command cannot take effect after its deadline,
+    /// so all delays are capped.
+    fn firewall_mode(&self, sender: usize) -> BmcMode {
+        let max_delay = ms(self.setup.bmc_deadline_ms) * 9 / 10;
+        match self.machines[sender].isolation_device.mode {
+            BmcMode::Healthy(delay) => BmcMode::Healthy(delay.min(max_delay)),
+            BmcMode::AnswersLost(delay) | BmcMode::ActsLate(delay) | BmcMode::ActsTwice(delay) => {
+                BmcMode::AnswersLost(delay.min(max_delay))
             }
             mode => mode,
         }
     }
 
-    /// What the firewall of `by` does about `victim`.
-    fn wall_acts(&mut self, by: usize, victim: usize, command: DeviceCommand) -> DeviceResponse {
+    /// Executes a command on the firewall of `sender`. `Off` blocks `victim`, and `On` unblocks it.
+    fn execute_firewall_command(
+        &mut self,
+        sender: usize,
+        victim: usize,
+        command: DeviceCommand,
+    ) -> DeviceResponse {
         match command {
             DeviceCommand::Off => {
-                self.trace(|| format!("{}: keeps {} out", HOST_NAMES[by], HOST_NAMES[victim]));
-                match self.machines[by].firewalled_hosts.insert(victim) {
+                self.trace(|| format!("{}: keeps {} out", HOST_NAMES[sender], HOST_NAMES[victim]));
+                match self.machines[sender].firewalled_hosts.insert(victim) {
                     true => DeviceResponse::Acknowledged,
                     false => DeviceResponse::AlreadyInState,
                 }
             }
             DeviceCommand::On => {
-                self.trace(|| format!("{}: lets {} through", HOST_NAMES[by], HOST_NAMES[victim]));
-                self.machines[by].firewalled_hosts.remove(&victim);
+                self.trace(|| format!("{}: lets {} through", HOST_NAMES[sender], HOST_NAMES[victim]));
+                self.machines[sender].firewalled_hosts.remove(&victim);
                 self.check_opened_path(victim);
                 DeviceResponse::Acknowledged
             }
             DeviceCommand::Read | DeviceCommand::VerifyPath => {
-                match self.machines[by].firewalled_hosts.contains(&victim) {
+                match self.machines[sender].firewalled_hosts.contains(&victim) {
                     true => DeviceResponse::Reading(DeviceReading::Off),
                     false => DeviceResponse::Reading(DeviceReading::On),
                 }
@@ -428,23 +451,26 @@ impl SimWorld {
         }
     }
 
-    /// A device opens within its deadline or never: whoever sends an opening awaits its end before a host is taken in, and whoever
-    /// coordinates after them as long (PROTOCOL, "Isolation"). A cut may come as late as it likes.
-    fn path_mode(&self, host: usize, command: DeviceCommand) -> BmcMode {
-        let most = ms(self.setup.bmc_deadline_ms) * 9 / 10;
+    /// Returns how the isolation device of `host` behaves for `command`.
+    ///
+    /// The protocol assumes that a device ends an isolation within its deadline or not at all, so the delay
+    /// of `On` is capped. `Off` may take effect arbitrarily late. See `witness/proto/PROTOCOL.md`,
+    /// "Isolation".
+    fn isolation_device_mode(&self, host: usize, command: DeviceCommand) -> BmcMode {
+        let max_delay = ms(self.setup.bmc_deadline_ms) * 9 / 10;
         match self.machines[host].isolation_device.mode {
-            BmcMode::AnswersLost(takes) | BmcMode::ActsLate(takes) | BmcMode::ActsTwice(takes)
+            BmcMode::AnswersLost(delay) | BmcMode::ActsLate(delay) | BmcMode::ActsTwice(delay)
                 if command == DeviceCommand::On =>
             {
-                BmcMode::AnswersLost(takes.min(most))
+                BmcMode::AnswersLost(delay.min(max_delay))
             }
-            BmcMode::Healthy(takes) if command == DeviceCommand::On => BmcMode::Healthy(takes.min(most)),
+            BmcMode::Healthy(delay) if command == DeviceCommand::On => BmcMode::Healthy(delay.min(max_delay)),
             mode => mode,
         }
     }
 
-    /// What the device that cuts a host's network or storage does.
-    fn path_acts(&mut self, host: usize, command: DeviceCommand) -> DeviceResponse {
+    /// Executes a command on the device that cuts the network or storage of `host`.
+    fn execute_isolation_command(&mut self, host: usize, command: DeviceCommand) -> DeviceResponse {
         let (open, from) = (self.machines[host].is_isolation_path_open, self.setup.isolated_from);
         match command {
             DeviceCommand::Off => {
@@ -466,40 +492,45 @@ impl SimWorld {
 
     pub(super) fn execute_bmc_order(
         &mut self,
-        by: usize,
+        sender: usize,
         process: u64,
         order: &DeviceOrder,
-        given: OrderContext,
-        say_at: Micros,
+        context: OrderContext,
+        answer_at: Micros,
     ) {
         let host = order.host.index();
-        // Its own firewall is gone with the boot that was told.
-        if self.is_local_firewall_order(order) && self.machines[by].boot_count != given.sender_boot {
+        // A firewall command is lost if its host has rebooted since.
+        if self.is_local_firewall_order(order) && self.machines[sender].boot_count != context.sender_boot {
             return;
         }
-        let power = self.machines[host].has_power;
-        let already = self.machines[host].bmc.rejects_redundant_switch;
+        let has_power = self.machines[host].has_power;
+        let rejects_redundant_switch = self.machines[host].bmc.rejects_redundant_switch;
         let answer = match order.command {
-            command if self.is_local_firewall_order(order) => self.wall_acts(by, host, command),
-            command if self.is_isolation_order(order) => self.path_acts(host, command),
+            command if self.is_local_firewall_order(order) => {
+                self.execute_firewall_command(sender, host, command)
+            }
+            command if self.is_isolation_order(order) => self.execute_isolation_command(host, command),
             DeviceCommand::Off | DeviceCommand::On
-                if already && power == (order.command == DeviceCommand::On) =>
+                if rejects_redundant_switch && has_power == (order.command == DeviceCommand::On) =>
             {
                 DeviceResponse::AlreadyInState
             }
             DeviceCommand::Off | DeviceCommand::On => {
-                self.begin_power_switch(host, by, order.command == DeviceCommand::On, given);
+                self.begin_power_switch(host, sender, order.command == DeviceCommand::On, context);
                 DeviceResponse::Acknowledged
             }
-            // A reading that reaches no host must not count as the true one between two errors.
-            DeviceCommand::Read | DeviceCommand::VerifyPath if say_at == Micros::MAX => return,
+            // A reading whose answer is lost is skipped. Otherwise it could use up the correct reading that
+            // must separate two periods of false readings.
+            DeviceCommand::Read | DeviceCommand::VerifyPath if answer_at == Micros::MAX => return,
             DeviceCommand::Read | DeviceCommand::VerifyPath => {
-                DeviceResponse::Reading(self.read_power(host, by, given))
+                DeviceResponse::Reading(self.read_power(host, sender, context))
             }
         };
-        if say_at != Micros::MAX {
-            self.queue
-                .push(say_at, SimEvent::BmcAnswer { to: by, process, order: order.id, answer: Ok(answer) });
+        if answer_at != Micros::MAX {
+            self.queue.push(
+                answer_at,
+                SimEvent::BmcAnswer { to: sender, process, order: order.id, answer: Ok(answer) },
+            );
         }
     }
 }

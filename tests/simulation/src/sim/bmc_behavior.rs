@@ -1,4 +1,8 @@
-//! BMCs as they are when nothing is wrong with them: slow to switch, and now and then wrong for a moment (PROTOCOL, "Assumptions").
+//! Models the normal imperfections of a BMC, the controller that switches a host's power.
+//!
+//! Even a healthy BMC takes time to switch, and may briefly report `off` for a running host. See
+//! `witness/proto/PROTOCOL.md`, "Assumptions". This file also checks the invariants I5 and I7 of that
+//! document, which concern hosts that agents have powered off.
 
 use std::collections::BTreeMap;
 
@@ -11,45 +15,45 @@ use super::event::{OrderContext, SimEvent};
 use super::world::SimWorld;
 use super::{HOST_NAMES, Micros, Rng, ms};
 
-/// What all BMCs of a cluster have in common.
+/// The behaviour that all BMCs of a cluster share.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BmcBehavior {
-    /// In ms, from an accepted order to the loss of power.
+    /// The time from an accepted order until the power is off.
     pub power_off_ms: u64,
-    /// In ms, from an accepted order to the return of power.
+    /// The time from an accepted order until the power is on.
     pub power_on_ms: u64,
-    /// So many of 1000 readings of a running host begin to say `off`.
+    /// The probability that a reading of a running host begins a period of false `off` readings.
     pub false_off_permille: u64,
 }
 
 impl BmcBehavior {
     pub(super) fn draw(mut rng: Rng) -> Self {
-        let off_takes = rng.pick(&[0, 0, 0, 100, 500, 1000, 3000, 7000, 7000, 20_000]);
-        let on_takes = off_takes * rng.pick(&[0, 4, 11]) / 4;
-        Self { power_off_ms: off_takes, power_on_ms: on_takes, false_off_permille: rng.pick(&[0, 20, 200]) }
+        let power_off_ms = rng.pick(&[0, 0, 0, 100, 500, 1000, 3000, 7000, 7000, 20_000]);
+        let power_on_ms = power_off_ms * rng.pick(&[0, 4, 11]) / 4;
+        Self { power_off_ms, power_on_ms, false_off_permille: rng.pick(&[0, 20, 200]) }
     }
 }
 
-/// What one BMC has told each host.
+/// The recent readings of one BMC, by the index of the host that asked.
 #[derive(Default)]
-pub(super) struct BmcReadingsByHost(BTreeMap<usize, Reader>);
+pub(super) struct BmcReadingsByHost(BTreeMap<usize, ReaderState>);
 
 #[derive(Default)]
-struct Reader {
-    /// The number of readings since its last order to power off.
+struct ReaderState {
+    /// The number of readings since this host's last power-off order, if it has sent one.
     readings: Option<u32>,
-    /// The end of the wrong readings, if its last reading was one.
+    /// When the current period of false readings ends. `None` if the last reading was correct.
     wrong_until: Option<Micros>,
-    /// Whether they began before that order.
+    /// Whether the current period of false readings began before the power-off order.
     was_wrong_before: bool,
-    /// Whether the last reading before that order was wrong.
+    /// Whether the last reading before the power-off order was false.
     seemed_off: bool,
 }
 
 impl BmcReadingsByHost {
     /// Counts a command. Returns whether it is the second reading after an order to power off.
-    pub(super) fn record_command(&mut self, by: usize, command: DeviceCommand) -> bool {
-        let reader = self.0.entry(by).or_default();
+    pub(super) fn record_command(&mut self, sender: usize, command: DeviceCommand) -> bool {
+        let reader = self.0.entry(sender).or_default();
         if command == DeviceCommand::Off {
             reader.was_wrong_before = reader.wrong_until.is_some();
             reader.seemed_off = reader.was_wrong_before;
@@ -63,28 +67,30 @@ impl BmcReadingsByHost {
     }
 }
 
-/// The order that has cut the power of a host.
+/// The order that powered a host off. `host` is the sender of that order.
 #[derive(Clone, Copy)]
 pub(super) struct PowerOffCause {
     host: usize,
-    given: OrderContext,
+    context: OrderContext,
 }
 
 impl SimWorld {
-    pub(super) fn read_power(&mut self, host: usize, by: usize, given: OrderContext) -> DeviceReading {
+    pub(super) fn read_power(&mut self, host: usize, sender: usize, context: OrderContext) -> DeviceReading {
         let (now, mut rng) = (self.now, self.rng.fork(self.now));
-        // The reader measures this time, and its clock may be fast.
-        let longest = ms(MAX_FALSE_OFF_DURATION.0) * 1_000_000
-            / (1_000_000 + self.setup.clock_drifts_ppm[by].max(0) as u64)
+        // The reading host measures this duration with its own clock, which may be fast.
+        let max_false_duration = ms(MAX_FALSE_OFF_DURATION.0) * 1_000_000
+            / (1_000_000 + self.setup.clock_drifts_ppm[sender].max(0) as u64)
             - ms(2);
         let machine = &mut self.machines[host];
-        let reader = machine.bmc_readers.0.entry(by).or_default();
+        let reader = machine.bmc_readers.0.entry(sender).or_default();
         reader.was_wrong_before &= reader.wrong_until.is_some() && self.setup.suspect_ms >= 1000;
-        let must_be_true = given.is_second_reading && !reader.was_wrong_before;
+        let must_be_true = context.is_second_reading && !reader.was_wrong_before;
         reader.wrong_until = match reader.wrong_until {
             _ if !machine.has_power => None,
             Some(until) => (now < until && !must_be_true).then_some(until),
-            None => rng.chance(self.setup.bmc_behavior.false_off_permille).then(|| now + rng.below(longest)),
+            None => rng
+                .chance(self.setup.bmc_behavior.false_off_permille)
+                .then(|| now + rng.below(max_false_duration)),
         };
         if reader.wrong_until.is_some() {
             self.trace(|| format!("{}: its BMC reads off for a moment", HOST_NAMES[host]));
@@ -93,68 +99,92 @@ impl SimWorld {
         if machine.has_power { DeviceReading::On } else { DeviceReading::Off }
     }
 
-    /// A BMC has accepted an order.
-    pub(super) fn begin_power_switch(&mut self, host: usize, by: usize, on: bool, given: OrderContext) {
-        match if on { self.setup.bmc_behavior.power_on_ms } else { self.setup.bmc_behavior.power_off_ms } {
-            _ if self.machines[host].has_power == on => {}
-            0 => self.finish_power_switch(host, by, on, given),
-            takes => self
+    /// Starts to switch the power of `host`, after its BMC has accepted an order.
+    pub(super) fn begin_power_switch(
+        &mut self,
+        host: usize,
+        sender: usize,
+        turn_on: bool,
+        context: OrderContext,
+    ) {
+        match if turn_on { self.setup.bmc_behavior.power_on_ms } else { self.setup.bmc_behavior.power_off_ms }
+        {
+            _ if self.machines[host].has_power == turn_on => {}
+            0 => self.finish_power_switch(host, sender, turn_on, context),
+            delay => self
                 .queue
-                .push(self.now + ms(takes), SimEvent::PowerSwitched { host, sender: by, on, context: given }),
+                .push(self.now + ms(delay), SimEvent::PowerSwitched { host, sender, on: turn_on, context }),
         }
     }
 
-    pub(super) fn finish_power_switch(&mut self, host: usize, by: usize, on: bool, given: OrderContext) {
-        if on {
+    pub(super) fn finish_power_switch(
+        &mut self,
+        host: usize,
+        sender: usize,
+        turn_on: bool,
+        context: OrderContext,
+    ) {
+        if turn_on {
             let boots_after = ms(self.rng.log_range(50, 20_000));
             self.power_on(host, boots_after);
         } else if self.machines[host].has_power {
             self.trace(|| format!("{}: power is cut", HOST_NAMES[host]));
             self.report.power_cuts += 1;
-            self.check_power_cut(host, by, given);
+            self.check_power_cut(host, sender, context);
             self.lose_power(host, None);
-            let is_in_time = self.now < given.issued_at + ms(self.setup.power_timeout_ms) * 9 / 10;
-            let is_promised =
+            let is_in_time = self.now < context.issued_at + ms(self.setup.power_timeout_ms) * 9 / 10;
+            let is_covered_by_i5 =
                 is_in_time && self.is_drift_within_bound() && !self.truth.was_fenced_by_operator(host);
-            self.machines[host].cut_by = is_promised.then_some(PowerOffCause { host: by, given });
-            // With so short a `suspect`, the wrong readings last longer than the protocol assumes, and the host passes for off before the order.
-            let reader = self.machines[host].bmc_readers.0.get(&by);
+            self.machines[host].cut_by = is_covered_by_i5.then_some(PowerOffCause { host: sender, context });
+            // With a `suspect` timeout this short, false readings last longer than the protocol assumes. The
+            // sender may then believe that the host was already off, and need not power it on again.
+            let reader = self.machines[host].bmc_readers.0.get(&sender);
             let seemed_off = self.setup.suspect_ms < 1000 && reader.is_some_and(|reader| reader.seemed_off);
-            let is_owed =
-                !seemed_off && is_in_time && self.is_drift_within_bound() && given.victim_boot.is_some();
-            self.machines[host].switched_off_by = is_owed.then_some(PowerOffCause { host: by, given });
+            let is_covered_by_i7 =
+                !seemed_off && is_in_time && self.is_drift_within_bound() && context.victim_boot.is_some();
+            self.machines[host].switched_off_by =
+                is_covered_by_i7.then_some(PowerOffCause { host: sender, context });
             self.check_one_stays_on(host);
         }
     }
 
-    /// I7: whether our order has taken the power of this host, and neither a setting nor an operator says that it stays off. Then no person
-    /// powers it on. A cluster that has also lost a host for good may lack the quorum for that.
+    /// I7: whether an agent has powered `host` off and is still obliged to power it on again. The simulated
+    /// operator leaves such a host alone, so that the test fails if no agent does it.
+    ///
+    /// There is no obligation if a setting or an operator keeps the host off. There is none either after any
+    /// host is permanently lost, because the cluster may then lack the quorum.
     pub(super) fn has_pending_power_on(&self, host: usize) -> bool {
         let machine = &self.machines[host];
-        // PROTOCOL, "Power", rule 6.
-        let is_forgotten = |by: PowerOffCause| {
-            self.machines[by.host].boot_count != by.given.sender_boot
-                && machine.seen_rejoined_by.contains(&by.host)
+        // The sender has seen the host rejoin and has rebooted since. See `witness/proto/PROTOCOL.md`,
+        // "Power", rule 6.
+        let is_forgotten = |cause: PowerOffCause| {
+            self.machines[cause.host].boot_count != cause.context.sender_boot
+                && machine.seen_rejoined_by.contains(&cause.host)
         };
-        // The sender was switched off too, or waits to join a cluster that has no quorum.
-        let is_admitted =
-            |host: usize| self.machines[host].process.as_ref().is_some_and(|it| it.engine.admitted());
-        let lacks_quorum = |it: &super::machine::SimMachine| {
-            it.process.as_ref().is_some_and(|process| {
-                process.engine.admitted() && !process.engine.is_quorate(it.clock.time(self.now))
+        // The sender cannot act if it was switched off too, or is waiting to join a cluster that has no
+        // quorum.
+        let is_admitted = |host: usize| {
+            self.machines[host].process.as_ref().is_some_and(|candidate| candidate.engine.admitted())
+        };
+        let lacks_quorum = |candidate: &super::machine::SimMachine| {
+            candidate.process.as_ref().is_some_and(|process| {
+                process.engine.admitted() && !process.engine.is_quorate(candidate.clock.time(self.now))
             })
         };
-        let is_helpless = |by: PowerOffCause| {
-            let sender = &self.machines[by.host];
+        let is_sender_unable = |cause: PowerOffCause| {
+            let sender = &self.machines[cause.host];
             (!sender.has_power && sender.switched_off_by.is_some())
                 || (self.is_repaired_for(ms(20_000))
-                    && !is_admitted(by.host)
+                    && !is_admitted(cause.host)
                     && self.machines.iter().any(lacks_quorum))
         };
-        // The other site cannot prove that the host is off, and so admits no host that reaches its BMC.
-        let waits_for_proof = |by: usize| {
-            let process = self.machines[by].process.as_ref().filter(|_| is_admitted(by));
-            process.is_some_and(|it| it.engine.voters().iter().any(|who| who.host.index() == host))
+        // The other site cannot prove that the host is off. It therefore admits no host from this site, and
+        // only those hosts could reach the BMC.
+        let waits_for_proof = |member: usize| {
+            let process = self.machines[member].process.as_ref().filter(|_| is_admitted(member));
+            process.is_some_and(|agent| {
+                agent.engine.voters().iter().any(|incarnation| incarnation.host.index() == host)
+            })
         };
         let is_out_of_reach =
             self.setup.sites.filter(|sites| sites.has_site_local_bmcs).is_some_and(|sites| {
@@ -162,7 +192,7 @@ impl SimWorld {
                     && !sites.hosts_at(sites.site_of(host), self.machines.len()).any(is_admitted)
                     && (0..self.machines.len()).any(waits_for_proof)
             });
-        machine.switched_off_by.is_some_and(|by| !is_forgotten(by) && !is_helpless(by))
+        machine.switched_off_by.is_some_and(|cause| !is_forgotten(cause) && !is_sender_unable(cause))
             && !is_out_of_reach
             && !machine.has_power
             && !machine.is_kept_off
@@ -172,31 +202,37 @@ impl SimWorld {
             && self.machines.iter().all(|machine| !machine.is_broken)
     }
 
-    /// What the next boot of this host will read in its journal.
+    /// Tracks the pending power-ons that `host` would find in its journal after a reboot.
     pub(super) fn note_pending_power_on(&mut self, host: usize, event: &Record) {
         let before = self.machines[host].journal_pending_power_on.clone();
         owed_power_on::apply_record(&mut self.machines[host].journal_pending_power_on, event, &self.cluster);
         if matches!(event, Record::View(_) | Record::Admitted(_)) {
-            for back in &before - &self.machines[host].journal_pending_power_on {
-                self.machines[back.index()].seen_rejoined_by.insert(host);
+            for rejoined in &before - &self.machines[host].journal_pending_power_on {
+                self.machines[rejoined.index()].seen_rejoined_by.insert(host);
             }
         }
     }
 
     /// I5: the agents' own orders never leave a cluster without a powered host.
     fn check_one_stays_on(&mut self, last: usize) {
-        let cut_by = |host: usize| {
-            self.machines[host].cut_by.filter(|by| self.machines[by.host].boot_count == by.given.sender_boot)
+        let cause_of = |host: usize| {
+            self.machines[host]
+                .cut_by
+                .filter(|cause| self.machines[cause.host].boot_count == cause.context.sender_boot)
         };
-        let orders = std::iter::successors(cut_by(last), |by| cut_by(by.host));
+        let orders = std::iter::successors(cause_of(last), |cause| cause_of(cause.host));
         let orders: Vec<PowerOffCause> = orders.take(self.machines.len() + 1).collect();
-        let first =
-            orders.iter().map(|by| by.given.issued_at).min().filter(|_| orders.len() > self.machines.len());
-        // A host that has failed since then may have been the one that was to stay on.
+        let first_order_at = orders
+            .iter()
+            .map(|cause| cause.context.issued_at)
+            .min()
+            .filter(|_| orders.len() > self.machines.len());
+        // The agents are not to blame if a host failed by itself after the first order, because that host may
+        // have been meant to stay on.
         let is_off = |machine: &super::machine::SimMachine| {
-            !machine.has_power && (machine.cut_by.is_some() || Some(machine.power_lost_at) < first)
+            !machine.has_power && (machine.cut_by.is_some() || Some(machine.power_lost_at) < first_order_at)
         };
-        if first.is_some() && self.machines.iter().all(is_off) {
+        if first_order_at.is_some() && self.machines.iter().all(is_off) {
             self.fail(format!("I5: the hosts have powered each other off, {} last", HOST_NAMES[last]));
         }
     }

@@ -1,4 +1,4 @@
-//! What can happen next, and the queue that says when.
+//! The events of the discrete-event simulation, and the queue that orders them by time.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -10,25 +10,28 @@ use palisade_proto::{Heartbeat, Incarnation, WitnessAnswer, WitnessRequest, Work
 
 use super::Micros;
 
-/// When an order was given, and what it was about then.
+/// The circumstances in which an order was sent to a fence device. The checks need these when the device
+/// executes the order, which may be much later.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OrderContext {
     pub(super) issued_at: Micros,
-    /// The boot of who gave it.
+    /// The sender's boot count.
     pub(super) sender_boot: u64,
-    /// The boot of its victim, if that had power.
+    /// The victim's boot count, or `None` if the victim was off or had only just been powered on.
     pub(super) victim_boot: Option<u64>,
-    /// The life that was to lose its power: the one that the orderer counts, otherwise the one that was there.
+    /// The incarnation (run of the victim) that the order was aimed at. This is the one in the sender's
+    /// electorate, or else the one that was running.
     pub(super) victim: Option<Incarnation>,
-    /// Whether the orderer had lost all hosts of the victim's site.
+    /// Whether the sender had lost contact with all hosts at the victim's site.
     pub(super) is_site_lost: bool,
-    /// Whether the orderer was a member.
+    /// Whether the sender was a member.
     pub(super) is_from_member: bool,
     /// Whether it is the second reading after an order to power off.
     pub(super) is_second_reading: bool,
 }
 
-/// One event. Those for a process name it, and die with it.
+/// A simulated event. An event with a `process` or `boot` field is ignored if that agent process or boot has
+/// ended.
 #[derive(Clone, Debug)]
 pub(super) enum SimEvent {
     Packet {
@@ -40,7 +43,7 @@ pub(super) enum SimEvent {
         to: usize,
         answer: WitnessAnswer,
     },
-    /// Through the broker: this life has left.
+    /// The broker relays the news that an incarnation has left the cluster.
     LeaveNotice {
         to: usize,
         incarnation: Incarnation,
@@ -54,7 +57,7 @@ pub(super) enum SimEvent {
         process: u64,
         ticket: JournalTicket,
     },
-    /// A BMC carries a command out: the moment of truth.
+    /// A fence device executes an order. An `answer_at` of `Micros::MAX` means that no answer is sent.
     BmcExecutes {
         sender: usize,
         process: u64,
@@ -62,7 +65,7 @@ pub(super) enum SimEvent {
         context: OrderContext,
         answer_at: Micros,
     },
-    /// A slow BMC has finished.
+    /// A slow BMC has finished switching the power.
     PowerSwitched {
         host: usize,
         sender: usize,
@@ -82,7 +85,7 @@ pub(super) enum SimEvent {
         step: u64,
         fails: bool,
     },
-    /// A look that the engine has ordered is over.
+    /// A poll of a VM's state has finished.
     GuestPolled {
         host: usize,
         process: u64,
@@ -96,7 +99,7 @@ pub(super) enum SimEvent {
         host: usize,
         boot: u64,
     },
-    /// A feed comes after the deadline, and so many more follow.
+    /// The watchdog is fed after its deadline, and `extra_feeds` more feeds will follow.
     LateWatchdogFeed {
         host: usize,
         boot: u64,
@@ -107,7 +110,7 @@ pub(super) enum SimEvent {
         boot: u64,
         feed_id: u64,
     },
-    /// An order about a copy arrives, or a report.
+    /// An order for the host's replica, or a report from that replica, is due.
     ReplicaMessage {
         host: usize,
     },
@@ -149,12 +152,12 @@ pub(super) enum SimEvent {
     BrokerRestored,
     Fault(usize),
     CheckLiveness,
-    /// An open forecast is compared with the world.
+    /// Compares a pending forecast with the actual state.
     CompareForecast,
 }
 
 impl SimEvent {
-    /// The machine that must not be frozen for this to happen.
+    /// Returns the host that handles this event. The event is deferred while that host is frozen.
     pub(super) fn required_host(&self) -> Option<usize> {
         match self {
             Self::Packet { to, .. }
@@ -215,7 +218,7 @@ impl Ord for Entry {
     }
 }
 
-/// Events by time; those of one instant in the order in which they were put in.
+/// A priority queue of events. Simultaneous events are returned in insertion order.
 #[derive(Default)]
 pub(super) struct EventQueue {
     heap: BinaryHeap<Reverse<Entry>>,
@@ -228,7 +231,7 @@ impl EventQueue {
         self.heap.push(Reverse(Entry { at, serial: self.serial, event }));
     }
 
-    /// The next event, unless it is later than `until`.
+    /// Removes and returns the next event, unless it is later than `until`.
     pub(super) fn pop(&mut self, until: Micros) -> Option<(Micros, SimEvent)> {
         self.heap.peek().filter(|Reverse(next)| next.at <= until)?;
         self.heap.pop().map(|Reverse(entry)| (entry.at, entry.event))

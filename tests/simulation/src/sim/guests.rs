@@ -1,4 +1,7 @@
-//! Workloads that are virtual machines. A live migration makes one arrive on a host whose agent has not started it, so the agents look for it.
+//! Models libvirt and the live migration of VMs (*guests*).
+//!
+//! A migrated guest arrives on a host whose agent has not started it, so agents have to poll for it. This
+//! file also checks that such polling comes to an end.
 
 use std::collections::BTreeMap;
 
@@ -12,70 +15,72 @@ use super::timeline::add_mixed_faults;
 use super::world::SimWorld;
 use super::{ClusterSetup, HOST_NAMES, Micros, Rng, ms};
 
-/// A host that looks for one guest more often than this while nothing happens is in a loop with another host.
-const LOOKS_MAX: u32 = 12;
+/// If a host polls one guest more often than this while nothing changes, two hosts are triggering each
+/// other's polls in a loop.
+const MAX_IDLE_POLLS: u32 = 12;
 const NOTICED_WITHIN_MS: u64 = 900;
 
-/// What libvirt does on all machines.
+/// The state of libvirt on all machines.
 #[derive(Debug, Default)]
 pub(super) struct SimLibvirt {
     migrations: Vec<Migration>,
-    /// By host and guest, since the last fault and the last order that changes the guest.
-    looks: BTreeMap<(usize, WorkloadId), u32>,
+    /// The number of polls by host and guest, since the last fault or the last change to any guest.
+    poll_count: BTreeMap<(usize, WorkloadId), u32>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Migration {
     id: WorkloadId,
     step: u64,
-    /// Each host with its boot.
+    /// The source and the destination, each as a host index and that host's boot count.
     from: (usize, u64),
     to: (usize, u64),
 }
 
-/// Operators move, stop and drain, and in half of the histories anything else happens too.
+/// Adds operator commands that move, stop and drain. Half of the histories also get mixed faults.
 pub(super) fn add_guest_faults(
     rng: &mut Rng,
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     for _ in 0..rng.range(2, 8) {
-        let (on, host, workload) =
+        let (issued_on, host, workload) =
             (rng.index(setup.host_count), rng.index(setup.host_count), rng.index(setup.workload_count));
-        let (at, later) = (begin + rng.below(length), ms(rng.log_range(100, 15_000)));
+        let (at, duration) = (begin + rng.below(length), ms(rng.log_range(100, 15_000)));
         match rng.below(4) {
-            0 => line.extend([(at, false), (at + later, true)].map(|(at, run)| {
-                (at, Fault::OperatorSetsDesired { issued_on: on, workload, should_run: run })
+            0 => timeline.extend([(at, false), (at + duration, true)].map(|(at, should_run)| {
+                (at, Fault::OperatorSetsDesired { issued_on, workload, should_run })
             })),
-            1 => line.extend(
-                [(at, true), (at + later, false)]
-                    .map(|(at, drain)| (at, Fault::OperatorDrains { issued_on: on, host, drain })),
+            1 => timeline.extend(
+                [(at, true), (at + duration, false)]
+                    .map(|(at, drain)| (at, Fault::OperatorDrains { issued_on, host, drain })),
             ),
-            _ => line.extend(
+            _ => timeline.extend(
                 (0..setup.host_count)
-                    .map(|on| (at, Fault::OperatorMoves { issued_on: on, workload, to: None })),
+                    .map(|issued_on| (at, Fault::OperatorMoves { issued_on, workload, to: None })),
             ),
         }
     }
     if rng.chance(500) {
-        add_mixed_faults(rng, setup, begin, length, line);
+        add_mixed_faults(rng, setup, begin, length, timeline);
     }
 }
 
 impl SimLibvirt {
-    /// Something has happened that is a reason to look.
+    /// Resets the poll counts, because the hosts now have a legitimate reason to poll.
     pub(super) fn note_disturbance(&mut self) {
-        self.looks.clear();
+        self.poll_count.clear();
     }
 
-    /// A start, a stop or a kill on a host ends the process that receives the guest there.
+    /// Ends the process that is receiving the guest on `host`, as any start, stop or kill there does. The
+    /// impossible boot count makes the migration fail.
     pub(super) fn end_incoming_migration(&mut self, host: usize, id: WorkloadId) {
         self.migrations
             .iter_mut()
-            .filter(|one| one.id == id && one.to.0 == host)
-            .for_each(|one| one.to.1 = u64::MAX);
+            .filter(|migration| migration.id == id && migration.to.0 == host)
+            .for_each(|migration| migration.to.1 = u64::MAX);
     }
 }
 
@@ -85,76 +90,82 @@ impl SimWorld {
         self.libvirt
             .migrations
             .iter()
-            .any(|one| one.id == id && one.to == (host, self.machines[host].boot_count))
+            .any(|migration| migration.id == id && migration.to == (host, self.machines[host].boot_count))
     }
 
     pub(super) fn poll_for_guest(&mut self, host: usize, id: WorkloadId) {
-        let looks = self.libvirt.looks.entry((host, id)).or_default();
-        *looks += 1;
-        if *looks > LOOKS_MAX {
+        let poll_count = self.libvirt.poll_count.entry((host, id)).or_default();
+        *poll_count += 1;
+        if *poll_count > MAX_IDLE_POLLS {
             self.fail(format!(
                 "{} looks for w{id} again and again, although nothing happens",
                 HOST_NAMES[host]
             ));
         }
-        self.see_soon(host, id, 400);
+        self.schedule_poll(host, id, 400);
     }
 
-    /// The agent's shell looks at a guest on an order, and whenever libvirt has changed the guest.
-    fn see_soon(&mut self, host: usize, id: WorkloadId, within_ms: u64) {
+    /// Schedules a poll of a guest. The real agent polls when the engine asks for it, and whenever libvirt
+    /// reports a change.
+    fn schedule_poll(&mut self, host: usize, id: WorkloadId, within_ms: u64) {
         let Some(process) = self.machines[host].process.as_ref().map(|process| process.id) else { return };
         let takes = ms(self.rng.log_range(5, within_ms));
         self.queue.push(self.now + takes, SimEvent::GuestPolled { host, process, id });
     }
 
     pub(super) fn report_guest_state(&mut self, host: usize, process: u64, id: WorkloadId) {
-        let is_busy =
-            self.machines[host].workload_runs.get(&id).is_some_and(|run| run.phase != RunPhase::Running);
+        let is_busy = self.machines[host]
+            .workload_runs
+            .get(&id)
+            .is_some_and(|workload_run| workload_run.phase != RunPhase::Running);
         if self.is_current_process(host, process)
             && !is_busy
-            && let Some(seen) = self.poll_workload(host, id)
+            && let Some(run_state) = self.poll_workload(host, id)
         {
             self.with_engine(host, |engine, now| {
-                engine.handle_workload_report(id, WorkloadReport::StateObserved(seen), now)
+                engine.handle_workload_report(id, WorkloadReport::StateObserved(run_state), now)
             });
         }
     }
 
-    /// The agent's shell does not look at a guest while it works on it.
+    /// Whether the guest is being migrated away from `host`. The real agent does not poll a guest during that
+    /// time.
     pub(super) fn is_migrating_from(&self, host: usize, id: WorkloadId) -> bool {
         self.libvirt
             .migrations
             .iter()
-            .any(|one| one.id == id && one.from == (host, self.machines[host].boot_count))
+            .any(|migration| migration.id == id && migration.from == (host, self.machines[host].boot_count))
     }
 
     pub(super) fn migrate(&mut self, host: usize, id: WorkloadId, to: usize) {
         let (step, with_boot) = (self.next_step, |host: usize| (host, self.machines[host].boot_count));
         self.libvirt.migrations.push(Migration { id, step, from: with_boot(host), to: with_boot(to) });
-        self.machines[host].workload_runs.entry(id).and_modify(|run| run.awaited_step = step);
-        self.see_soon(to, id, NOTICED_WITHIN_MS);
+        self.machines[host]
+            .workload_runs
+            .entry(id)
+            .and_modify(|workload_run| workload_run.awaited_step = step);
+        self.schedule_poll(to, id, NOTICED_WITHIN_MS);
         let takes = ms(self.rng.log_range(50, 8000));
         self.queue.push(self.now + takes, SimEvent::MigrationEnds { step });
     }
 
     pub(super) fn end_migration(&mut self, step: u64) {
-        let Some(place) = self.libvirt.migrations.iter().position(|one| one.step == step) else { return };
-        let Migration { id, from: (from, boot), to: (to, its_boot), .. } =
-            self.libvirt.migrations.remove(place);
+        let Some(index) = self.libvirt.migrations.iter().position(|migration| migration.step == step) else {
+            return;
+        };
+        let Migration { id, from: (from, boot), to: (to, destination_boot), .. } =
+            self.libvirt.migrations.remove(index);
         self.libvirt.note_disturbance();
-        self.see_soon(to, id, NOTICED_WITHIN_MS);
+        self.schedule_poll(to, id, NOTICED_WITHIN_MS);
         if self.machines[from].boot_count == boot && !self.machines[from].workload_runs.contains_key(&id) {
             return self.with_engine(from, |engine, now| {
                 engine.handle_workload_report(id, WorkloadReport::Stopped, now)
             });
         }
         // A kill has ended the migration, or the host is gone.
-        let Some(run) = self.machines[from]
-            .workload_runs
-            .get(&id)
-            .copied()
-            .filter(|run| run.awaited_step == step && self.machines[from].boot_count == boot)
-        else {
+        let Some(workload_run) = self.machines[from].workload_runs.get(&id).copied().filter(|workload_run| {
+            workload_run.awaited_step == step && self.machines[from].boot_count == boot
+        }) else {
             return;
         };
         let is_up = |host: usize| {
@@ -165,7 +176,7 @@ impl SimWorld {
         };
         let can_arrive = is_up(from)
             && is_up(to)
-            && self.machines[to].boot_count == its_boot
+            && self.machines[to].boot_count == destination_boot
             && !self.machines[to].workload_runs.contains_key(&id);
         let report = if can_arrive
             && self.hear_each_other(from, to)
@@ -173,7 +184,7 @@ impl SimWorld {
             && self.try_hand_over_disks(id, from, to)
         {
             self.machines[from].workload_runs.remove(&id);
-            self.machines[to].workload_runs.insert(id, SimWorkloadRun { awaited_step: 0, ..run });
+            self.machines[to].workload_runs.insert(id, SimWorkloadRun { awaited_step: 0, ..workload_run });
             WorkloadReport::Stopped
         } else {
             WorkloadReport::MigrationFailed("drawn".to_owned())
@@ -184,16 +195,18 @@ impl SimWorld {
         self.with_engine(from, |engine, now| engine.handle_workload_report(id, report, now));
     }
 
-    /// The memory of a guest takes the same network as the heartbeats.
+    /// Whether each host has the other in its view. A migration uses the same network as the heartbeats.
     fn hear_each_other(&self, one: usize, other: usize) -> bool {
-        let stands_with = |host: usize, other: usize| {
+        let has_in_view = |host: usize, other: usize| {
             let engine = self.machines[host].process.as_ref().map(|process| &process.engine);
-            engine.is_some_and(|engine| engine.view().iter().any(|who| who.host.index() == other))
+            engine.is_some_and(|engine| {
+                engine.view().iter().any(|incarnation| incarnation.host.index() == other)
+            })
         };
-        stands_with(one, other) && stands_with(other, one)
+        has_in_view(one, other) && has_in_view(other, one)
     }
 
-    /// What a look finds of a workload that a machine does not run.
+    /// Returns the result of polling a workload that is not running on `host`.
     pub(super) fn state_when_not_running(&self, host: usize, id: WorkloadId) -> WorkloadRunState {
         if self.is_arriving(host, id) { WorkloadRunState::Paused } else { WorkloadRunState::Stopped }
     }

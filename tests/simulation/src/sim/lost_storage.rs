@@ -1,4 +1,8 @@
-//! Any subset of the hosts loses the storage of the guests with an even id. The reaction must never cost the quorum or exceed the budget.
+//! Simulates hosts that lose the shared storage of their VMs (*guests*). Only guests with an even id use this
+//! storage.
+//!
+//! A host whose storage hangs cannot kill its guests, so it *withdraws*: it gives up its membership in order
+//! to be fenced. However many hosts are affected, this must never cost the quorum or exceed the fence budget.
 
 use std::collections::BTreeMap;
 
@@ -16,58 +20,59 @@ use super::{ClusterSetup, HOST_NAMES, Micros, Rng, ms};
 /// The shortest `storage_timeout` that a configuration accepts.
 pub(super) const STORAGE_TIMEOUT_MS: u64 = 20_000;
 const READ_INTERVAL: Micros = ms(2000);
-/// The cluster stands, and its guests run.
-const BEGIN: Micros = ms(15_000);
+/// By this time the cluster has formed and its guests are running.
+const FAULTS_START: Micros = ms(15_000);
 
 /// The state of the shared storage on each host.
 #[derive(Debug, Default)]
 pub(super) struct SimStorage {
-    /// The hosts that have lost it, each with whether it hangs there or returns errors.
+    /// The hosts that have lost the storage. The value is `true` if accesses hang, and `false` if they fail.
     losses: BTreeMap<usize, bool>,
-    /// Each host that has withdrawn for its fence, with its boot and the time.
+    /// The host index, boot count and time of each withdrawal.
     withdrawals: Vec<(usize, u64, Micros)>,
     /// The history has faults that can cost a quorum or spend the budget by themselves.
     pub(super) has_other_faults: bool,
 }
 
-/// Half of the histories have only faults that are harmless on their own.
+/// Whether the history of `seed` also gets mixed faults. The other half of the histories only adds faults
+/// that are harmless on their own.
 pub(super) fn has_other_faults(seed: u64) -> bool {
     seed % 4 >= 2
 }
 
-/// When the hosts boot, and which of them lose the storage.
+/// Draws the boot time of each host, and a timeline in which some hosts lose the storage.
 pub(super) fn draw_timeline(
     rng: &mut Rng,
     setup: &ClusterSetup,
     has_other_faults: bool,
 ) -> (Vec<Micros>, FaultTimeline) {
-    let mut line = FaultTimeline::new();
+    let mut timeline = FaultTimeline::new();
     let length = ms(rng.range(30_000, 200_000));
-    let share = rng.pick(&[300, 600, 600, 1000]);
+    let affected_permille = rng.pick(&[300, 600, 600, 1000]);
     let spread = ms(rng.pick(&[1, 1, 500, 30_000]));
     for host in 0..setup.host_count {
-        if rng.chance(share) {
-            let at = BEGIN + rng.below(spread);
-            line.push((at, Fault::StorageLost { host, hangs: rng.chance(800) }));
+        if rng.chance(affected_permille) {
+            let at = FAULTS_START + rng.below(spread);
+            timeline.push((at, Fault::StorageLost { host, hangs: rng.chance(800) }));
             if rng.chance(400) {
-                line.push((at + rng.below(length), Fault::StorageReturns { host }));
+                timeline.push((at + rng.below(length), Fault::StorageReturns { host }));
             }
         }
         if rng.chance(150) {
-            line.push((BEGIN, Fault::BmcModeChanges { host, mode: BmcMode::Dead }));
+            timeline.push((FAULTS_START, Fault::BmcModeChanges { host, mode: BmcMode::Dead }));
         }
         if setup.has_witness && rng.chance(150) {
-            line.push((BEGIN, Fault::WitnessLinkCut { host, is_cut: true }));
+            timeline.push((FAULTS_START, Fault::WitnessLinkCut { host, is_cut: true }));
         }
     }
     if has_other_faults {
-        // They strike at about the time at which the first host withdraws.
-        add_mixed_faults(rng, setup, BEGIN + ms(STORAGE_TIMEOUT_MS - 2000), ms(10_000), &mut line);
+        // The extra faults occur around the time at which the first host withdraws.
+        add_mixed_faults(rng, setup, FAULTS_START + ms(STORAGE_TIMEOUT_MS - 2000), ms(10_000), &mut timeline);
     }
-    line.retain(|(at, _)| *at < BEGIN + length);
-    line.push((BEGIN + length, Fault::RepairAll { dead_for_good: None }));
-    line.sort_by_key(|(at, _)| *at);
-    ((0..setup.host_count).map(|_| rng.below(ms(300))).collect(), line)
+    timeline.retain(|(at, _)| *at < FAULTS_START + length);
+    timeline.push((FAULTS_START + length, Fault::RepairAll { dead_for_good: None }));
+    timeline.sort_by_key(|(at, _)| *at);
+    ((0..setup.host_count).map(|_| rng.below(ms(300))).collect(), timeline)
 }
 
 impl SimStorage {
@@ -84,7 +89,7 @@ impl SimStorage {
         id.0.is_multiple_of(2) && self.losses.contains_key(&host)
     }
 
-    /// Whether the host keeps the writes of this guest, so that no kill ends it.
+    /// Whether the guest's writes hang on this host, which makes the guest impossible to kill.
     pub(super) fn hangs(&self, host: usize, id: WorkloadId) -> bool {
         self.is_lost(host, id) && self.losses[&host]
     }
@@ -131,18 +136,19 @@ impl SimWorld {
         }
     }
 
-    /// SAFE-8: no host withdraws while the budget is spent by hosts that have withdrawn, and have been reset since.
+    /// SAFE-8: no host may withdraw while earlier withdrawals that ended in a reset have used up the fence
+    /// budget.
     pub(super) fn check_withdrawal(&mut self, host: usize, event: &Record) {
         if !matches!(event, Record::SelfFenced(fenced) if fenced.reason.contains("lost the storage")) {
             return;
         }
         // A little less than the hosts' window, because their clocks drift.
         let window = ms(self.setup.budget_window_ms) * 9 / 10;
-        let counts = |(other, boot, at): &&(usize, u64, Micros)| {
+        let uses_budget = |(other, boot, at): &&(usize, u64, Micros)| {
             let was_reset = self.machines[*other].boot_count != *boot || !self.machines[*other].is_up;
             was_reset && self.now < at + window
         };
-        let spent = self.storage.withdrawals.iter().filter(counts).count() as u64;
+        let spent = self.storage.withdrawals.iter().filter(uses_budget).count() as u64;
         if spent >= self.setup.fence_budget && !self.storage.has_other_faults {
             self.fail(format!(
                 "SAFE-8: {} withdraws, although {spent} hosts were just fenced",

@@ -1,5 +1,8 @@
-//! A BMC that lies beyond the assumptions: it reads `off` while its host runs, for as long as it likes. No invariant holds then. What must
-//! hold is that the damage is reported, and that it ends (PROTOCOL, "Split brain").
+//! Simulates a BMC that violates the protocol's assumptions, by reporting `off` indefinitely while its host
+//! runs.
+//!
+//! No invariant can hold in that case, and a workload may run twice. The cluster must still report this split
+//! brain, and end it once the network is repaired. See `witness/proto/PROTOCOL.md`, "Split brain".
 
 use super::faults::{BmcMode, Fault, FaultTimeline};
 use super::machine::RunPhase;
@@ -7,10 +10,10 @@ use super::plots::isolate;
 use super::world::SimWorld;
 use super::{ClusterSetup, Micros, Rng, ms};
 
-/// From the repair of the network until nothing runs twice.
-const ENDS_WITHIN: Micros = ms(3000);
+/// The time allowed from the repair of the network until no workload runs twice.
+const SPLIT_BRAIN_DEADLINE: Micros = ms(3000);
 
-/// What has come of the lies so far.
+/// The consequences of the false readings so far.
 #[derive(Default)]
 pub(super) struct LyingBmcState {
     pub(super) has_lied: bool,
@@ -18,26 +21,28 @@ pub(super) struct LyingBmcState {
     ran_twice_at_repair: bool,
 }
 
-/// One host is cut off. Either the others take it for fenced, or it boots and takes them for off.
+/// Cuts one host off. Either the other hosts wrongly believe that they have fenced it, or it reboots and
+/// wrongly reads them as off.
 pub(super) fn add_lying_bmc(
     rng: &mut Rng,
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     let (host, at) = (rng.index(setup.host_count), begin + rng.below(ms(1000)));
-    let boots = rng.chance(700);
+    let reboots = rng.chance(700);
     for other in 0..setup.host_count {
-        let mode = if (other == host) == boots { BmcMode::Healthy(ms(10)) } else { BmcMode::AlwaysReadsOff };
-        line.push((at, Fault::BmcModeChanges { host: other, mode }));
+        let mode =
+            if (other == host) == reboots { BmcMode::Healthy(ms(10)) } else { BmcMode::AlwaysReadsOff };
+        timeline.push((at, Fault::BmcModeChanges { host: other, mode }));
     }
-    isolate(setup, at, begin + length, host, line);
-    if boots {
-        line.push((at, Fault::WitnessLinkCut { host, is_cut: true }));
-        line.push((at, Fault::PowerLoss { host, back_after: Some(ms(500)) }));
+    isolate(setup, at, begin + length, host, timeline);
+    if reboots {
+        timeline.push((at, Fault::WitnessLinkCut { host, is_cut: true }));
+        timeline.push((at, Fault::PowerLoss { host, back_after: Some(ms(500)) }));
     } else {
-        line.push((
+        timeline.push((
             at + rng.below(ms(setup.lease_ms)),
             Fault::Freeze { host, duration: begin + length - at },
         ));
@@ -45,9 +50,9 @@ pub(super) fn add_lying_bmc(
 }
 
 impl SimWorld {
-    /// Whether a broken invariant is the fault of the BMC.
+    /// Whether a lying BMC currently excuses violations of the invariants.
     pub(super) fn is_misled_by_bmc(&self) -> bool {
-        self.lying_bmc.has_lied && !self.is_repaired_for(ENDS_WITHIN)
+        self.lying_bmc.has_lied && !self.is_repaired_for(SPLIT_BRAIN_DEADLINE)
     }
 
     pub(super) fn note_double_run_at_repair(&mut self) {
@@ -58,7 +63,7 @@ impl SimWorld {
         if self.lying_bmc.has_lied && self.runs_twice() {
             self.fail(format!(
                 "Split brain: a workload still runs twice, {} s after the repair",
-                ENDS_WITHIN / 1_000_000
+                SPLIT_BRAIN_DEADLINE / 1_000_000
             ));
         }
         if self.lying_bmc.has_lied && self.lying_bmc.ran_twice_at_repair && !self.lying_bmc.was_reported {

@@ -1,4 +1,7 @@
-//! One machine: its power, its boot, its `/run`, its watchdog, its BMC, the workloads that run on it, and the agent's process.
+//! The state of one simulated machine: its power, clock, agent process, workloads, watchdog and fence
+//! devices.
+//!
+//! The tags I5 and I7 refer to the invariants in `witness/proto/PROTOCOL.md`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,12 +18,12 @@ use super::faults::BmcMode;
 use super::probe_failures::PROBE_COUNT;
 use super::{DriftingClock, Micros, ms};
 
-/// What a workload does on a machine. Present from the moment its start is ordered until its stop is done.
+/// The phase of a workload on one machine, from the order to start it until it has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RunPhase {
     Starting,
     Running,
-    /// Its start has failed, and the agent's shell ends what is left of it.
+    /// The start has failed, and the agent is removing what is left of the workload.
     CleaningUp,
     Stopping,
     Killing,
@@ -29,137 +32,139 @@ pub(super) enum RunPhase {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SimWorkloadRun {
     pub(super) phase: RunPhase,
-    /// Which order's end is awaited.
+    /// The id of the operation in progress. Completion events with another id are stale.
     pub(super) awaited_step: u64,
-    /// The machine started it by itself: what else runs at the same time is not the agents' doing.
+    /// The workload was started without the agent, so a second instance is not the cluster's fault.
     pub(super) is_stray: bool,
-    /// Its program runs, or may.
+    /// The workload's program may be running.
     pub(super) has_program: bool,
-    /// The machine has its address. Its kernel answers for it, also while the machine is frozen.
+    /// The machine holds the workload's virtual IP, and counts as serving it even while frozen.
     pub(super) has_address: bool,
-    /// It runs, and does not answer.
+    /// The workload runs but does not respond.
     pub(super) hangs: bool,
 }
 
 pub(super) struct AgentProcess {
     pub(super) id: u64,
-    /// When it said its first word.
+    /// When this process sent its first heartbeat.
     pub(super) first_heartbeat_at: Option<Micros>,
     pub(super) engine: Engine,
-    /// The tick that is scheduled, in true time.
+    /// The true time of the next scheduled tick.
     pub(super) next_tick_at: Micros,
-    /// Since when it has not been quorate, as the world sees it.
+    /// The true time at which the last quorum ended, or at which the current quorum will expire.
     pub(super) unquorate_since: Micros,
-    /// When it has last become a member. Its `grace` begins no earlier.
+    /// When this process last became a member. The `grace` period cannot begin earlier.
     pub(super) admitted_at: Option<Micros>,
-    /// Intents that it has handed to its journal.
+    /// The intents that were submitted to the journal and are not durable yet.
     pub(super) intents: BTreeMap<JournalTicket, JournaledIntent>,
-    /// What it makes of its probes, where there are any.
+    /// The state of the health probes, if any are configured.
     pub(super) probes: Option<HostProbes>,
-    /// Whether its engine has heard of them.
+    /// Whether the engine has received the first probe results.
     pub(super) has_sampled: bool,
-    /// The intent whose record has just become durable, while the engine hears of it.
+    /// The intent that has just become durable. Only set while the engine handles that news.
     pub(super) durable_intent: Option<JournaledIntent>,
 }
 
-/// What a journal was told before it is done (SAFE-5).
+/// An action that must be recorded in the journal before it is carried out (SAFE-5).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum JournaledIntent {
-    /// To send this to the device that fences the host of this name.
+    /// Send this command to the fence device of the named host.
     FenceOrder(DeviceCommand, String),
-    /// To start this.
+    /// Start this workload.
     StartWorkload(WorkloadId),
 }
 
 pub(super) struct SimWatchdog {
     pub(super) timeout: Micros,
     pub(super) last_feed_id: u64,
-    /// With a short time-out: until when it may be fed.
+    /// The time until which the feeder may feed the watchdog. Only set if the watchdog has a short timeout.
     pub(super) deadline: Option<Micros>,
     pub(super) has_feeder: bool,
 }
 
 pub(super) struct SimBmc {
     pub(super) mode: BmcMode,
-    /// Refuses an off (or on) with "already so".
+    /// Answers "already off" or "already on" to a command that would change nothing.
     pub(super) rejects_redundant_switch: bool,
 }
 
 /// One machine.
 pub(super) struct SimMachine {
     pub(super) has_power: bool,
-    /// Since when.
+    /// When the machine was last powered on.
     pub(super) power_since: Micros,
-    /// When it last lost its power.
+    /// When the machine last lost power.
     pub(super) power_lost_at: Micros,
-    /// The order that took it, if I5 covers that order.
+    /// The order that powered the machine off, if I5 (one host always stays on) applies to that order.
     pub(super) cut_by: Option<PowerOffCause>,
-    /// The order that took it, if I7 covers that order.
+    /// The order that powered the machine off, if I7 (a fenced host is powered on again) applies to that
+    /// order.
     pub(super) switched_off_by: Option<PowerOffCause>,
-    /// The hosts in whose view it has been again after their order to power it off.
+    /// The hosts that have seen this machine rejoin after they powered it off.
     pub(super) seen_rejoined_by: BTreeSet<usize>,
-    /// An operator has ever confirmed it off, or asked for its maintenance.
+    /// An operator has at some time confirmed this machine as off, or ordered its maintenance.
     pub(super) is_kept_off: bool,
     /// The host's BMC has reported another host's identity, so agents no longer use that BMC.
     pub(super) had_wrong_identity: bool,
-    /// When its agent last knew that fencing is disarmed.
+    /// The time until which this machine's agent last regarded fencing as disarmed.
     pub(super) disarmed_at: Micros,
-    /// The hosts whose power this one owes by its journal.
+    /// The hosts that this machine still has to power on, according to its journal.
     pub(super) journal_pending_power_on: BTreeSet<HostId>,
     pub(super) bmc_readers: BmcReadingsByHost,
-    /// Its board is beyond repair: it never has power again.
+    /// The hardware has failed permanently, so the machine never gets power again.
     pub(super) is_broken: bool,
-    /// Counts boots; names the boot id.
+    /// The number of boots so far, from which the boot id is derived.
     pub(super) boot_count: u64,
     pub(super) clock: DriftingClock,
     /// The operating system is up.
     pub(super) is_up: bool,
     pub(super) is_frozen: bool,
-    /// Until when its words come a second time, and how much later.
+    /// The time until which this machine's packets are duplicated, and the delay of the duplicates.
     pub(super) heartbeat_echo: Option<(Micros, Micros)>,
-    /// It freezes for so long when it is about to feed its watchdog.
+    /// If set, the machine freezes for this long just before its next watchdog feed.
     pub(super) freezes_at_feed: Option<Micros>,
-    /// It freezes for so long while the intent of its next fence is written.
+    /// If set, the machine freezes for this long while the intent of its next fence is written.
     pub(super) freezes_at_intent: Option<Micros>,
-    /// What every boot of it starts, whatever the agent thinks of it.
+    /// A workload that starts at every boot, without the agent.
     pub(super) autostarts: Option<WorkloadId>,
-    /// The feed that it was about to do comes when it thaws.
+    /// The machine froze just before a watchdog feed, which will happen when it thaws.
     pub(super) feeds_at_thaw: bool,
-    /// What waits for a thaw.
+    /// The events that arrived while the machine was frozen.
     pub(super) deferred_events: VecDeque<SimEvent>,
     pub(super) saved_state: Option<PersistedState>,
-    /// The journal's last word on what operators want of hosts; it outlives a boot.
+    /// The latest journal record of the operators' drain, maintenance and disarm orders. This survives a
+    /// reboot.
     pub(super) journal_admin_state: Option<palisade_core::record::Event>,
     pub(super) journal_says_admitted: bool,
     pub(super) journal_fails: bool,
     pub(super) tickets_awaiting_disk: Vec<JournalTicket>,
     pub(super) starts_fail: bool,
-    /// Its kernel does not let go of addresses.
+    /// Removing a virtual IP fails.
     pub(super) keeps_addresses: bool,
-    /// Since when each probe fails: what it looks at does not care about boots.
+    /// The time since which each probe has been failing. The cause is external, so it survives a reboot.
     pub(super) probe_failing_since: [Option<Micros>; PROBE_COUNT],
-    /// Lives of which its agent can know that a fence cut their power.
+    /// The ids of the incarnations that this machine's agent knows to have been powered off by a fence.
     pub(super) known_fenced_incarnations: BTreeSet<String>,
-    /// Its supervisor starts the agent again when it ends.
+    /// Whether the service manager restarts the agent after it exits.
     pub(super) should_restart_agent: bool,
     pub(super) process: Option<AgentProcess>,
-    /// When the last one ended.
+    /// When the last agent process ended.
     pub(super) process_ended_at: Micros,
-    /// How many further actions are carried out before the process dies.
+    /// A pending crash: the number of actions until the agent dies, and its downtime afterwards.
     pub(super) crash_after_actions: Option<(usize, Micros)>,
-    /// When the agent comes back from a planned end.
-    pub(super) agent_returns_at: Option<Micros>,
-    /// The life of the last process of this boot.
+    /// The delay after a planned exit until the agent starts again.
+    pub(super) agent_returns_after: Option<Micros>,
+    /// The incarnation of the most recent agent process since the boot.
     pub(super) incarnation: Option<Incarnation>,
     pub(super) workload_runs: BTreeMap<WorkloadId, SimWorkloadRun>,
     pub(super) watchdog: Option<SimWatchdog>,
     pub(super) bmc: SimBmc,
-    /// The hosts whose BMCs it cannot reach.
+    /// The hosts whose BMCs this machine cannot reach.
     pub(super) unreachable_bmcs: BTreeSet<usize>,
-    /// The device that cuts its network or its storage, where there is one.
+    /// The device that cuts this machine's network or storage, if the cluster has such devices.
     pub(super) isolation_device: SimBmc,
     pub(super) is_isolation_path_open: bool,
-    /// Whom its own firewall keeps out.
+    /// The hosts that this machine's firewall blocks.
     pub(super) firewalled_hosts: BTreeSet<usize>,
 }
 
@@ -201,7 +206,7 @@ impl SimMachine {
             process: None,
             process_ended_at: 0,
             crash_after_actions: None,
-            agent_returns_at: None,
+            agent_returns_after: None,
             incarnation: None,
             workload_runs: BTreeMap::new(),
             watchdog: None,
@@ -213,7 +218,7 @@ impl SimMachine {
         }
     }
 
-    /// Everything that a loss of power or a reset takes with it.
+    /// Clears the state that a power loss or a reset destroys.
     pub(super) fn lose_state(&mut self, now: Micros) {
         self.process_ended_at = self.process.as_ref().map_or(self.process_ended_at, |_| now);
         self.is_up = false;
@@ -225,7 +230,7 @@ impl SimMachine {
         self.tickets_awaiting_disk.clear();
         self.process = None;
         self.crash_after_actions = None;
-        self.agent_returns_at = None;
+        self.agent_returns_after = None;
         self.incarnation = None;
         self.workload_runs.clear();
         self.keeps_addresses = false;
@@ -234,7 +239,8 @@ impl SimMachine {
         self.should_restart_agent = true;
     }
 
-    /// The truth about lives: the incarnation that can still do something, if any.
+    /// Returns the current incarnation and its saved state, unless the machine is down or has left the
+    /// cluster.
     pub(super) fn live_incarnation(&self) -> Option<(Incarnation, &PersistedState)> {
         let saved = self.saved_state.as_ref().filter(|saved| self.is_up && !saved.has_left)?;
         Some((self.incarnation?, saved))

@@ -1,4 +1,5 @@
-//! Hosts that operators keep out, in the middle of whatever else happens; and what nobody does to them meanwhile.
+//! Simulates operators who put hosts into maintenance while other faults occur, and checks that the cluster
+//! leaves the power of such hosts alone.
 
 use palisade_core::action::{DeviceOrder, OrderRequest};
 use palisade_ladder::DeviceCommand;
@@ -8,104 +9,108 @@ use super::faults::{BmcMode, Fault, FaultTimeline};
 use super::world::SimWorld;
 use super::{ClusterSetup, HOST_NAMES, Micros, Rng, ms};
 
-/// A host is put into maintenance and let back, again and again. Meanwhile agents start anew, its power and that of others goes and
-/// comes, its BMC is gone, and the whole cluster goes dark.
+/// Repeatedly puts a host into maintenance and ends it again. In between, agents restart, hosts lose power,
+/// the host's BMC fails, or the whole cluster loses power.
 pub(super) fn add_maintenance(
     rng: &mut Rng,
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     let mut at = begin;
     while at < begin + length {
-        let (on, host, other) =
+        let (issued_on, host, other) =
             (rng.index(setup.host_count), rng.index(setup.host_count), rng.index(setup.host_count));
-        let stays = ms(rng.log_range(setup.lease_ms * 2, setup.lease_ms * 20));
-        line.push((at, Fault::OperatorSetsMaintenance { issued_on: on, host, begins: true }));
+        let duration = ms(rng.log_range(setup.lease_ms * 2, setup.lease_ms * 20));
+        timeline.push((at, Fault::OperatorSetsMaintenance { issued_on, host, begins: true }));
         for _ in 0..rng.below(4) {
-            let (when, soon) = (at + rng.below(stays), ms(rng.log_range(10, setup.lease_ms * 4)));
+            let (fault_at, downtime) = (at + rng.below(duration), ms(rng.log_range(10, setup.lease_ms * 4)));
             match rng.below(8) {
-                0 => line.push((when, Fault::AgentRestart { host, downtime: soon })),
-                1 => line.push((when, Fault::PowerLoss { host, back_after: Some(soon) })),
-                2 => line.push((when, Fault::PowerLoss { host, back_after: None })),
-                3 => line.push((when, Fault::PowerLoss { host: other, back_after: Some(soon) })),
-                4 => line.push((when, Fault::Leave { host, back_after: Some(soon) })),
-                5 => line.push((when, Fault::BmcModeChanges { host, mode: BmcMode::Dead })),
-                6 => line.extend(
-                    (0..setup.host_count).map(|on| (when, Fault::OperatorUnfences { issued_on: on, host })),
+                0 => timeline.push((fault_at, Fault::AgentRestart { host, downtime })),
+                1 => timeline.push((fault_at, Fault::PowerLoss { host, back_after: Some(downtime) })),
+                2 => timeline.push((fault_at, Fault::PowerLoss { host, back_after: None })),
+                3 => timeline.push((fault_at, Fault::PowerLoss { host: other, back_after: Some(downtime) })),
+                4 => timeline.push((fault_at, Fault::Leave { host, back_after: Some(downtime) })),
+                5 => timeline.push((fault_at, Fault::BmcModeChanges { host, mode: BmcMode::Dead })),
+                6 => timeline.extend(
+                    (0..setup.host_count)
+                        .map(|issued_on| (fault_at, Fault::OperatorUnfences { issued_on, host })),
                 ),
                 _ => {
-                    let dark =
-                        (0..setup.host_count).map(|host| Fault::PowerLoss { host, back_after: Some(soon) });
-                    line.extend(dark.map(|fault| (when, fault)));
+                    let power_losses = (0..setup.host_count)
+                        .map(|host| Fault::PowerLoss { host, back_after: Some(downtime) });
+                    timeline.extend(power_losses.map(|fault| (fault_at, fault)));
                 }
             }
         }
-        line.push((
-            at + stays,
+        timeline.push((
+            at + duration,
             Fault::OperatorSetsMaintenance { issued_on: rng.index(setup.host_count), host, begins: false },
         ));
-        at += stays + ms(rng.log_range(setup.lease_ms, setup.lease_ms * 20));
+        at += duration + ms(rng.log_range(setup.lease_ms, setup.lease_ms * 20));
     }
 }
 
-/// Maintenance where nothing is wrong: no host loses its power.
+/// Adds one maintenance without other faults, during which no host may be fenced.
 pub(super) fn add_harmless_maintenance(
     rng: &mut Rng,
     setup: &ClusterSetup,
     begin: Micros,
     end: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
-    let (on, host) = (rng.index(setup.host_count), rng.index(setup.host_count));
+    let (issued_on, host) = (rng.index(setup.host_count), rng.index(setup.host_count));
     let at = begin + rng.below(end.saturating_sub(begin).max(1));
-    line.push((at, Fault::OperatorSetsMaintenance { issued_on: on, host, begins: true }));
-    let back = at + ms(rng.log_range(setup.lease_ms, setup.lease_ms * 20));
-    line.push((
-        back,
+    timeline.push((at, Fault::OperatorSetsMaintenance { issued_on, host, begins: true }));
+    let ends_at = at + ms(rng.log_range(setup.lease_ms, setup.lease_ms * 20));
+    timeline.push((
+        ends_at,
         Fault::OperatorSetsMaintenance { issued_on: rng.index(setup.host_count), host, begins: false },
     ));
 }
 
 impl SimWorld {
-    pub(super) fn operator_sets_maintenance(&mut self, on: usize, host: usize, begins: bool) {
+    pub(super) fn operator_sets_maintenance(&mut self, issued_on: usize, host: usize, begins: bool) {
         let host = HostId::new(host as u8).expect("few hosts");
-        let (reason, by) = ("drawn".to_owned(), "root".to_owned());
+        let (reason, ordered_by) = ("drawn".to_owned(), "root".to_owned());
         let length = begins.then_some(Duration::secs(5));
         self.send_request(
-            on,
-            OrderRequest::SetMaintenance { host, duration: length, reason, ordered_by: by },
+            issued_on,
+            OrderRequest::SetMaintenance { host, duration: length, reason, ordered_by },
         );
     }
 
-    /// Somebody ends every maintenance that is still known of.
+    /// Ends every maintenance that any host still knows about.
     pub(super) fn end_maintenances(&mut self) {
-        for on in 0..self.machines.len() {
-            let process = self.machines[on].process.as_ref();
-            let kept_out: Vec<HostId> = process
+        for issued_on in 0..self.machines.len() {
+            let process = self.machines[issued_on].process.as_ref();
+            let hosts_in_maintenance: Vec<HostId> = process
                 .map(|process| process.engine.admin_state().maintenance_until.keys().copied().collect())
                 .unwrap_or_default();
-            kept_out.into_iter().for_each(|host| self.operator_sets_maintenance(on, host.index(), false));
+            hosts_in_maintenance
+                .into_iter()
+                .for_each(|host| self.operator_sets_maintenance(issued_on, host.index(), false));
         }
     }
 
-    /// Whoever knows that a host is kept out neither powers it on nor, in a cold start, off. A member's fence is of a life that has
-    /// not left yet.
-    pub(super) fn check_maintenance(&mut self, by: usize, order: &DeviceOrder) {
-        let Some(process) = &self.machines[by].process else { return };
+    /// Checks that a host which knows of a maintenance neither powers the maintained host on, nor powers it
+    /// off during a cold start. A member may still fence the maintained host if that host has not left the
+    /// cluster yet.
+    pub(super) fn check_maintenance(&mut self, sender: usize, order: &DeviceOrder) {
+        let Some(process) = &self.machines[sender].process else { return };
         let engine = &process.engine;
-        let kept_out = engine.admin_state().maintenance_until.contains_key(&order.host);
-        let wrong = match order.command {
+        let is_in_maintenance = engine.admin_state().maintenance_until.contains_key(&order.host);
+        let is_forbidden = match order.command {
             DeviceCommand::On => !self.is_isolation_order(order),
             DeviceCommand::Off => !engine.admitted() && !self.is_isolation_order(order),
             DeviceCommand::Read | DeviceCommand::VerifyPath => false,
         };
-        if kept_out && wrong {
+        if is_in_maintenance && is_forbidden {
             let host = HOST_NAMES[order.host.index()];
             self.fail(format!(
                 "maintenance: {} orders {:?} of {host}, which is kept out",
-                HOST_NAMES[by], order.command
+                HOST_NAMES[sender], order.command
             ));
         }
     }

@@ -1,87 +1,98 @@
-//! How long a cluster takes from the loss of a host to its workload running elsewhere: a clean network, one loss of power, a
-//! BMC that answers in 10 ms, a workload that starts in 20 ms; everything else as an operator gets it by default.
+//! Measures the recovery time: from the loss of a host until its workload runs on another host.
+//!
+//! The network is healthy, the BMC answers in 10 ms, and the workload starts in 20 ms. All other settings
+//! have their defaults.
 
 use super::{BmcBehavior, ClusterSetup, Fault, Micros, Rng, SimWorld, ms};
 
-/// The whole history is over by then.
-const END: Micros = ms(60_000);
+/// The time limit of a measured history.
+const TIME_LIMIT: Micros = ms(60_000);
 
-/// Which cluster to measure.
+/// A cluster whose recovery time is measured.
 #[derive(Clone, Copy, Debug)]
-pub struct Subject {
-    /// What to call it.
+pub struct MeasuredCluster {
+    /// The label in the output.
     pub name: &'static str,
-    /// How many hosts.
+    /// The number of hosts.
     pub hosts: usize,
     /// Whether there is a witness.
     pub witness: bool,
-    /// The fast profile.
+    /// Whether the cluster uses the fast timing profile.
     pub fast: bool,
 }
 
-/// The clusters that PROTOCOL.md has numbers for.
-pub const MEASURED_CLUSTERS: [Subject; 4] = [
-    Subject { name: "3 hosts, default", hosts: 3, witness: false, fast: false },
-    Subject { name: "2 + witness, default", hosts: 2, witness: true, fast: false },
-    Subject { name: "3 hosts, fast", hosts: 3, witness: false, fast: true },
-    Subject { name: "2 + witness, fast", hosts: 2, witness: true, fast: true },
+/// The clusters whose recovery times are listed in `witness/proto/PROTOCOL.md`.
+pub const MEASURED_CLUSTERS: [MeasuredCluster; 4] = [
+    MeasuredCluster { name: "3 hosts, default", hosts: 3, witness: false, fast: false },
+    MeasuredCluster { name: "2 + witness, default", hosts: 2, witness: true, fast: false },
+    MeasuredCluster { name: "3 hosts, fast", hosts: 3, witness: false, fast: true },
+    MeasuredCluster { name: "2 + witness, fast", hosts: 2, witness: true, fast: true },
 ];
 
-/// From the crash to the workload running again.
+/// Returns the time from a host's power loss until its workload runs again.
 ///
 /// # Errors
-/// What went wrong instead.
-pub fn recovery_time(subject: Subject, seed: u64) -> Result<Micros, Box<super::SimReport>> {
-    let report = history(subject, seed, false);
+/// Returns the report if an invariant was violated or the workload did not recover.
+pub fn recovery_time(cluster: MeasuredCluster, seed: u64) -> Result<Micros, Box<super::SimReport>> {
+    let report = run_with_power_loss(cluster, seed, false);
     match report.recovery_time {
-        Some(took) if report.failure.is_none() => Ok(took),
+        Some(duration) if report.failure.is_none() => Ok(duration),
         Some(_) | None => Err(report.into()),
     }
 }
 
-/// The recovery from a host that hangs, and whose BMC needs so many ms to power it off. The report has the whole trace.
+/// Runs a recovery from a frozen host whose BMC needs `power_off_ms` to power it off. The report includes the
+/// trace.
 #[must_use]
-pub fn run_with_slow_bmc(subject: Subject, seed: u64, off_takes: u64) -> super::SimReport {
-    let chassis = BmcBehavior { power_off_ms: off_takes, power_on_ms: 55_000, false_off_permille: 0 };
-    history_of(subject, seed, chassis, Fault::Freeze { host: 0, duration: END }, true)
+pub fn run_with_slow_bmc(cluster: MeasuredCluster, seed: u64, power_off_ms: u64) -> super::SimReport {
+    let bmc_behavior = BmcBehavior { power_off_ms, power_on_ms: 55_000, false_off_permille: 0 };
+    run_with_loss(cluster, seed, bmc_behavior, Fault::Freeze { host: 0, duration: TIME_LIMIT }, true)
 }
 
-/// The history of a recovery, told line by line.
+/// Runs a recovery from a power loss. The report includes the trace.
 #[must_use]
-pub fn trace(subject: Subject, seed: u64) -> super::SimReport {
-    history(subject, seed, true)
+pub fn trace(cluster: MeasuredCluster, seed: u64) -> super::SimReport {
+    run_with_power_loss(cluster, seed, true)
 }
 
-fn history(subject: Subject, seed: u64, tracing: bool) -> super::SimReport {
-    history_of(subject, seed, BmcBehavior::default(), Fault::PowerLoss { host: 0, back_after: None }, tracing)
+fn run_with_power_loss(cluster: MeasuredCluster, seed: u64, tracing: bool) -> super::SimReport {
+    run_with_loss(
+        cluster,
+        seed,
+        BmcBehavior::default(),
+        Fault::PowerLoss { host: 0, back_after: None },
+        tracing,
+    )
 }
 
-fn history_of(
-    subject: Subject,
+fn run_with_loss(
+    cluster: MeasuredCluster,
     seed: u64,
-    chassis: BmcBehavior,
+    bmc_behavior: BmcBehavior,
     loss: Fault,
     tracing: bool,
 ) -> super::SimReport {
     let mut rng = Rng::new(seed);
     let setup = ClusterSetup {
-        bmc_behavior: chassis,
-        ..ClusterSetup::with_defaults(subject.hosts, subject.witness, subject.fast)
+        bmc_behavior,
+        ..ClusterSetup::with_defaults(cluster.hosts, cluster.witness, cluster.fast)
     };
-    let boots: Vec<Micros> = (0..subject.hosts).map(|_| rng.below(ms(300))).collect();
-    // The cluster has formed and, by chance, is at any point of its heartbeats; the first workload runs on the first host.
-    let crash = ms(20_000) + rng.below(ms(1000));
-    let timeline = vec![(crash, loss)];
+    let boots: Vec<Micros> = (0..cluster.hosts).map(|_| rng.below(ms(300))).collect();
+    // By this time the cluster has formed and the workload runs on host 0. The random offset varies the phase
+    // of the heartbeats.
+    let loss_at = ms(20_000) + rng.below(ms(1000));
+    let timeline = vec![(loss_at, loss)];
     let mut world = SimWorld::new(setup, &boots, timeline, rng, tracing);
     world.measure_recovery();
-    world.run(END)
+    world.run(TIME_LIMIT)
 }
 
-/// p50, p99 and the largest of many; `None` if there is none.
+/// Returns the median, the 99th percentile and the maximum, or `None` if `durations` is empty.
 #[must_use]
-pub fn percentiles(mut took: Vec<Micros>) -> Option<[Micros; 3]> {
-    took.sort_unstable();
-    let at =
-        |percent: usize| took.get((took.len() * percent / 100).min(took.len().saturating_sub(1))).copied();
-    Some([at(50)?, at(99)?, took.last().copied()?])
+pub fn percentiles(mut durations: Vec<Micros>) -> Option<[Micros; 3]> {
+    durations.sort_unstable();
+    let percentile = |percent: usize| {
+        durations.get((durations.len() * percent / 100).min(durations.len().saturating_sub(1))).copied()
+    };
+    Some([percentile(50)?, percentile(99)?, durations.last().copied()?])
 }

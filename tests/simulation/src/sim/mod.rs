@@ -1,7 +1,9 @@
-//! Whole clusters in virtual time: the shipped engines, voters and arbiter, and a world that goes wrong around them.
+//! A deterministic simulation of whole clusters, which runs the production code of the hosts and the witness
+//! in virtual time.
 //!
-//! One seed is one history. The world knows the truth (who has power, what runs where) and checks the protocol's invariants
-//! against it after every event; nothing here decides anything for a host.
+//! A seed determines one *history*: the cluster's settings, its faults and all random delays. A *plot*
+//! selects the kind of faults. The simulation knows the true state, such as which hosts have power and what
+//! runs where, and checks the protocol's invariants against it after every event.
 
 #![allow(
     clippy::indexing_slicing,
@@ -55,12 +57,12 @@ pub use rng::Rng;
 pub use setup::{ClusterSetup, HOST_NAMES, IsolatedFrom, PlacementConstraints};
 pub use world::{SimReport, SimWorld};
 
-/// Which history: a seed, and a plot that is not the seed's own.
+/// Identifies a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistorySpec {
-    /// Everything is drawn from it.
+    /// The seed of all random choices.
     pub seed: u64,
-    /// What the history is about; `None`: that is drawn, too.
+    /// The kind of faults, or `None` to let the seed choose.
     pub plot: Option<Plot>,
 }
 
@@ -70,19 +72,23 @@ impl From<u64> for HistorySpec {
     }
 }
 
-/// What happens in `history`.
+/// Runs a history.
 #[must_use]
 pub fn run(history: impl Into<HistorySpec>, tracing: bool) -> SimReport {
     run_with_faults(history.into(), |_| true, tracing)
 }
 
-/// What happens in `history` with those of its faults only whose position `happens` accepts.
+/// Runs a history with only those faults whose index in the timeline `keeps_fault` accepts.
 #[must_use]
-pub fn run_with_faults(history: HistorySpec, happens: impl Fn(usize) -> bool, tracing: bool) -> SimReport {
+pub fn run_with_faults(
+    history: HistorySpec,
+    keeps_fault: impl Fn(usize) -> bool,
+    tracing: bool,
+) -> SimReport {
     if history.plot == Some(Plot::SiteScenarios) {
         return sites::scenarios::run(history.seed, tracing).report;
     }
-    let report = world(history, happens, tracing).run(Micros::MAX);
+    let report = build_world(history, keeps_fault, tracing).run(Micros::MAX);
     match (history.plot, report.power_cuts) {
         (Some(Plot::Harmless), 1..) if report.failure.is_none() => {
             let failure = Some(format!("I4: {} power cuts, and every host stood well", report.power_cuts));
@@ -92,15 +98,15 @@ pub fn run_with_faults(history: HistorySpec, happens: impl Fn(usize) -> bool, tr
     }
 }
 
-/// What happens in `history`, told whole, with every engine read back from a snapshot of itself after each input.
+/// Runs a history with tracing, and serializes and deserializes each engine after every input.
 #[must_use]
 pub fn run_through_snapshots(history: impl Into<HistorySpec>) -> SimReport {
-    let mut world = world(history.into(), |_| true, true);
+    let mut world = build_world(history.into(), |_| true, true);
     world.enable_snapshot_round_trips();
     world.run(Micros::MAX)
 }
 
-/// The cluster of `history`, and the random numbers for all that follows.
+/// Draws a cluster that suits the plot. Also returns the generator for the rest of the history.
 fn draw_cluster(history: HistorySpec) -> (ClusterSetup, Rng) {
     let mut rng = Rng::new(history.seed);
     loop {
@@ -112,9 +118,10 @@ fn draw_cluster(history: HistorySpec) -> (ClusterSetup, Rng) {
     }
 }
 
-fn world(history: HistorySpec, happens: impl Fn(usize) -> bool, tracing: bool) -> SimWorld {
-    let is_delayed = history.plot == Some(Plot::FenceDelay);
-    let history = if is_delayed { tolerated_faults::history_with_fence_delay(history.seed) } else { history };
+fn build_world(history: HistorySpec, keeps_fault: impl Fn(usize) -> bool, tracing: bool) -> SimWorld {
+    let has_fence_delay = history.plot == Some(Plot::FenceDelay);
+    let history =
+        if has_fence_delay { tolerated_faults::history_with_fence_delay(history.seed) } else { history };
     let (setup, mut rng) = draw_cluster(history);
     let setup = match history.plot {
         Some(Plot::Replicas) => setup.with_replicas(&rng),
@@ -165,19 +172,19 @@ fn world(history: HistorySpec, happens: impl Fn(usize) -> bool, tracing: bool) -
         Some(Plot::SingleFailure) => ClusterSetup { isolation: None, ..setup.without_probes(&rng) },
         _ => setup,
     };
-    let setup = if is_delayed { setup.with_fence_delay(&rng) } else { setup };
+    let setup = if has_fence_delay { setup.with_fence_delay(&rng) } else { setup };
     let (boots, mut timeline) = if history.plot == Some(Plot::LostStorage) {
         lost_storage::draw_timeline(&mut rng, &setup, lost_storage::has_other_faults(history.seed))
     } else {
         timeline::draw(&mut rng, &setup, history.plot)
     };
-    if is_delayed && history.plot != Some(Plot::WrongConfirmations) {
+    if has_fence_delay && history.plot != Some(Plot::WrongConfirmations) {
         tolerated_faults::add_watchdog_changes(&mut rng, &setup, &mut timeline);
     }
     let faults = timeline.into_iter().enumerate();
-    // A history needs its end.
-    let kept = faults.filter(|(at, (_, fault))| {
-        happens(*at)
+    // The events that end a history are always kept.
+    let kept = faults.filter(|(index, (_, fault))| {
+        keeps_fault(*index)
             || matches!(
                 fault,
                 Fault::RepairAll { .. } | Fault::FinalHostLoss { .. } | Fault::RecoveryIsDue { .. }

@@ -1,4 +1,7 @@
-//! Looking for the first history that sees a broken rule.
+//! Mutation testing: searches for a simulated history that fails when one rule of the protocol is disabled.
+//!
+//! Each disabled rule is a *mutant*. If no history detects a mutant, the simulation would miss a real bug in
+//! that rule.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,42 +11,44 @@ use palisade_proto::mutant::Mutant;
 use super::shrink::failed_invariant;
 use super::{HistorySpec, Plot, run};
 
-/// How far to look for one broken rule.
+/// Where and how far to search for a history that detects one mutant.
 #[derive(Clone, Copy, Debug)]
 pub struct MutantSearch {
-    /// Which rule.
+    /// The disabled rule.
     pub mutant: Mutant,
-    /// In which histories; `None`: in those that the seeds draw.
+    /// The plot to use, or `None` to let each seed choose.
     pub plot: Option<Plot>,
-    /// The seed that saw it when this was written: where to look first.
+    /// The seed that last detected the mutant. This seed is tried first.
     pub known_seed: u64,
-    /// The number of seeds within which it must be seen.
+    /// The mutant must be detected by a seed below this number.
     pub max_seeds: u64,
 }
 
-/// Where a broken rule was seen.
+/// A history that detected a mutant.
 #[derive(Clone, Debug)]
-pub struct Found {
+pub struct Detection {
     /// Which invariant failed.
     pub invariant: String,
-    /// In which seed.
+    /// The seed of the history.
     pub seed: u64,
 }
 
-/// Every rule whose loss the histories show: where it is seen soonest, and within how many seeds, at least twice as many as it
-/// took when this was written. The others are seen by the exploration ([`crate::explore::DETECTED_MUTANTS`])
-/// or by the regression tests of the engine ([`Mutant::IN_REGRESSION_TESTS`]).
+/// Returns a search for each mutant that random histories detect. The limits leave a margin, because a change
+/// to the engine shifts the seeds.
+///
+/// The other mutants are detected by the model checker ([`crate::explore::DETECTED_MUTANTS`]) or by the
+/// engine's regression tests ([`Mutant::IN_REGRESSION_TESTS`]).
 #[must_use]
 pub fn all_searches() -> Vec<MutantSearch> {
-    let hunt = |mutant: &Mutant| {
-        let (plot, seen, within) = place(*mutant)?;
-        Some(MutantSearch { mutant: *mutant, plot, known_seed: seen, max_seeds: within })
+    let search = |mutant: &Mutant| {
+        let (plot, known_seed, max_seeds) = search_parameters(*mutant)?;
+        Some(MutantSearch { mutant: *mutant, plot, known_seed, max_seeds })
     };
-    Mutant::ALL.iter().filter_map(hunt).collect()
+    Mutant::ALL.iter().filter_map(search).collect()
 }
 
-/// In which histories, in which seed when this was last looked for, and within how many.
-fn place(mutant: Mutant) -> Option<(Option<Plot>, u64, u64)> {
+/// Returns the plot, the known seed and the seed limit for `mutant`, or `None` if other tests detect it.
+fn search_parameters(mutant: Mutant) -> Option<(Option<Plot>, u64, u64)> {
     use Mutant as M;
     Some(match mutant {
         M::DeadLeaveAtOnce => (None, 2, 300),
@@ -271,41 +276,43 @@ fn place(mutant: Mutant) -> Option<(Option<Plot>, u64, u64)> {
     })
 }
 
-/// Whether the history that saw it last still does; if not, the first one that does.
+/// Tries the known seed, and searches from seed 0 if that seed no longer detects the mutant.
 #[must_use]
-pub fn detect(hunt: &MutantSearch) -> Option<Found> {
-    let again = fails(HistorySpec { seed: hunt.known_seed, plot: hunt.plot });
-    again.map(|invariant| Found { invariant, seed: hunt.known_seed }).or_else(|| first_failing_seed(hunt, 1))
+pub fn detect(search: &MutantSearch) -> Option<Detection> {
+    let known_seed_failure = violated_invariant(HistorySpec { seed: search.known_seed, plot: search.plot });
+    known_seed_failure
+        .map(|invariant| Detection { invariant, seed: search.known_seed })
+        .or_else(|| first_failing_seed(search, 1))
 }
 
-/// Which invariant fails in this history.
-fn fails(history: HistorySpec) -> Option<String> {
-    // A broken rule may also end in an assertion.
+/// Runs a history, and returns the invariant that it violates, if any.
+fn violated_invariant(history: HistorySpec) -> Option<String> {
+    // A mutant may also trigger an assertion.
     match std::panic::catch_unwind(|| run(history, false)) {
         Ok(report) => failed_invariant(&report),
         Err(_) => Some("panic".to_owned()),
     }
 }
 
-/// The first seed, on every core, whose history fails, within so many times the stated number.
+/// Searches on all cores for the lowest failing seed below `max_seeds * limit_factor`.
 #[must_use]
-pub fn first_failing_seed(hunt: &MutantSearch, times: u64) -> Option<Found> {
-    let within = hunt.max_seeds.saturating_mul(times);
-    let (next, best) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
-    let found = Mutex::new(None::<Found>);
+pub fn first_failing_seed(search: &MutantSearch, limit_factor: u64) -> Option<Detection> {
+    let max_seeds = search.max_seeds.saturating_mul(limit_factor);
+    let (next_seed, lowest_failing_seed) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
+    let found = Mutex::new(None::<Detection>);
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let work = || {
         loop {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= within || seed > best.load(Ordering::Relaxed) {
+            let seed = next_seed.fetch_add(1, Ordering::Relaxed);
+            if seed >= max_seeds || seed > lowest_failing_seed.load(Ordering::Relaxed) {
                 return;
             }
-            if let Some(invariant) = fails(HistorySpec { seed, plot: hunt.plot })
-                && best.fetch_min(seed, Ordering::Relaxed) > seed
+            if let Some(invariant) = violated_invariant(HistorySpec { seed, plot: search.plot })
+                && lowest_failing_seed.fetch_min(seed, Ordering::Relaxed) > seed
                 && let Ok(mut found) = found.lock()
                 && found.as_ref().is_none_or(|found| found.seed > seed)
             {
-                *found = Some(Found { invariant, seed });
+                *found = Some(Detection { invariant, seed });
             }
         }
     };

@@ -1,34 +1,36 @@
-//! I9: if every silent host reads `off` and the running hosts can reach each other, the workloads run again without an operator.
+//! Simulates a power dip, in which several hosts lose power and some stay off.
 //!
-//! The simulated operator never confirms a host whose BMC a running host can read. So every history that ends with hosts that stay off
-//! checks this, and a power dip makes that common.
+//! This tests invariant I9 of `witness/proto/PROTOCOL.md`: if every silent host reads `off` and the running
+//! hosts can reach each other, the workloads run again without an operator. The simulated operator never
+//! confirms a host whose BMC a running host can read, so the cluster has to recover by itself.
 
 use super::faults::{Fault, FaultTimeline};
 use super::timeline::add_mixed_faults;
 use super::world::SimWorld;
 use super::{ClusterSetup, HOST_NAMES, Micros, Rng, ms};
 
-/// The plot `power-dip`: the dip alone, or among other faults.
+/// Adds the faults of the plot `power-dip`: a dip, and in half of the histories mixed faults too.
 pub(super) fn power_dip(
     rng: &mut Rng,
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
-    add_dip(rng, setup, begin, length, line);
+    add_dip(rng, setup, begin, length, timeline);
     if rng.chance(500) {
-        add_mixed_faults(rng, setup, begin, length, line);
+        add_mixed_faults(rng, setup, begin, length, timeline);
     }
 }
 
-/// Any hosts but one lose their power at about the same time. Some boot again by themselves, and the others stay off.
+/// Hosts lose power at about the same time, except for at least one survivor. Some boot again by themselves,
+/// and the others stay off.
 pub(super) fn add_dip(
     rng: &mut Rng,
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     let dip = begin + rng.below(length / 2);
     let survivor = rng.index(setup.host_count);
@@ -36,14 +38,15 @@ pub(super) fn add_dip(
         let at = dip + rng.below(ms(setup.lease_ms * 2).min(length / 2));
         match rng.below(5) {
             0 => {}
-            1 => line.push((at, Fault::PowerLoss { host, back_after: Some(ms(rng.log_range(100, 20_000))) })),
-            _ => line.push((at, Fault::PermanentPowerLoss { host })),
+            1 => timeline
+                .push((at, Fault::PowerLoss { host, back_after: Some(ms(rng.log_range(100, 20_000))) })),
+            _ => timeline.push((at, Fault::PermanentPowerLoss { host })),
         }
     }
 }
 
 impl SimWorld {
-    /// A host loses its power for good, unless it is the last one that could run.
+    /// Powers `host` off permanently, unless it is the last host that could run.
     pub(super) fn lose_power_permanently(&mut self, host: usize) {
         let is_last =
             self.machines.iter().enumerate().all(|(other, machine)| other == host || machine.is_broken);
@@ -53,7 +56,8 @@ impl SimWorld {
         }
     }
 
-    /// Whether a host that can still run reaches the BMC of this one, so that no operator is needed to confirm it off.
+    /// Whether a working host can read the BMC of `victim`, so that no operator is needed to confirm it as
+    /// off.
     pub(super) fn can_be_read_off(&self, victim: usize) -> bool {
         if self.machines[victim].had_wrong_identity {
             return false;
@@ -66,12 +70,12 @@ impl SimWorld {
         })
     }
 
-    /// The hosts that stay off and are still voters on some host, in words.
+    /// Lists the permanently lost hosts that could be read as off, but are still voters on some host.
     pub(super) fn describe_off_voters(&self) -> Option<String> {
         let is_voter = |host: usize| {
             let mut engines =
                 self.machines.iter().filter_map(|machine| Some(&machine.process.as_ref()?.engine));
-            engines.any(|engine| engine.voters().iter().any(|who| who.host.index() == host))
+            engines.any(|engine| engine.voters().iter().any(|incarnation| incarnation.host.index() == host))
         };
         let hosts = (0..self.machines.len())
             .filter(|host| self.machines[*host].is_broken && self.can_be_read_off(*host));

@@ -1,5 +1,7 @@
-//! Probes of hosts that fail: the real board of each agent, fed with samples of what is really so; and what no host may do for a
-//! cause that it shares with half of them.
+//! Simulates failing health probes. Each agent runs the real probe evaluation on simulated samples.
+//!
+//! If a probe fails on half of the hosts or more, the cause is probably not in the hosts. This file checks
+//! that no host drains or reboots itself for such a common cause.
 
 use palisade_config::ProbeKind;
 use palisade_core::engine::Engine;
@@ -12,12 +14,12 @@ use super::faults::{Fault, FaultTimeline};
 use super::world::SimWorld;
 use super::{ClusterSetup, HOST_NAMES, Micros, Rng, ms};
 
-/// Probes that can fail: `p0` drains, `p1` fences.
+/// The number of probes that can fail. A failure of `p0` drains the host, and a failure of `p1` fences it.
 pub(super) const PROBE_COUNT: usize = 2;
-/// How often each is looked at.
+/// The interval between two samples.
 pub(super) const PROBE_INTERVAL_MS: u64 = 400;
 
-/// Probes as the configuration has them.
+/// Returns the probes' sections of the configuration file.
 pub(super) fn probe_config() -> String {
     let probe = |(at, policy): (usize, &str)| {
         format!(
@@ -29,49 +31,53 @@ pub(super) fn probe_config() -> String {
     [(0, "drain"), (1, "fence")].map(probe).concat()
 }
 
-/// What fails on one host, on some, or on all of them at once, and is mended; agents that start anew beside it, and operators who
-/// drain hosts, move workloads and disarm the cluster.
+/// Makes probes fail temporarily on one, several or all hosts. Meanwhile agents restart, and operators drain
+/// hosts, move workloads and disarm fencing.
 pub(super) fn add_probe_failures(
     rng: &mut Rng,
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     let mut at = begin;
     while at < begin + length {
-        let (probe, stays) =
+        let (probe, duration) =
             (rng.index(PROBE_COUNT), ms(rng.log_range(PROBE_INTERVAL_MS, PROBE_INTERVAL_MS * 20)));
-        let share = rng.pick(&[0, 0, 500, 1000]);
+        let affected_permille = rng.pick(&[0, 0, 500, 1000]);
         let one = rng.index(setup.host_count);
-        for host in (0..setup.host_count).filter(|host| *host == one || rng.chance(share)).collect::<Vec<_>>()
+        for host in (0..setup.host_count)
+            .filter(|host| *host == one || rng.chance(affected_permille))
+            .collect::<Vec<_>>()
         {
-            line.push((at, Fault::ProbeFails { host, probe, fails: true }));
-            line.push((at + stays, Fault::ProbeFails { host, probe, fails: false }));
+            timeline.push((at, Fault::ProbeFails { host, probe, fails: true }));
+            timeline.push((at + duration, Fault::ProbeFails { host, probe, fails: false }));
         }
         if rng.chance(300) {
-            let (host, down) = (rng.index(setup.host_count), ms(rng.log_range(5, setup.lease_ms / 4)));
-            let restart = at + rng.below(stays);
-            line.push((restart, Fault::AgentRestart { host, downtime: down }));
+            let (host, downtime) = (rng.index(setup.host_count), ms(rng.log_range(5, setup.lease_ms / 4)));
+            let restart = at + rng.below(duration);
+            timeline.push((restart, Fault::AgentRestart { host, downtime }));
         }
         if rng.chance(150) {
-            let (on, host) = (rng.index(setup.host_count), rng.index(setup.host_count));
-            line.push((at, Fault::OperatorDrains { issued_on: on, host, drain: true }));
-            line.push((at + stays, Fault::OperatorDrains { issued_on: on, host, drain: false }));
+            let (issued_on, host) = (rng.index(setup.host_count), rng.index(setup.host_count));
+            timeline.push((at, Fault::OperatorDrains { issued_on, host, drain: true }));
+            timeline.push((at + duration, Fault::OperatorDrains { issued_on, host, drain: false }));
         }
         if rng.chance(150) {
-            let (on, length) = (rng.index(setup.host_count), ms(rng.log_range(50, setup.lease_ms * 8)));
-            line.push((at + rng.below(stays), Fault::OperatorDisarms { issued_on: on, duration: length }));
+            let (issued_on, length) =
+                (rng.index(setup.host_count), ms(rng.log_range(50, setup.lease_ms * 8)));
+            timeline.push((at + rng.below(duration), Fault::OperatorDisarms { issued_on, duration: length }));
         }
         if rng.chance(200) {
             let (workload, to) = (rng.index(setup.workload_count), rng.index(setup.host_count));
-            let (to, moved) = (rng.chance(500).then_some(to), at + rng.below(stays));
-            // Asked on every host: whoever does not run it refuses.
-            line.extend(
-                (0..setup.host_count).map(|on| (moved, Fault::OperatorMoves { issued_on: on, workload, to })),
+            let (to, move_at) = (rng.chance(500).then_some(to), at + rng.below(duration));
+            // The order is sent to every host, and only the host that runs the workload accepts it.
+            timeline.extend(
+                (0..setup.host_count)
+                    .map(|issued_on| (move_at, Fault::OperatorMoves { issued_on, workload, to })),
             );
         }
-        at += stays + ms(rng.log_range(PROBE_INTERVAL_MS, PROBE_INTERVAL_MS * 30));
+        at += duration + ms(rng.log_range(PROBE_INTERVAL_MS, PROBE_INTERVAL_MS * 30));
     }
 }
 
@@ -81,36 +87,36 @@ impl SimWorld {
         self.setup.has_probes.then(|| HostProbes::default().reconfigured(&self.cluster, id))
     }
 
-    /// The shell looks at everything once, and again later.
+    /// Samples all probes of `host`, and schedules the next round.
     pub(super) fn sample_probes(&mut self, host: usize, process: u64) {
         if !self.is_current_process(host, process) {
             return;
         }
         let (fails, now) =
             (self.machines[host].probe_failing_since, self.machines[host].clock.time(self.now));
-        let disk = self.machines[host].is_isolation_path_open;
-        let Some(running) = &mut self.machines[host].process else { return };
-        let Some(board) = &mut running.probes else { return };
-        let probes: Vec<_> = board.probes().map(|probe| (probe.id, probe.clone())).collect();
+        let has_disk = self.machines[host].is_isolation_path_open;
+        let Some(agent) = &mut self.machines[host].process else { return };
+        let Some(host_probes) = &mut agent.probes else { return };
+        let probes: Vec<_> = host_probes.probes().map(|probe| (probe.id, probe.clone())).collect();
         let mut changed = false;
         for (id, probe) in probes {
             let failing = (0..PROBE_COUNT).any(|at| fails[at].is_some() && probe.name == format!("p{at}"));
             let sample = match &probe.kind {
                 _ if failing => ProbeSample::Refused("drawn".to_owned()),
-                ProbeKind::Storage(_) if disk => ProbeSample::FileWritten { took_us: 1 },
+                ProbeKind::Storage(_) if has_disk => ProbeSample::FileWritten { took_us: 1 },
                 ProbeKind::Storage(_) => ProbeSample::Refused("it is cut off".to_owned()),
                 ProbeKind::Capacity(_) => ProbeSample::Capacity(CapacitySample::default()),
                 ProbeKind::ClusterProbe(asked) => {
-                    ProbeSample::Cluster(running.engine.status(now).answer_probe(*asked))
+                    ProbeSample::Cluster(agent.engine.status(now).answer_probe(*asked))
                 }
                 ProbeKind::Clock(_) => ProbeSample::Clock { synchronised: true, max_error_us: 0 },
                 _ => ProbeSample::Answered { took_us: 1 },
             };
-            changed |= board.add_sample(id, &sample, now);
+            changed |= host_probes.add_sample(id, &sample, now);
         }
-        // The first is told in any case: until then nobody may rely on this host.
-        if changed || !std::mem::replace(&mut running.has_sampled, true) {
-            let unhealthy_probes = board.unhealthy_probes();
+        // The first result is always reported, because the host's health is unknown until then.
+        if changed || !std::mem::replace(&mut agent.has_sampled, true) {
+            let unhealthy_probes = host_probes.unhealthy_probes();
             self.with_engine(host, |engine: &mut Engine, now| {
                 engine.handle_unhealthy_probes(unhealthy_probes, now)
             });
@@ -123,40 +129,44 @@ impl SimWorld {
         *since = fails.then(|| since.unwrap_or(self.now));
     }
 
-    /// SAFE-8: "never a host because half or more of the hosts fail the same probe".
+    /// SAFE-8: a host must not reboot or evacuate because of a probe that fails on half of the hosts or more.
     pub(super) fn check_common_cause(&mut self, host: usize, event: &Record) {
-        let why = match event {
-            Record::Reboots(record::Reboots { reason: why }) => why,
+        let reason = match event {
+            Record::Reboots(record::Reboots { reason }) => reason,
             Record::Workload(record::Workload {
-                reason: Some(WorkloadChangeReason::Evacuated { reason: why, .. }),
+                reason: Some(WorkloadChangeReason::Evacuated { reason, .. }),
                 ..
-            }) => why,
+            }) => reason,
             _ => return,
         };
-        let Some(probe) = (0..PROBE_COUNT).find(|at| why.contains(&format!("p{at} has failed"))) else {
+        let Some(probe) = (0..PROBE_COUNT).find(|at| reason.contains(&format!("p{at} has failed"))) else {
             return;
         };
-        // Told and heard by now, or not heard at all.
-        let told =
+        // News from before this time has had enough time to reach `host`.
+        let news_cutoff =
             self.now.saturating_sub(ms(PROBE_INTERVAL_MS + self.setup.suspect_ms + self.setup.heartbeat_ms));
-        // Whoever has spoken for a while is heard: also one that is not taken in yet. Whoever has not, or ran an agent a moment ago, may be
-        // heard, and then counts among those that look.
+        // `host` has certainly heard from each agent that has been sending for a while, even a non-member. It
+        // may also have heard from agents that have just started or ended, so those count towards the total.
         let process = |at: usize| self.machines[at].process.as_ref();
         let heard = |at: usize| {
             at == host
-                || process(at).and_then(|process| process.first_heartbeat_at).is_some_and(|at| at < told)
+                || process(at)
+                    .and_then(|process| process.first_heartbeat_at)
+                    .is_some_and(|at| at < news_cutoff)
         };
-        let may_be = |at: usize| process(at).is_some() || self.machines[at].process_ended_at >= told;
+        let may_be_heard =
+            |at: usize| process(at).is_some() || self.machines[at].process_ended_at >= news_cutoff;
         let all = 0..self.machines.len();
-        let looking = all.clone().filter(|at| heard(*at) || may_be(*at)).count();
+        let total_count = all.clone().filter(|at| heard(*at) || may_be_heard(*at)).count();
         let fails = |at: usize| {
-            at == host || self.machines[at].probe_failing_since[probe].is_some_and(|since| since < told)
+            at == host
+                || self.machines[at].probe_failing_since[probe].is_some_and(|since| since < news_cutoff)
         };
         let failing = all.filter(|at| heard(*at) && fails(*at)).count();
-        if self.expects_no_common_cause && failing >= 2 && failing * 2 >= looking {
+        if self.expects_no_common_cause && failing >= 2 && failing * 2 >= total_count {
             self.fail(format!(
-                "SAFE-8: {} acts on p{probe}, which fails on {failing} of {} hosts: {why}",
-                HOST_NAMES[host], looking
+                "SAFE-8: {} acts on p{probe}, which fails on {failing} of {} hosts: {reason}",
+                HOST_NAMES[host], total_count
             ));
         }
     }

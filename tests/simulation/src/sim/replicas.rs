@@ -1,5 +1,9 @@
-//! A database whose data several hosts copy, its clients, and two rules: D1, a primary never lacks an acknowledged write (SAFE-13), and D2,
-//! there are never two primaries. `generations` has the operator's commands that replace the data.
+//! Simulates a replicated database and its clients.
+//!
+//! The main invariants (`witness/proto/PROTOCOL.md`) are D1, that a primary never lacks an acknowledged write
+//! (SAFE-13), and D2, that there are never two primaries. Each host's *keeper* is the process that manages
+//! its replica: it executes the agent's orders and sends reports back. The *sync set* is the stored list of
+//! the replicas that have every acknowledged write.
 
 mod acknowledged;
 mod disks;
@@ -21,53 +25,55 @@ use super::sites::SimSites;
 use super::world::SimWorld;
 use super::{ClusterSetup, HOST_NAMES, Micros, Rng, ms};
 
-/// The workload with copies, in each history that has one.
+/// The replicated workload, in histories that have one.
 const REPLICATED_WORKLOAD: WorkloadId = WorkloadId(0);
 
-/// One host's copy. All of it outlives a boot.
+/// The replica on one host. This state survives a reboot.
 #[derive(Debug)]
 struct SimReplica {
     writes: Vec<u32>,
     state: ReplicaState,
     sync_set: SyncSet,
-    /// The hosts that the program on this host waits for as the primary, and the last order about them.
+    /// The standbys that must confirm each write while this replica is the primary.
     waits_for: Vec<usize>,
-    /// The standby's program stands still until then.
+    /// The standby hangs until this time.
     hangs_until: Micros,
-    /// The disk has failed under a primary, and the copy has not been made anew since.
+    /// Set if the disk failed while this replica was the primary, until the replica is rebuilt.
     disk_failure: Option<disks::DiskFailure>,
-    /// When the primary has last sent to this copy, and what its agent was told about that.
+    /// When this standby last received from the primary.
     last_reached_at: Micros,
     reported_following: Option<bool>,
-    /// The last question whether a host has caught up: the host, the position and the number of the order.
+    /// An unanswered `AwaitCatchUp` order: the standby, the log position that it must reach, and the order
+    /// number.
     catch_up_query: Option<(usize, usize, u64)>,
-    /// The agent that makes the copy anew.
+    /// The agent process that is rebuilding this replica.
     rebuilding_process: Option<u64>,
-    /// The standby's program has reported that it cannot follow the primary.
+    /// The keeper has reported that this standby cannot follow the primary.
     asks_to_reinitialise: bool,
-    /// An operator wants the copy made anew, so it follows no primary until then.
+    /// An operator has ordered a rebuild. Until then, this replica follows no primary.
     is_marked_for_rebuild: bool,
-    /// The primary that the standby's program was told to follow.
+    /// The primary that this standby was told to follow.
     followed_primary: Option<usize>,
-    /// The boot in which a guest that arrives can open the standby.
+    /// The boot in which this standby was opened for an incoming live migration.
     open_in_boot: Option<u64>,
-    /// On their way from the agent, and to it. Each is carried out after the one before.
-    orders: VecDeque<Sent<ReplicaOrder>>,
-    reports: VecDeque<Sent<ReplicaReport>>,
+    /// The orders in transit from the agent, and the reports in transit to it. Both are delivered in order.
+    orders: VecDeque<InTransit<ReplicaOrder>>,
+    reports: VecDeque<InTransit<ReplicaReport>>,
 }
 
 #[derive(Debug)]
-struct Sent<T> {
-    arrives: Micros,
+struct InTransit<T> {
+    arrives_at: Micros,
     boot: u64,
     process: u64,
     content: T,
 }
 
-/// The next one that has arrived in this boot.
-fn arrived<T>(sent: &mut VecDeque<Sent<T>>, boot: u64, now: Micros) -> Option<(u64, T)> {
-    while sent.front().is_some_and(|next| next.arrives <= now) {
-        let next = sent.pop_front()?;
+/// Removes the next message that has arrived, and returns it with the id of its agent process. Messages from
+/// earlier boots are dropped.
+fn pop_arrived<T>(messages: &mut VecDeque<InTransit<T>>, boot: u64, now: Micros) -> Option<(u64, T)> {
+    while messages.front().is_some_and(|next| next.arrives_at <= now) {
+        let next = messages.pop_front()?;
         if next.boot == boot {
             return Some((next.process, next.content));
         }
@@ -75,28 +81,28 @@ fn arrived<T>(sent: &mut VecDeque<Sent<T>>, boot: u64, now: Micros) -> Option<(u
     None
 }
 
-/// All copies, and the writes that clients know as acknowledged.
+/// All replicas, and the writes that have been acknowledged to clients.
 #[derive(Debug)]
 pub(super) struct SimDatabase {
     replicas: Vec<SimReplica>,
     acknowledged_writes: Vec<u32>,
     last_write: u32,
-    /// The accepted losses that a primary has used.
+    /// The ids of the accepted data losses that a primary has already used.
     used_loss_acceptances: BTreeSet<u64>,
-    /// The numbers of those that an operator has accepted.
+    /// The low 32 bits of the id of each data loss that an operator has accepted.
     loss_acceptances: BTreeSet<u32>,
     /// When a primary could last acknowledge a write.
     last_writable_at: Micros,
-    /// A standby receives at most so many writes at once.
+    /// The maximum number of writes that a standby receives at once.
     max_batch_size: u64,
-    /// In so many of 1,000 orders about a copy, a host loses its power soon afterwards.
-    power_losses: u64,
+    /// The probability that a host loses power soon after an order to a replica.
+    power_loss_permille: u64,
     has_lost_a_disk: bool,
-    /// The copies have a network of their own, which never fails.
+    /// Replication uses a separate network, which never fails.
     has_own_network: bool,
     write_times: BTreeMap<u32, Micros>,
     last_acknowledged_write_at: Micros,
-    /// This host is lost for good after all is well again.
+    /// A host that will be lost permanently once the cluster has recovered.
     lost_for_good: Option<usize>,
     /// When the primary was lost for good.
     primary_lost_at: Option<Micros>,
@@ -104,16 +110,16 @@ pub(super) struct SimDatabase {
     stats: ReplicationStats,
 }
 
-/// How often something happened to copies, to see what many histories have covered.
+/// Counts replication events, to show what a set of histories has covered.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReplicationStats {
     /// A host became the primary.
     pub takeovers: u64,
-    /// A guest has migrated live from one copy to the other.
+    /// A VM has migrated live from one replica to the other.
     pub migrations: u64,
-    /// A copy was made anew.
+    /// A replica was rebuilt.
     pub remade: u64,
-    /// A primary went on without the copy of a living host.
+    /// A primary removed the replica of a live host from the sync set.
     pub left_out: u64,
     /// The disk of a primary failed.
     pub failed_disks: u64,
@@ -125,15 +131,15 @@ pub struct ReplicationStats {
     pub config_allowed_losses: u64,
     /// Restores, rollbacks and setups that were completed.
     pub data_replacements: u64,
-    /// A host that had missed a generation started alone with older data.
+    /// A host that had missed a replacement of the data started alone with the older data.
     pub lone_starts: u64,
-    /// A primary went on without a living standby that did not know of it.
+    /// A primary stopped waiting for a silent standby that was not proven dead.
     pub standby_timeouts: u64,
-    /// Hosts that were lost for good at the end, and how many of them were the primary.
+    /// Hosts that were lost permanently at the end of a history.
     pub lost_hosts: u64,
-    /// See above.
+    /// How many of `lost_hosts` were the primary.
     pub lost_primaries: u64,
-    /// For how long no write was acknowledged after the primary was lost for good, in ms: all histories together.
+    /// The total time without acknowledged writes after the permanent loss of a primary.
     pub total_write_pause_ms: u64,
     /// The longest such time.
     pub longest_write_pause_ms: u64,
@@ -160,13 +166,14 @@ impl ReplicationStats {
 }
 
 impl SimDatabase {
-    /// `None` in a cluster without copies.
+    /// Creates the database, or returns `None` if the cluster has no replicas.
     pub(super) fn new(setup: &ClusterSetup, rng: &Rng) -> Option<Self> {
-        // Where data is copied now and then, only the first copy is complete.
+        // With periodic replication, only the first replica is in sync.
         let complete = if setup.replication_interval_ms.is_some() { 1 } else { setup.replica_count as u8 };
-        let lives = (0..complete).filter_map(|host| Some(Incarnation::new(HostId::new(host)?, [0; 8])));
-        let sync_set = SyncSet { term: 1, complete_replicas: lives.collect(), ..SyncSet::default() };
-        let copy = |_| SimReplica {
+        let incarnations =
+            (0..complete).filter_map(|host| Some(Incarnation::new(HostId::new(host)?, [0; 8])));
+        let sync_set = SyncSet { term: 1, complete_replicas: incarnations.collect(), ..SyncSet::default() };
+        let replica = |_| SimReplica {
             writes: Vec::new(),
             state: ReplicaState::Usable,
             sync_set: sync_set.clone(),
@@ -186,15 +193,15 @@ impl SimDatabase {
         };
         let mut rng = rng.fork(77);
         (setup.replica_count > 0).then(|| Self {
-            replicas: (0..setup.replica_count).map(copy).collect(),
+            replicas: (0..setup.replica_count).map(replica).collect(),
             acknowledged_writes: Vec::new(),
             last_write: 0,
             used_loss_acceptances: BTreeSet::new(),
             max_batch_size: rng.pick(&[1, 2, 1000, 1000]),
             loss_acceptances: BTreeSet::new(),
             last_writable_at: 0,
-            // The plot `forecast` has no loss but its own.
-            power_losses: rng.pick(&[0, 30, 100, 300]) * u64::from(setup.constraints.is_empty()),
+            // The plot `forecast`, the only one with placement constraints, must have no unplanned losses.
+            power_loss_permille: rng.pick(&[0, 30, 100, 300]) * u64::from(setup.constraints.is_empty()),
             has_lost_a_disk: !rng.chance(100),
             has_own_network: rng.chance(400),
             write_times: BTreeMap::new(),
@@ -212,20 +219,21 @@ impl SimDatabase {
 }
 
 impl SimWorld {
-    /// A new agent numbers its orders from 1 again, so the program that keeps the copy forgets the old numbers (`StoreSyncSet::forget_order_numbers`).
+    /// Invalidates the number of an unanswered order, because a new agent numbers its orders from 1 again.
+    /// The real keeper does the same.
     pub(super) fn forget_replica_orders(&mut self, host: usize) {
-        let copy = self.database.as_mut().and_then(|database| database.replicas.get_mut(host));
-        if let Some((_, _, order)) = copy.and_then(|copy| copy.catch_up_query.as_mut()) {
+        let replica = self.database.as_mut().and_then(|database| database.replicas.get_mut(host));
+        if let Some((_, _, order)) = replica.and_then(|replica| replica.catch_up_query.as_mut()) {
             *order = 0;
         }
     }
 
-    /// A new agent reads what is on its disk.
+    /// Reports the replica's on-disk state to the agent.
     pub(super) fn read_replica(&mut self, host: usize) {
-        let Some(copy) = self.database.as_ref().and_then(|database| database.replicas.get(host)) else {
+        let Some(replica) = self.database.as_ref().and_then(|database| database.replicas.get(host)) else {
             return;
         };
-        let found = ReplicaReport::FoundOnDisk { state: copy.state, sync_set: copy.sync_set.clone() };
+        let found = ReplicaReport::FoundOnDisk { state: replica.state, sync_set: replica.sync_set.clone() };
         if self.setup.has_late_keepers && self.rng.chance(400) {
             return self.queue_replica_report(host, found, ms(8000));
         }
@@ -239,43 +247,50 @@ impl SimWorld {
     }
 
     pub(super) fn queue_replica_order(&mut self, host: usize, order: ReplicaOrder) {
-        self.trace(|| format!("{}: copy: {}", HOST_NAMES[host], in_words(&order)));
+        self.trace(|| format!("{}: copy: {}", HOST_NAMES[host], describe_order(&order)));
         self.note_generation_out_of_reach();
         self.count_standby_timeouts(host, &order);
         self.lose_power_amid_orders(host);
-        let longest = if self.rng.chance(50) { ms(1500) } else { ms(3) };
-        let at = self.now + self.rng.range(200, longest);
+        let max_delay = if self.rng.chance(50) { ms(1500) } else { ms(3) };
+        let at = self.now + self.rng.range(200, max_delay);
         let boot = self.machines[host].boot_count;
         let Some(process) = self.machines[host].process.as_ref().map(|process| process.id) else { return };
-        let Some(copy) = self.database.as_mut().and_then(|one| one.replicas.get_mut(host)) else { return };
-        let arrives = copy.orders.back().map_or(at, |last| last.arrives.max(at));
-        copy.orders.push_back(Sent { arrives, boot, process, content: order });
-        self.queue.push(arrives, SimEvent::ReplicaMessage { host });
+        let Some(replica) = self.database.as_mut().and_then(|database| database.replicas.get_mut(host))
+        else {
+            return;
+        };
+        let arrives_at = replica.orders.back().map_or(at, |last| last.arrives_at.max(at));
+        replica.orders.push_back(InTransit { arrives_at, boot, process, content: order });
+        self.queue.push(arrives_at, SimEvent::ReplicaMessage { host });
     }
 
-    /// The program that keeps the copy reports to the agent that runs now.
-    fn queue_replica_report(&mut self, host: usize, report: ReplicaReport, longest: Micros) {
-        let at = self.now + self.rng.range(50, longest);
+    /// Sends a report from the keeper to the current agent process, with a random delay of up to `max_delay`.
+    fn queue_replica_report(&mut self, host: usize, report: ReplicaReport, max_delay: Micros) {
+        let at = self.now + self.rng.range(50, max_delay);
         let boot = self.machines[host].boot_count;
         let Some(process) = self.machines[host].process.as_ref().map(|process| process.id) else { return };
-        let Some(copy) = self.database.as_mut().and_then(|one| one.replicas.get_mut(host)) else { return };
-        let arrives = copy.reports.back().map_or(at, |last| last.arrives.max(at));
-        copy.reports.push_back(Sent { arrives, boot, process, content: report });
-        self.queue.push(arrives, SimEvent::ReplicaMessage { host });
+        let Some(replica) = self.database.as_mut().and_then(|database| database.replicas.get_mut(host))
+        else {
+            return;
+        };
+        let arrives_at = replica.reports.back().map_or(at, |last| last.arrives_at.max(at));
+        replica.reports.push_back(InTransit { arrives_at, boot, process, content: report });
+        self.queue.push(arrives_at, SimEvent::ReplicaMessage { host });
     }
 
     /// Carries out the orders that have arrived, and hands over the reports.
     pub(super) fn step_replica(&mut self, host: usize) {
         let (boot, now) = (self.machines[host].boot_count, self.now);
         while self.machines[host].is_up {
-            let Some(copy) = self.database.as_mut().and_then(|one| one.replicas.get_mut(host)) else {
+            let Some(replica) = self.database.as_mut().and_then(|database| database.replicas.get_mut(host))
+            else {
                 return;
             };
-            if let Some((process, order)) = arrived(&mut copy.orders, boot, now) {
-                if let Some(report) = self.carry_out_copy_order(host, process, order) {
+            if let Some((process, order)) = pop_arrived(&mut replica.orders, boot, now) {
+                if let Some(report) = self.execute_replica_order(host, process, order) {
                     self.queue_replica_report(host, report, 2000);
                 }
-            } else if let Some((process, report)) = arrived(&mut copy.reports, boot, now) {
+            } else if let Some((process, report)) = pop_arrived(&mut replica.reports, boot, now) {
                 let report = match report {
                     ReplicaReport::LagMeasured { .. } => self.lag_report(host),
                     report => Some(report),
@@ -292,7 +307,7 @@ impl SimWorld {
         }
     }
 
-    fn carry_out_copy_order(
+    fn execute_replica_order(
         &mut self,
         host: usize,
         process: u64,
@@ -303,107 +318,117 @@ impl SimWorld {
         if order == ReplicaOrder::OpenForMigration {
             return self.open_replica(host);
         }
-        let lives: Vec<Option<Incarnation>> =
-            self.machines.iter().map(|machine| machine.live_incarnation().map(|(who, _)| who)).collect();
+        let incarnations: Vec<Option<Incarnation>> = self
+            .machines
+            .iter()
+            .map(|machine| machine.live_incarnation().map(|(incarnation, _)| incarnation))
+            .collect();
         let database = self.database.as_mut()?;
-        let copy = database.replicas.get_mut(host)?;
+        let replica = database.replicas.get_mut(host)?;
         match order {
-            // The agent has ended before it could write.
+            // The agent ended before it could write the sync set.
             ReplicaOrder::StoreSyncSet(_) if !is_alive => None,
             ReplicaOrder::StoreSyncSet(sync_set) => {
-                let left_out = copy
+                let left_out = replica
                     .sync_set
                     .complete_replicas
                     .iter()
-                    .filter(|who| !sync_set.complete_replicas.contains(who));
-                database.stats.left_out += left_out.filter(|who| lives.contains(&Some(**who))).count() as u64;
-                copy.sync_set = sync_set.clone();
+                    .filter(|incarnation| !sync_set.complete_replicas.contains(incarnation));
+                database.stats.left_out +=
+                    left_out.filter(|incarnation| incarnations.contains(&Some(**incarnation))).count() as u64;
+                replica.sync_set = sync_set.clone();
                 Some(ReplicaReport::SyncSetStored(sync_set))
             }
-            ReplicaOrder::WaitForStandbys { hosts, order_number: order } => {
-                (copy.open_in_boot, copy.is_marked_for_rebuild) = (None, false);
-                copy.waits_for = hosts.iter().map(|host| host.index()).collect();
-                Some(ReplicaReport::WaitOrderConfirmed(order))
+            ReplicaOrder::WaitForStandbys { hosts, order_number } => {
+                (replica.open_in_boot, replica.is_marked_for_rebuild) = (None, false);
+                replica.waits_for = hosts.iter().map(|host| host.index()).collect();
+                Some(ReplicaReport::WaitOrderConfirmed(order_number))
             }
             ReplicaOrder::FollowPrimary(primary) => {
-                copy.followed_primary = Some(primary.index());
+                replica.followed_primary = Some(primary.index());
                 None
             }
             ReplicaOrder::StopReplicating => {
-                copy.followed_primary = None;
+                replica.followed_primary = None;
                 None
             }
             ReplicaOrder::Rebuild => {
-                copy.is_marked_for_rebuild = true;
+                replica.is_marked_for_rebuild = true;
                 None
             }
-            // No operator wants that here.
+            // The simulation orders no tasks, and `OpenForMigration` was handled above.
             ReplicaOrder::RunTask(_) | ReplicaOrder::OpenForMigration => None,
             ReplicaOrder::Reinitialise { .. } if !is_alive => None,
             ReplicaOrder::Reinitialise { primary, .. } => {
-                copy.followed_primary = Some(primary.index());
-                if !std::mem::take(&mut copy.asks_to_reinitialise) {
+                replica.followed_primary = Some(primary.index());
+                if !std::mem::take(&mut replica.asks_to_reinitialise) {
                     return None;
                 }
-                (copy.state, copy.disk_failure, copy.is_marked_for_rebuild) =
+                (replica.state, replica.disk_failure, replica.is_marked_for_rebuild) =
                     (ReplicaState::Partial, None, false);
-                // The file beside the data is replaced with the data.
-                copy.sync_set = SyncSet::default();
-                copy.rebuilding_process = Some(process);
-                copy.writes.clear();
+                // The sync set is stored with the data, so it is discarded too.
+                replica.sync_set = SyncSet::default();
+                replica.rebuilding_process = Some(process);
+                replica.writes.clear();
                 database.stats.remade += 1;
-                Some(ReplicaReport::FoundOnDisk { state: copy.state, sync_set: copy.sync_set.clone() })
+                Some(ReplicaReport::FoundOnDisk { state: replica.state, sync_set: replica.sync_set.clone() })
             }
-            ReplicaOrder::AwaitCatchUp { host, order_number: order } => {
+            ReplicaOrder::AwaitCatchUp { host, order_number } => {
                 if is_alive {
-                    copy.catch_up_query = Some((host.index(), copy.writes.len(), order));
+                    replica.catch_up_query = Some((host.index(), replica.writes.len(), order_number));
                 }
                 None
             }
         }
     }
 
-    /// A host loses its power while an agent is busy with its copy: the agent's own host, or another one.
+    /// Sometimes schedules a power loss, of `host` or of a random host, to coincide with an order to a
+    /// replica.
     fn lose_power_amid_orders(&mut self, host: usize) {
-        let is_mended = self.is_repaired();
+        let is_repaired = self.is_repaired();
         let hosts = self.machines.len();
-        let Some(power_losses) = self.database.as_ref().filter(|_| !is_mended).map(|one| one.power_losses)
+        let Some(power_loss_permille) =
+            self.database.as_ref().filter(|_| !is_repaired).map(|database| database.power_loss_permille)
         else {
             return;
         };
-        if !self.expects_no_harm && self.rng.chance(power_losses) {
+        if !self.expects_no_harm && self.rng.chance(power_loss_permille) {
             let lost = if self.rng.chance(500) { host } else { self.rng.index(hosts) };
-            let (at, back) = (self.now + self.rng.log_range(10, ms(200)), ms(self.rng.log_range(50, 20_000)));
-            self.queue.push(at, SimEvent::PowerLossAmidOrders { host: lost, back_after: back });
+            let (at, back_after) =
+                (self.now + self.rng.log_range(10, ms(200)), ms(self.rng.log_range(50, 20_000)));
+            self.queue.push(at, SimEvent::PowerLossAmidOrders { host: lost, back_after });
         }
     }
 
-    /// A host gets an empty disk, if another host has a copy.
+    /// Gives `host` an empty disk, provided that another host has a usable replica. This happens at most once
+    /// per history.
     pub(super) fn lose_replica(&mut self, host: usize) {
         let Some(database) = &mut self.database else { return };
-        let has_copy =
-            |(other, copy): (usize, &SimReplica)| other != host && copy.state == ReplicaState::Usable;
+        let has_replica =
+            |(other, replica): (usize, &SimReplica)| other != host && replica.state == ReplicaState::Usable;
         if database.has_lost_a_disk
             || host >= database.replicas.len()
-            || !database.replicas.iter().enumerate().any(has_copy)
+            || !database.replicas.iter().enumerate().any(has_replica)
         {
             return;
         }
         database.has_lost_a_disk = true;
-        let copy = &mut database.replicas[host];
-        copy.writes.clear();
-        copy.state = ReplicaState::Absent;
-        copy.sync_set = SyncSet::default();
+        let replica = &mut database.replicas[host];
+        replica.writes.clear();
+        replica.state = ReplicaState::Absent;
+        replica.sync_set = SyncSet::default();
         self.trace(|| format!("{}: has an empty disk", HOST_NAMES[host]));
     }
 
-    /// An operator does what the alarms about copies say. If no host can start the database, the copy with the most writes is chosen.
+    /// Does what the replication alarms tell an operator to do. If no host can start the database, the
+    /// operator chooses the replica with the most writes.
     pub(super) fn operator_repairs_replicas(&mut self) {
         let Some(database) = &self.database else { return };
         if let Some(primary) = (0..database.replicas.len()).find(|host| self.is_primary(*host)) {
             let own = &database.replicas[primary].sync_set;
-            let is_apart = |copy: &SimReplica| !own.descends_from(&copy.sync_set);
-            if self.has_diverged_alarm(primary) || self.copies_that_may_run().any(|(_, copy)| is_apart(copy))
+            let has_diverged = |replica: &SimReplica| !own.descends_from(&replica.sync_set);
+            if self.has_diverged_alarm(primary)
+                || self.eligible_replicas().any(|(_, replica)| has_diverged(replica))
             {
                 self.operator_sets_desired(primary, usize::from(REPLICATED_WORKLOAD.0), false);
             } else if database.replicas[primary].runs_without_disk() {
@@ -415,27 +440,29 @@ impl SimWorld {
             }
             return;
         }
-        let longest = self.copies_that_may_run().max_by_key(|(_, copy)| copy.writes.len());
+        let longest = self.eligible_replicas().max_by_key(|(_, replica)| replica.writes.len());
         match longest.map(|(host, _)| host) {
             Some(host) => {
                 let is_accepted = self.operator_accepts_loss(host);
                 if !is_accepted && self.has_diverged_alarm(host) {
-                    // The agent has named another host whose copy is in sync.
+                    // The agent has named another host whose replica is in sync.
                     let _ = (0..self.setup.replica_count).any(|other| self.operator_accepts_loss(other));
                 }
             }
-            // The host with the only usable copy is named again.
+            // The only usable replica is on the host that was removed from the configuration, so add that
+            // host again.
             None if self.setup.removed_replica_host.take().is_some() => self.change_configuration(),
             None => {}
         }
     }
 
-    /// The usable copies of the hosts that exist, and that the configuration names.
-    fn copies_that_may_run(&self) -> impl Iterator<Item = (usize, &SimReplica)> {
+    /// Returns the usable replicas on hosts that are neither permanently lost nor removed from the
+    /// configuration.
+    fn eligible_replicas(&self) -> impl Iterator<Item = (usize, &SimReplica)> {
         let may_run =
             |host: usize| !self.machines[host].is_broken && self.setup.removed_replica_host != Some(host);
-        let copies = self.database.iter().flat_map(|database| database.replicas.iter().enumerate());
-        copies.filter(move |(host, copy)| copy.state == ReplicaState::Usable && may_run(*host))
+        let replicas = self.database.iter().flat_map(|database| database.replicas.iter().enumerate());
+        replicas.filter(move |(host, replica)| replica.state == ReplicaState::Usable && may_run(*host))
     }
 
     fn has_diverged_alarm(&self, host: usize) -> bool {
@@ -445,7 +472,8 @@ impl SimWorld {
         status.is_some_and(|status| status.alarm(AlarmCode::ReplicasDiverged).is_some())
     }
 
-    /// Returns whether the agent has accepted the order.
+    /// Orders `host` to accept the loss of the writes that its replica lacks. Returns whether the agent
+    /// accepted the order.
     pub(super) fn operator_accepts_loss(&mut self, host: usize) -> bool {
         if self.machines[host].is_frozen {
             return false;
@@ -456,12 +484,12 @@ impl SimWorld {
             database.loss_acceptances.insert(loss as u32);
         }
         self.with_engine(host, |engine, now| {
-            let (reason, by) = ("the other copy is lost".to_owned(), "root".to_owned());
+            let (reason, ordered_by) = ("the other copy is lost".to_owned(), "root".to_owned());
             let order = OrderRequest::AcceptLoss {
                 workload: REPLICATED_WORKLOAD,
                 generation_nonce: loss,
                 reason,
-                ordered_by: by,
+                ordered_by,
             };
             answer = Some(engine.handle_request(order, now));
         });
@@ -483,14 +511,14 @@ impl SimWorld {
     pub(super) fn note_takeover(&mut self, id: WorkloadId) {
         if let Some(database) = self.database.as_mut().filter(|_| id == REPLICATED_WORKLOAD) {
             database.stats.takeovers += 1;
-            database.replicas.iter_mut().for_each(|copy| copy.reported_following = None);
+            database.replicas.iter_mut().for_each(|replica| replica.reported_following = None);
         }
         self.check_replicas();
     }
 
-    /// The configuration no longer names this host for the workload.
+    /// Removes `host` from the replicated workload's host list.
     pub(super) fn remove_replica(&mut self, host: usize) {
-        // One copy may be lost for good later.
+        // At least two replicas must remain, because one may be lost permanently later.
         if self.setup.replica_count < 3 || self.setup.removed_replica_host.is_some() {
             return;
         }
@@ -515,12 +543,13 @@ impl SimWorld {
 
     pub(super) fn hang_standby(&mut self, host: usize, length: Micros) {
         let until = self.now + length;
-        if let Some(copy) = self.database.as_mut().and_then(|database| database.replicas.get_mut(host)) {
-            copy.hangs_until = until;
+        if let Some(replica) = self.database.as_mut().and_then(|database| database.replicas.get_mut(host)) {
+            replica.hangs_until = until;
         }
     }
 
-    /// D3: once all copies count, one host may be lost for good. True if one is.
+    /// Applies the permanent host loss that was drawn for this history, to test D3: a database whose replicas
+    /// are all in sync survives the loss of any host. Returns whether a host was lost.
     pub(super) fn lose_host_permanently(&mut self) -> bool {
         let Some(host) = self.database.as_mut().and_then(|database| database.lost_for_good.take()) else {
             return false;
@@ -536,13 +565,14 @@ impl SimWorld {
         true
     }
 
-    /// D3: after the last fault, the database acknowledges writes again, and waits for the copies of all living hosts.
-    pub(super) fn database_problem(&self, healed: Micros) -> Option<String> {
+    /// Checks D3: after the last fault, the database acknowledges writes again, and the replicas of all live
+    /// hosts are in sync. Returns a description of what is still missing.
+    pub(super) fn database_problem(&self, repaired_at: Micros) -> Option<String> {
         let database = self.database.as_ref()?;
         let Some(primary) = (0..database.replicas.len()).find(|host| self.is_primary(*host)) else {
             return Some("the database has no primary".to_owned());
         };
-        if database.last_acknowledged_write_at <= healed {
+        if database.last_acknowledged_write_at <= repaired_at {
             return Some(format!("{} is primary, and acknowledges no write", HOST_NAMES[primary]));
         }
         if database.replicas[primary].runs_without_disk() {
@@ -557,41 +587,44 @@ impl SimWorld {
         else {
             return Some("the register is not in force".to_owned());
         };
-        // A workload that runs on a host that the configuration no longer names for it goes on there.
-        let is_named = |host: usize| self.setup.removed_replica_host != Some(host) || host == primary;
-        let has_copy = |host: &usize| !self.machines[*host].is_broken && is_named(*host);
-        let living: Vec<usize> = (0..database.replicas.len()).filter(has_copy).collect();
-        let counts = |host: usize| {
-            let is_this =
-                |who: &Incarnation| who.host.index() == host && self.machines[host].incarnation == Some(*who);
+        // A workload keeps running on a host that was removed from its host list.
+        let is_configured = |host: usize| self.setup.removed_replica_host != Some(host) || host == primary;
+        let has_replica = |host: &usize| !self.machines[*host].is_broken && is_configured(*host);
+        let living: Vec<usize> = (0..database.replicas.len()).filter(has_replica).collect();
+        let is_in_sync_set = |host: usize| {
+            let is_this = |incarnation: &Incarnation| {
+                incarnation.host.index() == host && self.machines[host].incarnation == Some(*incarnation)
+            };
             sync_set.complete_replicas.iter().any(is_this)
         };
         if sync_set.complete_replicas.len() > living.len() {
             return Some("a lost copy still counts".to_owned());
         }
-        // A copy that is made now and then, or asynchronously, does not count, but it has to be of use when the primary is lost.
-        let is_sound = |host: &usize| {
-            let (copy, writes) = (&database.replicas[*host], &database.replicas[primary].writes);
+        // A periodic or asynchronous replica is not in the sync set, but must still be usable if the primary
+        // is lost.
+        let is_healthy = |host: &usize| {
+            let (replica, writes) = (&database.replicas[*host], &database.replicas[primary].writes);
             let is_far = |sites: SimSites| {
                 sites.has_async_replication && sites.site_of(*host) != sites.site_of(primary)
             };
             match self.setup.replication_interval_ms.is_some() || self.setup.sites.is_some_and(is_far) {
-                true => copy.state == ReplicaState::Usable && writes.starts_with(&copy.writes),
-                false => counts(*host),
+                true => replica.state == ReplicaState::Usable && writes.starts_with(&replica.writes),
+                false => is_in_sync_set(*host),
             }
         };
-        let lacking =
-            living.into_iter().find(|host| !is_sound(host) || database.replicas[*host].is_marked_for_rebuild);
+        let lacking = living
+            .into_iter()
+            .find(|host| !is_healthy(host) || database.replicas[*host].is_marked_for_rebuild);
         lacking.map(|host| format!("the copy of {} does not count", HOST_NAMES[host]))
     }
 }
 
-fn in_words(order: &ReplicaOrder) -> String {
+fn describe_order(order: &ReplicaOrder) -> String {
     match order {
         ReplicaOrder::StoreSyncSet(sync_set) => {
-            let by = sync_set.written_by.map(super::world::format_incarnation).unwrap_or_default();
+            let author = sync_set.written_by.map(super::world::format_incarnation).unwrap_or_default();
             let complete = super::world::format_incarnations(sync_set.complete_replicas.iter().copied());
-            format!("store {}.{} by {by} {complete}", sync_set.term, sync_set.version)
+            format!("store {}.{} by {author} {complete}", sync_set.term, sync_set.version)
         }
         ReplicaOrder::WaitForStandbys { hosts, .. } => {
             format!("wait for {:?}", hosts.iter().map(|host| HOST_NAMES[host.index()]).collect::<Vec<_>>())
@@ -604,8 +637,8 @@ fn in_words(order: &ReplicaOrder) -> String {
         ReplicaOrder::Reinitialise { primary: host, .. } => {
             format!("make it anew from {}", HOST_NAMES[host.index()])
         }
-        ReplicaOrder::AwaitCatchUp { host, order_number: order } => {
-            format!("has {} caught up? ({order})", HOST_NAMES[host.index()])
+        ReplicaOrder::AwaitCatchUp { host, order_number } => {
+            format!("has {} caught up? ({order_number})", HOST_NAMES[host.index()])
         }
     }
 }

@@ -1,5 +1,7 @@
-//! One cluster to simulate: how many hosts, which timings, which clocks. Everything is drawn from the seed, and becomes a
-//! configuration as an operator would write it.
+//! The parameters of a simulated cluster, such as its size, timeouts and clock drifts.
+//!
+//! The parameters are drawn from the seed and then written out as a configuration file, so that the real
+//! parser validates every simulated cluster.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -9,11 +11,11 @@ use palisade_config::Cluster;
 use super::sites::SimSites;
 use super::{BmcBehavior, Rng};
 
-/// One in so many drawn clusters has all 32 hosts: such a history costs as much as hundreds of others.
-const LARGE_IN: u64 = 4000;
+/// One in this many clusters has the maximum of 32 hosts. Such a history costs as much as hundreds of others.
+const LARGE_CLUSTER_ODDS: u64 = 4000;
 const ISOLATIONS: [Isolation; 3] = [Isolation::After, Isolation::Race, Isolation::Before];
-/// How fast or slow a clock is that keeps no bound.
-const WILD_PPM: i64 = 300_000;
+/// The maximum drift of a clock that violates the drift bound.
+const EXCESSIVE_DRIFT_PPM: i64 = 300_000;
 
 /// Names of hosts, by id.
 pub const HOST_NAMES: [&str; 32] = [
@@ -21,21 +23,21 @@ pub const HOST_NAMES: [&str; 32] = [
     "v", "w", "x", "y", "z", "aa", "ab", "ac", "ad", "ae", "af",
 ];
 
-/// When a host's network is cut.
+/// When a fence isolates a host, relative to powering it off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Isolation {
-    /// Once its BMC has failed.
+    /// Only after the BMC has failed.
     After,
-    /// Together with its power.
+    /// At the same time as the power-off.
     Race,
-    /// Before its power, which is one level further.
+    /// First. The power-off is the fallback.
     Before,
 }
 
-/// What a host is isolated from where its power cannot be taken.
+/// What an isolated host is cut off from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IsolatedFrom {
-    /// Everybody, by a device that cuts its network.
+    /// The whole network, by a device.
     Network,
     /// The other hosts, by the firewall of each of them.
     Hosts,
@@ -46,102 +48,107 @@ pub enum IsolatedFrom {
 /// The rules for the placement of one workload.
 #[derive(Clone, Debug)]
 pub struct PlacementConstraints {
-    /// On how many hosts it may run.
+    /// The number of hosts on which the workload may run.
     pub host_count: usize,
-    /// Its further settings, as the configuration has them.
+    /// Further settings of the workload, as lines of TOML.
     pub settings: String,
 }
 
 /// The parameters of one cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterSetup {
-    /// How many hosts.
+    /// The number of hosts.
     pub host_count: usize,
     /// Whether there is a witness.
     pub has_witness: bool,
-    /// In ms: heartbeat, lease, suspect.
+    /// The interval between heartbeats.
     pub heartbeat_ms: u64,
-    /// Ls.
+    /// How long a vote is valid.
     pub lease_ms: u64,
     /// After how much silence a host is suspected.
     pub suspect_ms: u64,
     /// The drift bound, in parts per million.
     pub drift_ppm: u64,
-    /// In ms.
+    /// The `rejoin_hold` setting.
     pub rejoin_hold_ms: u64,
-    /// In ms.
+    /// The `join_timeout` setting.
     pub join_timeout_ms: u64,
-    /// In ms.
+    /// The `boot_wait` setting.
     pub boot_wait_ms: u64,
-    /// In ms.
+    /// The `restart_hold` setting.
     pub restart_hold_ms: u64,
-    /// In ms.
+    /// The `cold_off_wait` setting, in milliseconds.
     pub cold_off_wait: u64,
-    /// In ms.
+    /// How long workloads may run without a quorum.
     pub grace_ms: u64,
-    /// In ms.
+    /// How long an unreachable host has to return before it is fenced.
     pub fence_delay_ms: u64,
-    /// The hardware watchdog's time-out in seconds, where there is one.
+    /// The timeout of the hardware watchdogs, if the hosts have any.
     pub watchdog_timeout_s: Option<u64>,
-    /// The short time-out in seconds that the watchdogs get on all hosts but the third one.
+    /// A shorter timeout that the watchdogs switch to, on all hosts except the third.
     pub short_watchdog_timeout_s: Option<u64>,
-    /// Fences within `budget_window`.
+    /// The maximum number of fences within `budget_window_ms`.
     pub fence_budget: u64,
-    /// In ms.
+    /// The period to which the fence budget applies.
     pub budget_window_ms: u64,
-    /// After so many fences a host waits for an operator; 0: never.
+    /// The number of fences after which a host waits for an operator. Zero disables the quarantine.
     pub quarantine_after_fences: u64,
     /// Whether power comes back after a fence.
     pub powers_on_after_fence: bool,
-    /// Of each BMC, in ms.
+    /// How long an agent waits for the answer of a fence device.
     pub bmc_deadline_ms: u64,
-    /// Of each BMC, in ms.
+    /// How long an agent waits for the power to change.
     pub power_timeout_ms: u64,
     /// How the BMCs switch and read.
     pub bmc_behavior: BmcBehavior,
-    /// How many workloads.
+    /// The number of workloads.
     pub workload_count: usize,
-    /// Beside its BMC each host has something that cuts it off; every other workload has no other way to shared state.
+    /// Set if each host has an isolation device as well as a BMC. Isolation suffices only for workloads with
+    /// an even id.
     pub isolation: Option<Isolation>,
-    /// What it is cut off from.
+    /// What an isolated host is cut off from.
     pub isolated_from: IsolatedFrom,
-    /// Some workloads are made of a program and an address: see [`ClusterSetup::address_octet`].
+    /// Some workloads have a virtual IP. See [`ClusterSetup::address_octet`].
     pub has_addresses: bool,
-    /// They all have the same one: no host may start any of them.
+    /// All virtual IPs are identical. This is a misconfiguration, and no host may start these workloads.
     pub has_shared_address: bool,
-    /// The owner lets storage fencing free workloads with an address, by writing `proofs`.
+    /// The `proofs` setting lets a workload with a virtual IP fail over after storage isolation alone.
     pub accepts_storage_proof: bool,
     /// All workloads are virtual machines that migrate.
     pub has_guests: bool,
     /// The hosts read the disks of these guests, and may lose them.
     pub has_storage_losses: bool,
-    /// Each host looks at two things, of which one drains it and one has it fence itself.
+    /// Each host runs two probes. A failure of the first drains the host, and a failure of the second makes
+    /// it fence itself.
     pub has_probes: bool,
-    /// Rate of each host's clock and of the witness's (last), in parts per million.
+    /// The drift of each host's clock, followed by that of the witness's clock.
     pub clock_drifts_ppm: Vec<i64>,
-    /// The clocks differ by more than the drift bound until everything is mended: then quorum promises nothing, but nobody is
-    /// taken for dead who lives and nothing runs twice (PROTOCOL, "Acting": proofs and claims give I2 by themselves).
+    /// The clocks violate the drift bound until all faults are repaired. A quorum then guarantees nothing,
+    /// but no live host may be declared dead and no workload may run twice. See `witness/proto/PROTOCOL.md`,
+    /// "Acting".
     pub exceeds_drift_bound: bool,
-    /// So many hosts copy the data of the first workload. 0: its data is not copied.
+    /// The number of replicas of the first workload's data, or zero if it is not replicated.
     pub replica_count: usize,
-    /// In ms: so much of the last writes may be lost.
+    /// The `max_loss` setting: the time span of recent writes that a failover may lose.
     pub max_loss_ms: u64,
-    /// In ms: the data is copied now and then, and no write waits for that.
+    /// If set, the data is replicated periodically at this interval, and writes do not wait for standbys.
     pub replication_interval_ms: Option<u64>,
-    /// In ms: the primary goes on without a silent standby after this time. 0: it waits for a proof.
+    /// The time after which the primary stops waiting for a silent standby. With zero, it waits until the
+    /// standby is fenced.
     pub standby_timeout_ms: u64,
-    /// The first report of the program that keeps a copy may take seconds.
+    /// The first report of a keeper, the process that manages a replica, may take seconds.
     pub has_late_keepers: bool,
-    /// The configuration no longer names this host for the workload whose data is copied.
+    /// A host that has been removed from the host list of the replicated workload.
     pub removed_replica_host: Option<usize>,
-    /// The hosts stand at two sites.
+    /// Set if the hosts are spread over two sites.
     pub sites: Option<SimSites>,
     /// One for each workload in the plot `forecast`, whose hosts have 8 GiB of memory. Empty in the other plots.
     pub constraints: Vec<PlacementConstraints>,
 }
 
 impl ClusterSetup {
-    /// The default profile, undisturbed: what an operator gets who sets nothing.
+    /// Creates a cluster with the default settings and perfect clocks. `fast` selects the fast timing
+    /// profile.
     #[must_use]
     pub fn with_defaults(hosts: usize, witness: bool, fast: bool) -> Self {
         let (heartbeat, lease, suspect) = if fast { (50, 250, 260) } else { (200, 1000, 1020) };
@@ -190,42 +197,42 @@ impl ClusterSetup {
         }
     }
 
-    /// A cluster drawn from the seed. The long waits are drawn shorter than an operator's, so that more happens in less time;
-    /// every relation that the configuration checks still holds.
+    /// Draws a random cluster. Long waits are shorter than in production, so that more happens in a history,
+    /// but the settings still pass validation.
     #[must_use]
     pub fn draw(rng: &mut Rng) -> Self {
-        let large = rng.below(LARGE_IN) == 0;
-        let few = rng.pick(&[2, 2, 2, 2, 2, 3, 3, 3, 3, 3, 3, 3, 4, 4, 4, 4, 5, 5, 6, 7]);
-        let hosts: usize = if large { palisade_proto::MAX_HOSTS } else { few };
+        let large = rng.below(LARGE_CLUSTER_ODDS) == 0;
+        let small_host_count = rng.pick(&[2, 2, 2, 2, 2, 3, 3, 3, 3, 3, 3, 3, 4, 4, 4, 4, 5, 5, 6, 7]);
+        let hosts: usize = if large { palisade_proto::MAX_HOSTS } else { small_host_count };
         let witness = if hosts.is_multiple_of(2) { rng.chance(850) } else { rng.chance(400) };
         let drift_ppm = rng.pick(&[10_000, 10_000, 50_000]);
         let (heartbeat, lease): (u64, u64) =
             rng.pick(&[(200, 1000), (200, 1000), (200, 800), (50, 250), (250, 1000)]);
-        let voter = (lease * (1_000_000 + drift_ppm)).div_ceil(1_000_000) + 1;
-        let suspect = voter + rng.pick(&[0, 9, 9, 50, lease / 2]);
+        let voter_lease = (lease * (1_000_000 + drift_ppm)).div_ceil(1_000_000) + 1;
+        let suspect = voter_lease + rng.pick(&[0, 9, 9, 50, lease / 2]);
         let deadline = rng.pick(&[1000, 2000, 4000]);
         let rejoin_hold = (suspect + rng.pick(&[1, 200, 1000])).max(deadline);
-        let wild = rng.chance(40);
-        // A watchdog's bound is a matter of clocks: beyond the drift bound it proves nothing.
-        let watchdog =
-            (rng.chance(400) && !wild).then(|| (lease * 5).div_ceil(1000).max(rng.pick(&[6, 7, 10])));
-        // Grace and the kill end before the watchdog does.
-        let most_grace = |timeout: u64| timeout * 1000 - palisade_config::KILL_TIMEOUT.0 - 1;
-        let grace = watchdog.map_or(3000, |timeout| most_grace(timeout).min(3000));
+        let exceeds_drift_bound = rng.chance(40);
+        // Proof by watchdog relies on the drift bound, so clusters that violate the bound get no watchdog.
+        let watchdog = (rng.chance(400) && !exceeds_drift_bound)
+            .then(|| (lease * 5).div_ceil(1000).max(rng.pick(&[6, 7, 10])));
+        // The grace period and the subsequent kill must end before the watchdog expires.
+        let max_grace = |timeout: u64| timeout * 1000 - palisade_config::KILL_TIMEOUT.0 - 1;
+        let grace = watchdog.map_or(3000, |timeout| max_grace(timeout).min(3000));
         // The ratio of two rates stays within the bound: (1+r)/(1-r) <= 1+drift.
-        let most = (drift_ppm * 1_000_000 / (2_000_000 + drift_ppm)) as i64 - 1;
-        let most = if wild { WILD_PPM } else { most };
+        let max_drift_ppm = (drift_ppm * 1_000_000 / (2_000_000 + drift_ppm)) as i64 - 1;
+        let max_drift_ppm = if exceeds_drift_bound { EXCESSIVE_DRIFT_PPM } else { max_drift_ppm };
         let extreme = rng.chance(300);
         let mut clock = |_| match extreme {
-            true => rng.pick(&[-most, most]),
-            false => rng.range(0, 2 * most as u64) as i64 - most,
+            true => rng.pick(&[-max_drift_ppm, max_drift_ppm]),
+            false => rng.range(0, 2 * max_drift_ppm as u64) as i64 - max_drift_ppm,
         };
         let clock_ppm = (0..=hosts).map(&mut clock).collect();
-        let chassis = BmcBehavior::draw(rng.fork(20));
+        let bmc_behavior = BmcBehavior::draw(rng.fork(20));
         Self {
-            bmc_behavior: chassis,
+            bmc_behavior,
             power_timeout_ms: deadline
-                .max(chassis.power_off_ms * 3 / 2)
+                .max(bmc_behavior.power_off_ms * 3 / 2)
                 .max(rng.fork(21).pick(&[0, 0, 0, 30_000])),
             has_witness: witness,
             heartbeat_ms: heartbeat,
@@ -247,7 +254,8 @@ impl ClusterSetup {
             powers_on_after_fence: rng.chance(800),
             bmc_deadline_ms: deadline,
             workload_count: rng.range(1, 4) as usize,
-            // Of a stream of its own: what a seed drew before there was isolation it draws now, too.
+            // These settings use forked generators, so that adding them did not change the other draws of
+            // existing seeds.
             isolation: rng.fork(1).chance(250).then(|| rng.fork(2).pick(&ISOLATIONS)),
             isolated_from: match rng.fork(4).chance(500) {
                 true => IsolatedFrom::Hosts,
@@ -260,7 +268,7 @@ impl ClusterSetup {
             has_storage_losses: false,
             has_probes: rng.fork(5).chance(200),
             clock_drifts_ppm: clock_ppm,
-            exceeds_drift_bound: wild,
+            exceeds_drift_bound,
             replica_count: 0,
             max_loss_ms: 0,
             replication_interval_ms: None,
@@ -273,33 +281,33 @@ impl ClusterSetup {
         }
     }
 
-    /// This cluster with copies of the first workload's data.
+    /// Adds replication to the first workload.
     #[must_use]
     pub fn with_replicas(self, rng: &Rng) -> Self {
-        let copies = rng.fork(76).pick(&[2, 2, 3, 4]).min(self.host_count);
+        let replica_count = rng.fork(76).pick(&[2, 2, 3, 4]).min(self.host_count);
         let mut rng = rng.fork(78);
         let max_loss = rng.pick(&[0, 0, 0, 1000, 5000, 20_000]);
-        let copied_every = (max_loss > 0 && rng.chance(500)).then(|| rng.pick(&[200, 2000]));
+        let replication_interval_ms = (max_loss > 0 && rng.chance(500)).then(|| rng.pick(&[200, 2000]));
         Self {
-            replica_count: copies,
+            replica_count,
             max_loss_ms: max_loss,
-            replication_interval_ms: copied_every,
+            replication_interval_ms,
             workload_count: self.workload_count.min(2),
             ..self
         }
     }
 
-    /// Whether what can be cut is the only way of a workload to its shared state.
+    /// Whether isolating a host suffices to cut `workload` off from its shared state.
     #[must_use]
     pub fn is_isolatable(&self, workload: usize) -> bool {
         self.isolation.is_some() && workload.is_multiple_of(2)
     }
 
-    /// The address of a workload, by its last number, if it has one.
+    /// Returns the last octet of the workload's virtual IP, if it has one.
     #[must_use]
     pub fn address_octet(&self, workload: usize) -> Option<usize> {
-        let has_one = self.has_addresses && workload.is_multiple_of(3);
-        has_one.then_some(if self.has_shared_address { 1 } else { workload + 1 })
+        let has_address = self.has_addresses && workload.is_multiple_of(3);
+        has_address.then_some(if self.has_shared_address { 1 } else { workload + 1 })
     }
 
     /// Whether there is a shared storage that can be taken from a host.
@@ -308,17 +316,17 @@ impl ClusterSetup {
         self.isolation.is_some() && self.isolated_from == IsolatedFrom::Storage
     }
 
-    /// The configuration.
+    /// Builds and parses the configuration.
     ///
     /// # Panics
-    /// If the configuration refuses it: then this module draws what it must not.
+    /// If the parser rejects the configuration, which means that this module has drawn invalid settings.
     #[must_use]
     pub fn to_config(&self) -> Arc<Cluster> {
-        let text = self.text();
+        let text = self.config_text();
         Arc::new(Cluster::parse(&text, "drawn").unwrap_or_else(|error| panic!("{error}\n{text}")))
     }
 
-    fn text(&self) -> String {
+    fn config_text(&self) -> String {
         let mut text = String::new();
         let ms = |n: u64| format!("\"{n}ms\"");
         text.push_str("[cluster]\nname = \"sim\"\nkeys = [ { id = 1, file = \"/k\" } ]\n");
@@ -384,13 +392,13 @@ impl ClusterSetup {
                 ms(self.power_timeout_ms)
             );
             let Some(isolation) = self.isolation else { continue };
-            let how = match isolation {
+            let level_settings = match isolation {
                 Isolation::After => "level = 2",
                 Isolation::Race => "level = 2\nrace = true",
                 Isolation::Before => "level = 1",
             };
             if isolation == Isolation::Before {
-                // The BMC's level, above.
+                // Move the BMC, which was written above, to the second level.
                 text = text.replacen(
                     &format!("name = \"bmc-{name}\"\n"),
                     &format!("name = \"bmc-{name}\"\nlevel = 2\n"),
@@ -401,7 +409,7 @@ impl ClusterSetup {
                 let _ = writeln!(
                     text,
                     "[[device]]\nname = \"net-{name}\"\nkind = \"nft\"\non = \"survivors\"\nfences = \"{name}\"\n\
-                     addresses = [\"10.0.0.{}\"]\ndeadline = {}\nretries = 3\n{how}",
+                     addresses = [\"10.0.0.{}\"]\ndeadline = {}\nretries = 3\n{level_settings}",
                     id + 1,
                     ms(self.bmc_deadline_ms)
                 );
@@ -414,7 +422,7 @@ impl ClusterSetup {
             let _ = writeln!(
                 text,
                 "[[device]]\nname = \"net-{name}\"\nkind = \"agent\"\nfences = \"{name}\"\nagent = \"/fence\"\noptions = {{ plug = {id} }}\n\
-                 {proof}\ndeadline = {}\nretries = 3\n{how}",
+                 {proof}\ndeadline = {}\nretries = 3\n{level_settings}",
                 ms(self.bmc_deadline_ms)
             );
         }
@@ -425,14 +433,14 @@ impl ClusterSetup {
             text.push_str("[[storage]]\nname = \"disk\"\npath = \"/disk\"\n");
         }
         for id in 0..self.workload_count {
-            // Each prefers another host, so that load is spread and every host has something to lose.
-            let copies_data = id == 0 && self.replica_count > 0;
-            let hosts = if copies_data { self.replica_count } else { self.host_count };
+            // Each workload prefers a different host, so that the loss of any host is likely to matter.
+            let is_replicated = id == 0 && self.replica_count > 0;
+            let hosts = if is_replicated { self.replica_count } else { self.host_count };
             let constraints = self.constraints.get(id);
             let listed =
-                constraints.filter(|_| !copies_data).map_or(hosts, |constraints| constraints.host_count);
+                constraints.filter(|_| !is_replicated).map_or(hosts, |constraints| constraints.host_count);
             let order = (0..listed).map(|n| (id + n) % hosts);
-            let order = order.filter(|host| !copies_data || self.removed_replica_host != Some(*host));
+            let order = order.filter(|host| !is_replicated || self.removed_replica_host != Some(*host));
             let order: Vec<String> = order.map(|host| format!("\"{}\"", HOST_NAMES[host])).collect();
             let proofs = match (self.is_isolatable(id), self.has_shared_disk()) {
                 (false, _) => "proofs = []",
@@ -440,10 +448,10 @@ impl ClusterSetup {
                 (true, true) if self.accepts_storage_proof => {
                     "storage = [\"disk\"]\nproofs = [\"storage_revoked\"]"
                 }
-                // What suffices then is the configuration's own to say.
+                // Without `proofs`, the configuration's default decides which proofs suffice.
                 (true, true) => "storage = [\"disk\"]",
             };
-            let program = match copies_data {
+            let program = match is_replicated {
                 true if self.has_guests => {
                     format!(
                         "parts = [ {{ drbd = \"w{id}\" }}, {{ libvirt = {{ domain = \"w{id}\", migrate = true }} }} ]"
@@ -463,17 +471,17 @@ impl ClusterSetup {
             };
             let parts = match self.address_octet(id) {
                 None => program,
-                Some(last) => format!("parts = [ {{ {program} }}, {{ address = \"10.0.3.{last}/24\" }} ]"),
+                Some(octet) => format!("parts = [ {{ {program} }}, {{ address = \"10.0.3.{octet}/24\" }} ]"),
             };
             let _ = writeln!(
                 text,
                 "[[workload]]\nid = {id}\nname = \"w{id}\"\nhosts = [{}]\n{proofs}\n{parts}",
                 order.join(", ")
             );
-            if copies_data {
+            if is_replicated {
                 let _ = writeln!(text, "max_loss = {}", ms(self.max_loss_ms));
             }
-            text.extend(self.sites.map(|sites| sites.workload_config(id, copies_data)));
+            text.extend(self.sites.map(|sites| sites.workload_config(id, is_replicated)));
             text.extend(constraints.map(|constraints| constraints.settings.as_str()));
         }
         text

@@ -1,4 +1,5 @@
-//! Clusters with two sites: how they are drawn and configured, what operators do there, and what must not happen.
+//! Simulates clusters with two sites: their configuration, the operator's commands, and the checks of the
+//! rules in `witness/proto/PROTOCOL.md`, "Sites".
 
 pub mod scenarios;
 
@@ -12,10 +13,11 @@ use super::{ClusterSetup, HOST_NAMES, Micros, Rng};
 /// The names of the sites, by their number.
 const SITES: [&str; 2] = ["north", "south"];
 
-/// Where the hosts stand.
+/// The assignment of hosts to sites, and the settings that depend on it.
 #[derive(Clone, Copy, Debug)]
 pub struct SimSites {
-    /// The hosts of the second site, one bit each. Zero: the sites were taken out of the configuration.
+    /// A bitmask of the hosts at the second site. Zero means that the sites were removed from the
+    /// configuration.
     pub south_hosts: u32,
     /// The site that goes on if the link breaks.
     pub preferred_site: Option<usize>,
@@ -23,7 +25,7 @@ pub struct SimSites {
     pub has_site_local_bmcs: bool,
     /// The second workload leaves its home only by an operator's order.
     pub has_pinned_workload: bool,
-    /// Writes do not wait for copies at the other site.
+    /// Writes do not wait for replicas at the other site.
     pub has_async_replication: bool,
 }
 
@@ -36,7 +38,7 @@ impl SimSites {
         (0..hosts).filter(move |host| self.site_of(*host) == site)
     }
 
-    /// Each host of the first site with each of the second.
+    /// Returns all pairs of a host at the first site and a host at the second.
     pub(super) fn cross_site_pairs(self, hosts: usize) -> impl Iterator<Item = (usize, usize)> {
         self.hosts_at(0, hosts).flat_map(move |one| self.hosts_at(1, hosts).map(move |other| (one, other)))
     }
@@ -58,22 +60,28 @@ impl SimSites {
         }
     }
 
-    pub(super) fn workload_config(self, id: usize, copies_data: bool) -> &'static str {
-        match () {
-            () if copies_data && self.has_async_replication => "replication = \"async\"\n",
-            () if id == 1 && self.has_pinned_workload => "other_site = \"operator\"\n",
-            () => "",
+    pub(super) fn workload_config(self, id: usize, is_replicated: bool) -> &'static str {
+        if is_replicated && self.has_async_replication {
+            "replication = \"async\"\n"
+        } else if id == 1 && self.has_pinned_workload {
+            "other_site = \"operator\"\n"
+        } else {
+            ""
         }
     }
 }
 
 impl ClusterSetup {
-    /// This cluster at two sites, with copies of the first workload's data now and then, or `always`.
+    /// Spreads the hosts over two sites. The first workload is sometimes replicated, or always if
+    /// `always_replicated` is set.
     #[must_use]
-    pub fn with_sites(self, rng: &Rng, always: bool) -> Self {
+    pub fn with_sites(self, rng: &Rng, always_replicated: bool) -> Self {
         let mut rng = rng.fork(90);
-        let setup =
-            if (rng.chance(100) && self.host_count <= 5) || always { self.with_replicas(&rng) } else { self };
+        let setup = if (rng.chance(100) && self.host_count <= 5) || always_replicated {
+            self.with_replicas(&rng)
+        } else {
+            self
+        };
         let sites = SimSites {
             south_hosts: rng.range(1, (1 << setup.host_count) - 2) as u32,
             preferred_site: rng.pick(&[None, Some(0), Some(1)]),
@@ -86,26 +94,26 @@ impl ClusterSetup {
 }
 
 impl SimWorld {
-    pub(super) fn operator_orders_site(&mut self, on: usize, site: usize, away: bool) {
-        self.was_drained |= away;
-        let (site, reason, by) = (SITES[site].to_owned(), "drawn".to_owned(), "root".to_owned());
-        self.send_request(on, OrderRequest::SetSiteDrain { site, drain: away, reason, ordered_by: by });
+    pub(super) fn operator_orders_site(&mut self, issued_on: usize, site: usize, is_away: bool) {
+        self.was_drained |= is_away;
+        let (site, reason, ordered_by) = (SITES[site].to_owned(), "drawn".to_owned(), "root".to_owned());
+        self.send_request(issued_on, OrderRequest::SetSiteDrain { site, drain: is_away, reason, ordered_by });
     }
 
-    pub(super) fn change_sites(&mut self, south: u32) {
-        self.setup.sites = self.setup.sites.map(|sites| SimSites { south_hosts: south, ..sites });
+    pub(super) fn change_sites(&mut self, south_hosts: u32) {
+        self.setup.sites = self.setup.sites.map(|sites| SimSites { south_hosts, ..sites });
         self.change_configuration();
     }
 
     pub(super) fn power_down(&mut self, host: usize, within: Micros) {
-        let (reason, by) = ("drawn".to_owned(), "root".to_owned());
+        let (reason, ordered_by) = ("drawn".to_owned(), "root".to_owned());
         self.send_request(
             host,
-            OrderRequest::PowerDown { timeout: Duration(within / 1000), reason, ordered_by: by },
+            OrderRequest::PowerDown { timeout: Duration(within / 1000), reason, ordered_by },
         );
     }
 
-    /// The mains are back.
+    /// Cancels all pending shutdowns, as if mains power had returned.
     pub(super) fn end_power_downs(&mut self) {
         for host in 0..self.machines.len() {
             if self.machines[host].saved_state.as_ref().is_some_and(|saved| saved.power_down.is_some()) {
@@ -114,7 +122,8 @@ impl SimWorld {
         }
     }
 
-    /// At the end, an operator lets the workloads leave a site whose host is lost for good, or whose data was removed from it.
+    /// At the end of a history, drains a site that has lost a host permanently or that a pinned workload has
+    /// to leave.
     pub(super) fn order_lost_site_away(&mut self) {
         let Some(sites) = self.setup.sites else { return };
         let is_broken = |host: &usize| self.machines[*host].is_broken;
@@ -124,64 +133,73 @@ impl SimWorld {
         let hosts = 0..self.machines.len();
         let lost = hosts.clone().find(is_site_lost).or_else(|| hosts.clone().find(is_broken));
         let is_late = self.is_repaired_for(super::ms(60_000));
-        let stays = self.cluster.workloads.iter().find(|workload| workload.stays_at_home_site && is_late);
-        // The newest copy may be at the other site, where the workload starts only by this order.
+        let pinned_workload =
+            self.cluster.workloads.iter().find(|workload| workload.stays_at_home_site && is_late);
+        // The newest replica may be at the other site, where a pinned workload only starts after this order.
         let is_stranded =
             |workload: &&Workload| workload.stays_at_home_site && is_late && self.has_no_primary();
         let stranded =
             self.cluster.workloads.first().filter(is_stranded).map(|workload| workload.hosts[0].index());
         let Some(site) = stranded
             .or(lost)
-            .or(stays.map(|workload| workload.hosts[0].index()))
+            .or(pinned_workload.map(|workload| workload.hosts[0].index()))
             .map(|host| sites.site_of(host))
         else {
             return;
         };
-        // What this order stops is not the harm of a disturbance.
+        // This order stops workloads on purpose, so that must not count as harm from a fault.
         self.expects_no_harm = false;
-        for on in sites.hosts_at(1 - site, self.machines.len()) {
-            self.operator_orders_site(on, 1 - site, false);
-            self.operator_orders_site(on, site, true);
+        for issued_on in sites.hosts_at(1 - site, self.machines.len()) {
+            self.operator_orders_site(issued_on, 1 - site, false);
+            self.operator_orders_site(issued_on, site, true);
         }
     }
 
-    /// Whether the view of one host has no host of another one's site.
-    pub(super) fn has_lost_site_of(&self, by: usize, victim: usize) -> bool {
-        let (Some(sites), Some(process)) = (self.setup.sites, &self.machines[by].process) else {
+    /// Whether `observer` has lost contact with every host at the site of `victim`.
+    pub(super) fn has_lost_site_of(&self, observer: usize, victim: usize) -> bool {
+        let (Some(sites), Some(process)) = (self.setup.sites, &self.machines[observer].process) else {
             return false;
         };
-        process.engine.view().iter().all(|who| sites.site_of(who.host.index()) != sites.site_of(victim))
+        process
+            .engine
+            .view()
+            .iter()
+            .all(|incarnation| sites.site_of(incarnation.host.index()) != sites.site_of(victim))
     }
 
-    /// Each host with each host of the other site that is not in its view.
+    /// Returns the pairs `(a, b)` of hosts at different sites where `a` has lost contact with `b`.
     pub(super) fn lost_across_sites(&self) -> Vec<(usize, usize)> {
         let has_lost = |(one, other): &(usize, usize)| {
             let process = self.machines[*one].process.as_ref();
-            process.is_some_and(|process| process.engine.view().iter().all(|who| who.host.index() != *other))
+            process.is_some_and(|process| {
+                process.engine.view().iter().all(|incarnation| incarnation.host.index() != *other)
+            })
         };
         let pairs = self.setup.sites.iter().flat_map(|sites| sites.cross_site_pairs(self.machines.len()));
         pairs.flat_map(|(one, other)| [(one, other), (other, one)]).filter(has_lost).collect()
     }
 
-    /// PROTOCOL, "Sites", rule 12.
-    pub(super) fn check_bmc_reachable(&mut self, by: usize, order: &DeviceOrder) {
+    /// Checks rule 12: with site-local BMCs, a host never uses a BMC at the other site.
+    pub(super) fn check_bmc_reachable(&mut self, sender: usize, order: &DeviceOrder) {
         let host = order.host.index();
-        let is_far = |sites: SimSites| sites.has_site_local_bmcs && sites.site_of(by) != sites.site_of(host);
+        let is_far =
+            |sites: SimSites| sites.has_site_local_bmcs && sites.site_of(sender) != sites.site_of(host);
         if self.setup.sites.is_some_and(is_far) && !self.is_isolation_order(order) {
             self.fail(format!(
                 "Sites: {} uses the BMC of {}, which it cannot reach",
-                HOST_NAMES[by], HOST_NAMES[host]
+                HOST_NAMES[sender], HOST_NAMES[host]
             ));
         }
     }
 
-    /// PROTOCOL, "Sites", rule 13.
+    /// Counts a start, and checks rule 13: a pinned workload leaves its home site only on an operator's
+    /// order.
     pub(super) fn check_site_of_start(&mut self, host: usize, id: WorkloadId) {
         let (Some(sites), Some(workload)) = (self.setup.sites, self.cluster.workload(id)) else { return };
         *self.start_counts.entry(id).or_default() += 1;
-        let is_abroad = sites.site_of(host) != sites.site_of(workload.hosts[0].index());
+        let is_at_other_site = sites.site_of(host) != sites.site_of(workload.hosts[0].index());
         if workload.stays_at_home_site
-            && is_abroad
+            && is_at_other_site
             && !self.was_drained
             && self.setup.removed_replica_host.is_none()
         {

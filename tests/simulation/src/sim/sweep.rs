@@ -1,4 +1,4 @@
-//! Many seeds at once, on every core.
+//! Runs a range of seeds in parallel on all cores, and sums up the results.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -7,91 +7,93 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{ForecastStats, HistorySpec, Plot, ReplicationStats, draw_cluster, run};
 
-/// How often a long sweep says how far it is.
-const TELL_EVERY: u64 = 50_000;
+/// A progress line is printed after this many seeds.
+const PROGRESS_INTERVAL: u64 = 50_000;
 
-/// What many histories came to.
+/// The combined results of many histories.
 #[derive(Debug, Default)]
-pub struct Tally {
+pub struct SweepSummary {
     /// How many histories were run.
     pub histories: u64,
-    /// Things that happened in all of them.
+    /// The total number of events.
     pub events: u64,
-    /// Power cuts in all of them.
+    /// The total number of power cuts.
     pub power_cuts: u64,
-    /// What happened to copies in all of them.
+    /// The total counts of replication events.
     pub replication: ReplicationStats,
-    /// What became of the forecasts in all of them.
+    /// The total counts of forecast outcomes.
     pub forecasts: ForecastStats,
     /// The seeds that failed, and how.
     pub failed_seeds: BTreeMap<u64, String>,
 }
 
-/// Runs every seed of the range whose cluster is `wanted`, in this plot or in its own; a failure is said on `told` when it is found.
+/// Runs each seed in `seeds` whose cluster `is_selected` accepts. Without a `plot`, each seed chooses its
+/// own. Failures are written to `progress` as they are found.
 ///
 /// # Panics
 /// If a history panics.
 pub fn sweep(
     seeds: Range<u64>,
     plot: Option<Plot>,
-    wanted: &(impl Fn(&super::ClusterSetup) -> bool + Sync),
-    told: &mut (impl Write + Send),
-) -> Tally {
-    let next = AtomicU64::new(seeds.start);
-    let told = std::sync::Mutex::new(told);
+    is_selected: &(impl Fn(&super::ClusterSetup) -> bool + Sync),
+    progress: &mut (impl Write + Send),
+) -> SweepSummary {
+    let next_seed = AtomicU64::new(seeds.start);
+    let progress = std::sync::Mutex::new(progress);
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     std::thread::scope(|scope| {
-        let workers: Vec<_> =
-            (0..threads).map(|_| scope.spawn(|| work(&next, seeds.end, plot, wanted, &told))).collect();
-        let tallies = workers.into_iter().map(|worker| worker.join().expect("no history panics"));
-        tallies.fold(Tally::default(), |mut all, one| {
-            all.histories += one.histories;
-            all.events += one.events;
-            all.power_cuts += one.power_cuts;
-            all.replication.add(&one.replication);
-            all.forecasts.add(&one.forecasts);
-            all.failed_seeds.extend(one.failed_seeds);
-            all
+        let workers: Vec<_> = (0..threads)
+            .map(|_| scope.spawn(|| run_worker(&next_seed, seeds.end, plot, is_selected, &progress)))
+            .collect();
+        let summaries = workers.into_iter().map(|worker| worker.join().expect("no history panics"));
+        summaries.fold(SweepSummary::default(), |mut total, partial| {
+            total.histories += partial.histories;
+            total.events += partial.events;
+            total.power_cuts += partial.power_cuts;
+            total.replication.add(&partial.replication);
+            total.forecasts.add(&partial.forecasts);
+            total.failed_seeds.extend(partial.failed_seeds);
+            total
         })
     })
 }
 
-fn work(
-    next: &AtomicU64,
+fn run_worker(
+    next_seed: &AtomicU64,
     end: u64,
     plot: Option<Plot>,
-    wanted: &(impl Fn(&super::ClusterSetup) -> bool + Sync),
-    told: &std::sync::Mutex<&mut (impl Write + Send)>,
-) -> Tally {
-    let mut tally = Tally::default();
+    is_selected: &(impl Fn(&super::ClusterSetup) -> bool + Sync),
+    progress: &std::sync::Mutex<&mut (impl Write + Send)>,
+) -> SweepSummary {
+    let mut summary = SweepSummary::default();
     loop {
-        let seed = next.fetch_add(1, Ordering::Relaxed);
+        let seed = next_seed.fetch_add(1, Ordering::Relaxed);
         if seed >= end {
-            return tally;
+            return summary;
         }
         let history = HistorySpec { seed, plot };
-        if !wanted(&draw_cluster(history).0) {
+        if !is_selected(&draw_cluster(history).0) {
             continue;
         }
         let report = run(history, false);
-        tally.histories += 1;
-        tally.events += report.event_count;
-        tally.power_cuts += report.power_cuts;
-        tally.replication.add(&report.replication);
-        tally.forecasts.add(&report.forecasts);
-        let mut words = String::new();
+        summary.histories += 1;
+        summary.events += report.event_count;
+        summary.power_cuts += report.power_cuts;
+        summary.replication.add(&report.replication);
+        summary.forecasts.add(&report.forecasts);
+        let mut message = String::new();
         if let Some(failure) = report.failure {
-            words = format!("failing seed {seed}: {failure}\n");
-            tally.failed_seeds.insert(seed, failure);
+            message = format!("failing seed {seed}: {failure}\n");
+            summary.failed_seeds.insert(seed, failure);
         }
-        if seed > 0 && seed.is_multiple_of(TELL_EVERY) {
-            words.push_str(&format!("seed {seed}\n"));
+        if seed > 0 && seed.is_multiple_of(PROGRESS_INTERVAL) {
+            message.push_str(&format!("seed {seed}\n"));
         }
-        if !words.is_empty()
-            && let Ok(mut told) = told.lock()
+        if !message.is_empty()
+            && let Ok(mut progress) = progress.lock()
         {
-            // Nobody listening is no reason to stop.
-            let _ = told.write_all(words.as_bytes());
+            // A closed output must not stop the sweep.
+            let _ = progress.write_all(message.as_bytes());
         }
     }
 }

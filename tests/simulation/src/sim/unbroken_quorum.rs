@@ -1,58 +1,65 @@
-//! A fault that leaves a quorum standing must not be felt by those that it did not strike (PROTOCOL, counterexamples 13 and 14).
+//! Checks that a harmless fault on one host does not interrupt the quorum of the other hosts. See
+//! `witness/proto/PROTOCOL.md`, counterexamples 13 and 14.
 
 use super::faults::Fault;
 use super::world::SimWorld;
 use super::{HOST_NAMES, Micros, ms};
 
-/// What an ask through the broker and its answer take at most on a calm network.
+/// The longest round trip to the witness on a healthy network.
 const BROKER_ROUND_TRIP: Micros = ms(12);
 
-/// What is owed since the last fault.
+/// What the most recent fault allows. Nothing is checked while `allowance` is `None`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct QuorumExpectation {
-    owed: Option<Owed>,
+    allowance: Option<GapAllowance>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Owed {
-    /// Who may lose its quorum.
-    struck: Option<usize>,
-    /// For how long the others may be without.
-    gap: Micros,
+struct GapAllowance {
+    /// The host that the fault affected, and that may lose its quorum. `None` stands for the witness.
+    affected_host: Option<usize>,
+    /// The longest time for which the other hosts may lack a quorum.
+    max_gap: Micros,
 }
 
 impl SimWorld {
-    /// A fault strikes: what is owed by it, if every host stood with every other until now.
+    /// Sets the expectation for a new fault. There only is one if the cluster was completely healthy until
+    /// now.
     pub(super) fn update_quorum_expectation(&mut self, fault: &Fault) {
         if self.quorum_expectation.is_none() {
             return;
         }
-        // Votes are asked for again: a round trip and what lies between two heartbeats.
+        // After an announced restart or leave, the hosts may need one heartbeat interval to renew their
+        // votes.
         let (heartbeat, lease) = (ms(self.setup.heartbeat_ms), ms(self.setup.lease_ms));
-        let announced = heartbeat;
-        // A vote is up to two heartbeats old when its voter is lost; the witness is asked once the voter has said that it is silent.
-        let silent = |down: Micros| {
+        let gap_if_announced = heartbeat;
+        // A crashed voter's last vote may be two heartbeat intervals old. The witness is only asked once the
+        // restarted voter has announced that it cannot vote yet.
+        let gap_after_crash = |downtime: Micros| {
             let drift = self.setup.drift_ppm;
             let until_asked =
-                (heartbeat * 31 / 10 + down + BROKER_ROUND_TRIP) * (1_000_000 + drift) / 1_000_000;
+                (heartbeat * 31 / 10 + downtime + BROKER_ROUND_TRIP) * (1_000_000 + drift) / 1_000_000;
             until_asked.saturating_sub(lease)
         };
-        let struck = match *fault {
-            Fault::AgentCrash { host, downtime: down, .. } => Some((Some(host), silent(down))),
+        let affected_host = match *fault {
+            Fault::AgentCrash { host, downtime, .. } => Some((Some(host), gap_after_crash(downtime))),
             Fault::Freeze { host, .. } => Some((Some(host), 0)),
             Fault::WitnessRestart { .. } => Some((None, 0)),
-            Fault::AgentRestart { host, .. } | Fault::Leave { host, .. } => Some((Some(host), announced)),
+            Fault::AgentRestart { host, .. } | Fault::Leave { host, .. } => {
+                Some((Some(host), gap_if_announced))
+            }
             _ => None,
         };
         let others_suffice = self.setup.host_count > 2 || self.setup.has_witness;
-        let owed = struck
-            .filter(|_| others_suffice && self.is_network_healthy() && self.is_whole())
-            .map(|(struck, gap)| Owed { struck, gap });
-        self.quorum_expectation = Some(QuorumExpectation { owed });
+        let allowance = affected_host
+            .filter(|_| others_suffice && self.is_network_healthy() && self.is_undisturbed())
+            .map(|(affected_host, max_gap)| GapAllowance { affected_host, max_gap });
+        self.quorum_expectation = Some(QuorumExpectation { allowance });
     }
 
-    /// Every host is quorate, with everybody, none is about to leave or to crash, and the witness is bound to none.
-    fn is_whole(&self) -> bool {
+    /// Whether all hosts share one quorum, no host is about to leave or crash, and the witness has no
+    /// unexpired grant.
+    fn is_undisturbed(&self) -> bool {
         self.truth.is_witness_free(self.now)
             && self.machines.iter().all(|machine| {
                 machine.crash_after_actions.is_none()
@@ -68,20 +75,23 @@ impl SimWorld {
             })
     }
 
-    /// After each input of a host.
+    /// Checks the expectation for `host`, after each of its inputs.
     pub(super) fn check_quorum_unbroken(&mut self, host: usize) {
-        let Some(owed) =
-            self.quorum_expectation.and_then(|calm| calm.owed).filter(|owed| owed.struck != Some(host))
+        let Some(allowance) = self
+            .quorum_expectation
+            .and_then(|expectation| expectation.allowance)
+            .filter(|allowance| allowance.affected_host != Some(host))
         else {
             return;
         };
         let machine = &self.machines[host];
         let Some(process) = &machine.process else { return };
-        let without = self.now.saturating_sub(process.unquorate_since);
-        if !process.engine.is_quorate(machine.clock.time(self.now)) && without > owed.gap {
-            let struck = owed.struck.map_or("the witness", |struck| HOST_NAMES[struck]);
+        let gap = self.now.saturating_sub(process.unquorate_since);
+        if !process.engine.is_quorate(machine.clock.time(self.now)) && gap > allowance.max_gap {
+            let affected_host =
+                allowance.affected_host.map_or("the witness", |affected_host| HOST_NAMES[affected_host]);
             self.fail(format!(
-                "I4: {} has no quorum for {without} us, and only {struck} was disturbed",
+                "I4: {} has no quorum for {gap} us, and only {affected_host} was disturbed",
                 HOST_NAMES[host]
             ));
         }

@@ -1,12 +1,15 @@
-//! A model of the hardware watchdog and its feeder, with the latest feeds that PROTOCOL, "The watchdog", allows.
+//! Models the hardware watchdog, which resets its host unless it is fed in time.
+//!
+//! With a short timeout, a separate *feeder* feeds the watchdog until a deadline that the agent keeps
+//! renewing. The model produces the latest feeds that `witness/proto/PROTOCOL.md`, "The watchdog", allows.
 
 use super::event::SimEvent;
 use super::machine::SimWatchdog;
 use super::world::SimWorld;
 use super::{Micros, ms};
 
-/// This host keeps the long time-out, as a host with an older agent does.
-const UNPROVEN: usize = 2;
+/// The index of the host that keeps the long timeout, as a host with an older agent does.
+const LONG_TIMEOUT_HOST: usize = 2;
 
 impl SimWorld {
     pub(super) fn arm_watchdog(&mut self, host: usize) {
@@ -35,47 +38,53 @@ impl SimWorld {
         }
     }
 
+    /// Extends the feeder's deadline. Does nothing if `host` has no watchdog with a short timeout.
     fn renew_deadline(&mut self, host: usize) -> Option<()> {
-        let short =
-            palisade_proto::Duration::secs(self.setup.short_watchdog_timeout_s.filter(|_| host != UNPROVEN)?);
+        let short_timeout = palisade_proto::Duration::secs(
+            self.setup.short_watchdog_timeout_s.filter(|_| host != LONG_TIMEOUT_HOST)?,
+        );
         let machine = &mut self.machines[host];
-        let (dog, engine) = (machine.watchdog.as_mut()?, &mut machine.process.as_mut()?.engine);
-        let hold = engine.cluster().watchdog.as_ref()?.feed_window(short, &engine.cluster().timing);
-        let was_long = dog.deadline.replace(self.now + ms(hold.0)).is_none();
-        dog.timeout = ms(short.0);
+        let (watchdog, engine) = (machine.watchdog.as_mut()?, &mut machine.process.as_mut()?.engine);
+        let feed_window =
+            engine.cluster().watchdog.as_ref()?.feed_window(short_timeout, &engine.cluster().timing);
+        let had_long_timeout = watchdog.deadline.replace(self.now + ms(feed_window.0)).is_none();
+        watchdog.timeout = ms(short_timeout.0);
         if !engine.is_watchdog_shortened() {
-            engine.handle_watchdog_shortened(short, machine.clock.time(self.now));
+            engine.handle_watchdog_shortened(short_timeout, machine.clock.time(self.now));
         }
-        if !std::mem::replace(&mut dog.has_feeder, true) {
-            self.queue
-                .push(self.now + dog.timeout / 4, SimEvent::FeederWakes { host, boot: machine.boot_count });
+        if !std::mem::replace(&mut watchdog.has_feeder, true) {
+            self.queue.push(
+                self.now + watchdog.timeout / 4,
+                SimEvent::FeederWakes { host, boot: machine.boot_count },
+            );
         }
-        was_long.then(|| self.feed_watchdog(host))
+        had_long_timeout.then(|| self.feed_watchdog(host))
     }
 
     pub(super) fn wake_feeder(&mut self, host: usize, boot: u64) {
         let machine = &mut self.machines[host];
-        let Some(dog) = machine.watchdog.as_mut().filter(|_| machine.boot_count == boot) else { return };
-        let Some(deadline) = dog.deadline.filter(|deadline| self.now <= *deadline) else { return };
-        dog.has_feeder = self.now < deadline;
-        if dog.has_feeder {
-            self.queue.push(deadline.min(self.now + dog.timeout / 4), SimEvent::FeederWakes { host, boot });
+        let Some(watchdog) = machine.watchdog.as_mut().filter(|_| machine.boot_count == boot) else { return };
+        let Some(deadline) = watchdog.deadline.filter(|deadline| self.now <= *deadline) else { return };
+        watchdog.has_feeder = self.now < deadline;
+        if watchdog.has_feeder {
+            self.queue
+                .push(deadline.min(self.now + watchdog.timeout / 4), SimEvent::FeederWakes { host, boot });
         }
         // At the deadline, the feeder may hang between its check and its feed, and the close of the device may feed once more.
-        let more = if dog.has_feeder { 0 } else { self.rng.below(3) };
-        self.feed_late(host, boot, more);
+        let extra_feeds = if watchdog.has_feeder { 0 } else { self.rng.below(3) };
+        self.feed_late(host, boot, extra_feeds);
     }
 
-    pub(super) fn feed_late(&mut self, host: usize, boot: u64, more: u64) {
+    pub(super) fn feed_late(&mut self, host: usize, boot: u64, extra_feeds: u64) {
         let machine = &self.machines[host];
-        let Some(dog) =
+        let Some(watchdog) =
             machine.watchdog.as_ref().filter(|_| machine.boot_count == boot && !machine.is_frozen)
         else {
             return;
         };
-        if let Some(more) = more.checked_sub(1) {
-            let at: Micros = self.now + dog.timeout - ms(self.rng.log_range(1, 1000));
-            self.queue.push(at, SimEvent::LateWatchdogFeed { host, boot, extra_feeds: more });
+        if let Some(extra_feeds) = extra_feeds.checked_sub(1) {
+            let at: Micros = self.now + watchdog.timeout - ms(self.rng.log_range(1, 1000));
+            self.queue.push(at, SimEvent::LateWatchdogFeed { host, boot, extra_feeds });
         }
         self.feed_watchdog(host);
     }
@@ -83,9 +92,9 @@ impl SimWorld {
     pub(super) fn feed_watchdog(&mut self, host: usize) {
         let (now, boot) = (self.now, self.machines[host].boot_count);
         self.next_step += 1;
-        let Some(dog) = &mut self.machines[host].watchdog else { return };
-        dog.last_feed_id = self.next_step;
-        let (at, fed) = (now + dog.timeout, dog.last_feed_id);
-        self.queue.push(at, SimEvent::WatchdogExpires { host, boot, feed_id: fed });
+        let Some(watchdog) = &mut self.machines[host].watchdog else { return };
+        watchdog.last_feed_id = self.next_step;
+        let (at, feed_id) = (now + watchdog.timeout, watchdog.last_feed_id);
+        self.queue.push(at, SimEvent::WatchdogExpires { host, boot, feed_id });
     }
 }

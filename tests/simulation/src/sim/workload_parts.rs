@@ -1,5 +1,8 @@
-//! Workloads that are made of a program and an address: what a machine does with each part in place of the agent's drivers, and what goes
-//! wrong with one part alone. The address is the last part: it comes when the program runs, and goes before the program ends.
+//! Simulates workloads with two parts, a program and a virtual IP (its *address*), including the failure of a
+//! single part.
+//!
+//! The address is added after the program has started, and removed before the program stops. This file also
+//! models how a host sees its own isolation from the network or storage.
 
 use palisade_core::action::{ServiceHealth, StorageHealth, WorkloadReport, WorkloadRunState};
 use palisade_proto::WorkloadId;
@@ -10,88 +13,90 @@ use super::machine::{RunPhase, SimWorkloadRun};
 use super::world::SimWorld;
 use super::{ClusterSetup, HOST_NAMES, IsolatedFrom, Micros, Rng, ms};
 
-/// How soon a host notices that its storage has come or gone.
-const DISK_SEEN: Micros = ms(400);
+/// The time that a host needs to notice that its storage has failed or returned.
+const DISK_DETECTION_DELAY: Micros = ms(400);
 
-/// Parts end by themselves, and addresses stay on hosts that are to give them up: just then workloads are moved, or the agent leaves.
+/// Adds faults of single parts: a part disappears, another machine takes the address, or the address cannot
+/// be removed just when the workload has to stop.
 pub(super) fn add_part_failures(
     rng: &mut Rng,
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     for _ in 0..rng.range(1, 3) {
         let (host, workload) = (rng.index(setup.host_count), rng.index(setup.workload_count));
-        let (at, soon) = (begin + rng.below(length), ms(rng.log_range(1, setup.lease_ms)));
+        let (at, delay) = (begin + rng.below(length), ms(rng.log_range(1, setup.lease_ms)));
         if rng.chance(400) {
-            line.push((at, Fault::PartEnds { workload, is_address: rng.chance(500) }));
+            timeline.push((at, Fault::PartEnds { workload, is_address: rng.chance(500) }));
             continue;
         }
         if rng.chance(200) {
-            // It is to start just then: its start fails on every host, again and again.
-            line.push((at, Fault::AddressesTaken(true)));
-            line.push((at, Fault::OperatorSetsDesired { issued_on: host, workload, should_run: false }));
-            line.push((
-                at + soon,
+            // Restart the workload while the address is taken, so that its start fails repeatedly on every
+            // host.
+            timeline.push((at, Fault::AddressesTaken(true)));
+            timeline.push((at, Fault::OperatorSetsDesired { issued_on: host, workload, should_run: false }));
+            timeline.push((
+                at + delay,
                 Fault::OperatorSetsDesired { issued_on: host, workload, should_run: true },
             ));
-            line.push((
+            timeline.push((
                 at + ms(rng.log_range(setup.lease_ms * 4, setup.lease_ms * 20)),
                 Fault::AddressesTaken(false),
             ));
             continue;
         }
-        line.push((at, Fault::AddressesStuck { host, are_stuck: true }));
-        line.push((
+        timeline.push((at, Fault::AddressesStuck { host, are_stuck: true }));
+        timeline.push((
             at + ms(rng.log_range(setup.lease_ms, setup.lease_ms * 20)),
             Fault::AddressesStuck { host, are_stuck: false },
         ));
         if rng.chance(300) {
-            line.push((at + soon, Fault::Leave { host, back_after: Some(soon) }));
+            timeline.push((at + delay, Fault::Leave { host, back_after: Some(delay) }));
         } else {
-            line.push((at + soon, Fault::OperatorMoves { issued_on: host, workload, to: None }));
+            timeline.push((at + delay, Fault::OperatorMoves { issued_on: host, workload, to: None }));
         }
     }
 }
 
-/// Services hang while anything else goes on.
+/// Makes workloads stop responding at random times.
 pub(super) fn add_hangs(
     rng: &mut Rng,
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     for _ in 0..rng.range(1, 6) {
         let (at, workload) = (begin + rng.below(length), rng.index(setup.workload_count));
-        line.push((at, Fault::WorkloadHangs { workload }));
+        timeline.push((at, Fault::WorkloadHangs { workload }));
     }
 }
 
 impl SimWorkloadRun {
-    /// A stop or a kill has ended the program alone.
+    /// Ends the program but leaves the address behind. Returns the resulting report to the engine.
     pub(super) fn end_program_only(&mut self) -> WorkloadReport {
         self.has_program = false;
-        let why = "its address is still there".to_owned();
+        let reason = "its address is still there".to_owned();
         match self.phase {
-            // Tried again at the next look.
+            // The cleanup is retried at the next poll.
             RunPhase::Starting | RunPhase::CleaningUp => {
                 self.phase = RunPhase::CleaningUp;
-                WorkloadReport::StateObserved(WorkloadRunState::Unknown(why))
+                WorkloadReport::StateObserved(WorkloadRunState::Unknown(reason))
             }
-            RunPhase::Running | RunPhase::Stopping | RunPhase::Killing => WorkloadReport::StopFailed(why),
+            RunPhase::Running | RunPhase::Stopping | RunPhase::Killing => WorkloadReport::StopFailed(reason),
         }
     }
 }
 
 impl SimWorld {
-    /// Whether nothing of a workload is missing.
+    /// Whether the run has all the parts that its workload is configured with.
     pub(super) fn has_all_parts(&self, id: WorkloadId, run: &SimWorkloadRun) -> bool {
         run.has_program && run.has_address == self.setup.address_octet(usize::from(id.0)).is_some()
     }
 
-    /// Whether a part of a workload is gone, and nothing is under way with the rest.
+    /// Whether the run is a leftover, with some part missing or awaiting cleanup.
     pub(super) fn is_partial(&self, id: WorkloadId, run: &SimWorkloadRun) -> bool {
         match run.phase {
             RunPhase::Starting => false,
@@ -107,14 +112,16 @@ impl SimWorld {
         machine.keeps_addresses && machine.workload_runs.get(&id).is_some_and(|run| run.has_address)
     }
 
-    /// The last step of a start. It fails if a machine outside the cluster answers for the address.
+    /// Adds the workload's address as the last step of a start. Returns `false` if the address is already in
+    /// use.
     pub(super) fn try_take_address(&mut self, host: usize, id: WorkloadId) -> bool {
         if self.setup.address_octet(usize::from(id.0)).is_none() {
             return true;
         }
-        // It was to go before the program was started again, and is still there.
-        let is_left = self.machines[host].workload_runs.get(&id).is_some_and(|run| run.has_address);
-        if self.are_addresses_taken || is_left {
+        // The address of the previous run could not be removed.
+        let has_leftover_address =
+            self.machines[host].workload_runs.get(&id).is_some_and(|run| run.has_address);
+        if self.are_addresses_taken || has_leftover_address {
             return false;
         }
         if self.clients_reach(host) && !self.may_share_address(host, id) {
@@ -126,15 +133,18 @@ impl SimWorld {
         true
     }
 
-    /// Whether clients reach a machine by the address of a workload, whichever workload it was taken for. A frozen machine answers them.
+    /// Whether clients reach `host` at this workload's address, even if the host took that address for
+    /// another workload. A frozen host still counts.
     pub(super) fn serves_clients(&self, host: usize, id: WorkloadId) -> bool {
         let address = |id: &WorkloadId| self.setup.address_octet(usize::from(id.0));
         let mut runs =
             self.machines[host].workload_runs.iter().filter(|(_, run)| run.has_address && !run.is_stray);
-        self.clients_reach(host) && runs.any(|(held, _)| address(held) == address(&id))
+        self.clients_reach(host) && runs.any(|(holder_id, _)| address(holder_id) == address(&id))
     }
 
-    /// The exception in I2: a host without its storage may still have the address of a workload whose owner has accepted that.
+    /// Whether `host` may keep the address while the workload runs elsewhere. This is allowed if the host is
+    /// cut off from storage and the configuration accepts that as proof (the exception in invariant I2 of
+    /// `witness/proto/PROTOCOL.md`).
     pub(super) fn may_share_address(&self, host: usize, id: WorkloadId) -> bool {
         let setup = &self.setup;
         let is_accepted =
@@ -148,12 +158,12 @@ impl SimWorld {
         self.setup.isolated_from != IsolatedFrom::Network || self.machines[host].is_isolation_path_open
     }
 
-    /// A part ends by itself.
-    pub(super) fn end_part(&mut self, workload: usize, address: bool) {
+    /// Makes the program or the address of a running workload disappear.
+    pub(super) fn end_part(&mut self, workload: usize, is_address: bool) {
         let id = WorkloadId(workload as u8);
         for runs in self.machines.iter_mut().map(|machine| &mut machine.workload_runs) {
             let Some(run) = runs.get_mut(&id).filter(|run| run.phase == RunPhase::Running) else { continue };
-            match address && run.has_address {
+            match is_address && run.has_address {
                 true => run.has_address = false,
                 false => run.has_program = false,
             }
@@ -163,14 +173,15 @@ impl SimWorld {
         }
     }
 
-    /// A workload stops answering.
+    /// Makes a running workload stop responding.
     pub(super) fn hang_workload(&mut self, workload: usize) {
         let id = WorkloadId(workload as u8);
         let runs = self.machines.iter_mut().filter_map(|machine| machine.workload_runs.get_mut(&id));
         runs.filter(|run| run.phase == RunPhase::Running).for_each(|run| run.hangs = true);
     }
 
-    /// What the checks of a workload say that hangs. Now and then it had not answered since its start.
+    /// Returns the health check result if the workload hangs. In about a third of the cases, it has never
+    /// responded since its start.
     pub(super) fn service_health(&self, host: usize, id: WorkloadId) -> Option<ServiceHealth> {
         let run = self.machines[host].workload_runs.get(&id).filter(|run| run.hangs)?;
         Some(ServiceHealth::Unresponsive {
@@ -180,7 +191,8 @@ impl SimWorld {
         })
     }
 
-    /// What the agent's shell sees of a workload. It ends what a failed start has left, and tells the engine afterwards.
+    /// Returns the state that the agent observes, or `None` if there is nothing to report yet. The remains of
+    /// a failed start are cleaned up first, and reported later.
     pub(super) fn poll_workload(&mut self, host: usize, id: WorkloadId) -> Option<WorkloadRunState> {
         let Some(run) = self.machines[host].workload_runs.get(&id).copied() else {
             return Some(self.state_when_not_running(host, id));
@@ -206,17 +218,18 @@ impl SimWorld {
         None
     }
 
-    // What can be taken from a host beside its power.
+    // Isolation from the network or storage.
 
-    /// After a cold start a host may be a member, and still be cut off by the hosts that were there before: an alarm tells the operator.
+    /// Ends the isolation of members that no host regards as isolated. This can happen after a cold start, if
+    /// the previous cluster had isolated the host. In production, an alarm tells the operator to do this.
     pub(super) fn operator_opens_paths(&mut self) {
         let engine = |host: usize| self.machines[host].process.as_ref().map(|process| &process.engine);
         let hosts = 0..self.machines.len();
-        let is_cut = |who| {
+        let is_cut = |incarnation| {
             hosts
                 .clone()
                 .filter_map(engine)
-                .any(|engine| engine.isolated_incarnations().any(|cut| cut == who))
+                .any(|engine| engine.isolated_incarnations().any(|cut| cut == incarnation))
         };
         let is_shut_out = |host: &usize| {
             let member = engine(*host).filter(|engine| engine.admitted());
@@ -233,7 +246,7 @@ impl SimWorld {
     pub(super) fn set_path_open(&mut self, host: usize, open: bool) {
         self.machines[host].is_isolation_path_open = open;
         if self.setup.has_shared_disk() {
-            self.queue.push(self.now + DISK_SEEN, SimEvent::PollDisk { host });
+            self.queue.push(self.now + DISK_DETECTION_DELAY, SimEvent::PollDisk { host });
         }
     }
 

@@ -1,4 +1,6 @@
-//! Short histories for the forecast: a cluster forms, gets up to three weaknesses that its hosts can know, and then loses hosts.
+//! Builds short histories that test the cluster's forecast of whether it survives a loss of hosts.
+//!
+//! The cluster forms, gets up to three *weaknesses* (faults that its hosts can notice), and then loses hosts.
 
 use std::fmt::Write as _;
 
@@ -9,11 +11,11 @@ use crate::sim::faults::{Fault, FaultTimeline};
 use crate::sim::setup::PlacementConstraints;
 use crate::sim::{ClusterSetup, Micros, Rng, SimWorld, ms};
 
-/// Longer than any such history.
-const FOR_GOOD: Micros = ms(600_000);
+/// A duration that outlasts each of these histories.
+const FOREVER: Micros = ms(600_000);
 
 impl ClusterSetup {
-    /// This cluster, now and then with copies or sites, and with rules for the placement of its workloads.
+    /// Adds random placement rules to the workloads, and sometimes replicas or sites.
     pub(in crate::sim) fn with_constraints(self, rng: &Rng) -> Self {
         let mut rng = rng.fork(95);
         let mut setup =
@@ -35,10 +37,10 @@ impl ClusterSetup {
             if id > 0 && rng.chance(250) {
                 let _ = writeln!(settings, "start_after = [\"w{}\"]", rng.index(id));
             }
-            // A workload that stays at its home needs hosts at both sites.
-            let has_all = rng.chance(500) || (id == 1 && setup.sites.is_some());
+            // Workload 1 may be pinned to its home site, and that setting requires hosts at both sites.
+            let may_run_anywhere = rng.chance(500) || (id == 1 && setup.sites.is_some());
             PlacementConstraints {
-                host_count: if has_all {
+                host_count: if may_run_anywhere {
                     setup.host_count
                 } else {
                     rng.range(2, setup.host_count as u64) as usize
@@ -51,66 +53,67 @@ impl ClusterSetup {
     }
 }
 
-/// When each host boots, and what happens.
+/// Draws the boot time of each host, and the timeline.
 pub(in crate::sim) fn draw_timeline(rng: &mut Rng, setup: &ClusterSetup) -> (Vec<Micros>, FaultTimeline) {
     let boots = (0..setup.host_count).map(|_| rng.below(ms(100))).collect();
     let formed = ms(setup.lease_ms * 2 + 1000);
-    let (mut line, mut known) = (FaultTimeline::new(), formed);
+    let (mut timeline, mut all_known_at) = (FaultTimeline::new(), formed);
     let mut host = rng.index(setup.host_count);
     for _ in 0..rng.below(4) {
-        // Weaknesses of one host hide each other.
+        // Favour the same host again, because one weakness of a host can mask another.
         host = if rng.chance(500) { host } else { rng.index(setup.host_count) };
         let at = formed + rng.below(ms(setup.lease_ms));
-        for fault in weakness(rng, setup, host) {
-            known = known.max(at + SimWorld::detection_delay(setup, &fault).unwrap_or(0));
-            line.push((at, fault));
+        for fault in draw_weakness(rng, setup, host) {
+            all_known_at = all_known_at.max(at + SimWorld::detection_delay(setup, &fault).unwrap_or(0));
+            timeline.push((at, fault));
         }
     }
-    // A host that returns is admitted at any moment of this time.
-    let returns = line.iter().any(|(_, fault)| matches!(fault, Fault::PowerLoss { back_after: Some(_), .. }));
-    let at = known + 1 + rng.below(ms(if returns { setup.rejoin_hold_ms + 2000 } else { 1500 }));
-    line.push((at, loss(rng, setup)));
-    line.sort_by_key(|(at, _)| *at);
-    (boots, line)
+    // If a host reboots, widen the window so that the loss can coincide with its admission.
+    let has_reboot =
+        timeline.iter().any(|(_, fault)| matches!(fault, Fault::PowerLoss { back_after: Some(_), .. }));
+    let at = all_known_at + 1 + rng.below(ms(if has_reboot { setup.rejoin_hold_ms + 2000 } else { 1500 }));
+    timeline.push((at, draw_final_loss(rng, setup)));
+    timeline.sort_by_key(|(at, _)| *at);
+    (boots, timeline)
 }
 
-fn weakness(rng: &mut Rng, setup: &ClusterSetup, host: usize) -> Vec<Fault> {
-    let (on, all) = (rng.index(setup.host_count), 0..setup.host_count);
+fn draw_weakness(rng: &mut Rng, setup: &ClusterSetup, host: usize) -> Vec<Fault> {
+    let (issued_on, all) = (rng.index(setup.host_count), 0..setup.host_count);
     vec![match rng.below(15) {
-        0..=1 => Fault::OperatorDrains { issued_on: on, host, drain: true },
-        // In a heartbeat, the drain hides the other reason to refuse a workload.
+        0..=1 => Fault::OperatorDrains { issued_on, host, drain: true },
+        // In the host's heartbeats, the drain masks the failed journal as a reason to refuse workloads.
         2 => {
             return vec![
-                Fault::OperatorDrains { issued_on: on, host, drain: true },
+                Fault::OperatorDrains { issued_on, host, drain: true },
                 Fault::JournalFails { host, fails: true },
             ];
         }
-        3 => Fault::OperatorSetsMaintenance { issued_on: on, host, begins: true },
+        3 => Fault::OperatorSetsMaintenance { issued_on, host, begins: true },
         4 => Fault::PowerLoss { host, back_after: rng.chance(600).then(|| ms(rng.log_range(50, 2000))) },
         5 => Fault::JournalFails { host, fails: true },
         6 if setup.has_witness => Fault::WitnessLinkCut { host, is_cut: true },
         7 => return all.map(|other| Fault::BmcLinkCut { from: host, host: other }).collect(),
         8 => return all.map(|from| Fault::BmcLinkCut { from, host }).collect(),
-        9 => Fault::OperatorDisarms { issued_on: on, duration: FOR_GOOD },
+        9 => Fault::OperatorDisarms { issued_on, duration: FOREVER },
         10 => Fault::OperatorSetsDesired {
-            issued_on: on,
+            issued_on,
             workload: rng.index(setup.workload_count),
             should_run: false,
         },
         11 => Fault::AgentRestart { host, downtime: ms(rng.log_range(5, 2000)) },
         12 if setup.has_probes => Fault::ProbeFails { host, probe: 0, fails: true },
         13 if setup.sites.is_some() => {
-            Fault::OperatorOrdersSite { issued_on: on, site: rng.index(2), is_away: true }
+            Fault::OperatorOrdersSite { issued_on, site: rng.index(2), is_away: true }
         }
         _ if host < setup.replica_count && setup.sites.is_none_or(|sites| !sites.has_async_replication) => {
-            Fault::StandbyHangs { host, duration: FOR_GOOD }
+            Fault::StandbyHangs { host, duration: FOREVER }
         }
         _ => return Vec::new(),
     }]
 }
 
-fn loss(rng: &mut Rng, setup: &ClusterSetup) -> Fault {
-    // The first hosts run the workloads.
+fn draw_final_loss(rng: &mut Rng, setup: &ClusterSetup) -> Fault {
+    // Favour the first hosts, because they run the workloads.
     let host = if rng.chance(700) {
         rng.index(setup.workload_count.min(setup.host_count))
     } else {

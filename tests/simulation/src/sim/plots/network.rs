@@ -1,32 +1,33 @@
-//! Links that fail and heal, votes that are late, and words that arrive twice.
+//! Plots with network faults: partitions, one-way cuts, a late witness, and duplicated heartbeats. Each
+//! function adds faults to a timeline.
 
 use super::super::faults::{BmcMode, Fault, FaultTimeline, NetworkConditions};
 use super::super::timeline::{add_echo, add_partition};
 use super::super::{ClusterSetup, Micros, Rng, ms};
 
-/// Partitions that change within a lease, so that old votes and old views are still about.
+/// Partitions change faster than a lease expires, so that votes for earlier memberships are still valid.
 pub(super) fn flapping(
     rng: &mut Rng,
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     if rng.chance(500) {
-        line.push((begin, Fault::HostNetworkChanges(NetworkConditions::draw(rng, setup.lease_ms))));
+        timeline.push((begin, Fault::HostNetworkChanges(NetworkConditions::draw(rng, setup.lease_ms))));
     }
     let mut at = begin;
     for _ in 0..rng.range(3, 14) {
-        let stays = ms(rng.log_range(setup.lease_ms / 10, setup.lease_ms * 2));
-        add_partition(rng, setup, at, stays, line);
-        at += stays + ms(rng.below(setup.lease_ms / 2));
+        let duration = ms(rng.log_range(setup.lease_ms / 10, setup.lease_ms * 2));
+        add_partition(rng, setup, at, duration, timeline);
+        at += duration + ms(rng.below(setup.lease_ms / 2));
         if rng.chance(250) {
-            let (host, back) = (rng.index(setup.host_count), ms(rng.log_range(50, 5000)));
-            line.push((at, Fault::PowerLoss { host, back_after: Some(back) }));
+            let (host, back_after) = (rng.index(setup.host_count), ms(rng.log_range(50, 5000)));
+            timeline.push((at, Fault::PowerLoss { host, back_after: Some(back_after) }));
         }
         if rng.chance(150) {
-            let (host, back) = (rng.index(setup.host_count), Some(ms(rng.log_range(20, 3000))));
-            line.push((at, Fault::Leave { host, back_after: back }));
+            let (host, back_after) = (rng.index(setup.host_count), Some(ms(rng.log_range(20, 3000))));
+            timeline.push((at, Fault::Leave { host, back_after }));
         }
         if at > begin + length {
             break;
@@ -34,77 +35,79 @@ pub(super) fn flapping(
     }
 }
 
-/// A split, and the witness lost, restarted or late in it.
+/// The cluster is partitioned while the witness restarts or is slow.
 pub(super) fn witness_in_a_split(
     rng: &mut Rng,
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     let at = begin + rng.below(length / 2);
-    add_partition(rng, setup, at, length, line);
+    add_partition(rng, setup, at, length, timeline);
     for _ in 0..rng.range(1, 4) {
         let restart = at + ms(rng.log_range(1, setup.lease_ms * 8));
-        line.push((restart, Fault::WitnessRestart { downtime: ms(rng.log_range(1, setup.lease_ms * 2)) }));
+        timeline
+            .push((restart, Fault::WitnessRestart { downtime: ms(rng.log_range(1, setup.lease_ms * 2)) }));
     }
     if rng.chance(500) {
-        line.push((at, Fault::BrokerNetworkChanges(NetworkConditions::draw(rng, setup.lease_ms))));
+        timeline.push((at, Fault::BrokerNetworkChanges(NetworkConditions::draw(rng, setup.lease_ms))));
     }
     if rng.chance(200) {
-        let down = ms(rng.log_range(20, setup.lease_ms * 4));
-        line.push((
+        let downtime = ms(rng.log_range(20, setup.lease_ms * 4));
+        timeline.push((
             at + ms(rng.below(setup.lease_ms * 4)),
-            Fault::BrokerRestart { downtime: down, keeps_unsent: true },
+            Fault::BrokerRestart { downtime, keeps_unsent: true },
         ));
     }
 }
 
-/// An even cluster falls into halves, in other ways again and again, and old asks come to the witness once more.
+/// The cluster is repeatedly split into different halves, while old requests reach the witness a second time.
 pub(super) fn even_splits(
     rng: &mut Rng,
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     let mut at = begin;
     while at < begin + length {
-        let stays = ms(rng.log_range(setup.lease_ms / 2, setup.lease_ms * 5));
+        let duration = ms(rng.log_range(setup.lease_ms / 2, setup.lease_ms * 5));
         let mut order: Vec<usize> = (0..setup.host_count).collect();
         for last in (1..order.len()).rev() {
             order.swap(last, rng.index(last + 1));
         }
         let (left, right) = order.split_at(setup.host_count / 2);
         for (one, other) in left.iter().flat_map(|one| right.iter().map(move |other| (*one, *other))) {
-            cut_link(one, other, at, at + stays, line);
+            cut_link(one, other, at, at + duration, timeline);
         }
         for host in 0..setup.host_count {
             if rng.chance(400) {
-                let (speaks, late) =
+                let (echo_duration, delay) =
                     (ms(rng.log_range(50, setup.lease_ms * 2)), ms(rng.log_range(50, setup.lease_ms * 4)));
-                let later = at + rng.below(stays);
-                line.push((later, Fault::HeartbeatEcho { host, duration: speaks, delay: late }));
+                let later = at + rng.below(duration);
+                timeline.push((later, Fault::HeartbeatEcho { host, duration: echo_duration, delay }));
             }
         }
-        at += stays;
+        at += duration;
     }
 }
 
-/// Two parts do not hear each other or reach each other's BMCs. At each host an operator says again and again that the other part is dead.
+/// The cluster splits into two parts, and all fence devices fail. On each host, an operator repeatedly
+/// confirms the other part as dead.
 pub(super) fn wrong_confirmations(
     rng: &mut Rng,
     setup: &ClusterSetup,
     _: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
-    // The plot begins with a cluster that stands, whatever the seed says of its boots.
+    // This plot needs a formed cluster, so it ignores the start time that was drawn.
     let begin = ms(15_000);
-    line.retain(|(_, fault)| !matches!(fault, Fault::HostNetworkChanges(_)));
+    timeline.retain(|(_, fault)| !matches!(fault, Fault::HostNetworkChanges(_)));
     for host in 0..setup.host_count {
-        line.push((begin, Fault::BmcModeChanges { host, mode: BmcMode::Dead }));
-        line.push((begin, Fault::IsolationModeChanges { host, mode: BmcMode::Dead }));
+        timeline.push((begin, Fault::BmcModeChanges { host, mode: BmcMode::Dead }));
+        timeline.push((begin, Fault::IsolationModeChanges { host, mode: BmcMode::Dead }));
     }
     let first = rng.range(1, setup.host_count as u64) as usize;
     let mut order: Vec<usize> = (0..setup.host_count).collect();
@@ -113,70 +116,72 @@ pub(super) fn wrong_confirmations(
     }
     let (left, right) = order.split_at(first);
     for (one, other) in left.iter().flat_map(|one| right.iter().map(move |other| (*one, *other))) {
-        cut_link(one, other, begin, begin + length, line);
-        // One part has its quorum by then, and the other one has lost it.
+        cut_link(one, other, begin, begin + length, timeline);
+        // By then, one part has a quorum and the other has lost it.
         let mut at = begin + ms(rng.range(5000, 20_000));
         while at < begin + length {
-            line.push((at, Fault::OperatorConfirmsWrongly { issued_on: one, victim: other }));
-            line.push((at, Fault::OperatorConfirmsWrongly { issued_on: other, victim: one }));
+            timeline.push((at, Fault::OperatorConfirmsWrongly { issued_on: one, victim: other }));
+            timeline.push((at, Fault::OperatorConfirmsWrongly { issued_on: other, victim: one }));
             at += ms(rng.range(500, 10_000));
         }
     }
 }
 
-/// Two of three hosts do not hear each other and share the third by turns, each for less than its watchdog bears.
+/// Two of three hosts cannot reach each other, and take turns in reaching the third. Each turn is short
+/// enough that no watchdog expires.
 pub(super) fn alternating_majority(
     rng: &mut Rng,
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     let timeout = ms(setup.watchdog_timeout_s.unwrap_or(0) * 1000);
     let third = rng.index(setup.host_count);
     let (one, other) = ((third + 1) % setup.host_count, (third + 2) % setup.host_count);
     for host in 0..setup.host_count {
-        line.push((0, Fault::BmcModeChanges { host, mode: rng.pick(&[BmcMode::Dead, BmcMode::Refusing]) }));
+        timeline
+            .push((0, Fault::BmcModeChanges { host, mode: rng.pick(&[BmcMode::Dead, BmcMode::Refusing]) }));
     }
-    cut_link(one, other, begin, begin + length, line);
+    cut_link(one, other, begin, begin + length, timeline);
     let mut at = begin;
     let mut turn = one;
     while at < begin + length {
-        // A quorum takes a lease to be lost, and as long to be had again.
-        let stays = ms(setup.lease_ms * 2) + rng.below(timeout / 2);
-        cut_link(turn, third, at, at + stays, line);
+        // Losing a quorum takes one lease, and regaining it takes another.
+        let duration = ms(setup.lease_ms * 2) + rng.below(timeout / 2);
+        cut_link(turn, third, at, at + duration, timeline);
         turn = if turn == one { other } else { one };
-        at += stays;
+        at += duration;
     }
 }
 
-/// What a host said before it was lost, left or changed its mind arrives once more when all that is over.
+/// Heartbeats that a host sent before it failed or left are delivered again afterwards.
 pub(super) fn stale_heartbeats(
     rng: &mut Rng,
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     let mut at = begin;
     for _ in 0..rng.range(1, 4) {
         let host = rng.index(setup.host_count);
-        add_echo(rng, setup, at, host, line);
-        let (lost, soon) = (at + ms(rng.below(setup.lease_ms * 2)), ms(rng.log_range(20, 3000)));
-        line.push((
-            lost,
+        add_echo(rng, setup, at, host, timeline);
+        let (lost_at, downtime) = (at + ms(rng.below(setup.lease_ms * 2)), ms(rng.log_range(20, 3000)));
+        timeline.push((
+            lost_at,
             match rng.below(6) {
-                0..=1 => Fault::PowerLoss { host, back_after: Some(soon) },
-                2 => Fault::AgentCrash { host, downtime: soon, after_actions: rng.index(6) },
-                3 => Fault::AgentRestart { host, downtime: soon },
-                4 => Fault::Leave { host, back_after: Some(soon) },
-                _ => Fault::Freeze { host, duration: soon },
+                0..=1 => Fault::PowerLoss { host, back_after: Some(downtime) },
+                2 => Fault::AgentCrash { host, downtime, after_actions: rng.index(6) },
+                3 => Fault::AgentRestart { host, downtime },
+                4 => Fault::Leave { host, back_after: Some(downtime) },
+                _ => Fault::Freeze { host, duration: downtime },
             },
         ));
         if rng.chance(500) {
-            let stays = ms(rng.log_range(setup.lease_ms / 8, setup.lease_ms * 4));
+            let duration = ms(rng.log_range(setup.lease_ms / 8, setup.lease_ms * 4));
             let later = at + ms(rng.below(setup.lease_ms * 2));
-            add_partition(rng, setup, later, stays, line);
+            add_partition(rng, setup, later, duration, timeline);
         }
         at += ms(rng.log_range(setup.lease_ms, setup.lease_ms * 8));
         if at > begin + length {
@@ -185,28 +190,29 @@ pub(super) fn stale_heartbeats(
     }
 }
 
-/// Nothing goes either way.
+/// Cuts both directions between two hosts for the given period.
 pub(in crate::sim) fn cut_link(
     one: usize,
     other: usize,
     from: Micros,
     until: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     for (sender, to) in [(one, other), (other, one)] {
-        line.push((from, Fault::OneWayCut { from: sender, to, is_cut: true }));
-        line.push((until, Fault::OneWayCut { from: sender, to, is_cut: false }));
+        timeline.push((from, Fault::OneWayCut { from: sender, to, is_cut: true }));
+        timeline.push((until, Fault::OneWayCut { from: sender, to, is_cut: false }));
     }
 }
 
+/// Cuts one host off from all other hosts for the given period.
 pub(in crate::sim) fn isolate(
     setup: &ClusterSetup,
     from: Micros,
     until: Micros,
     one: usize,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     for other in (0..setup.host_count).filter(|other| *other != one) {
-        cut_link(one, other, from, until, line);
+        cut_link(one, other, from, until, timeline);
     }
 }

@@ -1,36 +1,41 @@
-//! Hosts that copy the data of a workload are lost together or one after the other, and standbys hang.
+//! Plots for workloads with replicated data: hosts fail together or in sequence, disks fail, and standbys
+//! hang.
+//!
+//! Each function adds faults to a timeline. The numbers for `kind` are explained at [`draw_fault`].
 
 use crate::sim::faults::{Fault, FaultTimeline};
 use crate::sim::replicas::DataReplacement;
 use crate::sim::timeline::{add_partition, draw_fault};
 use crate::sim::{BmcMode, ClusterSetup, Micros, Rng, ms};
 
-/// The guest is moved again and again, and most migrations meet a fault.
+/// A VM with a replicated disk is moved repeatedly, and most migrations are hit by a fault.
 pub(super) fn replicated_guests(
     rng: &mut Rng,
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     for _ in 0..rng.range(2, 6) {
         let at = begin + rng.below(length);
-        line.extend(
+        timeline.extend(
             (0..setup.replica_count)
-                .map(|on| (at, Fault::OperatorMoves { issued_on: on, workload: 0, to: None })),
+                .map(|issued_on| (at, Fault::OperatorMoves { issued_on, workload: 0, to: None })),
         );
-        let soon = at + ms(rng.log_range(1, 4000));
+        let fault_at = at + ms(rng.log_range(1, 4000));
         match rng.below(8) {
             0 | 1 => {
                 let length = ms(rng.log_range(setup.lease_ms / 2, setup.lease_ms * 10));
-                line.extend(
+                timeline.extend(
                     (0..setup.replica_count)
-                        .map(|host| (soon, Fault::StandbyHangs { host, duration: length })),
+                        .map(|host| (fault_at, Fault::StandbyHangs { host, duration: length })),
                 );
             }
-            2 => line.push((soon, Fault::PrimaryDiskFails { duration: ms(rng.log_range(50, 20_000)) })),
-            3 => line.push((
-                soon,
+            2 => {
+                timeline.push((fault_at, Fault::PrimaryDiskFails { duration: ms(rng.log_range(50, 20_000)) }))
+            }
+            3 => timeline.push((
+                fault_at,
                 Fault::PowerLoss {
                     host: rng.index(setup.replica_count),
                     back_after: Some(ms(rng.log_range(50, 20_000))),
@@ -38,30 +43,30 @@ pub(super) fn replicated_guests(
             )),
             4 | 5 => {
                 let kind = rng.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 12]);
-                draw_fault(rng, setup, soon, kind, line);
+                draw_fault(rng, setup, fault_at, kind, timeline);
             }
             _ => {}
         }
     }
     if rng.chance(300) {
-        crate::sim::guests::add_guest_faults(rng, setup, begin, length, line);
+        crate::sim::guests::add_guest_faults(rng, setup, begin, length, timeline);
     }
 }
 
-/// The primary's disk fails, often shortly before something happens to the other copy.
+/// The primary's disk fails, often at about the same time as another fault.
 pub(super) fn disk_failures(
     rng: &mut Rng,
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     for _ in 0..rng.range(1, 4) {
         let at = begin + rng.below(length);
-        line.push((at, Fault::PrimaryDiskFails { duration: ms(rng.log_range(50, 20_000)) }));
+        timeline.push((at, Fault::PrimaryDiskFails { duration: ms(rng.log_range(50, 20_000)) }));
         if rng.chance(600) {
             let before = ms(rng.below(setup.lease_ms * 2)).min(at - begin);
-            replica_failures(rng, setup, at - before, ms(setup.lease_ms * 3), line);
+            replica_failures(rng, setup, at - before, ms(setup.lease_ms * 3), timeline);
         }
     }
 }
@@ -71,7 +76,7 @@ pub(super) fn replica_failures(
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     let lease = setup.lease_ms;
     for _ in 0..rng.range(1, 7) {
@@ -82,7 +87,7 @@ pub(super) fn replica_failures(
             0..=2 => {
                 for host in (0..setup.host_count).filter(|_| rng.chance(850)).collect::<Vec<_>>() {
                     let at = at + ms(rng.log_range(1, lease * 4));
-                    line.push((
+                    timeline.push((
                         at,
                         Fault::PowerLoss { host, back_after: Some(ms(rng.log_range(50, 30_000))) },
                     ));
@@ -93,7 +98,7 @@ pub(super) fn replica_failures(
                 let mut at = at;
                 for _ in 0..rng.range(2, 4) {
                     let host = rng.index(setup.replica_count);
-                    line.push((
+                    timeline.push((
                         at,
                         Fault::PowerLoss { host, back_after: Some(ms(rng.log_range(50, 20_000))) },
                     ));
@@ -102,37 +107,38 @@ pub(super) fn replica_failures(
             }
             5..=6 => {
                 let length = ms(rng.log_range(lease / 2, lease * 10));
-                line.push((
+                timeline.push((
                     at,
                     Fault::StandbyHangs { host: rng.index(setup.replica_count), duration: length },
                 ));
                 let kind = rng.pick(&[1, 2, 3, 3, 4, 5, 7]);
                 let later = at + ms(rng.below(lease * 3));
-                draw_fault(rng, setup, later, kind, line);
+                draw_fault(rng, setup, later, kind, timeline);
             }
             7 => {
                 let to = rng.chance(500).then(|| rng.index(setup.replica_count));
-                line.push((at, Fault::OperatorMoves { issued_on: host, workload: 0, to }));
+                timeline.push((at, Fault::OperatorMoves { issued_on: host, workload: 0, to }));
             }
             8 => {
-                let stays = ms(rng.log_range(lease / 4, lease * 8));
-                add_partition(rng, setup, at, stays, line);
-                let down = ms(rng.log_range(20, lease * 2));
-                let crash = Fault::AgentCrash { host, downtime: down, after_actions: rng.index(6) };
-                line.push((at + ms(rng.below(lease)), crash));
+                let duration = ms(rng.log_range(lease / 4, lease * 8));
+                add_partition(rng, setup, at, duration, timeline);
+                let downtime = ms(rng.log_range(20, lease * 2));
+                let crash = Fault::AgentCrash { host, downtime, after_actions: rng.index(6) };
+                timeline.push((at + ms(rng.below(lease)), crash));
             }
             9 => {
                 let host = rng.index(setup.replica_count);
                 if rng.chance(500) {
-                    line.push((at, Fault::ReplicaRemoved { host }));
+                    timeline.push((at, Fault::ReplicaRemoved { host }));
                     continue;
                 }
-                line.push((at, Fault::ReplicaLost { host }));
-                line.push((at, Fault::PowerLoss { host, back_after: Some(ms(rng.log_range(50, 20_000))) }));
+                timeline.push((at, Fault::ReplicaLost { host }));
+                timeline
+                    .push((at, Fault::PowerLoss { host, back_after: Some(ms(rng.log_range(50, 20_000))) }));
             }
             _ => {
                 let kind = rng.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 12]);
-                draw_fault(rng, setup, at, kind, line);
+                draw_fault(rng, setup, at, kind, timeline);
             }
         }
     }
@@ -144,47 +150,59 @@ pub(super) fn data_replacements(
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     for _ in 0..rng.range(1, 5) {
         let at = begin + rng.below(length);
         let host = rng.index(setup.replica_count);
         match rng.below(8) {
-            0..=2 => line.push((at, Fault::DataReplaced { replacement: DataReplacement::Restore, host })),
-            3 => line.push((at, Fault::DataReplaced { replacement: DataReplacement::FailedRestore, host })),
-            4 => line.push((at, Fault::DataReplaced { replacement: DataReplacement::Setup, host })),
-            5 => line.push((at, Fault::OperatorRebuilds { host })),
-            _ => give_up_primary(rng, setup, at, host, line),
+            0..=2 => timeline.push((at, Fault::DataReplaced { replacement: DataReplacement::Restore, host })),
+            3 => {
+                timeline.push((at, Fault::DataReplaced { replacement: DataReplacement::FailedRestore, host }))
+            }
+            4 => timeline.push((at, Fault::DataReplaced { replacement: DataReplacement::Setup, host })),
+            5 => timeline.push((at, Fault::OperatorRebuilds { host })),
+            _ => give_up_primary(rng, setup, at, host, timeline),
         }
-        let soon = at + ms(rng.log_range(100, 8000));
+        let fault_at = at + ms(rng.log_range(100, 8000));
         match rng.below(4) {
-            0 => line.push((soon, Fault::PrimaryLosesPower { back_after: ms(rng.log_range(500, 30_000)) })),
-            1 => replica_failures(rng, setup, soon, ms(setup.lease_ms * 3), line),
-            2 => power_cut(rng, setup, soon, line),
+            0 => timeline
+                .push((fault_at, Fault::PrimaryLosesPower { back_after: ms(rng.log_range(500, 30_000)) })),
+            1 => replica_failures(rng, setup, fault_at, ms(setup.lease_ms * 3), timeline),
+            2 => cut_power_of_all_hosts(rng, setup, fault_at, timeline),
             _ => {}
         }
     }
     if rng.chance(400) {
-        replica_failures(rng, setup, begin, length, line);
+        replica_failures(rng, setup, begin, length, timeline);
     }
 }
 
-/// The primary goes on without `host` and is lost. An operator accepts the loss on `host`, and then all hosts may lose their power.
-fn give_up_primary(rng: &mut Rng, setup: &ClusterSetup, at: Micros, host: usize, line: &mut FaultTimeline) {
-    let lost = at + ms(2000 + setup.lease_ms);
-    line.push((at, Fault::StandbyHangs { host, duration: lost - at }));
-    line.push((lost, Fault::PrimaryLosesPower { back_after: ms(rng.log_range(5000, 30_000)) }));
-    let accepted = lost + ms(rng.log_range(setup.lease_ms, setup.lease_ms * 4));
-    line.push((accepted, Fault::OperatorAcceptsLoss { host }));
+/// The primary stops waiting for the standby on `host`, and then fails. An operator accepts the data loss on
+/// `host`, and afterwards all hosts may lose power.
+fn give_up_primary(
+    rng: &mut Rng,
+    setup: &ClusterSetup,
+    at: Micros,
+    host: usize,
+    timeline: &mut FaultTimeline,
+) {
+    let lost_at = at + ms(2000 + setup.lease_ms);
+    timeline.push((at, Fault::StandbyHangs { host, duration: lost_at - at }));
+    timeline.push((lost_at, Fault::PrimaryLosesPower { back_after: ms(rng.log_range(5000, 30_000)) }));
+    let accepted_at = lost_at + ms(rng.log_range(setup.lease_ms, setup.lease_ms * 4));
+    timeline.push((accepted_at, Fault::OperatorAcceptsLoss { host }));
     if rng.chance(600) {
-        let later = accepted + ms(rng.log_range(200, 3000));
-        power_cut(rng, setup, later, line);
+        let later = accepted_at + ms(rng.log_range(200, 3000));
+        cut_power_of_all_hosts(rng, setup, later, timeline);
     }
 }
 
-fn power_cut(rng: &mut Rng, setup: &ClusterSetup, at: Micros, line: &mut FaultTimeline) {
-    let back = ms(rng.log_range(50, 5000));
-    line.extend((0..setup.host_count).map(|host| (at, Fault::PowerLoss { host, back_after: Some(back) })));
+fn cut_power_of_all_hosts(rng: &mut Rng, setup: &ClusterSetup, at: Micros, timeline: &mut FaultTimeline) {
+    let back_after = ms(rng.log_range(50, 5000));
+    timeline.extend(
+        (0..setup.host_count).map(|host| (at, Fault::PowerLoss { host, back_after: Some(back_after) })),
+    );
 }
 
 /// A host falls silent together with its BMC, for about `standby_timeout`. Often the primary is lost just before the host returns.
@@ -193,43 +211,40 @@ pub(super) fn silent_standby(
     setup: &ClusterSetup,
     begin: Micros,
     length: Micros,
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     for _ in 0..rng.range(1, 3) {
         let at = begin + rng.below(length / 2);
         let host = rng.index(setup.replica_count);
         let silence = ms(rng.range(6000, 22_000));
         let end = at + silence;
-        line.push((at, Fault::BmcModeChanges { host, mode: BmcMode::Dead }));
-        line.push((at, Fault::IsolationModeChanges { host, mode: BmcMode::Dead }));
+        timeline.push((at, Fault::BmcModeChanges { host, mode: BmcMode::Dead }));
+        timeline.push((at, Fault::IsolationModeChanges { host, mode: BmcMode::Dead }));
         if rng.chance(300) {
-            line.push((at, Fault::Freeze { host, duration: silence }));
+            timeline.push((at, Fault::Freeze { host, duration: silence }));
         } else {
-            cut_off_host(rng, setup, host, (at, end), line);
+            cut_off_host(rng, setup, host, (at, end), timeline);
         }
         if rng.chance(400) {
-            let down = ms(rng.log_range(20, 3000));
-            line.push((
-                at + rng.below(silence),
-                Fault::AgentCrash { host, downtime: down, after_actions: 0 },
-            ));
+            let downtime = ms(rng.log_range(20, 3000));
+            timeline.push((at + rng.below(silence), Fault::AgentCrash { host, downtime, after_actions: 0 }));
         }
         if rng.chance(400) {
             // Heartbeats from before the silence arrive after it.
             for sender in (0..setup.host_count).filter(|other| *other != host) {
-                let late = silence + ms(rng.below(2000));
-                line.push((
+                let delay = silence + ms(rng.below(2000));
+                timeline.push((
                     at.saturating_sub(ms(500)),
-                    Fault::HeartbeatEcho { host: sender, duration: ms(1000), delay: late },
+                    Fault::HeartbeatEcho { host: sender, duration: ms(1000), delay },
                 ));
             }
         }
         if rng.chance(700) {
-            let back = ms(rng.log_range(2000, 30_000));
-            line.push((end - ms(rng.log_range(1, 5000)), Fault::PrimaryLosesPower { back_after: back }));
+            let back_after = ms(rng.log_range(2000, 30_000));
+            timeline.push((end - ms(rng.log_range(1, 5000)), Fault::PrimaryLosesPower { back_after }));
         }
         if rng.chance(200) {
-            line.push((
+            timeline.push((
                 at + rng.below(silence),
                 Fault::StandbyTimeoutChanges { timeout_ms: rng.pick(&[0, 10_000, 15_000]) },
             ));
@@ -237,11 +252,11 @@ pub(super) fn silent_standby(
         if rng.chance(400) {
             let kind = rng.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 12]);
             let during = at + rng.below(silence);
-            draw_fault(rng, setup, during, kind, line);
+            draw_fault(rng, setup, during, kind, timeline);
         }
     }
     if rng.chance(300) {
-        replica_failures(rng, setup, begin, length, line);
+        replica_failures(rng, setup, begin, length, timeline);
     }
 }
 
@@ -251,20 +266,20 @@ fn cut_off_host(
     setup: &ClusterSetup,
     host: usize,
     (from, until): (Micros, Micros),
-    line: &mut FaultTimeline,
+    timeline: &mut FaultTimeline,
 ) {
     let loses_witness = rng.chance(700);
     let others_lose_witness = rng.chance(200);
     for (at, cut) in [(from, true), (until, false)] {
         for other in (0..setup.host_count).filter(|other| *other != host) {
-            line.push((at, Fault::OneWayCut { from: host, to: other, is_cut: cut }));
-            line.push((at, Fault::OneWayCut { from: other, to: host, is_cut: cut }));
+            timeline.push((at, Fault::OneWayCut { from: host, to: other, is_cut: cut }));
+            timeline.push((at, Fault::OneWayCut { from: other, to: host, is_cut: cut }));
             if setup.has_witness && others_lose_witness {
-                line.push((at, Fault::WitnessLinkCut { host: other, is_cut: cut }));
+                timeline.push((at, Fault::WitnessLinkCut { host: other, is_cut: cut }));
             }
         }
         if setup.has_witness && loses_witness {
-            line.push((at, Fault::WitnessLinkCut { host, is_cut: cut }));
+            timeline.push((at, Fault::WitnessLinkCut { host, is_cut: cut }));
         }
     }
 }

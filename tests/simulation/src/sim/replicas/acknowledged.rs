@@ -1,4 +1,5 @@
-//! Checks that the primary has every acknowledged write, unless an operator or the configuration has given it up.
+//! Checks that the primary has every acknowledged write, unless an operator or the `max_loss` setting has
+//! accepted the loss. The tags D1, D2 and D5 refer to the invariants in `witness/proto/PROTOCOL.md`.
 
 use palisade_proto::replication::ReplicaState;
 
@@ -6,7 +7,7 @@ use crate::sim::world::SimWorld;
 use crate::sim::{HOST_NAMES, ms};
 
 impl SimWorld {
-    /// Checks D1 and D2.
+    /// Checks that there is at most one primary (D2), and that it has every acknowledged write (D1).
     pub(in crate::sim) fn check_replicas(&mut self) {
         let Some(database) = &self.database else { return };
         let primaries: Vec<usize> =
@@ -16,46 +17,49 @@ impl SimWorld {
         }
         let Some(primary) = primaries.first().copied() else { return };
         self.tolerate_lone_start(primary);
-        self.take_accepted_losses(primary);
+        self.apply_accepted_losses(primary);
         let Some(database) = &self.database else { return };
-        let (copy, name) = (&database.replicas[primary], HOST_NAMES[primary]);
-        if copy.state != ReplicaState::Usable && !copy.runs_without_disk() {
+        let (replica, name) = (&database.replicas[primary], HOST_NAMES[primary]);
+        if replica.state != ReplicaState::Usable && !replica.runs_without_disk() {
             return self.fail(format!("D1: {name} is primary with a copy that is not usable"));
         }
-        if !copy.writes.starts_with(&database.acknowledged_writes) {
-            let lacks =
-                database.acknowledged_writes.iter().filter(|write| !copy.writes.contains(write)).count();
-            let all = database.acknowledged_writes.len();
-            self.fail(format!("D1: {name} is primary and lacks {lacks} of {all} acknowledged writes"));
+        if !replica.writes.starts_with(&database.acknowledged_writes) {
+            let missing_count =
+                database.acknowledged_writes.iter().filter(|write| !replica.writes.contains(write)).count();
+            let total_count = database.acknowledged_writes.len();
+            self.fail(format!(
+                "D1: {name} is primary and lacks {missing_count} of {total_count} acknowledged writes"
+            ));
         }
     }
 
-    /// Clients know that these writes are lost.
-    fn take_accepted_losses(&mut self, primary: usize) {
+    /// If the primary has started with a newly accepted data loss, stops expecting the lost writes. A loss
+    /// that no operator has accepted must be within `max_loss`.
+    fn apply_accepted_losses(&mut self, primary: usize) {
         let max_loss = ms(self.setup.max_loss_ms);
-        let is_wild = self.setup.exceeds_drift_bound;
+        let exceeds_drift_bound = self.setup.exceeds_drift_bound;
         let Some(database) = &mut self.database else { return };
-        let copy = &database.replicas[primary];
-        let new: Vec<u64> = copy
+        let replica = &database.replicas[primary];
+        let new_losses: Vec<u64> = replica
             .sync_set
             .generations
             .iter()
             .copied()
             .filter(|loss| !database.used_loss_acceptances.contains(loss))
             .collect();
-        if new.is_empty() {
+        if new_losses.is_empty() {
             return;
         }
-        let pairs = copy.writes.iter().zip(&database.acknowledged_writes);
+        let pairs = replica.writes.iter().zip(&database.acknowledged_writes);
         let common = pairs.take_while(|(one, other)| one == other).count();
         let oldest = database
             .acknowledged_writes
             .get(common)
             .and_then(|write| database.write_times.get(write))
             .copied();
-        let by_operator = new.iter().any(|loss| database.loss_acceptances.contains(&(*loss as u32)))
+        let by_operator = new_losses.iter().any(|loss| database.loss_acceptances.contains(&(*loss as u32)))
             || std::mem::take(&mut database.generations.is_replacing);
-        database.used_loss_acceptances.extend(new);
+        database.used_loss_acceptances.extend(new_losses);
         database.stats.operator_accepted_losses += 1;
         database.acknowledged_writes.truncate(common);
         if by_operator {
@@ -68,12 +72,14 @@ impl SimWorld {
             ));
         }
         database.stats.config_allowed_losses += 1;
-        // Clocks differ a little.
+        // Allow for clock drift.
         let bound = max_loss + max_loss / 50 + ms(5);
-        if let Some(oldest) = oldest.filter(|oldest| !is_wild && oldest + bound < database.last_writable_at) {
-            let lost = (database.last_writable_at - oldest) / 1000;
+        if let Some(oldest) =
+            oldest.filter(|oldest| !exceeds_drift_bound && oldest + bound < database.last_writable_at)
+        {
+            let lost_ms = (database.last_writable_at - oldest) / 1000;
             self.fail(format!(
-                "D1: writes of {lost} ms are lost, and the configuration accepts {}",
+                "D1: writes of {lost_ms} ms are lost, and the configuration accepts {}",
                 max_loss / 1000
             ));
         }

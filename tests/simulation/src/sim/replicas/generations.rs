@@ -1,8 +1,13 @@
-//! An operator replaces the copied data with the steps of `palisade restore` and `palisade replica setup`. A fault may end the command
-//! after any step.
+//! Simulates an operator who replaces the replicated data, following the steps of `palisade restore` and
+//! `palisade replica setup`. A fault may abort the command after any step.
 //!
-//! D5: no completed replacement is undone, except by a host that has missed it and later starts alone. New data ends with a write of its
-//! own, which counts as acknowledged once the command has returned. So D1 notices a primary with older data.
+//! Each replacement begins a new *generation* of the data. Invariant D5 (`witness/proto/PROTOCOL.md`) says
+//! that a completed replacement is never undone, except by a host that missed it and later starts alone. To
+//! check this, the new data ends with a unique marker write, which counts as acknowledged once the command
+//! completes. A primary with older data then fails the ordinary check for lost writes.
+//!
+//! The *sync set* is the stored list of up-to-date replicas, and also records their generation. A *keeper* is
+//! the process that manages the replica on one host.
 
 use palisade_core::action::{OrderRequest, ReplicaOrder, ReplicaReport};
 use palisade_core::status::{ReplicationStatus, RestoredDataRole, WorkloadStatus};
@@ -24,8 +29,8 @@ pub enum DataReplacement {
     Restore,
     /// The restored data runs for a moment, and is then replaced by the previous data.
     FailedRestore,
-    /// The workload is removed and its data changed by hand. A new setup then discards the other copies. The agents still remember their
-    /// sync sets.
+    /// The workload is removed and its data is changed by hand. A new setup then discards the other replicas,
+    /// while the agents still remember the old sync sets.
     Setup,
 }
 
@@ -34,18 +39,19 @@ pub(super) struct GenerationState {
     command: Option<Command>,
     /// A command has begun to replace the data, so the operator has given up the present writes.
     pub(super) is_replacing: bool,
-    /// The last write of the data that the last completed command has put in place.
+    /// The marker write of the last completed command.
     marker: Option<u32>,
     /// The last generation that an operator has completed.
     current: Option<Generation>,
-    /// Two generations have had writes, and an operator has not chosen one yet.
+    /// Two generations have diverged, and no operator has chosen between them yet.
     is_forked: bool,
 }
 
 #[derive(Debug)]
 struct Generation {
     sync_set: SyncSet,
-    /// For each copy: its host was absent, or its disk has a sync set by which it needs no other host.
+    /// For each replica, whether it may legitimately start with older data: its host was absent, or its sync
+    /// set does not list the host of the new generation.
     may_start_alone: Vec<bool>,
     /// Some host has had a quorum in which no member had this generation on its disk.
     was_out_of_reach: bool,
@@ -53,26 +59,26 @@ struct Generation {
 
 #[derive(Debug)]
 struct Command {
-    how: DataReplacement,
+    replacement: DataReplacement,
     host: usize,
     boot: u64,
     step: Step,
     deadline: Micros,
     /// The data that a rollback brings back, with its sync set.
     previous: Option<(Vec<u32>, SyncSet)>,
-    /// The newest generation before the last order of this command.
+    /// The newest generation before this command last ordered a new one.
     generation_before: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Stopping,
-    /// Until every member knows the generation. A rollback exchanges the data after that.
+    /// Waiting until every member knows the new generation. A rollback swaps the data only after that.
     Announcing {
         is_rollback: bool,
     },
     Storing,
-    /// The restored data runs until then, and turns out to be useless.
+    /// The workload is started on the new data at the given time. A failed restore is then rolled back.
     Trying(Micros),
     StoppingForRollback,
 }
@@ -84,17 +90,17 @@ impl GenerationState {
 }
 
 impl SimWorld {
-    pub(in crate::sim) fn begin_replacement(&mut self, how: DataReplacement, host: usize) {
+    pub(in crate::sim) fn begin_replacement(&mut self, replacement: DataReplacement, host: usize) {
         let primary = (0..self.setup.replica_count).find(|host| self.is_primary(*host));
-        let host = if how == DataReplacement::Setup { host } else { primary.unwrap_or(host) };
+        let host = if replacement == DataReplacement::Setup { host } else { primary.unwrap_or(host) };
         let is_busy = self.database.as_ref().is_none_or(|database| database.generations.command.is_some());
         if is_busy || self.setup.removed_replica_host.is_some() || self.workload_status(host).is_none() {
             return;
         }
         self.operator_sets_desired(host, usize::from(REPLICATED_WORKLOAD.0), false);
         let (boot, deadline) = (self.machines[host].boot_count, self.now + STEP_TIMEOUT);
-        self.keep_command(Command {
-            how,
+        self.store_command(Command {
+            replacement,
             host,
             boot,
             step: Step::Stopping,
@@ -104,7 +110,7 @@ impl SimWorld {
         });
     }
 
-    fn keep_command(&mut self, command: Command) {
+    fn store_command(&mut self, command: Command) {
         if let Some(database) = &mut self.database {
             database.generations.command = Some(command);
         }
@@ -118,64 +124,64 @@ impl SimWorld {
         if !machine.is_up || machine.boot_count != command.boot || self.now > command.deadline {
             return self.start_on_any_host();
         }
-        let Some(status) = self.workload_status(command.host) else { return self.keep_command(command) };
+        let Some(status) = self.workload_status(command.host) else { return self.store_command(command) };
         let Some(next) = self.take_step(&mut command, &status) else { return };
         if next != command.step {
-            self.trace(|| format!("{}: {:?}: {next:?}", HOST_NAMES[command.host], command.how));
+            self.trace(|| format!("{}: {:?}: {next:?}", HOST_NAMES[command.host], command.replacement));
             (command.step, command.deadline) = (next, self.now + STEP_TIMEOUT);
         }
-        self.keep_command(command);
+        self.store_command(command);
     }
 
-    /// `None`: the command has ended.
+    /// Returns the step that the command is in afterwards, or `None` if the command has ended.
     fn take_step(&mut self, command: &mut Command, status: &WorkloadStatus) -> Option<Step> {
         let host = command.host;
-        let copies = status.replication.as_ref()?;
+        let replication = status.replication.as_ref()?;
         let is_stopped = !status.should_run()
-            && self.machines.iter().all(|one| !one.workload_runs.contains_key(&REPLICATED_WORKLOAD));
-        // The mutant stands for a product without generations, whose command would not wait for one either.
-        let is_generation_missing = !copies.has_generation_after(command.generation_before)
+            && self.machines.iter().all(|machine| !machine.workload_runs.contains_key(&REPLICATED_WORKLOAD));
+        // This mutant simulates a product without generations, whose command would not wait for one either.
+        let is_generation_missing = !replication.has_generation_after(command.generation_before)
             && !mutant::is_active(Mutant::GenerationIgnored);
         match command.step {
             Step::Stopping
-                if is_stopped && command.how == DataReplacement::Setup && self.may_set_up(host) =>
+                if is_stopped && command.replacement == DataReplacement::Setup && self.may_set_up(host) =>
             {
                 self.set_up(host);
                 Some(Step::Storing)
             }
-            Step::Stopping if is_stopped && command.how != DataReplacement::Setup => {
+            Step::Stopping if is_stopped && command.replacement != DataReplacement::Setup => {
                 let is_live =
                     status.check_restore_on(HOST_NAMES[host], true) == Ok(RestoredDataRole::LiveData);
                 if !is_live || !self.order_generation(host) {
                     return Some(Step::Stopping);
                 }
-                command.generation_before = copies.data_generation;
-                let copy = &self.database.as_ref()?.replicas[host];
-                let (mut writes, sync_set) = (copy.writes.clone(), copy.sync_set.clone());
+                command.generation_before = replication.data_generation;
+                let replica = &self.database.as_ref()?.replicas[host];
+                let (mut writes, sync_set) = (replica.writes.clone(), replica.sync_set.clone());
                 command.previous = Some((writes.clone(), sync_set.clone()));
                 writes.truncate(self.rng.index(writes.len() + 1));
-                self.put_in_place(host, writes, sync_set);
+                self.replace_data(host, writes, sync_set);
                 Some(Step::Announcing { is_rollback: false })
             }
             Step::StoppingForRollback if is_stopped && self.order_generation(host) => {
-                command.generation_before = copies.data_generation;
+                command.generation_before = replication.data_generation;
                 Some(Step::Announcing { is_rollback: true })
             }
             Step::Announcing { .. } | Step::Storing if is_generation_missing => Some(command.step),
-            Step::Announcing { is_rollback } if copies.unaware_of_generation.is_empty() => {
+            Step::Announcing { is_rollback } if replication.unaware_of_generation.is_empty() => {
                 if is_rollback {
                     let (writes, sync_set) = command.previous.take()?;
-                    self.put_in_place(host, writes, sync_set);
+                    self.replace_data(host, writes, sync_set);
                 }
                 Some(Step::Storing)
             }
-            Step::Storing if self.is_generation_stored(host, copies) && is_stopped => {
+            Step::Storing if self.is_generation_stored(host, replication) && is_stopped => {
                 let database = self.database.as_mut()?;
                 database.stats.data_replacements += 1;
                 database.acknowledged_writes = database.replicas[host].writes.clone();
                 let marker = database.acknowledged_writes.last().copied();
                 self.complete_generation(host, marker);
-                self.trace(|| format!("{}: {:?} is complete", HOST_NAMES[host], command.how));
+                self.trace(|| format!("{}: {:?} is complete", HOST_NAMES[host], command.replacement));
                 // The operator may wait before the start, as after `--no-start`.
                 let wait = if self.rng.chance(300) { ms(self.rng.log_range(100, 10_000)) } else { 0 };
                 Some(Step::Trying(self.now + wait))
@@ -184,7 +190,7 @@ impl SimWorld {
                 if is_stopped {
                     self.operator_sets_desired(host, usize::from(REPLICATED_WORKLOAD.0), true);
                 }
-                if command.how != DataReplacement::FailedRestore || command.previous.is_none() {
+                if command.replacement != DataReplacement::FailedRestore || command.previous.is_none() {
                     return None;
                 }
                 if self.has_no_primary() || !self.rng.chance(20) {
@@ -197,7 +203,7 @@ impl SimWorld {
         }
     }
 
-    /// The command has failed, and the operator wants the workload back.
+    /// Orders the workload to run again after the command has failed.
     fn start_on_any_host(&mut self) {
         for host in 0..self.machines.len() {
             if !self.machines[host].is_frozen {
@@ -215,13 +221,9 @@ impl SimWorld {
     fn order_generation(&mut self, host: usize) -> bool {
         let mut is_accepted = false;
         self.with_engine(host, |engine, now| {
-            let (reason, by) = ("a restore".to_owned(), "root".to_owned());
-            let order = OrderRequest::NewGeneration {
-                workload: REPLICATED_WORKLOAD,
-                host: None,
-                reason,
-                ordered_by: by,
-            };
+            let (reason, ordered_by) = ("a restore".to_owned(), "root".to_owned());
+            let order =
+                OrderRequest::NewGeneration { workload: REPLICATED_WORKLOAD, host: None, reason, ordered_by };
             is_accepted = engine.handle_request(order, now).is_ok();
         });
         if is_accepted && let Some(database) = &mut self.database {
@@ -230,24 +232,26 @@ impl SimWorld {
         is_accepted
     }
 
-    fn is_generation_stored(&self, host: usize, copies: &ReplicationStatus) -> bool {
-        let Some(copy) = self.database.as_ref().map(|database| &database.replicas[host]) else {
+    fn is_generation_stored(&self, host: usize, replication: &ReplicationStatus) -> bool {
+        let Some(replica) = self.database.as_ref().map(|database| &database.replicas[host]) else {
             return false;
         };
-        let stored = copies.replica_on(HOST_NAMES[host]).and_then(|own| own.data_generation);
-        // The agent has heard of the exchange, and has not taken the origin of a setup for the end of it.
+        let stored = replication.replica_on(HOST_NAMES[host]).and_then(|own| own.data_generation);
+        // The agent must have processed the new data and written a sync set itself. The initial sync set of a
+        // setup has no author, and does not count.
         let is_reported =
-            copy.reports.is_empty() && copy.orders.is_empty() && copy.sync_set.written_by.is_some();
-        is_reported && stored == copies.data_generation && copies.unaware_of_generation.is_empty()
+            replica.reports.is_empty() && replica.orders.is_empty() && replica.sync_set.written_by.is_some();
+        is_reported && stored == replication.data_generation && replication.unaware_of_generation.is_empty()
     }
 
-    /// A setup needs all hosts, and no keeper works while the workload is removed.
+    /// Whether a setup can begin. A setup needs all hosts, and their keepers must be idle because the
+    /// workload is removed.
     fn may_set_up(&self, host: usize) -> bool {
         let Some(database) = &self.database else { return false };
-        let is_idle = |(other, copy): (usize, &super::SimReplica)| {
+        let is_idle = |(other, replica): (usize, &super::SimReplica)| {
             let status = self.workload_status(other);
-            copy.orders.is_empty()
-                && copy.reports.is_empty()
+            replica.orders.is_empty()
+                && replica.reports.is_empty()
                 && status.is_some_and(|status| !status.should_run() && status.busy_hosts.is_empty())
         };
         database.replicas[host].state == ReplicaState::Usable
@@ -257,17 +261,18 @@ impl SimWorld {
     fn set_up(&mut self, host: usize) {
         for other in (0..self.setup.replica_count).filter(|other| *other != host) {
             let Some(database) = &mut self.database else { return };
-            let copy = &mut database.replicas[other];
-            (copy.state, copy.sync_set, copy.rebuilding_process) =
+            let replica = &mut database.replicas[other];
+            (replica.state, replica.sync_set, replica.rebuilding_process) =
                 (ReplicaState::Partial, SyncSet::default(), None);
-            let found = ReplicaReport::FoundOnDisk { state: copy.state, sync_set: copy.sync_set.clone() };
+            let found =
+                ReplicaReport::FoundOnDisk { state: replica.state, sync_set: replica.sync_set.clone() };
             self.with_engine(other, |engine, now| {
                 engine.handle_replica_report(REPLICATED_WORKLOAD, found, now)
             });
         }
         let writes = self.database.as_ref().map(|database| database.replicas[host].writes.clone());
         let origin = SyncSet::for_origin(HostId::new(host as u8).expect("few hosts"));
-        self.put_in_place(host, writes.unwrap_or_default(), origin.clone());
+        self.replace_data(host, writes.unwrap_or_default(), origin.clone());
         // The keeper of a new workload reports before the engine decides anything about it.
         let found = ReplicaReport::FoundOnDisk { state: ReplicaState::Usable, sync_set: origin };
         if let Some(database) = &mut self.database {
@@ -276,8 +281,9 @@ impl SimWorld {
         self.with_engine(host, |engine, now| engine.handle_replica_report(REPLICATED_WORKLOAD, found, now));
     }
 
-    /// Exchanges the data on a host. The operator has given up the writes that the new data lacks.
-    fn put_in_place(&mut self, host: usize, mut writes: Vec<u32>, sync_set: SyncSet) {
+    /// Replaces the data on `host` and appends a marker write. The operator has given up the writes that the
+    /// new data lacks.
+    fn replace_data(&mut self, host: usize, mut writes: Vec<u32>, sync_set: SyncSet) {
         let Some(database) = &mut self.database else { return };
         let common =
             writes.iter().zip(&database.acknowledged_writes).take_while(|(one, other)| one == other).count();
@@ -286,54 +292,59 @@ impl SimWorld {
         database.write_times.insert(database.last_write, self.now);
         writes.push(database.last_write);
         (database.generations.is_replacing, database.generations.marker) = (true, None);
-        let copy = &mut database.replicas[host];
-        (copy.writes, copy.state, copy.sync_set, copy.rebuilding_process) =
+        let replica = &mut database.replicas[host];
+        (replica.writes, replica.state, replica.sync_set, replica.rebuilding_process) =
             (writes, ReplicaState::Usable, sync_set, None);
-        let found = ReplicaReport::FoundOnDisk { state: copy.state, sync_set: copy.sync_set.clone() };
+        let found = ReplicaReport::FoundOnDisk { state: replica.state, sync_set: replica.sync_set.clone() };
         self.queue_replica_report(host, found, ms(1000));
     }
 
-    /// From now on, no host may start with data from before the generation that `host` has on its disk.
+    /// Records the generation on the disk of `host` as complete. From now on, no host may start with older
+    /// data.
     pub(super) fn complete_generation(&mut self, host: usize, marker: Option<u32>) {
         let members = self.living_members(host);
         let Some(database) = &mut self.database else { return };
         let sync_set = database.replicas[host].sync_set.clone();
         let id = HostId::new(host as u8).expect("few hosts");
-        let may_start_alone = |(other, copy): (usize, &super::SimReplica)| {
-            !members.contains(&other) || !copy.sync_set.contains_host(id)
+        let may_start_alone = |(other, replica): (usize, &super::SimReplica)| {
+            !members.contains(&other) || !replica.sync_set.contains_host(id)
         };
         let may_start_alone = database.replicas.iter().enumerate().map(may_start_alone).collect();
         database.used_loss_acceptances.extend(&sync_set.generations);
         let is_forked = database.generations.is_forked
-            && database.replicas.iter().any(|copy| !sync_set.descends_from(&copy.sync_set));
+            && database.replicas.iter().any(|replica| !sync_set.descends_from(&replica.sync_set));
         let current = Some(Generation { sync_set, may_start_alone, was_out_of_reach: false });
         let command = database.generations.command.take();
         database.generations = GenerationState { command, is_replacing: false, marker, current, is_forked };
     }
 
-    /// The hosts whose present lives this host counts as members.
+    /// Returns the hosts whose current incarnations are live voters according to `host`.
     fn living_members(&self, host: usize) -> Vec<usize> {
         let Some(engine) = self.machines[host].process.as_ref().map(|process| &process.engine) else {
             return Vec::new();
         };
-        let living =
-            engine.voters().iter().filter(|who| engine.dead_incarnations().all(|dead| dead != **who));
+        let living = engine
+            .voters()
+            .iter()
+            .filter(|incarnation| engine.dead_incarnations().all(|dead| dead != **incarnation));
         living
-            .filter(|who| self.machines[who.host.index()].incarnation == Some(**who))
-            .map(|who| who.host.index())
+            .filter(|incarnation| self.machines[incarnation.host.index()].incarnation == Some(**incarnation))
+            .map(|incarnation| incarnation.host.index())
             .collect()
     }
 
     pub(super) fn note_generation_out_of_reach(&mut self) {
         let Some(database) = &self.database else { return };
-        let Some(current) = database.generations.current.as_ref().filter(|one| !one.was_out_of_reach) else {
+        let Some(current) =
+            database.generations.current.as_ref().filter(|generation| !generation.was_out_of_reach)
+        else {
             return;
         };
         let has_generation = |host: &usize| {
-            // No keeper reads the disk of a host that the configuration no longer names.
-            let copy =
+            // No keeper reads the disk of a host that was removed from the configuration.
+            let replica =
                 database.replicas.get(*host).filter(|_| self.setup.removed_replica_host != Some(*host));
-            copy.is_some_and(|copy| copy.sync_set.descends_from(&current.sync_set))
+            replica.is_some_and(|replica| replica.sync_set.descends_from(&current.sync_set))
         };
         let is_alone = |host: usize| {
             let machine = &self.machines[host];
@@ -342,29 +353,33 @@ impl SimWorld {
                 && !self.living_members(host).iter().any(has_generation)
         };
         let was_out_of_reach = (0..database.replicas.len()).any(is_alone);
-        if let Some(current) = self.database.as_mut().and_then(|one| one.generations.current.as_mut()) {
+        if let Some(current) =
+            self.database.as_mut().and_then(|database| database.generations.current.as_mut())
+        {
             current.was_out_of_reach = was_out_of_reach;
         }
     }
 
-    /// A host that has missed a generation cannot know of it. Its data and the newer data then both count, until an operator chooses.
+    /// Excuses a primary that started alone with older data, because it could not know of the newer
+    /// generation. Lost writes are then tolerated until an operator chooses one generation.
     pub(super) fn tolerate_lone_start(&mut self, primary: usize) {
         let Some(database) = &mut self.database else { return };
-        let (copy, generations) = (&database.replicas[primary], &mut database.generations);
+        let (replica, generations) = (&database.replicas[primary], &mut database.generations);
         let has_started_alone = generations.current.as_ref().is_some_and(|current| {
-            !copy.sync_set.descends_from(&current.sync_set)
+            !replica.sync_set.descends_from(&current.sync_set)
                 && current.was_out_of_reach
                 && current.may_start_alone[primary]
         });
         if has_started_alone && !std::mem::replace(&mut generations.is_forked, true) {
             database.stats.lone_starts += 1;
         }
-        if generations.is_forked && !copy.writes.starts_with(&database.acknowledged_writes) {
+        if generations.is_forked && !replica.writes.starts_with(&database.acknowledged_writes) {
             database.acknowledged_writes.clear();
         }
     }
 
-    /// Whether an operator has begun a generation on this host that another copy lacks. That copy may have started alone.
+    /// Whether `host` has a generation that another replica lacks. That replica may legitimately have started
+    /// alone.
     pub(in crate::sim) fn has_generation_that_others_missed(&self, host: usize) -> bool {
         let Some(database) = self.database.as_ref().filter(|_| self.setup.has_late_keepers) else {
             return false;
@@ -378,40 +393,43 @@ impl SimWorld {
             return;
         }
         self.with_engine(host, |engine, now| {
-            let (reason, by) = ("a damaged page".to_owned(), "root".to_owned());
+            let (reason, ordered_by) = ("a damaged page".to_owned(), "root".to_owned());
             drop(engine.handle_request(
                 OrderRequest::RebuildReplica {
                     workload: REPLICATED_WORKLOAD,
                     host: None,
                     reason,
-                    ordered_by: by,
+                    ordered_by,
                 },
                 now,
             ));
         });
     }
 
-    pub(in crate::sim) fn cut_power_of_primary(&mut self, back: Micros) {
+    pub(in crate::sim) fn cut_power_of_primary(&mut self, back_after: Micros) {
         if let Some(primary) = (0..self.setup.replica_count).find(|host| self.is_primary(*host)) {
             self.note_unplanned_loss();
-            self.lose_power(primary, Some(back));
+            self.lose_power(primary, Some(back_after));
         }
     }
 
-    /// Counts the orders by which a primary goes on without a member that is outside of its view.
+    /// Counts `order` as a standby timeout if it removes a silent host that is not proven dead from the sync
+    /// set.
     pub(super) fn count_standby_timeouts(&mut self, host: usize, order: &ReplicaOrder) {
         let ReplicaOrder::StoreSyncSet(sync_set) = order else { return };
         let (Some(process), Some(database)) = (&self.machines[host].process, &mut self.database) else {
             return;
         };
         let engine = &process.engine;
-        let is_silent = |who| {
-            engine.voters().contains(who)
-                && !engine.view().contains(who)
-                && engine.dead_incarnations().all(|dead| dead != *who)
+        let is_silent = |incarnation| {
+            engine.voters().contains(incarnation)
+                && !engine.view().contains(incarnation)
+                && engine.dead_incarnations().all(|dead| dead != *incarnation)
         };
         let mut before = database.replicas[host].sync_set.complete_replicas.iter();
-        if before.any(|who| !sync_set.complete_replicas.contains(who) && is_silent(who)) {
+        if before
+            .any(|incarnation| !sync_set.complete_replicas.contains(incarnation) && is_silent(incarnation))
+        {
             database.stats.standby_timeouts += 1;
         }
     }

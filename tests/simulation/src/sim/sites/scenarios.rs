@@ -1,5 +1,7 @@
-//! Known events in a cluster with two sites, and how soon it must be over them. The seed chooses the story, the number of hosts at each site,
-//! the preferred site and the distance. The link and the way to the broker lose 1 % of the packets.
+//! Scripted failures in a cluster with two sites, each with a time limit for the recovery.
+//!
+//! The seed chooses the scenario, the number of hosts at each site, the preferred site and the latency. The
+//! link between the sites and the path to the broker lose 1 % of all packets.
 
 use palisade_proto::WorkloadId;
 
@@ -8,97 +10,109 @@ use crate::sim::machine::RunPhase;
 use crate::sim::world::SimWorld;
 use crate::sim::{BmcMode, ClusterSetup, Fault, HOST_NAMES, Micros, NetworkConditions, Rng, SimReport, ms};
 
-/// How often a story looks whether what it waits for has happened.
-const LOOK_EVERY: Micros = ms(50);
+/// How often a scenario checks the condition that it is waiting for.
+const POLL_INTERVAL: Micros = ms(50);
 
 /// The number of hosts at each site.
-const SHAPES: [[usize; 2]; 7] = [[1, 1], [2, 1], [1, 2], [2, 2], [3, 2], [2, 3], [3, 3]];
+const SITE_SIZES: [[usize; 2]; 7] = [[1, 1], [2, 1], [1, 2], [2, 2], [3, 2], [2, 3], [3, 3]];
 
-/// What a story measures.
+/// The measured time, or a description of the failure.
 type Outcome = Result<Micros, String>;
 
-struct Story {
+struct Scenario {
     /// What happens, and what is measured.
     name: &'static str,
-    /// The fewest hosts at each site.
-    least: usize,
-    /// Whether BMCs are reached only from their own site; `None`: either.
-    switch_own_power: Option<bool>,
-    happen: fn(&mut Stage) -> Outcome,
+    /// The minimum number of hosts at each site.
+    min_hosts_per_site: usize,
+    /// Whether BMCs are reachable only from their own site. With `None`, the seed decides.
+    has_site_local_bmcs: Option<bool>,
+    script: fn(&mut ScenarioWorld) -> Outcome,
 }
 
-const STORIES: [Story; 9] = [
-    Story {
+const SCENARIOS: [Scenario; 9] = [
+    Scenario {
         name: "a site dies with its BMCs: all runs again",
-        least: 1,
-        switch_own_power: None,
-        happen: site_dies,
+        min_hosts_per_site: 1,
+        has_site_local_bmcs: None,
+        script: site_dies,
     },
-    Story {
+    Scenario {
         name: "the same, a host of the other site in maintenance",
-        least: 2,
-        switch_own_power: None,
-        happen: site_dies_beside_maintenance,
+        min_hosts_per_site: 2,
+        has_site_local_bmcs: None,
+        script: site_dies_during_maintenance,
     },
-    Story { name: "the link breaks: all runs again", least: 1, switch_own_power: None, happen: link_breaks },
-    Story {
+    Scenario {
+        name: "the link breaks: all runs again",
+        min_hosts_per_site: 1,
+        has_site_local_bmcs: None,
+        script: link_breaks,
+    },
+    Scenario {
         name: "the link returns: all are members",
-        least: 1,
-        switch_own_power: None,
-        happen: link_returns,
+        min_hosts_per_site: 1,
+        has_site_local_bmcs: None,
+        script: link_returns,
     },
-    Story {
+    Scenario {
         name: "a cut shorter than `grace`: all are members",
-        least: 1,
-        switch_own_power: Some(false),
-        happen: short_cut,
+        min_hosts_per_site: 1,
+        has_site_local_bmcs: Some(false),
+        script: short_cut,
     },
-    Story {
+    Scenario {
         name: "one host dies, BMCs only from their site",
-        least: 2,
-        switch_own_power: Some(true),
-        happen: host_dies,
+        min_hosts_per_site: 2,
+        has_site_local_bmcs: Some(true),
+        script: host_dies,
     },
-    Story {
+    Scenario {
         name: "a host hangs after a site was fenced",
-        least: 2,
-        switch_own_power: Some(false),
-        happen: budget_is_left,
+        min_hosts_per_site: 2,
+        has_site_local_bmcs: Some(false),
+        script: host_hangs_after_site_fence,
     },
-    Story { name: "`site away`: all has moved, once", least: 2, switch_own_power: None, happen: site_away },
-    Story {
+    Scenario {
+        name: "`site away`: all has moved, once",
+        min_hosts_per_site: 2,
+        has_site_local_bmcs: None,
+        script: site_away,
+    },
+    Scenario {
         name: "the link breaks, and the loser confirms",
-        least: 1,
-        switch_own_power: None,
-        happen: loser_confirms,
+        min_hosts_per_site: 1,
+        has_site_local_bmcs: None,
+        script: loser_confirms,
     },
 ];
 
-/// One story as it went.
-pub struct Told {
+/// The result of one scenario.
+pub struct ScenarioResult {
     /// What happened, and what was measured.
     pub name: &'static str,
-    /// In ms: the round trip between the sites, and to the witness.
+    /// The round-trip time between the sites, and to the witness.
     pub round_trip_ms: u64,
-    /// The time that was measured, unless the story failed.
+    /// The measured time, or `None` if the scenario failed.
     pub duration: Option<Micros>,
-    /// The whole history.
+    /// The report of the whole history.
     pub report: SimReport,
 }
 
-/// The story of this seed.
+/// Runs the scenario that `seed` selects.
 #[must_use]
-pub fn run(seed: u64, tracing: bool) -> Told {
+pub fn run(seed: u64, tracing: bool) -> ScenarioResult {
     let mut rng = Rng::new(seed);
-    let story = &STORIES[(seed % STORIES.len() as u64) as usize];
-    let shapes: Vec<[usize; 2]> =
-        SHAPES.into_iter().filter(|shape| shape.iter().all(|n| *n >= story.least)).collect();
-    let ([north, south], round_trip) = (rng.pick(&shapes), rng.pick(&[40, 200]));
+    let scenario = &SCENARIOS[(seed % SCENARIOS.len() as u64) as usize];
+    let site_sizes: Vec<[usize; 2]> = SITE_SIZES
+        .into_iter()
+        .filter(|sizes| sizes.iter().all(|n| *n >= scenario.min_hosts_per_site))
+        .collect();
+    let ([north, south], round_trip) = (rng.pick(&site_sizes), rng.pick(&[40, 200]));
     let (hosts, preferred) = (north + south, rng.index(2));
     let sites = SimSites {
         south_hosts: (1 << hosts) - (1 << north),
         preferred_site: Some(preferred),
-        has_site_local_bmcs: story.switch_own_power.unwrap_or(rng.chance(500)),
+        has_site_local_bmcs: scenario.has_site_local_bmcs.unwrap_or(rng.chance(500)),
         has_pinned_workload: false,
         has_async_replication: false,
     };
@@ -114,129 +128,148 @@ pub fn run(seed: u64, tracing: bool) -> Told {
             (wan.heartbeat_interval.0, wan.lease.0, wan.suspect_after.0);
     }
     let boots: Vec<Micros> = (0..hosts).map(|_| rng.below(ms(300))).collect();
-    let far = NetworkConditions::long_distance(round_trip, 10);
-    let line = vec![(0, Fault::SiteNetworkChanges(far)), (0, Fault::BrokerNetworkChanges(far))];
-    let mut world = SimWorld::new(setup, &boots, line, rng.fork(1), tracing);
+    let conditions = NetworkConditions::long_distance(round_trip, 10);
+    let timeline =
+        vec![(0, Fault::SiteNetworkChanges(conditions)), (0, Fault::BrokerNetworkChanges(conditions))];
+    let mut world = SimWorld::new(setup, &boots, timeline, rng.fork(1), tracing);
     world.has_time_limits = true;
-    let mut stage = Stage { world, sites, hosts, preferred, rng };
-    let outcome = stage.begin().and_then(|()| (story.happen)(&mut stage));
-    if let Err(what) = &outcome {
-        stage.world.fail(format!("Story: {north}+{south} hosts, {round_trip} ms, {}: {what}", story.name));
+    let mut cluster = ScenarioWorld { world, sites, hosts, preferred, rng };
+    let outcome = cluster.form_cluster().and_then(|()| (scenario.script)(&mut cluster));
+    if let Err(problem) = &outcome {
+        cluster
+            .world
+            .fail(format!("Story: {north}+{south} hosts, {round_trip} ms, {}: {problem}", scenario.name));
     }
-    let took = outcome.ok().filter(|_| stage.world.report.failure.is_none());
-    Told { name: story.name, round_trip_ms: round_trip, duration: took, report: stage.world.run(0) }
+    let elapsed = outcome.ok().filter(|_| cluster.world.report.failure.is_none());
+    ScenarioResult {
+        name: scenario.name,
+        round_trip_ms: round_trip,
+        duration: elapsed,
+        report: cluster.world.run(0),
+    }
 }
 
-fn site_dies(stage: &mut Stage) -> Outcome {
-    let site = stage.rng.index(2);
-    let (others, took) = (stage.workloads_at(1 - site), stage.lose_site(site)?);
-    stage.were_not_interrupted(&others)?;
-    stage.each_at(site, |host| Fault::BmcModeChanges { host, mode: BmcMode::Healthy(ms(10)) });
-    stage.each_at(site, |host| Fault::PowerLoss { host, back_after: Some(ms(500)) });
-    stage.wait("the site has not returned", 20_000, Stage::is_whole)?;
-    stage.pass(ms(3000));
-    require(stage.workloads_at(site).is_empty(), "a workload went home by itself")?;
-    Ok(took)
+fn site_dies(cluster: &mut ScenarioWorld) -> Outcome {
+    let site = cluster.rng.index(2);
+    let (others, elapsed) = (cluster.workloads_at(1 - site), cluster.lose_site(site)?);
+    cluster.were_not_interrupted(&others)?;
+    cluster.inject_at_site(site, |host| Fault::BmcModeChanges { host, mode: BmcMode::Healthy(ms(10)) });
+    cluster.inject_at_site(site, |host| Fault::PowerLoss { host, back_after: Some(ms(500)) });
+    cluster.wait("the site has not returned", 20_000, ScenarioWorld::is_healthy)?;
+    cluster.advance_by(ms(3000));
+    require(cluster.workloads_at(site).is_empty(), "a workload went home by itself")?;
+    Ok(elapsed)
 }
 
-fn site_dies_beside_maintenance(stage: &mut Stage) -> Outcome {
-    let site = stage.rng.index(2);
-    let host = stage.any_at(1 - site);
-    stage.world.apply_fault(Fault::OperatorSetsMaintenance { issued_on: host, host, begins: true });
-    stage.pass(ms(10_000));
-    stage.lose_site(site)
+fn site_dies_during_maintenance(cluster: &mut ScenarioWorld) -> Outcome {
+    let site = cluster.rng.index(2);
+    let host = cluster.pick_host_at(1 - site);
+    cluster.world.apply_fault(Fault::OperatorSetsMaintenance { issued_on: host, host, begins: true });
+    cluster.advance_by(ms(10_000));
+    cluster.lose_site(site)
 }
 
-fn link_breaks(stage: &mut Stage) -> Outcome {
-    let (preferred, boots) = (stage.preferred, stage.boots());
-    let own = stage.workloads_at(preferred);
-    stage.cut_link(true);
-    let took = stage.wait("not all run at the preferred site", 8000, |stage| stage.all_run_at(preferred))?;
-    stage.pass(ms(12_000));
-    stage.were_not_interrupted(&own)?;
-    require(stage.boots() == boots && stage.world.report.power_cuts == 0, "a host was reset or powered off")?;
-    Ok(took)
+fn link_breaks(cluster: &mut ScenarioWorld) -> Outcome {
+    let (preferred, boots) = (cluster.preferred, cluster.boots());
+    let preferred_site_workloads = cluster.workloads_at(preferred);
+    cluster.cut_link(true);
+    let elapsed =
+        cluster.wait("not all run at the preferred site", 8000, |cluster| cluster.all_run_at(preferred))?;
+    cluster.advance_by(ms(12_000));
+    cluster.were_not_interrupted(&preferred_site_workloads)?;
+    require(
+        cluster.boots() == boots && cluster.world.report.power_cuts == 0,
+        "a host was reset or powered off",
+    )?;
+    Ok(elapsed)
 }
 
-fn link_returns(stage: &mut Stage) -> Outcome {
-    let own = stage.workloads_at(stage.preferred);
-    stage.cut_link(true);
-    let length = ms(stage.rng.log_range(3000, 30_000));
-    stage.pass(length);
-    stage.cut_link(false);
+fn link_returns(cluster: &mut ScenarioWorld) -> Outcome {
+    let preferred_site_workloads = cluster.workloads_at(cluster.preferred);
+    cluster.cut_link(true);
+    let length = ms(cluster.rng.log_range(3000, 30_000));
+    cluster.advance_by(length);
+    cluster.cut_link(false);
     // A host may still be about to leave.
-    stage.pass(ms(3000));
-    let took = stage.wait("not all are members", 12_000, Stage::is_whole)?;
-    stage.were_not_interrupted(&own)?;
-    Ok(took + ms(3000))
+    cluster.advance_by(ms(3000));
+    let elapsed = cluster.wait("not all are members", 12_000, ScenarioWorld::is_healthy)?;
+    cluster.were_not_interrupted(&preferred_site_workloads)?;
+    Ok(elapsed + ms(3000))
 }
 
-fn short_cut(stage: &mut Stage) -> Outcome {
-    stage.cut_link(true);
-    let length = ms(stage.rng.range(500, stage.world.setup.grace_ms - 1));
-    stage.pass(length);
-    stage.cut_link(false);
-    let took = stage.wait("not all are members", 15_000, Stage::is_whole)?;
-    stage.pass(ms(10_000));
-    require(stage.world.report.power_cuts == 0, "a host was powered off")?;
-    Ok(took)
+fn short_cut(cluster: &mut ScenarioWorld) -> Outcome {
+    cluster.cut_link(true);
+    let length = ms(cluster.rng.range(500, cluster.world.setup.grace_ms - 1));
+    cluster.advance_by(length);
+    cluster.cut_link(false);
+    let elapsed = cluster.wait("not all are members", 15_000, ScenarioWorld::is_healthy)?;
+    cluster.advance_by(ms(10_000));
+    require(cluster.world.report.power_cuts == 0, "a host was powered off")?;
+    Ok(elapsed)
 }
 
-fn host_dies(stage: &mut Stage) -> Outcome {
-    let host = stage.rng.index(stage.hosts);
-    stage.world.apply_fault(Fault::PowerLoss { host, back_after: None });
-    let took =
-        stage.wait("its workload does not run", 2500 + stage.world.setup.suspect_ms, Stage::all_run)?;
-    stage.pass(ms(5000));
-    require(!stage.world.machines[host].has_power, "a host that was already off was powered on")?;
-    Ok(took)
+fn host_dies(cluster: &mut ScenarioWorld) -> Outcome {
+    let host = cluster.rng.index(cluster.hosts);
+    cluster.world.apply_fault(Fault::PowerLoss { host, back_after: None });
+    let elapsed = cluster.wait(
+        "its workload does not run",
+        2500 + cluster.world.setup.suspect_ms,
+        ScenarioWorld::all_run,
+    )?;
+    cluster.advance_by(ms(5000));
+    require(!cluster.world.machines[host].has_power, "a host that was already off was powered on")?;
+    Ok(elapsed)
 }
 
-fn budget_is_left(stage: &mut Stage) -> Outcome {
-    let site = stage.rng.index(2);
-    stage.each_at(site, |host| Fault::Freeze { host, duration: ms(600_000) });
-    stage.wait("the site was not fenced", 9500, |stage| stage.all_run_at(1 - site))?;
-    stage.wait("the site has not returned", 45_000, Stage::is_whole)?;
-    stage.pass(ms(3000));
-    let (host, cuts) = (stage.rng.index(stage.hosts), stage.world.report.power_cuts);
-    stage.world.apply_fault(Fault::Freeze { host, duration: ms(600_000) });
-    stage.wait("the host was not powered off", 5000, |stage| stage.world.report.power_cuts > cuts)
+fn host_hangs_after_site_fence(cluster: &mut ScenarioWorld) -> Outcome {
+    let site = cluster.rng.index(2);
+    cluster.inject_at_site(site, |host| Fault::Freeze { host, duration: ms(600_000) });
+    cluster.wait("the site was not fenced", 9500, |cluster| cluster.all_run_at(1 - site))?;
+    cluster.wait("the site has not returned", 45_000, ScenarioWorld::is_healthy)?;
+    cluster.advance_by(ms(3000));
+    let (host, cuts) = (cluster.rng.index(cluster.hosts), cluster.world.report.power_cuts);
+    cluster.world.apply_fault(Fault::Freeze { host, duration: ms(600_000) });
+    cluster.wait("the host was not powered off", 5000, |cluster| cluster.world.report.power_cuts > cuts)
 }
 
-fn site_away(stage: &mut Stage) -> Outcome {
-    let (site, on) = (stage.rng.index(2), stage.rng.index(stage.hosts));
-    stage.world.apply_fault(Fault::OperatorOrdersSite { issued_on: on, site, is_away: true });
-    let took = stage.wait("not all have moved", 10_000, |stage| stage.all_run_at(1 - site))?;
-    require(stage.world.start_counts.values().all(|starts| *starts == 1), "a workload moved twice")?;
+fn site_away(cluster: &mut ScenarioWorld) -> Outcome {
+    let (site, issued_on) = (cluster.rng.index(2), cluster.rng.index(cluster.hosts));
+    cluster.world.apply_fault(Fault::OperatorOrdersSite { issued_on, site, is_away: true });
+    let elapsed = cluster.wait("not all have moved", 10_000, |cluster| cluster.all_run_at(1 - site))?;
+    require(cluster.world.start_counts.values().all(|starts| *starts == 1), "a workload moved twice")?;
     // The site that has the workloads goes on, whichever is preferred.
-    stage.world.start_counts.clear();
-    stage.cut_link(true);
-    stage.pass(ms(10_000));
-    stage.were_not_interrupted(&stage.workloads().collect::<Vec<_>>())?;
-    Ok(took)
+    cluster.world.start_counts.clear();
+    cluster.cut_link(true);
+    cluster.advance_by(ms(10_000));
+    cluster.were_not_interrupted(&cluster.workloads().collect::<Vec<_>>())?;
+    Ok(elapsed)
 }
 
-fn loser_confirms(stage: &mut Stage) -> Outcome {
-    let preferred = stage.preferred;
-    stage.cut_link(true);
-    let took = stage.wait("not all run at the preferred site", 8000, |stage| stage.all_run_at(preferred))?;
+fn loser_confirms(cluster: &mut ScenarioWorld) -> Outcome {
+    let preferred = cluster.preferred;
+    cluster.cut_link(true);
+    let elapsed =
+        cluster.wait("not all run at the preferred site", 8000, |cluster| cluster.all_run_at(preferred))?;
     for _ in 0..8 {
-        for victim in stage.sites.hosts_at(preferred, stage.hosts) {
-            stage.each_at(1 - preferred, |on| Fault::OperatorConfirmsWrongly { issued_on: on, victim });
+        for victim in cluster.sites.hosts_at(preferred, cluster.hosts) {
+            cluster.inject_at_site(1 - preferred, |issued_on| Fault::OperatorConfirmsWrongly {
+                issued_on,
+                victim,
+            });
         }
-        let pause = ms(stage.rng.log_range(500, 25_000));
-        stage.pass(pause);
+        let pause = ms(cluster.rng.log_range(500, 25_000));
+        cluster.advance_by(pause);
     }
-    require(stage.all_run_at(preferred), "a workload left the preferred site")?;
-    Ok(took)
+    require(cluster.all_run_at(preferred), "a workload left the preferred site")?;
+    Ok(elapsed)
 }
 
-fn require(holds: bool, otherwise: &str) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(otherwise.to_owned()) }
+fn require(holds: bool, failure_message: &str) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(failure_message.to_owned()) }
 }
 
-/// A world in which a story acts.
-struct Stage {
+/// The simulated cluster that a scenario acts on.
+struct ScenarioWorld {
     world: SimWorld,
     sites: SimSites,
     hosts: usize,
@@ -244,39 +277,43 @@ struct Stage {
     rng: Rng,
 }
 
-impl Stage {
-    /// The cluster forms, and is at any point of its heartbeats.
-    fn begin(&mut self) -> Result<(), String> {
-        self.wait("the cluster has not formed", 40_000, Self::is_whole)?;
+impl ScenarioWorld {
+    /// Waits until the cluster has formed. A random extra wait varies the phase of the heartbeats.
+    fn form_cluster(&mut self) -> Result<(), String> {
+        self.wait("the cluster has not formed", 40_000, Self::is_healthy)?;
         let quiet = ms(6000) + self.rng.below(ms(1000));
-        self.pass(quiet);
+        self.advance_by(quiet);
         self.world.start_counts.clear();
         Ok(())
     }
 
-    fn pass(&mut self, length: Micros) {
+    fn advance_by(&mut self, length: Micros) {
         let until = self.world.now + length;
         self.world.advance(until);
         self.world.now = until;
     }
 
-    /// How long it took until `done`.
-    fn wait(&mut self, otherwise: &str, most_ms: u64, done: impl Fn(&Self) -> bool) -> Outcome {
+    /// Runs until `done` holds, and returns the elapsed time. Fails with `failure_message` after
+    /// `timeout_ms`.
+    fn wait(&mut self, failure_message: &str, timeout_ms: u64, done: impl Fn(&Self) -> bool) -> Outcome {
         let since = self.world.now;
         while !done(self) {
-            require(self.world.now - since < ms(most_ms), &format!("after {most_ms} ms, {otherwise}"))?;
-            self.pass(LOOK_EVERY);
+            require(
+                self.world.now - since < ms(timeout_ms),
+                &format!("after {timeout_ms} ms, {failure_message}"),
+            )?;
+            self.advance_by(POLL_INTERVAL);
         }
         Ok(self.world.now - since)
     }
 
-    fn each_at(&mut self, site: usize, fault: impl Fn(usize) -> Fault) {
+    fn inject_at_site(&mut self, site: usize, fault: impl Fn(usize) -> Fault) {
         self.sites.hosts_at(site, self.hosts).for_each(|host| self.world.apply_fault(fault(host)));
     }
 
-    fn any_at(&mut self, site: usize) -> usize {
-        let there: Vec<usize> = self.sites.hosts_at(site, self.hosts).collect();
-        self.rng.pick(&there)
+    fn pick_host_at(&mut self, site: usize) -> usize {
+        let site_hosts: Vec<usize> = self.sites.hosts_at(site, self.hosts).collect();
+        self.rng.pick(&site_hosts)
     }
 
     fn cut_link(&mut self, cut: bool) {
@@ -288,9 +325,9 @@ impl Stage {
     }
 
     fn lose_site(&mut self, site: usize) -> Outcome {
-        self.each_at(site, |host| Fault::BmcModeChanges { host, mode: BmcMode::Dead });
-        self.each_at(site, |host| Fault::PowerLoss { host, back_after: None });
-        self.wait("not all run at the other site", 40_000, |stage| stage.all_run_at(1 - site))
+        self.inject_at_site(site, |host| Fault::BmcModeChanges { host, mode: BmcMode::Dead });
+        self.inject_at_site(site, |host| Fault::PowerLoss { host, back_after: None });
+        self.wait("not all run at the other site", 40_000, |cluster| cluster.all_run_at(1 - site))
     }
 
     fn workloads(&self) -> impl Iterator<Item = WorkloadId> {
@@ -320,7 +357,7 @@ impl Stage {
         self.workloads_at(site).len() == self.hosts
     }
 
-    fn is_whole(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         self.world.liveness_problem().is_none()
     }
 
@@ -330,10 +367,10 @@ impl Stage {
 
     fn were_not_interrupted(&self, workloads: &[WorkloadId]) -> Result<(), String> {
         for id in workloads {
-            let on = self.runs_on(*id).ok_or_else(|| format!("w{id} runs nowhere"))?;
+            let host = self.runs_on(*id).ok_or_else(|| format!("w{id} runs nowhere"))?;
             require(
                 !self.world.start_counts.contains_key(id),
-                &format!("w{id} was started again, on {}", HOST_NAMES[on]),
+                &format!("w{id} was started again, on {}", HOST_NAMES[host]),
             )?;
         }
         Ok(())

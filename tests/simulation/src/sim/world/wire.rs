@@ -1,4 +1,5 @@
-//! What is between the hosts, the broker and the witness: packets are lost, late and doubled.
+//! Simulates the network between the hosts, the MQTT broker and the witness, where packets can be lost,
+//! delayed or duplicated. The witness process is driven from here too.
 
 use std::sync::Arc;
 
@@ -19,64 +20,66 @@ impl SimWorld {
                 continue;
             }
             let is_far = self.setup.sites.is_some_and(|sites| sites.site_of(from) != sites.site_of(to));
-            let weather = self.site_network.filter(|_| is_far).unwrap_or(self.network);
-            self.transmit(weather, || SimEvent::Packet { to, heartbeat: Arc::clone(heartbeat) });
+            let conditions = self.site_network.filter(|_| is_far).unwrap_or(self.network);
+            self.transmit(conditions, || SimEvent::Packet { to, heartbeat: Arc::clone(heartbeat) });
         }
     }
 
-    pub(in crate::sim) fn send_witness_request(&mut self, from: usize, ask: WitnessRequest) {
+    pub(in crate::sim) fn send_witness_request(&mut self, from: usize, request: WitnessRequest) {
         if self.witness_link_cuts[from] == 0 && self.setup.has_witness {
-            let ask = Arc::new(ask);
-            self.echo(from, SimEvent::WitnessRequest(Arc::clone(&ask)));
-            self.through_broker(|| SimEvent::WitnessRequest(Arc::clone(&ask)));
+            let request = Arc::new(request);
+            self.echo(from, SimEvent::WitnessRequest(Arc::clone(&request)));
+            self.send_via_broker(|| SimEvent::WitnessRequest(Arc::clone(&request)));
         }
     }
 
-    /// The broker passes the word on to each host that reaches it. The witness takes no part.
+    /// Relays the news that `from` has left to every host that can reach the broker. The witness is not
+    /// involved.
     pub(in crate::sim) fn relay_leave_notice(&mut self, from: usize) {
-        let Some(who) = self.machines[from].incarnation else { return };
+        let Some(incarnation) = self.machines[from].incarnation else { return };
         for to in 0..self.machines.len() {
-            self.echo(from, SimEvent::LeaveNotice { to, incarnation: who });
+            self.echo(from, SimEvent::LeaveNotice { to, incarnation });
             if self.witness_link_cuts[from] == 0 && self.witness_link_cuts[to] == 0 {
-                self.through_broker(|| SimEvent::LeaveNotice { to, incarnation: who });
+                self.send_via_broker(|| SimEvent::LeaveNotice { to, incarnation });
             }
         }
     }
 
+    /// Delivers a late duplicate of a packet, if a `HeartbeatEcho` fault is active on its sender.
     pub(in crate::sim) fn echo(&mut self, from: usize, event: SimEvent) {
-        if let Some((until, late)) = self.machines[from].heartbeat_echo
+        if let Some((until, delay)) = self.machines[from].heartbeat_echo
             && self.now < until
         {
-            let late = late + self.rng.below(ms(20));
-            self.queue.push(self.now + late, event);
+            let delay = delay + self.rng.below(ms(20));
+            self.queue.push(self.now + delay, event);
         }
     }
 
     pub(in crate::sim) fn transmit(
         &mut self,
-        weather: NetworkConditions,
+        conditions: NetworkConditions,
         mut event: impl FnMut() -> SimEvent,
     ) {
-        let copies = 1 + u32::from(self.rng.chance(weather.duplicate_permille));
-        for _ in 0..copies {
-            if self.rng.chance(weather.loss_permille) {
+        let packet_count = 1 + u32::from(self.rng.chance(conditions.duplicate_permille));
+        for _ in 0..packet_count {
+            if self.rng.chance(conditions.loss_permille) {
                 continue;
             }
-            let mut delay = self.rng.range(weather.delay_range.0, weather.delay_range.1);
-            if self.rng.chance(weather.spike_permille) {
-                delay = self.rng.below(weather.max_spike);
+            let mut delay = self.rng.range(conditions.delay_range.0, conditions.delay_range.1);
+            if self.rng.chance(conditions.spike_permille) {
+                delay = self.rng.below(conditions.max_spike);
             }
             self.queue.push(self.now + delay, event());
         }
     }
 
-    pub(in crate::sim) fn through_broker(&mut self, mut event: impl FnMut() -> SimEvent) {
+    pub(in crate::sim) fn send_via_broker(&mut self, mut event: impl FnMut() -> SimEvent) {
         match self.broker_outage {
-            Some((back, keeps)) if self.now < back => {
-                if keeps {
+            Some((outage_end, keeps_unsent)) if self.now < outage_end => {
+                if keeps_unsent {
                     let after =
                         self.rng.range(self.broker_network.delay_range.0, self.broker_network.delay_range.1);
-                    self.queue.push(back + after, event());
+                    self.queue.push(outage_end + after, event());
                 }
             }
             Some(_) | None => {
@@ -86,10 +89,11 @@ impl SimWorld {
         }
     }
 
-    /// The witness cannot know what it missed (SAFE-11).
+    /// Tells the witness that it has reconnected to the broker, and may therefore have missed messages
+    /// (SAFE-11).
     pub(in crate::sim) fn restore_broker(&mut self) {
         let now = self.witness_clock.time(self.now);
-        if self.broker_outage.is_some_and(|(back, _)| self.now >= back)
+        if self.broker_outage.is_some_and(|(outage_end, _)| self.now >= outage_end)
             && let Some(witness) = &mut self.witness
         {
             witness.note_reconnect(now);
@@ -107,42 +111,40 @@ impl SimWorld {
         self.trace(|| "witness: starts".to_owned());
     }
 
-    pub(in crate::sim) fn deliver_to_witness(&mut self, ask: &WitnessRequest) {
+    pub(in crate::sim) fn deliver_to_witness(&mut self, request: &WitnessRequest) {
         let now = self.witness_clock.time(self.now);
         let Some(witness) = &mut self.witness else { return };
-        let life = self.witness_incarnation;
-        let Ok(verdict) = witness.handle(ask, now) else { return };
+        let witness_incarnation = self.witness_incarnation;
+        let Ok(verdict) = witness.handle(request, now) else { return };
         self.trace(|| {
             format!(
                 "witness: {:?} of {} for {}: {verdict:?}",
-                ask.kind,
-                format_incarnation(ask.from),
-                format_incarnations(ask.view.iter())
+                request.kind,
+                format_incarnation(request.from),
+                format_incarnations(request.view.iter())
             )
         });
         if verdict == palisade_proto::WitnessVerdict::Granted {
             let until = self.witness_clock.true_time_at(now.after(self.cluster.timing.voter_lease()));
-            let failure = self.truth.check_witness_grant(ask, self.now, until, life);
+            let failure = self.truth.check_witness_grant(request, self.now, until, witness_incarnation);
             if let Some(failure) = failure.filter(|_| self.is_drift_within_bound()) {
                 self.fail(failure);
             }
         }
-        if ask.kind != WitnessRequestKind::ColdStartConsent {
-            self.truth.note_electorate_alive(self.now, life);
+        if request.kind != WitnessRequestKind::ColdStartConsent {
+            self.truth.note_electorate_alive(self.now, witness_incarnation);
         }
         self.witness_seq += 1;
         let answer = WitnessAnswer {
             witness_start_id: self.witness_incarnation.to_be_bytes(),
             seq: self.witness_seq,
-            requester: ask.from,
-            request_seq: ask.seq,
+            requester: request.from,
+            request_seq: request.seq,
             verdict,
         };
-        let to = ask.from.host.index();
+        let to = request.from.host.index();
         if self.witness_link_cuts[to] == 0 {
-            self.through_broker(|| SimEvent::WitnessAnswer { to, answer });
+            self.send_via_broker(|| SimEvent::WitnessAnswer { to, answer });
         }
     }
-
-    // Faults.
 }
