@@ -1,4 +1,6 @@
-//! `palisade import pacemaker`: reads the configuration of a Pacemaker cluster, and prints one of Palisade. Changes nothing.
+//! `palisade import pacemaker`: converts a Pacemaker configuration (a CIB) into a `cluster.toml`.
+//!
+//! This module only reads the input and writes the result. The conversion is in [`crate::pacemaker::import`].
 
 use std::fs::File;
 use std::io::Read;
@@ -40,15 +42,17 @@ struct ImportOptions {
 
 pub(crate) fn run(options: &Options) -> CommandResult {
     let Command::Pacemaker(options) = &options.command;
-    pacemaker(options)
+    import_pacemaker(options)
 }
 
-fn pacemaker(options: &ImportOptions) -> CommandResult {
+fn import_pacemaker(options: &ImportOptions) -> CommandResult {
     let ImportOptions { file, out } = options;
-    let name = if file == Path::new("-") { "standard input".to_owned() } else { file.display().to_string() };
-    let text = read(file, &name)?;
-    let imported = convert::import_cib(&text)
-        .map_err(|why| CommandError::failed(format!("{name}: {why}. {NOT_A_CIB_HINT}")))?;
+    let input_name =
+        if file == Path::new("-") { "standard input".to_owned() } else { file.display().to_string() };
+    let xml = read_cib(file, &input_name)?;
+    let imported = convert::import_cib(&xml)
+        .map_err(|error| CommandError::failed(format!("{input_name}: {error}. {NOT_A_CIB_HINT}")))?;
+
     match out {
         Some(out) => write_new_file(out, imported.text.as_bytes())?,
         None => print(&imported.text),
@@ -59,17 +63,24 @@ fn pacemaker(options: &ImportOptions) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-fn read(file: &Path, name: &str) -> Result<String, CommandError> {
-    let (mut bytes, most) = (Vec::new(), input::MAX_BYTES as u64 + 1);
-    let read = if file == Path::new("-") {
-        std::io::stdin().lock().take(most).read_to_end(&mut bytes)
+/// Reads the XML of a CIB from a file, or from standard input if `file` is `-`. Errors begin with
+/// `input_name`.
+fn read_cib(file: &Path, input_name: &str) -> Result<String, CommandError> {
+    // The extra byte lets `extract_xml` detect an input that is too large.
+    let read_limit = input::MAX_BYTES as u64 + 1;
+    let mut bytes = Vec::new();
+    let read_result = if file == Path::new("-") {
+        std::io::stdin().lock().take(read_limit).read_to_end(&mut bytes)
     } else {
-        File::open(file).and_then(|file| file.take(most).read_to_end(&mut bytes))
+        File::open(file).and_then(|file| file.take(read_limit).read_to_end(&mut bytes))
     };
-    read.map_err(|error| {
-        CommandError::failed(format!("{name}: {error}. {}", secret::read_error_hint(&error, NOT_A_CIB_HINT)))
+    read_result.map_err(|error| {
+        CommandError::failed(format!(
+            "{input_name}: {error}. {}",
+            secret::read_error_hint(&error, NOT_A_CIB_HINT)
+        ))
     })?;
-    input::extract_xml(bytes).map_err(|why| CommandError::failed(format!("{name}: {why}")))
+    input::extract_xml(bytes).map_err(|error| CommandError::failed(format!("{input_name}: {error}")))
 }
 
 #[cfg(test)]

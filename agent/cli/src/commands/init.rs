@@ -1,4 +1,9 @@
-//! `palisade init`: from the names of the hosts to a configuration that every host has and has checked. Starts nothing.
+//! `palisade init`: generates the configuration and the keys of a new cluster, and installs them on every
+//! host.
+//!
+//! The command logs in to the hosts over ssh and collects their addresses and hardware. From those facts it
+//! drafts `cluster.toml`, checks the network ports and the BMC logins, and distributes the files. It starts
+//! no agent: `palisade start` does that.
 
 mod arguments;
 mod broker;
@@ -16,6 +21,7 @@ use clap::Args;
 use from_pacemaker::PacemakerImport;
 use palisade_config::Cluster;
 use sites::SiteOption;
+use witness::PreparedWitness;
 use zeroize::Zeroizing;
 
 use crate::bmc_login::{self, BmcOption};
@@ -30,8 +36,8 @@ use crate::host_names::{configured_name, parse_host};
 use crate::hosts::{ConnectionPurpose, HostConnections, combine_errors, root_keys};
 use crate::{keys, remote_tasks, terminal, this_host};
 
-const KEY: &str = "/etc/palisade/cluster.key";
-const WITNESS_KEY: &str = "/etc/palisade/witness.key";
+const CLUSTER_KEY_PATH: &str = "/etc/palisade/cluster.key";
+const WITNESS_KEY_PATH: &str = "/etc/palisade/witness.key";
 
 /// Set up a cluster: write its configuration, make its keys, and copy both to every host. Starts nothing.
 ///
@@ -51,7 +57,7 @@ pub(crate) struct Options {
     #[arg(required = true, value_name = "HOST", value_delimiter = ',')]
     hosts: Vec<String>,
     /// A workload's name and its systemd unit, such as db=db.service. The cluster runs the unit on one host at a time. May be repeated.
-    #[arg(long, value_name = "NAME=UNIT", value_parser = named_unit)]
+    #[arg(long, value_name = "NAME=UNIT", value_parser = parse_workload_option)]
     workload: Vec<(String, String)>,
     /// The witness host, by the name that ssh uses. The witness decides which half continues if the hosts can no longer reach each
     /// other. It gets an MQTT broker, and the package palisade-witness from this host's repository or from the current directory.
@@ -94,180 +100,252 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-/// `NAME=UNIT`.
-fn named_unit(text: &str) -> Result<(String, String), String> {
-    let parts = text.split_once('=').filter(|(name, unit)| !name.is_empty() && !unit.is_empty());
-    let (name, unit) = parts.ok_or_else(|| "write NAME=UNIT, such as db=db.service".to_owned())?;
-    Ok((name.to_owned(), unit.to_owned()))
+/// Parses `NAME=UNIT` into the name of a workload and its systemd unit.
+fn parse_workload_option(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((name, unit)) if !name.is_empty() && !unit.is_empty() => Ok((name.to_owned(), unit.to_owned())),
+        _ => Err("write NAME=UNIT, such as db=db.service".to_owned()),
+    }
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    // `a, b` has an empty name between the comma and the space.
-    let typed = options.hosts.iter().filter(|typed| !typed.is_empty());
-    let hosts = typed.clone().map(|typed| parse_host(typed)).collect::<Result<Vec<_>, _>>()?;
-    if hosts.iter().all(|host| host.ssh_destination.is_some()) {
-        let own = this_host::host_name()?;
-        return Err(CommandError::usage(format!(
-            "this host, {own}, is missing in the list of hosts: {}. Run `palisade init NAME HOST...` with the cluster's name first, then all hosts",
-            options.hosts.join(", ")
-        )));
-    }
-    arguments::check(options, &hosts, &typed.clone().map(String::as_str).collect::<Vec<_>>())?;
-    let hosts = HostConnections::connect_allowing_absent(
-        hosts,
-        ConnectionPurpose::HostSetup { yes: options.yes },
-        |_| false,
-    )?;
-    let mut seen = gather(&hosts, options.workload.iter().map(|(_, unit)| unit.as_str()))?;
+    // The list `a, b` yields an empty argument between the comma and the space.
+    let host_arguments: Vec<&str> =
+        options.hosts.iter().map(String::as_str).filter(|host| !host.is_empty()).collect();
+    let hosts = check_arguments_and_connect(options, &host_arguments)?;
+
+    let mut facts = gather(&hosts, options.workload.iter().map(|(_, unit)| unit.as_str()))?;
     let names: Vec<String> =
-        hosts.all().iter().zip(&seen).map(|(host, seen)| configured_name(host, seen)).collect();
-    let import = if options.from_pacemaker { Some(PacemakerImport::read(&names, &mut seen)?) } else { None };
-    let known: Vec<(&str, &HostFacts)> = names.iter().map(String::as_str).zip(&seen).collect();
-    let own = hosts.all().iter().zip(&seen).find(|(host, _)| host.ssh_destination.is_none());
-    let own = own.and_then(|(_, seen)| seen.configuration.as_deref());
-    let mut obstacles = draft::obstacles(&known, own);
-    obstacles.extend(known.iter().flat_map(|(name, seen)| {
-        let missing = seen.missing_units.iter();
-        missing.map(move |unit| {
-            format!(
-                "{name}: the systemd unit {unit} does not exist on {name}. Install the unit on every host"
-            )
-        })
-    }));
+        hosts.all().iter().zip(&facts).map(|(host, facts)| configured_name(host, facts)).collect();
+    let import = if options.from_pacemaker { Some(PacemakerImport::read(&names, &mut facts)?) } else { None };
+    let named_facts: Vec<(&str, &HostFacts)> = names.iter().map(String::as_str).zip(&facts).collect();
+
+    let mut obstacles = host_obstacles(&hosts, &named_facts);
     obstacles.extend(bmc_login::check_host_names(&options.bmc, &names));
     let spellings: Vec<[&str; 2]> =
-        names.iter().zip(typed).map(|(name, typed)| [name.as_str(), typed]).collect();
+        names.iter().zip(host_arguments).map(|(name, argument)| [name.as_str(), argument]).collect();
     let sites = sites::assign_sites(&options.site, &spellings)
-        .map_err(|wrong| CommandError::usage(combine_errors(&wrong).message))?;
-    let mut links = draft::addresses_in_shared_networks(&seen.iter().collect::<Vec<_>>());
-    if links.is_empty() && !options.site.is_empty() {
-        links = sites::routed_links(hosts.all(), &seen, &sites);
-    }
-    if links.is_empty() && obstacles.is_empty() {
-        obstacles.push(
-            "the hosts have no network in common. Run `palisade describe` on each host, put its output into one cluster.toml, then run `palisade push`"
-                .to_owned(),
-        );
-    }
-    if options.independent_links && !has_second_links(&links) && obstacles.is_empty() {
-        obstacles.push("--independent-links needs two networks that all hosts share, but they have only one. Leave the option out".to_owned());
-    }
+        .map_err(|errors| CommandError::usage(combine_errors(&errors).message))?;
     if !obstacles.is_empty() {
         return Err(combine_errors(&obstacles));
     }
-    root_keys::offer_root_logins(&hosts, &seen, options.yes)?;
-    offer_links(&names, &mut links, options.yes)?;
-    let independent_links = has_second_links(&links) && confirm_independent_links(options)?;
-    let user = options.broker_user.as_deref();
-    let board = options
-        .witness
-        .as_deref()
-        .map(|at| witness::prepare(&hosts, at, &options.name, user, options.yes))
-        .transpose()?;
+    let mut links = find_links(options, &hosts, &facts, &sites).map_err(|error| combine_errors(&[error]))?;
 
-    let mut made: Vec<GeneratedFile> = vec![(KEY.into(), file_bundle::SECRET_MODE, key(KEY)?)];
-    if let Some(board) = &board {
-        let key = key(WITNESS_KEY)?;
-        if let Some(obstacle) = board.name_conflict(&key) {
-            return Err(CommandError::failed(obstacle));
-        }
-        made.push((WITNESS_KEY.into(), file_bundle::SECRET_MODE, key));
-    }
+    root_keys::offer_root_logins(&hosts, &facts, options.yes)?;
+    offer_additional_links(&names, &mut links, options.yes)?;
+    let independent_links = has_redundant_links(&links) && confirm_independent_links(options)?;
+    let witness = match &options.witness {
+        Some(destination) => Some(witness::prepare(
+            &hosts,
+            destination,
+            &options.name,
+            options.broker_user.as_deref(),
+            options.yes,
+        )?),
+        None => None,
+    };
+    let mut files = key_files(witness.as_ref())?;
+
     let mut draft = DraftCluster {
         name: options.name.clone(),
-        hosts: Vec::new(),
-        workloads: options.workload.iter().map(|(name, unit)| workload(name, unit, &known, &sites)).collect(),
-        broker_lines: board.as_ref().map(|board| board.broker.config_lines()),
+        hosts: draft_hosts(&named_facts, links, &sites),
+        workloads: options
+            .workload
+            .iter()
+            .map(|(name, unit)| draft_workload(name, unit, &named_facts, &sites))
+            .collect(),
+        broker_lines: witness.as_ref().map(|witness| witness.broker.config_lines()),
         extra_devices: import.as_ref().map(PacemakerImport::devices).unwrap_or_default(),
         preferred_site: options.site.first().map(|site| site.name.clone()),
         bmcs_only_from_own_site: options.power_from_site,
         independent_links,
     };
-    for (((name, seen), links), site) in known.iter().zip(links).zip(sites) {
-        let links = links.into_iter().map(|link| (link, this_host::DEFAULT_AGENT_PORT).into()).collect();
-        let host = DraftHost {
-            name: (*name).to_owned(),
-            site,
-            machine_uuid: seen.machine_uuid.clone(),
-            links,
-            bmc: None,
-        };
-        draft.hosts.push(host);
-    }
-    // The names and addresses that the hosts have reported are checked before the command asks for a password.
-    let sound = |draft: &DraftCluster| {
-        Cluster::parse(&draft.to_toml(), CONFIG_PATH).map_err(|error| CommandError::usage(error.to_string()))
-    };
-    sound(&DraftCluster { extra_devices: Vec::new(), ..draft.clone() })?;
-    for ((host, seen), drafted) in hosts.all().iter().zip(&seen).zip(&draft.hosts) {
-        if !seen.is_agent_running && names.len() > 1 {
-            ports::check_links(&hosts, host, &drafted.links, options.yes)?;
-        }
-    }
-    if let Some(board) = &board {
-        made.extend(board.broker.files(&board.broker_password)?);
-    }
-    let mut given = options.bmc.clone();
-    if let Some(import) = &import {
-        import.add_bmcs(&mut given)?;
-        made.extend(import.secrets());
-    }
-    if !options.no_bmc {
-        let logins = bmc_login::log_in(&hosts, &given, &known, &draft)?;
-        for (host, login) in draft.hosts.iter_mut().zip(logins) {
-            made.extend(host.set_bmc_login(login));
+    // Reject invalid host names and addresses before the operator has to type any password.
+    parse_draft(&DraftCluster { extra_devices: Vec::new(), ..draft.clone() })?;
+    for ((host, facts), draft_host) in hosts.all().iter().zip(&facts).zip(&draft.hosts) {
+        if !facts.is_agent_running && names.len() > 1 {
+            ports::check_links(&hosts, host, &draft_host.links, options.yes)?;
         }
     }
 
-    let text = draft.to_toml();
-    let cluster = sound(&draft)?;
-    let in_use =
-        known.iter().filter(|(_, seen)| seen.is_agent_running && seen.configuration.as_ref() != Some(&text));
-    let in_use: Vec<String> = in_use.map(|(name, _)| draft::agent_running_message(name)).collect();
-    if !in_use.is_empty() {
-        return Err(combine_errors(&in_use));
+    if let Some(witness) = &witness {
+        files.extend(witness.broker.files(&witness.broker_password)?);
     }
-    // No agent runs yet, so there is nothing to lose.
-    distribute(&hosts, &bundle_files(&made, text.as_bytes()), None, &[], &|_| Ok(()))?;
-    if let Some(board) = &board {
-        board.set_up(&hosts, &cluster)?;
+    let mut bmc_options = options.bmc.clone();
+    if let Some(import) = &import {
+        import.add_bmcs(&mut bmc_options)?;
+        files.extend(import.secrets());
     }
-    for warning in cluster.warnings().into_iter().chain(own_data(&options.workload, &seen)) {
+    if !options.no_bmc {
+        let logins = bmc_login::log_in(&hosts, &bmc_options, &named_facts, &draft)?;
+        for (host, login) in draft.hosts.iter_mut().zip(logins) {
+            files.extend(host.set_bmc_login(login));
+        }
+    }
+
+    let config_text = draft.to_toml();
+    let cluster = parse_draft(&draft)?;
+    reject_agents_with_other_config(&named_facts, &config_text)?;
+    // No running agent gets a different configuration, so no workload can lose protection and there is
+    // nothing to confirm.
+    distribute(&hosts, &bundle_files(&files, config_text.as_bytes()), None, &[], &|_| Ok(()))?;
+    if let Some(witness) = &witness {
+        witness.install_cluster_file(&hosts, &cluster)?;
+    }
+
+    for warning in cluster.warnings().into_iter().chain(local_data_warnings(&options.workload, &facts)) {
         print(&format!("warning: {warning}\n"));
     }
     print(&format!("{CONFIG_PATH}, the keys and the passwords were copied to {}.\n", names.join(", ")));
     match &import {
         Some(import) => import.save_workloads()?,
-        None => print(&(next_steps(&cluster, &seen) + &offer_guests(&hosts))),
+        None => print(&(next_steps(&cluster, &facts) + &running_guests_hint(&hosts))),
     }
     Ok(ExitCode::SUCCESS)
 }
 
+fn check_arguments_and_connect(
+    options: &Options,
+    host_arguments: &[&str],
+) -> Result<HostConnections, CommandError> {
+    let hosts = host_arguments.iter().map(|argument| parse_host(argument)).collect::<Result<Vec<_>, _>>()?;
+    let includes_this_host = hosts.iter().any(|host| host.ssh_destination.is_none());
+    if !includes_this_host {
+        let local_name = this_host::host_name()?;
+        return Err(CommandError::usage(format!(
+            "this host, {local_name}, is missing in the list of hosts: {}. Run `palisade init NAME HOST...` with the cluster's name first, then all hosts",
+            options.hosts.join(", ")
+        )));
+    }
+    arguments::check(options, &hosts, host_arguments)?;
+    HostConnections::connect_allowing_absent(hosts, ConnectionPurpose::HostSetup { yes: options.yes }, |_| {
+        false
+    })
+}
+
+/// Returns the reasons why the hosts cannot form the cluster, such as a missing systemd unit.
+fn host_obstacles(hosts: &HostConnections, named_facts: &[(&str, &HostFacts)]) -> Vec<String> {
+    let local_host = hosts.all().iter().zip(named_facts).find(|(host, _)| host.ssh_destination.is_none());
+    let local_config = local_host.and_then(|(_, (_, facts))| facts.configuration.as_deref());
+    let mut obstacles = draft::obstacles(named_facts, local_config);
+    for (name, facts) in named_facts {
+        for unit in &facts.missing_units {
+            obstacles.push(format!(
+                "{name}: the systemd unit {unit} does not exist on {name}. Install the unit on every host"
+            ));
+        }
+    }
+    obstacles
+}
+
+/// Returns the addresses at which each host could receive heartbeats, one for each network.
+fn find_links(
+    options: &Options,
+    hosts: &HostConnections,
+    facts: &[HostFacts],
+    sites: &[Option<String>],
+) -> Result<Vec<Vec<Ipv4Addr>>, String> {
+    let mut links = draft::addresses_in_shared_networks(&facts.iter().collect::<Vec<_>>());
+    if links.is_empty() && !options.site.is_empty() {
+        links = sites::routed_links(hosts.all(), facts, sites);
+    }
+    if links.is_empty() {
+        return Err(
+            "the hosts have no network in common. Run `palisade describe` on each host, put its output into one cluster.toml, then run `palisade push`"
+                .to_owned(),
+        );
+    }
+    if options.independent_links && !has_redundant_links(&links) {
+        return Err("--independent-links needs two networks that all hosts share, but they have only one. Leave the option out".to_owned());
+    }
+    Ok(links)
+}
+
+/// Returns the cluster key, and the witness key if the cluster has a witness.
+fn key_files(witness: Option<&PreparedWitness>) -> Result<Vec<GeneratedFile>, CommandError> {
+    let mut files =
+        vec![(CLUSTER_KEY_PATH.into(), file_bundle::SECRET_MODE, read_or_generate_key(CLUSTER_KEY_PATH)?)];
+    if let Some(witness) = witness {
+        let key = read_or_generate_key(WITNESS_KEY_PATH)?;
+        if let Some(conflict) = witness.name_conflict(&key) {
+            return Err(CommandError::failed(conflict));
+        }
+        files.push((WITNESS_KEY_PATH.into(), file_bundle::SECRET_MODE, key));
+    }
+    Ok(files)
+}
+
+/// Builds the host entries of the draft. The BMC logins are added later.
+fn draft_hosts(
+    named_facts: &[(&str, &HostFacts)],
+    links: Vec<Vec<Ipv4Addr>>,
+    sites: &[Option<String>],
+) -> Vec<DraftHost> {
+    let mut hosts = Vec::new();
+    for (((name, facts), addresses), site) in named_facts.iter().zip(links).zip(sites) {
+        hosts.push(DraftHost {
+            name: (*name).to_owned(),
+            site: site.clone(),
+            machine_uuid: facts.machine_uuid.clone(),
+            links: addresses
+                .into_iter()
+                .map(|address| (address, this_host::DEFAULT_AGENT_PORT).into())
+                .collect(),
+            bmc: None,
+        });
+    }
+    hosts
+}
+
+fn parse_draft(draft: &DraftCluster) -> Result<Cluster, CommandError> {
+    Cluster::parse(&draft.to_toml(), CONFIG_PATH).map_err(|error| CommandError::usage(error.to_string()))
+}
+
+/// Fails if the command would change the configuration of a host whose agent is running.
+fn reject_agents_with_other_config(
+    named_facts: &[(&str, &HostFacts)],
+    config_text: &str,
+) -> Result<(), CommandError> {
+    let errors: Vec<String> = named_facts
+        .iter()
+        .filter(|(_, facts)| facts.is_agent_running && facts.configuration.as_deref() != Some(config_text))
+        .map(|(name, _)| draft::agent_running_message(name))
+        .collect();
+    if errors.is_empty() { Ok(()) } else { Err(combine_errors(&errors)) }
+}
+
 /// Lets the operator decline each shared network after the first one. `links` has the addresses of each host.
-fn offer_links(names: &[String], links: &mut [Vec<Ipv4Addr>], yes: bool) -> Result<(), CommandError> {
-    for network in (1..links.iter().map(Vec::len).min().unwrap_or(0)).rev() {
+fn offer_additional_links(
+    names: &[String],
+    links: &mut [Vec<Ipv4Addr>],
+    yes: bool,
+) -> Result<(), CommandError> {
+    let network_count = links.iter().map(Vec::len).min().unwrap_or(0);
+    // Go backwards, so that removing a network does not shift the indices that are still to come.
+    for network in (1..network_count).rev() {
         let addresses = names
             .iter()
             .zip(&*links)
-            .filter_map(|(name, links)| Some(format!("{name} {}", links.get(network)?)));
+            .filter_map(|(name, host_links)| Some(format!("{name} {}", host_links.get(network)?)));
         print(&format!(
             "The hosts share another network: {}. It can be a further link between them.\n",
             addresses.collect::<Vec<_>>().join(", ")
         ));
         if !yes && terminal::is_interactive() && !terminal::ask_for_yes("Type yes to use it: ")? {
-            for links in links.iter_mut() {
-                links.remove(network);
+            for host_links in links.iter_mut() {
+                host_links.remove(network);
             }
         }
     }
     Ok(())
 }
 
-fn has_second_links(links: &[Vec<Ipv4Addr>]) -> bool {
+fn has_redundant_links(links: &[Vec<Ipv4Addr>]) -> bool {
     links.iter().all(|addresses| addresses.len() > 1)
 }
 
-/// Whether the operator says that no switch carries all links. The hosts cannot find that out, because two VLANs look like two networks.
+/// Asks the operator whether the hosts stay connected when any one switch fails. The hosts cannot detect
+/// this, because two VLANs on one switch look like two separate networks.
 fn confirm_independent_links(options: &Options) -> Result<bool, CommandError> {
     if options.independent_links {
         return Ok(true);
@@ -282,27 +360,31 @@ fn confirm_independent_links(options: &Options) -> Result<bool, CommandError> {
     terminal::ask_for_yes("Type yes if they do, or press Enter: ")
 }
 
-fn next_steps(cluster: &Cluster, seen: &[HostFacts]) -> String {
-    let cord = "If a host loses its power together with its BMC, as by a pulled cord, its workloads";
+/// Tells the operator which commands to run next, depending on the fence devices and watchdogs of the hosts.
+fn next_steps(cluster: &Cluster, facts: &[HostFacts]) -> String {
+    let power_loss_phrase =
+        "If a host loses its power together with its BMC, as by a pulled cord, its workloads";
     if cluster.devices.is_empty() {
         "Without a fence device, a failover waits until the lost host's watchdog has reset it, and no host can be switched off or on.\n\
          Run `palisade watchdog setup`, then `palisade start`\n".to_owned()
-    } else if seen.iter().all(|host| host.watchdog.is_some()) {
+    } else if facts.iter().all(|host| host.watchdog.is_some()) {
         format!(
-            "Run `palisade start` next\n{cord} recover by themselves only after `palisade watchdog setup`\n"
+            "Run `palisade start` next\n{power_loss_phrase} recover by themselves only after `palisade watchdog setup`\n"
         )
     } else {
         format!(
-            "Run `palisade start` next\nNot every host has a hardware watchdog. {cord} wait for `palisade confirm`. `palisade check hardware` shows what a host lacks\n"
+            "Run `palisade start` next\nNot every host has a hardware watchdog. {power_loss_phrase} wait for `palisade confirm`. `palisade check hardware` shows what a host lacks\n"
         )
     }
 }
 
-/// How to protect the virtual machines that run on the hosts. Only a running cluster takes them over without a restart.
-fn offer_guests(hosts: &HostConnections) -> String {
-    let found =
+/// Returns a hint on how to protect the virtual machines that are running on the hosts, or an empty string if
+/// there are none. `init` does not add them, because only a running cluster can take them over without a
+/// restart.
+fn running_guests_hint(hosts: &HostConnections) -> String {
+    let guests =
         hosts.all().iter().filter_map(|host| hosts.ask(host, &remote_tasks::survey_guests()).ok()).flatten();
-    let names: Vec<String> = found.filter(|guest| guest.is_active).map(|guest| guest.name).collect();
+    let names: Vec<String> = guests.filter(|guest| guest.is_active).map(|guest| guest.name).collect();
     match names.as_slice() {
         [] => String::new(),
         names => format!(
@@ -312,29 +394,36 @@ fn offer_guests(hosts: &HostConnections) -> String {
     }
 }
 
-/// The services that would have other data after a move.
-fn own_data(workloads: &[(String, String)], hosts: &[HostFacts]) -> Vec<String> {
-    let told = |(name, unit): &(String, String)| {
-        let (_, folder) =
-            hosts.iter().flat_map(|host| &host.units_with_local_data).find(|(other, _)| other == unit)?;
-        if is_postgres_unit(unit) {
-            return Some(format!(
+/// Returns a warning for each service that keeps its data on local disks, and would leave it behind in a
+/// failover.
+fn local_data_warnings(workloads: &[(String, String)], hosts: &[HostFacts]) -> Vec<String> {
+    if hosts.len() < 2 {
+        return Vec::new();
+    }
+    let mut warnings = Vec::new();
+    for (name, unit) in workloads {
+        let mut data_folders = hosts.iter().flat_map(|host| &host.units_with_local_data);
+        let Some((_, folder)) = data_folders.find(|(owner, _)| owner == unit) else { continue };
+        warnings.push(if is_postgres_unit(unit) {
+            format!(
                 "{unit} keeps its data in {} on the disks of each host. Before `palisade start`, run `palisade replica setup {name}` on the host \
                  that has the data. Then another host keeps a replica of it",
                 folder.display()
-            ));
-        }
-        Some(format!(
-            "{unit} keeps its data in {} on the disks of each host. When workload `{name}` moves to another host, it has the data of that host. To \
-             let the data move too, put them on shared storage before `palisade start`: /usr/share/doc/palisade/manual/reference/workloads.md#where-the-data-lives",
-            folder.display()
-        ))
-    };
-    if hosts.len() > 1 { workloads.iter().filter_map(told).collect() } else { Vec::new() }
+            )
+        } else {
+            format!(
+                "{unit} keeps its data in {} on the disks of each host. When workload `{name}` moves to another host, it has the data of that host. To \
+                 let the data move too, put them on shared storage before `palisade start`: /usr/share/doc/palisade/manual/reference/workloads.md#where-the-data-lives",
+                folder.display()
+            )
+        });
+    }
+    warnings
 }
 
-/// An existing key of this host, or a new one.
-fn key(path: &str) -> Result<Zeroizing<Vec<u8>>, CommandError> {
+/// Returns the key at `path` if this host already has one, so that running `init` again keeps the keys.
+/// Otherwise generates a new key in memory.
+fn read_or_generate_key(path: &str) -> Result<Zeroizing<Vec<u8>>, CommandError> {
     match fs::read(path) {
         Ok(key) => Ok(Zeroizing::new(key)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
@@ -345,13 +434,19 @@ fn key(path: &str) -> Result<Zeroizing<Vec<u8>>, CommandError> {
     }
 }
 
-/// A workload may run on all hosts. It stays where it runs now, if it can, or else at that site.
-fn workload(name: &str, unit: &str, hosts: &[(&str, &HostFacts)], sites: &[Option<String>]) -> DraftWorkload {
-    let runs = |seen: &HostFacts| seen.running_units.iter().any(|running| running == unit);
+/// Builds a workload that may run on all hosts. The most preferred host is one that runs the unit now,
+/// followed by the other hosts of its site.
+fn draft_workload(
+    name: &str,
+    unit: &str,
+    hosts: &[(&str, &HostFacts)],
+    sites: &[Option<String>],
+) -> DraftWorkload {
+    let runs_unit = |facts: &HostFacts| facts.running_units.iter().any(|running_unit| running_unit == unit);
     let mut hosts: Vec<_> = hosts.iter().zip(sites).collect();
-    hosts.sort_by_key(|((_, seen), _)| !runs(seen));
-    let home = hosts.first().map(|(_, site)| *site);
-    hosts.sort_by_key(|(_, site)| Some(*site) != home);
+    hosts.sort_by_key(|((_, facts), _)| !runs_unit(facts));
+    let preferred_site = hosts.first().map(|(_, site)| *site);
+    hosts.sort_by_key(|(_, site)| Some(*site) != preferred_site);
     let hosts = hosts.iter().map(|((host, _), _)| (*host).to_owned()).collect();
     DraftWorkload { name: name.to_owned(), unit: unit.to_owned(), hosts }
 }
@@ -361,35 +456,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_that_stay_behind_are_told_before_the_start() {
+    fn services_with_local_data_get_a_warning() {
         let workloads = [("db", "mariadb.service"), ("web", "nginx.service"), ("pg", "postgresql.service")]
             .map(|(name, unit)| (name.to_owned(), unit.to_owned()));
-        let has = HostFacts {
+        let host_with_data = HostFacts {
             units_with_local_data: vec![
                 (workloads[0].1.clone(), "/var/lib/mysql".into()),
                 (workloads[2].1.clone(), "/var/lib/postgresql".into()),
             ],
             ..HostFacts::default()
         };
-        let told = own_data(&workloads, &[HostFacts::default(), has.clone()]);
+        let warnings = local_data_warnings(&workloads, &[HostFacts::default(), host_with_data.clone()]);
         assert!(
-            told.len() == 2 && told[0].contains("/var/lib/mysql") && told[0].contains("shared storage"),
-            "{told:?}"
+            warnings.len() == 2
+                && warnings[0].contains("/var/lib/mysql")
+                && warnings[0].contains("shared storage"),
+            "{warnings:?}"
         );
-        assert!(told[1].contains("`palisade replica setup pg`"), "{told:?}");
-        assert_eq!(own_data(&workloads, &[has]), [""; 0]);
+        assert!(warnings[1].contains("`palisade replica setup pg`"), "{warnings:?}");
+        assert_eq!(local_data_warnings(&workloads, &[host_with_data]), [""; 0]);
     }
 
     #[test]
     fn a_workload_prefers_the_host_where_it_runs() {
-        let (idle, busy) = (
-            HostFacts::default(),
-            HostFacts { running_units: vec!["db.service".to_owned()], ..HostFacts::default() },
-        );
+        let idle = HostFacts::default();
+        let busy = HostFacts { running_units: vec!["db.service".to_owned()], ..HostFacts::default() };
         let hosts = [("a", &idle), ("b", &busy), ("c", &idle)];
         let sites = ["north", "south", "south"].map(|site| Some(site.to_owned()));
-        assert_eq!(workload("db", "db.service", &hosts, &sites).hosts, ["b", "c", "a"]);
-        assert_eq!(workload("db", "db.service", &hosts, &[None, None, None]).hosts, ["b", "a", "c"]);
-        assert_eq!(workload("web", "web.service", &hosts, &sites).hosts, ["a", "b", "c"]);
+        assert_eq!(draft_workload("db", "db.service", &hosts, &sites).hosts, ["b", "c", "a"]);
+        assert_eq!(draft_workload("db", "db.service", &hosts, &[None, None, None]).hosts, ["b", "a", "c"]);
+        assert_eq!(draft_workload("web", "web.service", &hosts, &sites).hosts, ["a", "b", "c"]);
     }
 }

@@ -1,11 +1,13 @@
-//! Which firewall a machine has, and its command that opens a port. Pure.
+//! Recognises a machine's firewall, and builds the shell command that opens ports in it. This module does no
+//! I/O.
 
 use std::collections::BTreeSet;
 
 use crate::hand_back::shell_quote;
 use crate::port_probe::Protocol;
 
-/// Prints what [`Firewall::parse`] reads. ufw and firewalld make rules of nftables themselves, so they come first.
+/// A shell script whose output [`Firewall::parse`] reads. The script checks for ufw and firewalld first,
+/// because both create nftables rules of their own.
 pub(super) const DETECT_SCRIPT: &str = "export LC_ALL=C; if ufw status | grep -qx 'Status: active'; then echo ufw; \
     elif firewall-cmd --quiet --state; then echo firewalld; else nft list chains || true; fi";
 
@@ -13,17 +15,19 @@ pub(super) const DETECT_SCRIPT: &str = "export LC_ALL=C; if ufw status | grep -q
 pub(super) enum Firewall {
     Ufw,
     Firewalld,
-    /// With the family, the table and the name of each chain that filters input. A packet has to pass all of them.
+    /// Holds `FAMILY TABLE CHAIN` for each chain that filters input. A packet has to pass all of these
+    /// chains.
     Nftables(Vec<String>),
 }
 
 impl Firewall {
-    /// `None`: no firewall was found.
-    pub(super) fn parse(survey: &str) -> Option<Self> {
+    /// Parses the output of [`DETECT_SCRIPT`]. Returns `None` if the machine has no firewall that filters
+    /// input.
+    pub(super) fn parse(script_output: &str) -> Option<Self> {
         let mut chains = Vec::new();
         let mut table = String::new();
         let mut chain = String::new();
-        for line in survey.lines() {
+        for line in script_output.lines() {
             match line.split_whitespace().collect::<Vec<_>>().as_slice() {
                 ["ufw"] => return Some(Self::Ufw),
                 ["firewalld"] => return Some(Self::Firewalld),
@@ -49,9 +53,10 @@ impl Firewall {
     pub(super) fn open_ports_command(&self, ports: &BTreeSet<(u16, Protocol)>) -> String {
         let commands = ports.iter().flat_map(|(port, protocol)| match self {
             Self::Ufw => vec![format!("ufw allow {port}/{protocol}")],
-            // A reload would drop the rules that are not permanent.
+            // Add the port to both the runtime and the permanent configuration. This avoids `firewall-cmd
+            // --reload`, which would drop the operator's other runtime rules.
             Self::Firewalld => ["", " --permanent"]
-                .map(|when| format!("firewall-cmd{when} --add-port={port}/{protocol}"))
+                .map(|permanent_flag| format!("firewall-cmd{permanent_flag} --add-port={port}/{protocol}"))
                 .to_vec(),
             Self::Nftables(chains) => chains
                 .iter()
@@ -67,14 +72,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_firewall_has_its_own_command() {
+    fn open_ports_command_matches_the_detected_firewall() {
         let chain = |hook| {
             format!(
                 "table inet filter {{\n\tchain {hook} {{\n\t\ttype filter hook {hook} priority filter; policy drop;\n\t}}\n}}\n"
             )
         };
-        let command =
-            |survey: &str| Some(Firewall::parse(survey)?.open_ports_command(&[(7411, Protocol::Udp)].into()));
+        let command = |script_output: &str| {
+            Some(Firewall::parse(script_output)?.open_ports_command(&[(7411, Protocol::Udp)].into()))
+        };
         assert_eq!(command("ufw\n").unwrap(), "ufw allow 7411/udp");
         assert_eq!(
             command("firewalld\n").unwrap(),

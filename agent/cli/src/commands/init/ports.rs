@@ -1,4 +1,7 @@
-//! Finds the ports that the hosts cannot reach, and names the commands that open them. A firewall changes only after a typed `yes`.
+//! Finds the ports that a firewall blocks between the hosts, and shows the commands that open them.
+//!
+//! A firewall is changed only if the operator types `yes` at the prompt. The option `--yes` never changes
+//! one.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -12,12 +15,13 @@ use crate::hosts::{HostConnections, TargetHost};
 use crate::port_probe::{ProbeTarget, Protocol};
 use crate::{remote_tasks, terminal};
 
-/// A busy host has started a program within this time.
-const LISTEN_LIMIT: Duration = Duration::from_secs(10);
-/// Enough for a second packet, if the first one is lost.
-const REACH_LIMIT: Duration = Duration::from_secs(2);
+/// How long to wait for the temporary listener to start, even on a busy host.
+const LISTENER_START_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for a reply from another host. This leaves time to resend a lost packet.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Checks the links of a host whose agent does not run.
+/// Checks that the other hosts can reach the heartbeat addresses of `host`. The agent is not running there
+/// yet, so a temporary listener stands in for it.
 pub(super) fn check_links(
     hosts: &HostConnections,
     host: &TargetHost,
@@ -26,71 +30,78 @@ pub(super) fn check_links(
 ) -> Result<(), CommandError> {
     let ports: Vec<ProbeTarget> =
         links.iter().flat_map(|link| [(*link, Protocol::Tcp), (*link, Protocol::Udp)]).collect();
-    check(hosts, host, yes, || {
+    warn_and_offer_to_open(hosts, host, yes, || {
         std::thread::scope(|scope| {
             let stand_in = scope.spawn(|| hosts.ask(host, &remote_tasks::stand_in_for_agent(links)));
-            let closed = closed(hosts, host, &ports);
+            let blocked = find_blocked_ports(hosts, host, &ports);
             hosts.ask(host, &remote_tasks::end_stand_in(links))?;
-            if let Ok(Err(failure)) = stand_in.join() {
-                print(&format!("warning: {}. The agent needs this port\n", failure.message));
+            if let Ok(Err(error)) = stand_in.join() {
+                print(&format!("warning: {}. The agent needs this port\n", error.message));
             }
-            closed
+            blocked
         })
     })
 }
 
+/// Checks that all hosts can reach the MQTT broker on the witness's machine.
 pub(super) fn check_broker(
     hosts: &HostConnections,
     machine: &TargetHost,
     address: SocketAddr,
     yes: bool,
 ) -> Result<(), CommandError> {
-    check(hosts, machine, yes, || silent(hosts, machine, &[(address, Protocol::Tcp)]))
+    warn_and_offer_to_open(hosts, machine, yes, || {
+        find_unreachable_ports(hosts, machine, &[(address, Protocol::Tcp)])
+    })
 }
 
-/// The ports that answer their own host, but not every other one.
-fn closed(
+/// Returns the ports that `host` can reach locally, but that at least one other host cannot reach.
+fn find_blocked_ports(
     hosts: &HostConnections,
     host: &TargetHost,
     ports: &[ProbeTarget],
 ) -> Result<BTreeSet<ProbeTarget>, CommandError> {
-    let unserved = hosts.ask(host, &remote_tasks::silent_ports(ports, &LISTEN_LIMIT))?;
-    let served: Vec<ProbeTarget> = ports.iter().filter(|port| !unserved.contains(port)).copied().collect();
-    silent(hosts, host, &served)
+    let not_listening = hosts.ask(host, &remote_tasks::silent_ports(ports, &LISTENER_START_TIMEOUT))?;
+    let listening: Vec<ProbeTarget> =
+        ports.iter().filter(|port| !not_listening.contains(port)).copied().collect();
+    find_unreachable_ports(hosts, host, &listening)
 }
 
-fn silent(
+/// Returns the ports of `machine` that at least one other host cannot reach.
+fn find_unreachable_ports(
     hosts: &HostConnections,
     machine: &TargetHost,
     ports: &[ProbeTarget],
 ) -> Result<BTreeSet<ProbeTarget>, CommandError> {
     let others = hosts.all().iter().filter(|other| *other != machine);
     let answers = crate::hosts::require_all_ok(
-        hosts.ask_each(others, &remote_tasks::silent_ports(ports, &REACH_LIMIT)),
+        hosts.ask_each(others, &remote_tasks::silent_ports(ports, &REPLY_TIMEOUT)),
     )?;
     Ok(answers.into_iter().flatten().collect())
 }
 
-/// A closed port is only a warning, because a script may open it before `palisade start`.
-fn check(
+/// Warns about the ports that `find_blocked` returns, and offers to open them. A blocked port is not an
+/// error, because the operator may still open it before `palisade start`.
+fn warn_and_offer_to_open(
     hosts: &HostConnections,
     machine: &TargetHost,
     yes: bool,
-    read: impl Fn() -> Result<BTreeSet<ProbeTarget>, CommandError>,
+    find_blocked: impl Fn() -> Result<BTreeSet<ProbeTarget>, CommandError>,
 ) -> Result<(), CommandError> {
-    let mut closed = read()?;
-    if closed.is_empty() {
+    let mut blocked = find_blocked()?;
+    if blocked.is_empty() {
         return Ok(());
     }
+
     let name = &machine.name;
-    let shell = |script: &str| {
+    let run_script = |script: &str| {
         hosts
             .run(machine, &["sh", "-c", script], b"")
-            .map_err(|why| CommandError::failed(format!("{name}: {why}")))
+            .map_err(|error| CommandError::failed(format!("{name}: {error}")))
     };
-    if let Some(firewall) = Firewall::parse(&String::from_utf8_lossy(&shell(DETECT_SCRIPT)?)) {
+    if let Some(firewall) = Firewall::parse(&String::from_utf8_lossy(&run_script(DETECT_SCRIPT)?)) {
         let ports: BTreeSet<_> =
-            closed.iter().map(|(address, protocol)| (address.port(), *protocol)).collect();
+            blocked.iter().map(|(address, protocol)| (address.port(), *protocol)).collect();
         let command = firewall.open_ports_command(&ports);
         let ports: Vec<String> = ports.iter().map(|(port, protocol)| format!("{port}/{protocol}")).collect();
         print(&format!(
@@ -104,10 +115,11 @@ fn check(
         if yes || !terminal::confirm_optional(&format!("Type yes to run this on {name}: "))? {
             return Ok(());
         }
-        shell(&command)?;
-        closed = read()?;
+        run_script(&command)?;
+        blocked = find_blocked()?;
     }
-    for (address, protocol) in closed {
+
+    for (address, protocol) in blocked {
         print(&format!(
             "warning: {name} cannot be reached at {address}/{protocol}. Check the cable, and each firewall on the way\n"
         ));

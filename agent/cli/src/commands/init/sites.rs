@@ -1,4 +1,7 @@
-//! The two sites of a new cluster: which host stands where, and the addresses by which hosts in different networks reach each other.
+//! Handles the `--site` options of `palisade init`, for a cluster that spans two locations.
+//!
+//! This module assigns each host to a site. If the sites share no network, it also finds routed addresses for
+//! the heartbeats.
 
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
 use std::str::FromStr;
@@ -7,7 +10,7 @@ use crate::host_facts::HostFacts;
 use crate::hosts::{TargetHost, ssh_host_name};
 use crate::this_host;
 
-/// `--site NAME=HOST,HOST`.
+/// The value of `--site NAME=HOST,HOST`.
 #[derive(Clone, Debug)]
 pub(super) struct SiteOption {
     pub(super) name: String,
@@ -28,59 +31,76 @@ impl FromStr for SiteOption {
     }
 }
 
-/// The site of each host, or all that is wrong. Each host comes with its name, and as it was typed.
+/// Returns the site of each host, or all errors in the options. Each host is given in two spellings, both of
+/// which `--site` accepts: its configured name, and the argument that the operator typed.
 pub(super) fn assign_sites(
-    given: &[SiteOption],
+    site_options: &[SiteOption],
     hosts: &[[&str; 2]],
 ) -> Result<Vec<Option<String>>, Vec<String>> {
-    if given.is_empty() {
+    if site_options.is_empty() {
         return Ok(vec![None; hosts.len()]);
     }
-    let is_it = |written: &str, host: &[&str; 2]| host.iter().any(|name| name.eq_ignore_ascii_case(written));
-    let mut wrong = Vec::new();
-    if !matches!(given, [one, other] if one.name != other.name) {
-        wrong.push("a cluster has two sites, or none. Write --site once for each of the two".to_owned());
+    let refers_to =
+        |listed: &str, host: &[&str; 2]| host.iter().any(|name| name.eq_ignore_ascii_case(listed));
+    let mut errors = Vec::new();
+    if !matches!(site_options, [first, second] if first.name != second.name) {
+        errors.push("a cluster has two sites, or none. Write --site once for each of the two".to_owned());
     }
-    for written in given.iter().flat_map(|site| &site.hosts) {
-        if !hosts.iter().any(|host| is_it(written, host)) {
-            wrong.push(format!("--site names {written}, which is not in the list of hosts"));
+    for listed in site_options.iter().flat_map(|site| &site.hosts) {
+        if !hosts.iter().any(|host| refers_to(listed, host)) {
+            errors.push(format!("--site names {listed}, which is not in the list of hosts"));
         }
     }
+
     let mut sites = Vec::new();
     for host in hosts {
-        let mut its = given.iter().filter(|site| site.hosts.iter().any(|written| is_it(written, host)));
-        match (its.next(), its.next()) {
+        let mut matching_sites =
+            site_options.iter().filter(|site| site.hosts.iter().any(|listed| refers_to(listed, host)));
+        match (matching_sites.next(), matching_sites.next()) {
             (Some(site), None) => sites.push(Some(site.name.clone())),
-            _ => wrong.push(format!("name {} in exactly one --site", host[0])),
+            _ => errors.push(format!("name {} in exactly one --site", host[0])),
         }
     }
-    if wrong.is_empty() { Ok(sites) } else { Err(wrong) }
+    if errors.is_empty() { Ok(sites) } else { Err(errors) }
 }
 
-/// One link for each host, if the hosts share no network: the address at which ssh reaches it. For this host, it is the address from which
-/// it reaches the other site. Empty: ssh reaches a host by an address that is not its own.
+/// Chooses one heartbeat address for each host, for hosts that share no network.
+///
+/// A remote host gets the address at which ssh reaches it. This host gets its source address for traffic to
+/// the other site. The result is empty if any of these addresses is not configured on its host, as happens
+/// with NAT.
 pub(super) fn routed_links(
     hosts: &[TargetHost],
-    seen: &[HostFacts],
+    facts: &[HostFacts],
     sites: &[Option<String>],
 ) -> Vec<Vec<Ipv4Addr>> {
-    let own_of = |facts: &HostFacts, address: IpAddr| {
-        facts.addresses.iter().map(|(own, _)| *own).find(|own| address == *own)
-    };
-    let reached = |host: &TargetHost, facts: &HostFacts| {
-        let name = ssh_host_name(host.ssh_destination.as_deref()?);
-        (name.as_str(), 0).to_socket_addrs().ok()?.find_map(|address| own_of(facts, address.ip()))
-    };
-    let all = || hosts.iter().zip(seen).zip(sites);
-    let link = |((host, facts), site): ((&TargetHost, &HostFacts), &Option<String>)| {
+    let all_hosts = || hosts.iter().zip(facts).zip(sites);
+    let link_address = |host: &TargetHost, facts: &HostFacts, site: &Option<String>| {
         if host.ssh_destination.is_some() {
-            return reached(host, facts);
+            return ssh_address(host, facts);
         }
-        let far =
-            all().find(|(_, other)| *other != site).and_then(|((host, facts), _)| reached(host, facts))?;
-        own_of(facts, this_host::source_address_for(far.into()).ok()?)
+        let ((peer, peer_facts), _) = all_hosts().find(|(_, peer_site)| *peer_site != site)?;
+        let peer_address = ssh_address(peer, peer_facts)?;
+        find_own_address(facts, this_host::source_address_for(peer_address.into()).ok()?)
     };
-    all().map(|host| link(host).map(|address| vec![address])).collect::<Option<_>>().unwrap_or_default()
+
+    let mut links = Vec::new();
+    for ((host, facts), site) in all_hosts() {
+        let Some(address) = link_address(host, facts, site) else { return Vec::new() };
+        links.push(vec![address]);
+    }
+    links
+}
+
+/// Returns the address at which ssh reaches a remote host, if that address is configured on the host.
+fn ssh_address(host: &TargetHost, facts: &HostFacts) -> Option<Ipv4Addr> {
+    let name = ssh_host_name(host.ssh_destination.as_deref()?);
+    (name.as_str(), 0).to_socket_addrs().ok()?.find_map(|address| find_own_address(facts, address.ip()))
+}
+
+/// Returns `address` as an IPv4 address if it is configured on the host that reported `facts`.
+fn find_own_address(facts: &HostFacts, address: IpAddr) -> Option<Ipv4Addr> {
+    facts.addresses.iter().map(|(own, _)| *own).find(|own| address == *own)
 }
 
 #[cfg(test)]
@@ -88,28 +108,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_in_two_networks_get_the_addresses_at_which_they_are_reached() {
-        let host =
-            |at: Option<&str>| TargetHost { name: String::new(), ssh_destination: at.map(str::to_owned) };
-        let (own, far, other) = ([127, 0, 0, 1].into(), [127, 0, 0, 2].into(), [192, 0, 2, 1].into());
-        let facts = |all: &[Ipv4Addr]| HostFacts {
-            addresses: all.iter().map(|ip| (*ip, *ip)).collect(),
+    fn routed_links_use_the_ssh_addresses() {
+        let host = |destination: Option<&str>| TargetHost {
+            name: String::new(),
+            ssh_destination: destination.map(str::to_owned),
+        };
+        let local = [127, 0, 0, 1].into();
+        let remote = [127, 0, 0, 2].into();
+        let unrelated = [192, 0, 2, 1].into();
+        let facts = |addresses: &[Ipv4Addr]| HostFacts {
+            addresses: addresses.iter().map(|ip| (*ip, *ip)).collect(),
             ..HostFacts::default()
         };
-        let (hosts, sites) =
-            ([host(None), host(Some("127.0.0.2"))], ["north", "south"].map(|site| Some(site.to_owned())));
+        let hosts = [host(None), host(Some("127.0.0.2"))];
+        let sites = ["north", "south"].map(|site| Some(site.to_owned()));
         assert_eq!(
-            routed_links(&hosts, &[facts(&[other, own]), facts(&[other, far])], &sites),
-            [[own], [far]]
+            routed_links(&hosts, &[facts(&[unrelated, local]), facts(&[unrelated, remote])], &sites),
+            [[local], [remote]]
         );
-        // The other host is behind a translation of addresses.
-        assert!(routed_links(&hosts, &[facts(&[own]), facts(&[other])], &sites).is_empty());
+        // The remote host is behind NAT.
+        assert!(routed_links(&hosts, &[facts(&[local]), facts(&[unrelated])], &sites).is_empty());
     }
 
     #[test]
-    fn each_host_stands_at_one_of_two_sites() {
+    fn each_host_must_be_in_exactly_one_of_two_sites() {
         let hosts = [["a", "a"], ["b", "root@b.example.org"], ["c", "10.2.0.1"]];
-        for (typed, expected) in [
+        for (arguments, expected) in [
             ("", Ok("- - -")),
             ("north=a,B south=10.2.0.1", Ok("north north south")),
             ("north=a,b,c", Err("two sites, or none")),
@@ -118,18 +142,19 @@ mod tests {
             ("north=a,b south=b,c", Err("name b in exactly one")),
             ("north=a,b south=c,d", Err("names d, which is not")),
         ] {
-            let given: Vec<SiteOption> = typed.split_whitespace().map(|site| site.parse().unwrap()).collect();
-            match (assign_sites(&given, &hosts), expected) {
+            let site_options: Vec<SiteOption> =
+                arguments.split_whitespace().map(|site| site.parse().unwrap()).collect();
+            match (assign_sites(&site_options, &hosts), expected) {
                 (Ok(sites), Ok(expected)) => {
                     assert_eq!(
                         sites.iter().map(|site| site.as_deref().unwrap_or("-")).collect::<Vec<_>>().join(" "),
                         expected
                     );
                 }
-                (Err(wrong), Err(expected)) => assert!(wrong.concat().contains(expected), "{wrong:?}"),
-                (found, _) => panic!("{typed}: {found:?}"),
+                (Err(errors), Err(expected)) => assert!(errors.concat().contains(expected), "{errors:?}"),
+                (found, _) => panic!("{arguments}: {found:?}"),
             }
         }
-        assert!(["north", "north=", "=a"].iter().all(|typed| typed.parse::<SiteOption>().is_err()));
+        assert!(["north", "north=", "=a"].iter().all(|arguments| arguments.parse::<SiteOption>().is_err()));
     }
 }

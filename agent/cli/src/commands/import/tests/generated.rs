@@ -1,11 +1,15 @@
-//! CIBs made of everything that Pacemaker's schemas (`xml/*.rng`) allow, one for each seed.
+//! Generates random Pacemaker configurations (CIBs) for tests of the import.
+//!
+//! The CIBs use the elements that Pacemaker's schemas (`xml/*.rng`) allow. The same seed always gives the
+//! same CIB.
 
 use std::fmt::Write as _;
 
-/// xorshift64*: enough to choose elements with.
-struct Choice(u64);
+/// A deterministic random number generator (xorshift64*).
+struct Rng(u64);
 
-impl Choice {
+impl Rng {
+    /// Returns a number in `0..end`.
     fn below(&mut self, end: usize) -> usize {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -13,23 +17,25 @@ impl Choice {
         usize::try_from(self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33).unwrap() % end
     }
 
-    fn one_in(&mut self, several: usize) -> bool {
-        self.below(several) == 0
+    /// Returns true with a probability of 1 in `n`.
+    fn one_in(&mut self, n: usize) -> bool {
+        self.below(n) == 0
     }
 
-    fn of<'a>(&mut self, choices: &[&'a str]) -> &'a str {
+    fn pick<'a>(&mut self, choices: &[&'a str]) -> &'a str {
         choices[self.below(choices.len())]
     }
 }
 
-struct Cib {
-    choice: Choice,
+struct CibBuilder {
+    rng: Rng,
     text: String,
-    ids: usize,
-    resources: Vec<String>,
+    id_count: usize,
+    resource_ids: Vec<String>,
 }
 
 const SCORES: [&str; 7] = ["INFINITY", "-INFINITY", "0", "100", "-100", "2000", "INFINITY"];
+/// The expressions of rules. `{}` stands for a unique id.
 const RULES: [&str; 5] = [
     "<date_expression id=\"{}\" operation=\"date_spec\"><date_spec id=\"{}s\" hours=\"9-16\"/></date_expression>",
     "<date_expression id=\"{}\" operation=\"gt\" start=\"2020-01-01\"/>",
@@ -38,153 +44,157 @@ const RULES: [&str; 5] = [
     "<expression id=\"{}\" attribute=\"#uname\" operation=\"eq\" value=\"n2\"/>",
 ];
 
-pub(super) fn cib(seed: u64) -> String {
-    let choice = Choice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-    let mut cib = Cib { choice, text: String::from("<cib><configuration>"), ids: 0, resources: Vec::new() };
-    let nodes = 2 + cib.choice.below(3);
-    cib.properties();
-    cib.nodes(nodes);
-    cib.all_resources(nodes);
-    cib.constraints(nodes);
-    cib.others(nodes);
-    cib.text + "</configuration><status/></cib>"
+pub(super) fn random_cib(seed: u64) -> String {
+    let rng = Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+    let mut builder =
+        CibBuilder { rng, text: String::from("<cib><configuration>"), id_count: 0, resource_ids: Vec::new() };
+    let node_count = 2 + builder.rng.below(3);
+    builder.add_properties();
+    builder.add_nodes(node_count);
+    builder.add_resources(node_count);
+    builder.add_constraints(node_count);
+    builder.add_remaining_sections(node_count);
+    builder.text + "</configuration><status/></cib>"
 }
 
-impl Cib {
-    fn add(&mut self, text: &str) {
+impl CibBuilder {
+    fn push(&mut self, text: &str) {
         self.text.push_str(text);
     }
 
-    fn id(&mut self, kind: &str) -> String {
-        self.ids += 1;
-        format!("{kind}-{}", self.ids)
+    fn next_id(&mut self, kind: &str) -> String {
+        self.id_count += 1;
+        format!("{kind}-{}", self.id_count)
     }
 
-    /// A set of settings, each of which is there or not.
-    fn set(&mut self, tag: &str, pairs: &[(&str, &[&str])]) {
-        let id = self.id(tag);
-        let points = if self.choice.one_in(6) { " score=\"5\"" } else { "" };
-        let _ = write!(self.text, "<{tag} id=\"{id}\"{points}>");
-        if self.choice.one_in(12) {
-            self.rule("");
+    /// Adds a set of name-value pairs. Each pair is left out at random, or gets one of its listed values.
+    fn add_attribute_set(&mut self, tag: &str, pairs: &[(&str, &[&str])]) {
+        let id = self.next_id(tag);
+        let score = if self.rng.one_in(6) { " score=\"5\"" } else { "" };
+        let _ = write!(self.text, "<{tag} id=\"{id}\"{score}>");
+        if self.rng.one_in(12) {
+            self.add_rule("");
         }
         for (name, values) in pairs {
-            if !self.choice.one_in(3) {
-                let (id, value) = (self.id("nv"), self.choice.of(values));
+            if !self.rng.one_in(3) {
+                let id = self.next_id("nv");
+                let value = self.rng.pick(values);
                 let _ = write!(self.text, "<nvpair id=\"{id}\" name=\"{name}\" value=\"{value}\"/>");
             }
         }
         let _ = write!(self.text, "</{tag}>");
     }
 
-    fn rule(&mut self, attributes: &str) {
-        let (id, inner) = (self.id("rule"), self.choice.of(&RULES));
-        let inner = inner.replace("{}", &format!("{id}e"));
-        let _ = write!(self.text, "<rule id=\"{id}\" {attributes}>{inner}</rule>");
+    fn add_rule(&mut self, attributes: &str) {
+        let id = self.next_id("rule");
+        let expression = self.rng.pick(&RULES).replace("{}", &format!("{id}e"));
+        let _ = write!(self.text, "<rule id=\"{id}\" {attributes}>{expression}</rule>");
     }
 
-    fn properties(&mut self) {
-        self.add("<crm_config>");
-        let flags: &[&str] = &["true", "false"];
-        self.set(
+    fn add_properties(&mut self) {
+        self.push("<crm_config>");
+        let booleans: &[&str] = &["true", "false"];
+        self.add_attribute_set(
             "cluster_property_set",
             &[
-                ("stonith-enabled", flags),
+                ("stonith-enabled", booleans),
                 ("no-quorum-policy", &["stop", "ignore", "freeze", "demote"]),
                 ("symmetric-cluster", &["true", "true", "true", "false"]),
                 ("maintenance-mode", &["false", "false", "true"]),
-                ("have-watchdog", flags),
+                ("have-watchdog", booleans),
                 ("cluster-name", &["shop", "Nord &amp; Ost"]),
                 ("placement-strategy", &["balanced", "default"]),
                 ("cluster-recheck-interval", &["2min"]),
             ],
         );
-        self.add("</crm_config>");
+        self.push("</crm_config>");
     }
 
-    fn nodes(&mut self, count: usize) {
-        self.add("<nodes>");
+    fn add_nodes(&mut self, count: usize) {
+        self.push("<nodes>");
         for node in 1..=count {
             let _ = write!(self.text, "<node id=\"{node}\" uname=\"n{node}\">");
-            self.set(
+            self.add_attribute_set(
                 "instance_attributes",
                 &[("standby", &["on", "off"]), ("rack", &["r1", "r2"]), ("maintenance", &["false", "true"])],
             );
-            self.set("utilization", &[("cpu", &["8"]), ("memory", &["64000"])]);
-            self.add("</node>");
+            self.add_attribute_set("utilization", &[("cpu", &["8"]), ("memory", &["64000"])]);
+            self.push("</node>");
         }
-        if self.choice.one_in(4) {
-            self.add("<node id=\"far\" uname=\"far\" type=\"remote\"/>");
+        if self.rng.one_in(4) {
+            self.push("<node id=\"far\" uname=\"far\" type=\"remote\"/>");
         }
-        self.add("</nodes>");
+        self.push("</nodes>");
     }
 
-    fn all_resources(&mut self, nodes: usize) {
-        self.add("<resources>");
-        self.add("<template id=\"tpl\" class=\"ocf\" provider=\"heartbeat\" type=\"IPaddr2\">");
-        self.set(
+    fn add_resources(&mut self, node_count: usize) {
+        self.push("<resources>");
+        self.push("<template id=\"tpl\" class=\"ocf\" provider=\"heartbeat\" type=\"IPaddr2\">");
+        self.add_attribute_set(
             "instance_attributes",
             &[("iflabel", &["x"]), ("nic", &["eth0"]), ("cidr_netmask", &["24"])],
         );
-        self.operations();
-        self.add("</template>");
-        self.add("<primitive id=\"sharing\" class=\"ocf\" provider=\"heartbeat\" type=\"Dummy\"><instance_attributes id=\"shared\">");
-        self.add("<nvpair id=\"shared-1\" name=\"nic\" value=\"eth7\"/></instance_attributes></primitive>");
-        for _ in 0..2 + self.choice.below(7) {
-            let (shape, id) = (self.choice.below(8), self.id("res"));
+        self.add_operations();
+        self.push("</template>");
+        self.push("<primitive id=\"sharing\" class=\"ocf\" provider=\"heartbeat\" type=\"Dummy\"><instance_attributes id=\"shared\">");
+        self.push("<nvpair id=\"shared-1\" name=\"nic\" value=\"eth7\"/></instance_attributes></primitive>");
+        for _ in 0..2 + self.rng.below(7) {
+            let shape = self.rng.below(8);
+            let id = self.next_id("res");
             match shape {
-                0 | 1 => self.several("group", &id),
-                2 => self.several("clone", &id),
+                0 | 1 => self.add_group_or_clone("group", &id),
+                2 => self.add_group_or_clone("clone", &id),
                 3 => {
                     let _ = write!(
                         self.text,
                         "<bundle id=\"{id}\"><podman image=\"web\" replicas=\"2\"/><network ip-range-start=\"10.0.0.9\"/>"
                     );
-                    let inside = self.id("inside");
-                    self.primitive(&inside);
-                    self.resources.push(inside);
-                    self.add("</bundle>");
+                    let primitive_id = self.next_id("inside");
+                    self.add_primitive(&primitive_id);
+                    self.resource_ids.push(primitive_id);
+                    self.push("</bundle>");
                 }
                 4 => {
                     let _ = write!(self.text, "<clone id=\"{id}\">");
-                    let group = self.id("res");
-                    self.several("group", &group);
-                    self.resources.push(group);
-                    self.add("</clone>");
+                    let group = self.next_id("res");
+                    self.add_group_or_clone("group", &group);
+                    self.resource_ids.push(group);
+                    self.push("</clone>");
                 }
-                _ => self.primitive(&id),
+                _ => self.add_primitive(&id),
             }
-            self.resources.push(id);
+            self.resource_ids.push(id);
         }
-        for node in 1..=nodes {
-            self.fence_device(node);
+        for node in 1..=node_count {
+            self.add_fence_device(node);
         }
-        self.add("</resources>");
+        self.push("</resources>");
     }
 
-    fn several(&mut self, tag: &str, id: &str) {
+    fn add_group_or_clone(&mut self, tag: &str, id: &str) {
         let _ = write!(self.text, "<{tag} id=\"{id}\">");
-        let flags: &[&str] = &["true", "false"];
-        self.set(
+        let booleans: &[&str] = &["true", "false"];
+        self.add_attribute_set(
             "meta_attributes",
             &[("resource-stickiness", &["100"]), ("target-role", &["Started", "Stopped"])],
         );
-        for _ in 0..if tag == "clone" { 1 } else { 1 + self.choice.below(3) } {
-            let id = self.id("part");
-            self.primitive(&id);
-            self.resources.push(id);
+        let member_count = if tag == "clone" { 1 } else { 1 + self.rng.below(3) };
+        for _ in 0..member_count {
+            let id = self.next_id("part");
+            self.add_primitive(&id);
+            self.resource_ids.push(id);
         }
         if tag == "clone" {
-            self.set(
+            self.add_attribute_set(
                 "meta_attributes",
-                &[("promotable", flags), ("interleave", flags), ("clone-max", &["2"])],
+                &[("promotable", booleans), ("interleave", booleans), ("clone-max", &["2"])],
             );
         }
         let _ = write!(self.text, "</{tag}>");
     }
 
-    fn primitive(&mut self, id: &str) {
-        let kind = self.choice.of(&[
+    fn add_primitive(&mut self, id: &str) {
+        let kind = self.rng.pick(&[
             "template=\"tpl\"",
             "class=\"ocf\" provider=\"heartbeat\" type=\"IPaddr2\"",
             "class=\"ocf\" provider=\"heartbeat\" type=\"VirtualDomain\"",
@@ -195,21 +205,22 @@ impl Cib {
             "class=\"nagios\" type=\"check_tcp\"",
         ]);
         let _ = write!(self.text, "<primitive id=\"{id}\" {kind}>");
-        let (ip, guest) = (format!("10.0.1.{}", self.ids % 250 + 1), format!("/srv/g{}.xml", self.ids));
+        let ip = format!("10.0.1.{}", self.id_count % 250 + 1);
+        let path = format!("/srv/g{}.xml", self.id_count);
         let secrets: &[&str] = &["Tulip-1", "lrm://"];
         if kind.contains("VirtualDomain") {
-            self.set(
+            self.add_attribute_set(
                 "instance_attributes",
                 &[
-                    ("config", &[&guest]),
+                    ("config", &[&path]),
                     ("hypervisor", &["qemu:///system", "xen:///"]),
                     ("migration_transport", &["ssh"]),
                 ],
             );
         } else if kind.contains("Filesystem") {
-            self.set("instance_attributes", &[("directory", &[&guest]), ("password", secrets)]);
+            self.add_attribute_set("instance_attributes", &[("directory", &[&path]), ("password", secrets)]);
         } else {
-            self.set(
+            self.add_attribute_set(
                 "instance_attributes",
                 &[
                     ("ip", &[&ip]),
@@ -219,56 +230,58 @@ impl Cib {
                 ],
             );
         }
-        // A set that another resource has.
-        if self.choice.one_in(5) {
-            self.add("<instance_attributes id-ref=\"shared\"/>");
+        // Sometimes refer to the attribute set of the resource `sharing`.
+        if self.rng.one_in(5) {
+            self.push("<instance_attributes id-ref=\"shared\"/>");
         }
-        let flags: &[&str] = &["true", "false"];
-        self.set(
+        let booleans: &[&str] = &["true", "false"];
+        self.add_attribute_set(
             "meta_attributes",
             &[
                 ("target-role", &["Started", "Started", "Started", "Stopped"]),
                 ("is-managed", &["true", "true", "true", "false"]),
                 ("priority", &["10", "0"]),
-                ("allow-migrate", flags),
+                ("allow-migrate", booleans),
                 ("migration-threshold", &["3"]),
                 ("remote-node", &["guest"]),
                 ("our-department", &["sales"]),
             ],
         );
-        if self.choice.one_in(2) {
-            self.set("utilization", &[("cpu", &["2"]), ("memory", &["4096"])]);
+        if self.rng.one_in(2) {
+            self.add_attribute_set("utilization", &[("cpu", &["2"]), ("memory", &["4096"])]);
         }
-        self.operations();
-        self.add("</primitive>");
+        self.add_operations();
+        self.push("</primitive>");
     }
 
-    fn operations(&mut self) {
-        self.add("<operations>");
+    fn add_operations(&mut self) {
+        self.push("<operations>");
         for (name, interval) in [("start", "0"), ("stop", "0s"), ("monitor", "10s"), ("notify", "0")] {
-            if self.choice.one_in(2) {
+            if self.rng.one_in(2) {
                 continue;
             }
-            let id = self.id("op");
-            let more = self.choice.of(&[
+            let id = self.next_id("op");
+            let attributes = self.rng.pick(&[
                 "timeout=\"40s\"",
                 "on-fail=\"block\"",
                 "timeout=\"2min\" on-fail=\"ignore\" start-delay=\"5s\"",
                 "role=\"Started\" enabled=\"false\"",
             ]);
-            let _ = write!(self.text, "<op id=\"{id}\" name=\"{name}\" interval=\"{interval}\" {more}>");
-            self.set("instance_attributes", &[("OCF_CHECK_LEVEL", &["10"])]);
-            self.add("</op>");
+            let _ =
+                write!(self.text, "<op id=\"{id}\" name=\"{name}\" interval=\"{interval}\" {attributes}>");
+            self.add_attribute_set("instance_attributes", &[("OCF_CHECK_LEVEL", &["10"])]);
+            self.push("</op>");
         }
-        self.add("</operations>");
+        self.push("</operations>");
     }
 
-    fn fence_device(&mut self, node: usize) {
+    fn add_fence_device(&mut self, node: usize) {
         let agent =
-            self.choice.of(&["fence_ipmilan", "fence_redfish", "fence_apc", "fence_sbd", "fence_scsi"]);
+            self.rng.pick(&["fence_ipmilan", "fence_redfish", "fence_apc", "fence_sbd", "fence_scsi"]);
         let _ = write!(self.text, "<primitive id=\"f{node}\" class=\"stonith\" type=\"{agent}\">");
-        let (ip, host) = (format!("10.0.2.{node}"), format!("n{node}"));
-        self.set(
+        let ip = format!("10.0.2.{node}");
+        let host = format!("n{node}");
+        self.add_attribute_set(
             "instance_attributes",
             &[
                 ("ip", &[&ip, "bmc.lan"]),
@@ -280,52 +293,52 @@ impl Cib {
                 ("power_timeout", &["20"]),
             ],
         );
-        self.operations();
-        self.add("</primitive>");
+        self.add_operations();
+        self.push("</primitive>");
     }
 
-    fn constraints(&mut self, nodes: usize) {
-        self.add("<constraints>");
-        let mut names = self.resources.clone();
+    fn add_constraints(&mut self, node_count: usize) {
+        self.push("<constraints>");
+        let mut names = self.resource_ids.clone();
         names.extend(["tpl", "tagged", "f1"].map(str::to_owned));
-        for _ in 0..self.choice.below(9) {
-            let (id, points) = (self.id("con"), self.choice.of(&SCORES));
-            let [one, other, third] = [0; 3].map(|_| names[self.choice.below(names.len())].clone());
-            let node = 1 + self.choice.below(nodes);
-            let more = self.choice.of(&["", "sequential=\"false\"", "role=\"Promoted\""]);
+        for _ in 0..self.rng.below(9) {
+            let id = self.next_id("con");
+            let score = self.rng.pick(&SCORES);
+            let [first, second, third] = [0; 3].map(|_| names[self.rng.below(names.len())].clone());
+            let node = 1 + self.rng.below(node_count);
+            let set_attributes = self.rng.pick(&["", "sequential=\"false\"", "role=\"Promoted\""]);
             let sets = format!(
-                "<resource_set id=\"{id}a\" {more}><resource_ref id=\"{one}\"/><resource_ref id=\"{other}\"/></resource_set>\
+                "<resource_set id=\"{id}a\" {set_attributes}><resource_ref id=\"{first}\"/><resource_ref id=\"{second}\"/></resource_set>\
                  <resource_set id=\"{id}b\"><resource_ref id=\"{third}\"/></resource_set>"
             );
-            let _ = match self.choice.below(10) {
+            let _ = match self.rng.below(10) {
                 0 => write!(
                     self.text,
-                    "<rsc_location id=\"{id}\" rsc=\"{one}\" node=\"n{node}\" score=\"{points}\" resource-discovery=\"never\"/>"
+                    "<rsc_location id=\"{id}\" rsc=\"{first}\" node=\"n{node}\" score=\"{score}\" resource-discovery=\"never\"/>"
                 ),
                 1 => write!(
                     self.text,
-                    "<rsc_location id=\"{id}\" rsc-pattern=\"^res\" node=\"n{node}\" score=\"{points}\"/>"
+                    "<rsc_location id=\"{id}\" rsc-pattern=\"^res\" node=\"n{node}\" score=\"{score}\"/>"
                 ),
                 2 => {
-                    let _ = write!(self.text, "<rsc_location id=\"{id}\" rsc=\"{one}\">");
-                    self.rule(&format!("score=\"{points}\""));
+                    let _ = write!(self.text, "<rsc_location id=\"{id}\" rsc=\"{first}\">");
+                    self.add_rule(&format!("score=\"{score}\""));
                     write!(self.text, "</rsc_location>")
                 }
                 3 => write!(
                     self.text,
-                    "<rsc_colocation id=\"{id}\" rsc=\"{one}\" with-rsc=\"{other}\" score=\"{points}\" influence=\"false\"/>"
+                    "<rsc_colocation id=\"{id}\" rsc=\"{first}\" with-rsc=\"{second}\" score=\"{score}\" influence=\"false\"/>"
                 ),
-                4 => write!(
-                    self.text,
-                    "<rsc_colocation id=\"{id}\" score=\"{points}\">{sets}</rsc_colocation>"
-                ),
+                4 => {
+                    write!(self.text, "<rsc_colocation id=\"{id}\" score=\"{score}\">{sets}</rsc_colocation>")
+                }
                 5 => write!(
                     self.text,
-                    "<rsc_order id=\"{id}\" first=\"{one}\" then=\"{other}\" symmetrical=\"false\"/>"
+                    "<rsc_order id=\"{id}\" first=\"{first}\" then=\"{second}\" symmetrical=\"false\"/>"
                 ),
                 6 => write!(
                     self.text,
-                    "<rsc_order id=\"{id}\" kind=\"Optional\" first=\"{one}\" then=\"{other}\"/>"
+                    "<rsc_order id=\"{id}\" kind=\"Optional\" first=\"{first}\" then=\"{second}\"/>"
                 ),
                 7 => write!(
                     self.text,
@@ -334,23 +347,23 @@ impl Cib {
                 ),
                 8 => write!(
                     self.text,
-                    "<rsc_location id=\"{id}\" node=\"n{node}\" score=\"{points}\">{sets}</rsc_location>"
+                    "<rsc_location id=\"{id}\" node=\"n{node}\" score=\"{score}\">{sets}</rsc_location>"
                 ),
                 _ => write!(
                     self.text,
-                    "<rsc_ticket id=\"{id}\" rsc=\"{one}\" ticket=\"site\" loss-policy=\"stop\"/>"
+                    "<rsc_ticket id=\"{id}\" rsc=\"{first}\" ticket=\"site\" loss-policy=\"stop\"/>"
                 ),
             };
         }
-        self.add("</constraints>");
+        self.push("</constraints>");
     }
 
-    fn others(&mut self, nodes: usize) {
-        if self.choice.one_in(2) {
-            self.add("<fencing-topology>");
-            for node in 1..=nodes {
-                let id = self.id("level");
-                let target = self.choice.of(&[
+    fn add_remaining_sections(&mut self, node_count: usize) {
+        if self.rng.one_in(2) {
+            self.push("<fencing-topology>");
+            for node in 1..=node_count {
+                let id = self.next_id("level");
+                let target = self.rng.pick(&[
                     "target=\"n{}\"",
                     "target-pattern=\"^n{}$\"",
                     "target-attribute=\"rack\" target-value=\"r{}\"",
@@ -361,19 +374,22 @@ impl Cib {
                     "<fencing-level id=\"{id}\" index=\"1\" {target} devices=\"f{node}\"/>"
                 );
             }
-            self.add("</fencing-topology>");
+            self.push("</fencing-topology>");
         }
-        let member = self.resources.first().cloned().unwrap_or_default();
+        let member = self.resource_ids.first().cloned().unwrap_or_default();
         let _ = write!(
             self.text,
             "<tags><tag id=\"tagged\"><obj_ref id=\"{member}\"/></tag></tags>\
              <acls><acl_role id=\"reader\"><acl_permission id=\"p\" kind=\"read\" xpath=\"/cib\"/></acl_role></acls>\
              <alerts><alert id=\"mail\" path=\"/a.sh\"><recipient id=\"r\" value=\"me\"/></alert></alerts>"
         );
-        self.add("<rsc_defaults>");
-        self.set("meta_attributes", &[("resource-stickiness", &["1"]), ("failure-timeout", &["60"])]);
-        self.add("</rsc_defaults><op_defaults>");
-        self.set("meta_attributes", &[("timeout", &["40s"]), ("record-pending", &["true"])]);
-        self.add("</op_defaults>");
+        self.push("<rsc_defaults>");
+        self.add_attribute_set(
+            "meta_attributes",
+            &[("resource-stickiness", &["1"]), ("failure-timeout", &["60"])],
+        );
+        self.push("</rsc_defaults><op_defaults>");
+        self.add_attribute_set("meta_attributes", &[("timeout", &["40s"]), ("record-pending", &["true"])]);
+        self.push("</op_defaults>");
     }
 }

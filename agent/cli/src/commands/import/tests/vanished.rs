@@ -1,14 +1,16 @@
-//! Compares a CIB with what the import made of it: every resource, constraint and setting must be in the new file, or in a message.
+//! Checks that the import drops nothing silently.
 //!
-//! Reads the CIB by itself, so that it does not share a fault with the import.
+//! Every resource, constraint and setting of a Pacemaker configuration (a CIB) must appear in the generated
+//! `cluster.toml` or in a message. This module parses the CIB independently, so that it cannot share a bug
+//! with the import.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_config::Cluster;
 use roxmltree::{Document, Node};
 
-/// Settings that are obeyed by a table of the new file, under another name.
-const TRANSLATED: [&str; 17] = [
+/// Pacemaker settings that the generated file expresses under another name.
+const RENAMED_SETTINGS: [&str; 17] = [
     "allow-migrate",
     "priority",
     "hypervisor",
@@ -28,227 +30,267 @@ const TRANSLATED: [&str; 17] = [
     "ipport",
 ];
 
-struct Output<'a> {
+/// The generated file and the messages, indexed for searching.
+struct ImportOutput<'a> {
     text: &'a str,
+    /// The words of `text`.
     words: BTreeSet<&'a str>,
+    /// Each message with its words.
     messages: Vec<(&'a str, BTreeSet<&'a str>)>,
     cluster: Cluster,
-    /// The line of each part, by the id of its resource; and its workload, if that is in use.
+    /// For each resource id, the line of the workload part that the resource became, and the name of the
+    /// workload. The name is `None` if the workload is commented out.
     parts: BTreeMap<&'a str, (&'a str, Option<&'a str>)>,
 }
 
-fn words(text: &str) -> BTreeSet<&str> {
-    text.split(|letter: char| !letter.is_alphanumeric() && !"_-.:#".contains(letter))
+fn split_words(text: &str) -> BTreeSet<&str> {
+    text.split(|character: char| !character.is_alphanumeric() && !"_-.:#".contains(character))
         .flat_map(|word| [word, word.trim_matches(['.', ':'])])
         .collect()
 }
 
-impl<'a> Output<'a> {
+impl<'a> ImportOutput<'a> {
     fn new(text: &'a str, messages: &'a [String]) -> Self {
         let cluster = Cluster::parse(text, "x").unwrap_or_else(|error| panic!("{error}\n{text}"));
         assert!(cluster.hazards.is_empty(), "{:?}\n{text}", cluster.hazards);
-        let (mut parts, mut workload) = (BTreeMap::new(), None);
+
+        let mut parts = BTreeMap::new();
+        let mut workload = None;
         for line in text.lines() {
-            let used = line.trim_start();
-            if let Some(name) = used.strip_prefix("name = \"") {
+            let trimmed = line.trim_start();
+            if let Some(name) = trimmed.strip_prefix("name = \"") {
                 workload = name.strip_suffix('"');
-            } else if used.starts_with('#') && !used.starts_with("# ") {
+            } else if trimmed.starts_with('#') && !trimmed.starts_with("# ") {
                 workload = None;
             }
             let is_part = line.trim_start_matches('#').starts_with("  ");
-            if let Some((_, comment)) = line.rsplit_once("# ").filter(|_| is_part) {
+            // The comment at the end of a part begins with the id of its resource.
+            if is_part && let Some((_, comment)) = line.rsplit_once("# ") {
                 let comment = line
                     .split_once(": write this part by hand")
                     .map_or(comment, |(start, _)| start.rsplit_once("# ").unwrap().1);
                 parts.insert(comment.split(": ").next().unwrap(), (line, workload));
             }
         }
-        let messages = messages.iter().map(|message| (message.as_str(), words(message))).collect();
-        Self { text, words: words(text), messages, cluster, parts }
+        let messages = messages.iter().map(|message| (message.as_str(), split_words(message))).collect();
+        Self { text, words: split_words(text), messages, cluster, parts }
     }
 
     /// Whether one message has all of these words.
-    fn told(&self, all: &[&str]) -> bool {
-        self.messages.iter().any(|(_, words)| all.iter().all(|word| words.contains(word)))
+    fn has_message_with(&self, wanted: &[&str]) -> bool {
+        self.messages.iter().any(|(_, words)| wanted.iter().all(|word| words.contains(word)))
     }
 
-    fn known(&self, id: &str) -> bool {
-        self.words.contains(id) || self.told(&[id])
+    /// Whether the id appears in the file or in a message.
+    fn mentions(&self, id: &str) -> bool {
+        self.words.contains(id) || self.has_message_with(&[id])
     }
 
-    /// The workload in use that contains a resource.
+    /// Returns the workload that contains a resource, unless that workload is commented out.
     fn workload(&self, id: &str) -> Option<&palisade_config::Workload> {
         let name = self.parts.get(id)?.1?;
         self.cluster.workloads.iter().find(|workload| workload.name == name)
     }
 }
 
-fn inner<'a>(node: Node<'a, 'a>, tag: &'static str) -> impl Iterator<Item = Node<'a, 'a>> {
-    node.descendants().filter(move |inner| inner.has_tag_name(tag))
+fn descendants_named<'a>(node: Node<'a, 'a>, tag: &'static str) -> impl Iterator<Item = Node<'a, 'a>> {
+    node.descendants().filter(move |descendant| descendant.has_tag_name(tag))
 }
 
 fn id<'a>(node: Node<'a, 'a>) -> &'a str {
     node.attribute("id").unwrap_or_default()
 }
 
-/// What is neither in the new file nor in a message.
-pub(super) fn vanished(xml: &str, text: &str, messages: &[String]) -> BTreeSet<String> {
+/// Describes each element of the CIB that appears neither in the generated `text` nor in a message.
+pub(super) fn find_vanished_elements(xml: &str, text: &str, messages: &[String]) -> BTreeSet<String> {
     let document = Document::parse(xml).unwrap();
     let root = document.root_element();
-    let output = Output::new(text, messages);
+    let output = ImportOutput::new(text, messages);
     let mut vanished = BTreeSet::new();
-    let mut check = |is_there: bool, what: &str, owner: &str| {
-        if !is_there {
-            vanished.insert(format!("{what} of {owner}"));
+    let mut check = |is_present: bool, element: &str, owner: &str| {
+        if !is_present {
+            vanished.insert(format!("{element} of {owner}"));
         }
     };
-    let Some(configuration) = inner(root, "configuration").next() else { return vanished };
+    let Some(configuration) = descendants_named(root, "configuration").next() else { return vanished };
     let section = |name: &'static str| {
         let section = configuration.children().find(|section| section.has_tag_name(name));
         section.into_iter().flat_map(|section| section.children()).filter(Node::is_element)
     };
-    for pair in section("crm_config").flat_map(|set| inner(set, "nvpair")) {
+
+    for pair in section("crm_config").flat_map(|set| descendants_named(set, "nvpair")) {
         let name = pair.attribute("name").unwrap_or_default();
         check(
-            ["cluster-name", "symmetric-cluster"].contains(&name) || output.told(&[name]),
+            ["cluster-name", "symmetric-cluster"].contains(&name) || output.has_message_with(&[name]),
             name,
             "the cluster",
         );
     }
+
     for node in section("nodes") {
         let name = node.attribute("uname").unwrap_or_default();
-        check(output.known(name), "node", name);
-        for pair in inner(node, "nvpair").filter(|_| node.attribute("type") != Some("remote")) {
+        check(output.mentions(name), "node", name);
+        if node.attribute("type") == Some("remote") {
+            continue;
+        }
+        for pair in descendants_named(node, "nvpair") {
             let setting = pair.attribute("name").unwrap_or_default();
-            check(output.told(&[setting, name]), setting, name);
+            check(output.has_message_with(&[setting, name]), setting, name);
         }
     }
+
     for resource in section("resources") {
-        let used =
-            inner(root, "primitive").any(|inner| inner.attribute("template") == resource.attribute("id"));
-        check(used || output.known(id(resource)), resource.tag_name().name(), id(resource));
-        for primitive in inner(resource, "primitive") {
-            check(output.known(id(primitive)), "primitive", id(primitive));
-            for (name, owner) in lost_settings(configuration, resource, primitive, &output) {
+        let is_used_template = descendants_named(root, "primitive")
+            .any(|primitive| primitive.attribute("template") == resource.attribute("id"));
+        check(is_used_template || output.mentions(id(resource)), resource.tag_name().name(), id(resource));
+        for primitive in descendants_named(resource, "primitive") {
+            check(output.mentions(id(primitive)), "primitive", id(primitive));
+            for (name, owner) in find_vanished_settings(configuration, resource, primitive, &output) {
                 check(false, name, owner);
             }
         }
     }
+
     for constraint in section("constraints") {
-        check(output.known(id(constraint)), constraint.tag_name().name(), id(constraint));
-        // An exclusive discovery is in `hosts`.
+        check(output.mentions(id(constraint)), constraint.tag_name().name(), id(constraint));
+        // The import must report these attributes as left out. The exception is
+        // `resource-discovery="exclusive"`, which the workload's `hosts` expresses.
         let attributes = constraint.attributes().filter(|attribute| match attribute.name() {
             "influence" => true,
             "resource-discovery" => attribute.value() != "exclusive",
             _ => false,
         });
         for attribute in attributes {
-            let mut told = output.messages.iter().filter(|(_, words)| words.contains(id(constraint)));
-            check(told.any(|(told, _)| told.contains("left out")), attribute.name(), id(constraint));
+            let mut messages = output.messages.iter().filter(|(_, words)| words.contains(id(constraint)));
+            check(
+                messages.any(|(message, _)| message.contains("left out")),
+                attribute.name(),
+                id(constraint),
+            );
         }
-        check(has_effect(constraint, &output), "effect", id(constraint));
+        check(is_constraint_obeyed(constraint, &output), "effect", id(constraint));
     }
+
     for level in section("fencing-topology") {
-        let devices = level.attribute("devices").unwrap_or_default().split(',');
-        for device in devices.filter(|_| !output.told(&[id(level)])) {
-            check(output.known(device.trim()), device, id(level));
+        if output.has_message_with(&[id(level)]) {
+            continue;
+        }
+        for device in level.attribute("devices").unwrap_or_default().split(',') {
+            check(output.mentions(device.trim()), device, id(level));
         }
     }
-    for other in section("acls").chain(section("alerts")) {
-        check(output.told(&[id(other)]), other.tag_name().name(), id(other));
+
+    for element in section("acls").chain(section("alerts")) {
+        check(output.has_message_with(&[id(element)]), element.tag_name().name(), id(element));
     }
+
     for tag in section("tags") {
-        let by_constraint = section("constraints").flat_map(|constraint| constraint.descendants());
-        let mut names = by_constraint.flat_map(|element| element.attributes());
-        check(names.any(|named| named.value() == id(tag)) || output.told(&[id(tag)]), "tag", id(tag));
+        let constraint_elements = section("constraints").flat_map(|constraint| constraint.descendants());
+        let mut attributes = constraint_elements.flat_map(|element| element.attributes());
+        check(
+            attributes.any(|attribute| attribute.value() == id(tag)) || output.has_message_with(&[id(tag)]),
+            "tag",
+            id(tag),
+        );
     }
     vanished
 }
 
-/// The settings of a primitive in the new file, with those of its template and its group, that are not obeyed or named.
-fn lost_settings<'a>(
+/// Returns the settings of a primitive that are neither in the generated file nor in a message, each with the
+/// primitive's id. This includes the settings that the primitive inherits from its template and its group.
+fn find_vanished_settings<'a>(
     configuration: Node<'a, 'a>,
     resource: Node<'a, 'a>,
     primitive: Node<'a, 'a>,
-    output: &Output<'_>,
+    output: &ImportOutput<'_>,
 ) -> Vec<(&'a str, &'a str)> {
     let line = output.parts.get(id(primitive)).map(|(line, _)| *line);
-    // One that was left out as a whole has its message.
-    let template = inner(configuration, "template")
+    let template = descendants_named(configuration, "template")
         .find(|template| Some(id(*template)) == primitive.attribute("template"));
     let owners: Vec<Node<'_, '_>> = [primitive].into_iter().chain(template).chain([resource]).collect();
     let is_fence_device = owners.iter().any(|owner| owner.attribute("class") == Some("stonith"))
         && output.text.contains(&format!("name = \"{}", id(primitive)));
+    // A primitive that was left out completely has a message of its own, so its settings are not checked.
     let Some(line) = line.or(is_fence_device.then_some(output.text)) else { return Vec::new() };
-    let names: Vec<&str> = owners.iter().map(|owner| id(*owner)).collect();
-    let told = |setting: &str| names.iter().any(|owner| output.told(&[setting, owner]));
-    let mut lost = Vec::new();
-    let resolved = |set: Node<'a, 'a>| {
-        let meant = configuration.descendants().find(|other| Some(id(*other)) == set.attribute("id-ref"));
-        meant.unwrap_or(set)
+    let owner_ids: Vec<&str> = owners.iter().map(|owner| id(*owner)).collect();
+    let is_reported =
+        |setting: &str| owner_ids.iter().any(|owner| output.has_message_with(&[setting, owner]));
+    let mut vanished = Vec::new();
+
+    let resolve_reference = |set: Node<'a, 'a>| {
+        let referenced =
+            configuration.descendants().find(|other| Some(id(*other)) == set.attribute("id-ref"));
+        referenced.unwrap_or(set)
     };
     let sets = owners
         .iter()
         .flat_map(|owner| owner.children())
         .filter(|set| set.tag_name().name().ends_with("attributes") || set.has_tag_name("utilization"));
     let mut values: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for pair in sets.flat_map(|set| inner(resolved(set), "nvpair")) {
+    for pair in sets.flat_map(|set| descendants_named(resolve_reference(set), "nvpair")) {
         let [name, value] = ["name", "value"].map(|name| pair.attribute(name).unwrap_or_default());
         values.entry(name).or_default().push(value);
     }
     for (name, values) in values {
-        // Only one of several values has an effect.
+        // If a setting is given several times, only one value takes effect, so any of the values counts.
         let is_written =
-            line.contains(name) || values.iter().any(|value| line.contains(value) || told(value));
-        if !(is_written || TRANSLATED.contains(&name) || told(name)) {
-            lost.push((name, id(primitive)));
+            line.contains(name) || values.iter().any(|value| line.contains(value) || is_reported(value));
+        if !(is_written || RENAMED_SETTINGS.contains(&name) || is_reported(name)) {
+            vanished.push((name, id(primitive)));
         }
     }
+
     for owner in &owners {
         let operations = owner.children().filter(|list| list.has_tag_name("operations"));
-        let actions = operations.flat_map(|list| inner(list, "op"));
+        let actions = operations.flat_map(|list| descendants_named(list, "op"));
         // An action of the template has no effect if the primitive defines it too.
-        let is_own = |action: Node<'_, '_>| {
+        let is_effective = |action: Node<'_, '_>| {
             let is_same = |name: &str, own: Node<'_, '_>| own.attribute(name) == action.attribute(name);
-            let mut own = inner(primitive, "op");
+            let mut own = descendants_named(primitive, "op");
             *owner == primitive || !own.any(|own| is_same("name", own) && is_same("interval", own))
         };
-        for action in actions.filter(|action| is_own(*action)) {
+        for action in actions.filter(|action| is_effective(*action)) {
             let name = action.attribute("name").unwrap_or_default();
             let settings = action.attributes().map(|attribute| (attribute.name(), attribute.value()));
-            let inner = inner(action, "nvpair").filter_map(|pair| Some((pair.attribute("name")?, "")));
-            for (setting, value) in settings.chain(inner) {
-                let is_plain =
+            let nested_settings =
+                descendants_named(action, "nvpair").filter_map(|pair| Some((pair.attribute("name")?, "")));
+            for (setting, value) in settings.chain(nested_settings) {
+                let needs_no_import =
                     ["id", "name"].contains(&setting) || (setting == "interval" && value.starts_with('0'));
                 let is_written = setting == "timeout" && line.contains(&format!("{name}_timeout"));
-                if !(is_plain || is_written || told(setting) || (is_fence_device && told(name))) {
-                    lost.push((setting, id(primitive)));
+                if !(needs_no_import
+                    || is_written
+                    || is_reported(setting)
+                    || (is_fence_device && is_reported(name)))
+                {
+                    vanished.push((setting, id(primitive)));
                 }
             }
         }
     }
-    lost
+    vanished
 }
 
-/// Whether the workloads in use obey a constraint that names two resources, or a resource and a node.
-fn has_effect(constraint: Node<'_, '_>, output: &Output<'_>) -> bool {
-    let text = |name: &str| constraint.attribute(name).unwrap_or_default();
-    let workload = |name: &str| output.workload(text(name));
-    if output.told(&[id(constraint)]) {
+/// Whether the generated workloads obey a constraint between two resources, or between a resource and a node.
+/// A constraint that a message mentions counts as obeyed.
+fn is_constraint_obeyed(constraint: Node<'_, '_>, output: &ImportOutput<'_>) -> bool {
+    let attribute = |name: &str| constraint.attribute(name).unwrap_or_default();
+    let workload = |name: &str| output.workload(attribute(name));
+    if output.has_message_with(&[id(constraint)]) {
         return true;
     }
-    match (constraint.tag_name().name(), text("score")) {
+    match (constraint.tag_name().name(), attribute("score")) {
         ("rsc_location", "-INFINITY") => {
-            let host = output.cluster.host_named(text("node")).map(|host| host.id);
+            let host = output.cluster.host_named(attribute("node")).map(|host| host.id);
             workload("rsc").is_none_or(|workload| host.is_none_or(|host| !workload.hosts.contains(&host)))
         }
-        ("rsc_colocation", "INFINITY") => workload("rsc").is_none_or(|one| {
-            !constraint.has_attribute("with-rsc") || workload("with-rsc").is_some_and(|other| one.id == other.id)
-                // A group lends its name to its parts.
-                || !output.parts.contains_key(text("with-rsc"))
+        ("rsc_colocation", "INFINITY") => workload("rsc").is_none_or(|dependent| {
+            !constraint.has_attribute("with-rsc") || workload("with-rsc").is_some_and(|target| dependent.id == target.id)
+                // The target may be a group, whose id is not the id of any part.
+                || !output.parts.contains_key(attribute("with-rsc"))
         }),
         ("rsc_colocation", "-INFINITY") => match (workload("rsc"), workload("with-rsc")) {
-            (Some(one), Some(other)) => one.anti_affinity.is_some() && one.anti_affinity == other.anti_affinity,
+            (Some(dependent), Some(target)) => dependent.anti_affinity.is_some() && dependent.anti_affinity == target.anti_affinity,
             _ => true,
         },
         ("rsc_order", _) => match (workload("first"), workload("then")) {
