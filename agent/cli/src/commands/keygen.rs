@@ -1,5 +1,8 @@
-//! `palisade keygen`: makes a key, once, and says where it belongs; for the witness's board also the file that makes it serve the
-//! cluster.
+//! `palisade keygen`: generates a cluster key or a witness key, and explains how to install it.
+//!
+//! The witness is the cluster's tie-breaker on a third machine. For a witness key, the command also writes
+//! the *witness file*, which describes the cluster to the witness and contains the key. An existing key is
+//! never overwritten.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -38,8 +41,8 @@ impl Kind {
         }
     }
 
-    /// The keys that a configuration lists already.
-    fn listed(self, cluster: &Cluster) -> &[KeyRef] {
+    /// Returns the keys of this kind that the configuration lists.
+    fn configured_keys(self, cluster: &Cluster) -> &[KeyRef] {
         match self {
             Self::Cluster => &cluster.keys,
             Self::Witness => {
@@ -69,93 +72,112 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     keygen(options.kind, options.out.as_deref(), &options.config.config)
 }
 
-pub(crate) fn keygen(kind: Kind, out: Option<&Path>, config: &Path) -> CommandResult {
-    let known = read(config);
-    let listed = known.as_ref().map(|cluster| kind.listed(cluster)).unwrap_or_default();
-    if let (Kind::Witness, None, Some(SecretRef::SystemdCredential(name)), Ok(cluster)) =
-        (kind, out, listed.first().map(|key| &key.secret), &known)
+pub(crate) fn keygen(kind: Kind, out: Option<&Path>, config_path: &Path) -> CommandResult {
+    let loaded_config = load_cluster(config_path);
+    let configured_keys =
+        loaded_config.as_ref().map(|cluster| kind.configured_keys(cluster)).unwrap_or_default();
+
+    // If systemd supplies the witness key as a credential, no key file is needed. Only write the witness
+    // file.
+    if kind == Kind::Witness
+        && out.is_none()
+        && let Ok(cluster) = &loaded_config
+        && let Some(SecretRef::SystemdCredential(name)) = configured_keys.first().map(|key| &key.secret)
     {
-        let board = for_board(cluster, config).map_err(|failure| of_credential(name, failure))?;
-        print(&board);
+        let instructions =
+            write_witness_file(cluster, config_path).map_err(|error| add_credential_hint(name, error))?;
+        print(&instructions);
         return Ok(ExitCode::SUCCESS);
     }
-    let path = out.or_else(|| spoken(kind, listed)).unwrap_or(kind.default_file());
-    let board = match kind {
+
+    let path = out.or_else(|| active_witness_key_path(kind, configured_keys)).unwrap_or(kind.default_file());
+    let cluster_for_witness = match kind {
         Kind::Cluster => None,
-        Kind::Witness => Some(names(config, &known, path)),
+        Kind::Witness => Some(require_witness_key_listed(config_path, &loaded_config, path)),
     };
-    match (create_key_file(path), &board) {
-        (Ok(()), _) => print(&advice(kind, path, listed)),
-        // The files for the board can be made again at any time.
+    match (create_key_file(path), &cluster_for_witness) {
+        (Ok(()), _) => print(&installation_advice(kind, path, configured_keys)),
+        // An existing key is not an error here, because the operator may only want to regenerate the witness
+        // file.
         (Err(error), Some(Ok(_))) if error.kind() == io::ErrorKind::AlreadyExists => {
             print(&format!("{}: this key already exists, and was kept.\n", path.display()));
         }
         (Err(error), _) => {
             let path = path.display();
-            let way_out = if error.kind() == io::ErrorKind::AlreadyExists {
+            let hint = if error.kind() == io::ErrorKind::AlreadyExists {
                 ". The existing key was kept. To change keys, create a new key file with --out, and list both files under `keys` in cluster.toml"
             } else {
                 ""
             };
-            return Err(CommandError::failed(format!("{path}: {error}{way_out}")));
+            return Err(CommandError::failed(format!("{path}: {error}{hint}")));
         }
     }
-    match board {
+
+    match cluster_for_witness {
         None => {}
-        Some(Ok(cluster)) => print(&for_board(cluster, path)?),
-        Some(Err(why)) => print(&format!(
-            "\nThe file for the witness's machine was not written: {why}. Correct the cause, then run `palisade keygen witness`.\n"
+        Some(Ok(cluster)) => print(&write_witness_file(cluster, path)?),
+        Some(Err(reason)) => print(&format!(
+            "\nThe file for the witness's machine was not written: {reason}. Correct the cause, then run `palisade keygen witness`.\n"
         )),
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// The configuration; otherwise what is the matter with it.
-fn read(config: &Path) -> Result<Cluster, String> {
-    let shown = config.display();
-    if !config.exists() {
-        return Err(format!("{shown} does not exist"));
+/// Loads the configuration. The error is a short reason that fits into another message.
+fn load_cluster(config_path: &Path) -> Result<Cluster, String> {
+    let path = config_path.display();
+    if !config_path.exists() {
+        return Err(format!("{path} does not exist"));
     }
-    load_config_without_fallback(config)
-        .map_err(|_| format!("{shown} is not valid (`palisade check config` shows why)"))
+    load_config_without_fallback(config_path)
+        .map_err(|_| format!("{path} is not valid (`palisade check config` shows why)"))
 }
 
-/// After a rotation the witness's key has another name than at first: it is the one that the board's file is made for.
-fn spoken(kind: Kind, listed: &[KeyRef]) -> Option<&Path> {
-    match (kind, &listed.first()?.secret) {
+/// Returns the file of the first configured witness key, or `None` for a cluster key. After a key rotation,
+/// this is no longer the default file.
+fn active_witness_key_path(kind: Kind, configured_keys: &[KeyRef]) -> Option<&Path> {
+    match (kind, &configured_keys.first()?.secret) {
         (Kind::Witness, SecretRef::File(file)) => Some(file),
         (Kind::Witness, SecretRef::SystemdCredential(_)) | (Kind::Cluster, _) => None,
     }
 }
 
-/// systemd gives it to the service, and to nobody else.
-fn of_credential(name: &str, failure: CommandError) -> CommandError {
-    let way_out = format!(
+/// Explains how to supply the credential `name`. systemd passes a credential only to its service, so this
+/// command cannot normally read it.
+fn add_credential_hint(name: &str, error: CommandError) -> CommandError {
+    let hint = format!(
         ". If the key is in /etc/credstore, run `CREDENTIALS_DIRECTORY=/etc/credstore palisade keygen witness`. If there is no key yet, run `palisade keygen witness --out /etc/credstore/{name}`"
     );
-    CommandError { message: failure.message + &way_out, ..failure }
+    CommandError { message: error.message + &hint, ..error }
 }
 
-fn is_at(key: &KeyRef, path: &Path) -> bool {
+fn is_stored_at(key: &KeyRef, path: &Path) -> bool {
     matches!(&key.secret, SecretRef::File(file) if file == path)
 }
 
-/// The cluster whose witness has the key at `path`; otherwise what the configuration lacks.
-fn names<'a>(config: &Path, known: &'a Result<Cluster, String>, path: &Path) -> Result<&'a Cluster, String> {
-    let cluster = known.as_ref().map_err(Clone::clone)?;
-    if Kind::Witness.listed(cluster).iter().any(|key| is_at(key, path)) {
+/// Returns the cluster if its configuration lists the key at `path` under `[witness]`, and otherwise the
+/// reason why the witness file cannot be written.
+fn require_witness_key_listed<'a>(
+    config_path: &Path,
+    loaded_config: &'a Result<Cluster, String>,
+    path: &Path,
+) -> Result<&'a Cluster, String> {
+    let cluster = loaded_config.as_ref().map_err(Clone::clone)?;
+    if Kind::Witness.configured_keys(cluster).iter().any(|key| is_stored_at(key, path)) {
         Ok(cluster)
     } else {
-        Err(format!("{} does not list the key {} under [witness]", config.display(), path.display()))
+        Err(format!("{} does not list the key {} under [witness]", config_path.display(), path.display()))
     }
 }
 
-/// Writes the cluster as its witness has to know it, `beside` the key or the configuration; how it gets onto the board.
-fn for_board(cluster: &Cluster, beside: &Path) -> Result<String, CommandError> {
+/// Writes the witness file into the directory of `sibling_path`, and returns the instructions for installing
+/// it.
+fn write_witness_file(cluster: &Cluster, sibling_path: &Path) -> Result<String, CommandError> {
     let name = &cluster.name;
-    let path: PathBuf = beside.with_file_name(format!("{name}.witness.toml"));
+    let path: PathBuf = sibling_path.with_file_name(format!("{name}.witness.toml"));
     let text = witness_config_text(cluster).map_err(|error| CommandError::failed(error.to_string()))?;
     let failed = |error: io::Error| CommandError::failed(format!("{}: {error}", path.display()));
+    // Delete an existing file only if it begins with the header that we generate. Any other file is renamed.
     let first_line = text.split_inclusive('\n').next().unwrap_or_default().as_bytes();
     match KnownContent(|earlier: &[u8]| earlier.starts_with(first_line)).claim(&path) {
         Ok(earlier) => earlier.remove().map_err(failed)?,
@@ -171,61 +193,66 @@ fn for_board(cluster: &Cluster, beside: &Path) -> Result<String, CommandError> {
     ))
 }
 
-fn advice(kind: Kind, path: &Path, listed: &[KeyRef]) -> String {
-    let (what, copy_it) = match kind {
+/// Explains how to distribute the new key at `path`, and how to add it to the configuration.
+fn installation_advice(kind: Kind, path: &Path, configured_keys: &[KeyRef]) -> String {
+    let (key_kind, copy_instruction) = match kind {
         Kind::Cluster => ("cluster", "Copy the key to every host of the cluster and to no other machine"),
         Kind::Witness => ("witness", "Copy the key to every host of the cluster"),
     };
-    let (section, shown) = (kind.section(), path.display());
-    let copy = format!(
-        "{shown}: a new {what} key (mode 0600).\n\
-         {copy_it}:\n\
-         \n    scp -p {shown} root@HOST:{shown}\n"
+    let section = kind.section();
+    let shown_path = path.display();
+    let copy_advice = format!(
+        "{shown_path}: a new {key_kind} key (mode 0600).\n\
+         {copy_instruction}:\n\
+         \n    scp -p {shown_path} root@HOST:{shown_path}\n"
     );
-    if listed.iter().any(|key| is_at(key, path)) {
-        return format!("{copy}\ncluster.toml already lists this key under {section}.\n");
+    if configured_keys.iter().any(|key| is_stored_at(key, path)) {
+        return format!("{copy_advice}\ncluster.toml already lists this key under {section}.\n");
     }
-    let keys = with_new(listed, path);
-    if listed.is_empty() {
+    let keys_line = keys_line_with_new_key(configured_keys, path);
+    if configured_keys.is_empty() {
         return format!(
-            "{copy}\nThen list it under {section} in cluster.toml on every host:\n\
-             \n    {keys}\n\
+            "{copy_advice}\nThen list it under {section} in cluster.toml on every host:\n\
+             \n    {keys_line}\n\
              \nIf the list has other keys, add this one at the end, with an id that was never used.\n"
         );
     }
-    let board_first = match kind {
+    let witness_first_note = match kind {
         Kind::Cluster => "",
         Kind::Witness => {
             "\nIn each round of the key change, the witness must get the new list before the hosts. So run `palisade keygen witness`, and the command that it prints, before `palisade push`."
         }
     };
     format!(
-        "{shown}: a new {what} key (mode 0600).\n\
+        "{shown_path}: a new {key_kind} key (mode 0600).\n\
          \nThe cluster already has a key. To change it, go through three rounds. In each round, edit cluster.toml on this host,\n\
-         then run `palisade push`. It copies the file and the keys to every host.{board_first}\n\
+         then run `palisade push`. It copies the file and the keys to every host.{witness_first_note}\n\
          \n1. List the new key last under {section}:\n\
-         \n    {keys}\n\
+         \n    {keys_line}\n\
          \n2. List the new key first. Each key keeps its id.\n\
          3. Remove the old key from the list, and delete its file on every host.\n"
     )
 }
 
-/// The line of the configuration that has the key at `path` beside those that are `listed`. An id is never used again: hosts that have
-/// not read the new list would take one key for the other, and not hear whoever has.
-fn with_new(listed: &[KeyRef], path: &Path) -> String {
-    let line = |id: u8, kind: &str, place: &str| format!("{{ id = {id}, {kind} = {} }}", quote_toml(place));
-    let mut keys: Vec<String> = listed
+/// Formats the `keys` line of the configuration, with the key at `path` appended.
+///
+/// The new key gets an unused id. If an id were reused, hosts that still have the old list would decrypt with
+/// the wrong key, and would stop receiving the heartbeats of hosts that have the new list.
+fn keys_line_with_new_key(configured_keys: &[KeyRef], path: &Path) -> String {
+    let key_entry =
+        |id: u8, kind: &str, location: &str| format!("{{ id = {id}, {kind} = {} }}", quote_toml(location));
+    let mut keys: Vec<String> = configured_keys
         .iter()
         .map(|key| match &key.secret {
-            SecretRef::File(file) => line(key.id, "file", &file.display().to_string()),
-            SecretRef::SystemdCredential(name) => line(key.id, "credential", name),
+            SecretRef::File(file) => key_entry(key.id, "file", &file.display().to_string()),
+            SecretRef::SystemdCredential(name) => key_entry(key.id, "credential", name),
         })
         .collect();
-    let taken = |id: &u8| listed.iter().any(|key| key.id == *id);
-    let highest = listed.iter().map(|key| key.id).max().unwrap_or(0);
-    // At most four are listed, so one of all is free.
-    let free = highest.checked_add(1).or_else(|| (1..=u8::MAX).find(|id| !taken(id))).unwrap_or(1);
-    keys.push(line(free, "file", &path.display().to_string()));
+    let is_taken = |id: &u8| configured_keys.iter().any(|key| key.id == *id);
+    let highest_id = configured_keys.iter().map(|key| key.id).max().unwrap_or(0);
+    // A configuration lists at most four keys, so a free id always exists.
+    let new_id = highest_id.checked_add(1).or_else(|| (1..=u8::MAX).find(|id| !is_taken(id))).unwrap_or(1);
+    keys.push(key_entry(new_id, "file", &path.display().to_string()));
     format!("keys = [ {} ]", keys.join(", "))
 }
 
@@ -240,41 +267,38 @@ mod tests {
 
     const NO_CONFIG: &str = "/nonexistent/cluster.toml";
 
-    fn made(kind: Kind, path: &Path) -> CommandResult {
+    fn generate(kind: Kind, path: &Path) -> CommandResult {
         keygen(kind, Some(path), Path::new(NO_CONFIG))
     }
 
     #[test]
-    fn a_key_is_made_once_and_can_be_loaded() {
+    fn generated_key_is_loadable_and_never_overwritten() {
         let dir = TempDir::new();
         let path = dir.path().join("cluster.key");
-        assert_eq!(made(Kind::Cluster, &path).unwrap(), ExitCode::SUCCESS);
+        assert_eq!(generate(Kind::Cluster, &path).unwrap(), ExitCode::SUCCESS);
         assert_eq!(std::fs::metadata(&path).unwrap().mode() & 0o7777, 0o600);
         let first = secret::load_key(&SecretRef::File(path.clone())).unwrap();
-        let failure = made(Kind::Witness, &path).unwrap_err();
-        assert!(failure.message.contains("existing key was kept"), "{}", failure.message);
+        let error = generate(Kind::Witness, &path).unwrap_err();
+        assert!(error.message.contains("existing key was kept"), "{}", error.message);
         assert_eq!(secret::load_key(&SecretRef::File(path)).unwrap().expose(), first.expose());
         let other = dir.path().join("witness.key");
-        made(Kind::Witness, &other).unwrap();
+        generate(Kind::Witness, &other).unwrap();
         assert_ne!(secret::load_key(&SecretRef::File(other)).unwrap().expose(), first.expose());
     }
 
     #[test]
-    fn a_key_needs_its_directory() {
+    fn missing_directory_is_an_error() {
         let dir = TempDir::new();
-        let failure = made(Kind::Cluster, &dir.path().join("none/cluster.key")).unwrap_err();
-        assert!(
-            failure.exit_status == 1 && failure.message.contains("none/cluster.key"),
-            "{}",
-            failure.message
-        );
+        let error = generate(Kind::Cluster, &dir.path().join("none/cluster.key")).unwrap_err();
+        assert!(error.exit_status == 1 && error.message.contains("none/cluster.key"), "{}", error.message);
     }
 
     /// The witness's own tests read the same example.
     #[test]
-    fn the_board_is_given_the_cluster_as_the_configuration_has_it() {
+    fn witness_file_matches_the_configuration() {
         let dir = TempDir::new();
-        let (key, config) = (dir.path().join("witness.key"), dir.path().join("cluster.toml"));
+        let key = dir.path().join("witness.key");
+        let config_path = dir.path().join("cluster.toml");
         let text = |file: &Path| {
             format!(
                 "[cluster]\nname = \"edge-a\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n\
@@ -283,37 +307,43 @@ mod tests {
                  [[host]]\nid = 1\nname = \"b\"\nmachine = \"00000002-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:7412\"]\n"
             )
         };
-        std::fs::write(&config, text(Path::new("/other.key"))).unwrap();
-        assert!(names(&config, &read(&config), &key).unwrap_err().contains("does not list"));
-        std::fs::write(&config, text(&key)).unwrap();
-        keygen(Kind::Witness, Some(&key), &config).unwrap();
-        // Again, with a key that is there: it stays, and the file is made anew. Which key it is, the configuration says.
+        std::fs::write(&config_path, text(Path::new("/other.key"))).unwrap();
+        assert!(
+            require_witness_key_listed(&config_path, &load_cluster(&config_path), &key)
+                .unwrap_err()
+                .contains("does not list")
+        );
+        std::fs::write(&config_path, text(&key)).unwrap();
+        keygen(Kind::Witness, Some(&key), &config_path).unwrap();
+        // A second run takes the path of the key from the configuration. It keeps the key, and rewrites the
+        // witness file.
         std::fs::write(&key, format!("{}\n", "5a".repeat(KEY_BYTES))).unwrap();
-        keygen(Kind::Witness, None, &config).unwrap();
-        let board = dir.path().join("edge-a.witness.toml");
-        assert_eq!(std::fs::metadata(&board).unwrap().mode() & 0o7777, 0o600);
+        keygen(Kind::Witness, None, &config_path).unwrap();
+        let witness_file = dir.path().join("edge-a.witness.toml");
+        assert_eq!(std::fs::metadata(&witness_file).unwrap().mode() & 0o7777, 0o600);
         let expected =
             include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../witness/daemon/doc/edge-a.toml"));
-        assert_eq!(std::fs::read_to_string(&board).unwrap(), expected);
+        assert_eq!(std::fs::read_to_string(&witness_file).unwrap(), expected);
     }
 
     #[test]
-    fn a_key_that_systemd_holds_is_not_made_a_second_time() {
+    fn no_key_file_is_created_for_a_systemd_credential() {
         let dir = TempDir::new();
-        let config = dir.path().join("cluster.toml");
+        let config_path = dir.path().join("cluster.toml");
         let text = "[cluster]\nname = \"edge-a\"\nkeys = [ { id = 1, file = \"/k\" } ]\n\
              [witness]\nbroker = \"mqtt://b\"\nkeys = [ { id = 1, credential = \"witness.key\" } ]\n\
              [[host]]\nid = 0\nname = \"a\"\nmachine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:7411\"]\n\
              [[host]]\nid = 1\nname = \"b\"\nmachine = \"00000002-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:7412\"]\n";
-        std::fs::write(&config, text).unwrap();
-        let failure = keygen(Kind::Witness, None, &config).unwrap_err();
-        assert!(failure.message.contains("--out /etc/credstore/witness.key"), "{}", failure.message);
+        std::fs::write(&config_path, text).unwrap();
+        let error = keygen(Kind::Witness, None, &config_path).unwrap_err();
+        assert!(error.message.contains("--out /etc/credstore/witness.key"), "{}", error.message);
         assert_eq!(palisade_testing::read_dir(dir.path()).unwrap().count(), 1);
     }
 
-    /// The printed line is pasted into the configuration. With an id that another key has, hosts would no longer hear one another.
+    /// Operators paste the printed line into the configuration, and a duplicate id would break the
+    /// heartbeats.
     #[test]
-    fn a_further_key_comes_last_under_an_id_that_none_has() {
+    fn additional_key_is_appended_with_an_unused_id() {
         let keys = r#"[ { id = 2, file = "/k" }, { id = 7, credential = "old.key" } ]"#;
         let text = format!(
             "[cluster]\nname = \"edge-a\"\nkeys = {keys}\n\
@@ -322,19 +352,22 @@ mod tests {
              [[host]]\nid = 1\nname = \"b\"\nmachine = \"00000002-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:7412\"]\n"
         );
         let cluster = Cluster::parse(&text, "x").unwrap();
-        let said = |kind: Kind, path: &str| advice(kind, Path::new(path), kind.listed(&cluster));
-        let new = said(Kind::Cluster, "/new");
+        let advice_for = |kind: Kind, path: &str| {
+            installation_advice(kind, Path::new(path), kind.configured_keys(&cluster))
+        };
+        let new = advice_for(Kind::Cluster, "/new");
         let line = r#"keys = [ { id = 2, file = "/k" }, { id = 7, credential = "old.key" }, { id = 8, file = "/new" } ]"#;
         assert!(new.contains(line) && new.contains("three rounds"), "{new}");
-        let new = said(Kind::Witness, "/new");
+        let new = advice_for(Kind::Witness, "/new");
         assert!(new.contains(r#"{ id = 1, file = "/v" }, { id = 2, file = "/new" } ]"#), "{new}");
         assert!(new.contains("the witness must get the new list before the hosts"), "{new}");
-        let named = said(Kind::Witness, "/w");
+        let already_listed = advice_for(Kind::Witness, "/w");
         assert!(
-            named.contains("already lists this key under [witness]") && !named.contains("keys = "),
-            "{named}"
+            already_listed.contains("already lists this key under [witness]")
+                && !already_listed.contains("keys = "),
+            "{already_listed}"
         );
-        let first = advice(Kind::Cluster, Path::new("/new"), &[]);
+        let first = installation_advice(Kind::Cluster, Path::new("/new"), &[]);
         assert!(first.contains(r#"keys = [ { id = 1, file = "/new" } ]"#), "{first}");
     }
 }

@@ -1,4 +1,8 @@
-//! `palisade order make`, `sign` and `send`: an operator's remote order.
+//! `palisade order`: signed commands, with which an operator controls a cluster from another machine.
+//!
+//! `make` writes an order to a file and signs it with an ssh key. `sign` adds a second operator's signature.
+//! `send` publishes the file through the cluster's telemetry MQTT broker, and waits for the recipient host to
+//! answer. Each order has a random nonce, so the host executes it at most once however often it is sent.
 
 mod follow;
 
@@ -31,9 +35,10 @@ use crate::plans::RestorePointOption;
 use crate::signature;
 use crate::time::{parse_duration_ms, parse_interval};
 
-/// A broker that takes longer to be noticed is no way for an order.
+/// The MQTT keep-alive interval. Orders are urgent, so a dead connection has to be detected quickly.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// An order that nobody answers is sent again so often: the broker keeps none for an agent that is just being restarted.
+/// An unanswered order is resent at this interval, because the broker does not queue messages for an agent
+/// that is restarting.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Send a signed command from another machine, such as to fence a host. This order reaches the host through the MQTT broker of central
@@ -79,7 +84,7 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct MakeOptions {
-    #[arg(help = format!("The command: {}", known()))]
+    #[arg(help = format!("The command: {}", signable_order_names()))]
     order: String,
     /// The host or workload to apply it to. Leave it out for disarm and arm.
     about: Option<String>,
@@ -120,59 +125,61 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 }
 
 fn make(options: &MakeOptions) -> CommandResult {
-    let MakeOptions { order: name, about, cluster, to, length, choice, question, counts, reason, key, out } =
-        options;
-    let verb = verb(name)?;
-    let length_ms = length.as_deref().map_or(Ok(0), parse_duration_ms)?;
-    let counts = Duration::from_secs(parse_duration_ms(counts)?.div_ceil(1000));
-    if counts > VALIDITY_MAX {
-        let most = VALIDITY_MAX.as_secs() / 60;
-        return Err(CommandError::usage(format!("a command cannot be valid for longer than {most} min")));
+    let kind = parse_order_kind(&options.order)?;
+    let duration_ms = options.length.as_deref().map_or(Ok(0), parse_duration_ms)?;
+    let validity = Duration::from_secs(parse_duration_ms(&options.counts)?.div_ceil(1000));
+    if validity > VALIDITY_MAX {
+        let max_minutes = VALIDITY_MAX.as_secs() / 60;
+        return Err(CommandError::usage(format!(
+            "a command cannot be valid for longer than {max_minutes} min"
+        )));
     }
-    let about = about.clone().unwrap_or_default();
-    let wanted = UnresolvedOrder {
-        kind: verb,
-        subject: about,
+    let requested = UnresolvedOrder {
+        kind,
+        subject: options.about.clone().unwrap_or_default(),
         target_host: String::new(),
-        duration_ms: length_ms,
-        restore_point: choice.restore_point()?,
-        question: *question,
-        reason: reason.clone(),
+        duration_ms,
+        restore_point: options.choice.restore_point()?,
+        question: options.question,
+        reason: options.reason.clone(),
     };
-    let UnresolvedOrder { subject: about, restore_point: at, reason, .. } =
-        wanted.validate().map_err(CommandError::usage)?;
-    let nonce = random()?;
-    let made = truncate_to_seconds(SystemTime::now());
-    let written = SignableOrder {
-        cluster: cluster.clone(),
-        recipient_host: to.clone(),
-        kind: verb,
-        subject: about,
-        duration_ms: length_ms,
-        restore_point: at,
-        question: *question,
+    let UnresolvedOrder { subject, restore_point, reason, .. } =
+        requested.validate().map_err(CommandError::usage)?;
+
+    let nonce = random_hex()?;
+    let created_at = truncate_to_seconds(SystemTime::now());
+    let order = SignableOrder {
+        cluster: options.cluster.clone(),
+        recipient_host: options.to.clone(),
+        kind,
+        subject,
+        duration_ms,
+        restore_point,
+        question: options.question,
         reason,
         nonce,
-        created_at: made,
-        expires_at: made + counts,
+        created_at,
+        expires_at: created_at + validity,
     };
-    let text = written.text();
-    if SignableOrder::parse(&text).as_ref() != Ok(&written) {
+    let text = order.text();
+    // The host sees only the text, so parsing the text must give back the same order.
+    if SignableOrder::parse(&text).as_ref() != Ok(&order) {
         return Err(CommandError::usage(
             "a name is empty or has an invalid character. Check the names of the cluster, the host and the workload",
         ));
     }
-    let signature = signature::sign(key, SIGNATURE_NAMESPACE, &text)?;
+
+    let signature = signature::sign(&options.key, SIGNATURE_NAMESPACE, &text)?;
     let message = format!("{text}{signature}");
-    match out {
+    match &options.out {
         None => print(&message),
         Some(out) => write_new_file(out, message.as_bytes())?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Sixteen random bytes, in hexadecimal digits.
-fn random() -> Result<String, CommandError> {
+/// Returns 16 random bytes in hexadecimal.
+fn random_hex() -> Result<String, CommandError> {
     let mut bytes = [0; 16];
     SystemRandom::new()
         .fill(&mut bytes)
@@ -180,10 +187,11 @@ fn random() -> Result<String, CommandError> {
     Ok(hex::encode(bytes))
 }
 
+/// Appends a signature to an order file.
 fn sign(file: &Path, key: &Path) -> CommandResult {
-    let (message, _) = read(file)?;
+    let (message, _) = read_order_file(file)?;
     let (text, signatures) = split_signatures(&message);
-    // People see the text that they sign.
+    // Show the operator what is being signed.
     eprint!("{text}");
     let signature = signature::sign(key, SIGNATURE_NAMESPACE, text)?;
     if signatures.iter().any(|other| other.trim() == signature.trim()) {
@@ -198,12 +206,13 @@ fn sign(file: &Path, key: &Path) -> CommandResult {
 }
 
 fn send(file: &Path, config: &Path, wait: Duration) -> CommandResult {
-    let (message, written) = read(file)?;
+    let (message, order) = read_order_file(file)?;
     let cluster = load_config(config)?;
-    if cluster.name != written.cluster {
-        let (says, here) = (&written.cluster, &cluster.name);
+    if cluster.name != order.cluster {
+        let order_cluster = &order.cluster;
+        let configured_cluster = &cluster.name;
         return Err(CommandError::usage(format!(
-            "the command is for cluster `{says}`, but {} is the configuration of cluster `{here}`. Use the right configuration with --config",
+            "the command is for cluster `{order_cluster}`, but {} is the configuration of cluster `{configured_cluster}`. Use the right configuration with --config",
             config.display()
         )));
     }
@@ -213,101 +222,118 @@ fn send(file: &Path, config: &Path, wait: Duration) -> CommandResult {
             config.display()
         )));
     };
-    let settings = || -> Result<SessionSettings, CommandError> {
+
+    let session_settings = || -> Result<SessionSettings, CommandError> {
         Ok(SessionSettings {
             broker: telemetry.broker.clone(),
-            // Not by the order: who sends it again must not be thrown out by a session that is still ending.
-            client_id: format!("palisade-{}-order-{}", cluster.name, random()?),
+            // The broker disconnects a client when another one uses the same id. A random id keeps two
+            // sessions for the same order from displacing each other.
+            client_id: format!("palisade-{}-order-{}", cluster.name, random_hex()?),
             credentials: telemetry_credentials(&cluster)?,
             keep_alive: KEEP_ALIVE,
             last_will: None,
             queue_capacity: 4,
         })
     };
-    let (to_send, to_follow) = (settings()?, settings()?);
+    let send_settings = session_settings()?;
+    let follow_settings = session_settings()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| CommandError::failed(error.to_string()))?;
-    let (answers, mut answered) = mpsc::channel(1);
-    let sent = Rc::new(Cell::new(0));
-    let talk = Sending {
-        command: format!("palisade/{}/command", cluster.name),
-        answer: format!("palisade/{}/host/{}/order", cluster.name, written.recipient_host),
-        nonce: written.nonce.clone(),
+
+    let (answer_sender, mut answer_receiver) = mpsc::channel(1);
+    let send_count = Rc::new(Cell::new(0));
+    let handler = OrderSender {
+        command_topic: format!("palisade/{}/command", cluster.name),
+        answer_topic: format!("palisade/{}/host/{}/order", cluster.name, order.recipient_host),
+        nonce: order.nonce.clone(),
         message,
-        sent: sent.clone(),
-        answers,
+        send_count: send_count.clone(),
+        answer_sender,
     };
-    let (session, begun) = (SessionStatus::default(), Instant::now());
-    let (again, outbox) = mpsc::channel(1);
+    let session = SessionStatus::default();
+    let first_sent_at = Instant::now();
+    let (resend_requests, outbox) = mpsc::channel(1);
     let answer = runtime.block_on(async {
-        let repeat = async {
+        let resend_periodically = async {
             loop {
                 tokio::time::sleep(RETRY_DELAY).await;
-                // Full: one is on its way out already.
-                let _ = again.try_send(());
+                // If the channel is full, a resend is already pending.
+                let _ = resend_requests.try_send(());
             }
         };
         tokio::select! {
-            answer = tokio::time::timeout(wait, answered.recv()) => answer.ok().flatten(),
-            () = palisade_broker::run_session(to_send, &session, outbox, talk) => None,
-            () = repeat => None,
+            answer = tokio::time::timeout(wait, answer_receiver.recv()) => answer.ok().flatten(),
+            () = palisade_broker::run_session(send_settings, &session, outbox, handler) => None,
+            () = resend_periodically => None,
         }
     });
+
     match answer {
         Some(OrderAnswer { accepted: true, message, .. }) => {
-            print(&format!("{}: {message}\n", written.recipient_host));
-            runtime.block_on(follow::await_order_completion(&written, to_follow, begun))
+            print(&format!("{}: {message}\n", order.recipient_host));
+            runtime.block_on(follow::await_order_completion(&order, follow_settings, first_sent_at))
         }
         Some(OrderAnswer { message, .. }) => {
-            let twice = if sent.get() > 1 {
+            let duplicate_hint = if send_count.get() > 1 {
                 ". The command was sent more than once, and an earlier copy may have been accepted. Check this with `palisade why` on that host"
             } else {
                 ""
             };
             Err(CommandError::failed(format!(
-                "{} rejected the command: {message}{twice}",
-                written.recipient_host
+                "{} rejected the command: {message}{duplicate_hint}",
+                order.recipient_host
             )))
         }
-        None => Err(CommandError::failed(silence(&written, sent.get() > 0, session.failure(), wait))),
+        None => Err(CommandError::failed(no_answer_message(
+            &order,
+            send_count.get() > 0,
+            session.failure(),
+            wait,
+        ))),
     }
 }
 
-/// The message if no host has answered: whether the order was sent at all.
-fn silence(written: &SignableOrder, sent: bool, trouble: Option<String>, wait: Duration) -> String {
-    let to = &written.recipient_host;
-    match (sent, trouble) {
+/// Explains a missing answer. The operator needs to know whether the host may have received the order.
+fn no_answer_message(
+    order: &SignableOrder,
+    was_sent: bool,
+    connection_error: Option<String>,
+    wait: Duration,
+) -> String {
+    let recipient = &order.recipient_host;
+    match (was_sent, connection_error) {
         (true, None) => format!(
-            "{to} has not answered within {} s. It may be down or not connected to the broker, or its cluster.toml may have no [orders]. \
-             Before you make a new command, check with `palisade why` on {to} that this one was not carried out",
+            "{recipient} has not answered within {} s. It may be down or not connected to the broker, or its cluster.toml may have no [orders]. \
+             Before you make a new command, check with `palisade why` on {recipient} that this one was not carried out",
             wait.as_secs()
         ),
-        (true, Some(trouble)) => {
+        (true, Some(connection_error)) => {
             format!(
-                "the command was sent, then the connection to the MQTT broker failed: {trouble}. {to} may have received the command. Check this with `palisade why` on {to}"
+                "the command was sent, then the connection to the MQTT broker failed: {connection_error}. {recipient} may have received the command. Check this with `palisade why` on {recipient}"
             )
         }
-        (false, trouble) => {
+        (false, connection_error) => {
             format!(
                 "the command was not sent: {}",
-                trouble.unwrap_or_else(|| "the MQTT broker is unreachable".to_owned())
+                connection_error.unwrap_or_else(|| "the MQTT broker is unreachable".to_owned())
             )
         }
     }
 }
 
-fn read(file: &Path) -> Result<(String, SignableOrder), CommandError> {
-    let failed = |what: String| CommandError::failed(format!("{}: {what}", file.display()));
+/// Returns the content of an order file, including the signatures, and the parsed order.
+fn read_order_file(file: &Path) -> Result<(String, SignableOrder), CommandError> {
+    let failed = |error: String| CommandError::failed(format!("{}: {error}", file.display()));
     let message = fs::read_to_string(file).map_err(|error| failed(error.to_string()))?;
     let (text, _) = split_signatures(&message);
-    let written = SignableOrder::parse(text).map_err(|line| {
+    let order = SignableOrder::parse(text).map_err(|line| {
         failed(format!("not a valid command: line {line} is wrong. Make one with `palisade order make`"))
     })?;
-    Ok((message, written))
+    Ok((message, order))
 }
 
 /// The names of the orders that can be signed.
-fn known() -> String {
+fn signable_order_names() -> String {
     OrderKind::available_from(OrderAccess::Broker)
         .iter()
         .map(|(name, _)| *name)
@@ -315,32 +341,36 @@ fn known() -> String {
         .join(", ")
 }
 
-fn verb(name: &str) -> Result<OrderKind, CommandError> {
-    let found = OrderKind::available_from(OrderAccess::Broker).into_iter().find(|(known, _)| *known == name);
-    found.map(|(_, verb)| verb).ok_or_else(|| {
+fn parse_order_kind(name: &str) -> Result<OrderKind, CommandError> {
+    let found =
+        OrderKind::available_from(OrderAccess::Broker).into_iter().find(|(kind_name, _)| *kind_name == name);
+    found.map(|(_, kind)| kind).ok_or_else(|| {
         CommandError::usage(format!(
             "`{name}` cannot be sent as a signed command. Valid commands: {}",
-            known()
+            signable_order_names()
         ))
     })
 }
 
-/// One order on its way, and its answer.
-struct Sending {
-    command: String,
-    answer: String,
+/// An MQTT session that publishes one order and receives the answer to it.
+struct OrderSender {
+    command_topic: String,
+    answer_topic: String,
+    /// Identifies the answer that belongs to this order.
     nonce: String,
+    /// The text of the order, followed by its signatures.
     message: String,
-    /// How often it has gone out. SAFE-7: its host takes it once at most.
-    sent: Rc<Cell<u32>>,
-    answers: mpsc::Sender<OrderAnswer>,
+    /// How often the order has been published. SAFE-7: the host accepts an order at most once, so resending
+    /// is safe.
+    send_count: Rc<Cell<u32>>,
+    answer_sender: mpsc::Sender<OrderAnswer>,
 }
 
-impl SessionHandler for Sending {
+impl SessionHandler for OrderSender {
     type Outgoing = ();
 
     fn topic(&self) -> Option<&str> {
-        Some(&self.answer)
+        Some(&self.answer_topic)
     }
 
     fn on_connected(&mut self, client: &AsyncClient) {
@@ -348,8 +378,8 @@ impl SessionHandler for Sending {
     }
 
     fn publish(&mut self, (): (), client: &AsyncClient) {
-        if client.try_publish(&*self.command, QoS::AtLeastOnce, false, self.message.clone()).is_ok() {
-            self.sent.set(self.sent.get() + 1);
+        if client.try_publish(&*self.command_topic, QoS::AtLeastOnce, false, self.message.clone()).is_ok() {
+            self.send_count.set(self.send_count.get() + 1);
         }
     }
 
@@ -357,7 +387,7 @@ impl SessionHandler for Sending {
         if let Ok(answer) = serde_json::from_slice::<OrderAnswer>(&publish.payload)
             && answer.nonce == self.nonce
         {
-            drop(self.answers.try_send(answer));
+            drop(self.answer_sender.try_send(answer));
         }
     }
 }
@@ -389,32 +419,40 @@ mod tests {
 
     #[test]
     #[ignore = "needs openssh-client"]
-    fn an_order_is_made_and_signed_by_two() {
+    fn order_can_be_signed_by_two_operators() {
         let dir = TempDir::new();
         for name in ["anna", "bert"] {
             keys::generate_key(&dir, name, "ed25519");
         }
         let file = dir.path().join("order");
         make(&options(&dir, "maintenance-on", Some("h1"), Some("2h"))).unwrap();
-        let (message, written) = read(&file).unwrap();
+        let (message, signed_order) = read_order_file(&file).unwrap();
         assert_eq!(
-            (written.kind, written.duration_ms, written.subject.as_str()),
+            (signed_order.kind, signed_order.duration_ms, signed_order.subject.as_str()),
             (OrderKind::MaintenanceOn, 7_200_000, "h1")
         );
         assert_eq!(split_signatures(&message).1.len(), 1);
-        let again = make(&options(&dir, "arm", None, None)).unwrap_err();
-        assert!(again.message.contains("Choose another file name"), "never over another: {}", again.message);
+        let overwrite_error = make(&options(&dir, "arm", None, None)).unwrap_err();
+        assert!(
+            overwrite_error.message.contains("Choose another file name"),
+            "never over another: {}",
+            overwrite_error.message
+        );
         sign(&file, &dir.path().join("bert")).unwrap();
-        let twice = sign(&file, &dir.path().join("bert")).unwrap_err();
-        assert!(twice.message.contains("has already signed the command"), "{}", twice.message);
-        let (message, same) = read(&file).unwrap();
-        assert!(same == written && split_signatures(&message).1.len() == 2);
+        let duplicate_error = sign(&file, &dir.path().join("bert")).unwrap_err();
+        assert!(
+            duplicate_error.message.contains("has already signed the command"),
+            "{}",
+            duplicate_error.message
+        );
+        let (message, reread_order) = read_order_file(&file).unwrap();
+        assert!(reread_order == signed_order && split_signatures(&message).1.len() == 2);
     }
 
     #[test]
-    fn what_makes_no_order_is_a_mistake_of_usage() {
+    fn invalid_order_is_a_usage_error() {
         let dir = TempDir::new();
-        for (order, about, length, says) in [
+        for (order, about, length, expected) in [
             ("confirm", Some("h1"), None, "cannot be sent as a signed command"),
             ("fence", None, None, "the name of the host, site, workload, backup or plan must be"),
             ("fence", Some("h1"), Some("1h"), "does not accept a length of time"),
@@ -422,33 +460,29 @@ mod tests {
             ("disarm", None, Some("soon"), "not a valid length of time"),
             ("arm", Some("h1"), None, "leave out the name"),
         ] {
-            let failure = make(&options(&dir, order, about, length)).unwrap_err();
-            assert!(
-                failure.exit_status == 2 && failure.message.contains(says),
-                "{order}: {}",
-                failure.message
-            );
+            let error = make(&options(&dir, order, about, length)).unwrap_err();
+            assert!(error.exit_status == 2 && error.message.contains(expected), "{order}: {}", error.message);
         }
-        let long = MakeOptions { counts: "11min".to_owned(), ..options(&dir, "arm", None, None) };
-        assert!(make(&long).unwrap_err().message.contains("longer than 10 min"));
-        let nobody = MakeOptions { to: String::new(), ..options(&dir, "arm", None, None) };
-        assert!(make(&nobody).unwrap_err().message.contains("a name is empty"));
+        let valid_too_long = MakeOptions { counts: "11min".to_owned(), ..options(&dir, "arm", None, None) };
+        assert!(make(&valid_too_long).unwrap_err().message.contains("longer than 10 min"));
+        let no_recipient = MakeOptions { to: String::new(), ..options(&dir, "arm", None, None) };
+        assert!(make(&no_recipient).unwrap_err().message.contains("a name is empty"));
     }
 
-    /// As an agent does that is being restarted when the order first comes.
-    fn answers_the_second(port: u16, listens: std::sync::mpsc::Sender<()>) {
+    /// Simulates an agent that misses the first delivery of an order, for example during a restart.
+    fn answer_second_delivery(port: u16, subscribed_sender: std::sync::mpsc::Sender<()>) {
         let options = rumqttc::MqttOptions::new("h0", "127.0.0.1", port);
         let (client, mut events) = rumqttc::Client::new(options, 8);
-        let mut heard = 0;
+        let mut delivery_count = 0;
         for event in events.iter() {
             match event {
                 Ok(Event::Incoming(Packet::ConnAck(_))) => {
                     client.subscribe("palisade/edge-7/command", QoS::AtMostOnce).unwrap();
                 }
-                Ok(Event::Incoming(Packet::SubAck(_))) => listens.send(()).unwrap(),
+                Ok(Event::Incoming(Packet::SubAck(_))) => subscribed_sender.send(()).unwrap(),
                 Ok(Event::Incoming(Packet::Publish(publish))) => {
-                    heard += 1;
-                    if heard == 2 {
+                    delivery_count += 1;
+                    if delivery_count == 2 {
                         let message = String::from_utf8(publish.payload.to_vec()).unwrap();
                         let nonce = SignableOrder::parse(split_signatures(&message).0).unwrap().nonce;
                         let message = "it is done".to_owned();
@@ -461,7 +495,7 @@ mod tests {
                     }
                 }
                 Ok(Event::Outgoing(Outgoing::Disconnect)) => return,
-                // An error: the broker does not listen yet.
+                // Errors occur until the broker has started listening.
                 Ok(_) | Err(_) => {}
             }
         }
@@ -469,38 +503,42 @@ mod tests {
 
     #[test]
     #[ignore = "needs mosquitto"]
-    fn an_order_that_nobody_answers_is_sent_again() {
-        let (dir, broker) = (TempDir::new(), TestBroker::start(None));
+    fn unanswered_order_is_resent() {
+        let dir = TempDir::new();
+        let broker = TestBroker::start(None);
         let key = keys::generate_key(&dir, "anna", "ed25519");
-        let (file, config) = (dir.path().join("order"), dir.path().join("cluster.toml"));
+        let file = dir.path().join("order");
+        let config = dir.path().join("cluster.toml");
         make(&options(&dir, "fence", Some("h1"), None)).unwrap();
         let telemetry = format!("[telemetry]\nbroker = \"mqtt://127.0.0.1:{}\"\n", broker.port);
         fs::write(&config, keys::config_with_operators(&[("anna", &key)]) + &telemetry).unwrap();
-        let (port, (listens, listening)) = (broker.port, std::sync::mpsc::channel());
-        let agent = std::thread::spawn(move || answers_the_second(port, listens));
-        listening.recv_timeout(Duration::from_secs(30)).unwrap();
+        let port = broker.port;
+        let (subscribed_sender, subscribed) = std::sync::mpsc::channel();
+        let agent = std::thread::spawn(move || answer_second_delivery(port, subscribed_sender));
+        subscribed.recv_timeout(Duration::from_secs(30)).unwrap();
         assert!(send(&file, &config, Duration::from_secs(30)).is_ok());
         agent.join().unwrap();
     }
 
-    /// A broker that does not answer, and one's own configuration.
+    /// Covers a configuration without a broker, an unreachable broker, and an invalid order file.
     #[test]
     #[ignore = "needs openssh-client"]
-    fn an_order_that_does_not_go_out_is_said_to_be_none() {
+    fn send_reports_why_an_order_was_not_sent() {
         let dir = TempDir::new();
         let key = keys::generate_key(&dir, "anna", "ed25519");
         make(&options(&dir, "fence", Some("h1"), None)).unwrap();
-        let (file, config) = (dir.path().join("order"), dir.path().join("cluster.toml"));
+        let file = dir.path().join("order");
+        let config = dir.path().join("cluster.toml");
         let wait = Duration::from_millis(300);
         fs::write(&config, keys::config_with_operators(&[("anna", &key)])).unwrap();
-        let failure = send(&file, &config, wait).unwrap_err();
-        assert!(failure.message.contains("has no [telemetry] broker"), "{}", failure.message);
+        let error = send(&file, &config, wait).unwrap_err();
+        assert!(error.message.contains("has no [telemetry] broker"), "{}", error.message);
         let broker = "[telemetry]\nbroker = \"mqtt://127.0.0.1:1\"\n";
         fs::write(&config, keys::config_with_operators(&[("anna", &key)]) + broker).unwrap();
-        let failure = send(&file, &config, wait).unwrap_err();
-        assert!(failure.message.starts_with("the command was not sent: "), "{}", failure.message);
+        let error = send(&file, &config, wait).unwrap_err();
+        assert!(error.message.starts_with("the command was not sent: "), "{}", error.message);
         fs::write(&file, "fence h1, please").unwrap();
-        let failure = send(&file, &config, wait).unwrap_err();
-        assert!(failure.message.contains("line 1 is wrong"), "{}", failure.message);
+        let error = send(&file, &config, wait).unwrap_err();
+        assert!(error.message.contains("line 1 is wrong"), "{}", error.message);
     }
 }

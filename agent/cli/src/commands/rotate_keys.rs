@@ -1,7 +1,14 @@
-//! `palisade rotate-keys`: the three rounds of a change of keys.
+//! `palisade rotate-keys`: replaces the cluster key and the witness key without stopping the cluster.
 //!
-//! Hosts encrypt with the first key of a list, and decrypt with all. So the hosts of two successive rounds understand each other, and the
-//! list alone tells which round is next.
+//! A host encrypts with the first key of its list, and decrypts with any listed key. The rotation takes three
+//! rounds, each of which pushes a new list to all hosts:
+//!
+//! 1. `[old, new]`: every host learns the new key.
+//! 2. `[new, old]`: every host starts to encrypt with the new key.
+//! 3. `[new]`: the old key is dropped.
+//!
+//! Hosts that are one round apart can still talk to each other. The current list shows which round is next,
+//! so an interrupted rotation can be resumed.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -30,35 +37,50 @@ pub(crate) struct Options {
     witness: Option<String>,
 }
 
-/// A list of keys: the id and the file of each.
-type Keys = Vec<(u8, PathBuf)>;
+/// The id and the file of each key, in the order of the configuration.
+type KeyList = Vec<(u8, PathBuf)>;
+
+/// The remaining work to rotate one list of keys.
+struct Rotation {
+    /// The lists to push, in order.
+    rounds: Vec<KeyList>,
+    /// Where to generate the new key. `None` if an interrupted rotation has already generated it.
+    key_file_to_create: Option<PathBuf>,
+}
 
 pub(crate) fn run(options: &Options) -> CommandResult {
     let reason = check_reason(&options.reason).map_err(CommandError::usage)?;
-    let mut now = load_config_with_text()?;
-    let (hosts, board) = witness_host::connect_all(now.cluster(), options.witness.as_deref())?;
-    let witness = now.cluster().witness.as_ref().map(|witness| ("witness", files(&witness.keys)));
-    for (table, keys) in [("cluster", files(&now.cluster().keys))].into_iter().chain(witness) {
-        let keys = keys?;
-        let (rounds, new) = rounds(&keys, table).map_err(CommandError::usage)?;
-        if let Some(path) = new {
+    let mut config = load_config_with_text()?;
+    let (hosts, witness_machine) = witness_host::connect_all(config.cluster(), options.witness.as_deref())?;
+    let witness_keys = config.cluster().witness.as_ref().map(|witness| ("witness", key_files(&witness.keys)));
+    for (table, old_keys) in [("cluster", key_files(&config.cluster().keys))].into_iter().chain(witness_keys)
+    {
+        let old_keys = old_keys?;
+        let Rotation { rounds, key_file_to_create } =
+            plan_rotation(&old_keys, table).map_err(CommandError::usage)?;
+        if let Some(path) = key_file_to_create {
             keys::rename_existing_file(&path)?;
             keys::create_key_file(&path).map_err(|error| io_error(path.display(), &error))?;
         }
+
         for round in &rounds {
-            now = with_keys(&now, table, round)?;
-            if let Some(board) = board.as_ref().filter(|_| table == "witness") {
+            config = config_with_keys(&config, table, round)?;
+            if table == "witness"
+                && let Some(witness_machine) = &witness_machine
+            {
                 // The witness has to know a key before a host uses it.
-                witness_host::install_on_witness(&hosts, board, now.cluster())?;
+                witness_host::install_on_witness(&hosts, witness_machine, config.cluster())?;
             }
-            push(&hosts, now.cluster(), now.text().as_bytes(), Some(&reason), true)?;
+            push(&hosts, config.cluster(), config.text().as_bytes(), Some(&reason), true)?;
         }
-        let mut rest = ", and the previous one is deleted";
-        for (_, path) in keys.iter().filter(|key| rounds.last().is_some_and(|last| !last.contains(key))) {
+
+        // Each host deletes an old key file only if its content has the expected digest.
+        let mut deletion_note = ", and the previous one is deleted";
+        for (_, path) in old_keys.iter().filter(|key| rounds.last().is_some_and(|last| !last.contains(key))) {
             let key = Zeroizing::new(std::fs::read(path).map_err(|error| io_error(path.display(), &error))?);
             let removed = hosts.ask_all(&remote_tasks::remove_key(path, digest(&SHA256, &key).as_ref()))?;
             for (host, _) in hosts.all().iter().zip(removed).filter(|(_, is_removed)| !is_removed) {
-                rest = "";
+                deletion_note = "";
                 print(&format!(
                     "note: {}: {} is not the previous key, so it stays\n",
                     host.name,
@@ -66,8 +88,9 @@ pub(crate) fn run(options: &Options) -> CommandResult {
                 ));
             }
         }
-        print(&format!("the {table} key was changed{rest}\n"));
+        print(&format!("the {table} key was changed{deletion_note}\n"));
     }
+
     outdated_hosts::report_absent_hosts(&hosts);
     if !hosts.absent_hosts().is_empty() {
         print(
@@ -77,7 +100,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-fn files(keys: &[KeyRef]) -> Result<Keys, CommandError> {
+fn key_files(keys: &[KeyRef]) -> Result<KeyList, CommandError> {
     let file = |key: &KeyRef| match &key.secret {
         SecretRef::File(path) => Ok((key.id, path.clone())),
         SecretRef::SystemdCredential(name) => Err(CommandError::usage(format!(
@@ -88,32 +111,45 @@ fn files(keys: &[KeyRef]) -> Result<Keys, CommandError> {
     keys.iter().map(file).collect()
 }
 
-/// The lists that the hosts get one after the other, and the file of a key that has to be made first. Several keys mean that a change is
-/// under way, whose last round some hosts may lack.
-fn rounds(keys: &Keys, table: &str) -> Result<(Vec<Keys>, Option<PathBuf>), String> {
-    let (id, newest) = keys.iter().max().cloned().ok_or("the list of keys is empty")?;
-    let (mut rounds, new, made) = if keys.len() > 1 {
-        (vec![keys.clone()], (id, newest), None)
+/// Plans the rotation of the keys in the TOML table `table`.
+///
+/// Several current keys mean that an earlier rotation was interrupted. The current list is then pushed again,
+/// because some hosts may not have received it.
+fn plan_rotation(keys: &KeyList, table: &str) -> Result<Rotation, String> {
+    let (newest_id, newest_path) = keys.iter().max().cloned().ok_or("the list of keys is empty")?;
+
+    let mut first_round = keys.clone();
+    let mut key_file_to_create = None;
+    let new_key = if keys.len() > 1 {
+        (newest_id, newest_path)
     } else {
-        let id = id.checked_add(1).ok_or(
+        let id = newest_id.checked_add(1).ok_or(
             "the key has the id 255, which is the last one. Change it by hand to a key with the id 1",
         )?;
         let path = Path::new(CONFIG_PATH).with_file_name(format!("{table}-{id}.key"));
-        if path == newest {
+        if path == newest_path {
             return Err(format!(
                 "{} is the name of the next key, but the present key has it. Rename the file",
                 path.display()
             ));
         }
-        (vec![[keys.clone(), vec![(id, path.clone())]].concat()], (id, path.clone()), Some(path))
+        first_round.push((id, path.clone()));
+        key_file_to_create = Some(path.clone());
+        (id, path)
     };
-    rounds.push([&new].into_iter().chain(keys.iter().filter(|key| **key != new)).cloned().collect());
-    rounds.push(vec![new]);
+
+    let old_keys = keys.iter().filter(|key| **key != new_key);
+    let second_round = [&new_key].into_iter().chain(old_keys).cloned().collect();
+    let mut rounds = vec![first_round, second_round, vec![new_key]];
     rounds.dedup();
-    Ok((rounds, made))
+    Ok(Rotation { rounds, key_file_to_create })
 }
 
-fn with_keys(before: &ConfigWithText, table: &str, keys: &Keys) -> Result<ConfigWithText, CommandError> {
+fn config_with_keys(
+    before: &ConfigWithText,
+    table: &str,
+    keys: &KeyList,
+) -> Result<ConfigWithText, CommandError> {
     let advice = "Change the keys by hand, as /usr/share/doc/palisade/manual/how-to/change-keys.md describes";
     let entries: Vec<String> = keys
         .iter()
@@ -128,19 +164,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interrupted_change_goes_on_with_the_round_that_some_hosts_may_lack() {
-        for (ids, expected, makes) in [
+    fn interrupted_rotation_repeats_its_current_round() {
+        for (ids, expected, creates_key) in [
             (&[1][..], &[&[1, 2][..], &[2, 1], &[2]][..], true),
             (&[1, 2], &[&[1, 2], &[2, 1], &[2]], false),
             (&[2, 1], &[&[2, 1], &[2]], false),
         ] {
             let keys = ids.iter().map(|id| (*id, PathBuf::from(format!("/k{id}")))).collect();
-            let (rounds, made) = rounds(&keys, "cluster").unwrap();
+            let Rotation { rounds, key_file_to_create } = plan_rotation(&keys, "cluster").unwrap();
             let rounds: Vec<Vec<u8>> =
                 rounds.iter().map(|round| round.iter().map(|(id, _)| *id).collect()).collect();
             assert_eq!(
-                (rounds, made.is_some()),
-                (expected.iter().map(|round| round.to_vec()).collect(), makes)
+                (rounds, key_file_to_create.is_some()),
+                (expected.iter().map(|round| round.to_vec()).collect(), creates_key)
             );
         }
     }

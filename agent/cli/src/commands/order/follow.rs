@@ -1,4 +1,7 @@
-//! Follows a signed `fence` or `unfence` by the states that its host publishes.
+//! Waits for the result of a signed `fence` or `unfence` order.
+//!
+//! A host answers as soon as it has accepted an order, before any power is switched. To learn the outcome,
+//! this module subscribes to the status that the host publishes through the MQTT broker.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -13,49 +16,60 @@ use tokio::sync::{mpsc, watch};
 
 use crate::command::{CommandError, CommandResult, print};
 
-/// A host publishes its state every 10 s. After this time, the account may not read it, or the host does not report the order.
-const UNREPORTED: Duration = Duration::from_secs(25);
+/// How long to wait for a status that mentions the order. A host publishes its status every 10 s. If none
+/// arrives in this time, either our broker account may not read the status, or the host does not report the
+/// order.
+const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// `sent`: when the order was first sent.
+/// Waits until an accepted order has succeeded or failed, and returns at once for orders other than `fence`
+/// and `unfence`. `sent_at` is the time at which the order was first sent.
 pub(super) async fn await_order_completion(
-    written: &SignableOrder,
+    order: &SignableOrder,
     settings: SessionSettings,
-    sent: Instant,
+    sent_at: Instant,
 ) -> CommandResult {
-    let order = AcceptedFenceOrder::new(&written.subject, None);
-    let effect = match () {
-        () if written.kind == OrderKind::Fence => OrderEffect::Fenced(order),
-        () if written.kind == OrderKind::Unfence => OrderEffect::PoweredOn(order),
-        () => return Ok(ExitCode::SUCCESS),
+    let fence_order = AcceptedFenceOrder::new(&order.subject, None);
+    let effect = if order.kind == OrderKind::Fence {
+        OrderEffect::Fenced(fence_order)
+    } else if order.kind == OrderKind::Unfence {
+        OrderEffect::PoweredOn(fence_order)
+    } else {
+        return Ok(ExitCode::SUCCESS);
     };
-    let (newest, states) = watch::channel(None);
-    let talk = States {
-        topic: format!("palisade/{}/host/{}/state", written.cluster, written.recipient_host),
-        newest,
+
+    let (latest_status, statuses) = watch::channel(None);
+    let handler = StatusSubscriber {
+        topic: format!("palisade/{}/host/{}/state", order.cluster, order.recipient_host),
+        latest_status,
     };
-    let (session, (_silent, outbox)) = (SessionStatus::default(), mpsc::channel(1));
-    let ended = tokio::select! {
-        ended = result(effect, states, sent) => ended,
-        () = palisade_broker::run_session(settings, &session, outbox, talk) => None,
+    let session = SessionStatus::default();
+    // Nothing is published. The sender only keeps the channel open for the session.
+    let (_outbox_sender, outbox) = mpsc::channel(1);
+    let outcome = tokio::select! {
+        outcome = await_effect(effect, statuses, sent_at) => outcome,
+        () = palisade_broker::run_session(settings, &session, outbox, handler) => None,
     };
-    ended.unwrap_or_else(|| {
-        let SignableOrder { recipient_host: to, subject: about, .. } = written;
-        eprintln!("warning: the result is unknown, because the broker has no state of {to} that shows it. Run `palisade why {about}` on {to}");
+    outcome.unwrap_or_else(|| {
+        let SignableOrder { recipient_host, subject, .. } = order;
+        eprintln!("warning: the result is unknown, because the broker has no state of {recipient_host} that shows it. Run `palisade why {subject}` on {recipient_host}");
         Ok(ExitCode::SUCCESS)
     })
 }
 
-/// `None`: no state has ever shown the order.
-async fn result(
+/// Follows the published statuses until the order has ended or timed out. Returns `None` if no status ever
+/// mentioned the order.
+async fn await_effect(
     mut effect: OrderEffect<'_>,
-    mut states: watch::Receiver<Option<Status>>,
-    sent: Instant,
+    mut statuses: watch::Receiver<Option<Status>>,
+    sent_at: Instant,
 ) -> Option<CommandResult> {
-    let accepted = tokio::time::Instant::now();
+    let accepted_at = tokio::time::Instant::now();
     let mut pending = None;
     loop {
-        let limit = if pending.is_some() { EFFECT_TIMEOUT } else { UNREPORTED };
-        if !matches!(tokio::time::timeout_at(accepted + limit, states.changed()).await, Ok(Ok(()))) {
+        let timeout = if pending.is_some() { EFFECT_TIMEOUT } else { FIRST_REPORT_TIMEOUT };
+        let has_new_status =
+            matches!(tokio::time::timeout_at(accepted_at + timeout, statuses.changed()).await, Ok(Ok(())));
+        if !has_new_status {
             let minutes = EFFECT_TIMEOUT.as_secs() / 60;
             return pending.map(|state| {
                 Err(CommandError::failed(format!(
@@ -63,33 +77,32 @@ async fn result(
                 )))
             });
         }
-        effect.set_age(sent.elapsed());
-        let status = states.borrow_and_update().clone();
-        let Some(status) =
-            status.filter(|status| effect.fence_order().is_some_and(|order| order.is_handled_by(status)))
-        else {
+        effect.set_age(sent_at.elapsed());
+        let Some(status) = statuses.borrow_and_update().clone() else { continue };
+        if !effect.fence_order().is_some_and(|order| order.is_handled_by(&status)) {
             continue;
-        };
+        }
         match effect.progress(&status) {
-            EffectProgress::Done(done) => {
-                print(&format!("{done}\n"));
+            EffectProgress::Done(message) => {
+                print(&format!("{message}\n"));
                 return Some(Ok(ExitCode::SUCCESS));
             }
-            EffectProgress::Failed(why) => return Some(Err(CommandError::failed(why))),
+            EffectProgress::Failed(error) => return Some(Err(CommandError::failed(error))),
             EffectProgress::Pending(state) | EffectProgress::Stuck(state) => pending = Some(state),
         }
     }
 }
 
-struct States {
+/// An MQTT session that receives the statuses of one host.
+struct StatusSubscriber {
     topic: String,
-    newest: watch::Sender<Option<Status>>,
+    latest_status: watch::Sender<Option<Status>>,
 }
 
-impl SessionHandler for States {
+impl SessionHandler for StatusSubscriber {
     type Outgoing = ();
 
-    /// As much as an agent publishes.
+    /// Accept the largest message that an agent publishes.
     const MAX_RECEIVED_BYTES: usize = palisade_broker::MAX_SENT_BYTES;
 
     fn topic(&self) -> Option<&str> {
@@ -100,8 +113,8 @@ impl SessionHandler for States {
 
     fn publish(&mut self, (): (), _: &AsyncClient) {}
 
-    /// A last will is not a status.
+    /// Stores `None` for a message that is not a status, such as the agent's MQTT last will.
     fn on_message(&mut self, publish: Publish) {
-        self.newest.send_replace(serde_json::from_slice(&publish.payload).ok());
+        self.latest_status.send_replace(serde_json::from_slice(&publish.payload).ok());
     }
 }
