@@ -1,7 +1,10 @@
-//! `palisade replay`: what was recorded, fed to the engine of this program again.
+//! `palisade replay`: feeds an agent's recorded inputs to this program's decision engine, and compares the
+//! decisions.
 //!
-//! Prints the time line of decisions as `why` does, and whether they are those recorded, or the first at which they part. A difference
-//! in a recording of an earlier release is not a failure, because the rules may have changed since.
+//! Each agent records all inputs of its engine in files called *segments*. The engine is deterministic, so a
+//! replay must reproduce the recorded decisions. The command prints the timeline, and the first difference if
+//! there is one. A difference in a recording from an earlier release is not a failure, because the rules may
+//! have changed since then. With `--set`, the command shows what other timing settings would have decided.
 
 mod output;
 mod segments;
@@ -42,35 +45,44 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let set: Result<Vec<TimingOverride>, String> =
+    let overrides: Result<Vec<TimingOverride>, String> =
         options.set.iter().map(|text| TimingOverride::parse(text)).collect();
-    let set = set.map_err(CommandError::usage)?;
-    let found = segments::find_replay_inputs(&options.from)?;
-    let (mut inputs, mut decisions, mut well) = (0, 0, true);
+    let overrides = overrides.map_err(CommandError::usage)?;
+    let inputs = segments::find_replay_inputs(&options.from)?;
+
+    let mut input_count = 0;
+    let mut decision_count = 0;
+    let mut all_acceptable = true;
     let mut earlier_versions = BTreeSet::new();
-    for path in &found.event {
-        let told = match replay_segment(path, &set, &found.records) {
-            Ok(told) => told,
-            Err(failure) if found.event.len() == 1 => return Err(failure),
-            Err(failure) => {
-                // Those of an older version say nothing about the others.
-                well = false;
-                eprintln!("palisade: {}", failure.message);
+    for path in &inputs.segments {
+        let result = match replay_segment(path, &overrides, &inputs.records) {
+            Ok(result) => result,
+            Err(error) if inputs.segments.len() == 1 => return Err(error),
+            Err(error) => {
+                // This segment may be too old to read, while the remaining ones can still be replayed.
+                all_acceptable = false;
+                eprintln!("palisade: {}", error.message);
                 continue;
             }
         };
-        print(&if options.json { output::format_json(&told) } else { output::format_text(&told, &set) });
-        inputs += told.input_count;
-        decisions += told.decisions();
-        well &= told.is_acceptable();
-        if told.differs_from_earlier_release() {
-            earlier_versions.insert(told.head.program_version);
+        print(&if options.json {
+            output::format_json(&result)
+        } else {
+            output::format_text(&result, &overrides)
+        });
+        input_count += result.input_count;
+        decision_count += result.decision_count();
+        all_acceptable &= result.is_acceptable();
+        if result.differs_from_earlier_release() {
+            earlier_versions.insert(result.head.program_version);
         }
     }
-    if !options.json && set.is_empty() && well {
-        print(&output::summary(inputs, decisions, &earlier_versions));
+
+    let is_what_if = !overrides.is_empty();
+    if !options.json && !is_what_if && all_acceptable {
+        print(&output::summary(input_count, decision_count, &earlier_versions));
     }
-    Ok(if well || !set.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if all_acceptable || is_what_if { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// The result of replaying one segment.
@@ -80,20 +92,27 @@ struct SegmentResult {
     input_count: u64,
     timeline: ReplayedDecisions,
     divergence: Option<replay::ReplayDivergence>,
-    /// A decision that the journal should hold after this record, and does not.
-    missing_journal_decision: Option<(u64, TimedDecision)>,
+    /// The first decision that the audit log lacks, if the replay was compared with an audit log.
+    missing_journal_decision: Option<MissingDecision>,
     ending: SegmentEnding,
 }
 
+/// A decision that should be in the audit log, but is not.
+struct MissingDecision {
+    /// The number of the record that the decision should follow.
+    after_record: u64,
+    decision: TimedDecision,
+}
+
 enum ReplayedDecisions {
-    /// Replayed as recorded.
+    /// The decisions with the recorded settings.
     AsRecorded(Vec<TimedDecision>),
-    /// Beside what other settings would have decided.
+    /// The recorded decisions, merged with those that the `--set` overrides would have produced.
     WhatIf(Vec<replay::ComparedDecision>),
 }
 
 impl SegmentResult {
-    fn decisions(&self) -> usize {
+    fn decision_count(&self) -> usize {
         match &self.timeline {
             ReplayedDecisions::AsRecorded(decisions) => decisions.len(),
             ReplayedDecisions::WhatIf(lines) => lines.len(),
@@ -124,63 +143,77 @@ impl SegmentResult {
 
 fn replay_segment(
     path: &Path,
-    set: &[TimingOverride],
+    overrides: &[TimingOverride],
     records: &[JournalRecord],
 ) -> Result<SegmentResult, CommandError> {
     let failed = |error: &dyn std::fmt::Display| CommandError::failed(format!("{}: {error}", path.display()));
     let mut segment = SegmentReader::open(path).map_err(|error| failed(&error))?;
     let head = segment.head().clone();
-    let was = segment.restore_engine(segment.config()).map_err(|error| failed(&error))?;
-    // The audit log of an earlier release is compared with the recorded decisions, because that release had other alarms and other words.
+    let recorded_engine = segment.restore_engine(segment.config()).map_err(|error| failed(&error))?;
+
     let mut recorded = Vec::new();
-    let (inputs, came, parting) = if set.is_empty() {
+    let (input_count, timeline, divergence) = if overrides.is_empty() {
         let steps = segment.by_ref().inspect(|step| recorded.extend(step.recorded_decisions()));
-        let replayed = replay::replay(was, steps);
+        let replayed = replay::replay(recorded_engine, steps);
         (replayed.input_count, ReplayedDecisions::AsRecorded(replayed.decisions), replayed.divergence)
     } else {
-        let written =
-            segment.config().with_overrides(set).map_err(|error| CommandError::usage(error.to_string()))?;
-        let would = segment.restore_engine(&written).map_err(|error| failed(&error))?;
-        let told = replay::replay_what_if(was, would, set, &mut segment)
+        let what_if_config = segment
+            .config()
+            .with_overrides(overrides)
             .map_err(|error| CommandError::usage(error.to_string()))?;
-        (told.input_count, ReplayedDecisions::WhatIf(told.decisions), told.divergence)
+        let what_if_engine = segment.restore_engine(&what_if_config).map_err(|error| failed(&error))?;
+        let comparison = replay::replay_what_if(recorded_engine, what_if_engine, overrides, &mut segment)
+            .map_err(|error| CommandError::usage(error.to_string()))?;
+        (comparison.input_count, ReplayedDecisions::WhatIf(comparison.decisions), comparison.divergence)
     };
-    let not_in_journal = match &came {
+
+    // An earlier release raised other alarms and worded its records differently. Its audit log is therefore
+    // compared with the recorded decisions instead of the replayed ones.
+    let missing_journal_decision = match &timeline {
         ReplayedDecisions::AsRecorded(_) if head.is_from_earlier_release() => {
-            missing(&recorded, &head.incarnation, records)
+            find_missing_decision(&recorded, &head.incarnation, records)
         }
-        ReplayedDecisions::AsRecorded(decisions) => missing(decisions, &head.incarnation, records),
+        ReplayedDecisions::AsRecorded(decisions) => {
+            find_missing_decision(decisions, &head.incarnation, records)
+        }
         ReplayedDecisions::WhatIf(_) => None,
     };
+
     let ending = segment.ending();
     Ok(SegmentResult {
         path: path.display().to_string(),
         head,
-        input_count: inputs,
-        timeline: came,
-        divergence: parting,
-        missing_journal_decision: not_in_journal,
+        input_count,
+        timeline,
+        divergence,
+        missing_journal_decision,
         ending,
     })
 }
 
-/// The first decision that does not stand in the journal although a later one of the same segment does, and the record before
-/// it. What comes before the file's first record or after its last one stands in another file, or died with the process.
-fn missing(
+/// Returns the first decision that is absent from the audit log although an earlier and a later decision are
+/// there.
+///
+/// Decisions before the first match or after the last match are ignored. They may be in another file of the
+/// audit log, or the agent may have died before it wrote them. `incarnation` identifies the run of the agent.
+fn find_missing_decision(
     decisions: &[TimedDecision],
-    life: &str,
+    incarnation: &str,
     records: &[JournalRecord],
-) -> Option<(u64, TimedDecision)> {
-    let mut rest = records.iter().filter(|record| record.incarnation == life);
-    let mut last: Option<u64> = None;
-    let mut lacking: Option<(u64, TimedDecision)> = None;
+) -> Option<MissingDecision> {
+    let mut remaining_records = records.iter().filter(|record| record.incarnation == incarnation);
+    let mut last_matched_record = None;
+    let mut first_missing = None;
     for decision in decisions {
-        let found = rest.clone().position(|record| record.event == decision.event);
-        match (found, last, &lacking) {
-            (Some(_), _, Some(_)) => return lacking,
-            (Some(at), _, None) => last = rest.nth(at).map(|record| record.number),
-            (None, Some(n), None) => lacking = Some((n, decision.clone())),
-            (None, Some(_), Some(_)) | (None, None, _) => {}
+        if let Some(offset) = remaining_records.clone().position(|record| record.event == decision.event) {
+            if first_missing.is_some() {
+                return first_missing;
+            }
+            last_matched_record = remaining_records.nth(offset).map(|record| record.number);
+        } else if first_missing.is_none()
+            && let Some(after_record) = last_matched_record
+        {
+            first_missing = Some(MissingDecision { after_record, decision: decision.clone() });
         }
     }
     None

@@ -1,4 +1,8 @@
-//! `palisade report`.
+//! `palisade report`: writes a support bundle, which is a tar archive with the logs and the state of all
+//! hosts.
+//!
+//! The bundle is most needed when something is broken. An invalid configuration or an unreachable host
+//! therefore only adds a note to the bundle, and does not fail the command.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -34,7 +38,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let ssh = HostConnections::connect_all(Vec::new())?;
+    let connections = HostConnections::connect_all(Vec::new())?;
     let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace([':', '-'], "");
     let folder = format!("palisade-report-{time}");
     let path = options.out.clone().unwrap_or_else(|| format!("{folder}.tar.gz").into());
@@ -42,22 +46,14 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let file = file.map_err(|error| {
         CommandError::failed(format!("{}: {error}. Choose another file with --out", path.display()))
     })?;
-    let made = CreatedFile::from_path(&path).map_err(|error| io_error(path.display(), &error))?;
+    let created_file = CreatedFile::from_path(&path).map_err(|error| io_error(path.display(), &error))?;
+
     let mut notes = Vec::new();
-    let mut hosts =
-        load_config(Path::new(CONFIG_PATH)).and_then(|cluster| from_cluster(&cluster)).unwrap_or_else(|_| {
-            notes.push(
-                "only this host is in the report, because `palisade check config` fails on it".to_owned(),
-            );
-            vec![TargetHost {
-                name: this_host::host_name().unwrap_or_else(|_| "host".to_owned()),
-                ssh_destination: None,
-            }]
-        });
+    let mut hosts = configured_hosts_or_this_one(&mut notes);
     hosts.retain(|host| host.ssh_destination.is_none() || !options.local);
-    let written = write(file, |archive| {
+    let write_result = write_compressed_archive(file, |archive| {
         for host in &hosts {
-            for (name, content) in files_of(&ssh, host, &mut notes) {
+            for (name, content) in collect_host_files(&connections, host, &mut notes) {
                 append(archive, &Path::new(&folder).join(&host.name).join(name), &content)?;
             }
         }
@@ -67,11 +63,14 @@ pub(crate) fn run(options: &Options) -> CommandResult {
             notes.iter().map(|note| format!("{note}\n")).collect::<String>().as_bytes(),
         )
     });
-    written.map_err(|error| {
-        drop(made.remove(&path));
+    write_result.map_err(|error| {
+        drop(created_file.remove(&path));
         io_error(path.display(), &error)
     })?;
-    notes.iter().for_each(|note| print(&format!("note: {note}\n")));
+
+    for note in &notes {
+        print(&format!("note: {note}\n"));
+    }
     print(&format!(
         "{} was written. Of the configuration, it has only settings that are known to be harmless. Look at its logs before you send it: they have names, addresses, and what your programs have printed\n",
         path.display()
@@ -79,15 +78,32 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-fn files_of(ssh: &HostConnections, host: &TargetHost, notes: &mut Vec<String>) -> Vec<ReportFile> {
+fn configured_hosts_or_this_one(notes: &mut Vec<String>) -> Vec<TargetHost> {
+    if let Ok(hosts) = load_config(Path::new(CONFIG_PATH)).and_then(|cluster| from_cluster(&cluster)) {
+        return hosts;
+    }
+    notes.push("only this host is in the report, because `palisade check config` fails on it".to_owned());
+    let name = this_host::host_name().unwrap_or_else(|_| "host".to_owned());
+    vec![TargetHost { name, ssh_destination: None }]
+}
+
+/// Collects the files of one host. If ssh fails, the local agent fetches the host's status and recent audit
+/// records from the agent of that host, and a note explains what is missing.
+fn collect_host_files(
+    connections: &HostConnections,
+    host: &TargetHost,
+    notes: &mut Vec<String>,
+) -> Vec<ReportFile> {
     if host.ssh_destination.is_none() {
         return support_report::collect();
     }
     let name = &host.name;
-    let why = match remote_tasks::collect_report().run_with(|words, _| ssh.open_connection(host, words)) {
-        Ok(files) => return files,
-        Err(why) => why,
-    };
+    let ssh_error =
+        match remote_tasks::collect_report().run_with(|argv, _| connections.open_connection(host, argv)) {
+            Ok(files) => return files,
+            Err(ssh_error) => ssh_error,
+        };
+
     let socket = Path::new(AGENT_SOCKET);
     let status = agent_socket::send(socket, &routes::cached_verdict().for_host(name))
         .map(|(_, json)| ("status.json", json));
@@ -99,25 +115,30 @@ fn files_of(ssh: &HostConnections, host: &TargetHost, notes: &mut Vec<String>) -
         .flatten()
         .map(|(name, text)| (name.into(), text.into_bytes()))
         .collect();
-    let has = if files.is_empty() {
+    let coverage = if files.is_empty() {
         "is not in the report"
     } else {
         "has only its status and its newest records in the report"
     };
-    notes.push(format!("{name} {has}: {why}. Or run `palisade report --local` on {name}"));
+    notes.push(format!("{name} {coverage}: {ssh_error}. Or run `palisade report --local` on {name}"));
     support_report::without_secrets(files)
 }
 
 type Archive = tar::Builder<std::process::ChildStdin>;
 
-fn write(file: std::fs::File, fill: impl FnOnce(&mut Archive) -> io::Result<()>) -> io::Result<()> {
+/// Pipes a tar archive through `gzip` into `file`. `fill` adds the entries.
+fn write_compressed_archive(
+    file: std::fs::File,
+    fill: impl FnOnce(&mut Archive) -> io::Result<()>,
+) -> io::Result<()> {
     let gzip = Command::new("gzip").stdin(Stdio::piped()).stdout(file).spawn();
     let mut gzip = gzip.map_err(|error| io::Error::other(format!("gzip: {error}")))?;
     let mut archive = tar::Builder::new(gzip.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?);
-    let filled = fill(&mut archive).and_then(|()| archive.finish());
+    let fill_result = fill(&mut archive).and_then(|()| archive.finish());
+    // This closes gzip's standard input, so that gzip exits.
     drop(archive);
     if gzip.wait()?.success() {
-        filled
+        fill_result
     } else {
         Err(io::Error::other("gzip has failed. Check that the disk has room"))
     }

@@ -1,4 +1,7 @@
-//! `palisade status`: what the agent of this host sees, for people.
+//! `palisade status`: shows the state of the cluster as the agent of this host sees it.
+//!
+//! This module selects the mode and the exit status. The report itself is formatted by
+//! [`crate::status_report`].
 
 mod watch;
 
@@ -17,10 +20,10 @@ use crate::command::{CommandError, CommandResult, print};
 use crate::status_report::{show, show_and_return_verdict};
 use crate::time::parse_interval;
 
-/// Of `--before-reboot`: the host should stay for now.
-const NOT_SAFE: u8 = 3;
-/// Of `--check`: something is down.
-const DOWN: u8 = 2;
+/// The exit status of `--before-reboot` if the host must not be rebooted now.
+const EXIT_REBOOT_NOT_SAFE: u8 = 3;
+/// The exit status of `--check` if something is down or the agent does not answer.
+const EXIT_DOWN: u8 = 2;
 
 /// Show the state of the cluster, as this host's agent sees it.
 ///
@@ -49,67 +52,71 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    run_on(Path::new(AGENT_SOCKET), options)
+    run_with_socket(Path::new(AGENT_SOCKET), options)
 }
 
-fn run_on(socket: &Path, options: &Options) -> CommandResult {
+fn run_with_socket(socket: &Path, options: &Options) -> CommandResult {
     match &options.before_reboot {
-        Some(host) => reboot(socket, host, options.json),
+        Some(host) => check_before_reboot(socket, host, options.json),
         None if options.watch => watch::run(socket, options.interval),
-        None if options.check => check(socket, options.json),
+        None if options.check => show_with_exit_status(socket, options.json),
         None => show(socket, options.json),
     }
 }
 
-fn check(socket: &Path, json: bool) -> CommandResult {
+fn show_with_exit_status(socket: &Path, json: bool) -> CommandResult {
     let verdict = show_and_return_verdict(socket, json)
-        .map_err(|failure| CommandError { exit_status: DOWN, ..failure })?;
+        .map_err(|error| CommandError { exit_status: EXIT_DOWN, ..error })?;
     Ok(ExitCode::from(verdict.condition.exit_status()))
 }
 
-fn reboot(socket: &Path, host: &str, json: bool) -> CommandResult {
+/// Reports whether `host` can be rebooted safely. An empty name, which is what clap passes for the bare
+/// option, means this host.
+fn check_before_reboot(socket: &Path, host: &str, json: bool) -> CommandResult {
     let status = agent_socket::status(socket)?;
     let host = if host.is_empty() { &status.host } else { host };
     crate::orders::require_known_host(&status, host)?;
-    let answer = RebootVerdict::from_forecast(
+    let verdict = RebootVerdict::from_forecast(
         host,
         request_forecast(socket, HostsToLose::Host(host), DepartureKind::Leave),
     );
-    let text = match json {
-        true => serde_json::to_string(&answer).map_err(CommandError::invalid_response)? + "\n",
-        false => reboot_in_words(&answer),
+    let text = if json {
+        serde_json::to_string(&verdict).map_err(CommandError::invalid_response)? + "\n"
+    } else {
+        format_reboot_verdict(&verdict)
     };
     print(&text);
-    Ok(if answer.objections.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(NOT_SAFE) })
+    Ok(if verdict.objections.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_REBOOT_NOT_SAFE) })
 }
 
-fn reboot_in_words(answer: &RebootVerdict) -> String {
-    let RebootVerdict { host, objections: against, notes } = answer;
-    let first = match against.is_empty() {
-        true => format!("It is safe to reboot host {host} now\n"),
-        false => format!("Do NOT reboot host {host} now:\n"),
+fn format_reboot_verdict(verdict: &RebootVerdict) -> String {
+    let RebootVerdict { host, objections, notes } = verdict;
+    let mut text = if objections.is_empty() {
+        format!("It is safe to reboot host {host} now\n")
+    } else {
+        format!("Do NOT reboot host {host} now:\n")
     };
-    let against = against.iter().map(|reason| format!("- {reason}\n"));
-    let notes = notes.iter().map(|note| format!("Note: {note}\n"));
-    first + &against.chain(notes).collect::<String>()
+    text.extend(objections.iter().map(|objection| format!("- {objection}\n")));
+    text.extend(notes.iter().map(|note| format!("Note: {note}\n")));
+    text
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Scripts read the exit status. Without an option it says only whether the agent has answered.
+    /// Without `--check` or `--before-reboot`, the exit status says only whether the agent answered.
     #[test]
-    fn the_exit_status_tells_the_verdict_if_it_is_asked_for() {
+    fn exit_status_reflects_the_verdict_only_on_request() {
         use clap::Parser;
         #[derive(Parser)]
-        struct Line {
+        struct TestCommandLine {
             #[command(flatten)]
             options: Options,
         }
         let dir = palisade_agent::testing::TempDir::new();
         let socket = palisade_agent::testing::agent::spawn_fake_agent(&dir);
-        // Host b is dead there, and db runs on a.
+        // In the fake agent's status, host b is dead and the workload db runs on host a.
         for (line, expected) in [
             ("status", Ok(0)),
             ("status --json", Ok(0)),
@@ -119,11 +126,12 @@ mod tests {
             ("status --before-reboot b --json", Ok(0)),
             ("status --before-reboot q", Err(2)),
         ] {
-            let Line { options } = Line::try_parse_from(line.split(' ')).unwrap();
-            let ended = run_on(&socket, &options).map_err(|failure| failure.exit_status);
-            assert_eq!(ended, expected.map(ExitCode::from), "{line}");
-            let nobody = run_on(&dir.path().join("none"), &options).map_err(|failure| failure.exit_status);
-            assert_eq!(nobody, Err(if options.check { DOWN } else { 1 }), "{line}");
+            let TestCommandLine { options } = TestCommandLine::try_parse_from(line.split(' ')).unwrap();
+            let result = run_with_socket(&socket, &options).map_err(|error| error.exit_status);
+            assert_eq!(result, expected.map(ExitCode::from), "{line}");
+            let without_agent =
+                run_with_socket(&dir.path().join("none"), &options).map_err(|error| error.exit_status);
+            assert_eq!(without_agent, Err(if options.check { EXIT_DOWN } else { 1 }), "{line}");
         }
     }
 }

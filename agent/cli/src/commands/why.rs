@@ -1,4 +1,8 @@
-//! `palisade why`: the cause first, then what led to what on one screen, then what was not done.
+//! `palisade why`: explains an incident from the audit log, which the code calls the journal.
+//!
+//! The output is meant to fit on one screen. It starts with the cause, continues with a timeline, and ends
+//! with the actions that the cluster decided not to take. If the timeline is too long, its least important
+//! steps are hidden. `palisade_journal::incident` analyses the records, and this module lays out the result.
 
 mod peer_journals;
 mod wording;
@@ -20,26 +24,26 @@ use crate::incidents::{IncidentSubject, JournalRecords, find, load_cluster_names
 use crate::record_listing;
 use crate::terminal::{self, truncate, wrap};
 
-/// The most lines about what was not done, where a screen has to hold everything.
-const NOT_DONE_MAX: usize = 4;
-/// The fewest lines of the time line, however small the screen.
-const STEPS_MIN: usize = 5;
+/// How many actions that were not taken are listed when the output has to fit on the screen.
+const MAX_ACTIONS_NOT_TAKEN: usize = 4;
+/// The timeline gets at least this many lines, however small the screen is.
+const MIN_TIMELINE_STEPS: usize = 5;
 
-/// The paper on which an incident is told.
+/// The space that is available for the output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Sheet {
-    /// Lines are folded or clipped to it; `None`: whoever reads on cuts them.
+struct OutputSize {
+    /// The width of the terminal. `None` if the output is not a terminal.
     columns: Option<usize>,
     /// The number of rows. If there are too few, the least important lines are left out. `None`: no line is left out.
     rows: Option<usize>,
 }
 
-impl Sheet {
-    /// The operator's terminal; a pipe gets as many lines, each whole.
-    fn here(all: bool) -> Self {
+impl OutputSize {
+    /// Measures the terminal. A pipe gets the default number of rows and no limit on the width.
+    fn detect(show_all: bool) -> Self {
         let size = terminal::size();
         let rows = size.map_or(terminal::DEFAULT_ROWS, |(_, rows)| rows);
-        Self { columns: size.map(|(columns, _)| columns), rows: (!all).then_some(rows) }
+        Self { columns: size.map(|(columns, _)| columns), rows: if show_all { None } else { Some(rows) } }
     }
 }
 
@@ -71,174 +75,191 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> CommandResult {
     let Options { about, all, json, journal, config } = options;
     if about.is_none() && *all {
-        print(&everything(&read(journal, |dir| dir.read_page(None, NEWEST_RECORD_COUNT))?, *json)?);
+        print(&format_all_records(&read(journal, |dir| dir.read_page(None, NEWEST_RECORD_COUNT))?, *json)?);
         return Ok(ExitCode::SUCCESS);
     }
+
     let names = load_cluster_names(config);
-    let (mut records, about) = read_for_subject(journal, &names, about.as_deref())?;
-    let account = match about {
+    let (mut records, subject) = read_for_subject(journal, &names, about.as_deref())?;
+    let report = match subject {
         IncidentSubject::Everything => {
-            print(&overview(&records, &names, *json)?);
+            print(&format_overview(&records, &names, *json)?);
             return Ok(ExitCode::SUCCESS);
         }
-        // Journals that are named are told as they are.
+        // Other hosts are asked only with the default journal. Journals that were given with `--journal` are
+        // used as they are.
         IncidentSubject::Named(_) if *journal == [Path::new(JOURNAL_PATH)] => {
-            let told;
-            (records, told) =
-                peer_journals::extend_from_peers(Path::new(AGENT_SOCKET), records, &names, &about);
-            let mut report = told?;
+            let result;
+            (records, result) =
+                peer_journals::extend_from_peers(Path::new(AGENT_SOCKET), records, &names, &subject);
+            let mut report = result?;
             peer_journals::add_hardware_fault(Path::new(AGENT_SOCKET), &records, &names, &mut report);
             report
         }
-        IncidentSubject::Named(_) | IncidentSubject::Record(..) => find(&records, &names, &about)?,
+        IncidentSubject::Named(_) | IncidentSubject::Record(..) => find(&records, &names, &subject)?,
     };
     if *json {
-        print(&to_json(&account, &records)?);
+        print(&to_json(&report, &records)?);
     } else {
-        print(&render(&account, records.skipped_older_count, Sheet::here(*all)));
+        print(&render(&report, records.skipped_older_count, OutputSize::detect(*all)));
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn to_json(account: &IncidentReport, records: &JournalRecords) -> Result<String, CommandError> {
+fn to_json(report: &IncidentReport, records: &JournalRecords) -> Result<String, CommandError> {
     #[derive(serde::Serialize)]
     struct Incident<'a> {
         #[serde(flatten)]
-        account: &'a IncidentReport,
+        report: &'a IncidentReport,
         records: Vec<&'a JournalLine>,
         left_out: u64,
     }
-    let entries =
-        account.record_indices.iter().filter_map(|at| records.records.get(*at)).map(|moment| &moment.line);
-    line(&Incident { account, records: entries.collect(), left_out: records.skipped_older_count })
+    let entries = report
+        .record_indices
+        .iter()
+        .filter_map(|index| records.records.get(*index))
+        .map(|record| &record.line);
+    json_line(&Incident { report, records: entries.collect(), left_out: records.skipped_older_count })
 }
 
-fn line(value: &impl serde::Serialize) -> Result<String, CommandError> {
+fn json_line(value: &impl serde::Serialize) -> Result<String, CommandError> {
     serde_json::to_string(value)
         .map(|text| format!("{text}\n"))
         .map_err(|error| CommandError::failed(error.to_string()))
 }
 
-/// One line for each thing that happened, the newest last.
-fn overview(records: &JournalRecords, names: &ClusterNames, json: bool) -> Result<String, CommandError> {
+/// Lists the recent incidents, one per line, with the newest last.
+fn format_overview(
+    records: &JournalRecords,
+    names: &ClusterNames,
+    json: bool,
+) -> Result<String, CommandError> {
     let newest = incident::newest_reports(&records.records, names, INCIDENTS_MAX);
     if json {
-        return line(&serde_json::json!({ "incidents": newest, "left_out": records.skipped_older_count }));
+        return json_line(
+            &serde_json::json!({ "incidents": newest, "left_out": records.skipped_older_count }),
+        );
     }
     let Some((first, last)) = records.records.first().zip(records.records.last()) else {
         return Err(CommandError::failed(wording::empty_journal_message()));
     };
     if newest.is_empty() {
-        let (first, last) = (&first.line.time, &last.line.time);
-        return Ok(wording::no_incident_message(first, last) + "\n");
+        return Ok(wording::no_incident_message(&first.line.time, &last.line.time) + "\n");
     }
     let lines = newest.iter().map(wording::overview_line).chain([wording::USAGE_HINT.to_owned()]);
     Ok(lines.map(|line| line + "\n").collect())
 }
 
-/// Every record as it is.
-fn everything(records: &JournalRecords, json: bool) -> Result<String, CommandError> {
-    let entries: Vec<JournalLine> = records.records.iter().map(|moment| moment.line.clone()).collect();
-    let story = JournalExcerpt { entries, omitted_count: records.skipped_older_count };
-    if json { line(&story) } else { Ok(record_listing::render(&story)) }
+/// Lists the records themselves, without grouping them into incidents.
+fn format_all_records(records: &JournalRecords, json: bool) -> Result<String, CommandError> {
+    let entries: Vec<JournalLine> = records.records.iter().map(|record| record.line.clone()).collect();
+    let excerpt = JournalExcerpt { entries, omitted_count: records.skipped_older_count };
+    if json { json_line(&excerpt) } else { Ok(record_listing::render(&excerpt)) }
 }
 
-fn render(account: &IncidentReport, left_out: u64, sheet: Sheet) -> String {
-    let mut head = match sheet.columns {
-        Some(columns) => wrap(&account.headline, columns),
-        None => vec![account.headline.clone()],
+/// Formats an incident. `unread_count` is the number of older records that were not read.
+fn render(report: &IncidentReport, unread_count: u64, size: OutputSize) -> String {
+    let mut lines = match size.columns {
+        Some(columns) => wrap(&report.headline, columns),
+        None => vec![report.headline.clone()],
     };
-    if account.timeline.is_empty() {
-        return format!("{}\n", head.join("\n"));
+    if report.timeline.is_empty() {
+        return format!("{}\n", lines.join("\n"));
     }
-    head.push(clipped(&wording::describe_source(account, left_out), sheet));
-    head.push(String::new());
-    let mut undone = not_done(account, sheet);
-    let width = account
-        .timeline
-        .iter()
-        .map(|step| record(step).chars().count())
-        .max()
-        .unwrap_or(0)
-        .max(wording::RECORD_COLUMN_HEADING.len());
-    let title = format!(
+    lines.push(clip_line(&wording::describe_source(report, unread_count), size));
+    lines.push(String::new());
+
+    let mut footer = format_actions_not_taken(report, size);
+    // Four more rows are needed: the column headings, an empty line, the note about hidden steps, and the
+    // shell's prompt.
+    let reserved_rows = lines.len() + footer.len() + 4;
+    let max_steps =
+        size.rows.map_or(usize::MAX, |rows| rows.saturating_sub(reserved_rows).max(MIN_TIMELINE_STEPS));
+    let shown_steps = most_important_steps(&report.timeline, max_steps);
+    let hidden_count = report.timeline.len() - shown_steps.len();
+    if hidden_count > 0 {
+        let subject = report.workload.as_ref().or(report.site.as_ref()).unwrap_or(&report.host);
+        footer.push(clip_line(&wording::hidden_steps_note(hidden_count, subject), size));
+    }
+
+    lines.extend(timeline_table(report, &shown_steps, size));
+    lines.push(String::new());
+    lines.extend(footer);
+    lines.join("\n") + "\n"
+}
+
+fn timeline_table(report: &IncidentReport, shown_steps: &[&TimelineStep], size: OutputSize) -> Vec<String> {
+    let widest_reference =
+        report.timeline.iter().map(|step| record_reference(step).chars().count()).max().unwrap_or(0);
+    let width = widest_reference.max(wording::RECORD_COLUMN_HEADING.len());
+    let mut lines = vec![format!(
         "{:>9} {:>8}  {:width$}  {}",
         wording::SECONDS_COLUMN_HEADING,
         wording::LATER_COLUMN_HEADING,
         wording::RECORD_COLUMN_HEADING,
         wording::WHAT_COLUMN_HEADING
-    );
-    // The title, the empty line, the word about what is left out, and the prompt that follows.
-    let taken = head.len() + undone.len() + 4;
-    let room = sheet.rows.map_or(usize::MAX, |rows| rows.saturating_sub(taken).max(STEPS_MIN));
-    let kept = weightiest(&account.timeline, room);
-    let missing = account.timeline.len() - kept.len();
-    if missing > 0 {
-        undone.push(clipped(
-            &wording::hidden_steps_note(
-                missing,
-                account.workload.as_ref().or(account.site.as_ref()).unwrap_or(&account.host),
-            ),
-            sheet,
-        ));
+    )];
+
+    // The delay is measured from the previous visible step, so that the numbers on the screen add up.
+    let mut previous_ms = None;
+    for step in shown_steps {
+        let offset = format_seconds(step.since_start_ms);
+        let delay = format_seconds(previous_ms.map_or(0, |previous_ms| step.since_start_ms - previous_ms));
+        previous_ms = Some(step.since_start_ms);
+        let text = format!(
+            "{offset:>9} {delay:>8}  {:width$}  {}",
+            record_reference(step),
+            wording::format_step(step)
+        );
+        lines.push(clip_line(&text, size));
     }
-    let mut lines = head;
-    lines.push(title);
-    let mut before = None;
-    for step in kept {
-        // The time since the line that is shown, not since one that is not.
-        let later = before.map_or(0, |at| step.since_start_ms - at);
-        before = Some(step.since_start_ms);
-        let (at, later) = (seconds(step.since_start_ms), seconds(later));
-        let text = format!("{at:>9} {later:>8}  {:width$}  {}", record(step), wording::format_step(step));
-        lines.push(clipped(&text, sheet));
-    }
-    lines.push(String::new());
-    lines.extend(undone);
-    lines.join("\n") + "\n"
+    lines
 }
 
-/// How the record is asked for: whose journal, and its number there.
-fn record(step: &TimelineStep) -> String {
-    step.record_number.map_or_else(|| step.recorded_by.clone(), |n| format!("{}:{n}", step.recorded_by))
+/// Formats the source of a step as `HOST:NUMBER`, which `palisade why` accepts as an argument.
+fn record_reference(step: &TimelineStep) -> String {
+    step.record_number
+        .map_or_else(|| step.recorded_by.clone(), |number| format!("{}:{number}", step.recorded_by))
 }
 
-fn not_done(account: &IncidentReport, sheet: Sheet) -> Vec<String> {
-    if account.actions_not_taken.is_empty() {
+fn format_actions_not_taken(report: &IncidentReport, size: OutputSize) -> Vec<String> {
+    if report.actions_not_taken.is_empty() {
         return vec![wording::NOTHING_WITHHELD_MESSAGE.to_owned()];
     }
-    let most = if sheet.rows.is_some() { NOT_DONE_MAX } else { usize::MAX };
+    let max_actions = if size.rows.is_some() { MAX_ACTIONS_NOT_TAKEN } else { usize::MAX };
     let mut lines = vec![wording::WITHHELD_HEADING.to_owned()];
-    lines
-        .extend(account.actions_not_taken.iter().take(most).map(|text| clipped(&format!("- {text}"), sheet)));
-    if account.actions_not_taken.len() > most {
-        lines.push(wording::and_more_line(account.actions_not_taken.len() - most));
+    lines.extend(
+        report.actions_not_taken.iter().take(max_actions).map(|text| clip_line(&format!("- {text}"), size)),
+    );
+    if report.actions_not_taken.len() > max_actions {
+        lines.push(wording::and_more_line(report.actions_not_taken.len() - max_actions));
     }
     lines
 }
 
-fn clipped(text: &str, sheet: Sheet) -> String {
-    // A sheet without an end shows whole lines: the terminal breaks them.
-    sheet
-        .columns
-        .filter(|_| sheet.rows.is_some())
-        .map_or_else(|| text.to_owned(), |columns| truncate(text, columns))
+/// Truncates a line to the width of the terminal if the output has to fit on the screen. Otherwise the
+/// terminal wraps the line.
+fn clip_line(text: &str, size: OutputSize) -> String {
+    match size.columns {
+        Some(columns) if size.rows.is_some() => truncate(text, columns),
+        Some(_) | None => text.to_owned(),
+    }
 }
 
-/// The steps that say most, in their order.
-fn weightiest(steps: &[TimelineStep], room: usize) -> Vec<&TimelineStep> {
-    let mut places: Vec<usize> = (0..steps.len()).collect();
-    places.sort_by_key(|at| steps.get(*at).map(|step| std::cmp::Reverse(step.importance)));
-    places.truncate(room);
-    places.sort_unstable();
-    places.into_iter().filter_map(|at| steps.get(at)).collect()
+/// Returns the `max_steps` most important steps, in chronological order.
+fn most_important_steps(steps: &[TimelineStep], max_steps: usize) -> Vec<&TimelineStep> {
+    let mut indices: Vec<usize> = (0..steps.len()).collect();
+    indices.sort_by_key(|index| steps.get(*index).map(|step| std::cmp::Reverse(step.importance)));
+    indices.truncate(max_steps);
+    indices.sort_unstable();
+    indices.into_iter().filter_map(|index| steps.get(index)).collect()
 }
 
-/// `1.034`, or `12 min`.
-fn seconds(ms: i64) -> String {
+/// Formats milliseconds as seconds, such as `1.034`. From 1000 s on, uses minutes, such as `17 min`.
+fn format_seconds(ms: i64) -> String {
     let sign = if ms < 0 { "-" } else { "" };
-    let size = ms.unsigned_abs();
-    if size < 1_000_000 { decimal_seconds(ms) } else { format!("{sign}{} min", size / 60_000) }
+    let magnitude = ms.unsigned_abs();
+    if magnitude < 1_000_000 { decimal_seconds(ms) } else { format!("{sign}{} min", magnitude / 60_000) }
 }
 
 #[cfg(test)]
@@ -249,9 +270,9 @@ mod tests {
 
     use super::*;
 
-    fn step(at_ms: i64, weight: u8) -> TimelineStep {
+    fn step(at_ms: i64, importance: u8) -> TimelineStep {
         let text = format!(
-            "something of weight {weight}, told at {at_ms} and in many more words than a terminal has columns for"
+            "something of weight {importance}, told at {at_ms} and in many more words than a terminal has columns for"
         );
         TimelineStep {
             since_start_ms: at_ms,
@@ -260,11 +281,11 @@ mod tests {
             record_number: Some(7),
             text,
             repeat_count: 1,
-            importance: weight,
+            importance,
         }
     }
 
-    fn account(steps: usize) -> IncidentReport {
+    fn sample_report(step_count: usize) -> IncidentReport {
         IncidentReport {
             host: "host-2".to_owned(),
             site: None,
@@ -277,8 +298,8 @@ mod tests {
                 .to_owned(),
             started_at: Some("2026-11-30T14:03:22.000Z".to_owned()),
             source_hosts: vec!["host-1".to_owned()],
-            timeline: (0..steps).map(|at| step(i64::try_from(at).unwrap() * 17, (at % 11) as u8)).collect(),
-            actions_not_taken: (0..9).map(|at| format!("thing {at}: {}", "because ".repeat(20))).collect(),
+            timeline: (0..step_count).map(|index| step(i64::try_from(index).unwrap() * 17, (index % 11) as u8)).collect(),
+            actions_not_taken: (0..9).map(|index| format!("thing {index}: {}", "because ".repeat(20))).collect(),
             record_indices: Vec::new(),
             new_host_by_workload: Default::default(),
             needs_other_journal: false,
@@ -286,55 +307,55 @@ mod tests {
     }
 
     #[test]
-    fn it_fits_a_small_terminal_and_keeps_what_says_most() {
-        let small = Sheet { columns: Some(80), rows: Some(24) };
+    fn small_terminal_shows_the_most_important_steps() {
+        let small = OutputSize { columns: Some(80), rows: Some(24) };
         for steps in [1, 5, 9, 40, 200] {
-            let told = render(&account(steps), 3, small);
-            assert!(told.lines().count() <= 23, "{steps}: {}\n{told}", told.lines().count());
-            assert!(told.lines().all(|line| line.chars().count() <= 80), "{told}");
+            let output = render(&sample_report(steps), 3, small);
+            assert!(output.lines().count() <= 23, "{steps}: {}\n{output}", output.lines().count());
+            assert!(output.lines().all(|line| line.chars().count() <= 80), "{output}");
             assert!(
-                told.starts_with(
+                output.starts_with(
                     "host-2 was fenced at 14:03:22: not heard for 1.02 s by host-1 (coordinator,\n"
                 ),
-                "{told}"
+                "{output}"
             );
         }
-        let told = render(&account(40), 0, small);
+        let output = render(&sample_report(40), 0, small);
         assert!(
-            told.contains("weight 10")
-                && !told.contains("weight 1,")
-                && told.contains("minor lines are hidden"),
-            "{told}"
+            output.contains("weight 10")
+                && !output.contains("weight 1,")
+                && output.contains("minor lines are hidden"),
+            "{output}"
         );
-        let all = render(&account(40), 0, Sheet { columns: None, rows: None });
+        let all = render(&sample_report(40), 0, OutputSize { columns: None, rows: None });
         assert!(all.lines().next().unwrap().ends_with("last heard"), "the first line is whole");
         assert!(all.contains("weight 1,") && all.contains("thing 8") && !all.contains("are hidden"), "{all}");
     }
 
     /// Hundreds of workloads start shortly before the host is lost, and others once it is proven dead.
     #[test]
-    fn the_loss_and_the_decision_always_stand() {
-        let many = |journal: JournalBuilder, name: &str| {
-            (0..200).fold(journal, |journal, at| journal.with_running(20, &format!("{name}{at}")))
+    fn host_loss_and_fence_decision_are_never_hidden() {
+        let with_many_workloads = |journal: JournalBuilder, name: &str| {
+            (0..200).fold(journal, |journal, index| journal.with_running(20, &format!("{name}{index}")))
         };
-        let wobbled =
+        let briefly_lost =
             three_host_journal().with_lost_host(1_000, "b", 0, &["a", "c"]).with_view(100, &["a", "b", "c"]);
-        let lost = many(wobbled, "web").with_lost_host(9_000, "b", 1_020, &["a", "c"]);
+        let lost = with_many_workloads(briefly_lost, "web").with_lost_host(9_000, "b", 1_020, &["a", "c"]);
         let fenced =
             lost.with_fence_decision(10, "b", "not heard for 1030 ms").with_off_order(5, "b", "bmc-b");
         let fenced = fenced.with_proof(200, "b", "power_off", "bmc-b acknowledged the off and then read off");
-        let moments = incident::merge_journals(vec![many(fenced, "db").entries]);
-        let account = incident::report_for_host(&moments, "b", &ClusterNames::default());
-        let told = render(&account, 0, Sheet { columns: Some(80), rows: Some(24) });
+        let records = incident::merge_journals(vec![with_many_workloads(fenced, "db").entries]);
+        let report = incident::report_for_host(&records, "b", &ClusterNames::default());
+        let output = render(&report, 0, OutputSize { columns: Some(80), rows: Some(24) });
         for step in
             ["loses b (unreachable for 1.02 s)", "decides to fence b", "PROOF power_off", "db199 is running"]
         {
-            assert!(told.contains(step), "no {step}:\n{told}");
+            assert!(output.contains(step), "no {step}:\n{output}");
         }
-        assert!(!told.contains("web"), "{told}");
+        assert!(!output.contains("web"), "{output}");
         let moved = "; db0, db1, db2 and 197 more run elsewhere, the last 5.23 s after b was last reachable";
-        assert!(account.headline.ends_with(moved), "{}", account.headline);
-        assert!(told.lines().count() <= 23, "{told}");
+        assert!(report.headline.ends_with(moved), "{}", report.headline);
+        assert!(output.lines().count() <= 23, "{output}");
     }
 
     fn options(about: Option<&str>, journal: &Path) -> Options {
@@ -348,20 +369,20 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_or_missing_journal_and_an_unknown_host_or_record_are_said() {
+    fn missing_journal_or_subject_is_an_error() {
         let dir = TempDir::new();
-        let says = |about: Option<&str>, dir: &Path| run(&options(about, dir)).unwrap_err().message;
-        assert!(says(None, dir.path()).contains("the audit log is empty"));
-        assert!(says(Some("b"), dir.path()).contains("there is no host and no workload `b`"));
-        assert!(says(Some("12"), dir.path()).contains("there is no record with the number 12"));
+        let error_for = |about: Option<&str>, dir: &Path| run(&options(about, dir)).unwrap_err().message;
+        assert!(error_for(None, dir.path()).contains("the audit log is empty"));
+        assert!(error_for(Some("b"), dir.path()).contains("there is no host and no workload `b`"));
+        assert!(error_for(Some("12"), dir.path()).contains("there is no record with the number 12"));
         assert!(
-            says(None, &dir.path().join("none"))
+            error_for(None, &dir.path().join("none"))
                 .contains("the agent on this host writes its audit log into this directory")
         );
     }
 
     #[test]
-    fn a_fence_before_the_newest_records_is_told_on_any_host() {
+    fn old_fence_is_found_locally_and_through_the_agent() {
         let dir = TempDir::new();
         let off = "bmc-b acknowledged the off and then read off";
         let fenced = with_b_silent().with_off_order(5, "b", "bmc-b").with_proof(200, "b", "power_off", off);
@@ -370,36 +391,34 @@ mod tests {
             .followed_by(fenced)
             .with_idle_records(NEWEST_RECORD_COUNT)
             .write(dir.path(), 5_000);
-        let (here, _) = crate::incidents::read_incident(dir.path(), Path::new("none.toml"), "b").unwrap();
-        assert_eq!(here.cause, incident::IncidentCause::Fenced, "{}", here.headline);
+        let (local_report, _) =
+            crate::incidents::read_incident(dir.path(), Path::new("none.toml"), "b").unwrap();
+        assert_eq!(local_report.cause, incident::IncidentCause::Fenced, "{}", local_report.headline);
         let socket = palisade_agent::testing::agent::spawn_fake_agent(&dir);
-        let story = peer_journals::read(&socket, None, "b", &ClusterNames::default()).unwrap();
-        let there = incident::report_for_host(
-            &incident::merge_journals(vec![story.entries]),
+        let excerpt = peer_journals::read(&socket, None, "b", &ClusterNames::default()).unwrap();
+        let peer_report = incident::report_for_host(
+            &incident::merge_journals(vec![excerpt.entries]),
             "b",
             &ClusterNames::default(),
         );
-        assert_eq!(there.headline, here.headline);
+        assert_eq!(peer_report.headline, local_report.headline);
     }
 
     #[test]
-    fn a_real_journal_is_told_listed_and_given_as_json() {
+    fn journal_written_by_the_agent_works_in_every_output_format() {
         use palisade_core::record::{self, Event, LostHost, NamedIncarnation};
-        let who =
+        let incarnation =
             |host: &str| NamedIncarnation { host: host.to_owned(), life: "0123456789abcdef".to_owned() };
         let dir = TempDir::new();
         let opened = palisade_agent::journal::Journal::open(
             palisade_agent::journal::JournalWriterOptions::new(dir.path().to_owned(), "a", [1; 8]),
         );
         let (mut journal, _durable) = opened.unwrap();
-        let lost = vec![LostHost { incarnation: who("b"), silent_ms: 1021 }];
-        journal.try_append(&Event::View(record::View { view: vec![who("a")], lost }), None).unwrap();
-        let because = "not heard for 1021 ms".into();
-        let decided = Event::FenceDecided(record::FenceDecided {
-            victim: who("b"),
-            reason_text: because,
-            reason: None,
-        });
+        let lost = vec![LostHost { incarnation: incarnation("b"), silent_ms: 1021 }];
+        journal.try_append(&Event::View(record::View { view: vec![incarnation("a")], lost }), None).unwrap();
+        let reason_text = "not heard for 1021 ms".into();
+        let decided =
+            Event::FenceDecided(record::FenceDecided { victim: incarnation("b"), reason_text, reason: None });
         journal.try_append(&decided, None).unwrap();
         journal.try_append(&json!({ "kind": "of_a_later_version" }), None).unwrap();
         palisade_agent::testing::run_async(async { journal.close().await.unwrap() });
@@ -407,36 +426,40 @@ mod tests {
             assert_eq!(run(&options(about, dir.path())).unwrap(), ExitCode::SUCCESS, "{about:?}");
         }
         let records = read_for_subject(&[dir.path().to_owned()], &ClusterNames::default(), None).unwrap().0;
-        let listed = overview(&records, &ClusterNames::default(), false).unwrap();
+        let listed = format_overview(&records, &ClusterNames::default(), false).unwrap();
         assert!(
             listed.contains(
                 "  b was NOT fenced: no fence command has been sent yet; unreachable for 1.02 s, decided by a"
             ),
             "{listed}"
         );
-        let account = incident::report_for_host(&records.records, "b", &ClusterNames::default());
-        let told: serde_json::Value = serde_json::from_str(&to_json(&account, &records).unwrap()).unwrap();
+        let report = incident::report_for_host(&records.records, "b", &ClusterNames::default());
+        let output: serde_json::Value = serde_json::from_str(&to_json(&report, &records).unwrap()).unwrap();
         assert_eq!(
-            (told["cause"].as_str(), told["records"].as_array().map(Vec::len)),
+            (output["cause"].as_str(), output["records"].as_array().map(Vec::len)),
             (Some("not_fenced"), Some(2))
         );
-        // Never one fewer: programs read them.
-        let has = |value: &serde_json::Value, fields: &[&str]| {
-            fields
-                .iter()
-                .for_each(|field| assert!(value.get(field).is_some(), "{field} is missing in {value}"));
+        // Other programs read these fields, so none may be removed.
+        let assert_has_fields = |value: &serde_json::Value, fields: &[&str]| {
+            for field in fields {
+                assert!(value.get(field).is_some(), "{field} is missing in {value}");
+            }
         };
         let fields = [
             "host", "life", "cause", "headline", "since", "told_by", "steps", "not_done", "records",
             "left_out",
         ];
-        has(&told, &fields);
-        has(&told["steps"][0], &["at_ms", "after_ms", "by", "n", "text", "times", "weight"]);
-        has(&told["records"][0], &["n", "time", "boot_ms", "host", "life", "event"]);
+        assert_has_fields(&output, &fields);
+        assert_has_fields(&output["steps"][0], &["at_ms", "after_ms", "by", "n", "text", "times", "weight"]);
+        assert_has_fields(&output["records"][0], &["n", "time", "boot_ms", "host", "life", "event"]);
         let listed =
-            serde_json::from_str(&overview(&records, &ClusterNames::default(), true).unwrap()).unwrap();
-        has(&listed, &["incidents", "left_out"]);
-        has(&serde_json::from_str(&everything(&records, true).unwrap()).unwrap(), &["entries", "left_out"]);
-        assert!(everything(&records, false).unwrap().contains("of a later version"));
+            serde_json::from_str(&format_overview(&records, &ClusterNames::default(), true).unwrap())
+                .unwrap();
+        assert_has_fields(&listed, &["incidents", "left_out"]);
+        assert_has_fields(
+            &serde_json::from_str(&format_all_records(&records, true).unwrap()).unwrap(),
+            &["entries", "left_out"],
+        );
+        assert!(format_all_records(&records, false).unwrap().contains("of a later version"));
     }
 }

@@ -1,4 +1,7 @@
-//! A replay for people, and for programs.
+//! Formats the result of `palisade replay`, as text or as JSON.
+//!
+//! A *segment* is one file of an agent's recording. A *divergence* is the first input at which the replayed
+//! engine behaves differently from the recording. Other programs read the JSON, so its keys must not change.
 
 use std::collections::BTreeSet;
 
@@ -15,102 +18,104 @@ use palisade_os::time::from_unix_ms;
 use palisade_proto::Time;
 use serde_json::{Value, json};
 
-use super::{ReplayedDecisions, SegmentResult};
+use super::{MissingDecision, ReplayedDecisions, SegmentResult};
 use crate::record_listing::render;
 
-/// The most actions that a parting shows.
-const ACTIONS_SHOWN: usize = 20;
+/// The maximum number of actions that are listed for a divergence.
+const MAX_ACTIONS_SHOWN: usize = 20;
 
-/// One segment, in lines.
-pub(super) fn format_text(told: &SegmentResult, set: &[TimingOverride]) -> String {
-    let SegmentHead { host, incarnation: life, program_version: program, .. } = &told.head;
-    let begun = time(&told.head, Time(told.head.engine_time_ms));
-    let mut text = format!("{}: host {host}, run {life}, from {begun}, recorded by {program}\n", told.path);
-    match &told.timeline {
-        ReplayedDecisions::AsRecorded(decisions) => text.push_str(&list_decisions(&told.head, decisions)),
-        ReplayedDecisions::WhatIf(lines) => text.push_str(&both(&told.head, lines, set)),
+/// Formats the result of one segment for a terminal.
+pub(super) fn format_text(result: &SegmentResult, overrides: &[TimingOverride]) -> String {
+    let SegmentHead { host, incarnation, program_version, .. } = &result.head;
+    let start_time = format_wall_time(&result.head, Time(result.head.engine_time_ms));
+    let mut text = format!(
+        "{}: host {host}, run {incarnation}, from {start_time}, recorded by {program_version}\n",
+        result.path
+    );
+    match &result.timeline {
+        ReplayedDecisions::AsRecorded(decisions) => text.push_str(&list_decisions(&result.head, decisions)),
+        ReplayedDecisions::WhatIf(lines) => text.push_str(&format_what_if(&result.head, lines, overrides)),
     }
-    if let Some(parting) = &told.divergence {
-        text.push_str(&parted(&told.head, parting));
-        if told.differs_from_earlier_release() {
+    if let Some(divergence) = &result.divergence {
+        text.push_str(&format_divergence(&result.head, divergence));
+        if result.differs_from_earlier_release() {
             text.push_str(&format!(
-                "version {program} made this recording, and the rules have changed since. The remaining decisions are listed as recorded:\n"
+                "version {program_version} made this recording, and the rules have changed since. The remaining decisions are listed as recorded:\n"
             ));
-            text.push_str(&list_decisions(&told.head, &parting.remaining_decisions));
+            text.push_str(&list_decisions(&result.head, &divergence.remaining_decisions));
         }
     }
-    if let Some((n, decision)) = &told.missing_journal_decision {
+    if let Some(MissingDecision { after_record, decision }) = &result.missing_journal_decision {
         text.push_str(&format!(
-            "the audit log does not contain the decision that should follow record {n}. That decision was made at {}: {}\n",
-            time(&told.head, decision.time),
-            words(&decision.event)
+            "the audit log does not contain the decision that should follow record {after_record}. That decision was made at {}: {}\n",
+            format_wall_time(&result.head, decision.time),
+            describe_event(&decision.event)
         ));
     }
-    if told.ending != SegmentEnding::Complete {
-        text.push_str(&format!("({} inputs; {})\n", told.input_count, told.ending));
+    if result.ending != SegmentEnding::Complete {
+        text.push_str(&format!("({} inputs; {})\n", result.input_count, result.ending));
     }
     text.push('\n');
     text
 }
 
-/// One segment, as one line of JSON.
-pub(super) fn format_json(told: &SegmentResult) -> String {
-    let decision = |decision: &TimedDecision| json!({ "time": time(&told.head, decision.time), "at_ms": decision.time.0, "event": decision.event });
+/// Formats the result of one segment as a line of JSON.
+pub(super) fn format_json(result: &SegmentResult) -> String {
+    let decision_json = |decision: &TimedDecision| json!({ "time": format_wall_time(&result.head, decision.time), "at_ms": decision.time.0, "event": decision.event });
     let mut value = json!({
-        "segment": told.path,
-        "host": told.head.host,
-        "life": told.head.incarnation,
-        "program": told.head.program_version,
-        "begun": time(&told.head, Time(told.head.engine_time_ms)),
-        "inputs": told.input_count,
-        "ending": told.ending.to_string(),
-        "as_recorded": told.is_as_recorded(),
-        "earlier_release": told.head.is_from_earlier_release(),
+        "segment": result.path,
+        "host": result.head.host,
+        "life": result.head.incarnation,
+        "program": result.head.program_version,
+        "begun": format_wall_time(&result.head, Time(result.head.engine_time_ms)),
+        "inputs": result.input_count,
+        "ending": result.ending.to_string(),
+        "as_recorded": result.is_as_recorded(),
+        "earlier_release": result.head.is_from_earlier_release(),
     });
-    let mut put = |key: &str, part: Value| {
+    let mut insert = |key: &str, field_value: Value| {
         if let Some(object) = value.as_object_mut() {
-            object.insert(key.to_owned(), part);
+            object.insert(key.to_owned(), field_value);
         }
     };
-    match &told.timeline {
+
+    match &result.timeline {
         ReplayedDecisions::AsRecorded(decisions) => {
-            put("decisions", decisions.iter().map(decision).collect())
+            insert("decisions", decisions.iter().map(decision_json).collect())
         }
         ReplayedDecisions::WhatIf(lines) => {
-            let (mut both, mut recorded, mut otherwise) = (Vec::new(), Vec::new(), Vec::new());
+            let mut both = Vec::new();
+            let mut recorded = Vec::new();
+            let mut what_if = Vec::new();
             for line in lines {
                 match line {
-                    replay::ComparedDecision::Both(one) => both.push(decision(one)),
-                    replay::ComparedDecision::OnlyRecorded(one) => recorded.push(decision(one)),
-                    replay::ComparedDecision::OnlyWhatIf(one) => otherwise.push(decision(one)),
+                    replay::ComparedDecision::Both(decision) => both.push(decision_json(decision)),
+                    replay::ComparedDecision::OnlyRecorded(decision) => {
+                        recorded.push(decision_json(decision))
+                    }
+                    replay::ComparedDecision::OnlyWhatIf(decision) => what_if.push(decision_json(decision)),
                 }
             }
-            put("both", both.into());
-            put("only_recorded", recorded.into());
-            put("only_with_settings", otherwise.into());
+            insert("both", both.into());
+            insert("only_recorded", recorded.into());
+            insert("only_with_settings", what_if.into());
         }
     }
-    if let Some(parting) = &told.divergence {
-        let ReplayDivergence {
-            time: at,
-            input_number: number,
-            input,
-            recorded_events: recorded,
-            replayed_events: decided,
-            replayed_actions: actions,
-            remaining_decisions: remaining,
-        } = parting;
-        let parting = json!({
-            "time": time(&told.head, *at), "at_ms": at.0, "number": number, "input": describe(input),
-            "recorded": recorded, "decided": decided, "actions": actions,
+    if let Some(divergence) = &result.divergence {
+        let divergence_json = json!({
+            "time": format_wall_time(&result.head, divergence.time), "at_ms": divergence.time.0, "number": divergence.input_number, "input": describe_input(&divergence.input),
+            "recorded": divergence.recorded_events, "decided": divergence.replayed_events, "actions": divergence.replayed_actions,
         });
-        put("parting", parting);
-        if told.differs_from_earlier_release() {
-            put("remaining_as_recorded", remaining.iter().map(decision).collect());
+        insert("parting", divergence_json);
+        if result.differs_from_earlier_release() {
+            insert(
+                "remaining_as_recorded",
+                divergence.remaining_decisions.iter().map(decision_json).collect(),
+            );
         }
     }
-    if let Some((n, lacking)) = &told.missing_journal_decision {
-        put("not_in_journal", json!({ "after_record": n, "decision": decision(lacking) }));
+    if let Some(MissingDecision { after_record, decision: missing }) = &result.missing_journal_decision {
+        insert("not_in_journal", json!({ "after_record": after_record, "decision": decision_json(missing) }));
     }
     format!("{value}\n")
 }
@@ -128,14 +133,14 @@ pub(super) fn summary(inputs: u64, decisions: usize, earlier_versions: &BTreeSet
 }
 
 fn list_decisions(head: &SegmentHead, decisions: &[TimedDecision]) -> String {
-    let entries = decisions.iter().map(|decision| entry(head, decision)).collect();
+    let entries = decisions.iter().map(|decision| to_journal_line(head, decision)).collect();
     render(&JournalExcerpt { entries, omitted_count: 0 })
 }
 
-fn entry(head: &SegmentHead, decision: &TimedDecision) -> JournalLine {
+fn to_journal_line(head: &SegmentHead, decision: &TimedDecision) -> JournalLine {
     JournalLine {
         number: 0,
-        time: time(head, decision.time),
+        time: format_wall_time(head, decision.time),
         boot_ms: decision.time.0,
         host: head.host.clone(),
         incarnation: head.incarnation.clone(),
@@ -143,10 +148,16 @@ fn entry(head: &SegmentHead, decision: &TimedDecision) -> JournalLine {
     }
 }
 
-/// Both time lines, what differs marked.
-fn both(head: &SegmentHead, lines: &[replay::ComparedDecision], set: &[TimingOverride]) -> String {
+/// Formats the two timelines like a diff: `-` marks a decision that was only recorded, and `+` one that only
+/// the overrides produce.
+fn format_what_if(
+    head: &SegmentHead,
+    lines: &[replay::ComparedDecision],
+    overrides: &[TimingOverride],
+) -> String {
     let mut text = String::new();
-    let (mut only_recorded, mut only_otherwise) = (0, 0);
+    let mut only_recorded = 0;
+    let mut only_what_if = 0;
     for line in lines {
         let (sign, decision) = match line {
             replay::ComparedDecision::Both(decision) => (' ', decision),
@@ -155,63 +166,63 @@ fn both(head: &SegmentHead, lines: &[replay::ComparedDecision], set: &[TimingOve
                 ('-', decision)
             }
             replay::ComparedDecision::OnlyWhatIf(decision) => {
-                only_otherwise += 1;
+                only_what_if += 1;
                 ('+', decision)
             }
         };
-        let at = since(head, decision.time);
-        text.push_str(&format!("{sign} {at:>12}  {}\n", words(&decision.event)));
+        let offset = format_offset(head, decision.time);
+        text.push_str(&format!("{sign} {offset:>12}  {}\n", describe_event(&decision.event)));
     }
-    let settings: Vec<String> = set.iter().map(ToString::to_string).collect();
+    let settings: Vec<String> = overrides.iter().map(ToString::to_string).collect();
     let settings = settings.join(", ");
-    if only_recorded == 0 && only_otherwise == 0 {
+    if only_recorded == 0 && only_what_if == 0 {
         text.push_str(&format!("with {settings} all decisions would have been the same\n"));
         return text;
     }
     text.push_str(&format!(
-        "with {settings}, {only_recorded} recorded decisions (-) would not have been made, and {only_otherwise} new ones (+) would have been made\n\
+        "with {settings}, {only_recorded} recorded decisions (-) would not have been made, and {only_what_if} new ones (+) would have been made\n\
          this replay uses the recorded answers of hosts and devices, so the first difference is the most reliable one\n"
     ));
     text
 }
 
-fn parted(head: &SegmentHead, parting: &ReplayDivergence) -> String {
+fn format_divergence(head: &SegmentHead, divergence: &ReplayDivergence) -> String {
     let ReplayDivergence {
-        time: at,
-        input_number: number,
+        time,
+        input_number,
         input,
-        recorded_events: recorded,
-        replayed_events: decided,
-        replayed_actions: actions,
+        recorded_events,
+        replayed_events,
+        replayed_actions,
         ..
-    } = parting;
+    } = divergence;
     let mut text = format!(
-        "FIRST DIFFERENCE from the recording at {} ({}), input {number}: {}\n",
-        time(head, *at),
-        since(head, *at),
-        describe(input)
+        "FIRST DIFFERENCE from the recording at {} ({}), input {input_number}: {}\n",
+        format_wall_time(head, *time),
+        format_offset(head, *time),
+        describe_input(input)
     );
     let list = |events: &[Event]| {
-        let events: Vec<String> = events.iter().map(words).collect();
+        let events: Vec<String> = events.iter().map(describe_event).collect();
         if events.is_empty() { "no decision".to_owned() } else { events.join("; ") }
     };
-    text.push_str(&format!("  recorded: {}\n  now:      {}\n", list(recorded), list(decided)));
-    if recorded == decided {
+    text.push_str(&format!("  recorded: {}\n  now:      {}\n", list(recorded_events), list(replayed_events)));
+    if recorded_events == replayed_events {
         text.push_str("  the decisions are the same, but the actions differ. Actions in this replay:\n");
-        for action in actions.iter().take(ACTIONS_SHOWN) {
+        for action in replayed_actions.iter().take(MAX_ACTIONS_SHOWN) {
             text.push_str(&format!("    {action}\n"));
         }
     }
     text
 }
 
-fn words(event: &Event) -> String {
+fn describe_event(event: &Event) -> String {
     sanitize_line(&event.to_string())
 }
 
-/// An input in a few words, without what would act on a terminal.
-fn describe(input: &EngineInput) -> String {
-    let words = match input {
+/// Describes an input in one line. Control characters are removed, so that they cannot affect the terminal.
+fn describe_input(input: &EngineInput) -> String {
+    let description = match input {
         EngineInput::Tick => "timer".to_owned(),
         EngineInput::HostSlept => "the host was suspended".to_owned(),
         EngineInput::Heartbeat(heartbeat) => {
@@ -220,8 +231,8 @@ fn describe(input: &EngineInput) -> String {
         EngineInput::WitnessAnswer(answer) => {
             format!("answer of the witness to request {}", answer.request_seq)
         }
-        EngineInput::RelayedLeft(who) => {
-            format!("word through the broker that host id {} has left", who.host.number())
+        EngineInput::RelayedLeft(member) => {
+            format!("word through the broker that host id {} has left", member.host.number())
         }
         EngineInput::RecordDurable(ticket) => format!("audit log write {} is on the disk", ticket.0),
         EngineInput::JournalState(None) => "the audit log can be written again".to_owned(),
@@ -231,10 +242,10 @@ fn describe(input: &EngineInput) -> String {
         }
         EngineInput::FencePathTest(device, result) => format!("check of device {}: {result:?}", device.0),
         EngineInput::WorkloadReport(id, report) => format!("workload {}: {report:?}", id.0),
-        EngineInput::StorageHealth(at, health) => format!("storage {at}: {health:?}"),
+        EngineInput::StorageHealth(index, health) => format!("storage {index}: {health:?}"),
         EngineInput::Health(class, _) => format!("health of this host: {class:?}"),
         EngineInput::UnhealthyProbes(unhealthy_probes) => {
-            let unhealthy = |unhealthy: &palisade_core::health::UnhealthyProbe| {
+            let describe_probe = |unhealthy: &palisade_core::health::UnhealthyProbe| {
                 format!(
                     "{:08x} {} (now {})",
                     unhealthy.probe.0, unhealthy.verdict, unhealthy.last_sample_verdict
@@ -242,7 +253,7 @@ fn describe(input: &EngineInput) -> String {
             };
             format!(
                 "failing probes of this host: {}",
-                unhealthy_probes.iter().map(unhealthy).collect::<Vec<_>>().join(", ")
+                unhealthy_probes.iter().map(describe_probe).collect::<Vec<_>>().join(", ")
             )
         }
         EngineInput::MustNotBeArmed(reasons) => {
@@ -272,19 +283,21 @@ fn describe(input: &EngineInput) -> String {
         EngineInput::ReplicaReport(id, report) => {
             format!("the replica of the data of workload {}: {report:?}", id.0)
         }
-        EngineInput::Leave(why) => format!("the agent must leave the cluster: {why}"),
+        EngineInput::Leave(reason) => format!("the agent must leave the cluster: {reason}"),
         EngineInput::Restart => "the agent is about to restart".to_owned(),
         EngineInput::ConfigReloaded(_) => "new configuration".to_owned(),
     };
-    sanitize_line(&words)
+    sanitize_line(&description)
 }
 
-fn time(head: &SegmentHead, at: Time) -> String {
-    let ms = head.unix_ms.saturating_add(at.0.saturating_sub(head.engine_time_ms));
+/// Converts a time of the engine's monotonic clock to a UTC timestamp.
+fn format_wall_time(head: &SegmentHead, engine_time: Time) -> String {
+    let ms = head.unix_ms.saturating_add(engine_time.0.saturating_sub(head.engine_time_ms));
     humantime::format_rfc3339_millis(from_unix_ms(ms)).to_string()
 }
 
-fn since(head: &SegmentHead, at: Time) -> String {
-    let ms = at.0.saturating_sub(head.engine_time_ms);
+/// Formats the time since the start of the segment.
+fn format_offset(head: &SegmentHead, engine_time: Time) -> String {
+    let ms = engine_time.0.saturating_sub(head.engine_time_ms);
     format!("+{} s", decimal_seconds(ms))
 }

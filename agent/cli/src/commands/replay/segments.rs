@@ -1,4 +1,9 @@
-//! Which segments a replay is about.
+//! Finds the segments (the files of an agent's recording) that the path argument of `palisade replay` refers
+//! to.
+//!
+//! The path may be a segment, a directory, or one file of the audit log, which the code calls the journal.
+//! For a journal file, this module selects the segments that cover the same period, and loads the records so
+//! that the replay can be compared with them.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -22,44 +27,50 @@ pub(super) struct JournalRecord {
 
 /// The segments to replay, and the records to compare them with.
 #[derive(Debug, Default)]
-pub(super) struct Found {
-    pub(super) event: Vec<PathBuf>,
-    /// The records to compare with besides, where a journal's file was named.
+pub(super) struct ReplayInputs {
+    pub(super) segments: Vec<PathBuf>,
+    /// Empty unless the path is a journal file.
     pub(super) records: Vec<JournalRecord>,
 }
 
-/// Finds what `from` means: a segment, a directory, a file of a journal.
-pub(super) fn find_replay_inputs(from: &Path) -> Result<Found, CommandError> {
+/// Resolves `from`, which is a segment, a directory or a journal file.
+pub(super) fn find_replay_inputs(from: &Path) -> Result<ReplayInputs, CommandError> {
     let unreadable = |error: io::Error| CommandError::failed(format!("{}: {error}", from.display()));
     if from.is_dir() {
-        let own = recording::list(from).map_err(unreadable)?;
-        let segments = if own.is_empty() { beside(from) } else { own };
-        if segments.is_empty() {
+        let direct_segments = recording::list(from).map_err(unreadable)?;
+        let numbered_segments =
+            if direct_segments.is_empty() { segments_of_journal_dir(from) } else { direct_segments };
+        if numbered_segments.is_empty() {
             return Err(CommandError::failed(format!(
                 "{}: this directory has no recording of an agent (*.seg or {DIR}/*.seg). A host keeps its recording in /var/lib/palisade/journal/{DIR}",
                 from.display()
             )));
         }
-        return Ok(Found { event: paths(segments), records: Vec::new() });
+        return Ok(ReplayInputs { segments: into_paths(numbered_segments), records: Vec::new() });
     }
-    let mut start = Vec::new();
-    File::open(from).and_then(|file| file.take(1).read_to_end(&mut start)).map_err(unreadable)?;
-    if start == b"{" {
-        return of_journal(from).map_err(unreadable)?.ok_or_else(|| unrecorded(from));
+
+    let mut first_byte = Vec::new();
+    File::open(from).and_then(|file| file.take(1).read_to_end(&mut first_byte)).map_err(unreadable)?;
+    // A journal file consists of JSON lines, while a segment does not begin with a brace.
+    if first_byte == b"{" {
+        return inputs_for_journal_file(from)
+            .map_err(unreadable)?
+            .ok_or_else(|| missing_recording_error(from));
     }
-    Ok(Found { event: vec![from.to_owned()], records: Vec::new() })
+    Ok(ReplayInputs { segments: vec![from.to_owned()], records: Vec::new() })
 }
 
-/// The segments beside a journal in `dir`; none if there is no such directory.
-fn beside(dir: &Path) -> Vec<(u64, PathBuf)> {
+/// Lists the segments in the recording subdirectory of a journal directory. Empty if that subdirectory cannot
+/// be read.
+fn segments_of_journal_dir(dir: &Path) -> Vec<(u64, PathBuf)> {
     recording::list(&dir.join(DIR)).unwrap_or_default()
 }
 
-fn paths(segments: Vec<(u64, PathBuf)>) -> Vec<PathBuf> {
+fn into_paths(segments: Vec<(u64, PathBuf)>) -> Vec<PathBuf> {
     segments.into_iter().map(|(_, path)| path).collect()
 }
 
-fn unrecorded(journal: &Path) -> CommandError {
+fn missing_recording_error(journal: &Path) -> CommandError {
     CommandError::failed(format!(
         "{}: the recording of this audit log is missing ({DIR}/*.seg). Copy the directory {DIR} from the host too. If the \
          host has already deleted the recording of that time, `palisade why` still explains the audit log",
@@ -67,49 +78,58 @@ fn unrecorded(journal: &Path) -> CommandError {
     ))
 }
 
-/// The segments that cover a journal's file: those of the lives that wrote in it, from the time in which they did. The wall clock tells
-/// nothing here, because it may have been set back or forward meanwhile.
-fn of_journal(path: &Path) -> io::Result<Option<Found>> {
-    let mut found = Found::default();
-    let mut written: BTreeMap<(String, String), Span> = BTreeMap::new();
+/// Loads a journal file and selects the segments that cover it. Returns `None` if there are no such segments.
+///
+/// Segments are matched by host, by incarnation (one run of the agent), and by the time since boot. The wall
+/// clock is not used, because it may have been stepped.
+fn inputs_for_journal_file(path: &Path) -> io::Result<Option<ReplayInputs>> {
+    let mut inputs = ReplayInputs::default();
+    let mut periods: BTreeMap<(String, String), WritePeriod> = BTreeMap::new();
     let _ = journal::scan_file(path, |line| {
-        let at = line.boot_ms;
-        let span =
-            written.entry((line.host, line.incarnation.clone())).or_insert(Span { first: at, last: at });
-        span.last = span.last.max(at);
+        let boot_ms = line.boot_ms;
+        let period = periods
+            .entry((line.host, line.incarnation.clone()))
+            .or_insert(WritePeriod { first: boot_ms, last: boot_ms });
+        period.last = period.last.max(boot_ms);
         if let Ok(mut event) = serde_json::from_value(line.event) {
-            // The engine does not know this.
+            // The agent adds this field after the engine has made the record, so a replay cannot reproduce
+            // it.
             if let Event::Workload(record) = &mut event {
                 record.last_healthy_ago_ms = None;
             }
-            found.records.push(JournalRecord { number: line.number, incarnation: line.incarnation, event });
+            inputs.records.push(JournalRecord { number: line.number, incarnation: line.incarnation, event });
         }
         ControlFlow::Continue(())
     })?;
+
     let dir = path.parent().unwrap_or(Path::new("."));
-    let mut covering: Vec<(PathBuf, &Span)> = Vec::new();
-    for (_, path) in beside(dir) {
+    let mut covering: Vec<(PathBuf, &WritePeriod)> = Vec::new();
+    for (_, path) in segments_of_journal_dir(dir) {
         let Ok(segment) = SegmentReader::open(&path) else { continue };
         let head = segment.head();
-        let Some(span) = written.get(&(head.host.clone(), head.incarnation.clone())) else { continue };
-        if head.engine_time_ms <= span.last.saturating_add(apart(span.last)) {
-            // A segment that begins before the file makes the one before it needless.
-            let begins_before = head.engine_time_ms <= span.first.saturating_sub(apart(span.first));
-            covering.retain(|(_, other)| !(begins_before && std::ptr::eq(*other, span)));
-            covering.push((path, span));
+        let Some(period) = periods.get(&(head.host.clone(), head.incarnation.clone())) else { continue };
+        if head.engine_time_ms <= period.last.saturating_add(max_clock_difference_ms(period.last)) {
+            // If this segment starts before the incarnation's first record in the file, the earlier segments
+            // of that incarnation are not needed.
+            let begins_before =
+                head.engine_time_ms <= period.first.saturating_sub(max_clock_difference_ms(period.first));
+            covering.retain(|(_, other)| !(begins_before && std::ptr::eq(*other, period)));
+            covering.push((path, period));
         }
     }
-    found.event = covering.into_iter().map(|(path, _)| path).collect();
-    Ok((!found.event.is_empty()).then_some(found))
+    inputs.segments = covering.into_iter().map(|(path, _)| path).collect();
+    Ok(if inputs.segments.is_empty() { None } else { Some(inputs) })
 }
 
-/// When a life wrote in a file, in ms since the boot.
-struct Span {
+/// The times of the first and the last record of one incarnation in a journal file, in milliseconds since
+/// boot.
+struct WritePeriod {
     first: u64,
     last: u64,
 }
 
-/// The journal and the recording count the time since the boot by two clocks. A time service corrects only one of them, by at most 0.05 %.
-fn apart(since_boot_ms: u64) -> u64 {
+/// Returns how far the journal's clock and the recording's clock may have drifted apart. NTP slews only one
+/// of the two, by at most 0.05 %, and this allows for twice as much.
+fn max_clock_difference_ms(since_boot_ms: u64) -> u64 {
     since_boot_ms / 1_000
 }

@@ -1,3 +1,5 @@
+//! Tests of `palisade replay`, with the recording and the audit log (journal) of a simulated host.
+
 use std::fs;
 use std::path::PathBuf;
 
@@ -11,70 +13,71 @@ fn options(from: PathBuf, set: &[&str]) -> Options {
     Options { from, set: set.iter().map(|text| (*text).to_owned()).collect(), json: false }
 }
 
-/// A journal with its recording: host c falls silent and is to be fenced.
-fn journal(left_out: Option<usize>) -> TempDir {
+/// Writes a journal and a recording in which host c falls silent and has to be fenced.
+fn recorded_journal(omitted_record: Option<usize>) -> TempDir {
     let dir = TempDir::new();
-    let flight = flight(&dir);
-    flight.write_journal(dir.path(), left_out);
-    flight.finish();
+    let host = run_host(&dir);
+    host.write_journal(dir.path(), omitted_record);
+    host.finish();
     dir
 }
 
-fn flight(dir: &TempDir) -> RecordedHost {
-    let mut flight = RecordedHost::in_dir(dir.path());
-    flight.run_for(1_000, &[1, 2]);
-    flight.run_for(1_500, &[1]);
-    flight
+fn run_host(dir: &TempDir) -> RecordedHost {
+    let mut host = RecordedHost::in_dir(dir.path());
+    host.run_for(1_000, &[1, 2]);
+    host.run_for(1_500, &[1]);
+    host
 }
 
-fn segment(dir: &TempDir) -> PathBuf {
+fn first_segment(dir: &TempDir) -> PathBuf {
     recording::list(&dir.path().join(DIR)).unwrap()[0].1.clone()
 }
 
-fn code(ended: CommandResult) -> String {
-    format!("{:?}", ended.unwrap())
+fn exit_code(result: CommandResult) -> String {
+    format!("{:?}", result.unwrap())
 }
 
-fn good() -> String {
+fn success() -> String {
     format!("{:?}", ExitCode::SUCCESS)
 }
 
 #[test]
-fn a_segment_a_directory_and_a_journals_file_replay() {
-    let dir = journal(None);
+fn segment_directory_and_journal_file_can_be_replayed() {
+    let dir = recorded_journal(None);
     let file = dir.path().join("journal-000000000001.jsonl");
-    for from in [segment(&dir), dir.path().join(DIR), dir.path().to_owned(), file] {
-        assert_eq!(code(run(&options(from, &[]))), good());
+    for from in [first_segment(&dir), dir.path().join(DIR), dir.path().to_owned(), file] {
+        assert_eq!(exit_code(run(&options(from, &[]))), success());
     }
 }
 
-/// The recording begins at a later time than the journal ends, as after a clock that was set back.
+/// By the wall clock, the recording begins after the journal has ended.
 #[test]
-fn a_clock_that_was_set_back_hides_no_recording() {
-    let (dir, other) = (TempDir::new(), TempDir::new());
-    let before = flight(&other);
-    before.write_journal(dir.path(), None);
-    before.finish();
-    flight(&dir).finish();
+fn recording_is_found_after_the_clock_was_set_back() {
+    let dir = TempDir::new();
+    let other = TempDir::new();
+    let earlier_run = run_host(&other);
+    earlier_run.write_journal(dir.path(), None);
+    earlier_run.finish();
+    run_host(&dir).finish();
     let file = dir.path().join("journal-000000000001.jsonl");
-    assert_eq!(code(run(&options(file, &[]))), good());
+    assert_eq!(exit_code(run(&options(file, &[]))), success());
 }
 
 #[test]
-fn a_parting_is_an_exit_code_and_a_place() {
-    let dir = journal(None);
-    let path = segment(&dir);
+fn divergence_fails_and_is_located() {
+    let dir = recorded_journal(None);
+    let path = first_segment(&dir);
     fs::write(&path, with_wrong_digest(&fs::read(&path).unwrap())).unwrap();
-    assert_ne!(code(run(&options(path.clone(), &[]))), good());
-    let told = replay_segment(&path, &[], &[]).unwrap();
-    let words = output::format_text(&told, &[]);
+    assert_ne!(exit_code(run(&options(path.clone(), &[]))), success());
+    let result = replay_segment(&path, &[], &[]).unwrap();
+    let text = output::format_text(&result, &[]);
     assert!(
-        words.contains("FIRST DIFFERENCE from the recording at ") && words.contains("the actions differ"),
-        "{words}"
+        text.contains("FIRST DIFFERENCE from the recording at ") && text.contains("the actions differ"),
+        "{text}"
     );
-    let value: serde_json::Value = serde_json::from_str(&output::format_json(&told)).unwrap();
+    let value: serde_json::Value = serde_json::from_str(&output::format_json(&result)).unwrap();
     assert_eq!(value["as_recorded"], false);
-    // Never one fewer: programs read them.
+    // Other programs read these fields, so none may be removed.
     for field in ["segment", "host", "life", "program", "begun", "inputs", "ending", "decisions", "parting"] {
         assert!(value.get(field).is_some(), "{field} is missing in {value}");
     }
@@ -83,13 +86,13 @@ fn a_parting_is_an_exit_code_and_a_place() {
 
 #[test]
 fn only_a_recording_of_an_earlier_release_may_differ() {
-    let dir = journal(None);
-    let path = segment(&dir);
+    let dir = recorded_journal(None);
+    let path = first_segment(&dir);
     let differing = with_wrong_digest(&fs::read(&path).unwrap());
     for (program, is_earlier) in [("0.5.0", true), (env!("CARGO_PKG_VERSION"), false), ("10.0.0", false)] {
         fs::write(&path, with_program_version(&differing, program)).unwrap();
         for from in [path.clone(), dir.path().join("journal-000000000001.jsonl")] {
-            assert_eq!(code(run(&options(from, &[]))) == good(), is_earlier, "{program}");
+            assert_eq!(exit_code(run(&options(from, &[]))) == success(), is_earlier, "{program}");
         }
         let result = replay_segment(&path, &[], &[]).unwrap();
         let text = output::format_text(&result, &[]);
@@ -105,38 +108,39 @@ fn only_a_recording_of_an_earlier_release_may_differ() {
 }
 
 #[test]
-fn a_journal_that_lacks_a_decision_is_told_after_which_record() {
-    let dir = journal(Some(2));
+fn missing_decision_is_reported_with_the_preceding_record() {
+    let dir = recorded_journal(Some(2));
     let file = dir.path().join("journal-000000000001.jsonl");
-    assert_ne!(code(run(&options(file.clone(), &[]))), good());
-    let found = segments::find_replay_inputs(&file).unwrap();
-    let told = replay_segment(&found.event[0], &[], &found.records).unwrap();
-    assert_eq!(told.missing_journal_decision.as_ref().map(|(n, _)| *n), Some(2));
-    let words = output::format_text(&told, &[]);
-    assert!(words.contains("the decision that should follow record 2"), "{words}");
+    assert_ne!(exit_code(run(&options(file.clone(), &[]))), success());
+    let inputs = segments::find_replay_inputs(&file).unwrap();
+    let result = replay_segment(&inputs.segments[0], &[], &inputs.records).unwrap();
+    assert_eq!(result.missing_journal_decision.as_ref().map(|missing| missing.after_record), Some(2));
+    let text = output::format_text(&result, &[]);
+    assert!(text.contains("the decision that should follow record 2"), "{text}");
 }
 
 #[test]
-fn other_settings_are_told_beside_what_was() {
-    let dir = journal(None);
-    let path = segment(&dir);
-    assert_eq!(code(run(&options(path.clone(), &["suspect=3s"]))), good());
+fn timing_override_shows_the_differing_decisions() {
+    let dir = recorded_journal(None);
+    let path = first_segment(&dir);
+    assert_eq!(exit_code(run(&options(path.clone(), &["suspect=3s"]))), success());
     let set = [TimingOverride::parse("suspect=3s").unwrap()];
-    let words = output::format_text(&replay_segment(&path, &set, &[]).unwrap(), &set);
-    assert!(words.lines().any(|line| line.starts_with("- ") && line.contains("must be fenced")), "{words}");
-    assert!(words.contains("with suspect = 3 s, ") && words.contains("recorded answers of hosts"), "{words}");
+    let text = output::format_text(&replay_segment(&path, &set, &[]).unwrap(), &set);
+    assert!(text.lines().any(|line| line.starts_with("- ") && line.contains("must be fenced")), "{text}");
+    assert!(text.contains("with suspect = 3 s, ") && text.contains("recorded answers of hosts"), "{text}");
     let refused = |set: &str| run(&options(path.clone(), &[set])).unwrap_err();
-    let (unknown, contradictory) = (refused("suspekt=3s"), refused("suspect=100ms"));
+    let unknown = refused("suspekt=3s");
+    let contradictory = refused("suspect=100ms");
     assert_eq!((unknown.exit_status, contradictory.exit_status), (2, 2));
     assert!(contradictory.message.contains("must be at least"), "{}", contradictory.message);
 }
 
 #[test]
-fn a_journal_without_a_recording_says_what_can_be_done() {
-    let dir = journal(None);
+fn missing_recording_is_explained() {
+    let dir = recorded_journal(None);
     palisade_testing::remove_dir_all(dir.path().join(DIR)).unwrap();
-    let failure = run(&options(dir.path().join("journal-000000000001.jsonl"), &[])).unwrap_err();
-    assert!(failure.message.contains("`palisade why` still explains"), "{}", failure.message);
-    let failure = run(&options(dir.path().to_owned(), &[])).unwrap_err();
-    assert!(failure.message.contains("this directory has no recording"), "{}", failure.message);
+    let error = run(&options(dir.path().join("journal-000000000001.jsonl"), &[])).unwrap_err();
+    assert!(error.message.contains("`palisade why` still explains"), "{}", error.message);
+    let error = run(&options(dir.path().to_owned(), &[])).unwrap_err();
+    assert!(error.message.contains("this directory has no recording"), "{}", error.message);
 }

@@ -1,4 +1,7 @@
-//! The journals of the other hosts. The agents read them for each other, if the journal of this host does not say why.
+//! Fetches the audit logs (journals) of other hosts for `palisade why`.
+//!
+//! Only the host that makes a decision records it, so the local journal may not explain an incident. The
+//! local agent then requests the relevant records from the agents of the other hosts.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -17,101 +20,112 @@ use crate::agent_socket;
 use crate::command::CommandError;
 use crate::incidents::{IncidentSubject, JournalRecords, find};
 
-/// After this time, no more of the newest records are requested. An agent of release 0.3.0 parses its whole journal for each answer.
-const NEWEST_TIME_MAX: Duration = Duration::from_secs(1);
-/// A host that has said nothing for longer is not asked.
-const HEARD_MS: u64 = 5_000;
+/// The time budget for fetching the newest records. It is needed because an agent of release 0.3.0 parses its
+/// whole journal for each request.
+const NEWEST_RECORDS_TIMEOUT: Duration = Duration::from_secs(1);
+/// A host is not queried if its last heartbeat is older than this.
+const MAX_HEARTBEAT_AGE_MS: u64 = 5_000;
 
-/// Whether the account says why. If not, the journal of another host may.
-fn is_told(account: &Result<IncidentReport, CommandError>) -> bool {
-    account.as_ref().is_ok_and(|account| !account.needs_other_journal)
+type ReportResult = Result<IncidentReport, CommandError>;
+
+/// Whether the report explains the incident without needing another host's journal.
+fn is_complete(report: &ReportResult) -> bool {
+    report.as_ref().is_ok_and(|report| !report.needs_other_journal)
 }
 
-fn is_nothing(account: &Result<IncidentReport, CommandError>) -> bool {
-    account.as_ref().map_or(true, |account| account.cause == IncidentCause::Nothing)
+/// Whether no incident was found.
+fn has_no_incident(report: &ReportResult) -> bool {
+    report.as_ref().map_or(true, |report| report.cause == IncidentCause::Nothing)
 }
 
-/// Whether this account says more than the own one. That a host was not fenced does not say why it started again.
-fn explains(
-    own: &Result<IncidentReport, CommandError>,
-    account: &Result<IncidentReport, CommandError>,
-) -> bool {
-    let is = |account: &Result<IncidentReport, CommandError>, cause| {
-        account.as_ref().is_ok_and(|told| told.cause == cause)
-    };
-    !(is(own, IncidentCause::EndedWithoutRecord) && is(account, IncidentCause::NotFenced))
+/// Whether `merged` says less than `local`. If a host's agent ended without leaving a record, the finding
+/// that no peer fenced that host does not explain why the agent ended.
+fn is_less_informative(local: &ReportResult, merged: &ReportResult) -> bool {
+    let has_cause = |report: &ReportResult, cause| report.as_ref().is_ok_and(|report| report.cause == cause);
+    has_cause(local, IncidentCause::EndedWithoutRecord) && has_cause(merged, IncidentCause::NotFenced)
 }
 
-/// Adds the journals of other hosts to the records of this one, until they say why. If they do not either, returns the account of this
-/// host, or else the first one that tells something.
+/// Merges the journals of other hosts into the local `records`, one host at a time, until the incident is
+/// explained.
+///
+/// Returns the report together with the records that it is based on. If no journal explains the incident, the
+/// local report is returned, or else the first merged report that finds any incident.
 pub(super) fn extend_from_peers(
     socket: &Path,
     records: JournalRecords,
     names: &ClusterNames,
-    about: &IncidentSubject<'_>,
-) -> (JournalRecords, Result<IncidentReport, CommandError>) {
-    let mut own = find(&records, names, about);
-    if is_told(&own) {
-        return (records, own);
+    subject: &IncidentSubject<'_>,
+) -> (JournalRecords, ReportResult) {
+    let mut fallback_report = find(&records, names, subject);
+    if is_complete(&fallback_report) {
+        return (records, fallback_report);
     }
-    let (mut journals, mut left_out, mut better) = (Vec::new(), records.skipped_older_count, None);
-    for host in hosts(socket) {
-        match read(socket, Some(&host), about.name(), names) {
-            Ok(story) => {
-                journals.push(story.entries);
-                left_out += story.omitted_count;
+
+    let mut peer_journals = Vec::new();
+    let mut omitted_count = records.skipped_older_count;
+    let mut fallback_records = None;
+    for host in reachable_peers(socket) {
+        match read(socket, Some(&host), subject.name(), names) {
+            Ok(excerpt) => {
+                peer_journals.push(excerpt.entries);
+                omitted_count += excerpt.omitted_count;
             }
-            Err(failure) => {
-                eprintln!("{}", wording::peer_query_failed_message(&host, about.name(), &failure.message));
+            Err(error) => {
+                eprintln!("{}", wording::peer_query_failed_message(&host, subject.name(), &error.message));
                 continue;
             }
         }
-        let of_this_host: Vec<JournalLine> =
-            records.records.iter().map(|moment| moment.line.clone()).collect();
-        let moments = merge_journals([of_this_host].into_iter().chain(journals.iter().cloned()).collect());
-        let all = JournalRecords { records: moments, skipped_older_count: left_out };
-        let account = find(&all, names, about);
-        if is_told(&account) && explains(&own, &account) {
-            return (all, account);
+        let local_journal: Vec<JournalLine> =
+            records.records.iter().map(|record| record.line.clone()).collect();
+        let merged =
+            merge_journals([local_journal].into_iter().chain(peer_journals.iter().cloned()).collect());
+        let merged_records = JournalRecords { records: merged, skipped_older_count: omitted_count };
+        let merged_report = find(&merged_records, names, subject);
+        if is_complete(&merged_report) && !is_less_informative(&fallback_report, &merged_report) {
+            return (merged_records, merged_report);
         }
-        if is_nothing(&own) && !is_nothing(&account) {
-            (better, own) = (Some(all), account);
+        if has_no_incident(&fallback_report) && !has_no_incident(&merged_report) {
+            fallback_records = Some(merged_records);
+            fallback_report = merged_report;
         }
     }
-    (better.unwrap_or(records), own)
+    (fallback_records.unwrap_or(records), fallback_report)
 }
 
-/// Only the journal of a crashed host tells of its hardware, so that host is asked if it is back.
+/// Adds a hardware fault to the report about a crash. Only the crashed host's own journal records such a
+/// fault, so that host is queried if it is up again.
 pub(super) fn add_hardware_fault(
     socket: &Path,
     records: &JournalRecords,
     names: &ClusterNames,
     report: &mut IncidentReport,
 ) {
-    let has_its_journal = records.records.iter().any(|record| record.line.host == report.host);
-    if !report.is_about_crash() || has_its_journal || !hosts(socket).contains(&report.host) {
+    let has_journal_of_host = records.records.iter().any(|record| record.line.host == report.host);
+    if !report.is_about_crash() || has_journal_of_host || !reachable_peers(socket).contains(&report.host) {
         return;
     }
     match read(socket, Some(&report.host), &report.host, names) {
-        Ok(story) => report.name_hardware_fault(&merge_journals(vec![story.entries])),
-        Err(failure) => {
-            eprintln!("{}", wording::peer_query_failed_message(&report.host, &report.host, &failure.message));
+        Ok(excerpt) => report.name_hardware_fault(&merge_journals(vec![excerpt.entries])),
+        Err(error) => {
+            eprintln!("{}", wording::peer_query_failed_message(&report.host, &report.host, &error.message));
         }
     }
 }
 
-/// The hosts that can be asked. The coordinator decides most, so it is the first.
-fn hosts(socket: &Path) -> Vec<String> {
-    // Without an agent, this host asks nobody, and tells what its own journal says.
+/// Returns the other hosts that can be queried. The coordinator comes first, because it makes most decisions.
+fn reachable_peers(socket: &Path) -> Vec<String> {
+    // Peers can only be reached through the local agent.
     let Ok(status) = agent_socket::status(socket) else { return Vec::new() };
-    let reached = status.hosts.iter().filter(|host| host.heard_ago_ms.is_some_and(|ms| ms < HEARD_MS));
+    let reachable =
+        status.hosts.iter().filter(|host| host.heard_ago_ms.is_some_and(|ms| ms < MAX_HEARTBEAT_AGE_MS));
     let mut hosts: Vec<String> =
-        reached.map(|host| host.name.clone()).filter(|name| *name != status.host).collect();
+        reachable.map(|host| host.name.clone()).filter(|name| *name != status.host).collect();
     hosts.sort_by_key(|name| Some(name) != status.coordinator.as_ref());
     hosts
 }
 
-/// The records that tell of `name` in the journal of `host`, or of the agent at `socket` itself.
+/// Fetches the records about `name` from the journal of `host`. With `None`, reads the journal of the agent
+/// at `socket`.
 pub(super) fn read(
     socket: &Path,
     host: Option<&str>,
@@ -122,7 +136,7 @@ pub(super) fn read(
     read_excerpt(&journal, journal.read_page(None, NEWEST_RECORD_COUNT_FOR_NAME)?, Some(name), names)
 }
 
-/// The journal of a host, as its agent gives it out.
+/// A host's journal, read through the agent's API.
 struct AgentJournal<'a> {
     socket: &'a Path,
     /// `None`: the host of the agent at `socket`.
@@ -144,32 +158,34 @@ impl JournalSource for AgentJournal<'_> {
     type Error = CommandError;
 
     fn read_page(&self, before: Option<u64>, count: usize) -> Result<JournalExcerpt, CommandError> {
-        let (mut page, began) = (JournalExcerpt::default(), Instant::now());
+        let mut page = JournalExcerpt::default();
+        let started_at = Instant::now();
         loop {
             let first = page.entries.first().map(|line| line.number).or(before);
-            let JournalExcerpt { mut entries, omitted_count: left_out } =
+            let JournalExcerpt { mut entries, omitted_count } =
                 self.get(routes::recent_records(None, first))?;
-            let done = entries.is_empty() || left_out == 0;
+            let reached_start = entries.is_empty() || omitted_count == 0;
             entries.append(&mut page.entries);
-            page = JournalExcerpt { entries, omitted_count: left_out };
-            if done || page.entries.len() >= count || (before.is_none() && began.elapsed() > NEWEST_TIME_MAX)
-            {
+            page = JournalExcerpt { entries, omitted_count };
+            let is_out_of_time = before.is_none() && started_at.elapsed() > NEWEST_RECORDS_TIMEOUT;
+            if reached_start || page.entries.len() >= count || is_out_of_time {
                 return Ok(page);
             }
         }
     }
 
     fn find_marks(&self, names: &[String], before: u64) -> Result<JournalMarks, CommandError> {
-        // The agent rejects a word that cannot be a name, and no record has such a name.
+        // The agent would reject an invalid name, and no record can mention one.
         if !is_valid_name(self.name) {
             return Ok(JournalMarks::default());
         }
         self.get(routes::journal_marks(names, before)).or_else(|_| {
-            // An agent of release 0.3.0 cannot search. It has the story of a host, for which it parses its whole journal.
-            let story: JournalExcerpt = self.get(routes::recent_records(Some(self.name), Some(before)))?;
-            let moments = merge_journals(vec![story.entries]);
-            let began = last_incident_start(&moments, self.name, self.names).map(|line| line.number);
-            Ok(JournalMarks { record_numbers: Vec::from_iter(began), alarm_end_records: Vec::new() })
+            // An agent of release 0.3.0 does not have this route. Request all records about the name instead,
+            // and find the start of the incident here.
+            let excerpt: JournalExcerpt = self.get(routes::recent_records(Some(self.name), Some(before)))?;
+            let merged = merge_journals(vec![excerpt.entries]);
+            let incident_start = last_incident_start(&merged, self.name, self.names).map(|line| line.number);
+            Ok(JournalMarks { record_numbers: Vec::from_iter(incident_start), alarm_end_records: Vec::new() })
         })
     }
 }

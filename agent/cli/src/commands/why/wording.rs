@@ -1,8 +1,7 @@
-//! The words that `palisade why` prints around an incident, and its answers if there is none.
+//! The fixed texts of `palisade why`: headings, notes, and the messages for when there is no incident.
 
 use palisade_journal::incident::{IncidentReport, TimelineStep};
 
-/// The columns of the time line, the record as wide as the widest.
 pub(super) const SECONDS_COLUMN_HEADING: &str = "SECONDS";
 pub(super) const LATER_COLUMN_HEADING: &str = "LATER";
 pub(super) const RECORD_COLUMN_HEADING: &str = "RECORD";
@@ -12,23 +11,26 @@ pub(super) const NOTHING_WITHHELD_MESSAGE: &str = "No action was skipped, accord
 pub(super) const WITHHELD_HEADING: &str = "Actions that were not done, and why:";
 pub(super) const USAGE_HINT: &str = "`palisade why NAME` shows the last incident of a host or workload, and `palisade why --all` shows every record";
 
-/// Where the story comes from. Clocks of several hosts may differ.
-pub(super) fn describe_source(account: &IncidentReport, left_out: u64) -> String {
-    let date = date(account).unwrap_or_default();
+/// Formats the line that gives the date of an incident and the audit logs on which the report is based.
+pub(super) fn describe_source(report: &IncidentReport, unread_count: u64) -> String {
+    let date = date(report).unwrap_or_default();
     let journals =
-        if account.source_hosts.len() > 1 { "audit logs (whose clocks may differ)" } else { "audit log" };
-    let older =
-        if left_out > 0 { format!("; {left_out} older records were not read") } else { String::new() };
-    format!("{date}, UTC; from the {journals} of {}{older}", account.source_hosts.join(", "))
+        if report.source_hosts.len() > 1 { "audit logs (whose clocks may differ)" } else { "audit log" };
+    let older = if unread_count > 0 {
+        format!("; {unread_count} older records were not read")
+    } else {
+        String::new()
+    };
+    format!("{date}, UTC; from the {journals} of {}{older}", report.source_hosts.join(", "))
 }
 
-fn date(account: &IncidentReport) -> Option<&str> {
-    account.started_at.as_deref().and_then(|time| time.get(..10))
+fn date(report: &IncidentReport) -> Option<&str> {
+    report.started_at.as_deref().and_then(|time| time.get(..10))
 }
 
 /// An incident as one line of the overview.
-pub(super) fn overview_line(account: &IncidentReport) -> String {
-    format!("{}  {}", date(account).unwrap_or("-"), account.headline)
+pub(super) fn overview_line(report: &IncidentReport) -> String {
+    format!("{}  {}", date(report).unwrap_or("-"), report.headline)
 }
 
 pub(super) fn format_step(step: &TimelineStep) -> String {
@@ -39,8 +41,8 @@ pub(super) fn format_step(step: &TimelineStep) -> String {
     }
 }
 
-pub(super) fn hidden_steps_note(count: usize, host: &str) -> String {
-    format!("({count} minor lines are hidden. To see them, run `palisade why {host} --all`)")
+pub(super) fn hidden_steps_note(count: usize, subject: &str) -> String {
+    format!("({count} minor lines are hidden. To see them, run `palisade why {subject} --all`)")
 }
 
 pub(super) fn and_more_line(count: usize) -> String {
@@ -55,6 +57,6 @@ pub(super) fn empty_journal_message() -> String {
     "the audit log is empty: no agent has written to it yet".to_owned()
 }
 
-pub(super) fn peer_query_failed_message(host: &str, about: &str, why: &str) -> String {
-    format!("{why}. To see what its audit log says, run `palisade why {about}` on {host}")
+pub(super) fn peer_query_failed_message(host: &str, subject: &str, error: &str) -> String {
+    format!("{error}. To see what its audit log says, run `palisade why {subject}` on {host}")
 }
