@@ -1,4 +1,4 @@
-//! `palisade notify`.
+//! `palisade notify`: the subcommands that list, acknowledge, mute and test notifications.
 
 use clap::Args;
 

@@ -1,4 +1,4 @@
-//! `palisade plan`.
+//! `palisade plan`: the subcommands for plans, which are runbooks that the cluster executes step by step.
 
 use clap::Args;
 

@@ -1,4 +1,4 @@
-//! `palisade site`: the two sites of a cluster.
+//! `palisade site`: the subcommands for a cluster whose hosts are spread over two locations.
 
 use clap::Args;
 

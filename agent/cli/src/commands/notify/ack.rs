@@ -1,4 +1,4 @@
-//! `palisade notify ack`.
+//! `palisade notify ack`: acknowledges the open incidents, which stops their reminders.
 
 use clap::Args;
 use palisade_config::OrderKind;

@@ -1,4 +1,5 @@
-//! `palisade notify list`.
+//! `palisade notify list`: prints the recent notifications, with their problems and the delivery result for
+//! each channel.
 
 use std::process::ExitCode;
 
@@ -22,6 +23,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         print(&format!("{}\n", serde_json::to_string(&notices.all).map_err(CommandError::invalid_response)?));
         return Ok(ExitCode::SUCCESS);
     }
+
     if let Some(mute) = notices.mute_at(now_ms()) {
         print(&format!("MUTED until {} by {}\n", format_utc_ms(mute.until_ms), mute.operator_and_reason));
     }
@@ -29,10 +31,10 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         print("there was no notification yet\n");
     }
     for notice in &notices.all {
-        let by = notice
+        let acknowledgement = notice
             .acknowledged_by
             .as_ref()
-            .map(|(by, _)| format!(", acknowledged by {by}"))
+            .map(|(operator, _)| format!(", acknowledged by {operator}"))
             .unwrap_or_default();
         let kind = if notice.is_one_off_message {
             "message"
@@ -41,25 +43,29 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         } else {
             "resolved incident"
         };
-        print(&format!("{kind} {}, since {}{by}\n", notice.label(), format_utc_ms(notice.began_ms)));
-        for item in &notice.problems {
+        print(&format!(
+            "{kind} {}, since {}{acknowledgement}\n",
+            notice.label(),
+            format_utc_ms(notice.began_ms)
+        ));
+        for problem in &notice.problems {
             print(&format!(
                 "  {}: {}{}\n",
-                item.event,
-                item.description,
-                if item.is_over && !notice.is_one_off_message { " (over)" } else { "" }
+                problem.event,
+                problem.description,
+                if problem.is_over && !notice.is_one_off_message { " (over)" } else { "" }
             ));
         }
         if notice.unlisted_problem_count > 0 {
             print(&format!("  problems that have found no room: {}\n", notice.unlisted_problem_count));
         }
-        for (channel, sent) in &notice.deliveries {
-            let result = if sent.has_failed { "NOT SENT" } else { "sent" };
+        for (channel, delivery) in &notice.deliveries {
+            let result = if delivery.has_failed { "NOT SENT" } else { "sent" };
             print(&format!(
                 "  channel {channel} has got {}. {result} at {}: {}\n",
-                sent.delivered_count,
-                format_utc_ms(sent.last_attempt_ms),
-                sent.answer
+                delivery.delivered_count,
+                format_utc_ms(delivery.last_attempt_ms),
+                delivery.answer
             ));
         }
     }

@@ -1,4 +1,4 @@
-//! `palisade notify mute`.
+//! `palisade notify mute`: suppresses all notifications for a limited time.
 
 use clap::Args;
 use palisade_config::OrderKind;

@@ -1,4 +1,4 @@
-//! `palisade notify test`.
+//! `palisade notify test`: sends a test notification from this host through one channel or all of them.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -21,18 +21,24 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> CommandResult {
     let mut channels = load_config_without_fallback(Path::new(CONFIG_PATH))?.notify_channels;
-    let known: Vec<String> = channels.iter().map(|channel| channel.name.clone()).collect();
-    if known.is_empty() {
+    let channel_names: Vec<String> = channels.iter().map(|channel| channel.name.clone()).collect();
+    if channel_names.is_empty() {
         return Err(CommandError::usage(format!(
             "there is no channel. To add one, write a [[notify]] into {CONFIG_PATH}"
         )));
     }
     if let Some(name) = &options.channel {
         channels.retain(|channel| channel.name == *name);
-        channels.first().ok_or_else(|| unknown_name_error("channel", name, &known))?;
+        if channels.is_empty() {
+            return Err(unknown_name_error("channel", name, &channel_names));
+        }
     }
-    let failures =
-        channels.iter().filter_map(|channel| run_job(&channel.job_name(), || request_test(channel)).err());
-    let failures: Vec<String> = failures.map(|failure| failure.message).collect();
+
+    let mut failures = Vec::new();
+    for channel in &channels {
+        if let Err(error) = run_job(&channel.job_name(), || request_test(channel)) {
+            failures.push(error.message);
+        }
+    }
     if failures.is_empty() { Ok(ExitCode::SUCCESS) } else { Err(combine_errors(&failures)) }
 }

@@ -1,4 +1,4 @@
-//! `palisade notify unmute`.
+//! `palisade notify unmute`: ends a mute before its time is up.
 
 use clap::Args;
 use palisade_config::OrderKind;

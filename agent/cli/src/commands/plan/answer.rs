@@ -1,4 +1,7 @@
-//! `palisade plan answer`.
+//! `palisade plan answer`: tells a paused plan (a runbook) how to continue.
+//!
+//! A plan pauses at a question for the operator, and after a step that failed or was interrupted. The answer
+//! is sent together with the id of the pause, so that it cannot apply to a later one.
 
 use clap::{Args, ValueEnum};
 use palisade_client::plans::{PlanRun, PlanRunState, QuestionId};
@@ -44,32 +47,40 @@ enum Answer {
 }
 
 pub(crate) fn run(Options { name, answer, question, choice, reason, following }: &Options) -> CommandResult {
-    let point = choice.restore_point()?;
-    if point.is_some() && matches!(answer, Some(Answer::No | Answer::Skip | Answer::Undo)) {
+    let restore_point = choice.restore_point()?;
+    if restore_point.is_some() && matches!(answer, Some(Answer::No | Answer::Skip | Answer::Undo)) {
         return Err(CommandError::usage("only the answers yes and again accept --at and --snapshot"));
     }
+
     let run = notes::read::<PlanRun>(&plan::note_name(name))?;
-    let asks = run.as_ref().is_some_and(|run| matches!(run.state, PlanRunState::AwaitsAnswer(_)));
+    let is_asking_question =
+        run.as_ref().is_some_and(|run| matches!(run.state, PlanRunState::AwaitsAnswer(_)));
     let question = question.or_else(|| run.as_ref()?.question());
-    let answer = answer.unwrap_or(if asks { Answer::Yes } else { Answer::Again });
-    // Yes and skip are one order, and the question tells which one is meant. So this host has to know that question.
-    if let Some(run) = run.filter(|run| answer == Answer::Yes && (!asks || question != run.question())) {
+    let answer = answer.unwrap_or(if is_asking_question { Answer::Yes } else { Answer::Again });
+
+    // `yes` and `skip` send the same order. If the plan is not waiting at the expected question, that order
+    // could skip a failed step, so `yes` is rejected.
+    if answer == Answer::Yes
+        && let Some(run) = run
+        && (!is_asking_question || question != run.question())
+    {
         return Err(CommandError::failed(format!(
             "the plan does not ask this question now: {}",
             run.summary()
         )));
     }
-    let (verb, words) = match answer {
+
+    let (order_kind, default_reason) = match answer {
         Answer::Yes => (OrderKind::PlanNext, "yes"),
         Answer::No => (OrderKind::PlanStop, "no"),
         Answer::Again => (OrderKind::PlanAgain, "again"),
         Answer::Skip => (OrderKind::PlanNext, "skip"),
         Answer::Undo => (OrderKind::PlanUndo, "undo"),
     };
-    let reason = reason.as_deref().unwrap_or(words);
+    let reason = reason.as_deref().unwrap_or(default_reason);
     if answer == Answer::No {
         return plans::stop(name, question, reason);
     }
-    plans::give_order(verb, name, point, question, reason)?;
+    plans::give_order(order_kind, name, restore_point, question, reason)?;
     following.follow(name)
 }

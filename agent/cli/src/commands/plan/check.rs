@@ -1,4 +1,7 @@
-//! `palisade plan check`.
+//! `palisade plan check`: checks whether plans (runbooks) could run, without running them.
+//!
+//! The command looks for programs that a member lacks, for restores that would fail on this host, and for ssh
+//! logins that do not work.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -24,55 +27,66 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> CommandResult {
     let cluster = load_config_without_fallback(Path::new(CONFIG_PATH))?;
-    let plans = options.name.as_deref().map_or_else(
-        || Ok(cluster.plans.clone()),
-        |name| plans::find_plan(name).map(|(_, plan)| vec![plan]),
-    )?;
+    let plans = match &options.name {
+        Some(name) => {
+            let (_, plan) = plans::find_plan(name)?;
+            vec![plan]
+        }
+        None => cluster.plans.clone(),
+    };
     if plans.is_empty() {
         return Err(CommandError::usage(
             "the configuration has no [[plan]]. To check a shipped plan, add its name from `palisade plan list`",
         ));
     }
-    let (status, mut has_fault) = (agent_socket::status(Path::new(AGENT_SOCKET))?, false);
+
+    let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
+    let mut has_problems = false;
     for plan in &plans {
-        let faults = [
+        let problems = [
             missing_on_members(&status, &plan.name),
             local_restore_problems(&cluster, plan, &status, &JobRun::for_queries()),
-            logins(&cluster, plan),
+            ssh_login_problems(&cluster, plan),
         ]
         .concat();
-        has_fault |= !faults.is_empty();
+        has_problems |= !problems.is_empty();
         print(&format!(
             "plan {}: {}\n",
             plan.name,
-            if faults.is_empty() { "could run" } else { "COULD NOT RUN" }
+            if problems.is_empty() { "could run" } else { "COULD NOT RUN" }
         ));
-        faults.iter().for_each(|fault| print(&format!("  {fault}\n")));
+        for problem in &problems {
+            print(&format!("  {problem}\n"));
+        }
     }
-    // So that this host's alarm follows the result soon. Without it, the job runs at its time.
+
+    // Trigger the periodic check job, so that this host's alarm about plans is updated soon. If the request
+    // fails, the job still runs on its schedule.
     if !cluster.plans.is_empty() {
         drop(JobFiles(CHECK_PLANS_JOB).request_run());
     }
-    Ok(if has_fault { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(if has_problems { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// The machines that the plan reaches by ssh, and that this host cannot log in to.
-fn logins(cluster: &Cluster, plan: &Plan) -> Vec<String> {
-    let reach = |step: &PlanStep| {
-        if let PlanStep::ReplaceHost(name) = step {
-            return HostConnections::connect_available(
-                from_cluster(cluster)?.into_iter().filter(|host| host.name != *name).collect(),
-            )
-            .map(drop);
-        }
-        if matches!(step, PlanStep::UpgradePostgres(_, UpgradeStep::Prepare)) {
-            return HostConnections::connect_all(from_cluster(cluster)?).map(drop);
-        }
-        if *step == PlanStep::RotateKeys {
-            witness_host::connect_all(cluster, None).map(drop)
-        } else {
-            Ok(())
-        }
-    };
-    plan.steps.iter().filter_map(|step| reach(step).err()).map(|failure| failure.message).collect()
+/// Returns an error message for each step of the plan that needs an ssh login which does not work from this
+/// host.
+fn ssh_login_problems(cluster: &Cluster, plan: &Plan) -> Vec<String> {
+    plan.steps
+        .iter()
+        .filter_map(|step| check_ssh_logins(cluster, step).err())
+        .map(|error| error.message)
+        .collect()
+}
+
+/// Connects to the machines that a step would reach over ssh.
+fn check_ssh_logins(cluster: &Cluster, step: &PlanStep) -> Result<(), CommandError> {
+    if let PlanStep::ReplaceHost(replaced) = step {
+        let other_hosts = from_cluster(cluster)?.into_iter().filter(|host| host.name != *replaced).collect();
+        HostConnections::connect_available(other_hosts)?;
+    } else if matches!(step, PlanStep::UpgradePostgres(_, UpgradeStep::Prepare)) {
+        HostConnections::connect_all(from_cluster(cluster)?)?;
+    } else if *step == PlanStep::RotateKeys {
+        witness_host::connect_all(cluster, None)?;
+    }
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! `palisade plan list`.
+//! `palisade plan list`: lists the configured and the built-in plans (runbooks), each with its last run.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -16,19 +16,19 @@ use crate::config_files::{CONFIG_PATH, load_config};
 pub(crate) struct Options {}
 
 pub(crate) fn run(_: &Options) -> CommandResult {
-    // The plans can be read on the day without a cluster.
-    let heads = agent_socket::status(Path::new(AGENT_SOCKET)).ok().map(|status| status.notes);
+    // The list must also work when the cluster is down. Without an agent, only the last runs are unknown. The
+    // agent stores the state of each run as a note.
+    let notes = agent_socket::status(Path::new(AGENT_SOCKET)).ok().map(|status| status.notes);
     let mut rows = vec![["PLAN", "STEPS", "LAST RUN", "ABOUT"].map(str::to_owned).to_vec()];
     for plan in load_config(Path::new(CONFIG_PATH))?.all_plans() {
-        let last = match heads
-            .as_ref()
-            .map(|heads| heads.iter().find(|head| head.plan_name() == Some(&plan.name)))
-        {
+        let last_run = match &notes {
             None => "unknown".to_owned(),
-            Some(None) => "never".to_owned(),
-            Some(Some(head)) => format!("{}, {}", head.state, format_utc_ms(head.time_ms)),
+            Some(notes) => match notes.iter().find(|note| note.plan_name() == Some(&plan.name)) {
+                None => "never".to_owned(),
+                Some(note) => format!("{}, {}", note.state, format_utc_ms(note.time_ms)),
+            },
         };
-        rows.push(vec![plan.name, plan.steps.len().to_string(), last, plan.description]);
+        rows.push(vec![plan.name, plan.steps.len().to_string(), last_run, plan.description]);
     }
     print(&format_table(&rows));
     Ok(ExitCode::SUCCESS)

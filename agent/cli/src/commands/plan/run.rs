@@ -1,4 +1,7 @@
-//! `palisade plan run`.
+//! `palisade plan run`: asks the cluster to execute a plan (a runbook), and follows its progress.
+//!
+//! With `--join`, the command is also the shutdown hook for a UPS monitor, which may call it on several hosts
+//! at once.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -36,31 +39,39 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(Options { name, reason, choice, yes, join, following }: &Options) -> CommandResult {
-    let (socket, (cluster, plan)) = (Path::new(AGENT_SOCKET), plans::find_plan(name)?);
-    let point = choice.restore_point()?;
+    let socket = Path::new(AGENT_SOCKET);
+    let (cluster, plan) = plans::find_plan(name)?;
+    let restore_point = choice.restore_point()?;
     crate::orders::check_reason(reason)?;
-    if point.is_some() {
+    if restore_point.is_some() {
         check_accepts_restore_point(&plan).map_err(CommandError::usage)?;
     }
+
     if !yes {
-        (1..).zip(&plan.steps).for_each(|(number, step)| print(&format!("{number:>3}. {step}\n")));
-        point.iter().for_each(|point| print(&format!("The plan restores {}\n", point.describe())));
+        for (number, step) in (1..).zip(&plan.steps) {
+            print(&format!("{number:>3}. {step}\n"));
+        }
+        if let Some(restore_point) = &restore_point {
+            print(&format!("The plan restores {}\n", restore_point.describe()));
+        }
         if !terminal::ask_for_yes("Type yes to run the plan: ")? {
             return Err(CommandError::failed("nothing was done, because you did not answer yes"));
         }
     }
+
     if *join && plan.steps.first() == Some(&PlanStep::PowerOff) {
         let reason = check_reason(reason).map_err(CommandError::usage)?;
         print(&format!("{}\n", shut_down_for_ups(&cluster, &reason)?));
         return Ok(ExitCode::SUCCESS);
     }
-    let is_running = || {
+
+    let is_already_running = || {
         agent_socket::status(socket).is_ok_and(|status| {
-            status.notes.iter().any(|head| head.plan_name() == Some(name) && head.runs_on.is_some())
+            status.notes.iter().any(|note| note.plan_name() == Some(name) && note.runs_on.is_some())
         })
     };
-    match plans::give_order(OrderKind::PlanRun, name, point, None, reason) {
-        Err(failure) if !join || !is_running() => Err(failure),
+    match plans::give_order(OrderKind::PlanRun, name, restore_point, None, reason) {
+        Err(error) if !join || !is_already_running() => Err(error),
         Ok(_) | Err(_) => following.follow(name),
     }
 }

@@ -1,4 +1,7 @@
-//! `palisade plan show`.
+//! `palisade plan show`: prints a plan (a runbook) as text, as JSON, or as a printable HTML page.
+//!
+//! Each step comes with the equivalent shell commands, so that an operator can follow the plan by hand when
+//! the cluster is down.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -26,45 +29,58 @@ pub(crate) struct Options {
 
 pub(crate) fn run(Options { name, json, html }: &Options) -> CommandResult {
     let (cluster, plan) = plans::find_plan(name)?;
-    let text = PrintablePlan::from(&plan);
+    let printable = PrintablePlan::from(&plan);
     if let Some(path) = html {
         write_new_file(
             path,
-            palisade_web::printable::render_plan(&cluster.name, &text, &format_utc_ms(now_ms())).as_bytes(),
+            palisade_web::printable::render_plan(&cluster.name, &printable, &format_utc_ms(now_ms()))
+                .as_bytes(),
         )?;
         print(&format!("Wrote {}. Open it in a browser to print it\n", path.display()));
         return Ok(ExitCode::SUCCESS);
     }
-    let run = notes::read::<PlanRun>(&plan::note_name(name));
+
+    let last_run = notes::read::<PlanRun>(&plan::note_name(name));
     if *json {
-        let question = run.as_ref().ok().and_then(|run| run.as_ref()?.question());
-        let all = serde_json::json!({ "name": text.name, "about": text.purpose, "steps": text.steps, "asks_time": text.asks_restore_time, "question": question, "last_run": run? });
-        print(&format!("{all}\n"));
+        let question = last_run.as_ref().ok().and_then(|run| run.as_ref()?.question());
+        let output = serde_json::json!({ "name": printable.name, "about": printable.purpose, "steps": printable.steps, "asks_time": printable.asks_restore_time, "question": question, "last_run": last_run? });
+        print(&format!("{output}\n"));
         return Ok(ExitCode::SUCCESS);
     }
-    print(&format!("Plan {name}. {}\n", text.purpose));
-    for (number, step) in (1..).zip(&text.steps) {
-        print(&format!("{number:>3}. {}\n", step.description));
-        for (what, command) in
-            [("", &step.command), ("done if: ", &step.done_check_command), ("undo: ", &step.undo_command)]
-        {
-            command.iter().for_each(|command| print(&format!("       {what}{command}\n")));
-        }
-    }
-    match run {
-        Err(why) => print(&format!("\nIts last run is unknown: {why}\n")),
+
+    print(&format!("Plan {name}. {}\n", printable.purpose));
+    print_steps(&printable);
+    match last_run {
+        Err(error) => print(&format!("\nIts last run is unknown: {error}\n")),
         Ok(None) => print("\nIt has never run\n"),
-        Ok(Some(run)) => {
-            print(&format!(
-                "\nRun {}, begun at {} by {} ({})\n",
-                run.number,
-                format_utc_ms(run.began_ms),
-                run.ordered_by,
-                run.reason
-            ));
-            run.steps.iter().enumerate().for_each(|(at, step)| print(&plans::format_step(at, step)));
-            print(&format!("{}\n", run.summary()));
-        }
+        Ok(Some(run)) => print_run(&run),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn print_steps(plan: &PrintablePlan) {
+    for (number, step) in (1..).zip(&plan.steps) {
+        print(&format!("{number:>3}. {}\n", step.description));
+        for (label, command) in
+            [("", &step.command), ("done if: ", &step.done_check_command), ("undo: ", &step.undo_command)]
+        {
+            if let Some(command) = command {
+                print(&format!("       {label}{command}\n"));
+            }
+        }
+    }
+}
+
+fn print_run(run: &PlanRun) {
+    print(&format!(
+        "\nRun {}, begun at {} by {} ({})\n",
+        run.number,
+        format_utc_ms(run.began_ms),
+        run.ordered_by,
+        run.reason
+    ));
+    for (index, step) in run.steps.iter().enumerate() {
+        print(&plans::format_step(index, step));
+    }
+    print(&format!("{}\n", run.summary()));
 }

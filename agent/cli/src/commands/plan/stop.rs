@@ -1,4 +1,4 @@
-//! `palisade plan stop`.
+//! `palisade plan stop`: ends a running plan without undoing its steps.
 
 use clap::Args;
 

@@ -1,4 +1,4 @@
-//! `palisade site away`.
+//! `palisade site away`: drains all hosts of a site, and waits until its workloads have left.
 
 use std::path::Path;
 

@@ -1,4 +1,8 @@
-//! `palisade site check`: what would happen if a site were lost now. Changes nothing.
+//! `palisade site check`: predicts whether the other site would take over if a site were lost now. Changes
+//! nothing.
+//!
+//! The agent's forecast provides most findings. This module adds a check that the witness, the cluster's
+//! tie-breaker, would not be lost together with the site.
 
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::Path;
@@ -28,54 +32,61 @@ pub(crate) struct Options {
     json: bool,
 }
 
-/// One condition of a takeover.
+/// One condition that a takeover by the other site depends on.
 #[derive(Debug, Serialize)]
 struct Finding {
-    about: String,
-    holds: bool,
+    #[serde(rename = "about")]
+    topic: String,
+    #[serde(rename = "holds")]
+    is_met: bool,
     detail: String,
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let (socket, name) = (Path::new(AGENT_SOCKET), &options.site);
+    let socket = Path::new(AGENT_SOCKET);
+    let name = &options.site;
     let status = agent_socket::status(socket)?;
     orders::require_known_site(&status, name)?;
-    let finding = |status::ForecastFinding { topic: about, is_met: holds, detail }| Finding {
-        about: about.to_string(),
-        holds,
+
+    let to_finding = |status::ForecastFinding { topic, is_met, detail }| Finding {
+        topic: topic.to_string(),
+        is_met,
         detail,
     };
     let mut findings: Vec<Finding> =
         match request_forecast(socket, HostsToLose::Site(name), DepartureKind::PowerOutage) {
-            Ok(prediction) => prediction.findings().into_iter().map(finding).collect(),
-            Err(why) => {
+            Ok(forecast) => forecast.findings().into_iter().map(to_finding).collect(),
+            Err(error) => {
                 vec![Finding {
-                    about: "workloads".to_owned(),
-                    holds: false,
-                    detail: format!("unknown: {why}"),
+                    topic: "workloads".to_owned(),
+                    is_met: false,
+                    detail: format!("unknown: {error}"),
                 }]
             }
         };
-    findings.extend(shared_fate(name));
-    let holds = findings.iter().all(|finding| finding.holds);
+    findings.extend(check_witness_location(name));
+
+    let would_take_over = findings.iter().all(|finding| finding.is_met);
     if options.json {
-        let told = serde_json::json!({ "site": name, "holds": holds, "findings": findings });
-        print(&format!("{told}\n"));
+        let output = serde_json::json!({ "site": name, "holds": would_take_over, "findings": findings });
+        print(&format!("{output}\n"));
     } else {
-        print(&report(name, holds, &findings));
+        print(&format_report(name, would_take_over, &findings));
     }
-    Ok(if holds { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if would_take_over { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// A witness that would be lost together with the site. The other site then has no quorum, and stops its own workloads too.
-fn shared_fate(site: &str) -> Option<Finding> {
-    let used = active_config().or_else(|| load_config_with_text().ok())?;
-    let (cluster, site) = (used.cluster(), used.cluster().site_named(site)?);
+/// Returns a finding if the witness's MQTT broker would or might be lost together with the site. Without the
+/// witness, the other site has no quorum and stops its own workloads too.
+fn check_witness_location(site: &str) -> Option<Finding> {
+    let config = active_config().or_else(|| load_config_with_text().ok())?;
+    let cluster = config.cluster();
+    let site = cluster.site_named(site)?;
     let broker = &cluster.witness.as_ref()?.broker;
     let addresses = (broker.host.as_str(), broker.port).to_socket_addrs().into_iter().flatten();
     let addresses: Vec<IpAddr> = addresses.map(|address| address.ip()).collect();
     let name = &site.name;
-    let (holds, why) = match cluster.witness_shares_fate(site, &addresses)? {
+    let (is_met, reason) = match cluster.witness_shares_fate(site, &addresses)? {
         WitnessSharedFate::BrokerOnHost(host) => (false, format!("its broker runs on {host}, at {name}")),
         WitnessSharedFate::BrokerInWorkload(workload) => {
             (false, format!("its broker has the address of workload {workload}"))
@@ -85,17 +96,20 @@ fn shared_fate(site: &str) -> Option<Finding> {
         }
     };
     let detail = format!(
-        "{why}. If the witness is lost with {name}, the other site stops its own workloads too. Run the witness and its broker at a third place"
+        "{reason}. If the witness is lost with {name}, the other site stops its own workloads too. Run the witness and its broker at a third place"
     );
-    Some(Finding { about: "witness's place".to_owned(), holds, detail })
+    Some(Finding { topic: "witness's place".to_owned(), is_met, detail })
 }
 
-fn report(site: &str, holds: bool, findings: &[Finding]) -> String {
-    let row = |Finding { about, holds, detail }: &Finding| {
-        vec![about.clone(), if *holds { "yes" } else { "NO" }.to_owned(), detail.clone()]
+fn format_report(site: &str, would_take_over: bool, findings: &[Finding]) -> String {
+    let row = |Finding { topic, is_met, detail }: &Finding| {
+        vec![topic.clone(), if *is_met { "yes" } else { "NO" }.to_owned(), detail.clone()]
     };
-    let outcome =
-        if holds { "would take over by itself" } else { "would NOT take over everything by itself" };
+    let outcome = if would_take_over {
+        "would take over by itself"
+    } else {
+        "would NOT take over everything by itself"
+    };
     let rows: Vec<Vec<String>> = findings.iter().map(row).collect();
     format!("If site {site} were lost now, the other site {outcome}.\n\n{}", format_table(&rows))
 }

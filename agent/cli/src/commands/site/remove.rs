@@ -1,4 +1,4 @@
-//! `palisade site remove`.
+//! `palisade site remove`: removes all hosts of one site from the cluster.
 
 use clap::Args;
 use palisade_client::forecast::HostsToLose;
@@ -21,17 +21,18 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let (before, name) = (load_config_with_text()?, options.site.as_str());
-    let cluster = before.cluster();
+    let config = load_config_with_text()?;
+    let name = options.site.as_str();
+    let cluster = config.cluster();
     let Some(site) = cluster.site_named(name) else {
         return Err(CommandError::usage(match cluster.sites.as_slice() {
-            [one, other] => {
-                format!("there is no site `{name}`. The sites are {} and {}", one.name, other.name)
+            [first, second] => {
+                format!("there is no site `{name}`. The sites are {} and {}", first.name, second.name)
             }
             _ => {
                 "the cluster has no sites. If an earlier run was interrupted, run `palisade push`".to_owned()
             }
         }));
     };
-    remove(&before, HostsToLose::Site(name), &cluster.hosts_at(site).collect::<Vec<_>>(), options.yes)
+    remove(&config, HostsToLose::Site(name), &cluster.hosts_at(site).collect::<Vec<_>>(), options.yes)
 }

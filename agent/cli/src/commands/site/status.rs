@@ -1,4 +1,4 @@
-//! `palisade site status`.
+//! `palisade site status`: prints the state of both sites, and the alarms that concern a site.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -24,15 +24,17 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         return Err(orders::no_sites_error());
     }
     if options.json {
-        let shown: Vec<SiteRow<'_>> = status.sites.iter().map(|site| SiteRow::new(&status, site)).collect();
-        print(&format!("{}\n", serde_json::to_string(&shown).map_err(CommandError::invalid_response)?));
+        let rows: Vec<SiteRow<'_>> = status.sites.iter().map(|site| SiteRow::new(&status, site)).collect();
+        print(&format!("{}\n", serde_json::to_string(&rows).map_err(CommandError::invalid_response)?));
         return Ok(ExitCode::SUCCESS);
     }
+
     print(&format!("{}\n", format_sites(&status).trim_end()));
     for site in status.sites.iter().filter(|site| site.survives_partition == Some(true)) {
         print(&format!("\nIf the link between the sites broke now, {} would go on.\n", site.name));
     }
-    let alarms = status.active_alarms().filter(|alarm| alarm.subject.site.is_some());
-    alarms.for_each(|alarm| print(&format!("\nALARM: {}\n", alarm.message)));
+    for alarm in status.active_alarms().filter(|alarm| alarm.subject.site.is_some()) {
+        print(&format!("\nALARM: {}\n", alarm.message));
+    }
     Ok(ExitCode::SUCCESS)
 }
