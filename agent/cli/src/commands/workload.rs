@@ -1,4 +1,7 @@
-//! `palisade workload`: the workloads, and orders about one of them.
+//! `palisade workload`: lists, adds, removes, starts, stops and moves workloads.
+//!
+//! The simple subcommands are implemented here: each sends an order to the local agent, and waits until the
+//! status shows its effect. The others have their own modules.
 
 mod add;
 mod failover_trial;
@@ -20,8 +23,9 @@ use crate::order_effect::{OrderEffect, WaitOptions};
 use crate::orders::{self, WorkloadOrderOptions};
 use crate::{agent_socket, failback, failover, status_report};
 
-/// A keeper reads the data of a stopped server within this time.
-const KEEPER_LOOKS: Duration = Duration::from_secs(3);
+/// The time that a keeper (the process that manages a replica) needs to notice changed data of a stopped
+/// database.
+const KEEPER_REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Manage workloads: services, containers and virtual machines.
 #[derive(Debug, Args)]
@@ -130,10 +134,9 @@ pub(crate) fn run(options: &Options) -> CommandResult {
             orders::give(OrderKind::Manage, &on.workload, &on.reason, true)?;
             waiting.wait_for(OrderEffect::Managed(&on.workload))?;
             let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
-            match status.workload_named(&on.workload).is_some_and(|workload| workload.should_run()) {
-                true => waiting.wait_for(OrderEffect::Runs(&on.workload)),
-                false => Ok(ExitCode::SUCCESS),
-            }
+            let should_run =
+                status.workload_named(&on.workload).is_some_and(|workload| workload.should_run());
+            if should_run { waiting.wait_for(OrderEffect::Runs(&on.workload)) } else { Ok(ExitCode::SUCCESS) }
         }
         Command::Restart(options) => restart::run(options),
         Command::Move(options) => failover::run(options),
@@ -141,30 +144,37 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 }
 
 fn find_workload<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Workload, CommandError> {
-    let known: Vec<String> = cluster.workloads.iter().map(|workload| workload.name.clone()).collect();
-    cluster.workload_named(name).ok_or_else(|| orders::unknown_name_error("workload", name, &known))
+    let workload_names: Vec<String> =
+        cluster.workloads.iter().map(|workload| workload.name.clone()).collect();
+    cluster.workload_named(name).ok_or_else(|| orders::unknown_name_error("workload", name, &workload_names))
 }
 
-/// A script may have just put a base backup in place. Until the keeper has seen it, another host would start with its own data.
+/// Waits briefly if a stopped workload has a replica with missing or partial data.
+///
+/// A script may just have restored a base backup on one host. If the workload started before that host's
+/// keeper noticed the new data, another host would start it with its old data.
 fn await_replicas(workload: &str) {
-    let is_unusable = |status: Status| {
-        let stopped = status.workload_named(workload).filter(|one| !one.should_run());
-        let mut replicas =
-            stopped.into_iter().flat_map(|one| &one.replication).flat_map(|copies| &copies.replicas);
-        replicas.any(|one| matches!(one.state, ReplicaRole::Absent | ReplicaRole::Partial))
+    let has_unusable_replica = |status: Status| {
+        let stopped = status.workload_named(workload).filter(|workload| !workload.should_run());
+        let mut replicas = stopped
+            .into_iter()
+            .flat_map(|workload| &workload.replication)
+            .flat_map(|replication| &replication.replicas);
+        replicas.any(|replica| matches!(replica.state, ReplicaRole::Absent | ReplicaRole::Partial))
     };
-    // The order itself reports an agent that does not answer.
-    wait::until_true(KEEPER_LOOKS, KEEPER_LOOKS / 10, || {
-        !agent_socket::status(Path::new(AGENT_SOCKET)).is_ok_and(is_unusable)
+    // If the agent does not answer, the start order that follows reports the error.
+    wait::until_true(KEEPER_REFRESH_TIMEOUT, KEEPER_REFRESH_TIMEOUT / 10, || {
+        !agent_socket::status(Path::new(AGENT_SOCKET)).is_ok_and(has_unusable_replica)
     });
 }
 
 fn list(json: bool) -> CommandResult {
     let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
-    let text = match status_report::format_workloads(&status) {
-        _ if json => serde_json::to_string(&status.workloads).map_err(CommandError::invalid_response)?,
-        text if text.is_empty() => "no workload is configured".to_owned(),
-        text => text.trim_end().to_owned(),
+    let text = if json {
+        serde_json::to_string(&status.workloads).map_err(CommandError::invalid_response)?
+    } else {
+        let table = status_report::format_workloads(&status);
+        if table.is_empty() { "no workload is configured".to_owned() } else { table.trim_end().to_owned() }
     };
     print(&format!("{text}\n"));
     Ok(ExitCode::SUCCESS)

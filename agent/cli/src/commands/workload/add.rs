@@ -1,4 +1,9 @@
-//! `palisade workload add`: brings a service under protection, with its virtual IP and its health check.
+//! `palisade workload add`: puts a service under the control of the cluster, with its virtual IP and its
+//! health check.
+//!
+//! The command inspects the service on all hosts, plans the change to `cluster.toml` ([`plan`]), and asks for
+//! confirmation. It then stops the service and pushes the new configuration, so that the cluster starts the
+//! service on one host. Optionally, it tests the failover ([`trial`]).
 
 mod containers;
 mod plan;
@@ -76,38 +81,42 @@ impl Options {
 
 pub(super) fn run(options: &Options) -> CommandResult {
     let name = &options.name;
-    let before = load_config_to_push()?;
-    // A mistyped option is found before any host gets it.
-    WorkloadAddPlan::new(options, &before, &[])?;
-    let hosts = HostConnections::connect_available(from_cluster(before.cluster())?)?;
-    let facts = look_at_services(&hosts, options)?;
-    let is_started = facts.iter().any(|host| host.is_agent_running);
-    if is_started && !agent_socket::status(Path::new(AGENT_SOCKET))?.quorate {
+    let current_config = load_config_to_push()?;
+    // Plan once without the facts of the hosts, to reject invalid options before connecting to any host.
+    WorkloadAddPlan::new(options, &current_config, &[])?;
+
+    let hosts = HostConnections::connect_available(from_cluster(current_config.cluster())?)?;
+    let facts = inspect_services(&hosts, options)?;
+    let is_cluster_running = facts.iter().any(|host| host.is_agent_running);
+    if is_cluster_running && !agent_socket::status(Path::new(AGENT_SOCKET))?.quorate {
         return Err(CommandError::failed("this host has no quorum. To see the cause, run `palisade status`"));
     }
+
     let facts: Vec<_> = hosts.all().iter().map(|host| host.name.as_str()).zip(&facts).collect();
-    let plan = WorkloadAddPlan::new(options, &before, &facts)?;
-    let chosen: Vec<&TargetHost> =
+    let plan = WorkloadAddPlan::new(options, &current_config, &facts)?;
+    let chosen_hosts: Vec<&TargetHost> =
         hosts.all().iter().filter(|host| plan.hosts.contains(&host.name)).collect();
     for host in &plan.hosts {
-        let way_out = "The service may start there at boot. Start that host first. Only if it lacks the service, leave it out with --hosts";
-        hosts.require_host(host).map_err(|failure| failure.with_hint_if(true, way_out))?;
+        let hint = "The service may start there at boot. Start that host first. Only if it lacks the service, leave it out with --hosts";
+        hosts.require_host(host).map_err(|error| error.with_hint_if(true, hint))?;
     }
     crate::pacemaker::reject_shared_workloads(&hosts, plan.new_config.cluster())?;
-    let mut others = facts.iter().filter(|(host, _)| chosen.iter().all(|one| one.name != *host));
-    if let Some((host, unit)) = others.find_map(|(host, facts)| Some((host, facts.running_units.first()?))) {
-        return Err(CommandError::failed(format!(
-            "{unit} runs on {host}, which --hosts leaves out. Stop and disable it there, or add that host"
-        )));
-    }
-    check_hosts(&hosts, &chosen, &plan, name)?;
-    print(&plan.describe(is_started));
+    reject_service_on_other_hosts(&facts, &chosen_hosts)?;
+    check_hosts_can_run(&hosts, &chosen_hosts, &plan, name)?;
+
+    print(&plan.describe(is_cluster_running));
     require_confirmation(options.yes)?;
-    let trial = if is_started { FailoverTrial::prepare(options, &plan, &hosts, &chosen)? } else { None };
-    // `palisade start` takes the service over by itself.
-    push(&hosts, if is_started { &chosen } else { &[] }, &plan, name)?;
+    let trial = if is_cluster_running {
+        FailoverTrial::prepare(options, &plan, &hosts, &chosen_hosts)?
+    } else {
+        None
+    };
+
+    // If the cluster is not running, the service keeps running until `palisade start` takes it over.
+    release_service_and_push(&hosts, if is_cluster_running { &chosen_hosts } else { &[] }, &plan, name)?;
     outdated_hosts::report_absent_hosts(&hosts);
-    if !is_started {
+
+    if !is_cluster_running {
         print(&format!("To start the cluster with {name}, run `palisade start`\n"));
         if options.trial {
             print(&format!(
@@ -117,17 +126,17 @@ pub(super) fn run(options: &Options) -> CommandResult {
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(trial) = trial {
-        return trial.run(&plan, &before).map(|()| ExitCode::SUCCESS);
+        return trial.run(&plan, &current_config).map(|()| ExitCode::SUCCESS);
     }
-    let way_out = format!(
+    let hint = format!(
         "The workload stays in {CONFIG_PATH}. To correct it, run `palisade workload stop {name}`, edit that file, and run `palisade push` and \
          `palisade workload start {name}`"
     );
-    options.waiting.wait_for(OrderEffect::Runs(name)).map_err(|failure| failure.with_hint_if(true, &way_out))
+    options.waiting.wait_for(OrderEffect::Runs(name)).map_err(|error| error.with_hint_if(true, &hint))
 }
 
 /// Asks each host about the units and the containers of the new workload.
-fn look_at_services(hosts: &HostConnections, options: &Options) -> Result<Vec<HostFacts>, CommandError> {
+fn inspect_services(hosts: &HostConnections, options: &Options) -> Result<Vec<HostFacts>, CommandError> {
     let mut facts = gather(hosts, options.unit.iter().map(String::as_str))?;
     let surveys =
         hosts.ask_all(&remote_tasks::survey_containers(&options.container_sources(), &options.unit))?;
@@ -139,58 +148,79 @@ fn look_at_services(hosts: &HostConnections, options: &Options) -> Result<Vec<Ho
     Ok(facts)
 }
 
-/// Fails with each chosen host that could not start the workload.
-fn check_hosts(
+/// Fails if the service runs on a host that was not chosen. The cluster would not stop it there, so it would
+/// run twice.
+fn reject_service_on_other_hosts(
+    facts: &[(&str, &HostFacts)],
+    chosen_hosts: &[&TargetHost],
+) -> Result<(), CommandError> {
+    for (host, facts) in facts {
+        let is_chosen = chosen_hosts.iter().any(|chosen_host| chosen_host.name == *host);
+        if !is_chosen && let Some(unit) = facts.running_units.first() {
+            return Err(CommandError::failed(format!(
+                "{unit} runs on {host}, which --hosts leaves out. Stop and disable it there, or add that host"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Fails if any chosen host could not start the workload, and lists all reasons.
+fn check_hosts_can_run(
     hosts: &HostConnections,
-    chosen: &[&TargetHost],
+    chosen_hosts: &[&TargetHost],
     plan: &WorkloadAddPlan,
     name: &str,
 ) -> Result<(), CommandError> {
-    let answers = require_all_ok(
-        hosts.ask_each(chosen.iter().copied(), &remote_tasks::unrunnable_workloads(plan.new_config.text())),
-    )?;
-    let mut faults = Vec::new();
-    for (host, unable) in chosen.iter().zip(answers) {
-        let reasons = unable.iter().filter(|(workload, _)| workload == name);
-        faults.extend(reasons.map(|(_, why)| format!("{name} cannot run on {}: {why}", host.name)));
+    let answers = require_all_ok(hosts.ask_each(
+        chosen_hosts.iter().copied(),
+        &remote_tasks::unrunnable_workloads(plan.new_config.text()),
+    ))?;
+    let mut obstacles = Vec::new();
+    for (host, unrunnable) in chosen_hosts.iter().zip(answers) {
+        let reasons = unrunnable.iter().filter(|(workload, _)| workload == name);
+        obstacles.extend(reasons.map(|(_, reason)| format!("{name} cannot run on {}: {reason}", host.name)));
     }
-    fail_on_obstacles(faults)
+    fail_on_obstacles(obstacles)
 }
 
 /// Fails with these reasons why hosts cannot run the workload, if there are any.
-fn fail_on_obstacles(mut faults: Vec<String>) -> Result<(), CommandError> {
-    if faults.is_empty() {
+fn fail_on_obstacles(mut obstacles: Vec<String>) -> Result<(), CommandError> {
+    if obstacles.is_empty() {
         return Ok(());
     }
-    faults.push("nothing was changed. Correct the causes, or choose other hosts with --hosts".to_owned());
-    Err(combine_errors(&faults))
+    obstacles.push("nothing was changed. Correct the causes, or choose other hosts with --hosts".to_owned());
+    Err(combine_errors(&obstacles))
 }
 
-/// The service stops on the `releasing` hosts after all have accepted the file, and before an agent reads it, which would kill the service.
-fn push(
+/// Pushes the new configuration, and stops and disables the service on `hosts_to_release`.
+///
+/// The service is stopped after all hosts have validated the file, and before any agent loads it. An agent
+/// that found the service already running would kill it.
+fn release_service_and_push(
     hosts: &HostConnections,
-    releasing: &[&TargetHost],
+    hosts_to_release: &[&TargetHost],
     plan: &WorkloadAddPlan,
     name: &str,
 ) -> Result<(), CommandError> {
     let text = plan.new_config.text();
     let may_be_stopped = Cell::new(false);
-    let pushed = push_with_files(
+    let push_result = push_with_files(
         hosts,
         plan.new_config.cluster(),
         text.as_bytes(),
         &[],
         Some("palisade workload add"),
         &|_| {
-            may_be_stopped.set(!releasing.is_empty());
+            may_be_stopped.set(!hosts_to_release.is_empty());
             require_all_ok(
-                hosts.ask_each(releasing.iter().copied(), &remote_tasks::release_workload(text, name)),
+                hosts.ask_each(hosts_to_release.iter().copied(), &remote_tasks::release_workload(text, name)),
             )
             .map(drop)
         },
     );
-    pushed.map_err(|failure| {
-        failure.with_hint_if(
+    push_result.map_err(|error| {
+        error.with_hint_if(
             may_be_stopped.get(),
             "The service may be stopped and disabled until this command succeeds",
         )

@@ -1,4 +1,7 @@
 //! `palisade workload trial`: tests a failover by running a workload on each of its hosts in turn.
+//!
+//! Each move is an ordinary switchover, after which the workload has to pass its health check. `palisade
+//! workload add` uses the same moves to test a new workload.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -22,9 +25,10 @@ use crate::{agent_socket, backups, local_data, orders, remote_tasks};
 const REASON: &str = "palisade workload trial";
 /// After a move, the next host may need a moment until it can take the workload.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
-/// A replica has to catch up with the new primary first.
+/// Replaces [`READY_TIMEOUT`] for replicated data, because the next replica has to catch up with the new
+/// primary first.
 const REPLICA_READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// This is also the precision of a measured stop.
+/// The interval also limits the precision of the stop times that are printed.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Test the failover of a workload: run it on each of its hosts in turn, and bring it back.
@@ -42,8 +46,8 @@ pub(crate) struct Options {
 }
 
 pub(super) fn run(options: &Options) -> CommandResult {
-    let file = load_config_with_text()?;
-    let cluster = file.cluster();
+    let config = load_config_with_text()?;
+    let cluster = config.cluster();
     let workload = super::find_workload(cluster, &options.workload)?;
     let name = &workload.name;
     let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
@@ -53,53 +57,56 @@ pub(super) fn run(options: &Options) -> CommandResult {
             "{name} cannot fail over, because {only} is its only host"
         )));
     }
+
     let origin = current_host(&status, name)?;
-    let local_data = local_data(&file, workload, &origin, &status.host)?;
+    let local_data = find_local_data(&config, workload, &origin, &status.host)?;
     if !local_data.is_empty() {
         return Err(CommandError::failed(format!(
             "{name} cannot be tested: {}",
             stale_data_message(&local_data)
         )));
     }
-    if let Some((host, why)) =
+    if let Some((host, reason)) =
         hosts.iter().find_map(|host| Some((host, host_unavailable_reason(&status, host)?)))
     {
-        return Err(CommandError::failed(format!("{name} cannot be tested now, because {host} {why}")));
+        return Err(CommandError::failed(format!("{name} cannot be tested now, because {host} {reason}")));
     }
+
     print(&format!(
         "{name} will run on {} in turn, and end on {origin}. Each move interrupts its clients.\n",
         join_with_and(&hosts)
     ));
     require_confirmation(options.yes)?;
     backups::wait_for_backups(name);
-    if let Err(failure) = move_through_hosts(name, &hosts, &origin) {
-        // Of several hosts, the cluster may have chosen another one.
-        let returned = go_to(name, &origin);
-        return Err(failure.with_hint_if(returned.is_ok(), &format!("{name} runs on {origin} again")));
+    if let Err(error) = move_through_hosts(name, &hosts, &origin) {
+        // After a failed move, the cluster may have started the workload on any of its hosts.
+        let return_result = move_to_host(name, &origin);
+        return Err(error.with_hint_if(return_result.is_ok(), &format!("{name} runs on {origin} again")));
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// The data that would stay behind. Only `origin`, which runs the workload, is sure to have it.
-fn local_data(
-    file: &ConfigWithText,
+/// Returns the locations of data that would not move with the workload. They are looked up on `origin`, the
+/// host that runs the workload, because other hosts may not have the data.
+fn find_local_data(
+    config: &ConfigWithText,
     workload: &Workload,
     origin: &str,
-    me: &str,
+    local_host: &str,
 ) -> Result<Vec<String>, CommandError> {
     let may_have_data = workload
         .parts
         .iter()
         .any(|part| matches!(part.kind, PartKind::Systemd(_)) || part.kind.containers().is_some());
-    if origin == me || !may_have_data {
+    if origin == local_host || !may_have_data {
         return Ok(local_data::find_for_workload(workload)?);
     }
-    let remedy = format!("Run this command on {origin}, which needs no ssh");
-    let hosts = HostConnections::connect_available(from_cluster(file.cluster())?)
-        .map_err(|failure| failure.with_hint_if(true, &remedy))?;
+    let hint = format!("Run this command on {origin}, which needs no ssh");
+    let hosts = HostConnections::connect_available(from_cluster(config.cluster())?)
+        .map_err(|error| error.with_hint_if(true, &hint))?;
     let host =
-        hosts.all().iter().find(|host| host.name == origin).ok_or_else(|| CommandError::failed(remedy))?;
-    hosts.ask(host, &remote_tasks::local_data(file.text(), &workload.name))
+        hosts.all().iter().find(|host| host.name == origin).ok_or_else(|| CommandError::failed(hint))?;
+    hosts.ask(host, &remote_tasks::local_data(config.text(), &workload.name))
 }
 
 /// The hosts of a workload, the preferred one first.
@@ -115,7 +122,7 @@ pub(super) fn stale_data_message(places: &[String]) -> String {
     )
 }
 
-/// Why a host takes no workloads now, as the end of a sentence about it.
+/// Returns why a host cannot take workloads now, as a phrase that follows the name of the host.
 pub(super) fn host_unavailable_reason(status: &Status, host: &str) -> Option<&'static str> {
     let state = status.host_named(host)?;
     if state.maintenance_remaining_ms.is_some() {
@@ -129,15 +136,16 @@ pub(super) fn host_unavailable_reason(status: &Status, host: &str) -> Option<&'s
     }
 }
 
-/// Moves a running workload to each of these hosts, and last to `end`. The error names the host that has failed, and the cause.
-pub(super) fn move_through_hosts(name: &str, hosts: &[String], end: &str) -> Result<(), CommandError> {
-    let start = current_host(&agent_socket::status(Path::new(AGENT_SOCKET))?, name)?;
-    let others = hosts.iter().map(String::as_str).filter(|host| *host != start && *host != end);
-    for host in others.chain([end]) {
-        go_to(name, host).map_err(|failure| add_cause_from_failed_host(name, host, failure))?;
+/// Moves a running workload to each of `hosts`, and finally to `final_host`. An error names the host on which
+/// the workload failed, and the cause.
+pub(super) fn move_through_hosts(name: &str, hosts: &[String], final_host: &str) -> Result<(), CommandError> {
+    let first_host = current_host(&agent_socket::status(Path::new(AGENT_SOCKET))?, name)?;
+    let others = hosts.iter().map(String::as_str).filter(|host| *host != first_host && *host != final_host);
+    for host in others.chain([final_host]) {
+        move_to_host(name, host).map_err(|error| add_cause_from_failed_host(name, host, error))?;
     }
     print(&format!("{name} has passed the trial on {}\n", join_with_and(hosts)));
-    if read_workload(name, end).is_some_and(|workload| workload.peer_check.is_none()) {
+    if read_workload(name, final_host).is_some_and(|workload| workload.peer_check.is_none()) {
         print(&format!(
             "note: no other host has tried to connect to {name}, because it has no check at a virtual IP. A closed firewall port would go unnoticed\n"
         ));
@@ -146,74 +154,83 @@ pub(super) fn move_through_hosts(name: &str, hosts: &[String], end: &str) -> Res
 }
 
 /// Moves the workload unless it runs there already, and waits until it answers.
-fn go_to(name: &str, host: &str) -> Result<(), CommandError> {
+fn move_to_host(name: &str, host: &str) -> Result<(), CommandError> {
     let socket = Path::new(AGENT_SOCKET);
     let status = agent_socket::status(socket)?;
-    let from = current_host(&status, name)?;
-    if from == host {
+    let source_host = current_host(&status, name)?;
+    if source_host == host {
         return Ok(());
     }
+
     let has_replicas = status.workload_named(name).is_some_and(|workload| workload.replication.is_some());
-    // If the host does not become ready, the rejected move says why.
+    // A timeout is ignored here, because the agent then rejects the move and gives the reason.
     wait::until_true(if has_replicas { REPLICA_READY_TIMEOUT } else { READY_TIMEOUT }, POLL_INTERVAL, || {
-        read_workload(name, &from)
-            .is_some_and(|workload| workload.takeover_candidates.iter().flatten().any(|able| able == host))
+        read_workload(name, &source_host).is_some_and(|workload| {
+            workload.takeover_candidates.iter().flatten().any(|candidate| candidate == host)
+        })
     });
-    let moved = order_effect::move_effect(name, Some(host));
-    let sent = Instant::now();
+
+    let move_effect = order_effect::move_effect(name, Some(host));
+    let sent_at = Instant::now();
     let order = OrderBody { target_host: host.to_owned(), ..OrderBody::new(name, REASON) };
     agent_socket::give_order(socket, OrderKind::Move, &order, |name, known| {
         orders::unknown_name_error("workload", name, known)
     })?;
-    let has_ended = AtomicBool::new(false);
+    let is_move_finished = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        scope.spawn(|| report_stop(name, &from, sent, &has_ended));
-        let result = WaitOptions::default().wait_for_since(moved, sent);
-        has_ended.store(true, Ordering::Relaxed);
+        scope.spawn(|| report_stop_time(name, &source_host, sent_at, &is_move_finished));
+        let result = WaitOptions::default().wait_for_since(move_effect, sent_at);
+        is_move_finished.store(true, Ordering::Relaxed);
         result.map(drop)
     })
 }
 
 /// Prints how long the workload took to leave a host.
-fn report_stop(name: &str, host: &str, sent: Instant, has_ended: &AtomicBool) {
+fn report_stop_time(name: &str, host: &str, sent_at: Instant, is_move_finished: &AtomicBool) {
     let has_left = || {
         let status = agent_socket::status(Path::new(AGENT_SOCKET));
         status.is_ok_and(|status| {
             status
                 .workload_named(name)
-                .is_some_and(|workload| workload.busy_hosts.iter().all(|on| on != host))
+                .is_some_and(|workload| workload.busy_hosts.iter().all(|busy_host| busy_host != host))
         })
     };
-    wait::until_true(EFFECT_TIMEOUT, POLL_INTERVAL, || has_ended.load(Ordering::Relaxed) || has_left());
+    wait::until_true(EFFECT_TIMEOUT, POLL_INTERVAL, || {
+        is_move_finished.load(Ordering::Relaxed) || has_left()
+    });
     if has_left() {
         print(&format!(
             "workload {name} stopped on {host} after {}\n",
-            format_duration(jobs::duration_ms(sent.elapsed()))
+            format_duration(jobs::duration_ms(sent_at.elapsed()))
         ));
     }
 }
 
-/// Adds the cause, which only the host that has failed knows.
-pub(super) fn add_cause_from_failed_host(name: &str, host: &str, failure: CommandError) -> CommandError {
+/// Rewords an error as a failure of the trial on `host`. The cause is taken from that host's own status if
+/// possible, because the other hosts do not know it.
+pub(super) fn add_cause_from_failed_host(name: &str, host: &str, error: CommandError) -> CommandError {
     let cause = read_workload(name, host).and_then(|workload| {
         workload.last_failure.or(workload.missing_prerequisite).or(workload.start_warning)
     });
     let message =
-        format!("{name} has failed the trial on {host}: {}", cause.as_ref().unwrap_or(&failure.message));
-    CommandError { message, ..failure }
+        format!("{name} has failed the trial on {host}: {}", cause.as_ref().unwrap_or(&error.message));
+    CommandError { message, ..error }
 }
 
+/// Returns the status of a workload as the agent of `host` sees it.
 fn read_workload(name: &str, host: &str) -> Option<WorkloadStatus> {
     agent_socket::status_of_host(Path::new(AGENT_SOCKET), host).ok()?.workload_named(name).cloned()
 }
 
+/// Returns the host that runs the workload. Fails without a quorum, and if the workload is unmanaged or not
+/// running.
 fn current_host(status: &Status, name: &str) -> Result<String, CommandError> {
     if !status.quorate {
         return Err(CommandError::failed("this host has no quorum. To see the cause, run `palisade status`"));
     }
     let workload = status.workload_named(name);
-    if let Some(why) = workload.and_then(palisade_client::verdict::unmanaged_message) {
-        return Err(CommandError::failed(why));
+    if let Some(reason) = workload.and_then(palisade_client::verdict::unmanaged_message) {
+        return Err(CommandError::failed(reason));
     }
     let host = workload.and_then(WorkloadStatus::running_host).map(str::to_owned);
     host.ok_or_else(|| {

@@ -1,4 +1,10 @@
-//! `palisade workload remove`: takes a service out of the cluster, and hands it back to the host that has run it.
+//! `palisade workload remove`: takes a workload out of the cluster, and hands its service back to the host
+//! that runs it.
+//!
+//! The cluster stops the workload, and all hosts get the configuration without it. Only then is the service
+//! started again outside the cluster, so it never runs twice. If the service may depend on something else
+//! that the cluster provided, such as a mount, it stays stopped, and the command prints how to start it by
+//! hand.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -34,27 +40,29 @@ pub(crate) struct Options {
 }
 
 pub(super) fn run(options: &Options) -> CommandResult {
-    let before = load_config_to_push()?;
-    let workload = super::find_workload(before.cluster(), &options.workload)?;
+    let current_config = load_config_to_push()?;
+    let workload = super::find_workload(current_config.cluster(), &options.workload)?;
     let name = &workload.name;
-    check_removable(before.cluster(), workload)?;
-    let (after, lines) =
-        edit_config_with_diff(&before, |edit| edit.remove_workload(name)).map_err(|why| {
-            CommandError::failed(format!("cluster.toml would not be valid without workload {name}:\n{why}"))
+    check_removable(current_config.cluster(), workload)?;
+    let (new_config, config_diff) = edit_config_with_diff(&current_config, |edit| edit.remove_workload(name))
+        .map_err(|error| {
+            CommandError::failed(format!("cluster.toml would not be valid without workload {name}:\n{error}"))
         })?;
-    let hosts = HostConnections::connect_available(from_cluster(before.cluster())?)?;
-    let is_started = gather(&hosts, [])?.iter().any(|host| host.is_agent_running);
-    let runs_on = if is_started { current_host(name)? } else { None };
+
+    let hosts = HostConnections::connect_available(from_cluster(current_config.cluster())?)?;
+    let is_cluster_running = gather(&hosts, [])?.iter().any(|host| host.is_agent_running);
+    let runs_on = if is_cluster_running { current_host(name)? } else { None };
     let new_owner =
         hosts.all().iter().find(|host| Some(&host.name) == runs_on.as_ref() && can_run_alone(workload));
 
-    print(&format!("cluster.toml changes on every host:\n{lines}"));
-    print(&consequences(workload, new_owner.map(|host| host.name.as_str())));
+    print(&format!("cluster.toml changes on every host:\n{config_diff}"));
+    print(&describe_consequences(workload, new_owner.map(|host| host.name.as_str())));
     require_confirmation(options.yes)?;
-    let last_host = runs_on.clone().or_else(|| last_host(name));
+
+    let last_host = runs_on.clone().or_else(|| last_running_host(name));
     if let Some(host) = new_owner {
-        hosts.ask(host, &remote_tasks::prepare_containers(before.text(), name)).map_err(|failure| {
-            failure.with_hint_if(
+        hosts.ask(host, &remote_tasks::prepare_containers(current_config.text(), name)).map_err(|error| {
+            error.with_hint_if(
                 true,
                 &format!(
                     "Nothing was changed. Correct the cause, or run `palisade workload stop {name}` first"
@@ -67,16 +75,18 @@ pub(super) fn run(options: &Options) -> CommandResult {
             start_commands(workload)
         ));
     }
-    if is_started {
+
+    if is_cluster_running {
         stop(name, REASON)?;
     }
-    push_without_asking(&hosts, &after, REASON).map_err(|failure| {
-        failure.with_hint_if(
+    push_without_asking(&hosts, &new_config, REASON).map_err(|error| {
+        error.with_hint_if(
             runs_on.is_some(),
             &format!("{name} is stopped. Run this command again, or `palisade workload start {name}`"),
         )
     })?;
     outdated_hosts::report_absent_hosts(&hosts);
+
     let Some(host) = new_owner else {
         let host = last_host.as_deref().unwrap_or("the host that has run it last");
         print(&format!(
@@ -86,17 +96,21 @@ pub(super) fn run(options: &Options) -> CommandResult {
         return Ok(ExitCode::SUCCESS);
     };
     let services = ServiceStates::all_running(workload);
-    hosts.ask(host, &remote_tasks::return_services(before.text(), name, &services)).map_err(|failure| {
-        let remedy = format!(
-            "Workload {name} is removed. Correct the cause, and run on {}:\n{}",
-            host.name,
-            start_commands(workload)
-        );
-        failure.with_hint_if(true, remedy.trim_end())
-    })?;
-    for (_, result) in hosts.ask_each(hosts.all(), &remote_tasks::forget_containers(before.text(), name)) {
-        if let Err(why) = result {
-            eprintln!("warning: {why}");
+    hosts.ask(host, &remote_tasks::return_services(current_config.text(), name, &services)).map_err(
+        |error| {
+            let hint = format!(
+                "Workload {name} is removed. Correct the cause, and run on {}:\n{}",
+                host.name,
+                start_commands(workload)
+            );
+            error.with_hint_if(true, hint.trim_end())
+        },
+    )?;
+    for (_, result) in
+        hosts.ask_each(hosts.all(), &remote_tasks::forget_containers(current_config.text(), name))
+    {
+        if let Err(error) = result {
+            eprintln!("warning: {error}");
         }
     }
     print(&format!(
@@ -106,7 +120,8 @@ pub(super) fn run(options: &Options) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Stops a workload, and waits until no host can be running it. An agent rejects the removal of a workload that it runs.
+/// Stops a workload, and waits until no host can still be running it. An agent rejects a configuration that
+/// removes a workload which it runs.
 pub(super) fn stop(name: &str, reason: &str) -> Result<(), CommandError> {
     let order = OrderBody::new(name, reason);
     agent_socket::give_order(Path::new(AGENT_SOCKET), OrderKind::Stop, &order, |name, known| {
@@ -115,7 +130,8 @@ pub(super) fn stop(name: &str, reason: &str) -> Result<(), CommandError> {
     WaitOptions::default().wait_for(OrderEffect::Stopped(name)).map(drop)
 }
 
-/// Guests and databases have commands of their own, which keep their state.
+/// Rejects a workload that a backup refers to. Also rejects virtual machines and replicated databases, which
+/// have their own commands for removal.
 fn check_removable(cluster: &Cluster, workload: &Workload) -> Result<(), CommandError> {
     let name = &workload.name;
     if workload.has_guest() {
@@ -137,7 +153,7 @@ fn check_removable(cluster: &Cluster, workload: &Workload) -> Result<(), Command
     Ok(())
 }
 
-/// The host that runs the workload, or is starting it.
+/// Returns the host that runs the workload or is starting it. Returns `None` for a stopped workload.
 fn current_host(name: &str) -> Result<Option<String>, CommandError> {
     let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
     if !status.quorate {
@@ -146,24 +162,30 @@ fn current_host(name: &str) -> Result<Option<String>, CommandError> {
     let known: Vec<String> = status.workloads.iter().map(|workload| workload.name.clone()).collect();
     let workload =
         status.workload_named(name).ok_or_else(|| orders::unknown_name_error("workload", name, &known))?;
-    if let Some(why) = palisade_client::verdict::unmanaged_message(workload) {
-        return Err(CommandError::failed(why));
+    if let Some(message) = palisade_client::verdict::unmanaged_message(workload) {
+        return Err(CommandError::failed(message));
     }
-    Ok(workload.running_host().filter(|_| workload.should_run()).map(str::to_owned))
+    if !workload.should_run() {
+        return Ok(None);
+    }
+    Ok(workload.running_host().map(str::to_owned))
 }
 
-/// The member on which a stopped workload has run last. `None` if a host is absent, because that host may have run it later.
-fn last_host(name: &str) -> Option<String> {
+/// Returns the host on which a stopped workload ran last. Returns `None` if any host is disconnected, because
+/// that host may have run the workload more recently.
+fn last_running_host(name: &str) -> Option<String> {
     let (StatusWithVerdict { status, .. }, _) = agent_socket::verdict(Path::new(AGENT_SOCKET)).ok()?;
     if status.view.len() < status.hosts.len() {
         return None;
     }
-    let runs =
+    let last_runs =
         status.workload_named(name)?.last_runs.iter().filter_map(|(host, time_ms)| Some(((*time_ms)?, host)));
-    runs.max().map(|(_, host)| host.clone())
+    last_runs.max().map(|(_, host)| host.clone())
 }
 
-/// Another kind of part, or an earlier workload, may mount the data. The service would then start on an empty directory.
+/// Whether the service can safely start without the cluster. This requires that the workload has only
+/// services and virtual IPs, and depends on no other workload. Any other part or dependency might mount the
+/// service's data, and the service would then start on an empty directory.
 fn can_run_alone(workload: &Workload) -> bool {
     let is_service = |part: &PartKind| matches!(part, PartKind::Systemd(_)) || part.containers().is_some();
     let parts = || workload.parts.iter().map(|part| &part.kind);
@@ -172,7 +194,7 @@ fn can_run_alone(workload: &Workload) -> bool {
         && parts().all(|part| is_service(part) || matches!(part, PartKind::Address(_)))
 }
 
-fn consequences(workload: &Workload, new_owner: Option<&str>) -> String {
+fn describe_consequences(workload: &Workload, new_owner: Option<&str>) -> String {
     let name = &workload.name;
     let mut text = match new_owner {
         Some(host) => {

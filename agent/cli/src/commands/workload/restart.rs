@@ -1,4 +1,8 @@
-//! `palisade workload restart`: a stop and a start. The start follows also if the stop takes too long, or a signal ends the command.
+//! `palisade workload restart`: stops a workload and starts it again.
+//!
+//! The agent has no restart order, so this command sends a stop and then a start. A stop is persistent, so
+//! the start must not be lost. It is therefore sent even if the stop times out or the operator interrupts the
+//! command.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -16,7 +20,7 @@ use crate::order_effect::{OrderEffect, WaitOptions, warn_of_kills};
 use crate::orders::{self, WorkloadOrderOptions};
 use crate::{agent_socket, terminal};
 
-/// The workload is down for up to this time longer than it has to be.
+/// This is short, because the interval adds to the downtime of the workload.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Stop a running workload, start it again, and wait until it passes its health check.
@@ -38,58 +42,67 @@ pub(super) fn run(
 ) -> CommandResult {
     orders::check_reason(reason)?;
     let socket = Path::new(AGENT_SOCKET);
-    let (cluster, status) = (load_config(Path::new(CONFIG_PATH))?, agent_socket::status(socket)?);
+    let cluster = load_config(Path::new(CONFIG_PATH))?;
+    let status = agent_socket::status(socket)?;
     let Some(workload) = status.workload_named(name) else {
-        let names: Vec<String> = status.workloads.iter().map(|one| one.name.clone()).collect();
+        let names: Vec<String> = status.workloads.iter().map(|workload| workload.name.clone()).collect();
         return Err(orders::unknown_name_error("workload", name, &names));
     };
-    let start = format!("run `palisade workload start {name}`");
+    let start_hint = format!("run `palisade workload start {name}`");
     if !workload.should_run() {
-        return Err(CommandError::failed(format!("workload {name} is stopped. To start it, {start}")));
+        return Err(CommandError::failed(format!("workload {name} is stopped. To start it, {start_hint}")));
     }
     let host = workload.running_host().ok_or_else(|| {
         CommandError::failed(format!(
             "workload {name} is not known to run. To see why, run `palisade status`"
         ))
     })?;
+
     let body = OrderBody::new(name, reason);
     let mut warnings = orders::protection_losses(socket, OrderKind::Stop, &body);
-    // Replicated data keeps its primary.
-    let away = home_host::away_workloads(&cluster, &status)
+    // The cluster may start the workload on its preferred host instead. A replicated workload is exempt,
+    // because it stays with its primary.
+    let away_from_home = home_host::away_workloads(&cluster, &status)
         .into_iter()
         .find(|away| away.workload.name == *name && workload.replication.is_none());
-    warnings.extend(away.map(|away| {
-        format!("workload {name} runs on {host}, and may start on {}, its preferred host", away.home)
-    }));
+    if let Some(away) = away_from_home {
+        warnings.push(format!(
+            "workload {name} runs on {host}, and may start on {}, its preferred host",
+            away.home
+        ));
+    }
     terminal::confirm_losses(&warnings, *yes)?;
-    let give = |verb| {
-        agent_socket::give_order(socket, verb, &body, |_, known| {
+    let give_order = |kind| {
+        agent_socket::give_order(socket, kind, &body, |_, known| {
             orders::unknown_name_error("workload", name, known)
         })
     };
 
     print(&format!(
-        "stopping {name} on {host}. If this command is killed and {name} stays stopped, {start}\n"
+        "stopping {name} on {host}. If this command is killed and {name} stays stopped, {start_hint}\n"
     ));
-    let ends = terminal::interrupt_signals();
-    let signals = ends
+    // Block Ctrl-C and similar signals until the start has been sent. A signal only ends the wait for the
+    // stop.
+    let interrupt_signals = terminal::interrupt_signals();
+    let signals = interrupt_signals
         .thread_block()
-        .and_then(|()| SignalFd::with_flags(&ends, SfdFlags::SFD_NONBLOCK))
+        .and_then(|()| SignalFd::with_flags(&interrupt_signals, SfdFlags::SFD_NONBLOCK))
         .map_err(|error| CommandError::failed(format!("cannot block signals: {error}")))?;
-    let sent = Instant::now();
-    give(OrderKind::Stop)?;
+
+    let stop_sent_at = Instant::now();
+    give_order(OrderKind::Stop)?;
     // Nothing is printed before the start, because the terminal may be gone or blocked.
     let mut has_stopped = false;
     wait::until_true(EFFECT_TIMEOUT, POLL_INTERVAL, || {
-        has_stopped =
-            agent_socket::status(socket).is_ok_and(|now| OrderEffect::Stopped(name).progress(&now).is_done());
+        has_stopped = agent_socket::status(socket)
+            .is_ok_and(|status| OrderEffect::Stopped(name).progress(&status).is_done());
         has_stopped || matches!(signals.read_signal(), Ok(Some(_)))
     });
-    give(OrderKind::Start).map_err(|failure| {
-        failure.with_hint_if(true, &format!("Workload {name} stays stopped until you {start}"))
+    give_order(OrderKind::Start).map_err(|error| {
+        error.with_hint_if(true, &format!("Workload {name} stays stopped until you {start_hint}"))
     })?;
-    let _ = ends.thread_unblock();
-    warn_of_kills(&OrderEffect::Stopped(name), sent);
+    let _ = interrupt_signals.thread_unblock();
+    warn_of_kills(&OrderEffect::Stopped(name), stop_sent_at);
     if !has_stopped {
         return Err(CommandError::failed(format!(
             "workload {name} had not stopped yet, so it may not be restarted. It is set to run again. See `palisade status`"

@@ -1,4 +1,8 @@
-//! Turns `--container` and `--compose` into parts, by the findings of the hosts. Nothing is read or changed here.
+//! Turns the options `--container` and `--compose` into parts of a workload.
+//!
+//! Each host has reported what Docker and Podman know about these containers. From those findings, this
+//! module chooses the container engine, and derives the configuration entry, the obstacles and the warnings.
+//! This module does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -13,51 +17,55 @@ pub(super) type HostSurveys<'a> = [(&'a str, &'a ContainerSurvey)];
 
 /// A container or a Compose project, with the engine that will run it.
 pub(super) struct ContainerPart<'a> {
-    subject: ContainerSource,
+    source: ContainerSource,
     engine: ContainerEngine,
-    /// For each host. `None` if the engine is not installed there.
+    /// The name of each host with its finding. The finding is `None` if the engine is not installed on that
+    /// host.
     findings: Vec<(&'a str, Option<&'a EngineFinding>)>,
 }
 
 impl<'a> ContainerPart<'a> {
     /// Chooses the engine that already has the containers, and otherwise the one that more hosts have. If that does not decide, a project
     /// gets Docker, and a container gets Podman.
-    pub(super) fn new(subject: ContainerSource, surveys: &HostSurveys<'a>) -> Self {
+    pub(super) fn new(source: ContainerSource, surveys: &HostSurveys<'a>) -> Self {
         let findings_of = |engine: ContainerEngine| -> Vec<(&'a str, Option<&'a EngineFinding>)> {
-            let is_wanted = |finding: &&EngineFinding| finding.source == subject && finding.engine == engine;
+            let is_wanted = |finding: &&EngineFinding| finding.source == source && finding.engine == engine;
             surveys.iter().map(|(host, survey)| (*host, survey.findings.iter().find(is_wanted))).collect()
         };
+        // `ContainerPresence` is ordered so that running containers rank above stopped ones, and those above
+        // missing ones.
         let rank = |engine: ContainerEngine| {
             let findings: Vec<&EngineFinding> =
                 findings_of(engine).into_iter().filter_map(|(_, finding)| finding).collect();
             (findings.iter().map(|finding| finding.presence).max(), findings.len())
         };
-        let (preferred, other) = match subject {
+        let (preferred, other) = match source {
             ContainerSource::Container(_) => (ContainerEngine::Podman, ContainerEngine::Docker),
             ContainerSource::ComposeFile(_) => (ContainerEngine::Docker, ContainerEngine::Podman),
         };
         let engine = if rank(other) > rank(preferred) { other } else { preferred };
-        Self { findings: findings_of(engine), engine, subject }
+        Self { findings: findings_of(engine), engine, source }
     }
 
     /// The reasons why hosts cannot run this part of the workload.
     pub(super) fn obstacles(&self, workload: &str) -> Vec<String> {
         let mut obstacles = Vec::new();
         for (host, finding) in &self.findings {
-            let why = match finding {
-                None if self.found().next().is_none() => {
+            let reason = match finding {
+                None if self.available_findings().next().is_none() => {
                     Some("neither Docker nor Podman is installed".to_owned())
                 }
                 None => Some(format!("{} is not installed", self.engine)),
                 Some(finding) => finding.obstacle.clone(),
             };
-            obstacles.extend(why.map(|why| format!("{workload} cannot run on {host}: {why}")));
+            obstacles.extend(reason.map(|reason| format!("{workload} cannot run on {host}: {reason}")));
         }
-        let projects: BTreeSet<String> = self.found().filter_map(|finding| finding.project.clone()).collect();
+        let projects: BTreeSet<String> =
+            self.available_findings().filter_map(|finding| finding.project.clone()).collect();
         if projects.len() > 1 {
             obstacles.push(format!(
                 "{} has different names on the hosts: {}. Give it the same `name` on each host",
-                self.subject,
+                self.source,
                 join_with_and(&Vec::from_iter(projects))
             ));
         }
@@ -67,7 +75,7 @@ impl<'a> ContainerPart<'a> {
     /// The entry in the workload's `parts`.
     pub(super) fn config_entry(&self) -> String {
         let engine = self.engine.command();
-        match &self.subject {
+        match &self.source {
             ContainerSource::Container(name) => format!("{engine} = {}", quote_toml(name)),
             ContainerSource::ComposeFile(file) => format!(
                 "compose = {{ file = {}, project = {}, engine = \"{engine}\" }}",
@@ -78,19 +86,19 @@ impl<'a> ContainerPart<'a> {
     }
 
     pub(super) fn title(&self) -> String {
-        match &self.subject {
+        match &self.source {
             ContainerSource::Container(name) => format!("container {name}"),
             ContainerSource::ComposeFile(_) => format!("Compose project {}", self.project()),
         }
     }
 
-    /// The units that start the containers now.
+    /// Returns the systemd units that currently start the containers.
     pub(super) fn wrapper_units(&self) -> BTreeSet<String> {
-        self.found().flat_map(|finding| finding.wrapper_units.clone()).collect()
+        self.available_findings().flat_map(|finding| finding.wrapper_units.clone()).collect()
     }
 
     pub(super) fn host_local_data(&self) -> BTreeSet<String> {
-        self.found().flat_map(|finding| finding.local_data.clone()).collect()
+        self.available_findings().flat_map(|finding| finding.local_data.clone()).collect()
     }
 
     /// A warning for each host that would have to download images during a failover.
@@ -110,12 +118,13 @@ impl<'a> ContainerPart<'a> {
         warnings
     }
 
-    /// Before the hosts have answered, any valid name lets the other options be checked.
+    /// Returns the name of the Compose project. Before the hosts have been surveyed, a placeholder lets the
+    /// other options be validated.
     fn project(&self) -> &str {
-        self.found().find_map(|finding| finding.project.as_deref()).unwrap_or("not-known-yet")
+        self.available_findings().find_map(|finding| finding.project.as_deref()).unwrap_or("not-known-yet")
     }
 
-    fn found(&self) -> impl Iterator<Item = &EngineFinding> {
+    fn available_findings(&self) -> impl Iterator<Item = &EngineFinding> {
         self.findings.iter().filter_map(|(_, finding)| *finding)
     }
 }
@@ -131,7 +140,7 @@ mod tests {
         use ContainerPresence::{NotFound, Running, Stopped};
         let container = ContainerSource::Container("web".to_owned());
         let project = ContainerSource::ComposeFile("/opt/wiki/compose.yaml".into());
-        for (subject, found, expected) in [
+        for (source, presences, expected) in [
             (&container, &[(Docker, Stopped), (Podman, NotFound)][..], Docker),
             (&container, &[(Docker, Stopped), (Podman, Stopped)], Podman),
             (&container, &[(Docker, Running), (Podman, Stopped)], Docker),
@@ -141,15 +150,15 @@ mod tests {
         ] {
             let finding = |(engine, presence): &(_, _)| EngineFinding {
                 presence: *presence,
-                ..EngineFinding::new(subject.clone(), *engine)
+                ..EngineFinding::new(source.clone(), *engine)
             };
             let survey = ContainerSurvey {
-                findings: found.iter().map(finding).collect(),
+                findings: presences.iter().map(finding).collect(),
                 ..ContainerSurvey::default()
             };
-            let bare = ContainerSurvey::default();
-            let part = ContainerPart::new(subject.clone(), &[("a", &survey), ("b", &bare)]);
-            assert_eq!(part.engine, expected, "{subject}: {found:?}");
+            let empty_survey = ContainerSurvey::default();
+            let part = ContainerPart::new(source.clone(), &[("a", &survey), ("b", &empty_survey)]);
+            assert_eq!(part.engine, expected, "{source}: {presences:?}");
             assert_eq!(part.obstacles("w"), [format!("w cannot run on b: {expected} is not installed")]);
         }
     }

@@ -1,4 +1,8 @@
-//! The new cluster.toml, and what the operator has to know about it. Nothing is read or changed here.
+//! Plans `palisade workload add`: builds the new `cluster.toml`, and the summary and warnings that the
+//! operator confirms.
+//!
+//! The plan is computed from the options and from the facts that the hosts have reported. This module does no
+//! I/O.
 
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
@@ -16,7 +20,7 @@ use crate::database_unit::is_postgres_unit;
 use crate::host_facts::HostFacts;
 use crate::orders;
 
-/// `systemd.unit(5)`.
+/// The suffixes of unit names, from `systemd.unit(5)`.
 const UNIT_TYPES: [&str; 11] = [
     "service",
     "socket",
@@ -32,16 +36,17 @@ const UNIT_TYPES: [&str; 11] = [
 ];
 
 /// The hosts that have answered, by their names in the configuration.
-type Facts<'a> = [(&'a str, &'a HostFacts)];
+type FactsByHost<'a> = [(&'a str, &'a HostFacts)];
 
 pub(super) struct WorkloadAddPlan {
     pub(super) new_config: ConfigWithText,
-    /// The preferred one first.
+    /// The hosts that may run the workload, the preferred one first.
     pub(super) hosts: Vec<String>,
     /// The folders and volumes whose data would not move with the workload, each as an operator would name it.
     pub(super) host_local_data: Vec<String>,
-    lines: String,
-    /// The units and containers.
+    /// The change to `cluster.toml`, as a diff.
+    config_diff: String,
+    /// The names of the units and containers that will be stopped.
     services: Vec<String>,
     has_containers: bool,
     warnings: Vec<String>,
@@ -50,53 +55,39 @@ pub(super) struct WorkloadAddPlan {
 impl WorkloadAddPlan {
     pub(super) fn new(
         options: &Options,
-        before: &ConfigWithText,
-        facts: &Facts<'_>,
+        current_config: &ConfigWithText,
+        facts: &FactsByHost<'_>,
     ) -> Result<Self, CommandError> {
         let name = &options.name;
-        if before.cluster().workload_named(name).is_some() {
+        if current_config.cluster().workload_named(name).is_some() {
             return Err(CommandError::usage(format!(
                 "{CONFIG_PATH} has a workload {name} already. Choose another name, or edit the workload there and run `palisade push`"
             )));
         }
-        let hosts = hosts(options, before.cluster(), facts)?;
-        let chosen: Vec<_> =
-            facts.iter().copied().filter(|(host, _)| hosts.iter().any(|one| one == host)).collect();
-        let surveys: Vec<_> = chosen.iter().map(|(host, facts)| (*host, &facts.containers)).collect();
+
+        let hosts = choose_hosts(options, current_config.cluster(), facts)?;
+        let chosen_facts: Vec<_> =
+            facts.iter().copied().filter(|(host, _)| hosts.iter().any(|name| name == host)).collect();
+        let surveys: Vec<_> = chosen_facts.iter().map(|(host, facts)| (*host, &facts.containers)).collect();
         let containers: Vec<ContainerPart<'_>> = options
             .container_sources()
             .into_iter()
-            .map(|subject| ContainerPart::new(subject, &surveys))
+            .map(|source| ContainerPart::new(source, &surveys))
             .collect();
         fail_on_obstacles(containers.iter().flat_map(|part| part.obstacles(name)).collect())?;
-        // The place of a mistake would be a line of a file that the operator has never seen.
-        let refusal = |error: &ConfigError| {
-            CommandError::usage(format!(
-                "the workload cannot be added: {}\n  fix: {}",
-                error.message(),
-                error.help()
-            ))
-        };
-        let edited =
-            apply_edit(before, CONFIG_PATH, |edit| edit.add_workload(&table(options, &hosts, &containers)));
-        let ConfigChange { config: new, diff: lines } = edited.map_err(|error| match error {
-            EditError::InvalidToml => {
-                CommandError::usage(format!("{CONFIG_PATH} is not valid TOML. Run `palisade check config`"))
-            }
-            EditError::InvalidResult(error) => refusal(&error),
-        })?;
-        if let Some(hazard) = new.cluster().hazards.first() {
-            return Err(refusal(hazard.error()));
+
+        let ConfigChange { config: new_config, diff: config_diff } =
+            add_to_config(current_config, &workload_table(options, &hosts, &containers))?;
+        for address in new_config.cluster().workload_named(name).into_iter().flat_map(Workload::addresses) {
+            reject_address_in_use(address, facts)?;
         }
-        for address in new.cluster().workload_named(name).into_iter().flat_map(Workload::addresses) {
-            refuse_taken(address, facts)?;
-        }
+
         let mut services = options.unit.clone();
         for part in &containers {
             services.extend(part.wrapper_units());
             services.push(part.title());
         }
-        let data = local_data(options, &chosen, &containers);
+        let data = find_local_data(options, &chosen_facts, &containers);
         let mut warnings = wrapper_warnings(&surveys);
         warnings.extend(containers.iter().flat_map(ContainerPart::image_warnings));
         if let [only] = hosts.as_slice() {
@@ -104,20 +95,21 @@ impl WorkloadAddPlan {
         } else {
             warnings.extend(data.iter().map(|data| data.warning(name)));
         }
+
         Ok(Self {
-            new_config: new,
+            new_config,
             hosts,
-            host_local_data: data.into_iter().flat_map(|data| data.places).collect(),
-            lines,
+            host_local_data: data.into_iter().flat_map(|data| data.locations).collect(),
+            config_diff,
             services,
             has_containers: !containers.is_empty(),
             warnings,
         })
     }
 
-    pub(super) fn describe(&self, is_started: bool) -> String {
-        let mut text = format!("{CONFIG_PATH} gets these lines on every host:\n{}", self.lines);
-        if is_started && !self.services.is_empty() {
+    pub(super) fn describe(&self, is_cluster_running: bool) -> String {
+        let mut text = format!("{CONFIG_PATH} gets these lines on every host:\n{}", self.config_diff);
+        if is_cluster_running && !self.services.is_empty() {
             text += &format!(
                 "{} will be stopped and disabled on {}. Then the cluster starts the workload on one host.\n",
                 join_with_and(&self.services),
@@ -133,6 +125,31 @@ impl WorkloadAddPlan {
         }
         text
     }
+}
+
+/// Appends the workload's table to the configuration, and rejects a result that is invalid or hazardous.
+fn add_to_config(current_config: &ConfigWithText, table: &str) -> Result<ConfigChange, CommandError> {
+    // The position of the error is omitted, because it refers to generated lines that the operator has not
+    // seen.
+    let to_usage_error = |error: &ConfigError| {
+        CommandError::usage(format!(
+            "the workload cannot be added: {}\n  fix: {}",
+            error.message(),
+            error.help()
+        ))
+    };
+    let change = apply_edit(current_config, CONFIG_PATH, |edit| edit.add_workload(table)).map_err(
+        |error| match error {
+            EditError::InvalidToml => {
+                CommandError::usage(format!("{CONFIG_PATH} is not valid TOML. Run `palisade check config`"))
+            }
+            EditError::InvalidResult(error) => to_usage_error(&error),
+        },
+    )?;
+    if let Some(hazard) = change.config.cluster().hazards.first() {
+        return Err(to_usage_error(hazard.error()));
+    }
+    Ok(change)
 }
 
 /// The value of `--check`.
@@ -161,23 +178,28 @@ pub(super) fn full_unit_name(name: &str) -> String {
     if has_type { name.to_owned() } else { format!("{name}.service") }
 }
 
-/// By default, a service stays where it runs now, or else at that site.
-fn hosts(options: &Options, cluster: &Cluster, facts: &Facts<'_>) -> Result<Vec<String>, CommandError> {
-    let mut all: Vec<_> = cluster.hosts.iter().collect();
-    all.sort_by_key(|host| {
-        !facts.iter().any(|(name, its)| *name == host.name && !its.running_units.is_empty())
+/// Returns the hosts from `--hosts`. The default is all hosts: first one that runs the service now, then the
+/// rest of its site, then the others.
+fn choose_hosts(
+    options: &Options,
+    cluster: &Cluster,
+    facts: &FactsByHost<'_>,
+) -> Result<Vec<String>, CommandError> {
+    let mut ranked_hosts: Vec<_> = cluster.hosts.iter().collect();
+    ranked_hosts.sort_by_key(|host| {
+        !facts.iter().any(|(name, host_facts)| *name == host.name && !host_facts.running_units.is_empty())
     });
-    let home = all.first().and_then(|host| host.site.clone());
-    all.sort_by_key(|host| host.site != home);
-    let all: Vec<String> = all.iter().map(|host| host.name.clone()).collect();
-    if let Some(unknown) = options.hosts.iter().find(|host| !all.contains(host)) {
-        return Err(orders::unknown_name_error("host", unknown, &all));
+    let preferred_site = ranked_hosts.first().and_then(|host| host.site.clone());
+    ranked_hosts.sort_by_key(|host| host.site != preferred_site);
+    let names: Vec<String> = ranked_hosts.iter().map(|host| host.name.clone()).collect();
+    if let Some(unknown) = options.hosts.iter().find(|host| !names.contains(host)) {
+        return Err(orders::unknown_name_error("host", unknown, &names));
     }
-    Ok(if options.hosts.is_empty() { all } else { options.hosts.clone() })
+    Ok(if options.hosts.is_empty() { names } else { options.hosts.clone() })
 }
 
-/// The lines of the `[[workload]]` after its id.
-fn table(options: &Options, hosts: &[String], containers: &[ContainerPart<'_>]) -> String {
+/// Formats the body of the `[[workload]]` table. The configuration editor adds the header and the id.
+fn workload_table(options: &Options, hosts: &[String], containers: &[ContainerPart<'_>]) -> String {
     let hosts: Vec<String> = hosts.iter().map(|host| quote_toml(host)).collect();
     let check = match &options.check {
         Some(HealthCheckOption::Http(url)) => format!("check = {{ http = {} }}\n", quote_toml(url)),
@@ -196,9 +218,10 @@ fn table(options: &Options, hosts: &[String], containers: &[ContainerPart<'_>]) 
     )
 }
 
-/// The configuration knows only the addresses of the hosts' links.
-fn refuse_taken(address: IpAddr, facts: &Facts<'_>) -> Result<(), CommandError> {
-    match facts.iter().find(|(_, its)| its.addresses.iter().any(|(own, _)| address == *own)) {
+/// Fails if a host already has the virtual IP on an interface. Validating the configuration cannot detect
+/// this, because it contains only the heartbeat addresses.
+fn reject_address_in_use(address: IpAddr, facts: &FactsByHost<'_>) -> Result<(), CommandError> {
+    match facts.iter().find(|(_, host_facts)| host_facts.addresses.iter().any(|(own, _)| address == *own)) {
         Some((host, _)) => Err(CommandError::failed(format!(
             "{host} has the address {address} already. Choose an unused one, or remove it from the network configuration of {host}"
         ))),
@@ -206,10 +229,10 @@ fn refuse_taken(address: IpAddr, facts: &Facts<'_>) -> Result<(), CommandError> 
     }
 }
 
-/// The data of one unit, container or project that only its host has.
+/// The data that one unit, container or Compose project keeps on the disks of its host.
 struct LocalData {
     owner: String,
-    places: Vec<String>,
+    locations: Vec<String>,
     is_database: bool,
 }
 
@@ -218,7 +241,7 @@ impl LocalData {
         let mut warning = format!(
             "{} keeps its data in {}. This data does not move with {workload} to another host",
             self.owner,
-            join_with_and(&self.places)
+            join_with_and(&self.locations)
         );
         if self.is_database {
             warning += &format!(
@@ -229,42 +252,48 @@ impl LocalData {
     }
 }
 
-fn local_data(options: &Options, chosen: &Facts<'_>, containers: &[ContainerPart<'_>]) -> Vec<LocalData> {
+fn find_local_data(
+    options: &Options,
+    chosen_facts: &FactsByHost<'_>,
+    containers: &[ContainerPart<'_>],
+) -> Vec<LocalData> {
     let mut data = Vec::new();
     for unit in &options.unit {
-        let folder = chosen
+        let folder = chosen_facts
             .iter()
             .flat_map(|(_, facts)| &facts.units_with_local_data)
             .find(|(other, _)| other == unit);
-        let mut places = Vec::from_iter(folder.map(|(_, folder)| folder.display().to_string()));
-        // The volumes behind a unit are not known.
-        if chosen
+        let mut locations = Vec::from_iter(folder.map(|(_, folder)| folder.display().to_string()));
+        let is_container_wrapper = chosen_facts
             .iter()
             .flat_map(|(_, facts)| &facts.containers.wrapper_units)
-            .any(|wrapper| wrapper.unit == *unit)
-        {
-            places.push(crate::local_data::UNKNOWN_VOLUMES_LABEL.to_owned());
+            .any(|wrapper| wrapper.unit == *unit);
+        if is_container_wrapper {
+            // We cannot see which volumes the containers of such a unit use, so assume that they have local
+            // data.
+            locations.push(crate::local_data::UNKNOWN_VOLUMES_LABEL.to_owned());
         }
-        data.push(LocalData { owner: unit.clone(), places, is_database: is_postgres_unit(unit) });
+        data.push(LocalData { owner: unit.clone(), locations, is_database: is_postgres_unit(unit) });
     }
     for part in containers {
         data.push(LocalData {
             owner: part.title(),
-            places: Vec::from_iter(part.host_local_data()),
+            locations: Vec::from_iter(part.host_local_data()),
             is_database: false,
         });
     }
-    data.retain(|data| !data.places.is_empty());
+    data.retain(|data| !data.locations.is_empty());
     data
 }
 
-/// A warning for each unit that only has an engine start containers.
+/// Returns a warning for each given unit that only wraps Docker or Podman, if the containers could be added
+/// directly.
 fn wrapper_warnings(surveys: &HostSurveys<'_>) -> Vec<String> {
     let mut warnings = Vec::new();
-    for WrapperUnit { unit, suggested_add_options: better_options } in
+    for WrapperUnit { unit, suggested_add_options } in
         surveys.iter().flat_map(|(_, survey)| &survey.wrapper_units)
     {
-        let Some(better_options) = better_options else { continue };
+        let Some(better_options) = suggested_add_options else { continue };
         let warning = format!(
             "{unit} only starts containers, which the cluster cannot see through the unit. A container with a restart policy would run on \
              two hosts after a failover. Use `{better_options}` instead of `--unit {unit}`"
@@ -285,8 +314,9 @@ mod tests {
     use super::*;
     use crate::containers::{ContainerSource, ContainerSurvey, EngineFinding};
 
-    /// `b` has these facts. The file has the line ends of Windows.
-    fn plan(line: &str, b: &HostFacts) -> Result<WorkloadAddPlan, String> {
+    /// Plans the command line `line` for a cluster in which only host b has reported facts. The configuration
+    /// has CRLF line endings.
+    fn plan(line: &str, facts_of_b: &HostFacts) -> Result<WorkloadAddPlan, String> {
         let mut text = "[cluster]\nname = 'x'\nkeys = [ { id = 1, file = '/k' } ]\n".to_owned();
         for (id, name) in [(1, "a"), (2, "b"), (3, "c")] {
             text += &format!(
@@ -294,11 +324,15 @@ mod tests {
             );
         }
         text += "[[workload]]\nid = 1\nname = 'db'\nhosts = ['a']\nsystemd = 'db.service'";
-        let before = ConfigWithText::parse(&text.replace('\n', "\r\n"), "x").unwrap();
+        let current_config = ConfigWithText::parse(&text.replace('\n', "\r\n"), "x").unwrap();
         let command = Options::augment_args(Command::new("add").no_binary_name(true));
         let matches = command.try_get_matches_from(line.split(' ')).map_err(|error| error.to_string())?;
-        WorkloadAddPlan::new(&Options::from_arg_matches(&matches).unwrap(), &before, &[("b", b)])
-            .map_err(|failure| failure.message)
+        WorkloadAddPlan::new(
+            &Options::from_arg_matches(&matches).unwrap(),
+            &current_config,
+            &[("b", facts_of_b)],
+        )
+        .map_err(|error| error.message)
     }
 
     fn with_finding(finding: EngineFinding) -> HostFacts {
@@ -309,8 +343,8 @@ mod tests {
     }
 
     #[test]
-    fn a_project_is_planned_with_its_data_and_its_unit() {
-        let b = with_finding(EngineFinding {
+    fn compose_project_is_planned_with_its_data_and_wrapper_unit() {
+        let facts_of_b = with_finding(EngineFinding {
             project: Some("docs".to_owned()),
             local_data: ["/opt/wiki/data".to_owned(), "volume docs_db".to_owned()].into(),
             wrapper_units: ["wiki.service".to_owned()].into(),
@@ -320,38 +354,39 @@ mod tests {
                 ContainerEngine::Docker,
             )
         });
-        let plan = plan("wiki --compose /opt/wiki/compose.yaml", &b).unwrap();
+        let plan = plan("wiki --compose /opt/wiki/compose.yaml", &facts_of_b).unwrap();
         assert_eq!(plan.host_local_data, ["/opt/wiki/data", "volume docs_db"]);
-        let shown = plan.describe(true);
+        let description = plan.describe(true);
         for expected in [
             r#"{ compose = { file = "/opt/wiki/compose.yaml", project = "docs", engine = "docker" } },"#,
             "wiki.service and Compose project docs will be stopped",
             "keeps its data in /opt/wiki/data and volume docs_db",
             "b has to download wiki:1",
         ] {
-            assert!(shown.contains(expected), "{shown}");
+            assert!(description.contains(expected), "{description}");
         }
     }
 
     #[test]
-    fn a_unit_that_only_starts_containers_is_warned_of() {
+    fn container_wrapper_unit_gets_a_warning() {
         let wrapper = WrapperUnit {
             unit: "wiki.service".to_owned(),
             suggested_add_options: Some("--compose /c.yaml".to_owned()),
         };
-        let b = HostFacts {
+        let facts_of_b = HostFacts {
             containers: ContainerSurvey { wrapper_units: vec![wrapper], ..ContainerSurvey::default() },
             ..HostFacts::default()
         };
-        let plan = plan("wiki --unit wiki", &b).unwrap();
+        let plan = plan("wiki --unit wiki", &facts_of_b).unwrap();
         assert!(plan.describe(true).contains("Use `--compose /c.yaml` instead"));
         assert_eq!(plan.host_local_data.len(), 1);
     }
 
     #[test]
-    fn a_service_follows_its_address_and_stays_where_it_runs() {
+    fn address_comes_first_and_current_host_is_preferred() {
         let wiki = EngineFinding::new(ContainerSource::Container("wiki".to_owned()), ContainerEngine::Podman);
-        let b = HostFacts { running_units: vec!["php8.4-fpm.service".to_owned()], ..with_finding(wiki) };
+        let facts_of_b =
+            HostFacts { running_units: vec!["php8.4-fpm.service".to_owned()], ..with_finding(wiki) };
         let line = "web --container wiki --unit php8.4-fpm --unit web.service --address fd00::50/64 --check [fd00::50]:80";
         let lines = r#"+ [[workload]]
 + id = 2
@@ -365,18 +400,18 @@ mod tests {
 +   { podman = "wiki" },
 + ]
 "#;
-        let shown = plan(line, &b).unwrap().lines;
-        assert!(shown.contains(lines), "{shown}");
-        assert_eq!(plan(&format!("{line} --hosts c,b"), &b).unwrap().hosts, ["c", "b"]);
+        let description = plan(line, &facts_of_b).unwrap().config_diff;
+        assert!(description.contains(lines), "{description}");
+        assert_eq!(plan(&format!("{line} --hosts c,b"), &facts_of_b).unwrap().hosts, ["c", "b"]);
     }
 
     #[test]
-    fn a_mistake_is_named() {
-        let b = HostFacts {
+    fn invalid_options_are_explained() {
+        let facts_of_b = HostFacts {
             addresses: vec![([10, 1, 0, 2].into(), [10, 1, 0, 0].into())],
             ..HostFacts::default()
         };
-        for (line, named) in [
+        for (line, expected) in [
             ("web", "--unit"),
             ("db --unit nginx", "has a workload db already"),
             ("web --container wiki", "cannot run on b: neither Docker nor Podman"),
@@ -388,19 +423,19 @@ mod tests {
             ("web --address 10.1.0.2/24", "b has the address"),
             ("web\"\npriority=1# --unit nginx", "cannot be added"),
         ] {
-            let error = plan(line, &b).err().unwrap();
-            assert!(error.contains(named), "{line}: {error}");
+            let error = plan(line, &facts_of_b).err().unwrap();
+            assert!(error.contains(expected), "{line}: {error}");
         }
     }
 
     #[test]
-    fn data_that_would_stay_behind_is_warned_of() {
-        let b = HostFacts {
+    fn local_data_gets_a_warning() {
+        let facts_of_b = HostFacts {
             units_with_local_data: vec![("mariadb.service".to_owned(), "/var/lib/mysql".into())],
             ..HostFacts::default()
         };
-        assert!(plan("sql --unit mariadb", &b).unwrap().describe(true).contains("/var/lib/mysql"));
-        assert_eq!(plan("sql --unit mariadb", &b).unwrap().host_local_data, ["/var/lib/mysql"]);
-        assert!(plan("sql --unit mariadb --hosts a,c", &b).unwrap().warnings.is_empty());
+        assert!(plan("sql --unit mariadb", &facts_of_b).unwrap().describe(true).contains("/var/lib/mysql"));
+        assert_eq!(plan("sql --unit mariadb", &facts_of_b).unwrap().host_local_data, ["/var/lib/mysql"]);
+        assert!(plan("sql --unit mariadb --hosts a,c", &facts_of_b).unwrap().warnings.is_empty());
     }
 }

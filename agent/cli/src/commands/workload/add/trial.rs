@@ -1,4 +1,7 @@
-//! The trial of a new workload. If a host fails it, the configuration and the services are put back as they were.
+//! The optional failover test (trial) at the end of `palisade workload add`.
+//!
+//! The new workload is moved to each of its hosts in turn. If it fails on any host, the previous
+//! configuration is restored, and the services return to their previous states.
 
 use std::path::Path;
 
@@ -27,7 +30,8 @@ pub(super) struct FailoverTrial<'a> {
 }
 
 impl<'a> FailoverTrial<'a> {
-    /// Asks whether the operator wants a trial, or says why there is none. Changes nothing.
+    /// Decides whether to run a trial, asking the operator if needed, and records the current state of the
+    /// services. Returns `None` if there will be no trial. Changes nothing.
     pub(super) fn prepare(
         options: &'a Options,
         plan: &WorkloadAddPlan,
@@ -35,7 +39,8 @@ impl<'a> FailoverTrial<'a> {
         chosen: &[&'a TargetHost],
     ) -> Result<Option<Self>, CommandError> {
         let name = &options.name;
-        if (options.yes && !options.trial) || !options.waiting.should_wait() || plan.hosts.len() < 2 {
+        let is_declined = options.yes && !options.trial;
+        if is_declined || !options.waiting.should_wait() || plan.hosts.len() < 2 {
             return Ok(None);
         }
         if !plan.host_local_data.is_empty() {
@@ -45,11 +50,14 @@ impl<'a> FailoverTrial<'a> {
             ));
             return Ok(None);
         }
+
         let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
         let mut available = Vec::new();
         for host in &plan.hosts {
             match failover_trial::host_unavailable_reason(&status, host) {
-                Some(why) => print(&format!("{name} is not tested on {host}, because that host {why}.\n")),
+                Some(reason) => {
+                    print(&format!("{name} is not tested on {host}, because that host {reason}.\n"))
+                }
                 None => available.push(host.clone()),
             }
         }
@@ -59,6 +67,7 @@ impl<'a> FailoverTrial<'a> {
         if available.len() < 2 || !(options.trial || terminal::ask_for_yes(&question)?) {
             return Ok(None);
         }
+
         let states = require_all_ok(
             hosts
                 .ask_each(chosen.iter().copied(), &remote_tasks::read_services(plan.new_config.text(), name)),
@@ -66,52 +75,64 @@ impl<'a> FailoverTrial<'a> {
         Ok(Some(Self { name, hosts: available, services: chosen.iter().copied().zip(states).collect() }))
     }
 
-    /// Runs the trial after the new configuration was pushed. `before` is the previous one.
-    pub(super) fn run(&self, plan: &WorkloadAddPlan, before: &ConfigWithText) -> Result<(), CommandError> {
-        let Err(failure) = self.visit_hosts() else { return Ok(()) };
-        let outcome = match self.undo(plan, before) {
+    /// Runs the trial after the new configuration has been pushed, and undoes the addition if the trial
+    /// fails.
+    pub(super) fn run(
+        &self,
+        plan: &WorkloadAddPlan,
+        previous_config: &ConfigWithText,
+    ) -> Result<(), CommandError> {
+        let Err(error) = self.visit_hosts() else { return Ok(()) };
+        let outcome = match self.undo(plan, previous_config) {
             Ok(()) => "The configuration and the services are as they were. Correct the cause, and run this command again".to_owned(),
-            Err(undo) => format!("The previous state could not be restored: {}", undo.message),
+            Err(undo_error) => format!("The previous state could not be restored: {}", undo_error.message),
         };
-        Err(CommandError { message: format!("{}\npalisade: {outcome}", failure.message), ..failure })
+        Err(CommandError { message: format!("{}\npalisade: {outcome}", error.message), ..error })
     }
 
     fn visit_hosts(&self) -> Result<(), CommandError> {
         let Some(preferred) = self.hosts.first() else { return Ok(()) };
         WaitOptions::default()
             .wait_for(OrderEffect::Runs(self.name))
-            .map_err(|failure| failover_trial::add_cause_from_failed_host(self.name, preferred, failure))?;
+            .map_err(|error| failover_trial::add_cause_from_failed_host(self.name, preferred, error))?;
         failover_trial::move_through_hosts(self.name, &self.hosts, preferred)
     }
 
-    /// A service starts by itself again only after every host has dropped the workload, so it never runs beside the cluster's instance.
-    fn undo(&self, plan: &WorkloadAddPlan, before: &ConfigWithText) -> Result<(), CommandError> {
+    /// Removes the workload again, and restores the previous states of the services.
+    ///
+    /// The services are restored only after every host has the previous configuration. Otherwise a service
+    /// could run twice: once on its own, and once under the cluster.
+    fn undo(&self, plan: &WorkloadAddPlan, previous_config: &ConfigWithText) -> Result<(), CommandError> {
         let name = self.name;
-        let stays = format!(
+        let still_managed_hint = format!(
             "The cluster keeps {name}. To hand it back, run `palisade workload remove {name}` when all hosts answer"
         );
-        // A host may have been lost during the trial.
-        let hosts = from_cluster(before.cluster())
+        // Connect again, because a host may have been lost during the trial.
+        let hosts = from_cluster(previous_config.cluster())
             .and_then(HostConnections::connect_all)
-            .map_err(|failure| failure.with_hint_if(true, &stays))?;
-        if let Err(failure) =
-            remove::stop(name, REASON).and_then(|()| push_without_asking(&hosts, before, REASON))
+            .map_err(|error| error.with_hint_if(true, &still_managed_hint))?;
+        if let Err(error) =
+            remove::stop(name, REASON).and_then(|()| push_without_asking(&hosts, previous_config, REASON))
         {
             let restarted = orders::give(OrderKind::Start, name, REASON, true);
-            let remedy = format!("To start it, run `palisade workload start {name}`");
-            return Err(failure.with_hint_if(true, &stays).with_hint_if(restarted.is_err(), &remedy));
+            let start_hint = format!("To start it, run `palisade workload start {name}`");
+            return Err(error
+                .with_hint_if(true, &still_managed_hint)
+                .with_hint_if(restarted.is_err(), &start_hint));
         }
-        let mut first_failure = None;
+
+        let mut first_error = None;
         for host in hosts.all() {
-            let Some((_, states)) = self.services.iter().find(|(known, _)| known.name == host.name) else {
+            let Some((_, states)) = self.services.iter().find(|(trial_host, _)| trial_host.name == host.name)
+            else {
                 continue;
             };
-            if let Err(failure) =
+            if let Err(error) =
                 hosts.ask(host, &remote_tasks::return_services(plan.new_config.text(), name, states))
             {
-                first_failure.get_or_insert(failure);
+                first_error.get_or_insert(error);
             }
         }
-        first_failure.map_or(Ok(()), Err)
+        first_error.map_or(Ok(()), Err)
     }
 }
