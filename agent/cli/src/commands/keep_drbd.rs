@@ -1,4 +1,6 @@
-//! `palisade keep-drbd`: the program that keeps all DRBD resources of this host. The agent starts it.
+//! `palisade keep-drbd`: the long-running helper process that manages all DRBD resources of this host.
+//!
+//! The agent starts this hidden command. The implementation is in the crate `palisade_replication`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -1,4 +1,5 @@
-//! `palisade man`: manual pages, made from the command line and from the reference of the settings.
+//! `palisade man`: generates the manual pages from the clap definitions and from the reference of the
+//! settings.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,32 +20,36 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    write(&options.dir)
+    write_pages(&options.dir)
 }
 
-/// One page each for the program and every command of it.
-fn write(dir: &Path) -> CommandResult {
+/// Writes one page for the program, one for each visible subcommand, and one for the configuration file.
+fn write_pages(dir: &Path) -> CommandResult {
     fs::create_dir_all(dir).map_err(|error| io_error(dir.display(), &error))?;
+
     let mut program = CommandLine::command();
+    // This gives each subcommand its full page name, such as `palisade-audit-verify`.
     program.build();
-    let mut pages = Vec::new();
-    collect(&program, &mut pages);
-    for page in &pages {
-        let man = clap_mangen::Man::new(page.clone());
+    let mut commands = Vec::new();
+    collect_commands(&program, &mut commands);
+    for command in &commands {
+        let man = clap_mangen::Man::new(command.clone());
         let path = dir.join(man.get_filename());
         let mut text = Vec::new();
         man.render(&mut text)
             .and_then(|()| fs::write(&path, &text))
             .map_err(|error| io_error(path.display(), &error))?;
     }
+
     let path = dir.join("palisade.toml.5");
-    fs::write(&path, settings()).map_err(|error| io_error(path.display(), &error))?;
-    print(&format!("wrote {} manual pages to {}\n", pages.len() + 1, dir.display()));
+    fs::write(&path, render_settings_page()).map_err(|error| io_error(path.display(), &error))?;
+    print(&format!("wrote {} manual pages to {}\n", commands.len() + 1, dir.display()));
     Ok(ExitCode::SUCCESS)
 }
 
-/// The reference of the configuration, as `agent/manual/reference/settings.md` has it.
-fn settings() -> String {
+/// Renders the page about the configuration file, with the same content as
+/// `agent/manual/reference/settings.md`.
+fn render_settings_page() -> String {
     let mut page = Roff::new();
     page.control("TH", ["palisade.toml", "5", "", "Palisade", ""]);
     page.control("SH", ["NAME"]);
@@ -56,19 +61,20 @@ fn settings() -> String {
             None => page.control("SH", [table.header]).text([roman(table.description)]),
             Some(kinds) => page.control("SS", [kinds.as_str()]),
         };
-        for Setting { name, allowed_values: value, default, example, description: meaning } in table.settings
-        {
+        for Setting { name, allowed_values, default, example, description } in table.settings {
             page.control("TP", []);
-            page.text([bold(*name), roman(" = "), italic(*value)]);
+            page.text([bold(*name), roman(" = "), italic(*allowed_values)]);
             let default = default.map_or("Required.".to_owned(), |default| format!("Default: {default}."));
-            page.text([roman(format!("{meaning}. {default} Example: {name} = {example}"))]);
+            page.text([roman(format!("{description}. {default} Example: {name} = {example}"))]);
         }
     }
     page.render()
 }
 
-/// The command and those below it. `build` has given each its whole name: palisade-audit-verify.
-fn collect(command: &Command, pages: &mut Vec<Command>) {
-    pages.push(command.clone());
-    command.get_subcommands().filter(|below| !below.is_hide_set()).for_each(|below| collect(below, pages));
+/// Appends `command` and all its visible subcommands, recursively.
+fn collect_commands(command: &Command, commands: &mut Vec<Command>) {
+    commands.push(command.clone());
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        collect_commands(subcommand, commands);
+    }
 }

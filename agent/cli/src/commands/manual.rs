@@ -1,4 +1,7 @@
-//! The manual against the command line: its lists are generated, and its commands can be typed.
+//! Tests that keep the manual consistent with the command line.
+//!
+//! The lists of commands and limits are generated from the code, and every command that the manual shows must
+//! parse.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -9,59 +12,63 @@ use palisade_config::{OrderKind, reference};
 
 use super::*;
 
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../manual");
+const MANUAL_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../manual");
 
-fn listed<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+fn code_list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     names.into_iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ")
 }
 
-fn page() -> String {
+fn commands_page() -> String {
     let mut page =
         "# Commands\n\n`palisade help COMMAND` and `man palisade-COMMAND` explain each option.\n\n\
                     | command | subcommands | what it does |\n|---|---|---|\n"
             .to_owned();
     for command in CommandLine::command().get_subcommands().filter(|command| !command.is_hide_set()) {
-        if let Some((_, task)) = HELP_SECTIONS.iter().find(|(first, _)| *first == command.get_name()) {
-            writeln!(page, "| **{task}** | | |").unwrap();
+        if let Some((_, heading)) = HELP_SECTIONS.iter().find(|(first, _)| *first == command.get_name()) {
+            writeln!(page, "| **{heading}** | | |").unwrap();
         }
-        let own =
-            listed(command.get_subcommands().filter(|own| !own.is_hide_set()).map(clap::Command::get_name));
+        let subcommands = code_list(
+            command
+                .get_subcommands()
+                .filter(|subcommand| !subcommand.is_hide_set())
+                .map(clap::Command::get_name),
+        );
         let about = command.get_about().unwrap().to_string();
-        let names = listed(command.get_name_and_visible_aliases());
-        writeln!(page, "| {names} | {own} | {} |", about.split(". ").next().unwrap()).unwrap();
+        let names = code_list(command.get_name_and_visible_aliases());
+        writeln!(page, "| {names} | {subcommands} | {} |", about.split(". ").next().unwrap()).unwrap();
     }
     let signed = OrderKind::available_from(OrderAccess::Broker);
-    let on_page =
+    let web_only =
         OrderKind::available_from(OrderAccess::WebPage).into_iter().filter(|order| !signed.contains(order));
     write!(
         page,
         "\n## Remote actions\n\nThese actions are available as [signed commands](operations.md#signed-commands), and in [the web UI and the API](web-ui-and-api.md#actions): {}.\n\n\
          The web UI and the API of a host also take {}. `two_operators` can name each of these actions.\n\n## Kinds\n\n",
-        listed(signed.iter().map(|(name, _)| *name)),
-        listed(on_page.map(|(name, _)| name)),
+        code_list(signed.iter().map(|(name, _)| *name)),
+        code_list(web_only.map(|(name, _)| name)),
     )
     .unwrap();
     for (what, names) in reference::kinds() {
-        writeln!(page, "- Of {what}: {}.", listed(names)).unwrap();
+        writeln!(page, "- Of {what}: {}.", code_list(names)).unwrap();
     }
     page
 }
 
-/// Only the last section of this page is generated.
-fn limits() -> String {
-    let written = std::fs::read_to_string(Path::new(FOLDER).join("reference/limits.md")).unwrap();
-    let (prose, _) = written.split_once("## Sizes").unwrap();
+/// Returns the page about limits. Only its last section is generated, and the rest is kept as it is.
+fn limits_page() -> String {
+    let current_page = std::fs::read_to_string(Path::new(MANUAL_DIR).join("reference/limits.md")).unwrap();
+    let (prose, _) = current_page.split_once("## Sizes").unwrap();
     let mut page = format!("{prose}## Sizes\n\n| what | at most |\n|---|---|\n");
-    for (what, most) in reference::LIMITS {
-        writeln!(page, "| {what} | {most} |").unwrap();
+    for (what, maximum) in reference::LIMITS {
+        writeln!(page, "| {what} | {maximum} |").unwrap();
     }
     page
 }
 
 #[test]
-fn the_reference_has_the_present_lists() {
-    for (name, text) in [("commands.md", page()), ("limits.md", limits())] {
-        let path = Path::new(FOLDER).join("reference").join(name);
+fn generated_reference_pages_are_up_to_date() {
+    for (name, text) in [("commands.md", commands_page()), ("limits.md", limits_page())] {
+        let path = Path::new(MANUAL_DIR).join("reference").join(name);
         if std::fs::read_to_string(&path).ok().as_ref() != Some(&text) {
             std::fs::write(&path, text).unwrap();
             panic!("{} was outdated, and is written anew: commit it", path.display());
@@ -71,17 +78,21 @@ fn the_reference_has_the_present_lists() {
 
 #[test]
 fn each_command_in_a_block_of_the_manual_is_valid() {
-    let mut found = 0;
-    let pages = |folder| palisade_testing::read_dir(Path::new(FOLDER).join(folder)).unwrap().flatten();
-    for file in ["guide", "how-to", "reference"].into_iter().flat_map(pages) {
+    let mut command_count = 0;
+    let pages_in = |folder| palisade_testing::read_dir(Path::new(MANUAL_DIR).join(folder)).unwrap().flatten();
+    for file in ["guide", "how-to", "reference"].into_iter().flat_map(pages_in) {
         let text = std::fs::read_to_string(file.path()).unwrap().replace("\\\n", "");
-        let lines = |fence| {
+        let lines_in_blocks = |fence| {
             text.split(fence).skip(1).flat_map(|block: &str| block.split("```").next().unwrap().lines())
         };
-        let typed = lines("```console\n").filter_map(|line| Some(line.split_once("# ")?.1));
-        for line in lines("```sh\n").chain(typed).map(str::trim).filter(|line| line.starts_with("palisade "))
+        let console_commands =
+            lines_in_blocks("```console\n").filter_map(|line| Some(line.split_once("# ")?.1));
+        for line in lines_in_blocks("```sh\n")
+            .chain(console_commands)
+            .map(str::trim)
+            .filter(|line| line.starts_with("palisade "))
         {
-            // That file has a time.
+            // In the manual, the file `before` contains a timestamp. Substitute a valid time.
             let line = line.replace("$(cat before)", "1h ago");
             let command = line.split(['#', '|', '&', '>']).next().unwrap();
             let parts = command.split(['"', '\'']).zip([false, true].into_iter().cycle());
@@ -92,8 +103,8 @@ fn each_command_in_a_block_of_the_manual_is_valid() {
                     },
                 );
             CommandLine::try_parse_from(words).unwrap_or_else(|error| panic!("{file:?}: {line}: {error}"));
-            found += 1;
+            command_count += 1;
         }
     }
-    assert!(found > 50, "{found}");
+    assert!(command_count > 50, "{command_count}");
 }

@@ -1,4 +1,5 @@
-//! Every command of `palisade`: one line here, and one file.
+//! The subcommands of `palisade`. Each has one line in the list below, and a module with its `Options` and
+//! its `run` function.
 
 use clap::Parser;
 
@@ -51,7 +52,7 @@ commands! {
     DrbdFencePeer(drbd_fence_peer),
 }
 
-/// The headings of `--help`, each with the first of its commands.
+/// The sections of `--help`, each as the name of its first command and its heading.
 pub(super) const HELP_SECTIONS: [(&str, &str); 7] = [
     ("status", "Every day"),
     ("host", "Planned work"),

@@ -1,7 +1,8 @@
-//! Each option of each command is used by a test that runs the command.
+//! Checks that each option of each command is used by a test that runs the real program.
 //!
-//! The test searches the sources of the system tests, of the command tests, and of the manual pages that tests follow. Examples that are
-//! only parsed do not count, and neither do comments or the commands that an expected message names.
+//! The check searches the sources of the system tests and the command tests, and the manual pages that tests
+//! execute. Examples that are only parsed do not count. Neither do comments, or commands that are quoted in
+//! an expected message.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,10 +12,11 @@ use clap::{Command, CommandFactory};
 use super::CommandLine;
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-/// The folders with tests that run the real program. `tests/links.py` checks that a test follows each command of the manual's pages.
+/// The folders with tests that run the real program. The manual counts because `tests/links.py` checks that a
+/// test executes each command on these pages.
 const TEST_FOLDERS: [&str; 4] = ["tests", "agent/cli/tests", "agent/manual/guide", "agent/manual/how-to"];
 /// Tests that never run the program, and recorded data.
-const OTHER_FOLDERS: [&str; 2] = ["tests/fuzz", "tests/simulation"];
+const EXCLUDED_FOLDERS: [&str; 2] = ["tests/fuzz", "tests/simulation"];
 /// Commands that exist under two names, with the same options and the same code. A test of either name counts for both.
 const SYNONYMS: [(&str, &str); 3] = [
     ("palisade workload move", "palisade failover"),
@@ -32,7 +34,7 @@ fn each_option_is_used_by_a_test() {
         collect_uses(&program, &Path::new(REPOSITORY).join(folder), &mut used);
     }
     let unused: Vec<String> =
-        options(&program, "palisade").into_iter().filter(|option| !used.contains(option)).collect();
+        all_options(&program, "palisade").into_iter().filter(|option| !used.contains(option)).collect();
     assert!(unused.is_empty(), "no test runs the program with these options:\n{}", unused.join("\n"));
 }
 
@@ -58,18 +60,22 @@ fn only_an_option_that_is_passed_to_its_command_counts() {
 
 /// The options of a command and of its subcommands, each with the full name of its command. Hidden commands are left out, because only
 /// Palisade itself runs them.
-fn options(command: &Command, name: &str) -> Vec<String> {
-    let own = command.get_arguments().filter_map(clap::Arg::get_long).filter(|long| !BUILT_IN.contains(long));
-    let mut all: Vec<String> = own.map(|long| format!("{name} --{long}")).collect();
+fn all_options(command: &Command, name: &str) -> Vec<String> {
+    let own_options =
+        command.get_arguments().filter_map(clap::Arg::get_long).filter(|long| !BUILT_IN.contains(long));
+    let mut all: Vec<String> = own_options.map(|long| format!("{name} --{long}")).collect();
     for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
-        all.extend(options(subcommand, &full_name(name, subcommand)));
+        all.extend(all_options(subcommand, &full_name(name, subcommand)));
     }
     all
 }
 
 fn full_name(parent: &str, command: &Command) -> String {
     let name = format!("{parent} {}", command.get_name());
-    SYNONYMS.iter().find(|(synonym, _)| *synonym == name).map_or(name, |(_, usual)| (*usual).to_owned())
+    SYNONYMS
+        .iter()
+        .find(|(synonym, _)| *synonym == name)
+        .map_or(name, |(_, canonical)| (*canonical).to_owned())
 }
 
 fn collect_uses(program: &Command, folder: &Path, used: &mut BTreeSet<String>) {
@@ -77,12 +83,13 @@ fn collect_uses(program: &Command, folder: &Path, used: &mut BTreeSet<String>) {
         let path = entry.unwrap().path();
         if !path.is_dir() {
             used.extend(uses_in(program, &path, &String::from_utf8_lossy(&std::fs::read(&path).unwrap())));
-        } else if !OTHER_FOLDERS.iter().any(|other| path.ends_with(other)) {
+        } else if !EXCLUDED_FOLDERS.iter().any(|excluded| path.ends_with(excluded)) {
             collect_uses(program, &path, used);
         }
     }
 }
 
+/// Returns the options that a file passes to the program, in the form `palisade COMMAND --OPTION`.
 fn uses_in(program: &Command, file: &Path, text: &str) -> BTreeSet<String> {
     let text = text.replace("\\\n", " ");
     let command_lines = match file.extension().and_then(|extension| extension.to_str()) {
@@ -92,7 +99,7 @@ fn uses_in(program: &Command, file: &Path, text: &str) -> BTreeSet<String> {
     };
     let mut used = BTreeSet::new();
     for command_line in command_lines.iter().flat_map(|line| line.split(['|', '&', ';'])) {
-        let is_separator = |char: char| char.is_whitespace() || "\"'()[],".contains(char);
+        let is_separator = |character: char| character.is_whitespace() || "\"'()[],".contains(character);
         let words: Vec<&str> = command_line.split(is_separator).filter(|word| !word.is_empty()).collect();
         let mut from_program = words.into_iter().skip_while(|word| !is_program(word) && *word != "grep");
         if from_program.next().is_some_and(is_program) {
@@ -106,7 +113,7 @@ fn is_program(word: &str) -> bool {
     word == "palisade" || word == "{palisade}" || word.ends_with("bin/palisade")
 }
 
-/// Resolves the aliases of commands and options, so that the result has the names that [`options`] lists.
+/// Resolves the aliases of commands and options, so that the result has the names that [`all_options`] lists.
 fn uses_in_arguments<'a>(program: &Command, arguments: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut command = program;
     let mut name = "palisade".to_owned();
@@ -135,7 +142,8 @@ fn lines_after_prompts(page: &str) -> Vec<String> {
     let command = |line: &str| {
         let (prompt, command) = line.split_once(' ')?;
         let host = prompt.strip_suffix(['#', '$'])?;
-        (!host.is_empty() && host.chars().all(char::is_alphanumeric)).then(|| command.to_owned())
+        let is_prompt = !host.is_empty() && host.chars().all(char::is_alphanumeric);
+        if is_prompt { Some(command.to_owned()) } else { None }
     };
     page.lines().filter_map(command).collect()
 }
@@ -162,7 +170,7 @@ fn lines_in_rust(source: &str) -> Vec<String> {
     lines
 }
 
-/// Messages name commands between backticks.
+/// Removes the text between backticks, which is how messages quote commands.
 fn without_quoted_commands(text: &str) -> String {
     text.split('`').step_by(2).collect()
 }

@@ -1,16 +1,19 @@
-//! `palisade push`: the configuration of this host, and the files that it names, for all hosts or for none.
+//! `palisade push`: installs this host's configuration, and the files to which it refers, on all hosts.
+//!
+//! Either every host accepts the new files, or none uses them. Afterwards the command waits for the newly
+//! added workloads to start.
 
 use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
 use palisade_agent::run::active_config;
-use palisade_client::{AGENT_SOCKET, Status, is_agent_absent};
-use palisade_config::Workload;
+use palisade_client::{AGENT_SOCKET, is_agent_absent};
+use palisade_config::{Cluster, Workload};
 
 use crate::agent_socket;
 use crate::changed_parts::RunningWorkloads;
-use crate::command::{CommandResult, print};
+use crate::command::{CommandError, CommandResult, print};
 use crate::config_change::{missing_key_message, outdated_hosts, push};
 use crate::config_files::load_config_with_text;
 use crate::host_facts::gather;
@@ -32,40 +35,60 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    // The text that is checked is the text that is sent, even if the file changes meanwhile.
-    let written = load_config_with_text()?;
-    let cluster = written.cluster();
+    // Read the file only once, so that the hosts get the text that was validated even if someone edits the
+    // file meanwhile.
+    let config = load_config_with_text()?;
+    let cluster = config.cluster();
     let mut hosts =
         HostConnections::connect_available_for(from_cluster(cluster)?, ConnectionPurpose::for_push(cluster))?;
     if hosts.sends_via_agents()
-        && let Some(why) = missing_key_message(&gather(&hosts, [])?, cluster)
+        && let Some(reason) = missing_key_message(&gather(&hosts, [])?, cluster)
     {
-        print(&format!("note: {why}, so the files go by ssh. The previous key must not protect a new one\n"));
+        print(&format!(
+            "note: {reason}, so the files go by ssh. The previous key must not protect a new one\n"
+        ));
         hosts = HostConnections::connect_available(from_cluster(cluster)?)?;
     }
+
     let running = RunningWorkloads::on_hosts(hosts.all().iter().map(|host| host.name.as_str()));
-    let before = active_config().filter(|_| !is_agent_absent(Path::new(AGENT_SOCKET)));
-    push(&hosts, cluster, written.text().as_bytes(), None, options.yes)?;
+    let previous_config = if is_agent_absent(Path::new(AGENT_SOCKET)) { None } else { active_config() };
+    push(&hosts, cluster, config.text().as_bytes(), None, options.yes)?;
     running.await_part_changes();
     outdated_hosts::report_absent_hosts(&hosts);
-    // Replicated data waits until an operator has named its first replica.
-    let needs_replica = |workload: &Workload| {
-        let earlier = workload.start_after.iter().chain(&workload.reads_from_database);
-        earlier.filter_map(|id| cluster.workload(*id)).chain([workload]).any(Workload::is_replicated)
-    };
-    let is_added = |workload: &&Workload| {
-        !needs_replica(workload)
-            && before.as_ref().is_some_and(|before| before.cluster().workload(workload.id).is_none())
-    };
-    for workload in cluster.workloads.iter().filter(is_added) {
-        let is_wanted =
-            |status: Status| status.workload_named(&workload.name).is_some_and(|one| one.should_run());
-        if agent_socket::status(Path::new(AGENT_SOCKET))
-            .is_ok_and(|status| status.quorate && is_wanted(status))
-        {
-            let waited = options.waiting.wait_for(OrderEffect::Runs(&workload.name));
-            waited.map_err(|failure| failure.with_hint_if(true, "The new configuration stays in use"))?;
-        }
+
+    if let Some(previous_config) = previous_config {
+        await_added_workloads(previous_config.cluster(), cluster, &options.waiting)?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Waits for each workload that the push has added, if the cluster is expected to start it now.
+fn await_added_workloads(
+    previous: &Cluster,
+    current: &Cluster,
+    waiting: &WaitOptions,
+) -> Result<(), CommandError> {
+    for workload in &current.workloads {
+        let is_added = previous.workload(workload.id).is_none();
+        if !is_added || needs_replicated_data(current, workload) {
+            continue;
+        }
+        let should_start = agent_socket::status(Path::new(AGENT_SOCKET)).is_ok_and(|status| {
+            status.quorate
+                && status.workload_named(&workload.name).is_some_and(|workload| workload.should_run())
+        });
+        if should_start {
+            waiting
+                .wait_for(OrderEffect::Runs(&workload.name))
+                .map_err(|error| error.with_hint_if(true, "The new configuration stays in use"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether the workload, or one that it depends on, has replicated data. Such a workload may not be able to
+/// start until an operator has chosen the host that has the initial data.
+fn needs_replicated_data(cluster: &Cluster, workload: &Workload) -> bool {
+    let dependencies = workload.start_after.iter().chain(&workload.reads_from_database);
+    dependencies.filter_map(|id| cluster.workload(*id)).chain([workload]).any(Workload::is_replicated)
 }

@@ -1,4 +1,5 @@
-//! `palisade reload`.
+//! `palisade reload`: makes the agent of this host reload its configuration file. Other hosts are not
+//! affected.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -30,8 +31,12 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let running = RunningWorkloads::on_this_host();
     let message = reload(Path::new(AGENT_SOCKET), None)?;
     print(&format!("{message}\n"));
-    if let Some(Err(why)) = active_config().as_ref().map(root_keys::local_files::revoke_unconfigured) {
-        eprintln!("warning: {why}");
+
+    // A host that has been removed from the configuration must lose its ssh access to this one.
+    if let Some(config) = active_config()
+        && let Err(error) = root_keys::local_files::revoke_unconfigured(&config)
+    {
+        eprintln!("warning: {error}");
     }
     running.await_part_changes();
     Ok(ExitCode::SUCCESS)

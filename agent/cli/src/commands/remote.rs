@@ -1,4 +1,7 @@
-//! `palisade remote`: what `init`, `push`, `start` and the Ansible role have each host do. People do not type it.
+//! `palisade remote`: the steps that `init`, `push`, `start` and the Ansible role run on each host.
+//!
+//! This hidden command is called by programs, usually over ssh. A step reads its input from standard input,
+//! and most steps print JSON. The caller may run another release, so the names of the steps must not change.
 
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -7,6 +10,7 @@ use std::process::{Command, ExitCode, Stdio};
 use clap::{Args, Subcommand};
 use palisade_agent::health::bmc;
 use palisade_agent::{identity, watchdog};
+use palisade_client::AGENT_SOCKET;
 use palisade_config::Cluster;
 use palisade_os::config_file::accepted;
 use palisade_os::staged::StagedFile;
@@ -27,8 +31,9 @@ use crate::{
     fence_path_checks, hand_back, local_data, protection_losses, remote_tasks, this_host, witness_host,
 };
 
-/// More than a configuration and its secrets ever have.
-const PARCEL_MAX: u64 = 16 << 20;
+/// The limit for the input of a step. A configuration with all its secrets is much smaller.
+const MAX_INPUT_BYTES: u64 = 16 << 20;
+const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// The steps that `init`, `push` and `start` run on each host.
 #[derive(Debug, Args)]
@@ -89,87 +94,61 @@ enum Step {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    take_step(&options.step)
-}
-
-fn take_step(step: &Step) -> CommandResult {
-    match step {
-        Step::Look { units } => print(&json(&look(units)?)?),
-        Step::Stage => {
-            let parcel = arrived_parcel()?;
-            let files = unpacked(&parcel)?;
-            let kept = stage(&files, Path::new(CONFIG_PATH))?;
-            let text = files.last().map(|config| String::from_utf8_lossy(config.content)).unwrap_or_default();
-            let text = text.trim_start_matches('\u{feff}');
-            let losses = protection_losses::for_config_text(text, staged_path);
-            let cluster =
-                Cluster::parse(text, CONFIG_PATH).map_err(|error| CommandError::usage(error.to_string()))?;
-            print(&json(&StagingResult {
-                kept_files: kept,
-                protection_losses: losses,
-                running_without_agent: running(&cluster)?,
-            })?);
+    match &options.step {
+        Step::Look { units } => print_json(&collect_host_facts(units)?)?,
+        Step::Stage => print_json(&stage_received_files()?)?,
+        Step::Take { paths } => for_each_staged_file(paths, StagedFile::commit)?,
+        Step::Back { paths } => for_each_staged_file(paths, StagedFile::roll_back)?,
+        Step::Clear { paths } => {
+            for path in paths {
+                StagedFile::new(path).discard_new();
+            }
         }
-        Step::Take { paths } => with_each(paths, StagedFile::commit)?,
-        Step::Back { paths } => with_each(paths, StagedFile::roll_back)?,
-        Step::Clear { paths } => paths.iter().for_each(|path| StagedFile::new(path).discard_new()),
         Step::Keep => {
-            print(&json(
-                &StagedFile::new(Path::new(CONFIG_PATH))
-                    .keep_previous()
-                    .map_err(|error| io_error(CONFIG_PATH, &error))?,
-            )?);
+            let had_previous = StagedFile::new(Path::new(CONFIG_PATH))
+                .keep_previous()
+                .map_err(|error| io_error(CONFIG_PATH, &error))?;
+            print_json(&had_previous)?;
         }
         Step::Finish { paths } => {
-            paths.iter().for_each(|path| StagedFile::new(path).discard_previous());
+            for path in paths {
+                StagedFile::new(path).discard_previous();
+            }
             if paths.iter().any(|path| path == Path::new(CONFIG_PATH)) {
-                follow_configuration()?;
+                update_derived_files()?;
             }
         }
         Step::Reload { reason } => {
-            if !palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
-                reload(Path::new(palisade_client::AGENT_SOCKET), reason.as_deref())?;
+            if is_agent_running() {
+                reload(Path::new(AGENT_SOCKET), reason.as_deref())?;
             }
-            print(&json(&protection_losses::not_armed_reasons(&load_config(Path::new(CONFIG_PATH))?))?);
+            print_json(&protection_losses::not_armed_reasons(&load_cluster()?))?;
         }
         Step::CatchUp => print(&format!("{}\n", outdated_hosts::update_outdated_hosts()?)),
         Step::Login => print(&bmc::make_account()?),
         Step::Unable => {
             let text = std::io::read_to_string(std::io::stdin())
                 .map_err(|error| io_error("standard input", &error))?;
-            let cluster =
-                Cluster::parse(&text, CONFIG_PATH).map_err(|error| CommandError::usage(error.to_string()))?;
-            print(&json(&staged_files::unrunnable_workloads(&cluster)?)?);
+            print_json(&staged_files::unrunnable_workloads(&parse_cluster(&text)?)?)?;
         }
-        Step::Fences { host } => {
-            let cluster = load_config(Path::new(CONFIG_PATH))?;
-            let host = host.as_deref().and_then(|host| cluster.host_named(host)).map(|host| host.id);
-            let devices =
-                cluster.devices.iter().filter(|device| host.is_none_or(|host| device.target_host == host));
-            let gaps = fence_path_checks::find_fencing_gaps(&cluster, &devices.cloned().collect::<Vec<_>>())?;
-            if !gaps.is_empty() {
-                return Err(CommandError::failed(gaps.join("\npalisade: ")));
-            }
-        }
+        Step::Fences { host } => check_fence_devices(host.as_deref())?,
         Step::DatabaseReceive { cluster } => {
-            let parcel = arrived_parcel()?;
+            let bundle = read_input()?;
             let files: Vec<_> =
-                unpacked(&parcel)?.iter().map(|file| (file.path, file.mode, file.content)).collect();
+                unpack_files(&bundle)?.iter().map(|file| (file.path, file.mode, file.content)).collect();
             palisade_replication::setup::install_configuration(cluster, &files)?;
         }
-        Step::Running => print(&json(&running(&load_config(Path::new(CONFIG_PATH))?)?)?),
+        Step::Running => print_json(&workloads_running_without_agent(&load_cluster()?)?)?,
         Step::Returned => {
-            let cluster = load_config(Path::new(CONFIG_PATH))?;
-            let me = identity::find_local_host(&cluster);
-            print(
-                &me.map(|me| hand_back::instructions(&this_host::without_other_site_parts(&cluster), me))
-                    .unwrap_or_default(),
-            );
-            if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
+            let cluster = load_cluster()?;
+            if let Some(local_host) = identity::find_local_host(&cluster) {
+                print(&hand_back::instructions(&this_host::without_other_site_parts(&cluster), local_host));
+            }
+            if !is_agent_running() {
                 palisade_replication::stop_keepers()?;
             }
         }
-        Step::Task { name } => print(&remote_tasks::carry_out(name, &arrived_parcel()?)?),
+        Step::Task { name } => print(&remote_tasks::carry_out(name, &read_input()?)?),
         Step::Report => {
             let files = crate::support_report::collect();
             std::io::stdout()
@@ -177,61 +156,106 @@ fn take_step(step: &Step) -> CommandResult {
                 .map_err(|error| io_error("standard output", &error))?;
         }
         Step::Witness => {
-            print(
-                &witness_host::witness_config_text(&load_config(Path::new(CONFIG_PATH))?)
-                    .map_err(|error| CommandError::failed(error.to_string()))?,
-            );
+            let text = witness_host::witness_config_text(&load_cluster()?)
+                .map_err(|error| CommandError::failed(error.to_string()))?;
+            print(&text);
         }
         Step::InUse => print(&palisade_agent::run::active_config().map(String::from).unwrap_or_default()),
         Step::Release => {
-            if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
-                stop_and_disable_all(&this_host::without_other_site_parts(&load_config(Path::new(
-                    CONFIG_PATH,
-                ))?))?;
+            if !is_agent_running() {
+                stop_and_disable_all(&this_host::without_other_site_parts(&load_cluster()?))?;
             }
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Updates the files that this host derives from its configuration, once all hosts have the new one.
-fn follow_configuration() -> Result<(), CommandError> {
-    let written = crate::config_files::load_config_with_text()?;
-    // A running agent renews the copy itself. After a failure the host has no copy, until its agent starts and saves one.
-    if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
-        drop(accepted::save(written.text()));
-    }
-    Ok(root_keys::local_files::revoke_unconfigured(&written)?)
+fn is_agent_running() -> bool {
+    !palisade_client::is_agent_absent(Path::new(AGENT_SOCKET))
 }
 
-fn with_each(paths: &[PathBuf], step: fn(&StagedFile) -> std::io::Result<()>) -> Result<(), CommandError> {
-    paths
+fn load_cluster() -> Result<Cluster, CommandError> {
+    load_config(Path::new(CONFIG_PATH))
+}
+
+fn parse_cluster(text: &str) -> Result<Cluster, CommandError> {
+    Cluster::parse(text, CONFIG_PATH).map_err(|error| CommandError::usage(error.to_string()))
+}
+
+/// Stores the files from standard input next to the current ones, and reports what using them would change.
+fn stage_received_files() -> Result<StagingResult, CommandError> {
+    let bundle = read_input()?;
+    let files = unpack_files(&bundle)?;
+    let kept_files = stage(&files, Path::new(CONFIG_PATH))?;
+
+    // The configuration is the last file of the bundle.
+    let text = files.last().map(|config| String::from_utf8_lossy(config.content)).unwrap_or_default();
+    let text = text.trim_start_matches(BYTE_ORDER_MARK);
+    let protection_losses = protection_losses::for_config_text(text, staged_path);
+    let running_without_agent = workloads_running_without_agent(&parse_cluster(text)?)?;
+    Ok(StagingResult { kept_files, protection_losses, running_without_agent })
+}
+
+/// Tests the fence devices of the host `target_name`. Tests all devices if no name or an unknown name is
+/// given.
+fn check_fence_devices(target_name: Option<&str>) -> Result<(), CommandError> {
+    let cluster = load_cluster()?;
+    let target = target_name.and_then(|name| cluster.host_named(name)).map(|host| host.id);
+    let devices: Vec<_> = cluster
+        .devices
         .iter()
-        .try_for_each(|path| step(&StagedFile::new(path)).map_err(|error| io_error(path.display(), &error)))
+        .filter(|device| target.is_none_or(|target| device.target_host == target))
+        .cloned()
+        .collect();
+    let gaps = fence_path_checks::find_fencing_gaps(&cluster, &devices)?;
+    if gaps.is_empty() { Ok(()) } else { Err(CommandError::failed(gaps.join("\npalisade: "))) }
 }
 
-/// The files that another host sends.
-fn arrived_parcel() -> Result<Zeroizing<Vec<u8>>, CommandError> {
-    let mut parcel = Zeroizing::new(Vec::with_capacity(1 << 20));
-    let read = std::io::stdin().take(PARCEL_MAX).read_to_end(&mut parcel);
-    read.map_err(|error| io_error("standard input", &error))?;
-    Ok(parcel)
+/// Updates the files that this host derives from its configuration, once all hosts have the new one.
+fn update_derived_files() -> Result<(), CommandError> {
+    let config = crate::config_files::load_config_with_text()?;
+    // The agent keeps a fallback copy of the last accepted configuration, and a running agent updates that
+    // copy itself. A failure to save is ignored here, because the agent saves a copy when it starts.
+    if !is_agent_running() {
+        drop(accepted::save(config.text()));
+    }
+    Ok(root_keys::local_files::revoke_unconfigured(&config)?)
 }
 
-fn unpacked(parcel: &[u8]) -> Result<Vec<BundledFile<'_>>, CommandError> {
-    let files = file_bundle::unpack(parcel).filter(|files| !files.is_empty());
+fn for_each_staged_file(
+    paths: &[PathBuf],
+    operation: fn(&StagedFile) -> std::io::Result<()>,
+) -> Result<(), CommandError> {
+    paths.iter().try_for_each(|path| {
+        operation(&StagedFile::new(path)).map_err(|error| io_error(path.display(), &error))
+    })
+}
+
+/// Reads standard input into a buffer that is wiped when dropped, because the input may contain keys.
+fn read_input() -> Result<Zeroizing<Vec<u8>>, CommandError> {
+    let mut input = Zeroizing::new(Vec::with_capacity(1 << 20));
+    let result = std::io::stdin().take(MAX_INPUT_BYTES).read_to_end(&mut input);
+    result.map_err(|error| io_error("standard input", &error))?;
+    Ok(input)
+}
+
+fn unpack_files(bundle: &[u8]) -> Result<Vec<BundledFile<'_>>, CommandError> {
+    let files = file_bundle::unpack(bundle).filter(|files| !files.is_empty());
     files.ok_or_else(|| {
         CommandError::failed("the files from the other host did not arrive completely. Run the command again")
     })
 }
 
-fn json<T: Serialize>(value: &T) -> Result<String, CommandError> {
-    serde_json::to_string(value).map_err(|error| CommandError::failed(error.to_string()))
+fn print_json<T: Serialize>(value: &T) -> Result<(), CommandError> {
+    print(&serde_json::to_string(value).map_err(|error| CommandError::failed(error.to_string()))?);
+    Ok(())
 }
 
-fn look(units: &[String]) -> Result<HostFacts, CommandError> {
+/// Collects the facts about this host, including the state of the given systemd units.
+fn collect_host_facts(units: &[String]) -> Result<HostFacts, CommandError> {
     if bmc::read_lan_config().is_none() {
-        // The agent's unit loads them as well. A machine without a BMC has no use for them.
+        // The IPMI drivers may not be loaded yet, because the agent's unit has not run. A failure is expected
+        // on a machine without a BMC.
         drop(
             Command::new("modprobe")
                 .args(["-q", "-a", "ipmi_si", "ipmi_devintf"])
@@ -239,46 +263,53 @@ fn look(units: &[String]) -> Result<HostFacts, CommandError> {
                 .status(),
         );
     }
-    let lan = bmc::read_lan_config().map(|lan| BmcFacts {
+    let bmc_facts = bmc::read_lan_config().map(|lan| BmcFacts {
         address: lan.address,
         guid: bmc::read_guid().map(|guid| guid.0),
         mac: palisade_agent::fences::read_local_bmc_mac().map(|mac| mac.0),
         cipher_suites: lan.cipher_suites,
     });
+
     let mut facts = HostFacts {
         name: this_host::host_name()?,
         machine_uuid: identity::machine_uuid().map_err(|error| CommandError::failed(error.to_string()))?,
         addresses: this_host::addresses_with_networks()?,
-        bmc: lan,
+        bmc: bmc_facts,
         watchdog: watchdog::find_usable(false),
-        configuration: written(Path::new(CONFIG_PATH)),
-        key_file_digests: load_config(Path::new(CONFIG_PATH))
+        configuration: read_config_lossy(Path::new(CONFIG_PATH)),
+        key_file_digests: load_cluster()
             .map(|cluster| crate::file_bundle::key_file_digests(&cluster))
             .unwrap_or_default(),
-        is_agent_running: !palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)),
+        is_agent_running: is_agent_running(),
         has_agent_unit: palisade_client::has_agent_unit(),
         ..HostFacts::default()
     };
+
     for unit in units {
         let state = unit_property(unit, "ActiveState")?;
-        facts.running_units.extend((state.as_deref() == Some("active")).then(|| unit.clone()));
-        facts.missing_units.extend(is_missing_unit(unit)?.then(|| unit.clone()));
-        facts
-            .units_with_local_data
-            .extend(local_data::unit_data_folder(unit)?.map(|folder| (unit.clone(), folder)));
+        if state.as_deref() == Some("active") {
+            facts.running_units.push(unit.clone());
+        }
+        if is_missing_unit(unit)? {
+            facts.missing_units.push(unit.clone());
+        }
+        if let Some(folder) = local_data::unit_data_folder(unit)? {
+            facts.units_with_local_data.push((unit.clone(), folder));
+        }
     }
     Ok(facts)
 }
 
-/// The text of a configuration, also if the text is not valid: `None` means that there is no file.
-fn written(path: &Path) -> Option<String> {
+/// Returns the text of a configuration file, even if it is not valid UTF-8. Returns `None` if the file cannot
+/// be read.
+fn read_config_lossy(path: &Path) -> Option<String> {
     let bytes = std::fs::read(path).ok()?;
-    Some(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())
+    Some(String::from_utf8_lossy(&bytes).trim_start_matches(BYTE_ORDER_MARK).to_owned())
 }
 
-/// The names of the workloads that run here, unless an agent runs them.
-fn running(cluster: &Cluster) -> Result<Vec<String>, CommandError> {
-    if !palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
+/// Returns the names of the workloads that run on this host outside the control of an agent.
+fn workloads_running_without_agent(cluster: &Cluster) -> Result<Vec<String>, CommandError> {
+    if is_agent_running() {
         return Ok(Vec::new());
     }
     let cluster = this_host::without_other_site_parts(cluster);
@@ -293,13 +324,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configuration_is_seen_however_an_editor_has_saved_it() {
+    fn config_is_read_despite_byte_order_mark_or_invalid_utf8() {
         let dir = TempDir::new();
         let path = dir.path().join("cluster.toml");
-        assert_eq!(written(&path), None);
+        assert_eq!(read_config_lossy(&path), None);
         std::fs::write(&path, b"\xef\xbb\xbf[cluster]\n").unwrap();
-        assert_eq!(written(&path), palisade_os::config_file::read_text(&path).ok());
+        assert_eq!(read_config_lossy(&path), palisade_os::config_file::read_text(&path).ok());
         std::fs::write(&path, b"# B\xfcro\n").unwrap();
-        assert_eq!(written(&path).as_deref(), Some("# B\u{fffd}ro\n"));
+        assert_eq!(read_config_lossy(&path).as_deref(), Some("# B\u{fffd}ro\n"));
     }
 }

@@ -1,4 +1,8 @@
-//! `palisade start`: from a configuration that every host has to a cluster that guards its workloads.
+//! `palisade start`: starts the agents of a configured cluster, and puts the workloads under their control.
+//!
+//! The command stops any workloads that are running outside the cluster, starts the agent on every host, and
+//! waits until all hosts have joined. A new cluster is in *shadow mode*, in which fences are only recorded.
+//! The command ends that mode if every host is able to fence the others.
 
 mod from_pacemaker;
 
@@ -9,11 +13,11 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use palisade_client::Status;
 use palisade_client::order_effect::OrderEffect;
 use palisade_client::status::HostState;
 use palisade_client::verdict::{ClusterCondition, Problem, StatusWithVerdict};
-use palisade_config::{ConfigWithText, FencingMode};
+use palisade_client::{AGENT_SOCKET, Status};
+use palisade_config::{Cluster, ConfigWithText, FencingMode};
 use palisade_core::record::AlarmCode;
 use palisade_os::systemd::systemctl_argv;
 use palisade_os::wait::{PollResult, WaitError, until};
@@ -26,15 +30,15 @@ use crate::membership::{QUORUM_TIMEOUT, await_status};
 use crate::shadow_mode::enforce_fencing;
 use crate::{agent_socket, fence_path_checks, pacemaker, remote_tasks, status_report, terminal};
 
-/// From the last agent's start to a quorum, and from there to a workload's start. The rest is the workloads' own.
-const ABOUT: &str = "10 s";
-/// How long a workload may take before this command no longer waits for it.
+/// The downtime that the operator is told to expect. This covers forming a quorum and choosing hosts, but not
+/// the startup time of the workloads themselves.
+const EXPECTED_DOWNTIME: &str = "10 s";
+/// How long to wait for the workloads to become healthy.
 const WORKLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// After a start, the hosts need some seconds to test their fence devices and the witness.
-const SETTLE_LIMIT: Duration = Duration::from_secs(15);
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Why `--shadow` cannot be obeyed.
-const ENFORCES: &str = "--shadow cannot be used, because the fencing mode in cluster.toml is \"enforce\". Write `mode = \"shadow\"` \
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const ALREADY_ENFORCING_MESSAGE: &str = "--shadow cannot be used, because the fencing mode in cluster.toml is \"enforce\". Write `mode = \"shadow\"` \
     under [fencing], run `palisade push`, then run this command again";
 
 /// Start the cluster that `palisade init` has set up, and protect its workloads.
@@ -52,143 +56,186 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-pub(crate) fn run(options: &Options) -> CommandResult {
-    start(options.shadow, options.yes)
+/// A workload that was running outside the cluster before the agents started.
+struct RunningWorkload {
+    host: String,
+    name: String,
 }
 
-fn start(stay_in_shadow: bool, yes: bool) -> CommandResult {
-    let mut written = load_config_with_text()?;
-    if stay_in_shadow && written.cluster().fencing.mode == FencingMode::Enforce {
-        return Err(CommandError::usage(ENFORCES));
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let stay_in_shadow = options.shadow;
+    let yes = options.yes;
+
+    let mut config = load_config_with_text()?;
+    if stay_in_shadow && config.cluster().fencing.mode == FencingMode::Enforce {
+        return Err(CommandError::usage(ALREADY_ENFORCING_MESSAGE));
     }
-    let hosts = HostConnections::connect_all(from_cluster(written.cluster())?)?;
+    let hosts = HostConnections::connect_all(from_cluster(config.cluster())?)?;
     let names: Vec<&str> = hosts.all().iter().map(|host| host.name.as_str()).collect();
-    let seen = gather(&hosts, [])?;
-    require_agent_units(&seen)?;
-    require_same_config(&hosts, &seen, written.text())?;
-    let mut running = Vec::new();
-    for (name, workloads) in names.iter().zip(hosts.ask_all(&remote_tasks::running_workloads())?) {
-        running.extend(workloads.into_iter().map(|workload| ((*name).to_owned(), workload)));
+    let facts = gather(&hosts, [])?;
+    require_agent_units(&facts)?;
+    require_same_config(&hosts, &facts, config.text())?;
+    let running = find_running_workloads(&hosts)?;
+
+    let imported_workloads = pacemaker::read_imported_workloads()?;
+    if imported_workloads.is_none() {
+        confirm_start_alongside_pacemaker(&hosts, config.cluster(), &running, yes)?;
     }
-    let imported = pacemaker::read_imported_workloads()?;
-    if imported.is_none()
-        && let Some(host) = from_pacemaker::pacemaker_hosts(&hosts)?.first()
-    {
-        let conflict = format!(
-            "Pacemaker runs on {host}, and may start the same services. Run this command where you ran `palisade init` with --from-pacemaker, or stop Pacemaker"
-        );
-        if !running.is_empty()
-            || written.cluster().workloads.iter().any(|workload| workload.addresses().next().is_some())
-        {
-            return Err(CommandError::failed(conflict));
-        }
-        terminal::confirm_losses(&[conflict], yes)?;
-    }
-    pacemaker::reject_shared_workloads(&hosts, written.cluster())?;
+    pacemaker::reject_shared_workloads(&hosts, config.cluster())?;
     if !running.is_empty() {
-        print(&interruption(&running));
+        print(&interruption_warning(&running));
         if !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
             return Err(CommandError::failed("nothing was done"));
         }
     }
-    let stopped = Instant::now();
-    take_over(&hosts, &written, &names).map_err(|failure| still_stopped(failure, &running))?;
-    // A new workload may wait for `palisade replica origin`. One that Pacemaker has run until now must answer.
-    let is_new = imported.is_none();
-    if let Some(workloads) = imported
+
+    let stopped_at = Instant::now();
+    start_agents(&hosts, &config, &names).map_err(|error| add_stopped_workloads(error, &running))?;
+    let is_new_cluster = imported_workloads.is_none();
+    if let Some(workloads) = imported_workloads
         && !stay_in_shadow
     {
-        from_pacemaker::take_over(&hosts, &written, &workloads, yes)?;
-        written = crate::config_files::load_config_with_text()?;
+        from_pacemaker::take_over(&hosts, &config, &workloads, yes)?;
+        config = crate::config_files::load_config_with_text()?;
     }
-    // A workload that does not start is shown by the status below.
-    let up = await_status(WORKLOAD_TIMEOUT, all_workloads_healthy).is_ok();
-    if up && !running.is_empty() {
-        print(&format!("the workloads are running again after {} s\n", stopped.elapsed().as_secs()));
+
+    // A timeout is not returned here, so that fencing is still enabled and the status is still printed.
+    let workloads_are_healthy = await_status(WORKLOAD_TIMEOUT, all_workloads_healthy).is_ok();
+    if workloads_are_healthy && !running.is_empty() {
+        print(&format!("the workloads are running again after {} s\n", stopped_at.elapsed().as_secs()));
     }
-    let guarded = guard(&hosts, &written, stay_in_shadow, yes);
-    let objection = match up {
-        true => objection(guarded.is_ok() && !stay_in_shadow),
-        false => (!(is_new && awaits_data())).then(|| "not every workload answers".to_owned()),
+    let fencing_result = check_and_enforce_fencing(&hosts, &config, stay_in_shadow, yes);
+    let remaining_problem = if workloads_are_healthy {
+        await_settled(fencing_result.is_ok() && !stay_in_shadow)
+    } else if is_new_cluster && is_replicated_workload_down() {
+        // A new replicated workload stays down until the operator has chosen the host with its initial data.
+        // In contrast, a workload that Pacemaker was running until now has to come back.
+        None
+    } else {
+        Some("not every workload answers".to_owned())
     };
+
     print("\n");
-    status_report::show(Path::new(palisade_client::AGENT_SOCKET), false)?;
-    guarded?;
-    objection.map_or(Ok(ExitCode::SUCCESS), |why| {
-        Err(CommandError::failed(format!("the cluster runs, but {why}")))
-    })
+    status_report::show(Path::new(AGENT_SOCKET), false)?;
+    fencing_result?;
+    match remaining_problem {
+        None => Ok(ExitCode::SUCCESS),
+        Some(problem) => Err(CommandError::failed(format!("the cluster runs, but {problem}"))),
+    }
 }
 
-/// Waits until the workloads answer and, if that `is_promised`, until the loss of each host is covered. Returns what is not so.
-fn objection(is_promised: bool) -> Option<String> {
-    let read = || match agent_socket::verdict(Path::new(palisade_client::AGENT_SOCKET)) {
+fn find_running_workloads(hosts: &HostConnections) -> Result<Vec<RunningWorkload>, CommandError> {
+    let mut running = Vec::new();
+    for (host, names) in hosts.all().iter().zip(hosts.ask_all(&remote_tasks::running_workloads())?) {
+        running.extend(names.into_iter().map(|name| RunningWorkload { host: host.name.clone(), name }));
+    }
+    Ok(running)
+}
+
+/// Checks for a Pacemaker whose resources were not imported, because both cluster managers could start the
+/// same service.
+///
+/// Fails if one of our workloads is already running or has a virtual IP. Otherwise the operator may accept
+/// the risk.
+fn confirm_start_alongside_pacemaker(
+    hosts: &HostConnections,
+    cluster: &Cluster,
+    running: &[RunningWorkload],
+    yes: bool,
+) -> Result<(), CommandError> {
+    let pacemaker_hosts = from_pacemaker::pacemaker_hosts(hosts)?;
+    let Some(host) = pacemaker_hosts.first() else { return Ok(()) };
+    let conflict = format!(
+        "Pacemaker runs on {host}, and may start the same services. Run this command where you ran `palisade init` with --from-pacemaker, or stop Pacemaker"
+    );
+    let has_virtual_ips = cluster.workloads.iter().any(|workload| workload.addresses().next().is_some());
+    if !running.is_empty() || has_virtual_ips {
+        return Err(CommandError::failed(conflict));
+    }
+    terminal::confirm_losses(&[conflict], yes)
+}
+
+/// Waits until the agent reports nothing as down. With `expect_failover`, also waits until the cluster could
+/// survive the loss of any host. Returns the description of a problem that is still there at the timeout.
+fn await_settled(expect_failover: bool) -> Option<String> {
+    let is_blocking = |problem: &&Problem| {
+        problem.condition == ClusterCondition::Down
+            || (expect_failover && problem.code == Some(AlarmCode::HostLossNotCovered))
+    };
+    let poll = || match agent_socket::verdict(Path::new(AGENT_SOCKET)) {
         Ok((StatusWithVerdict { verdict, .. }, _)) => {
-            let all = verdict.problems.iter().filter(|problem| !problem.planned);
-            let objects = |problem: &&Problem| {
-                problem.condition == ClusterCondition::Down
-                    || (is_promised && problem.code == Some(AlarmCode::HostLossNotCovered))
-            };
-            match all.flat_map(|problem| problem.consequences.iter().chain([problem])).find(objects) {
+            let unplanned = verdict.problems.iter().filter(|problem| !problem.planned);
+            match unplanned.flat_map(|problem| problem.consequences.iter().chain([problem])).find(is_blocking)
+            {
                 Some(problem) => PollResult::Pending(problem.description.clone()),
                 None => PollResult::Done(()),
             }
         }
-        Err(failure) => PollResult::Pending(failure.message),
+        Err(error) => PollResult::Pending(error.message),
     };
-    let late = until(SETTLE_LIMIT, LOOK_EVERY, read).err();
-    late.map(|(WaitError::Failed(why) | WaitError::TimedOut(why))| why)
+    match until(SETTLE_TIMEOUT, POLL_INTERVAL, poll) {
+        Ok(()) => None,
+        Err(WaitError::Failed(problem) | WaitError::TimedOut(problem)) => Some(problem),
+    }
 }
 
-/// Stops the workloads, and starts the agents. Ends when the agents form a cluster.
-fn take_over(hosts: &HostConnections, written: &ConfigWithText, names: &[&str]) -> Result<(), CommandError> {
+/// Stops and disables the workloads on all hosts, starts the agents, and waits until they have formed a
+/// cluster.
+fn start_agents(
+    hosts: &HostConnections,
+    config: &ConfigWithText,
+    names: &[&str],
+) -> Result<(), CommandError> {
     hosts.ask_all(&remote_tasks::release_workloads())?;
     crate::hosts::require_all_ok(
         hosts.run_on_each(hosts.all(), &systemctl_argv(&["enable", "--quiet", "--now", "palisade"])),
     )
-    .map_err(|failure| CommandError {
+    .map_err(|error| CommandError {
         message: format!(
             "{}\npalisade: an agent did not start. `journalctl -u palisade` on its host shows why",
-            failure.message
+            error.message
         ),
-        ..failure
+        ..error
     })?;
     print(&format!("the agents are running on {}\n", names.join(", ")));
-    await_status(QUORUM_TIMEOUT, is_whole).map_err(|seen| {
-        let links = written.cluster().hosts.iter().flat_map(|host| &host.link_addresses);
-        CommandError::failed(apart(&seen, &links.map(SocketAddr::port).collect()))
+    await_status(QUORUM_TIMEOUT, have_all_hosts_joined).map_err(|observation| {
+        let links = config.cluster().hosts.iter().flat_map(|host| &host.link_addresses);
+        CommandError::failed(no_quorum_message(&observation, &links.map(SocketAddr::port).collect()))
     })?;
     print("all hosts are members of the cluster\n");
     Ok(())
 }
 
-/// The failure, with the workloads that it leaves stopped.
-fn still_stopped(mut failure: CommandError, running: &[(String, String)]) -> CommandError {
-    let workloads = running.iter().map(|(host, workload)| format!("{workload} (ran on {host})"));
+/// Appends to an error which workloads remain stopped because of it.
+fn add_stopped_workloads(mut error: CommandError, running: &[RunningWorkload]) -> CommandError {
+    let workloads = running.iter().map(|RunningWorkload { host, name }| format!("{name} (ran on {host})"));
     let workloads = workloads.collect::<Vec<_>>().join(", ");
     if !workloads.is_empty() {
-        failure.message.push_str(&format!(
+        error.message.push_str(&format!(
             "\npalisade: these workloads are stopped until `palisade start` succeeds: {workloads}"
         ));
     }
-    failure
+    error
 }
 
-/// Ends shadow mode, if every host can fence all others.
-fn guard(
+/// Checks that every host can fence all others, and then ends shadow mode. Does neither if the operator wants
+/// to stay in shadow mode.
+fn check_and_enforce_fencing(
     hosts: &HostConnections,
-    written: &ConfigWithText,
+    config: &ConfigWithText,
     stay_in_shadow: bool,
     yes: bool,
 ) -> Result<(), CommandError> {
-    let in_shadow = written.cluster().fencing.mode == FencingMode::Shadow;
+    let in_shadow = config.cluster().fencing.mode == FencingMode::Shadow;
     if in_shadow && stay_in_shadow {
         print(
             "the cluster is in shadow mode: fences are recorded, but no lost host is switched off. To end shadow mode, run `palisade enforce`\n",
         );
         return Ok(());
     }
-    let unfenced = fence_path_checks::hosts_without_off_proof(written.cluster());
-    let mut gaps: Vec<String> = unfenced
+
+    let unfenceable_hosts = fence_path_checks::hosts_without_off_proof(config.cluster());
+    let mut gaps: Vec<String> = unfenceable_hosts
         .iter()
         .map(|host| {
             format!(
@@ -196,7 +243,7 @@ fn guard(
             )
         })
         .collect();
-    gaps.extend(hosts.ask_all(&remote_tasks::check_can_fence(None)).err().map(|failure| failure.message));
+    gaps.extend(hosts.ask_all(&remote_tasks::check_can_fence(None)).err().map(|error| error.message));
     if !gaps.is_empty() {
         let effect = if in_shadow {
             "the cluster stays in shadow mode, so no lost host is switched off"
@@ -207,46 +254,49 @@ fn guard(
         return Err(combine_errors(&gaps));
     }
     if in_shadow {
-        enforce_fencing(hosts, written, "every fence device works from every host", yes)
+        enforce_fencing(hosts, config, "every fence device works from every host", yes)
     } else {
         Ok(())
     }
 }
 
-/// The warning before the start: `running` has the host and the name of each workload that the start interrupts.
-fn interruption(running: &[(String, String)]) -> String {
+fn interruption_warning(running: &[RunningWorkload]) -> String {
     let lines: String =
-        running.iter().map(|(host, workload)| format!("  {workload} runs on {host}\n")).collect();
+        running.iter().map(|RunningWorkload { host, name }| format!("  {name} runs on {host}\n")).collect();
     format!(
-        "These workloads will be stopped. After about {ABOUT}, the cluster starts each on one host:\n{lines}"
+        "These workloads will be stopped. After about {EXPECTED_DOWNTIME}, the cluster starts each on one host:\n{lines}"
     )
 }
 
-/// Why the hosts form no cluster: what this host saw, and the ports of their links.
-fn apart(seen: &str, ports: &BTreeSet<u16>) -> String {
+/// Explains that the hosts did not form a cluster. `observation` is what this host saw last, and `ports` are
+/// the heartbeat ports.
+fn no_quorum_message(observation: &str, ports: &BTreeSet<u16>) -> String {
     let ports: Vec<String> = ports.iter().map(|port| format!("UDP port {port}")).collect();
     format!(
-        "the hosts cannot reach each other: {seen}. Check that the firewalls between them allow {}, then run `palisade start` again",
+        "the hosts cannot reach each other: {observation}. Check that the firewalls between them allow {}, then run `palisade start` again",
         ports.join(" and ")
     )
 }
 
-/// Whether a replicated workload is down. Its data may have to be restored first, which needs the running cluster.
-fn awaits_data() -> bool {
-    let status = agent_socket::status(Path::new(palisade_client::AGENT_SOCKET));
-    status.is_ok_and(|status| status.workloads.iter().any(|one| one.is_down() && one.replication.is_some()))
+fn is_replicated_workload_down() -> bool {
+    let status = agent_socket::status(Path::new(AGENT_SOCKET));
+    status.is_ok_and(|status| {
+        status.workloads.iter().any(|workload| workload.is_down() && workload.replication.is_some())
+    })
 }
 
 fn all_workloads_healthy(status: &Status) -> bool {
-    let status_at =
-        |host: &str| agent_socket::status_of_host(Path::new(palisade_client::AGENT_SOCKET), host).ok();
-    let mut wanted =
-        status.workloads.iter().filter(|one| one.should_run() && one.unmanaged_remaining_ms.is_none());
-    wanted.all(|one| OrderEffect::Runs(&one.name).overall_progress(status, status_at).is_done())
+    let status_of_host = |host: &str| agent_socket::status_of_host(Path::new(AGENT_SOCKET), host).ok();
+    let mut expected_to_run = status
+        .workloads
+        .iter()
+        .filter(|workload| workload.should_run() && workload.unmanaged_remaining_ms.is_none());
+    expected_to_run
+        .all(|workload| OrderEffect::Runs(&workload.name).overall_progress(status, status_of_host).is_done())
 }
 
-/// Whether every host is a member, or else what is missing.
-fn is_whole(status: &Status) -> bool {
+/// Whether this host has a quorum, and every host that is not in maintenance is a member.
+fn have_all_hosts_joined(status: &Status) -> bool {
     status.quorate
         && status.admitted
         && status
@@ -260,25 +310,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_interrupted_workload_is_named_with_its_host() {
-        let running =
-            [("a", "db"), ("b", "web")].map(|(host, workload)| (host.to_owned(), workload.to_owned()));
-        let told = interruption(&running);
-        assert!(told.contains("\n  db runs on a\n") && told.contains("\n  web runs on b\n"), "{told}");
-        let told = still_stopped(CommandError::failed("no quorum"), &running).message;
+    fn messages_list_each_interrupted_workload_with_its_host() {
+        let running = [("a", "db"), ("b", "web")]
+            .map(|(host, workload)| RunningWorkload { host: host.to_owned(), name: workload.to_owned() });
+        let message = interruption_warning(&running);
         assert!(
-            told.starts_with("no quorum\n") && told.ends_with(": db (ran on a), web (ran on b)"),
-            "{told}"
+            message.contains("\n  db runs on a\n") && message.contains("\n  web runs on b\n"),
+            "{message}"
         );
-        assert_eq!(still_stopped(CommandError::failed("no quorum"), &[]).message, "no quorum");
+        let message = add_stopped_workloads(CommandError::failed("no quorum"), &running).message;
+        assert!(
+            message.starts_with("no quorum\n") && message.ends_with(": db (ran on a), web (ran on b)"),
+            "{message}"
+        );
+        assert_eq!(add_stopped_workloads(CommandError::failed("no quorum"), &[]).message, "no quorum");
     }
 
     #[test]
-    fn hosts_that_do_not_meet_are_told_the_ports_of_their_own_links() {
-        let told = apart("b is unreachable", &BTreeSet::from([7411, 7500]));
+    fn no_quorum_message_lists_the_heartbeat_ports() {
+        let message = no_quorum_message("b is unreachable", &BTreeSet::from([7411, 7500]));
         assert!(
-            told.contains("b is unreachable. ") && told.contains("UDP port 7411 and UDP port 7500"),
-            "{told}"
+            message.contains("b is unreachable. ") && message.contains("UDP port 7411 and UDP port 7500"),
+            "{message}"
         );
     }
 }

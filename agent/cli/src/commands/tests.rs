@@ -1,4 +1,5 @@
-//! The command line as it is typed, and as messages name it.
+//! Tests of the command line as a whole: valid and invalid invocations, the examples in the help, and the
+//! commands that messages suggest.
 
 use std::path::{Path, PathBuf};
 
@@ -7,7 +8,7 @@ use clap::CommandFactory;
 use super::*;
 
 #[test]
-fn the_command_line_is_sound() {
+fn valid_invocations_parse_and_invalid_ones_do_not() {
     CommandLine::command().debug_assert();
     for line in [
         "palisade agent --config /x",
@@ -191,57 +192,61 @@ fn the_command_line_is_sound() {
 }
 
 /// A command and all commands below it.
-fn with_inner(command: &clap::Command) -> Vec<&clap::Command> {
-    [command].into_iter().chain(command.get_subcommands().flat_map(with_inner)).collect()
+fn self_and_subcommands(command: &clap::Command) -> Vec<&clap::Command> {
+    [command].into_iter().chain(command.get_subcommands().flat_map(self_and_subcommands)).collect()
 }
 
 #[test]
 fn no_command_requires_a_reason() {
-    for command in with_inner(&CommandLine::command()) {
+    for command in self_and_subcommands(&CommandLine::command()) {
         let mut options = command.get_arguments();
         assert!(!options.any(|option| option.get_id() == "reason" && option.is_required_set()), "{command}");
     }
 }
 
 #[test]
-fn each_everyday_command_has_an_example_and_each_example_can_be_typed() {
-    let line = CommandLine::command();
-    for command in line.get_subcommands().take_while(|command| command.get_name() != "address") {
+fn common_commands_have_examples_that_parse() {
+    let program = CommandLine::command();
+    for command in program.get_subcommands().take_while(|command| command.get_name() != "address") {
         assert!(command.get_after_help().is_some(), "{command} has no example");
     }
-    for help in with_inner(&line).into_iter().filter_map(clap::Command::get_after_help) {
+    for help in self_and_subcommands(&program).into_iter().filter_map(clap::Command::get_after_help) {
         for example in help.to_string().strip_prefix("Examples:\n").unwrap().lines() {
             let parts = example.split('\'').zip([false, true].into_iter().cycle());
-            let words = parts.flat_map(|(part, is_quoted)| match is_quoted {
-                true => vec![part],
-                false => part.split_whitespace().collect(),
-            });
+            let words =
+                parts.flat_map(
+                    |(part, is_quoted)| {
+                        if is_quoted { vec![part] } else { part.split_whitespace().collect() }
+                    },
+                );
             CommandLine::try_parse_from(words).unwrap_or_else(|error| panic!("{example}: {error}"));
         }
     }
 }
 
-/// Alarms and errors name commands, and people paste them.
+/// Alarms and errors suggest commands, and operators paste them into a shell.
 #[test]
-fn a_command_that_a_message_names_works_as_it_stands() {
-    let (mut folders, mut found) = (vec![PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))], 0);
+fn commands_quoted_in_messages_parse() {
+    let mut folders = vec![PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))];
+    let mut command_count = 0;
     while let Some(folder) = folders.pop() {
         for entry in palisade_testing::read_dir(&folder).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() && !path.ends_with("tests") {
                 folders.push(path);
-            } else if path.extension().is_some_and(|end| end == "rs")
+            } else if path.extension().is_some_and(|extension| extension == "rs")
                 && !path.ends_with("tests.rs")
                 && !path.ends_with("manual.rs")
             {
-                found += named_commands(&path);
+                command_count += check_quoted_commands(&path);
             }
         }
     }
-    assert!(found > 30, "{found}");
+    assert!(command_count > 30, "{command_count}");
 }
 
-fn named_commands(path: &Path) -> usize {
+/// Checks the commands that the strings of a source file quote in backticks, and returns their number.
+fn check_quoted_commands(path: &Path) -> usize {
     let text = std::fs::read_to_string(path).unwrap();
     let text = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let code: String = text
@@ -252,10 +257,14 @@ fn named_commands(path: &Path) -> usize {
         code.split('`').filter(|part| part.starts_with("palisade ") && !part.contains('"')).collect();
     for command in &commands {
         let words: Vec<&str> = command.split(' ').collect();
-        let group = |line: &clap::Command, word: &str| line.find_subcommand(word).cloned();
-        let named = words.iter().skip(1).try_fold(CommandLine::command(), |line, word| group(&line, word));
-        // Its name alone says which one is meant. The keepers have a parser of their own.
-        if named.is_none()
+        let find_subcommand = |parent: &clap::Command, word: &str| parent.find_subcommand(word).cloned();
+        let exact_subcommand = words
+            .iter()
+            .skip(1)
+            .try_fold(CommandLine::command(), |parent, word| find_subcommand(&parent, word));
+        // A message may mention a subcommand without its arguments. `keep-copy` and `keep-guests` are
+        // internal commands with a separate parser.
+        if exact_subcommand.is_none()
             && !matches!(words[..], [_, "keep-copy" | "keep-guests"])
             && let Err(error) = CommandLine::try_parse_from(&words)
         {

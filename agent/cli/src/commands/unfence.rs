@@ -1,4 +1,4 @@
-//! `palisade unfence`.
+//! `palisade unfence`: powers a fenced host on again, and lets it rejoin the cluster.
 
 use clap::Args;
 use palisade_config::OrderKind;

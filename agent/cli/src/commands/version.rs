@@ -1,4 +1,4 @@
-//! `palisade version`.
+//! `palisade version`: prints the version of this program, which may differ from that of the running agent.
 
 use std::process::ExitCode;
 

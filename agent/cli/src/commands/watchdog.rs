@@ -1,4 +1,5 @@
-//! `palisade watchdog`.
+//! `palisade watchdog`: the subcommands for the hardware watchdogs, which reset a host that hangs or has lost
+//! its quorum.
 
 mod reset_test;
 

@@ -1,4 +1,8 @@
-//! `palisade web`: sets up the page and the HTTP API on this machine.
+//! `palisade web`: sets up and starts the web UI and the HTTP API on this machine.
+//!
+//! The server is a separate program, `palisade-web`. This command writes its settings, its TLS certificate
+//! and its first access token. If the server does not work with the new files, the previous files are
+//! restored.
 
 mod files;
 mod settings;
@@ -29,8 +33,7 @@ commands! {
 
 const BROKER_CA_PATH: &str = "/etc/palisade/web/broker-ca.pem";
 const BROKER_PASSWORD_PATH: &str = "/etc/palisade/web/broker.pass";
-/// The name of the first token.
-const FIRST: &str = "viewer";
+const FIRST_TOKEN_NAME: &str = "viewer";
 
 /// Set up the web UI and the HTTP API on this machine, and start them.
 ///
@@ -75,140 +78,180 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    options.command.as_ref().map_or_else(|| set_up(options), Command::run)
+    match &options.command {
+        Some(command) => command.run(),
+        None => set_up(options),
+    }
 }
 
-/// If the page does not work with the new files, the previous ones come back.
 fn set_up(options: &Options) -> CommandResult {
     let folder = SettingsFolder::open()?;
-    let before = Path::new(SETTINGS_PATH)
-        .exists()
-        .then(|| palisade_os::config_file::read_text(Path::new(SETTINGS_PATH)));
-    let text = settings::apply_options(before.transpose().map_err(CommandError::usage)?.as_deref(), options);
-    let web =
-        WebSettings::parse(&text, SETTINGS_PATH).map_err(|error| CommandError::usage(error.to_string()))?;
-    is_free(web.listen)?;
-    let mut names = vec![this_host::host_name()?];
-    names.extend(this_host::addresses_with_networks()?.iter().map(|(address, _)| address.to_string()));
-    names.extend(
-        Some(web.listen.ip()).filter(|address| !address.is_unspecified()).map(|address| address.to_string()),
-    );
-    let identity = identity(options, &names)?;
-    let broker_ca = options.broker_ca.as_deref().map(read).transpose()?;
-    let password = options.broker_password_file.as_deref().map(read).transpose()?;
+    let settings_text = settings::apply_options(read_current_settings()?.as_deref(), options);
+    let settings = WebSettings::parse(&settings_text, SETTINGS_PATH)
+        .map_err(|error| CommandError::usage(error.to_string()))?;
+    check_can_listen(settings.listen)?;
+
+    let own_names = own_names_and_addresses(settings.listen)?;
+    let identity = new_tls_identity(options, &own_names)?;
+    let broker_ca = options.broker_ca.as_deref().map(read_file).transpose()?;
+    let password = options.broker_password_file.as_deref().map(read_file).transpose()?;
     let tokens = folder.read_tokens()?;
 
-    let mut new: Vec<(&str, &[u8])> = vec![(SETTINGS_PATH, text.as_bytes())];
-    new.extend(identity.iter().flat_map(|TlsIdentity { certificate, key }| {
-        [(KEY_PATH, &***key), (CERTIFICATE_PATH, &**certificate)]
-    }));
-    new.extend(broker_ca.as_ref().map(|ca| (BROKER_CA_PATH, ca.as_slice())));
-    new.extend(password.as_ref().map(|password| (BROKER_PASSWORD_PATH, password.as_slice())));
-    let is_started = start_with(&folder, &new, options.broker.is_some())?;
+    let mut new_files: Vec<(&str, &[u8])> = vec![(SETTINGS_PATH, settings_text.as_bytes())];
+    if let Some(TlsIdentity { certificate, key }) = &identity {
+        new_files.push((KEY_PATH, key));
+        new_files.push((CERTIFICATE_PATH, certificate));
+    }
+    if let Some(ca) = &broker_ca {
+        new_files.push((BROKER_CA_PATH, ca));
+    }
+    if let Some(password) = &password {
+        new_files.push((BROKER_PASSWORD_PATH, password));
+    }
+    let is_started = install_and_restart(&folder, &new_files, options.broker.is_some())?;
+
     if tokens.tokens.is_empty() {
-        token::create(&folder, FIRST, TokenRole::View, token::DEFAULT_VALIDITY)?;
+        token::create(&folder, FIRST_TOKEN_NAME, TokenRole::View, token::DEFAULT_VALIDITY)?;
         print("For a token that may also give commands, run `palisade web token NAME --role operate`\n");
     }
-    let hosts = if web.listen.ip().is_unspecified() { names } else { vec![web.listen.ip().to_string()] };
-    for host in hosts {
-        let host = if host.contains(':') { format!("[{host}]") } else { host };
-        print(&format!("address: https://{host}:{}/\n", web.listen.port()));
-    }
-    let fingerprint = certificate::fingerprint(&read(Path::new(CERTIFICATE_PATH))?).unwrap_or_default();
-    print(&format!(
-        "If the browser does not trust the certificate, compare its SHA-256 fingerprint with this one:\n{fingerprint}\n"
-    ));
+    print_connection_details(settings.listen, own_names)?;
     if !is_started {
         print("This machine has no systemd, so start `palisade-web` by your service manager\n");
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// The page itself may be using the port that it has had so far.
-fn is_free(listen: SocketAddr) -> Result<(), CommandError> {
-    let is_its_own = || {
-        palisade_web::load_settings()
-            .is_ok_and(|web| web.is_some_and(|web| web.listen.port() == listen.port()))
-    };
-    match TcpListener::bind(listen) {
-        Err(error) if error.kind() != ErrorKind::AddrInUse || !is_its_own() => Err(CommandError::usage(
-            format!("the web UI cannot listen on {listen}: {error}. Choose another address with --listen"),
-        )),
-        Ok(_) | Err(_) => Ok(()),
+/// Returns the text of the settings file, or `None` before the first setup.
+fn read_current_settings() -> Result<Option<String>, CommandError> {
+    let path = Path::new(SETTINGS_PATH);
+    if !path.exists() {
+        return Ok(None);
     }
+    palisade_os::config_file::read_text(path).map(Some).map_err(CommandError::usage)
 }
 
-/// Writes these files, and starts the page. False: this machine has no systemd.
-fn start_with(
+/// Returns the host name and the addresses under which browsers may reach this machine.
+fn own_names_and_addresses(listen: SocketAddr) -> Result<Vec<String>, CommandError> {
+    let mut names = vec![this_host::host_name()?];
+    names.extend(this_host::addresses_with_networks()?.iter().map(|(address, _)| address.to_string()));
+    if !listen.ip().is_unspecified() {
+        names.push(listen.ip().to_string());
+    }
+    Ok(names)
+}
+
+/// Prints the URLs of the web UI and the fingerprint of its certificate.
+fn print_connection_details(listen: SocketAddr, own_names: Vec<String>) -> Result<(), CommandError> {
+    let hosts = if listen.ip().is_unspecified() { own_names } else { vec![listen.ip().to_string()] };
+    for host in hosts {
+        let host = if host.contains(':') { format!("[{host}]") } else { host };
+        print(&format!("address: https://{host}:{}/\n", listen.port()));
+    }
+    let fingerprint = certificate::fingerprint(&read_file(Path::new(CERTIFICATE_PATH))?).unwrap_or_default();
+    print(&format!(
+        "If the browser does not trust the certificate, compare its SHA-256 fingerprint with this one:\n{fingerprint}\n"
+    ));
+    Ok(())
+}
+
+/// Fails if the server could not bind to `listen`. A port that is in use is accepted if the current settings
+/// have that port, because the running server is then the likely user.
+fn check_can_listen(listen: SocketAddr) -> Result<(), CommandError> {
+    let Err(error) = TcpListener::bind(listen) else { return Ok(()) };
+    if error.kind() == ErrorKind::AddrInUse
+        && let Ok(Some(current)) = palisade_web::load_settings()
+        && current.listen.port() == listen.port()
+    {
+        return Ok(());
+    }
+    Err(CommandError::usage(format!(
+        "the web UI cannot listen on {listen}: {error}. Choose another address with --listen"
+    )))
+}
+
+/// Writes the new files and restarts the server, or restores the previous files if that fails. Returns false
+/// if the server was not started because this machine has no systemd.
+fn install_and_restart(
     folder: &SettingsFolder,
-    new: &[(&str, &[u8])],
+    new_files: &[(&str, &[u8])],
     needs_broker: bool,
 ) -> Result<bool, CommandError> {
-    let write = |path: &str, content: &[u8]| match [KEY_PATH, BROKER_PASSWORD_PATH].contains(&path) {
-        true => folder.write_secret(path, content),
-        false => folder.write(path, content),
+    let write = |path: &str, content: &[u8]| {
+        let is_secret = [KEY_PATH, BROKER_PASSWORD_PATH].contains(&path);
+        if is_secret { folder.write_secret(path, content) } else { folder.write(path, content) }
     };
-    let old = new
-        .iter()
-        .map(|(path, _)| Ok((*path, Path::new(path).exists().then(|| read(Path::new(path))).transpose()?)));
-    let old = old.collect::<Result<Vec<_>, CommandError>>()?;
-    let is_written = KnownContent(|present: &[u8]| new.iter().any(|(_, content)| *content == present));
-    let mut is_restarted = false;
-    let written = new.iter().try_for_each(|(path, content)| write(path, content));
-    let started = written.and_then(|()| files::check_web_settings(needs_broker)).and_then(|()| {
-        is_restarted = true;
+    let mut old_files = Vec::new();
+    for (path, _) in new_files {
+        old_files.push((*path, read_if_exists(Path::new(path))?));
+    }
+    let has_new_content =
+        KnownContent(|present: &[u8]| new_files.iter().any(|(_, content)| *content == present));
+
+    let mut restart_attempted = false;
+    let write_result = new_files.iter().try_for_each(|(path, content)| write(path, content));
+    let start_result = write_result.and_then(|()| files::check_web_settings(needs_broker)).and_then(|()| {
+        restart_attempted = true;
         Ok(files::systemctl(&["restart"])? && files::systemctl(&["enable"])?)
     });
-    let Err(failure) = started else { return started };
-    for (path, content) in old {
+    let Err(error) = start_result else { return start_result };
+
+    // Roll back. A file that did not exist before is deleted only if it still has content that we wrote.
+    for (path, content) in old_files {
         match content {
             Some(content) => write(path, &content)?,
-            None => drop(is_written.remove(path.as_ref())),
+            None => drop(has_new_content.remove(path.as_ref())),
         }
     }
-    if is_restarted {
+    if restart_attempted {
         // The first failure is the one to report.
         drop(files::systemctl(&[if Path::new(SETTINGS_PATH).exists() { "restart" } else { "stop" }]));
     }
-    Err(CommandError { message: format!("{}. The previous settings stay", failure.message), ..failure })
+    Err(CommandError { message: format!("{}. The previous settings stay", error.message), ..error })
 }
 
-fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, CommandError> {
+fn read_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, CommandError> {
     std::fs::read(path).map(Zeroizing::new).map_err(|error| io_error(path.display(), &error))
 }
 
-/// The new certificate. `None`: the present one stays.
-fn identity(options: &Options, own_names: &[String]) -> Result<Option<TlsIdentity>, CommandError> {
+fn read_if_exists(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, CommandError> {
+    if path.exists() { read_file(path).map(Some) } else { Ok(None) }
+}
+
+/// Imports or generates the certificate and key that the options ask for. Returns `None` if the current
+/// certificate stays.
+fn new_tls_identity(options: &Options, own_names: &[String]) -> Result<Option<TlsIdentity>, CommandError> {
     if let Some(certificate) = &options.certificate {
         let key = options.key.as_ref().unwrap_or(certificate);
-        let files = if key == certificate {
+        let file_names = if key == certificate {
             key.display().to_string()
         } else {
             format!("{} and {}", certificate.display(), key.display())
         };
-        return TlsIdentity::import(&read(certificate)?, &read(key)?)
+        return TlsIdentity::import(&read_file(certificate)?, &read_file(key)?)
             .map(Some)
-            .map_err(|why| CommandError::usage(format!("{files}: {why}")));
+            .map_err(|error| CommandError::usage(format!("{file_names}: {error}")));
     }
-    let present =
-        Path::new(CERTIFICATE_PATH).exists().then(|| read(Path::new(CERTIFICATE_PATH))).transpose()?;
-    if present.is_some()
-        && !options.new_certificate
-        && options.name.is_empty()
-        && options.remove_name.is_empty()
-    {
+
+    let current_certificate = read_if_exists(Path::new(CERTIFICATE_PATH))?;
+    let changes_names = !options.name.is_empty() || !options.remove_name.is_empty();
+    if current_certificate.is_some() && !options.new_certificate && !changes_names {
         return Ok(None);
     }
-    let earlier = match present.map(|pem| certificate::self_signed_names(&pem)) {
-        Some(None) if !options.new_certificate => {
-            return Err(CommandError::usage(
-                "the web UI has your own certificate. To replace it by a self-signed one, add --new-certificate",
-            ));
+
+    let mut previous_names = Vec::new();
+    if let Some(pem) = current_certificate {
+        match certificate::self_signed_names(&pem) {
+            Some(names) => previous_names = names,
+            None if options.new_certificate => {}
+            None => {
+                return Err(CommandError::usage(
+                    "the web UI has your own certificate. To replace it by a self-signed one, add --new-certificate",
+                ));
+            }
         }
-        earlier => earlier.flatten().unwrap_or_default(),
-    };
+    }
     let mut names: Vec<String> = Vec::new();
-    for name in [own_names, &earlier, &options.name].concat() {
+    for name in [own_names, &previous_names, &options.name].concat() {
         if !names.iter().chain(&options.remove_name).any(|known| known.eq_ignore_ascii_case(&name)) {
             names.push(name);
         }

@@ -1,5 +1,7 @@
-//! Takes the imported workloads over from Pacemaker. The agents form their cluster first, without these workloads, so that clients wait only
-//! for one stop and one start. Each step can be repeated.
+//! Takes the imported workloads over from Pacemaker, as part of `palisade start`.
+//!
+//! The agents have already formed a cluster without these workloads, so the downtime is only one stop by
+//! Pacemaker and one start by the agents. If the takeover is interrupted, it can safely be run again.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -17,29 +19,39 @@ use crate::pacemaker::import::ActiveResource;
 use crate::pacemaker::{self, IMPORTED_WORKLOADS_PATH, RESUME_COMMAND};
 use crate::{fence_path_checks, remote_tasks, terminal};
 
-/// Pacemaker has its own limit for each resource. This one only ends the wait for a Pacemaker that hangs.
-const STOP_LIMIT: Duration = Duration::from_secs(1800);
-/// Clients are waiting.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Pacemaker has its own timeout for each resource. This one only ends the wait for a Pacemaker that hangs.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1800);
+/// This is short, because the interval adds to the downtime of the workloads.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The names of the hosts on which Pacemaker runs.
 pub(super) fn pacemaker_hosts(hosts: &HostConnections) -> Result<Vec<&str>, CommandError> {
-    let runs = hosts.ask_all(&remote_tasks::runs_pacemaker())?;
-    Ok(hosts.all().iter().zip(runs).filter(|(_, runs)| *runs).map(|(host, _)| host.name.as_str()).collect())
+    let runs_pacemaker = hosts.ask_all(&remote_tasks::runs_pacemaker())?;
+    Ok(hosts
+        .all()
+        .iter()
+        .zip(runs_pacemaker)
+        .filter(|(_, runs_pacemaker)| *runs_pacemaker)
+        .map(|(host, _)| host.name.as_str())
+        .collect())
 }
 
-/// Adds the `workloads` to the configuration of a running cluster, and ends Pacemaker.
+/// Adds the imported `workload_tables` (TOML text) to the configuration of the running cluster, and then
+/// disables Pacemaker.
 pub(super) fn take_over(
     hosts: &HostConnections,
-    before: &ConfigWithText,
-    workloads: &str,
+    config: &ConfigWithText,
+    workload_tables: &str,
     yes: bool,
 ) -> Result<(), CommandError> {
-    if workloads.trim().is_empty() || !before.text().contains(workloads) {
-        switch(hosts, before, workloads, yes)?;
-        // To disable a unit reloads systemd, which would delay the starts. The caller reports a workload that does not answer.
+    let is_already_pushed = !workload_tables.trim().is_empty() && config.text().contains(workload_tables);
+    if !is_already_pushed {
+        stop_resources_and_push(hosts, config, workload_tables, yes)?;
+        // Let the workloads start before Pacemaker is disabled, because disabling a unit reloads systemd and
+        // would delay them. The caller reports a workload that does not become healthy.
         drop(super::await_status(super::WORKLOAD_TIMEOUT, super::all_workloads_healthy));
     }
+
     require_all_ok(hosts.run_on_each(
         hosts.all(),
         &["sh", "-c", "! command -v pacemakerd || systemctl disable --quiet --now pacemaker corosync"],
@@ -55,21 +67,26 @@ pub(super) fn take_over(
         .map_err(|error| io_error(IMPORTED_WORKLOADS_PATH, &error))
 }
 
-fn switch(
+/// Pushes the configuration with the imported workloads. Pacemaker stops its resources after all hosts have
+/// validated that configuration, and before any host uses it.
+fn stop_resources_and_push(
     hosts: &HostConnections,
-    before: &ConfigWithText,
-    workloads: &str,
+    config: &ConfigWithText,
+    workload_tables: &str,
     yes: bool,
 ) -> Result<(), CommandError> {
-    // In this order, an error has the number of its line in the file that the operator has edited.
-    Cluster::parse(&format!("{workloads}\n{}", before.text()), IMPORTED_WORKLOADS_PATH)
+    // Validate with the imported tables first, so that the line number in an error matches the file that the
+    // operator may have edited.
+    Cluster::parse(&format!("{workload_tables}\n{}", config.text()), IMPORTED_WORKLOADS_PATH)
         .map_err(|error| CommandError::usage(error.to_string()))?;
-    let text = format!("{}\n{workloads}", before.text());
+    let text = format!("{}\n{workload_tables}", config.text());
     let cluster =
         Cluster::parse(&text, CONFIG_PATH).map_err(|error| CommandError::usage(error.to_string()))?;
-    let has_stopped = Cell::new(false);
-    // SAFE-1: every host has accepted the workloads by now, and no agent knows them before Pacemaker has stopped them.
-    let stop = |reports: &StagingReports| {
+
+    let stop_was_requested = Cell::new(false);
+    // SAFE-1: a workload must never run twice. The agents learn of the workloads only after this closure has
+    // succeeded, and by then Pacemaker has stopped them.
+    let before_commit = |reports: &StagingReports| {
         if !pacemaker::is_running()? {
             return Err(CommandError::failed(
                 "Pacemaker does not run on this host, so it cannot tell that its resources are stopped. Start it",
@@ -78,9 +95,10 @@ fn switch(
         hosts.ask_all(&remote_tasks::check_can_fence(None))?;
         hosts.ask_all(&remote_tasks::check_armed(&text))?;
         let active = pacemaker::active_resources()?;
-        print(&effects(&active, workloads, &cluster, &reports.protection_losses));
-        if let Some(ActiveResource { id, .. }) =
-            active.iter().find(|resource| yes && !resource.is_imported_in(workloads))
+        print(&describe_takeover(&active, workload_tables, &cluster, &reports.protection_losses));
+        if yes
+            && let Some(ActiveResource { id, .. }) =
+                active.iter().find(|resource| !resource.is_imported_in(workload_tables))
         {
             return Err(CommandError::failed(format!(
                 "{id} would stay stopped. Stop it in Pacemaker first, or leave out --yes"
@@ -89,42 +107,58 @@ fn switch(
         if !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
             return Err(CommandError::failed("you did not answer yes"));
         }
-        has_stopped.set(true);
+        stop_was_requested.set(true);
         Ok(stop_resources()?)
     };
-    let pushed =
-        push_with_files(hosts, &cluster, text.as_bytes(), &[], Some("taken over from Pacemaker"), &stop);
-    pushed.map_err(|failure| match has_stopped.get() {
-        false => failure.with_hint_if(true, "Pacemaker was not changed"),
-        true => failure.with_hint_if(true, &format!(
-            "Pacemaker was told to stop its resources. To go on, run `palisade start` again. To go back, stop palisade on all hosts, then run `{RESUME_COMMAND}`"
-        )),
-    })
+
+    let push_result = push_with_files(
+        hosts,
+        &cluster,
+        text.as_bytes(),
+        &[],
+        Some("taken over from Pacemaker"),
+        &before_commit,
+    );
+    push_result.map_err(|error| {
+if stop_was_requested.get() {
+error.with_hint_if(true, &format!(
+"Pacemaker was told to stop its resources. To go on, run `palisade start` again. To go back, stop palisade on all hosts, then run `{RESUME_COMMAND}`"
+))
+} else {
+error.with_hint_if(true, "Pacemaker was not changed")
+}
+})
 }
 
 fn stop_resources() -> Result<(), String> {
     pacemaker::stop_resources()?;
-    let read = || match pacemaker::active_resources().as_deref() {
+    let poll = || match pacemaker::active_resources().as_deref() {
         Ok([]) => PollResult::Done(()),
         Ok([ActiveResource { id, node, .. }, ..]) => {
             PollResult::Pending(format!("Pacemaker still runs {id} on {node}"))
         }
-        Err(why) => PollResult::Failed(why.clone()),
+        Err(error) => PollResult::Failed(error.clone()),
     };
-    until(STOP_LIMIT, LOOK_EVERY, read).map_err(|(WaitError::Failed(why) | WaitError::TimedOut(why))| why)
+    until(STOP_TIMEOUT, POLL_INTERVAL, poll)
+        .map_err(|(WaitError::Failed(error) | WaitError::TimedOut(error))| error)
 }
 
-/// What the operator agrees to.
-fn effects(active: &[ActiveResource], workloads: &str, cluster: &Cluster, losses: &[String]) -> String {
+/// Describes what the takeover will do, for the confirmation prompt.
+fn describe_takeover(
+    active: &[ActiveResource],
+    workload_tables: &str,
+    cluster: &Cluster,
+    losses: &[String],
+) -> String {
     let mut text = "Pacemaker stops all its resources, and is then disabled:\n".to_owned();
     for resource in active {
         let role = if resource.is_promoted { ", the primary" } else { "" };
-        let fate = if resource.is_imported_in(workloads) {
+        let outcome = if resource.is_imported_in(workload_tables) {
             "Palisade starts it again"
         } else {
             "NOT IMPORTED, so it stays stopped"
         };
-        text += &format!("  {} on {}{role}: {fate}\n", resource.id, resource.node);
+        text += &format!("  {} on {}{role}: {outcome}\n", resource.id, resource.node);
     }
     for workload in cluster.workloads.iter().filter(|workload| workload.is_replicated()) {
         text += &format!(

@@ -1,4 +1,7 @@
-//! Lets the watchdog of one other host reset it. A member is emptied before, and is a member again afterwards, also after a failed test.
+//! Tests the hardware watchdog of another host by letting the watchdog reset that host.
+//!
+//! If the host is a member of a running cluster, it is drained and its agent is stopped first. Both steps are
+//! reverted afterwards, even if the test fails.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,114 +21,127 @@ use crate::order_effect::{OrderEffect, WaitOptions};
 use crate::{agent_socket, orders, remote_tasks};
 
 const REASON: &str = "test of the watchdog";
-/// A server may test its memory for many minutes.
-const BOOT_LIMIT: Duration = Duration::from_secs(1200);
-/// The replicas of the previous host have to catch up.
-const SAFE_LIMIT: Duration = Duration::from_secs(300);
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// How long a reboot may take. A server may spend many minutes testing its memory.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(1200);
+/// How long to wait until the cluster can spare the host. The replicas on the previously tested host may have
+/// to catch up first.
+const SAFE_TO_RESET_TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct WatchdogResetTest<'a> {
     pub(super) hosts: &'a HostConnections,
     pub(super) host: &'a TargetHost,
     pub(super) facts_before: &'a WatchdogFacts,
-    /// With the `[watchdog]` to test.
+    /// The text of a `cluster.toml` that has the `[watchdog]` table to test.
     pub(super) configuration: &'a str,
 }
 
 impl WatchdogResetTest<'_> {
+    /// Tests a host whose agent is running.
     pub(super) fn run_on_member(&self) -> Result<(), CommandError> {
         let name = self.host.name.as_str();
-        self.await_safe()?;
+        self.await_safe_to_reset()?;
         let was_drained =
             agent_socket::status(Path::new(AGENT_SOCKET))?.host_named(name).is_some_and(|host| host.drained);
-        let order =
-            |verb| if was_drained { Ok(()) } else { orders::give(verb, name, REASON, true).map(drop) };
-        order(OrderKind::Drain)?;
-        let tested = WaitOptions::default()
+        let give_unless_already_drained =
+            |kind| if was_drained { Ok(()) } else { orders::give(kind, name, REASON, true).map(drop) };
+
+        give_unless_already_drained(OrderKind::Drain)?;
+        let test_result = WaitOptions::default()
             .wait_for(OrderEffect::Drained(name))
-            .and_then(|_| self.agent("stop"))
+            .and_then(|_| self.control_agent("stop"))
             .and_then(|()| self.run_on_host_without_agent());
-        let returned = self
-            .agent("start")
+        let rejoin_result = self
+            .control_agent("start")
             .and_then(|()| WaitOptions::default().wait_for(OrderEffect::Member(name)))
-            .and_then(|_| order(OrderKind::Undrain));
-        let is_left_drained = returned.is_err() && !was_drained;
-        tested.and(returned).map_err(|failure| {
-            failure.with_hint_if(
+            .and_then(|_| give_unless_already_drained(OrderKind::Undrain));
+
+        let is_left_drained = rejoin_result.is_err() && !was_drained;
+        test_result.and(rejoin_result).map_err(|error| {
+            error.with_hint_if(
                 is_left_drained,
                 &format!("When {name} is back, run `palisade host undrain {name}`"),
             )
         })
     }
 
-    /// For a host whose agent does not run.
+    /// Triggers the reset, waits for the host to boot, and checks the result that the host has recorded.
     pub(super) fn run_on_host_without_agent(&self) -> Result<(), CommandError> {
-        self.is_idle()?;
+        self.require_idle()?;
         print(&format!("{}: waiting for the reset and the boot\n", self.host.name));
-        // A reset ends the connection, so only the record on the host tells the result.
-        let ended = self.hosts.ask(self.host, &remote_tasks::test_watchdog(self.configuration));
-        let read = || match self.hosts.ask(self.host, &remote_tasks::watchdog_facts(self.configuration)) {
+        // A successful reset breaks the connection, so an error from this request does not mean that the test
+        // has failed.
+        let reset_request_result =
+            self.hosts.ask(self.host, &remote_tasks::test_watchdog(self.configuration));
+        let poll = || match self.hosts.ask(self.host, &remote_tasks::watchdog_facts(self.configuration)) {
             Ok(facts) => PollResult::Done(facts),
-            Err(failure) => PollResult::Pending(failure.message),
+            Err(error) => PollResult::Pending(error.message),
         };
-        let after = until(BOOT_LIMIT, LOOK_EVERY, read).map_err(
-            |(WaitError::Failed(why) | WaitError::TimedOut(why))| {
-                self.failed(&format!("the host has not returned. Look at its console ({why})"))
+        let facts_after = until(BOOT_TIMEOUT, POLL_INTERVAL, poll).map_err(
+            |(WaitError::Failed(reason) | WaitError::TimedOut(reason))| {
+                self.host_error(&format!("the host has not returned. Look at its console ({reason})"))
             },
         )?;
-        if after.boot_id == self.facts_before.boot_id {
-            ended?;
+
+        // The host has not rebooted, so an error from the request is a real one.
+        if facts_after.boot_id == self.facts_before.boot_id {
+            reset_request_result?;
         }
-        match (after.last_test, after.kernel_obstacle) {
+        match (facts_after.last_test, facts_after.kernel_obstacle) {
             (WatchdogTestResult::HostWasReset { .. }, None) => Ok(()),
-            (WatchdogTestResult::HostWasReset { .. }, Some(why)) => Err(self.failed(&why)),
+            (WatchdogTestResult::HostWasReset { .. }, Some(reason)) => Err(self.host_error(&reason)),
             (WatchdogTestResult::NotTested | WatchdogTestResult::Failed, _) => {
-                Err(self.failed("the test has not passed. `palisade check watchdog` on that host shows why"))
+                Err(self
+                    .host_error("the test has not passed. `palisade check watchdog` on that host shows why"))
             }
         }
     }
 
-    /// A reset would crash a workload that no agent has moved away, and a VM that is not protected.
-    fn is_idle(&self) -> Result<(), CommandError> {
+    /// Fails if a workload or any virtual machine still runs on the host, because the reset would crash it.
+    fn require_idle(&self) -> Result<(), CommandError> {
         let mut running = self.hosts.ask(self.host, &remote_tasks::running_workloads())?;
         running.extend(self.hosts.ask(self.host, &remote_tasks::running_guests())?);
         match running.first() {
             None => Ok(()),
-            Some(name) => Err(self.failed(&format!("{name} still runs there, and the reset would crash it. Stop it, then run the same command again"))),
+            Some(name) => Err(self.host_error(&format!("{name} still runs there, and the reset would crash it. Stop it, then run the same command again"))),
         }
     }
 
-    fn await_safe(&self) -> Result<(), CommandError> {
+    /// Waits until the agent's forecast has no objection to losing the host.
+    fn await_safe_to_reset(&self) -> Result<(), CommandError> {
         let name = &self.host.name;
-        let mut is_shown = false;
-        let read = || {
-            let against = RebootVerdict::from_forecast(
+        let mut has_announced_wait = false;
+        let poll = || {
+            let objections = RebootVerdict::from_forecast(
                 name,
                 request_forecast(Path::new(AGENT_SOCKET), HostsToLose::Host(name), DepartureKind::Leave),
             )
             .objections
             .join("; ");
-            if against.is_empty() {
+            if objections.is_empty() {
                 return PollResult::Done(());
             }
-            if !std::mem::replace(&mut is_shown, true) {
-                print(&format!("{name}: waiting until the cluster can do without it: {against}\n"));
+            if !has_announced_wait {
+                has_announced_wait = true;
+                print(&format!("{name}: waiting until the cluster can do without it: {objections}\n"));
             }
-            PollResult::Pending(against)
+            PollResult::Pending(objections)
         };
-        until(SAFE_LIMIT, LOOK_EVERY, read).map_err(|(WaitError::Failed(why) | WaitError::TimedOut(why))| {
-            self.failed(&format!("the host was not reset: {why}"))
-        })
+        until(SAFE_TO_RESET_TIMEOUT, POLL_INTERVAL, poll).map_err(
+            |(WaitError::Failed(reason) | WaitError::TimedOut(reason))| {
+                self.host_error(&format!("the host was not reset: {reason}"))
+            },
+        )
     }
 
-    fn agent(&self, verb: &str) -> Result<(), CommandError> {
+    fn control_agent(&self, systemctl_command: &str) -> Result<(), CommandError> {
         self.hosts
-            .run(self.host, &systemctl_argv(&[verb, "palisade"]), b"")
+            .run(self.host, &systemctl_argv(&[systemctl_command, "palisade"]), b"")
             .map(drop)
-            .map_err(|why| self.failed(&why))
+            .map_err(|reason| self.host_error(&reason))
     }
 
-    fn failed(&self, why: &str) -> CommandError {
-        CommandError::failed(format!("{}: {why}", self.host.name))
+    fn host_error(&self, reason: &str) -> CommandError {
+        CommandError::failed(format!("{}: {reason}", self.host.name))
     }
 }

@@ -1,5 +1,9 @@
-//! `palisade watchdog setup`: tests each watchdog that has not passed, and then lets the cluster rely on them. Its only state is the record
-//! of each host's test, so any host can go on with it.
+//! `palisade watchdog setup`: tests the hardware watchdog of each host, and then adds the watchdogs to the
+//! configuration.
+//!
+//! The cluster can fail over without a fence device if it knows that a lost host's watchdog has reset that
+//! host. Each watchdog therefore has to prove itself by a real reset first. The only state of the command is
+//! the test result that each host stores, so any host can continue an interrupted setup.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -32,72 +36,77 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let before = load_config_with_text()?;
-    let hosts = HostConnections::connect_all(from_cluster(before.cluster())?)?;
-    let seen = gather(&hosts, [])?;
-    require_same_config(&hosts, &seen, before.text())?;
-    let is_running = is_running(&hosts, &seen)?;
-    let mut text = with_watchdog(&hosts, &before, options.never_paused)?;
-    if let Some(own) = test_others(&hosts, &text, is_running, options.yes)? {
-        return hand_over(&hosts, own, options);
+    let current_config = load_config_with_text()?;
+    let hosts = HostConnections::connect_all(from_cluster(current_config.cluster())?)?;
+    let host_facts = gather(&hosts, [])?;
+    require_same_config(&hosts, &host_facts, current_config.text())?;
+    let is_cluster_running = check_cluster_state(&hosts, &host_facts)?;
+
+    let mut text = config_with_watchdog(&hosts, &current_config, options.never_paused)?;
+    if let Some(local_host) = test_remote_hosts(&hosts, &text, is_cluster_running, options.yes)? {
+        return continue_on_other_host(&hosts, local_host, options);
     }
     let facts = hosts.ask_all(&remote_tasks::watchdog_facts(&text))?;
-    print(&results(hosts.all(), &facts));
+    print(&format_results(hosts.all(), &facts));
     if let Some(margin_s) = facts.iter().filter_map(|facts| needed_margin_s(facts.last_test)).max() {
         let line = format!("margin = \"{margin_s}s\"");
-        if text == before.text() {
+        if text == current_config.text() {
             return Err(CommandError::failed(format!(
                 "a watchdog resets its host late. Write `{line}` under [watchdog], and run `palisade push`"
             )));
         }
-        text = appended(&text, &format!("{line}\n"));
+        text = append_lines(&text, &format!("{line}\n"));
     }
-    if text != before.text() {
-        let new = ConfigWithText::parse(&text, CONFIG_PATH)
+
+    if text != current_config.text() {
+        let new_config = ConfigWithText::parse(&text, CONFIG_PATH)
             .map_err(|error| CommandError::usage(error.to_string()))?;
         push(
             &hosts,
-            new.cluster(),
+            new_config.cluster(),
             text.as_bytes(),
             Some("every watchdog has passed its test"),
             options.yes,
         )?;
     }
-    let is_enforced = is_running && before.cluster().fencing.mode == FencingMode::Enforce;
-    let next = if is_enforced {
+
+    let is_enforced = is_cluster_running && current_config.cluster().fencing.mode == FencingMode::Enforce;
+    let next_step = if is_enforced {
         "`palisade failback` returns the workloads that have moved"
     } else {
         "Run `palisade start` next"
     };
-    print(&format!("the watchdogs are set up. {next}\n"));
+    print(&format!("the watchdogs are set up. {next_step}\n"));
     Ok(ExitCode::SUCCESS)
 }
 
-/// Whether the cluster runs. Fails if it cannot give up one host after the other.
-fn is_running(hosts: &HostConnections, seen: &[HostFacts]) -> Result<bool, CommandError> {
+/// Returns whether the cluster is running. Fails if Pacemaker still runs, or if the agent runs on only some
+/// hosts.
+fn check_cluster_state(hosts: &HostConnections, host_facts: &[HostFacts]) -> Result<bool, CommandError> {
     if hosts.ask_all(&remote_tasks::runs_pacemaker())?.contains(&true) {
         return Err(CommandError::failed(
             "Pacemaker still runs on the hosts, and a reset would crash its resources. Run `palisade start` first",
         ));
     }
-    let is_running = seen.iter().any(|host| host.is_agent_running);
-    match seen.iter().find(|host| host.is_agent_running != is_running) {
+    let is_cluster_running = host_facts.iter().any(|host| host.is_agent_running);
+    match host_facts.iter().find(|host| host.is_agent_running != is_cluster_running) {
         Some(host) => Err(CommandError::failed(format!(
             "the agent of {} does not run. Run `systemctl start palisade` there first",
             host.name
         ))),
-        None => Ok(is_running),
+        None => Ok(is_cluster_running),
     }
 }
 
-/// The configuration with a `[watchdog]`. A new one is its last table.
-fn with_watchdog(
+/// Returns the text of the configuration with a `[watchdog]` table. A new table is put at the end, so that
+/// settings can be appended to it.
+fn config_with_watchdog(
     hosts: &HostConnections,
-    before: &ConfigWithText,
+    current_config: &ConfigWithText,
     never_paused: bool,
 ) -> Result<String, CommandError> {
-    match &before.cluster().watchdog {
-        Some(watchdog) if watchdog.runs_while_frozen => return Ok(before.text().to_owned()),
+    match &current_config.cluster().watchdog {
+        Some(watchdog) if watchdog.runs_while_frozen => return Ok(current_config.text().to_owned()),
         Some(_) => {
             return Err(CommandError::failed(format!(
                 "[watchdog] in {CONFIG_PATH} has `runs_while_frozen = false`, so no failover relies on it. Remove that table, and run `palisade push` first"
@@ -105,9 +114,10 @@ fn with_watchdog(
         }
         None => {}
     }
+
     let devices = hosts.ask_all(&remote_tasks::find_watchdog(&never_paused))?;
     let Some(device) = devices.first().filter(|first| devices.iter().all(|device| device == *first)) else {
-        let each: Vec<String> = hosts
+        let devices_by_host: Vec<String> = hosts
             .all()
             .iter()
             .zip(&devices)
@@ -115,13 +125,17 @@ fn with_watchdog(
             .collect();
         return Err(CommandError::failed(format!(
             "the watchdog needs the same name on all hosts, but is {}. Keep the drivers of the other watchdogs from loading",
-            join_with_and(&each)
+            join_with_and(&devices_by_host)
         )));
     };
-    Ok(with_long_grace(appended(before.text(), &watchdog_table(device, never_paused))))
+    Ok(with_long_grace(append_lines(current_config.text(), &watchdog_table(device, never_paused))))
 }
 
-/// Keeps a new watchdog from shortening `grace` in a file that has two links on each host, and does not say whether they are independent.
+/// Adds `independent_links = false` if the new watchdog would otherwise shorten `grace`.
+///
+/// `grace` is the time for which workloads survive without a quorum. With a watchdog and two links per host,
+/// it defaults to a few seconds. That is only appropriate if no single switch carries both links, which the
+/// operator has not confirmed in such a file.
 fn with_long_grace(text: String) -> String {
     // A text that is not valid is reported when the hosts read it.
     if !Cluster::parse(&text, CONFIG_PATH).is_ok_and(|cluster| cluster.assumes_independent_links) {
@@ -141,44 +155,48 @@ fn watchdog_table(device: &Path, never_paused: bool) -> String {
     )
 }
 
-fn appended(text: &str, lines: &str) -> String {
+/// Appends `lines`, using the line endings of `text`.
+fn append_lines(text: &str, lines: &str) -> String {
     format!("{text}{}", lines.replace('\n', if text.contains("\r\n") { "\r\n" } else { "\n" }))
 }
 
-/// Tests the other hosts that need it. Returns this host if it needs a test too.
-fn test_others<'a>(
+/// Tests each other host that has not passed yet. Returns this host if it still needs a test, because it
+/// cannot observe its own reset.
+fn test_remote_hosts<'a>(
     hosts: &'a HostConnections,
     configuration: &str,
-    is_running: bool,
+    is_cluster_running: bool,
     yes: bool,
 ) -> Result<Option<&'a TargetHost>, CommandError> {
     let facts = hosts.ask_all(&remote_tasks::watchdog_facts(configuration))?;
-    let mut due: Vec<(&TargetHost, &WatchdogFacts)> = hosts.all().iter().zip(&facts).collect();
+    let mut hosts_to_test: Vec<(&TargetHost, &WatchdogFacts)> = hosts.all().iter().zip(&facts).collect();
     if let Some((host, _)) =
-        due.iter().find(|(host, facts)| facts.is_setting_up && host.ssh_destination.is_some())
+        hosts_to_test.iter().find(|(host, facts)| facts.is_setting_up && host.ssh_destination.is_some())
     {
         return Err(CommandError::failed(format!(
             "{} is still setting up the watchdogs. `journalctl -fu {CONTINUATION_UNIT}` there shows how far it is",
             host.name
         )));
     }
-    due.retain(|(_, facts)| !facts.is_ready());
-    due.sort_by_key(|(host, _)| host.ssh_destination.is_none());
-    if due.is_empty() {
+    hosts_to_test.retain(|(_, facts)| !facts.is_ready());
+    // This host comes last.
+    hosts_to_test.sort_by_key(|(host, _)| host.ssh_destination.is_none());
+    if hosts_to_test.is_empty() {
         return Ok(None);
     }
-    print(&(results(hosts.all(), &facts) + &effects(&due, is_running)));
+
+    print(&(format_results(hosts.all(), &facts) + &describe_resets(&hosts_to_test, is_cluster_running)));
     if !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
         return Err(CommandError::failed("nothing was done"));
     }
-    for (host, before) in due {
-        if before.kernel_obstacle.is_some() {
+    for (host, facts_before) in hosts_to_test {
+        if facts_before.kernel_obstacle.is_some() {
             hosts.ask(host, &remote_tasks::keep_watchdog_on_reboot())?;
         }
-        let reset = WatchdogResetTest { hosts, host, facts_before: before, configuration };
+        let reset = WatchdogResetTest { hosts, host, facts_before, configuration };
         match host.ssh_destination {
             None => return Ok(Some(host)),
-            Some(_) if is_running => reset.run_on_member()?,
+            Some(_) if is_cluster_running => reset.run_on_member()?,
             Some(_) => reset.run_on_host_without_agent()?,
         }
         print(&format!("{}: the watchdog has passed\n", host.name));
@@ -186,9 +204,14 @@ fn test_others<'a>(
     Ok(None)
 }
 
-/// This command would not survive the reset of its own host, so another host runs it.
-fn hand_over(hosts: &HostConnections, own: &TargetHost, options: &Options) -> CommandResult {
-    let own = &own.name;
+/// Starts the same command in a transient systemd unit on another host, because this process would not
+/// survive the reset of its own host.
+fn continue_on_other_host(
+    hosts: &HostConnections,
+    local_host: &TargetHost,
+    options: &Options,
+) -> CommandResult {
+    let local_host = &local_host.name;
     let other = hosts.all().iter().find(|host| host.ssh_destination.is_some());
     let other = other.ok_or_else(|| {
         CommandError::failed(
@@ -196,7 +219,7 @@ fn hand_over(hosts: &HostConnections, own: &TargetHost, options: &Options) -> Co
         )
     })?;
     let name = &other.name;
-    let mut words = vec![
+    let mut argv = vec![
         "systemd-run",
         "--quiet",
         "--collect",
@@ -208,31 +231,33 @@ fn hand_over(hosts: &HostConnections, own: &TargetHost, options: &Options) -> Co
         "--yes",
     ];
     if options.never_paused {
-        words.push("--never-paused");
+        argv.push("--never-paused");
     }
-    // The unit has neither the operator's login nor an ssh agent.
-    let as_unit = |words: &[&str], input: &[u8]| {
-        hosts.run(other, &[&["env", "-u", "SUDO_USER", "-u", "SSH_AUTH_SOCK"], words].concat(), input)
+
+    // The unit will have neither the operator's login nor an ssh agent. Check first that the other host can
+    // reach all hosts without them.
+    let run_without_login = |argv: &[&str], input: &[u8]| {
+        hosts.run(other, &[&["env", "-u", "SUDO_USER", "-u", "SSH_AUTH_SOCK"], argv].concat(), input)
     };
-    remote_tasks::reach_hosts().run_with(as_unit).and_then(|()| hosts.run(other, &words, b"")).map_err(|why| {
-        CommandError::failed(format!("only {own} is left, but {name} cannot test it by itself ({why}). Log in to {name}, and run the same command there"))
+    remote_tasks::reach_hosts().run_with(run_without_login).and_then(|()| hosts.run(other, &argv, b"")).map_err(|error| {
+        CommandError::failed(format!("only {local_host} is left, but {name} cannot test it by itself ({error}). Log in to {name}, and run the same command there"))
     })?;
     print(&format!(
-        "{name} now tests {own}, which ends your session. When {own} is back, run the same command again to see the result\n\
+        "{name} now tests {local_host}, which ends your session. When {local_host} is back, run the same command again to see the result\n\
          If nothing happens, see `journalctl -u {CONTINUATION_UNIT}` on {name}\n"
     ));
     Ok(ExitCode::SUCCESS)
 }
 
-/// What the operator agrees to.
-fn effects(due: &[(&TargetHost, &WatchdogFacts)], is_running: bool) -> String {
-    let names: Vec<&str> = due.iter().map(|(host, _)| host.name.as_str()).collect();
+/// Describes the planned resets, for the confirmation prompt.
+fn describe_resets(hosts_to_test: &[(&TargetHost, &WatchdogFacts)], is_cluster_running: bool) -> String {
+    let names: Vec<&str> = hosts_to_test.iter().map(|(host, _)| host.name.as_str()).collect();
     let mut text =
         format!("One after the other, these hosts are reset without a shutdown: {}\n", names.join(", "));
-    if is_running {
+    if is_cluster_running {
         text += "The workloads of each host move away first.\n";
     }
-    if due.iter().any(|(_, facts)| facts.kernel_obstacle.is_some()) {
+    if hosts_to_test.iter().any(|(_, facts)| facts.kernel_obstacle.is_some()) {
         text += &format!("{KERNEL_PARAMETER} is added to the kernel's command line.\n");
     }
     text
@@ -245,7 +270,7 @@ fn needed_margin_s(test: WatchdogTestResult) -> Option<u64> {
     }
 }
 
-fn results(hosts: &[TargetHost], facts: &[WatchdogFacts]) -> String {
+fn format_results(hosts: &[TargetHost], facts: &[WatchdogFacts]) -> String {
     let mut rows = vec![vec!["HOST".to_owned(), "WATCHDOG".to_owned()]];
     for (host, facts) in hosts.iter().zip(facts) {
         let result = match facts.last_test {
@@ -265,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_watchdog_shortens_grace_only_if_the_file_asks_for_it() {
+    fn new_watchdog_shortens_grace_only_with_independent_links() {
         for (choice, grace_ms) in [("", 63_000), ("independent_links = true\n", 3_000)] {
             let mut text = format!(
                 "[cluster]\nname = \"x\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n[timing]\nfence_delay = \"10s\"\n{choice}"

@@ -1,4 +1,6 @@
-//! The folder of the page's settings, and its unit. The page's user may read the folder, and only root may change it.
+//! Manages the settings folder and the systemd unit of the web server, `palisade-web`.
+//!
+//! The server runs as an unprivileged user, which may read the folder. Only root may change the folder.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,7 +18,8 @@ use crate::command::{CommandError, io_error};
 const FOLDER: &str = "/etc/palisade/web";
 const UNIT: &str = "palisade-web.service";
 
-/// The folder. It is locked, so that two commands do not lose each other's changes.
+/// Exclusive access to the folder. The lock keeps two concurrent commands from overwriting each other's
+/// changes.
 pub(super) struct SettingsFolder {
     user: User,
     _lock: File,
@@ -51,20 +54,21 @@ impl SettingsFolder {
         self.replace(Path::new(path), content, 0, 0o640).map_err(|error| io_error(path, &error))
     }
 
-    /// Palisade reads a secret only from a file that no other user can read.
+    /// Writes a file that only the server's user can read. The server refuses a secret whose file is readable
+    /// by others.
     pub(super) fn write_secret(&self, path: &str, content: &[u8]) -> Result<(), CommandError> {
         self.replace(Path::new(path), content, self.user.uid.as_raw(), 0o400)
             .map_err(|error| io_error(path, &error))
     }
 
-    /// A revoked token must stay revoked after a power failure.
+    /// Replaces a file atomically and durably, so that a revoked token stays revoked after a power failure.
     fn replace(&self, path: &Path, content: &[u8], owner: u32, mode: u32) -> io::Result<()> {
         let access = FileAccess::Owned { uid: owner, gid: self.user.gid.as_raw(), mode };
         file::replace(path, content, access, Durability::PowerFailure)
     }
 }
 
-/// Runs `systemctl` for the page's unit. False: this machine has no systemd.
+/// Runs `systemctl` for the server's unit. Returns false, and does nothing, if this machine has no systemd.
 pub(super) fn systemctl(arguments: &[&str]) -> Result<bool, CommandError> {
     if !systemd::is_booted() {
         return Ok(false);
@@ -79,19 +83,20 @@ pub(super) fn systemctl(arguments: &[&str]) -> Result<bool, CommandError> {
     )))
 }
 
-/// Has the page's own program try its files. A broker that is down only fails a command that names it.
+/// Runs the server in its check mode, to test the new files. An unreachable MQTT broker is only a warning
+/// unless `needs_broker` is set.
 pub(super) fn check_web_settings(needs_broker: bool) -> Result<(), CommandError> {
-    let program = std::env::current_exe().map(|own| own.with_file_name("palisade-web"));
+    let program = std::env::current_exe().map(|own_path| own_path.with_file_name("palisade-web"));
     let output = program.and_then(|program| Command::new(program).arg(palisade_web::CHECK_OPTION).output());
     let output = output.map_err(|error| io_error("palisade-web", &error))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    let said = said.trim().trim_start_matches("palisade-web: ");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let stderr = stderr.trim().trim_start_matches("palisade-web: ");
     match output.status.code() {
         Some(0) => {}
         Some(code) if code == i32::from(palisade_web::EXIT_NO_BROKER) && !needs_broker => {
-            eprintln!("warning: {said}")
+            eprintln!("warning: {stderr}")
         }
-        Some(_) | None => return Err(CommandError::failed(format!("the web UI would not work: {said}"))),
+        Some(_) | None => return Err(CommandError::failed(format!("the web UI would not work: {stderr}"))),
     }
     Ok(())
 }

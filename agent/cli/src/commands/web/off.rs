@@ -1,4 +1,4 @@
-//! `palisade web off`.
+//! `palisade web off`: stops and disables the server of the web UI.
 
 use std::process::ExitCode;
 

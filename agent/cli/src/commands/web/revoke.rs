@@ -1,4 +1,4 @@
-//! `palisade web revoke`.
+//! `palisade web revoke`: deletes an access token of the web UI and the HTTP API.
 
 use std::process::ExitCode;
 
@@ -16,17 +16,18 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let (folder, name) = (SettingsFolder::open()?, &options.name);
-    let mut all = folder.read_tokens()?;
-    let Some(at) = all.tokens.iter().position(|token| token.name.eq_ignore_ascii_case(name)) else {
-        let known: Vec<&str> = all.tokens.iter().map(|token| token.name.as_str()).collect();
+    let folder = SettingsFolder::open()?;
+    let name = &options.name;
+    let mut store = folder.read_tokens()?;
+    let Some(index) = store.tokens.iter().position(|token| token.name.eq_ignore_ascii_case(name)) else {
+        let token_names: Vec<&str> = store.tokens.iter().map(|token| token.name.as_str()).collect();
         return Err(CommandError::usage(format!(
             "there is no token `{name}`. Known: {}",
-            join_with_and(&known)
+            join_with_and(&token_names)
         )));
     };
-    all.tokens.remove(at);
-    folder.write_tokens(&all)?;
+    store.tokens.remove(index);
+    folder.write_tokens(&store)?;
     print(&format!("the token of {name} is revoked\n"));
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,6 @@
-//! `palisade web token`.
+//! `palisade web token`: creates an access token for the web UI and the HTTP API.
+//!
+//! Only a hash of the secret is stored, so the secret is printed once and cannot be shown again.
 
 use std::process::ExitCode;
 
@@ -30,12 +32,13 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     create(&SettingsFolder::open()?, &options.name, options.role, &options.valid).map(|()| ExitCode::SUCCESS)
 }
 
-/// Only the token goes to standard output, so that a script can take it from there.
+/// Creates and prints a token. `validity` is a duration such as `30days`. Only the secret goes to standard
+/// output, so that a script can capture it.
 pub(super) fn create(
     folder: &SettingsFolder,
     name: &str,
     role: TokenRole,
-    valid: &str,
+    validity: &str,
 ) -> Result<(), CommandError> {
     if !is_valid_name(name) {
         return Err(CommandError::usage(
@@ -43,21 +46,23 @@ pub(super) fn create(
         ));
     }
     let now = unix_now();
-    let expires_s = now.as_secs().saturating_add(parse_duration_ms(valid)?.div_ceil(1000));
-    let mut all = folder.read_tokens()?;
-    // Two operators must be two people, so `anna` and `Anna` are one.
-    all.tokens.retain(|token| !token.name.eq_ignore_ascii_case(name));
-    if all.tokens.len() >= TOKENS_MAX {
+    let expires_at_unix_s = now.as_secs().saturating_add(parse_duration_ms(validity)?.div_ceil(1000));
+
+    let mut store = folder.read_tokens()?;
+    // Names are compared without case. Otherwise `anna` and `Anna` would count as two people for actions that
+    // need two operators.
+    store.tokens.retain(|token| !token.name.eq_ignore_ascii_case(name));
+    if store.tokens.len() >= TOKENS_MAX {
         return Err(CommandError::failed(format!(
             "there are {TOKENS_MAX} tokens already. Run `palisade web revoke NAME` first"
         )));
     }
+
     let secret = new_secret().ok_or_else(|| CommandError::failed("the kernel gives no random numbers"))?;
-    let token =
-        Token { name: name.to_owned(), role, sha256: hash_secret(&secret), expires_at_unix_s: expires_s };
+    let token = Token { name: name.to_owned(), role, sha256: hash_secret(&secret), expires_at_unix_s };
     let until = humantime::format_rfc3339_seconds(token.expires_at());
-    all.tokens.push(token);
-    folder.write_tokens(&all)?;
+    store.tokens.push(token);
+    folder.write_tokens(&store)?;
     eprintln!("The token of {name} has the role {role}, and is valid until {until}. It is shown only now:");
     print(&format!("{}\n", *secret));
     Ok(())

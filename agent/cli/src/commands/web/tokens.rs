@@ -1,4 +1,4 @@
-//! `palisade web tokens`.
+//! `palisade web tokens`: lists the access tokens of the web UI and the HTTP API.
 
 use std::process::ExitCode;
 use std::time::SystemTime;
