@@ -1,31 +1,36 @@
-//! A command that asks questions refuses a wrong argument before it logs in anywhere, and before its first question.
+//! Checks that interactive commands reject an invalid argument before they log in anywhere or ask a question.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 
-/// Runs `palisade` with an `ssh` that only notes that it was asked to log in. Returns the exit status and the errors.
-fn refused(line: &str) -> (Option<i32>, String) {
+/// Runs `palisade` with a stub `ssh`, and asserts that it neither logs in nor prints a prompt. `HERE` in
+/// `line` stands for this host's name. Returns the exit status and standard error.
+fn run_without_login(line: &str) -> (Option<i32>, String) {
     let folder = tempfile::tempdir().unwrap();
-    let (ssh, used) = (folder.path().join("ssh"), folder.path().join("used"));
-    std::fs::write(&ssh, format!("#!/bin/sh\n[ \"$1\" = -G ] || : >'{}'\nexit 255\n", used.display()))
-        .unwrap();
+    let ssh = folder.path().join("ssh");
+    let login_marker = folder.path().join("used");
+    std::fs::write(
+        &ssh,
+        format!("#!/bin/sh\n[ \"$1\" = -G ] || : >'{}'\nexit 255\n", login_marker.display()),
+    )
+    .unwrap();
     std::fs::set_permissions(&ssh, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let own = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
-    let line = line.replace("HERE", own.trim());
+    let host_name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+    let line = line.replace("HERE", host_name.trim());
     let output = Command::new(env!("CARGO_BIN_EXE_palisade"))
         .args(line.split(' '))
         .env("PATH", folder.path())
         .stdin(Stdio::null())
         .output()
         .unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!used.exists() && output.stdout.is_empty(), "{line}: {errors}");
-    (output.status.code(), errors)
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(!login_marker.exists() && output.stdout.is_empty(), "{line}: {stderr}");
+    (output.status.code(), stderr)
 }
 
 #[test]
 fn init_refuses_each_wrong_argument_before_it_logs_in() {
-    for (line, status, named) in [
+    for (line, status, expected) in [
         ("init My_Shop HERE other", 2, "My_Shop"),
         ("init My_Shop HERE 192.0.2.7 --bmc other=admin@192.0.2.8", 2, "My_Shop"),
         ("init shop HERE other root@other", 2, "listed twice"),
@@ -37,8 +42,8 @@ fn init_refuses_each_wrong_argument_before_it_logs_in() {
         ("init shop HERE other --witness localhost --site north=HERE --site south=ohter", 2, "ohter"),
         ("init shop HERE other --witness localhost --site n!rth=HERE --site south=other", 2, "n!rth"),
     ] {
-        let (code, errors) = refused(line);
-        assert!(code == Some(status) && errors.contains(named), "{line}: {code:?} {errors}");
+        let (code, stderr) = run_without_login(line);
+        assert!(code == Some(status) && stderr.contains(expected), "{line}: {code:?} {stderr}");
     }
 }
 
@@ -55,7 +60,7 @@ fn a_reason_that_the_agent_would_reject_is_refused_before_the_question() {
         "replica restart db",
         "confirm b --checked unplugged",
     ] {
-        let (code, errors) = refused(&format!("{command} --reason {}", "x".repeat(501)));
-        assert!(code == Some(1) && errors.contains("the reason must be one line"), "{command}: {errors}");
+        let (code, stderr) = run_without_login(&format!("{command} --reason {}", "x".repeat(501)));
+        assert!(code == Some(1) && stderr.contains("the reason must be one line"), "{command}: {stderr}");
     }
 }

@@ -1,104 +1,115 @@
-//! Backups by the real restic, and by programs of the administrator.
+//! Tests of making and testing backups, with the real restic and with an administrator's own backup programs.
+//!
+//! `backup prove` runs a restore test: it restores a backup into a sandbox, and runs a check program there.
 
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::{Value, json};
 
-use crate::backup_host::{Host, backup};
+use crate::backup_host::{Host, backup_table};
 
 #[test]
 #[ignore = "needs root and restic"]
 fn a_backup_is_made_on_the_host_that_runs_the_workload() {
-    let of_db = "workload = \"db\"";
+    let for_workload_db = "workload = \"db\"";
     let host = Host::start(
         &[
-            backup("shop", of_db, "DIR/shop", "paths = [\"/run/shop\"], "),
-            backup("hosts", "cluster = true", "DIR/shop", ""),
-            backup("gone", of_db, "DIR/shop", "paths = [\"/run/shop\", \"/run/gone\"], "),
-            backup("beside", of_db, "/run/repository", "paths = [\"/run/shop\"], "),
+            backup_table("shop", for_workload_db, "DIR/shop", "paths = [\"/run/shop\"], "),
+            backup_table("hosts", "cluster = true", "DIR/shop", ""),
+            backup_table("gone", for_workload_db, "DIR/shop", "paths = [\"/run/shop\", \"/run/gone\"], "),
+            backup_table("beside", for_workload_db, "/run/repository", "paths = [\"/run/shop\"], "),
         ]
         .concat(),
     );
-    let said = host.refused("backup run shop --routine");
-    assert!(said.contains("run `palisade backup run shop --init`"), "{said}");
-    let said = host.palisade("backup run shop --init");
-    assert!(said.contains("saved 0.0 KiB in snapshot "), "{said}");
-    let said = host.refused("backup run gone");
-    assert!(said.contains("nothing was saved: /run/gone is missing"), "{said}");
-    let said = host.refused("backup run beside");
-    assert!(said.contains("the repository /run/repository is on the same disk as /run/shop"), "{said}");
+    let output = host.palisade_fails("backup run shop --routine");
+    assert!(output.contains("run `palisade backup run shop --init`"), "{output}");
+    let output = host.palisade("backup run shop --init");
+    assert!(output.contains("saved 0.0 KiB in snapshot "), "{output}");
+    let output = host.palisade_fails("backup run gone");
+    assert!(output.contains("nothing was saved: /run/gone is missing"), "{output}");
+    let output = host.palisade_fails("backup run beside");
+    assert!(output.contains("the repository /run/repository is on the same disk as /run/shop"), "{output}");
 
     let mut jobs = host.command(env!("CARGO_BIN_EXE_palisade-jobs"), "").spawn().unwrap();
-    // A backup that was never made is due, and each host saves itself under a name of its own.
-    host.waits("hosts", |row| row["succeeded_ms"].is_u64());
-    host.runs_workload("b");
-    host.waits("shop", |row| row["not_here"] == "workload db runs on host b");
-    let said = host.refused("backup run shop --routine");
-    assert!(said.contains("workload db runs on host b"), "{said}");
+    // A backup that has never run is due at once. The backup `hosts` belongs to no workload, so every host
+    // runs it.
+    host.wait_for_backup("hosts", |row| row["succeeded_ms"].is_u64());
+    host.set_workload_host("b");
+    host.wait_for_backup("shop", |row| row["not_here"] == "workload db runs on host b");
+    let output = host.palisade_fails("backup run shop --routine");
+    assert!(output.contains("workload db runs on host b"), "{output}");
     jobs.kill().unwrap();
     jobs.wait().unwrap();
 }
 
 #[test]
 #[ignore = "needs root and restic"]
-fn a_damaged_record_of_a_live_restore_holds_back_only_its_own_backup() {
-    let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
+fn damaged_live_restore_record_blocks_only_its_own_backup() {
+    let host =
+        Host::start(&backup_table("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
     let records = "/var/lib/palisade/live-restores";
     host.shell(&format!("mkdir -p {records} && echo damaged >{records}/other.json"));
-    let said = host.palisade("backup run shop --init");
-    assert!(said.contains(" in snapshot "), "{said}");
+    let output = host.palisade("backup run shop --init");
+    assert!(output.contains(" in snapshot "), "{output}");
 
     host.shell(&format!("mv {records}/other.json {records}/shop.json"));
-    let said = host.refused("backup run shop");
-    assert!(said.contains(&format!("cannot be read: {records}/shop.json")), "{said}");
+    let output = host.palisade_fails("backup run shop");
+    assert!(output.contains(&format!("cannot be read: {records}/shop.json")), "{output}");
 }
 
 #[test]
 #[ignore = "needs root and restic"]
-fn each_trouble_with_a_repository_is_named_and_the_next_run_goes_on() {
-    let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
+fn wrong_password_and_locked_repository_are_reported() {
+    let host =
+        Host::start(&backup_table("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
     host.create_repository("shop");
     host.palisade("backup run shop --routine");
     host.palisade("backup run shop --routine");
     let write = |path: &str, text: &str| std::fs::write(host.path(path), text).unwrap();
     write("/etc/palisade/b.pass", "other");
     assert!(
-        host.refused("backup run shop --routine").contains("Check the password in file /etc/palisade/b.pass")
+        host.palisade_fails("backup run shop --routine")
+            .contains("Check the password in file /etc/palisade/b.pass")
     );
-    host.waits("shop", |row| row["cause"] == "password");
-    // As an editor of Windows saves it.
+    host.wait_for_backup("shop", |row| row["cause"] == "password");
+    // The correct password, with the byte order mark and the line ending of a Windows editor.
     write("/etc/palisade/b.pass", "\u{feff}secret\r\n");
 
-    // A backup that never ends holds a lock. Its host is called b, as a dead host of this cluster is.
-    host.agent.says("dead", json!(["b"]));
+    // Hold a lock with a backup that never ends. The lock must be respected although its host has the same
+    // name as a dead host of this cluster.
+    host.agent.set_status_field("dead", json!(["b"]));
     let repository = host.dir.path().join("shop");
     let script = format!(
         "hostname b && exec restic --no-cache --password-file /etc/palisade/b.pass --repo {} backup --stdin",
         repository.display()
     );
-    let mut other = host.command("unshare", "--uts sh -c");
-    let mut other = other.arg(script).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
-    host.waits("shop", |_| palisade_testing::read_dir(repository.join("locks")).unwrap().count() > 0);
-    let said = host.palisade("backup run shop --routine");
-    assert!(said.contains("old backups were not deleted: the repository is locked by process"), "{said}");
-    host.waits("shop", |row| row["cause"] == "locked");
-    other.kill().unwrap();
-    other.wait().unwrap();
-    // As restic does after 30 min.
+    let mut lock_holder = host.command("unshare", "--uts sh -c");
+    let mut lock_holder =
+        lock_holder.arg(script).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    host.wait_for_backup("shop", |_| {
+        palisade_testing::read_dir(repository.join("locks")).unwrap().count() > 0
+    });
+    let output = host.palisade("backup run shop --routine");
+    assert!(output.contains("old backups were not deleted: the repository is locked by process"), "{output}");
+    host.wait_for_backup("shop", |row| row["cause"] == "locked");
+    lock_holder.kill().unwrap();
+    lock_holder.wait().unwrap();
+    // Remove the stale lock, which restic would treat as expired after 30 min.
     for lock in palisade_testing::read_dir(repository.join("locks")).unwrap() {
         palisade_testing::remove_file(lock.unwrap().path()).unwrap();
     }
-    let said = host.palisade("backup run shop --routine");
-    assert!(!said.contains("warning"), "{said}");
+    let output = host.palisade("backup run shop --routine");
+    assert!(!output.contains("warning"), "{output}");
     let kept: Vec<Value> = serde_json::from_str(&host.palisade("backup list shop --json")).unwrap();
     assert_eq!(kept.len(), 2);
 }
 
-/// The example of the manual.
+/// Uses the manual's example script. Also checks that a killed restore test leaves no process and no files
+/// behind.
 #[test]
 #[ignore = "needs root and restic"]
-fn own_programs_save_and_restore_and_nothing_outlasts_a_killed_proof() {
+fn custom_programs_support_backups_and_sandboxed_restore_tests() {
     let example = include_str!("../../../manual/examples/tar-backup");
     let programs = ["save", "list", "restore", "delete", "verify"]
         .map(|verb| format!("{verb} = [\"/bin/sh\", \"/run/tar\", \"{verb}\"]"));
@@ -111,7 +122,7 @@ fn own_programs_save_and_restore_and_nothing_outlasts_a_killed_proof() {
     let write = |path: &str, text: &str| std::fs::write(host.path(path), text).unwrap();
     write("/run/tar", "exit 0");
     assert!(
-        host.refused("backup run shop --routine")
+        host.palisade_fails("backup run shop --routine")
             .contains("has ended without an error, but `/bin/sh /run/tar list` shows no new backup")
     );
     write("/run/tar", &example.replace("srv/shop", "run/shop"));
@@ -140,9 +151,9 @@ fn own_programs_save_and_restore_and_nothing_outlasts_a_killed_proof() {
     assert!(host.palisade("backup list shop").contains("AGE OF THE DATA"));
     host.palisade("backup verify shop");
 
-    // The words of an administrator's program never decide the cause.
+    // The output of an administrator's program must not be used to classify the failure.
     write("/run/check", "echo 'table session_timeout is empty: no space left on device' >&2; exit 1");
-    assert!(host.refused("backup prove shop").contains("session_timeout"));
+    assert!(host.palisade_fails("backup prove shop").contains("session_timeout"));
     let record = std::fs::read(host.path("/var/lib/palisade/jobs/prove-shop.json")).unwrap();
     assert_eq!(serde_json::from_slice::<Value>(&record).unwrap()["ended"]["cause"], "other");
 
@@ -153,57 +164,65 @@ fn own_programs_save_and_restore_and_nothing_outlasts_a_killed_proof() {
         "touch ready; while grep -q /run/old /proc/mounts || ! grep -q '/run/new tmpfs ro' /proc/mounts; do sleep 0.05; done\n\
          setsid flock lock sh -c 'touch begun; sleep 1000' & wait",
     );
-    let mut proof = host.command(env!("CARGO_BIN_EXE_palisade-jobs"), "run prove-shop").spawn().unwrap();
-    host.waits("shop", |_| host.path("/run/scratch/.palisade-prove-shop/ready").exists());
+    let mut restore_test =
+        host.command(env!("CARGO_BIN_EXE_palisade-jobs"), "run prove-shop").spawn().unwrap();
+    host.wait_for_backup("shop", |_| host.path("/run/scratch/.palisade-prove-shop/ready").exists());
     host.shell("umount /run/old; mount -t tmpfs tmpfs /run/new");
-    host.waits("shop", |_| host.path("/run/scratch/.palisade-prove-shop/begun").exists());
+    host.wait_for_backup("shop", |_| host.path("/run/scratch/.palisade-prove-shop/begun").exists());
     let lock = std::fs::File::open(host.path("/run/scratch/.palisade-prove-shop/lock")).unwrap();
-    proof.kill().unwrap();
-    proof.wait().unwrap();
-    host.waits("shop", |row| {
+    restore_test.kill().unwrap();
+    restore_test.wait().unwrap();
+    host.wait_for_backup("shop", |row| {
         row["jobs"][0]["failure"].to_string().contains("the last run was interrupted")
             && lock.try_lock().is_ok()
     });
     let mut jobs = host.command(env!("CARGO_BIN_EXE_palisade-jobs"), "").spawn().unwrap();
-    host.waits("shop", |row| {
+    host.wait_for_backup("shop", |row| {
         !host.path("/run/scratch/.palisade-prove-shop").exists() && row["jobs"][1]["progress"].is_null()
     });
     jobs.kill().unwrap();
     jobs.wait().unwrap();
 
-    // Of the three earlier backups, the proven one stays, and the one that Palisade has not made.
+    // Retention keeps two of the three earlier backups: the one that passed its restore test, and the one
+    // that Palisade did not make.
     host.palisade("backup run shop --routine");
     host.shell("tar -cf DIR/2020-01-01T00:00:00Z.tar /run/shop");
     write("/run/shop/large", &"x".repeat(2 << 20));
     host.palisade("backup run shop --routine");
     assert_eq!(host.palisade("backup list shop --json").matches("\"id\"").count(), 3);
-    let said = host.refused("backup prove shop");
+    let output = host.palisade_fails("backup prove shop");
     assert!(
-        said.contains("no room: the restored copy needs at least 2.0 MiB, and may take 1.0 MiB"),
-        "{said}"
+        output.contains("no room: the restored copy needs at least 2.0 MiB, and may take 1.0 MiB"),
+        "{output}"
     );
     assert!(!host.path("/run/scratch/.palisade-prove-shop").exists());
 }
 
 #[test]
 #[ignore = "needs root and restic"]
-fn programs_run_around_a_backup_and_only_a_file_that_cannot_be_read_makes_it_incomplete() {
-    let around = "workload = \"db\"\nexclude = [\"*.tmp\"]\nbefore = [\"/bin/sh\", \"/run/before\"]\n\
+fn hooks_run_and_only_an_unreadable_file_makes_a_backup_incomplete() {
+    let hook_settings = "workload = \"db\"\nexclude = [\"*.tmp\"]\nbefore = [\"/bin/sh\", \"/run/before\"]\n\
                   after = [\"/bin/sh\", \"-c\", \"echo $PALISADE_RESULT >>/run/results\"]";
-    let host =
-        Host::start(&backup("shop", around, "DIR/shop", "paths = [\"/run/shop\", \"/run/shop/empty\"], "));
+    let host = Host::start(&backup_table(
+        "shop",
+        hook_settings,
+        "DIR/shop",
+        "paths = [\"/run/shop\", \"/run/shop/empty\"], ",
+    ));
     host.create_repository("shop");
     host.shell("echo 'echo no room >&2; exit 1' >/run/before; touch /run/shop/cache.tmp; cd /run/shop/empty; seq -f %g.a 2000 | xargs touch");
     assert!(
-        host.refused("backup run shop --routine")
+        host.palisade_fails("backup run shop --routine")
             .contains("nothing was saved, because `before` has failed: /bin/sh: no room")
     );
     host.shell("echo 'kill -KILL $PPID' >/run/before");
-    assert!(host.refused("backup run shop --routine").contains("the last run was interrupted"));
+    assert!(host.palisade_fails("backup run shop --routine").contains("the last run was interrupted"));
 
-    // The repository is there only after `before`. A service replaces its session files all the time.
+    // The repository appears only when the `before` hook runs. During the backup, a thread keeps renaming
+    // files, like a service that replaces its session files.
     host.shell("mv DIR/shop DIR/asleep; echo 'echo rows >/run/shop/dump; ! test -e DIR/asleep || mv DIR/asleep DIR/shop' >/run/before");
-    let (sessions, is_done) = (host.path("/run/shop/empty"), AtomicBool::new(false));
+    let sessions = host.path("/run/shop/empty");
+    let is_done = AtomicBool::new(false);
     let saved = std::thread::scope(|scope| {
         scope.spawn(|| {
             for number in (1..1_000_000).take_while(|_| !is_done.load(Ordering::Relaxed)) {
@@ -227,13 +246,13 @@ fn programs_run_around_a_backup_and_only_a_file_that_cannot_be_read_makes_it_inc
         "touch /run/shop/broken; mount --bind /proc/{}/mem /run/shop/broken",
         std::process::id()
     ));
-    let said = host.refused("backup run shop --routine");
-    assert!(said.contains("the backup is incomplete: ") && said.contains("/run/shop/broken"), "{said}");
-    let said = host.palisade("restore shop --as /run/copy --yes");
+    let output = host.palisade_fails("backup run shop --routine");
+    assert!(output.contains("the backup is incomplete: ") && output.contains("/run/shop/broken"), "{output}");
+    let output = host.palisade("restore shop --as /run/copy --yes");
     assert!(
-        said.contains("is passed over, because it is incomplete")
-            && said.contains("the copy of /run/shop is /run/copy/run/shop"),
-        "{said}"
+        output.contains("is passed over, because it is incomplete")
+            && output.contains("the copy of /run/shop is /run/copy/run/shop"),
+        "{output}"
     );
     assert_eq!(host.shell("ls /run/copy/run/shop"), "dump\nempty\norders\n");
 }

@@ -1,14 +1,19 @@
-//! A repository that is damaged, or that is all that is left, with the real restic.
+//! Tests with a damaged restic repository, and with a repository that is all that remains of a cluster.
+//!
+//! A backup is *proven* if it has passed a restore test (`backup prove`). It has *shrunk* if it holds much
+//! less data than the one before. Both marks are stored in the repository, so that a new machine can read
+//! them.
 
 use std::fs;
 use std::path::Path;
 
 use serde_json::Value;
 
-use crate::backup_host::{Host, backup};
+use crate::backup_host::{Host, backup_table};
 
-/// `repository`: the folder of another host, of which this one has nothing else.
-fn host(repository: Option<&Path>, check: &str) -> Host {
+/// Starts a host whose restore test runs the shell command `check`. With `repository`, the host uses the
+/// repository in another host's directory, as a rebuilt machine would.
+fn start_host(repository: Option<&Path>, check: &str) -> Host {
     let host = Host::start(&format!(
         "[[backup]]\nname = 'shop'\nworkload = 'db'\nbandwidth = '1GiB'\nprocesses = 2\nprove = {{ folder = '/run/scratch', check = ['/bin/sh', '-c', '{check}'] }}\n\
          restic = {{ repository = '{}/first', paths = ['/run/shop'], password = {{ file = '/etc/palisade/b.pass' }} }}\n",
@@ -19,56 +24,68 @@ fn host(repository: Option<&Path>, check: &str) -> Host {
     host
 }
 
-fn proven_host() -> Host {
-    let host = host(None, "test ! -e /etc/palisade/fails");
+fn host_with_proven_backup() -> Host {
+    let host = start_host(None, "test ! -e /etc/palisade/fails");
     host.palisade("backup run shop");
     host.palisade("backup prove shop");
     host
 }
 
 /// The standard output of a command, if it succeeds.
-fn tried(host: &Host, arguments: &str) -> Option<Vec<u8>> {
+fn try_palisade(host: &Host, arguments: &str) -> Option<Vec<u8>> {
     let output = host.command(env!("CARGO_BIN_EXE_palisade"), arguments).output().unwrap();
-    output.status.success().then_some(output.stdout)
+    if output.status.success() { Some(output.stdout) } else { None }
 }
 
-fn proven(host: &Host) -> Vec<String> {
-    let all: Vec<Value> = tried(host, "backup list shop --json")
-        .map_or_else(Vec::new, |all| serde_json::from_slice(&all).unwrap());
-    all.iter().filter(|one| one["proven"] == true).map(|one| one["id"].as_str().unwrap().to_owned()).collect()
+fn proven_backup_ids(host: &Host) -> Vec<String> {
+    let backups: Vec<Value> = try_palisade(host, "backup list shop --json")
+        .map_or_else(Vec::new, |backups| serde_json::from_slice(&backups).unwrap());
+    backups
+        .iter()
+        .filter(|backup| backup["proven"] == true)
+        .map(|backup| backup["id"].as_str().unwrap().to_owned())
+        .collect()
 }
 
-/// Changes one byte of the first file that this command lists in the repository.
-fn spoil(host: &Host, list: &str, seed: usize) {
+/// Flips one bit in the first file that `list_command` prints when run in the repository.
+fn corrupt_first_file(host: &Host, list_command: &str, seed: usize) {
     let path = host
         .dir
         .path()
         .join("first")
-        .join(host.shell(&format!("cd DIR/first; {list}")).lines().next().unwrap());
+        .join(host.shell(&format!("cd DIR/first; {list_command}")).lines().next().unwrap());
     let mut bytes = fs::read(&path).unwrap();
-    let at = seed.wrapping_mul(2_654_435_761) % bytes.len();
-    bytes[at] ^= 1;
+    let index = seed.wrapping_mul(2_654_435_761) % bytes.len();
+    bytes[index] ^= 1;
     fs::write(path, bytes).unwrap();
 }
 
 #[test]
 #[ignore = "needs root and restic"]
-fn after_any_damage_a_new_machine_can_restore_what_is_called_proven() {
+fn backup_listed_as_proven_is_restorable_after_any_damage() {
     let seed: usize = std::env::var("PALISADE_SEED").map_or(1, |seed| seed.parse().unwrap());
-    // The largest file of `data` has the content, and the smallest one the directories.
-    let kinds =
+    // The largest file in `data` holds the file contents, and the smallest holds the directory trees.
+    let list_commands =
         ["ls config", "ls keys/*", "ls snapshots/*", "ls index/*", "ls -S data/*/*", "ls -Sr data/*/*"];
     std::thread::scope(|threads| {
-        for (kind, reading) in kinds.into_iter().flat_map(|kind| [(kind, "prove"), (kind, "verify")]) {
+        for (list_command, check_command) in list_commands
+            .into_iter()
+            .flat_map(|list_command| [(list_command, "prove"), (list_command, "verify")])
+        {
             threads.spawn(move || {
-                let old = proven_host();
-                assert_eq!(proven(&old).len(), 1);
-                spoil(&old, kind, seed);
-                tried(&old, &format!("backup {reading} shop"));
-                let new = host(Some(old.dir.path()), "true");
-                for (number, id) in [proven(&old), proven(&new)].concat().iter().enumerate() {
+                let old_host = host_with_proven_backup();
+                assert_eq!(proven_backup_ids(&old_host).len(), 1);
+                corrupt_first_file(&old_host, list_command, seed);
+                try_palisade(&old_host, &format!("backup {check_command} shop"));
+                let new_host = start_host(Some(old_host.dir.path()), "true");
+                for (number, id) in
+                    [proven_backup_ids(&old_host), proven_backup_ids(&new_host)].concat().iter().enumerate()
+                {
                     let restore = format!("restore shop --snapshot {id} --as /run/{number} --yes");
-                    assert!(tried(&new, &restore).is_some(), "{kind}, {reading}, seed {seed}");
+                    assert!(
+                        try_palisade(&new_host, &restore).is_some(),
+                        "{list_command}, {check_command}, seed {seed}"
+                    );
                 }
             });
         }
@@ -77,36 +94,40 @@ fn after_any_damage_a_new_machine_can_restore_what_is_called_proven() {
 
 #[test]
 #[ignore = "needs root and restic"]
-fn the_repository_alone_says_what_is_proven_and_what_has_shrunk() {
-    let old = proven_host();
-    old.shell("touch /etc/palisade/fails");
-    old.refused("backup prove shop");
-    let new = host(Some(old.dir.path()), "true");
-    assert_eq!([proven(&old).len(), proven(&new).len()], [0, 0], "the newest proof counts");
-    old.shell("rm /etc/palisade/fails /run/shop/orders");
-    old.palisade("backup prove shop");
-    old.palisade("backup run shop");
-    let said = new.palisade("restore shop --as /run/copy --yes");
-    assert!(
-        said.contains("This backup has passed a restore test")
-            && said.contains("because it has much less data"),
-        "{said}"
+fn new_machine_reads_proven_and_shrunk_marks_from_the_repository() {
+    let old_host = host_with_proven_backup();
+    old_host.shell("touch /etc/palisade/fails");
+    old_host.palisade_fails("backup prove shop");
+    let new_host = start_host(Some(old_host.dir.path()), "true");
+    assert_eq!(
+        [proven_backup_ids(&old_host).len(), proven_backup_ids(&new_host).len()],
+        [0, 0],
+        "the newest proof counts"
     );
-    new.shell("test -s /run/copy/run/shop/orders");
+    old_host.shell("rm /etc/palisade/fails /run/shop/orders");
+    old_host.palisade("backup prove shop");
+    old_host.palisade("backup run shop");
+    let output = new_host.palisade("restore shop --as /run/copy --yes");
+    assert!(
+        output.contains("This backup has passed a restore test")
+            && output.contains("because it has much less data"),
+        "{output}"
+    );
+    new_host.shell("test -s /run/copy/run/shop/orders");
 }
 
 #[test]
 #[ignore = "needs root and restic"]
-fn damage_is_named_with_its_repair_until_a_check_has_passed() {
-    let host = proven_host();
+fn damage_is_reported_until_a_verification_passes() {
+    let host = host_with_proven_backup();
     host.shell("mv DIR/first/index DIR/lost; mkdir DIR/first/index");
-    let said = host.refused("restore shop --as /run/none --yes");
-    assert!(said.contains("rebuild-index") && !said.contains(".go:"), "{said}");
+    let output = host.palisade_fails("restore shop --as /run/none --yes");
+    assert!(output.contains("rebuild-index") && !output.contains(".go:"), "{output}");
     host.shell("mv DIR/lost/* DIR/first/index");
     host.palisade("backup verify shop");
 
-    spoil(&host, "ls -S data/*/*", 1);
-    host.refused("backup verify shop");
+    corrupt_first_file(&host, "ls -S data/*/*", 1);
+    host.palisade_fails("backup verify shop");
     let run = |arguments: &str| host.shell(&format!("{} {arguments} 2>&1", env!("CARGO_BIN_EXE_palisade")));
     assert!(run("backup run shop").contains("may not be restorable"));
     assert!(
@@ -122,31 +143,31 @@ fn damage_is_named_with_its_repair_until_a_check_has_passed() {
 
 #[test]
 #[ignore = "needs root and restic"]
-fn no_host_prunes_during_a_proof() {
-    let host = host(None, "until test -e /etc/palisade/enough; do sleep 0.1; done");
+fn restore_test_locks_the_repository_against_pruning() {
+    let host = start_host(None, "until test -e /etc/palisade/enough; do sleep 0.1; done");
     host.palisade("backup run shop");
     std::thread::scope(|threads| {
         let mut prove = host.command(env!("CARGO_BIN_EXE_palisade"), "backup prove shop");
         threads.spawn(move || assert!(prove.status().unwrap().success()));
-        let said = host.shell(
+        let output = host.shell(
             "timeout 100 sh -c 'until test -e /run/scratch/.*shop/run/shop/note && ls DIR/first/locks | grep -qv tmp; do sleep 0.1; done' || true
              restic -r DIR/first prune 2>&1 || true; touch /etc/palisade/enough",
         );
-        assert!(said.contains("already locked"), "{said}");
+        assert!(output.contains("already locked"), "{output}");
     });
     assert_eq!(host.shell("ls DIR/first/locks"), "");
 }
 
 #[test]
 #[ignore = "needs root and restic"]
-fn a_proof_ends_with_other_content_and_with_damage_that_another_backup_finds() {
-    let backup = |name: &str| {
+fn changed_content_or_repository_damage_revokes_the_proven_mark() {
+    let table_for = |name: &str| {
         format!(
             "[[backup]]\nname = '{name}'\nworkload = 'db'\nprove = {{ folder = '/run/scratch' }}\n\
              restic = {{ repository = 'DIR/first', paths = ['/run/shop'], password = {{ file = '/etc/palisade/b.pass' }} }}\n"
         )
     };
-    let host = Host::start(&(backup("shop") + &backup("other")));
+    let host = Host::start(&(table_for("shop") + &table_for("other")));
     host.create_repository("first");
     host.shell("head -c 1M /dev/urandom >/run/shop/orders");
     for command in ["run other", "run shop", "prove shop"] {
@@ -156,17 +177,17 @@ fn a_proof_ends_with_other_content_and_with_damage_that_another_backup_finds() {
     let tag = host.shell("restic -r DIR/first snapshots --json | grep -o 'palisade-tree=[0-9a-f]*'");
     for (from, to, expected) in [(tag.trim(), "palisade-tree=0", 0), ("palisade-tree=0", tag.trim(), 1)] {
         host.shell(&format!("restic -r DIR/first tag --host shop --remove {from} --add {to}"));
-        assert_eq!(proven(&host).len(), expected);
+        assert_eq!(proven_backup_ids(&host).len(), expected);
     }
-    spoil(&host, "ls -S data/*/*", 1);
-    host.refused("backup verify other");
-    assert_eq!(proven(&host).len(), 0);
+    corrupt_first_file(&host, "ls -S data/*/*", 1);
+    host.palisade_fails("backup verify other");
+    assert_eq!(proven_backup_ids(&host).len(), 0);
 }
 
 #[test]
 #[ignore = "needs root and restic"]
-fn a_damaged_cache_is_repaired_and_costs_no_proof() {
-    let host = proven_host();
+fn damaged_cache_is_repaired_and_backup_stays_proven() {
+    let host = host_with_proven_backup();
     let restore = || {
         // For one path, restic's commands run one after the other, so the first one meets the damage.
         let words = "restore shop --only /run/shop --as /run/copy --yes";
@@ -180,18 +201,18 @@ fn a_damaged_cache_is_repaired_and_costs_no_proof() {
     // From version 0.17 on, restic fetches a damaged file of its cache again by itself.
     let minor: u32 = host.shell("restic version").split('.').nth(1).unwrap().parse().unwrap();
     for (succeeds, words) in attempts.into_iter().skip(usize::from(minor >= 17)) {
-        let (has_succeeded, said) = restore();
-        assert!(has_succeeded == succeeds && said.contains(words), "{said}");
+        let (has_succeeded, output) = restore();
+        assert!(has_succeeded == succeeds && output.contains(words), "{output}");
     }
 }
 
 #[test]
 #[ignore = "needs root and restic"]
-fn damage_stays_with_its_disk_while_disks_take_turns() {
-    let host = proven_host();
+fn damage_is_tracked_separately_for_rotating_disks() {
+    let host = host_with_proven_backup();
     let run = || host.shell(&format!("{} backup run shop 2>&1", env!("CARGO_BIN_EXE_palisade")));
-    spoil(&host, "ls -S data/*/*", 1);
-    host.refused("backup verify shop");
+    corrupt_first_file(&host, "ls -S data/*/*", 1);
+    host.palisade_fails("backup verify shop");
     host.shell("mv DIR/first DIR/damaged; restic -r DIR/first init");
     host.palisade("backup adopt shop --yes");
     assert!(!run().contains("may not be restorable"));
@@ -202,8 +223,8 @@ fn damage_stays_with_its_disk_while_disks_take_turns() {
 
 #[test]
 #[ignore = "needs root and restic"]
-fn a_partial_backup_is_incomplete_also_if_its_repository_is_lost_in_that_run() {
-    let host = proven_host();
+fn partial_backup_is_incomplete_even_if_the_repository_vanishes() {
+    let host = host_with_proven_backup();
     // Each read of this file fails. The repository vanishes as soon as restic has saved the others.
     host.shell(&format!(
         r#"touch /run/shop/broken; mount --bind /proc/{}/mem /run/shop/broken
@@ -212,18 +233,18 @@ fn a_partial_backup_is_incomplete_also_if_its_repository_is_lost_in_that_run() {
         chmod +x DIR/loses; mount --bind DIR/loses $restic"#,
         std::process::id()
     ));
-    assert!(host.refused("backup run shop").contains("the backup is incomplete"));
+    assert!(host.palisade_fails("backup run shop").contains("the backup is incomplete"));
     host.shell("mv DIR/away DIR/first; umount /run/shop/broken");
-    let said = host.palisade("restore shop --as /run/copy --yes");
-    assert!(said.contains("is passed over, because it is incomplete"), "{said}");
+    let output = host.palisade("restore shop --as /run/copy --yes");
+    assert!(output.contains("is passed over, because it is incomplete"), "{output}");
     host.palisade("backup run shop");
     assert_eq!(host.shell("restic -r DIR/first snapshots | grep -c incomplete"), "1\n");
 }
 
 #[test]
 #[ignore = "needs root and restic"]
-fn a_partial_backup_is_incomplete_also_if_its_job_is_killed_before_the_mark() {
-    let host = proven_host();
+fn partial_backup_is_incomplete_even_if_the_job_is_killed() {
+    let host = host_with_proven_backup();
     host.shell(&format!(
         r#"touch /run/shop/broken; mount --bind /proc/{}/mem /run/shop/broken
         restic=$(command -v restic); cp $restic DIR/restic
@@ -235,21 +256,22 @@ fn a_partial_backup_is_incomplete_also_if_its_job_is_killed_before_the_mark() {
     ));
     let marked = || host.shell("restic -r DIR/first snapshots | grep -c incomplete || true");
     assert_eq!(marked(), "0\n");
-    let said = host.palisade("restore shop --as /run/copy --yes");
-    assert!(said.contains("is passed over, because it is incomplete"), "{said}");
+    let output = host.palisade("restore shop --as /run/copy --yes");
+    assert!(output.contains("is passed over, because it is incomplete"), "{output}");
     host.palisade("backup run shop");
     assert_eq!(marked(), "1\n");
 }
 
 #[test]
 #[ignore = "needs root and restic"]
-fn a_mark_that_a_lock_has_kept_out_reaches_the_repository_later() {
-    let host = proven_host();
-    let (palisade, me) = (env!("CARGO_BIN_EXE_palisade"), std::process::id());
+fn incomplete_tag_blocked_by_a_lock_is_added_later() {
+    let host = host_with_proven_backup();
+    let palisade = env!("CARGO_BIN_EXE_palisade");
+    let test_pid = std::process::id();
     let tags = || host.shell("restic -r DIR/first snapshots --no-lock");
     // Each read of this file fails. Another program reads the repository meanwhile.
     host.shell(&format!(
-        "touch /run/shop/broken; mount --bind /proc/{me}/mem /run/shop/broken; mkfifo /run/input
+        "touch /run/shop/broken; mount --bind /proc/{test_pid}/mem /run/shop/broken; mkfifo /run/input
          restic -r DIR/first backup --stdin </run/input >/dev/null &
          exec 8>/run/input; timeout 100 sh -c 'until ls DIR/first/locks | grep -qv tmp; do sleep 0.1; done'
          ! {palisade} backup run shop 8>&-; echo data >&8; exec 8>&-; wait"
@@ -261,25 +283,31 @@ fn a_mark_that_a_lock_has_kept_out_reaches_the_repository_later() {
 
 #[test]
 #[ignore = "needs root and restic"]
-fn a_directory_that_is_empty_on_a_rebuilt_cluster_has_shrunk() {
-    let of = |repository: &str| {
-        Host::start(&backup("shop", "workload = 'db'", repository, "paths = ['/run/shop', '/run/data'], "))
+fn empty_directory_on_a_rebuilt_cluster_counts_as_shrunk() {
+    let host_with_repository = |repository: &str| {
+        Host::start(&backup_table(
+            "shop",
+            "workload = 'db'",
+            repository,
+            "paths = ['/run/shop', '/run/data'], ",
+        ))
     };
-    let old = of("DIR/first");
-    old.create_repository("first");
-    old.shell("mkdir /run/data; echo 1 >/run/data/orders");
-    old.palisade("backup run shop");
-    let new = of(&format!("{}/first", old.dir.path().display()));
-    new.shell("mkdir /run/data");
-    assert!(new.palisade("backup run shop").contains("/run/data has lost its content"));
-    new.palisade("restore shop --as /run/copy --yes");
-    new.shell("test -s /run/copy/run/data/orders");
+    let old_host = host_with_repository("DIR/first");
+    old_host.create_repository("first");
+    old_host.shell("mkdir /run/data; echo 1 >/run/data/orders");
+    old_host.palisade("backup run shop");
+    let new_host = host_with_repository(&format!("{}/first", old_host.dir.path().display()));
+    new_host.shell("mkdir /run/data");
+    assert!(new_host.palisade("backup run shop").contains("/run/data has lost its content"));
+    new_host.palisade("restore shop --as /run/copy --yes");
+    new_host.shell("test -s /run/copy/run/data/orders");
 }
 
 #[test]
 #[ignore = "needs root and restic"]
-fn a_lowered_keep_makes_room_in_a_full_repository() {
-    let host = Host::start(&backup("shop", "workload = 'db'", "DIR/disk/first", "paths = ['/run/shop'], "));
+fn reduced_retention_frees_space_in_a_full_repository() {
+    let host =
+        Host::start(&backup_table("shop", "workload = 'db'", "DIR/disk/first", "paths = ['/run/shop'], "));
     host.shell("mkdir DIR/disk; mount -t tmpfs -o size=5M tmpfs DIR/disk");
     host.create_repository("disk/first");
     for is_saved in [true, true, false] {
@@ -288,7 +316,7 @@ fn a_lowered_keep_makes_room_in_a_full_repository() {
             "sed -i 's/last = 2/last = {}/' /etc/palisade/cluster.toml",
             1 + u8::from(is_saved)
         ));
-        assert_eq!(tried(&host, "backup run shop --routine").is_some(), is_saved);
+        assert_eq!(try_palisade(&host, "backup run shop --routine").is_some(), is_saved);
     }
     host.palisade("backup run shop");
 }
@@ -296,8 +324,8 @@ fn a_lowered_keep_makes_room_in_a_full_repository() {
 #[test]
 #[ignore = "needs root and restic"]
 fn the_journal_of_a_running_agent_is_not_replaced() {
-    let host = Host::start(&backup("hosts", "cluster = true", "DIR/first", ""));
+    let host = Host::start(&backup_table("hosts", "cluster = true", "DIR/first", ""));
     host.create_repository("first");
     host.palisade("backup run hosts");
-    assert!(host.refused("restore hosts --replace --yes").contains("the agent is writing to"));
+    assert!(host.palisade_fails("restore hosts --replace --yes").contains("the agent is writing to"));
 }

@@ -1,4 +1,8 @@
-//! A host with a mount namespace of its own, for backups and restores. The agent is a fake.
+//! A simulated host for tests of backups and restores.
+//!
+//! The host is a mount namespace with its own `/run`, `/etc/palisade` and `/var/lib/palisade`, and with a
+//! fake agent. Its live data is in `/run/shop`. In configurations and scripts, the word `DIR` is replaced by
+//! a temporary directory outside the namespace, which holds the repositories.
 
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
@@ -8,57 +12,62 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::Agent;
+use crate::common::FakeAgent;
 
 /// The longest wait for an expected change, on a busy machine too.
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A host whose data is in memory, and whose repositories are on the disk of this machine.
 pub(crate) struct Host {
     pub(crate) dir: TempDir,
-    /// Its mount namespace lasts as long as this process.
-    first: Child,
-    pub(crate) agent: Agent,
+    /// A sleeping process that keeps the mount namespace alive.
+    namespace_holder: Child,
+    pub(crate) agent: FakeAgent,
 }
 
 impl Host {
+    /// Starts host `a` of a two-host cluster, running the workload `db`. `backups` is appended to its
+    /// configuration.
     pub(crate) fn start(backups: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let at = dir.path().display();
+        let dir_path = dir.path().display();
         let settings = format!(
             "[cluster]\nname = \"t\"\nkeys = [ {{ id = 1, file = \"/etc/palisade/cluster.key\" }} ]\n\
              [[host]]\nid = 0\nname = \"a\"\nmachine = \"00000001-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:1\"]\n\
              [[host]]\nid = 1\nname = \"b\"\nmachine = \"00000002-0000-0000-0000-000000000001\"\nlinks = [\"127.0.0.1:2\"]\n\
              [[workload]]\nid = 1\nname = \"db\"\nhosts = [\"a\", \"b\"]\nsystemd = {{ unit = \"db.service\" }}\n{}",
-            backups.replace("DIR", &at.to_string())
+            backups.replace("DIR", &dir_path.to_string())
         );
         let script = format!(
             "mount -t tmpfs tmpfs /run && mkdir -p /run/palisade /run/etc /run/var/journal /run/shop/empty /var/lib/palisade /etc/palisade && \
-             mount --bind {at} /run/palisade && mount --bind /run/etc /etc/palisade && mount --bind /run/var /var/lib/palisade && \
+             mount --bind {dir_path} /run/palisade && mount --bind /run/etc /etc/palisade && mount --bind /run/var /var/lib/palisade && \
              echo secret >/etc/palisade/b.pass && echo key >/etc/palisade/cluster.key && chmod 600 /etc/palisade/* && \
              echo first >/run/shop/orders && echo ready && exec sleep 1000"
         );
-        let mut first = Command::new("unshare");
-        let mut first = first.args(["-m", "sh", "-c", &script]).stdout(Stdio::piped()).spawn().unwrap();
+        let mut namespace_holder = Command::new("unshare");
+        let mut namespace_holder =
+            namespace_holder.args(["-m", "sh", "-c", &script]).stdout(Stdio::piped()).spawn().unwrap();
         let mut ready = String::new();
-        BufReader::new(first.stdout.take().unwrap()).read_line(&mut ready).unwrap();
+        BufReader::new(namespace_holder.stdout.take().unwrap()).read_line(&mut ready).unwrap();
         assert_eq!(ready, "ready\n");
-        let agent = Agent::start(&dir.path().join("agent.sock"));
-        let host = Self { dir, first, agent };
-        host.runs_workload("a");
+        let agent = FakeAgent::start(&dir.path().join("agent.sock"));
+        let host = Self { dir, namespace_holder, agent };
+        host.set_workload_host("a");
         std::fs::write(host.path("/etc/palisade/cluster.toml"), settings).unwrap();
         host
     }
 
-    pub(crate) fn runs_workload(&self, on: &str) {
-        let here = if on == "a" { "running" } else { "stopped" };
-        self.agent.says(
+    /// Makes the fake agent report that the workload `db` runs on `host`.
+    pub(crate) fn set_workload_host(&self, host: &str) {
+        let local_state = if host == "a" { "running" } else { "stopped" };
+        self.agent.set_status_field(
             "workloads",
-            json!([{ "name": "db", "id": 1, "desired": "running", "on": [on], "here": here }]),
+            json!([{ "name": "db", "id": 1, "desired": "running", "on": [host], "here": local_state }]),
         );
     }
 
-    /// Makes an empty repository of restic below `DIR`, which opens faster than one that restic has made.
+    /// Creates an empty restic repository at `DIR/name`. It is copied from a sample that opens much faster
+    /// than a repository from `restic init`.
     pub(crate) fn create_repository(&self, name: &str) {
         let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/backups/quick-restic");
         self.shell(&format!(
@@ -66,7 +75,8 @@ impl Host {
         ));
     }
 
-    /// The output of a script that must succeed. Its restic has the password.
+    /// Runs a script on the host, asserts that it succeeds, and returns its output. The restic password is
+    /// set in its environment.
     #[track_caller]
     pub(crate) fn shell(&self, script: &str) -> String {
         let script = script.replace("DIR", &self.dir.path().to_string_lossy());
@@ -76,19 +86,21 @@ impl Host {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// A path of the host, as this process reaches it.
+    /// Translates a path inside the host's namespace into one that the test process can open.
     pub(crate) fn path(&self, path: &str) -> PathBuf {
-        format!("/proc/{}/root{path}", self.first.id()).into()
+        format!("/proc/{}/root{path}", self.namespace_holder.id()).into()
     }
 
     pub(crate) fn command(&self, program: &str, arguments: &str) -> Command {
         let mut command = Command::new("nsenter");
-        command.args(["-m", "-t", &self.first.id().to_string(), program]).args(arguments.split_whitespace());
+        command
+            .args(["-m", "-t", &self.namespace_holder.id().to_string(), program])
+            .args(arguments.split_whitespace());
         command.env("RESTIC_CACHE_DIR", self.dir.path().join("cache"));
         command
     }
 
-    /// The output of a command that must succeed.
+    /// Runs `palisade`, asserts that it succeeds, and returns its standard output.
     #[track_caller]
     pub(crate) fn palisade(&self, arguments: &str) -> String {
         let Output { status, stdout, stderr } =
@@ -97,39 +109,45 @@ impl Host {
         String::from_utf8(stdout).unwrap()
     }
 
-    /// The message of a command that must fail.
+    /// Runs `palisade`, asserts that it exits with status 1, and returns its standard error.
     #[track_caller]
-    pub(crate) fn refused(&self, arguments: &str) -> String {
+    pub(crate) fn palisade_fails(&self, arguments: &str) -> String {
         let output = self.command(env!("CARGO_BIN_EXE_palisade"), arguments).output().unwrap();
         assert_eq!(output.status.code(), Some(1), "{arguments}: {}", String::from_utf8_lossy(&output.stdout));
         String::from_utf8(output.stderr).unwrap()
     }
 
-    /// What `palisade backup list` says of a backup, once it is so.
+    /// Waits until the backup's row in `palisade backup list --json` satisfies `condition`.
     #[track_caller]
-    pub(crate) fn waits(&self, name: &str, there: impl Fn(&Value) -> bool) {
-        let end = Instant::now() + LIMIT;
+    pub(crate) fn wait_for_backup(&self, name: &str, condition: impl Fn(&Value) -> bool) {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let rows: Vec<Value> = serde_json::from_str(&self.palisade("backup list --json")).unwrap();
             let row = rows.iter().find(|row| row["name"] == name).unwrap();
-            if there(row) {
+            if condition(row) {
                 return;
             }
-            assert!(Instant::now() < end, "{row}");
+            assert!(Instant::now() < deadline, "{row}");
         }
     }
 }
 
 impl Drop for Host {
     fn drop(&mut self) {
-        drop(self.first.kill());
-        drop(self.first.wait());
+        drop(self.namespace_holder.kill());
+        drop(self.namespace_holder.wait());
     }
 }
 
-pub(crate) fn backup(name: &str, saves: &str, repository: &str, paths: &str) -> String {
+/// Formats a `[[backup]]` table for restic. `restic_settings` must be empty or end with a comma.
+pub(crate) fn backup_table(
+    name: &str,
+    extra_settings: &str,
+    repository: &str,
+    restic_settings: &str,
+) -> String {
     format!(
-        "[[backup]]\nname = \"{name}\"\n{saves}\nevery = \"1h\"\nkeep = {{ last = 2 }}\nverify = false\nprove = {{ every = \"never\" }}\n\
-         restic = {{ repository = \"{repository}\", {paths}password = {{ file = \"/etc/palisade/b.pass\" }} }}\n"
+        "[[backup]]\nname = \"{name}\"\n{extra_settings}\nevery = \"1h\"\nkeep = {{ last = 2 }}\nverify = false\nprove = {{ every = \"never\" }}\n\
+         restic = {{ repository = \"{repository}\", {restic_settings}password = {{ file = \"/etc/palisade/b.pass\" }} }}\n"
     )
 }

@@ -1,27 +1,29 @@
-//! Backups that something other than retention deletes or hides, and a restic that is killed, with the real restic.
+//! Tests with the real restic of backups that are deleted or hidden by something other than retention, and of
+//! a restic that is killed.
 
 use serde_json::Value;
 
-use crate::backup_host::{Host, backup};
+use crate::backup_host::{Host, backup_table};
 
 const PALISADE: &str = env!("CARGO_BIN_EXE_palisade");
 
-fn host(keep: &str, options: &str) -> Host {
-    let table = backup("shop", "workload = 'db'", "DIR/shop", &format!("paths = ['/run/shop'], {options}"));
+fn start_host(keep: &str, options: &str) -> Host {
+    let table =
+        backup_table("shop", "workload = 'db'", "DIR/shop", &format!("paths = ['/run/shop'], {options}"));
     let host = Host::start(&table.replace("last = 2", keep).replace("verify = false\n", ""));
     host.create_repository("shop");
     host
 }
 
-/// All that a command prints. It has to succeed.
-fn output(host: &Host, arguments: &str) -> String {
+/// Runs `palisade`, asserts that it succeeds, and returns its standard output and standard error.
+fn combined_output(host: &Host, arguments: &str) -> String {
     host.shell(&format!("{PALISADE} {arguments} 2>&1"))
 }
 
 /// The short ids of the listed backups, the oldest first.
-fn ids(host: &Host) -> Vec<String> {
-    let all: Vec<Value> = serde_json::from_str(&host.palisade("backup list shop --json")).unwrap();
-    all.iter().map(|one| one["id"].as_str().unwrap()[..8].to_owned()).collect()
+fn backup_ids(host: &Host) -> Vec<String> {
+    let backups: Vec<Value> = serde_json::from_str(&host.palisade("backup list shop --json")).unwrap();
+    backups.iter().map(|backup| backup["id"].as_str().unwrap()[..8].to_owned()).collect()
 }
 
 /// From now on, restic runs the shell script /run/before-VERB first, if that exists.
@@ -35,37 +37,40 @@ fn wrap_restic(host: &Host) {
 
 #[test]
 #[ignore = "needs root and restic"]
-fn vanished_backups_are_named_until_they_are_back_or_their_loss_is_accepted() {
-    let host = host("last = 2", "");
+fn vanished_backups_are_reported_until_restored_or_accepted() {
+    let host = start_host("last = 2", "");
     host.palisade("backup run shop --routine");
     host.palisade("backup pin shop --note audit");
     for _ in 0..3 {
         host.shell("restic -r DIR/shop tag --add $(date +%N)");
-        let said = output(&host, "backup run shop --routine");
-        assert!(!said.contains("warning"), "neither a tag nor retention is a loss: {said}");
+        let output = combined_output(&host, "backup run shop --routine");
+        assert!(!output.contains("warning"), "neither a tag nor retention is a loss: {output}");
     }
-    let [pinned, kept, _] = &ids(&host)[..] else { panic!("{:?}", ids(&host)) };
+    let [pinned, kept, _] = &backup_ids(&host)[..] else { panic!("{:?}", backup_ids(&host)) };
     let remove = format!("mv DIR/shop/snapshots/{pinned}* DIR/shop/snapshots/{kept}* DIR/away");
     host.shell(&format!("mkdir DIR/away; {remove}"));
-    let said = output(&host, "backup verify shop");
-    assert!(said.contains(pinned) && said.contains("(pinned)") && said.contains(kept), "{said}");
+    let output = combined_output(&host, "backup verify shop");
+    assert!(output.contains(pinned) && output.contains("(pinned)") && output.contains(kept), "{output}");
 
     host.shell("mv DIR/away/* DIR/shop/snapshots");
-    assert!(!output(&host, "backup verify shop").contains("warning"));
+    assert!(!combined_output(&host, "backup verify shop").contains("warning"));
     host.palisade("backup run shop --routine");
     host.shell("restic -r DIR/shop forget --group-by host --keep-last 1");
     for _ in 0..2 {
-        let said = output(&host, "backup run shop --routine");
-        assert!(said.contains("2 backups that were to be kept are gone") && said.contains(pinned), "{said}");
+        let output = combined_output(&host, "backup run shop --routine");
+        assert!(
+            output.contains("2 backups that were to be kept are gone") && output.contains(pinned),
+            "{output}"
+        );
     }
     assert!(host.palisade("backup accept shop --yes").contains(pinned));
-    assert!(!output(&host, "backup run shop --routine").contains("warning"));
+    assert!(!combined_output(&host, "backup run shop --routine").contains("warning"));
 }
 
 #[test]
 #[ignore = "needs root and restic"]
-fn added_snapshots_do_not_shorten_the_life_of_a_backup_on_an_append_only_server() {
-    let host = host("daily = 2, monthly = 2", "append_only = true, ");
+fn forged_snapshots_do_not_expire_real_ones_on_an_append_only_server() {
+    let host = start_host("daily = 2, monthly = 2", "append_only = true, ");
     wrap_restic(&host);
     for days in [70, 40, 10] {
         host.shell(&format!(
@@ -74,7 +79,7 @@ fn added_snapshots_do_not_shorten_the_life_of_a_backup_on_an_append_only_server(
         host.palisade("backup run shop --routine");
     }
     host.shell("rm /run/before-backup");
-    let real = ids(&host);
+    let real_ids = backup_ids(&host);
     host.shell(
         "tags=$(restic -r DIR/shop snapshots --json | jq -r '.[0].tags | join(\",\")')
          for day in '40 days ago' '10 days ago' yesterday '5 years'; do
@@ -84,27 +89,27 @@ fn added_snapshots_do_not_shorten_the_life_of_a_backup_on_an_append_only_server(
     let listing = host.palisade("backup list shop");
     let command = listing.lines().find(|line| line.contains("--repo DIRECTORY")).unwrap();
     host.shell(&command.replace("DIRECTORY", "DIR/shop").replace("FILE", "/etc/palisade/b.pass"));
-    let left = ids(&host);
-    assert_eq!(real.iter().map(|id| left.contains(id)).collect::<Vec<_>>(), [false, true, true]);
-    let said = output(&host, "backup verify shop");
-    assert!(!said.contains("warning"), "{said}");
+    let remaining_ids = backup_ids(&host);
+    assert_eq!(real_ids.iter().map(|id| remaining_ids.contains(id)).collect::<Vec<_>>(), [false, true, true]);
+    let output = combined_output(&host, "backup verify shop");
+    assert!(!output.contains("warning"), "{output}");
 
     // An append-only server keeps the original of a snapshot that a host has changed.
     host.shell(&format!(
         "mkdir DIR/kept; cp DIR/shop/snapshots/* DIR/kept; restic -r DIR/shop tag --set palisade-cluster=other {}
          cp -f DIR/kept/* DIR/shop/snapshots",
-        real[2]
+        real_ids[2]
     ));
-    assert_eq!(ids(&host), left);
+    assert_eq!(backup_ids(&host), remaining_ids);
 
-    host.shell(&format!("restic -r DIR/shop forget {}", real[1]));
-    assert!(output(&host, "backup verify shop").contains(&real[1]));
+    host.shell(&format!("restic -r DIR/shop forget {}", real_ids[1]));
+    assert!(combined_output(&host, "backup verify shop").contains(&real_ids[1]));
 }
 
 #[test]
 #[ignore = "needs root and restic"]
 fn a_killed_restic_is_not_reported_as_damage() {
-    let host = host("last = 2", "");
+    let host = start_host("last = 2", "");
     host.palisade("backup run shop");
     wrap_restic(&host);
     for (verb, command) in [
@@ -115,8 +120,8 @@ fn a_killed_restic_is_not_reported_as_damage() {
         host.shell(&format!(
             "rm -f /run/before-*; echo '[ $2 = --help ] || {{ echo Fatal: repository contains errors >&2; kill -KILL $$; }}' >/run/before-{verb}"
         ));
-        let said = host.refused(command);
-        assert!(said.contains("restic was killed") && !said.contains("damaged"), "{verb}: {said}");
+        let output = host.palisade_fails(command);
+        assert!(output.contains("restic was killed") && !output.contains("damaged"), "{verb}: {output}");
     }
-    assert!(!output(&host, "backup run shop").contains("warning"));
+    assert!(!combined_output(&host, "backup run shop").contains("warning"));
 }

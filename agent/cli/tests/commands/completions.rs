@@ -1,4 +1,4 @@
-//! The completions in a real bash on a real terminal, and the manual pages in a real `man`.
+//! Tests the shell completions in a real bash on a real terminal, and the manual pages with the real `man`.
 
 #![allow(clippy::unwrap_used, reason = "clippy knows a test only inside #[test]")]
 
@@ -15,23 +15,23 @@ const PALISADE: &str = env!("CARGO_BIN_EXE_palisade");
 #[ignore = "needs tmux"]
 fn bash_completes_commands_and_options() {
     let dir = tempfile::tempdir().unwrap();
-    let beside = Path::new(PALISADE).parent().unwrap().display();
-    let bash = format!("env PATH={beside}:$PATH PS1=ready: bash --norc --noprofile -i");
+    let program_dir = Path::new(PALISADE).parent().unwrap().display();
+    let bash = format!("env PATH={program_dir}:$PATH PS1=ready: bash --norc --noprofile -i");
     let terminal = Terminal::start(&dir.path().join("tmux"), &bash);
-    terminal.shows("ready:");
-    terminal.types("source <(palisade completions bash); echo sourced-$?");
-    terminal.shows("\nsourced-0");
+    terminal.wait_for_text("ready:");
+    terminal.type_line("source <(palisade completions bash); echo sourced-$?");
+    terminal.wait_for_text("\nsourced-0");
     terminal.tmux(&["send-keys", "-l", "palisade fe"]);
     terminal.tmux(&["send-keys", "Tab"]);
-    terminal.shows("palisade fence");
+    terminal.wait_for_text("palisade fence");
     terminal.tmux(&["send-keys", "-l", "--", "--without"]);
     terminal.tmux(&["send-keys", "Tab"]);
-    terminal.shows("palisade fence --without-quorum");
+    terminal.wait_for_text("palisade fence --without-quorum");
     // Ctrl-U clears the line. Ctrl-C would send a signal, which the next keys could overtake.
     terminal.tmux(&["send-keys", "C-u"]);
     terminal.tmux(&["send-keys", "-l", "palisade audit ver"]);
     terminal.tmux(&["send-keys", "Tab"]);
-    terminal.shows("palisade audit verify");
+    terminal.wait_for_text("palisade audit verify");
 }
 
 #[test]
@@ -51,21 +51,25 @@ fn each_manual_page_renders_without_a_warning() {
     assert!(Command::new(PALISADE).arg("man").arg(&pages).status().unwrap().success());
     let files: Vec<_> =
         palisade_testing::read_dir(&pages).unwrap().map(|page| page.unwrap().path()).collect();
-    // As Debian's lintian looks at a page.
+    // Render a page with the options that Debian's lintian uses, and return any warnings.
     let warnings = |page: &std::path::Path| {
         let mut man = Command::new("man");
         man.env("LC_ALL", "C.UTF-8").env("MANROFFSEQ", "").env("MANWIDTH", "80");
         let output =
             man.args(["--warnings", "-E", "UTF-8", "-l", "-Tutf8", "-Z"]).arg(page).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        (!output.status.success() || !said.is_empty()).then(|| format!("{}: {said}", page.display()))
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let is_clean = output.status.success() && stderr.is_empty();
+        if is_clean { None } else { Some(format!("{}: {stderr}", page.display())) }
     };
     // Starting `man` takes longer than rendering a page, so it gets all pages as one.
-    let all = dir.path().join("all.1");
-    std::fs::write(&all, files.iter().map(|page| std::fs::read(page).unwrap()).collect::<Vec<_>>().concat())
-        .unwrap();
-    if let Some(of_all) = warnings(&all) {
-        panic!("{}", files.iter().find_map(|page| warnings(page)).unwrap_or(of_all));
+    let all_pages = dir.path().join("all.1");
+    std::fs::write(
+        &all_pages,
+        files.iter().map(|page| std::fs::read(page).unwrap()).collect::<Vec<_>>().concat(),
+    )
+    .unwrap();
+    if let Some(combined_warnings) = warnings(&all_pages) {
+        panic!("{}", files.iter().find_map(|page| warnings(page)).unwrap_or(combined_warnings));
     }
     let names: Vec<_> = files.iter().map(|page| page.file_name().unwrap().to_str().unwrap()).collect();
     for name in

@@ -1,5 +1,7 @@
-//! `palisade fence --direct` against real BMCs: success is a reading, the journal comes first, and nothing is sent without the
-//! operator's word that there may be no quorum.
+//! Tests `palisade fence --direct`, which powers a host off without an agent, against simulated BMCs.
+//!
+//! A fence succeeds only if the BMC reads as off afterwards. Each command is written to the audit log (the
+//! journal) before it is sent. Nothing is sent unless the operator has passed `--without-quorum`.
 
 #![allow(clippy::unwrap_used, reason = "clippy knows a test only inside #[test]")]
 
@@ -10,20 +12,23 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use bmc::{Bmc, GUID, PASSWORD, USER};
-use common::{Agent, Terminal};
+use common::{FakeAgent, Terminal};
 
 use crate::{bmc, common};
 
-/// A cluster of two, of which neither is this machine; `h1` has these devices, each on the level of its place.
-fn configuration(dir: &Path, devices: &[(SocketAddr, &str)], more: &str) -> PathBuf {
-    let secret = |name: &str, text: &str| {
+/// Writes the configuration of two hosts, neither of which is this machine. `devices` has the address and
+/// GUID of each BMC of `h1`, in the order of their fence levels.
+fn write_config(dir: &Path, devices: &[(SocketAddr, &str)], extra_tables: &str) -> PathBuf {
+    let write_secret = |name: &str, text: &str| {
         let path = dir.join(name);
         std::fs::write(&path, format!("{text}\n")).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         path.display().to_string()
     };
-    let (key, password) = (secret("key", &"5a".repeat(32)), secret("password", PASSWORD));
-    let mut text = format!("{more}[cluster]\nname = \"x\"\nkeys = [ {{ id = 1, file = \"{key}\" }} ]\n");
+    let key = write_secret("key", &"5a".repeat(32));
+    let password = write_secret("password", PASSWORD);
+    let mut text =
+        format!("{extra_tables}[cluster]\nname = \"x\"\nkeys = [ {{ id = 1, file = \"{key}\" }} ]\n");
     for id in 0..2 {
         write!(
             text,
@@ -50,27 +55,24 @@ fn configuration(dir: &Path, devices: &[(SocketAddr, &str)], more: &str) -> Path
 fn palisade(arguments: &[&str], config: &Path) -> (Output, String) {
     let palisade = Path::new(env!("CARGO_BIN_EXE_palisade"));
     let output = Command::new(palisade).args(arguments).arg("--config").arg(config).output().unwrap();
-    let said =
+    let printed =
         String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
-    (output, said)
+    (output, printed)
 }
 
-fn fence(config: &Path, journal: &Path, more: &[&str]) -> (Output, String) {
+fn fence(config: &Path, journal: &Path, extra_arguments: &[&str]) -> (Output, String) {
     let journal = journal.display().to_string();
-    let mut all = vec!["fence", "h1", "--direct", "--reason", "smoke", "--yes", "--journal", &journal];
-    all.extend(more);
-    palisade(&all, config)
+    let mut arguments = vec!["fence", "h1", "--direct", "--reason", "smoke", "--yes", "--journal", &journal];
+    arguments.extend(extra_arguments);
+    palisade(&arguments, config)
 }
 
-/// The kinds of the records, and whether the chain holds.
-fn journal(dir: &Path) -> Vec<String> {
-    let (output, said) = {
-        let palisade = Path::new(env!("CARGO_BIN_EXE_palisade"));
-        let output = Command::new(palisade).args(["audit", "verify"]).arg(dir).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        (output, said)
-    };
-    assert!(output.status.success(), "{said}");
+/// Asserts that the journal passes `palisade audit verify`, and returns the kind of each record.
+fn verified_record_kinds(dir: &Path) -> Vec<String> {
+    let palisade = Path::new(env!("CARGO_BIN_EXE_palisade"));
+    let output = Command::new(palisade).args(["audit", "verify"]).arg(dir).output().unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.status.success(), "{printed}");
     let lines = std::fs::read_to_string(dir.join("journal-000000000001.jsonl")).unwrap();
     let kind = |line: &str| {
         let line: serde_json::Value = serde_json::from_str(line).unwrap();
@@ -82,30 +84,31 @@ fn journal(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_directory_without_a_journal_does_not_hold() {
+fn audit_verify_rejects_a_directory_without_a_journal() {
     let dir = tempfile::tempdir().unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_palisade"))
         .args(["audit", "verify"])
         .arg(dir.path())
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(
-        output.status.code() == Some(2) && said.contains("there is no audit log in this directory"),
-        "{said}"
+        output.status.code() == Some(2) && printed.contains("there is no audit log in this directory"),
+        "{printed}"
     );
 }
 
-/// SAFE-4: proven by a reading after the off. SAFE-5: the intent stands before the answer.
+/// SAFE-4: the power state is read after the off command. SAFE-5: the intent is recorded before the device's
+/// answer.
 #[test]
 #[ignore = "needs openipmi"]
-fn a_host_is_fenced_read_off_and_on_record() {
+fn fence_is_verified_and_recorded() {
     let bmc = Bmc::sim();
     let dir = tempfile::tempdir().unwrap();
-    let config = configuration(dir.path(), &[(bmc.address, GUID)], "");
-    let records = dir.path().join("journal");
-    let (output, said) = fence(&config, &records, &["--without-quorum"]);
-    assert_eq!(output.status.code(), Some(0), "{said}");
+    let config = write_config(dir.path(), &[(bmc.address, GUID)], "");
+    let journal_dir = dir.path().join("journal");
+    let (output, printed) = fence(&config, &journal_dir, &["--without-quorum"]);
+    assert_eq!(output.status.code(), Some(0), "{printed}");
     for part in [
         "no agent is running on this host, so it is unknown",
         "Workloads that may be running on `h1`, and would stop: db",
@@ -114,122 +117,129 @@ fn a_host_is_fenced_read_off_and_on_record() {
         "bmc-0: reads off",
         "PROVEN power_off: bmc-0 acknowledged the command and then reported `off`\n",
     ] {
-        assert!(said.contains(part), "{part}\n---\n{said}");
+        assert!(printed.contains(part), "{part}\n---\n{printed}");
     }
     assert!(!bmc.power_is_on());
-    let kinds = journal(&records);
-    let at = |kind: &str| {
+    let kinds = verified_record_kinds(&journal_dir);
+    let position_of = |kind: &str| {
         kinds.iter().position(|found| found == kind).unwrap_or_else(|| panic!("{kind}: {kinds:?}"))
     };
-    assert_eq!(at("operator"), 0);
-    assert!(at("fence_decided") < at("order_intended off"));
-    assert!(at("order_intended off") < at("order_answered off"));
+    assert_eq!(position_of("operator"), 0);
+    assert!(position_of("fence_decided") < position_of("order_intended off"));
+    assert!(position_of("order_intended off") < position_of("order_answered off"));
     assert_eq!(kinds.last().map(String::as_str), Some("dead"));
-    assert!(!said.contains(PASSWORD), "SAFE-6");
-    let journal = records.display().to_string();
-    let (_, why) = palisade(&["why", "h1", "--journal", &journal], &config);
-    assert!(why.starts_with("operator root had h1 fenced at "), "{why}");
+    assert!(!printed.contains(PASSWORD), "SAFE-6");
+    let journal = journal_dir.display().to_string();
+    let (_, explanation) = palisade(&["why", "h1", "--journal", &journal], &config);
+    assert!(explanation.starts_with("operator root had h1 fenced at "), "{explanation}");
 }
 
 #[test]
 #[ignore = "needs openipmi"]
-fn without_the_operators_word_on_the_quorum_nothing_is_sent() {
+fn refused_fence_sends_no_command() {
     let bmc = Bmc::sim();
     let dir = tempfile::tempdir().unwrap();
-    let config = configuration(dir.path(), &[(bmc.address, GUID)], "");
-    let records = dir.path().join("journal");
-    let (output, said) = fence(&config, &records, &[]);
-    assert_eq!(output.status.code(), Some(2), "{said}");
-    assert!(said.contains("add --without-quorum"), "{said}");
-    assert!(bmc.power_is_on() && bmc.calls("set power 0") == 0 && !records.exists());
-    let (output, said) = fence(&configuration(dir.path(), &[], ""), &records, &["--without-quorum"]);
-    assert!(output.status.code() == Some(1) && said.contains("no fence device"), "{said}");
-    let shadow = configuration(dir.path(), &[(bmc.address, GUID)], "[fencing]\nmode = \"shadow\"\n");
-    let (output, said) = fence(&shadow, &records, &["--without-quorum"]);
-    assert!(output.status.code() == Some(1) && said.contains("shadow mode"), "{said}");
+    let config = write_config(dir.path(), &[(bmc.address, GUID)], "");
+    let journal_dir = dir.path().join("journal");
+    let (output, printed) = fence(&config, &journal_dir, &[]);
+    assert_eq!(output.status.code(), Some(2), "{printed}");
+    assert!(printed.contains("add --without-quorum"), "{printed}");
+    assert!(bmc.power_is_on() && bmc.calls("set power 0") == 0 && !journal_dir.exists());
+    let (output, printed) = fence(&write_config(dir.path(), &[], ""), &journal_dir, &["--without-quorum"]);
+    assert!(output.status.code() == Some(1) && printed.contains("no fence device"), "{printed}");
+    let shadow = write_config(dir.path(), &[(bmc.address, GUID)], "[fencing]\nmode = \"shadow\"\n");
+    let (output, printed) = fence(&shadow, &journal_dir, &["--without-quorum"]);
+    assert!(output.status.code() == Some(1) && printed.contains("shadow mode"), "{printed}");
     assert!(bmc.calls("set power 0") == 0);
 }
 
-/// At a terminal the host's name is asked for, which may take as long as a quorum needs to come back.
+/// On a terminal, the operator has to type the host's name. The quorum may return while the prompt is
+/// waiting.
 #[test]
 #[ignore = "needs openipmi"]
-fn the_agent_is_asked_for_its_quorum_again_once_the_name_is_typed() {
+fn quorum_is_checked_again_after_the_prompt() {
     let bmc = Bmc::sim();
     let dir = tempfile::tempdir().unwrap();
-    let config = configuration(dir.path(), &[(bmc.address, GUID)], "");
-    let agent = Agent::start(&dir.path().join("agent.sock"));
-    agent.says("quorate", false.into());
+    let config = write_config(dir.path(), &[(bmc.address, GUID)], "");
+    let agent = FakeAgent::start(&dir.path().join("agent.sock"));
+    agent.set_status_field("quorate", false.into());
     let terminal = Terminal::shell(dir.path());
-    let asks = |round: &str| {
-        let (palisade, records) = (env!("CARGO_BIN_EXE_palisade"), dir.path().join("journal"));
-        terminal.types(&format!(
+    let run_until_prompt = |round: &str| {
+        let palisade = env!("CARGO_BIN_EXE_palisade");
+        let journal_dir = dir.path().join("journal");
+        terminal.type_line(&format!(
             "clear; {palisade} fence h1 --direct --without-quorum --reason smoke --config {} --journal {}; echo \"ended {round} with $?\"",
             config.display(),
-            records.display()
+            journal_dir.display()
         ));
-        // The question of the round before stands there until the screen is cleared, and this command with it.
-        terminal.waits("the question", |screen| {
+        // The prompt of the previous round stays visible until `clear` has run. The word `ended` disappears
+        // at the same time, so its absence shows that the prompt is new.
+        terminal.wait_until("the question", |screen| {
             screen.contains("Type the host's name to continue:") && !screen.contains("ended ")
         });
     };
-    asks("first");
-    agent.says("quorate", true.into());
-    terminal.types("h1");
-    let screen = terminal.shows("ended first with 1");
+    run_until_prompt("first");
+    agent.set_status_field("quorate", true.into());
+    terminal.type_line("h1");
+    let screen = terminal.wait_for_text("ended first with 1");
     assert!(screen.contains("and has a quorum"), "{screen}");
-    agent.says("quorate", false.into());
-    asks("second");
-    terminal.types("h0");
-    let screen = terminal.shows("ended second with 1");
+    agent.set_status_field("quorate", false.into());
+    run_until_prompt("second");
+    terminal.type_line("h0");
+    let screen = terminal.wait_for_text("ended second with 1");
     assert!(screen.contains("nothing was done, because you typed another name"), "{screen}");
     assert!(bmc.power_is_on() && bmc.calls("set power 0") == 0);
-    asks("third");
-    terminal.types("h1");
-    let screen = terminal.shows("ended third with 0");
+    run_until_prompt("third");
+    terminal.type_line("h1");
+    let screen = terminal.wait_for_text("ended third with 0");
     assert!(screen.contains("PROVEN power_off"), "{screen}");
     assert!(!bmc.power_is_on());
     agent.stop();
 }
 
-/// SAFE-4: an acknowledgement is no proof. SAFE-5: no intent on the disk, no order.
+/// SAFE-4: an acknowledgement does not prove that the power is off. SAFE-5: no command is sent unless the
+/// intent is on disk.
 #[test]
 #[ignore = "needs openipmi"]
-fn a_bmc_that_lies_or_a_journal_that_cannot_be_written_is_no_success() {
+fn lying_bmc_or_unwritable_journal_fails_the_fence() {
     let bmc = Bmc::sim();
     bmc.knob("lie", "");
     let dir = tempfile::tempdir().unwrap();
-    let config = configuration(dir.path(), &[(bmc.address, GUID)], "[timing]\norder_deadline = \"8s\"\n");
-    let records = dir.path().join("journal");
-    let (output, said) = fence(&config, &records, &["--without-quorum"]);
-    assert_eq!(output.status.code(), Some(1), "{said}");
+    let config = write_config(dir.path(), &[(bmc.address, GUID)], "[timing]\norder_deadline = \"8s\"\n");
+    let journal_dir = dir.path().join("journal");
+    let (output, printed) = fence(&config, &journal_dir, &["--without-quorum"]);
+    assert_eq!(output.status.code(), Some(1), "{printed}");
     assert!(
-        said.contains(
+        printed.contains(
             "NOT proven to be off: power: bmc-0: the device accepted the command but still reports `on`"
         ),
-        "{said}"
+        "{printed}"
     );
-    assert!(journal(&records).contains(&"fence_failed".to_owned()));
-    // Something else lies where the journal should.
-    let taken = dir.path().join("taken");
-    std::fs::write(&taken, "").unwrap();
+    assert!(verified_record_kinds(&journal_dir).contains(&"fence_failed".to_owned()));
+    // A regular file is in the place of the journal directory.
+    let regular_file = dir.path().join("taken");
+    std::fs::write(&regular_file, "").unwrap();
     let before = bmc.calls("set power 0");
-    let (output, said) = fence(&config, &taken, &["--without-quorum"]);
-    assert!(output.status.code() == Some(1) && said.contains("nothing more was sent"), "{said}");
+    let (output, printed) = fence(&config, &regular_file, &["--without-quorum"]);
+    assert!(output.status.code() == Some(1) && printed.contains("nothing more was sent"), "{printed}");
     assert_eq!(bmc.calls("set power 0"), before);
 }
 
 #[test]
 #[ignore = "needs openipmi"]
-fn a_level_that_cannot_prove_gives_way_to_the_next() {
+fn next_fence_level_is_tried_after_a_failure() {
     let bmc = Bmc::sim();
-    // Bound and never answered: silent as a BMC that hangs.
+    // A socket that never answers simulates a BMC that hangs.
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let other = "b123456789abcdefa123456789abcde2";
     let devices = [(silent.local_addr().unwrap(), other), (bmc.address, GUID)];
-    let config = configuration(dir.path(), &devices, "");
-    let (output, said) = fence(&config, &dir.path().join("journal"), &["--without-quorum"]);
-    assert_eq!(output.status.code(), Some(0), "{said}");
-    assert!(said.contains("bmc-0: no answer within") && said.contains("PROVEN power_off: bmc-1"), "{said}");
+    let config = write_config(dir.path(), &devices, "");
+    let (output, printed) = fence(&config, &dir.path().join("journal"), &["--without-quorum"]);
+    assert_eq!(output.status.code(), Some(0), "{printed}");
+    assert!(
+        printed.contains("bmc-0: no answer within") && printed.contains("PROVEN power_off: bmc-1"),
+        "{printed}"
+    );
     assert!(!bmc.power_is_on());
 }

@@ -1,4 +1,8 @@
-//! The one process for all DRBD resources, as the agent talks to it. The checks `drbd` of the lab give it real resources.
+//! Tests the socket protocol of `palisade keep-drbd`, the helper process that manages all DRBD resources of a
+//! host.
+//!
+//! The test plays the role of the agent, and uses no real resources. Those are covered by the system tests
+//! named `drbd`.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
@@ -9,49 +13,50 @@ use std::time::{Duration, Instant};
 use palisade_os::wait;
 use serde_json::json;
 
-fn until<T>(what: &str, mut there: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + Duration::from_secs(120);
+fn wait_for<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + Duration::from_secs(120);
     loop {
-        if let Some(it) = there() {
-            return it;
+        if let Some(value) = poll() {
+            return value;
         }
-        assert!(Instant::now() < end, "not so: {what}");
+        assert!(Instant::now() < deadline, "not so: {description}");
         wait::pause(Duration::from_millis(10));
     }
 }
 
-fn say(socket: &Path, message: &serde_json::Value) -> UnixStream {
-    let mut stream = until("it listens", || UnixStream::connect(socket).ok());
+fn send(socket: &Path, message: &serde_json::Value) -> UnixStream {
+    let mut stream = wait_for("it listens", || UnixStream::connect(socket).ok());
     writeln!(stream, "{message}").unwrap();
     stream
 }
 
 #[test]
-fn a_resource_ends_and_returns_beside_the_others_and_the_process_ends_with_the_last_one() {
+fn process_runs_until_its_last_resource_ends() {
     let dir = tempfile::tempdir().unwrap();
-    let [all, one, two] = ["all", "one", "two"].map(|name| dir.path().join(name));
-    let mut keeper = Command::new(env!("CARGO_BIN_EXE_palisade")).arg("keep-drbd").arg(&all).spawn().unwrap();
-    let keep = |name: &str, socket: &Path| {
-        until("the resource is kept", || {
-            say(&all, &json!({ "name": name, "socket": socket }));
+    let [control_socket, socket_one, socket_two] = ["all", "one", "two"].map(|name| dir.path().join(name));
+    let mut keeper =
+        Command::new(env!("CARGO_BIN_EXE_palisade")).arg("keep-drbd").arg(&control_socket).spawn().unwrap();
+    let add_resource = |name: &str, socket: &Path| {
+        wait_for("the resource is kept", || {
+            send(&control_socket, &json!({ "name": name, "socket": socket }));
             socket.exists().then_some(())
         });
-        let mut lines = BufReader::new(say(socket, &json!({ "Demote": 7 }))).lines().map(Result::unwrap);
-        // An agent of an earlier release must be able to read the sign of life.
-        let sign_of_life = json!({ "Begun": u64::MAX }).to_string();
-        assert_eq!(lines.next().unwrap(), sign_of_life);
-        assert_eq!(lines.find(|line| *line != sign_of_life).unwrap(), r#"{"Begun":7}"#);
+        let mut lines = BufReader::new(send(socket, &json!({ "Demote": 7 }))).lines().map(Result::unwrap);
+        // The keep-alive message must keep this format, so that an agent of an earlier release can parse it.
+        let keep_alive = json!({ "Begun": u64::MAX }).to_string();
+        assert_eq!(lines.next().unwrap(), keep_alive);
+        assert_eq!(lines.find(|line| *line != keep_alive).unwrap(), r#"{"Begun":7}"#);
     };
-    let end = |socket: &Path| {
-        say(socket, &json!({ "Order": "End" }));
-        until("the resource has ended", || (!socket.exists()).then_some(()));
+    let end_resource = |socket: &Path| {
+        send(socket, &json!({ "Order": "End" }));
+        wait_for("the resource has ended", || (!socket.exists()).then_some(()));
     };
-    keep("two", &two);
+    add_resource("two", &socket_two);
     for _ in 0..2 {
-        keep("one", &one);
-        end(&one);
+        add_resource("one", &socket_one);
+        end_resource(&socket_one);
     }
     assert!(keeper.try_wait().unwrap().is_none());
-    end(&two);
-    assert!(keeper.wait().unwrap().success() && !all.exists());
+    end_resource(&socket_two);
+    assert!(keeper.wait().unwrap().success() && !control_socket.exists());
 }

@@ -1,4 +1,7 @@
-//! The agent's program as it is called. One program: most of what a test costs is to build it.
+//! Integration tests that run the `palisade` program.
+//!
+//! All tests are modules of one binary, because building and linking a test binary takes longer than running
+//! most tests.
 
 #![allow(
     clippy::unwrap_used,

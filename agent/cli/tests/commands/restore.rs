@@ -1,11 +1,12 @@
-//! Where a restore puts its files, with the real restic.
+//! Tests of where `palisade restore` puts files, and of what it must leave untouched. The backups are made by
+//! the real restic or by `tar`.
 
 use serde_json::json;
 
-use crate::backup_host::{Host, backup};
+use crate::backup_host::{Host, backup_table};
 
-/// A host without a running workload, on which `tar` saves these paths. That is much quicker than restic.
-fn with_tar(paths: &[&str]) -> Host {
+/// Starts a host that backs up `paths` with `tar`, which is much faster than restic.
+fn host_with_tar_backup(paths: &[&str]) -> Host {
     let programs =
         ["save", "list", "restore"].map(|verb| format!("{verb} = [\"/bin/sh\", \"/run/tar\", \"{verb}\"]"));
     let host = Host::start(&format!(
@@ -25,81 +26,87 @@ fn with_tar(paths: &[&str]) -> Host {
     host
 }
 
-/// The output of shell commands, all of which must succeed. They have the program `palisade`, and `by_hand` for restic.
+/// Runs shell commands in `/run`, asserts that all succeed, and returns their output. The function `palisade`
+/// runs the program, and `by_hand` runs restic on the repository.
 #[track_caller]
 fn shell(host: &Host, script: &str) -> String {
-    let (palisade, repository) = (env!("CARGO_BIN_EXE_palisade"), host.dir.path().join("shop"));
+    let palisade = env!("CARGO_BIN_EXE_palisade");
+    let repository = host.dir.path().join("shop");
     let functions = format!(
         "palisade() {{ '{palisade}' \"$@\"; }}; by_hand() {{ restic -q -r '{}' -p /etc/palisade/b.pass \"$@\"; }}; cd /run",
         repository.display()
     );
     let output = host.command("sh", "-exc").arg(format!("{functions}\n{script}")).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
-    said
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
+    stdout
 }
 
 #[track_caller]
-fn is_refused(host: &Host, options: &str, why: &str) {
-    let said = host.refused(&format!("restore shop --yes {options}"));
-    assert!(said.contains(why), "{options}: {said}");
+fn assert_restore_refused(host: &Host, options: &str, expected_message: &str) {
+    let output = host.palisade_fails(&format!("restore shop --yes {options}"));
+    assert!(output.contains(expected_message), "{options}: {output}");
 }
 
 #[test]
 #[ignore = "needs root and restic"]
 fn a_restore_overwrites_nothing() {
-    let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
+    let host =
+        Host::start(&backup_table("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
     host.palisade("backup run shop --init");
     let read = |path: &str| std::fs::read_to_string(host.path(path)).unwrap_or_default();
     std::fs::write(host.path("/run/shop/orders"), "second").unwrap();
 
-    host.runs_workload("b");
-    let said = host.refused("restore shop --replace --yes");
-    assert!(said.contains("workload db is running on b. Run this command there"), "{said}");
+    host.set_workload_host("b");
+    let output = host.palisade_fails("restore shop --replace --yes");
+    assert!(output.contains("workload db is running on b. Run this command there"), "{output}");
     host.palisade("restore shop --as /run/other --yes");
     assert_eq!([read("/run/other/run/shop/orders"), read("/run/shop/orders")], ["first\n", "second"]);
-    let said = host.refused("restore shop --as /run/other --yes");
+    let output = host.palisade_fails("restore shop --as /run/other --yes");
     assert!(
-        said.contains("/run/other/run/shop exists, and was not changed. Choose an empty directory"),
-        "{said}"
+        output.contains("/run/other/run/shop exists, and was not changed. Choose an empty directory"),
+        "{output}"
     );
 
-    host.agent.says("workloads", json!([]));
-    let said = host.refused("restore shop --yes");
-    assert!(said.contains("/run/shop exists, and was not changed"), "{said}");
-    let said = host.refused("restore shop --yes --replace --at 2020-01-01T00:00Z");
-    assert!(said.contains("the oldest backup is from 20"), "{said}");
-    let said = host.refused("restore shop --yes --replace --only /run/else");
-    assert!(said.contains("/run/else is not a part of the backup, which has /run/shop"), "{said}");
+    host.agent.set_status_field("workloads", json!([]));
+    let output = host.palisade_fails("restore shop --yes");
+    assert!(output.contains("/run/shop exists, and was not changed"), "{output}");
+    let output = host.palisade_fails("restore shop --yes --replace --at 2020-01-01T00:00Z");
+    assert!(output.contains("the oldest backup is from 20"), "{output}");
+    let output = host.palisade_fails("restore shop --yes --replace --only /run/else");
+    assert!(output.contains("/run/else is not a part of the backup, which has /run/shop"), "{output}");
     for arguments in ["--only /run/shop/orders", ""] {
         std::fs::write(host.path("/run/shop/orders"), "second").unwrap();
-        let said = host.palisade(&format!("restore shop --replace --yes {arguments}"));
+        let output = host.palisade(&format!("restore shop --replace --yes {arguments}"));
         assert_eq!(read("/run/shop/orders"), "first\n");
-        let kept =
-            said.lines().find_map(|line| line.trim().strip_prefix("The present files are kept as ")).unwrap();
-        assert!(read(kept) == "second" || read(&format!("{kept}/orders")) == "second", "{said}");
+        let kept = output
+            .lines()
+            .find_map(|line| line.trim().strip_prefix("The present files are kept as "))
+            .unwrap();
+        assert!(read(kept) == "second" || read(&format!("{kept}/orders")) == "second", "{output}");
         assert!(host.path("/run/shop/empty").is_dir());
     }
     // A mount point stays where it is.
     assert!(host.command("mount", "-t tmpfs tmpfs /run/shop").status().unwrap().success());
     std::fs::write(host.path("/run/shop/orders"), "third").unwrap();
-    let said = host.palisade("restore shop --replace --yes");
+    let output = host.palisade("restore shop --replace --yes");
     let kept =
-        said.lines().find_map(|line| line.trim().strip_prefix("The present files are kept as ")).unwrap();
+        output.lines().find_map(|line| line.trim().strip_prefix("The present files are kept as ")).unwrap();
     assert_eq!([read("/run/shop/orders"), read(&format!("{kept}/orders"))], ["first\n", "third"]);
     let left = palisade_testing::read_dir(host.path("/run/shop")).unwrap().count();
     assert_eq!(left, 3, "orders, empty, and what was there before");
 }
 
-/// A share below the path, and a directory that a bind mount shows elsewhere. Both get their files where they are.
-fn mounts_stay(host: &Host) {
+/// Checks that a restore puts files into a share that is mounted below the restored path, and into a
+/// directory that is bind-mounted elsewhere. Both mounts must keep working.
+fn assert_restore_keeps_mounts(host: &Host) {
     shell(
         host,
         "mkdir -p share ftp shop/web/uploads shop/public shop/later && mount --bind share shop/web/uploads && mount --bind shop/public ftp
         echo saved | tee share/photo shop/web/index ftp/offer && chown 12:34 share && chmod 750 shop/web",
     );
     host.palisade("backup run shop --init");
-    host.agent.says("workloads", json!([]));
+    host.agent.set_status_field("workloads", json!([]));
     shell(
         host,
         "echo spoiled | tee share/photo share/new shop/web/index ftp/offer && chown 0:0 share && chmod 777 shop/web
@@ -118,49 +125,50 @@ fn mounts_stay(host: &Host) {
 
 #[test]
 #[ignore = "needs root and restic"]
-fn a_mount_below_the_path_stays_and_what_is_set_aside_in_it_is_not_saved() {
-    let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
-    mounts_stay(&host);
-    host.runs_workload("a");
+fn nested_mount_is_kept_and_its_replaced_files_are_not_backed_up() {
+    let host =
+        Host::start(&backup_table("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
+    assert_restore_keeps_mounts(&host);
+    host.set_workload_host("a");
     let saved = shell(&host, "palisade backup run shop >/dev/null; by_hand ls latest");
     assert!(saved.contains("uploads/photo") && !saved.contains("before-restore"), "{saved}");
 }
 
 #[test]
 #[ignore = "needs root and restic"]
-fn own_programs_restore_around_mounts_and_harmful_places_are_rejected() {
-    let host = with_tar(&["/run/shop"]);
-    mounts_stay(&host);
+fn custom_programs_keep_mounts_and_unsafe_targets_are_rejected() {
+    let host = host_with_tar_backup(&["/run/shop"]);
+    assert_restore_keeps_mounts(&host);
     shell(&host, "mount --bind said shop/orders");
-    is_refused(&host, "--replace", "/run/shop/orders is a mounted file");
+    assert_restore_refused(&host, "--replace", "/run/shop/orders is a mounted file");
     shell(&host, "umount shop/orders && mount -o remount,ro shop/later");
-    is_refused(&host, "--replace", "/run/shop/later is on a read-only file system");
+    assert_restore_refused(&host, "--replace", "/run/shop/later is on a read-only file system");
     shell(&host, "umount shop/later && mount --bind share shop/later");
-    is_refused(&host, "--replace", "shows the same files as");
+    assert_restore_refused(&host, "--replace", "shows the same files as");
     shell(
         &host,
         "umount shop/later && echo 'nas:/web /run/shop/web nfs noauto' >fstab && mount --bind fstab /etc/fstab",
     );
-    is_refused(
+    assert_restore_refused(
         &host,
         "--replace --only /run/shop/web/index",
         "/run/shop/web is in /etc/fstab, but is not mounted",
     );
-    is_refused(&host, "--replace", "/run/shop/web is in /etc/fstab, but is not mounted");
+    assert_restore_refused(&host, "--replace", "/run/shop/web is in /etc/fstab, but is not mounted");
     shell(&host, "umount /etc/fstab && ln -s shop/empty link && ln -s /run/etc shop/out");
-    is_refused(&host, "--replace --only /run/shop/out/b.pass", "outside of /run/shop");
+    assert_restore_refused(&host, "--replace --only /run/shop/out/b.pass", "outside of /run/shop");
     for folder in ["/run/shop/copy", "/run/link", "/run/new/../shop/copy", "/run/ftp", "/run/share/copy"] {
-        is_refused(&host, &format!("--as {folder}"), "belongs to the live data /run/shop");
+        assert_restore_refused(&host, &format!("--as {folder}"), "belongs to the live data /run/shop");
     }
     shell(&host, "rm shop/orders");
-    is_refused(&host, "--as / --only /run/shop/orders", "belongs to the live data /run/shop");
+    assert_restore_refused(&host, "--as / --only /run/shop/orders", "belongs to the live data /run/shop");
 }
 
 #[test]
 #[ignore = "needs root and restic"]
-fn a_missing_folder_comes_back_with_its_way_while_the_workload_runs() {
-    let host = with_tar(&["/run/shop"]);
-    // The fake agent rejects every order.
+fn missing_folder_is_restored_with_its_parents_while_the_workload_runs() {
+    let host = host_with_tar_backup(&["/run/shop"]);
+    // The fake agent rejects every order, so the restore would fail if it tried to stop the workload.
     shell(
         &host,
         r#"odd=$(printf 'm\344il') && mkdir -p "shop/anna/$odd" && echo letter | tee "shop/anna/$odd/1" shop/anna/other
@@ -173,24 +181,25 @@ fn a_missing_folder_comes_back_with_its_way_while_the_workload_runs() {
 
 #[test]
 #[ignore = "needs root and restic"]
-fn the_room_of_several_disks_is_checked_beforehand() {
-    let host = with_tar(&["/run/one", "/run/two"]);
+fn free_space_on_several_disks_is_checked_first() {
+    let host = host_with_tar_backup(&["/run/one", "/run/two"]);
     shell(
         &host,
         "for disk in one two; do mkdir $disk; mount -t tmpfs -o size=2M tmpfs $disk; head -c 1500K /dev/urandom >$disk/data; done",
     );
     host.palisade("backup run shop");
-    host.agent.says("workloads", json!([]));
-    is_refused(&host, "--replace", "no room: the restored copy needs at least 2.9 MiB");
+    host.agent.set_status_field("workloads", json!([]));
+    assert_restore_refused(&host, "--replace", "no room: the restored copy needs at least 2.9 MiB");
 }
 
 #[test]
 #[ignore = "needs root and restic"]
-fn what_an_earlier_restore_has_left_blocks_no_other_and_is_told() {
-    let host = with_tar(&["/run/shop"]);
+fn leftovers_of_an_interrupted_restore_are_reported_and_do_not_block() {
+    let host = host_with_tar_backup(&["/run/shop"]);
     host.palisade("backup run shop");
-    // As version 0.3 has left it after a restore of one path inside another.
-    let (outer, inner) = ("/run/copy/.palisade-restore-web", "/run/copy/web/.palisade-restore-uploads");
+    // Recreate the state that version 0.3 left behind after it restored one path nested in another.
+    let outer = "/run/copy/.palisade-restore-web";
+    let inner = "/run/copy/web/.palisade-restore-uploads";
     let moves = json!([
         ["/run/copy/web", format!("{outer}/.palisade-restore-")],
         [format!("{outer}/web"), "/run/copy/web"],
@@ -220,8 +229,9 @@ fn what_an_earlier_restore_has_left_blocks_no_other_and_is_told() {
 #[test]
 #[ignore = "needs root and restic"]
 fn a_backup_of_version_0_3_replaces_only_the_paths_of_cluster_toml() {
-    let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
-    host.agent.says("workloads", json!([]));
+    let host =
+        Host::start(&backup_table("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
+    host.agent.set_status_field("workloads", json!([]));
     shell(
         &host,
         "mkdir shop/uploads settings && echo saved | tee shop/uploads/photo settings/file
@@ -231,13 +241,17 @@ fn a_backup_of_version_0_3_replaces_only_the_paths_of_cluster_toml() {
         grep saved shop/uploads/photo
         grep live settings/file",
     );
-    is_refused(&host, "--replace --only /run/settings", "does not name /run/settings for backup shop");
+    assert_restore_refused(
+        &host,
+        "--replace --only /run/settings",
+        "does not name /run/settings for backup shop",
+    );
 }
 
 #[test]
 #[ignore = "needs root and restic"]
-fn sparse_files_are_restored_and_proven_on_a_disk_that_is_smaller_than_they_are() {
-    let settings = backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], ");
+fn sparse_files_are_restored_onto_a_smaller_disk() {
+    let settings = backup_table("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], ");
     let host = Host::start(&settings.replace("every = \"never\"", "folder = \"/run/small/scratch\""));
     shell(
         &host,
@@ -268,9 +282,9 @@ fn sparse_files_are_restored_and_proven_on_a_disk_that_is_smaller_than_they_are(
 
 #[test]
 #[ignore = "needs root and restic"]
-fn paths_beside_each_other_are_restored_by_one_call_with_the_directories_on_their_ways() {
+fn sibling_paths_and_their_parents_are_restored_by_one_restic_call() {
     let paths = r#"paths = ["/run/shop/a/disk", "/run/shop/b/files", "/run/shop/disk"], "#;
-    let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", paths));
+    let host = Host::start(&backup_table("shop", "workload = \"db\"", "DIR/shop", paths));
     shell(
         &host,
         r##"rm -r shop/* && mkdir -p small bin shop/a shop/b/files && truncate -s 24M disk && mkfs.ext4 -q disk && mount disk small
@@ -290,9 +304,11 @@ fn paths_beside_each_other_are_restored_by_one_call_with_the_directories_on_thei
 
 #[test]
 #[ignore = "needs root and restic"]
-fn a_success_of_restic_counts_only_if_the_files_are_as_they_were_saved() {
-    let host = Host::start(&backup("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
-    // As on a file system that ignores a mode, and after an error that restic ignores.
+fn restored_files_are_verified_even_if_restic_succeeds() {
+    let host =
+        Host::start(&backup_table("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
+    // A wrapper tampers with the restored file. This simulates an error that restic ignores, and a file
+    // system that ignores file modes.
     shell(
         &host,
         r##"mkfifo shop/queue && palisade backup run shop --init && mkdir bin

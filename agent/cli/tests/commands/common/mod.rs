@@ -1,5 +1,7 @@
-//! A real terminal for tests: tmux, with a server of its own. Nothing sleeps: the screen is looked at until it is so. And who
-//! answers there in the place of an agent.
+//! Shared test helpers: a real terminal, and a fake agent.
+//!
+//! [`Terminal`] runs a private tmux server. Its waits poll the screen instead of sleeping for a fixed time.
+//! [`FakeAgent`] serves a canned status on the agent's Unix socket.
 
 #![allow(dead_code, reason = "no test needs all of it")]
 
@@ -15,15 +17,15 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 /// The longest wait for an expected change, on a busy machine too.
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A terminal of its own, gone with the test.
+/// A tmux session, which is killed when this value is dropped.
 pub(crate) struct Terminal {
     socket: PathBuf,
 }
 
 impl Terminal {
-    /// This command, in a window of 80x24.
+    /// Runs `command` in a window of 80x24. `socket` is the path for the socket of the tmux server.
     pub(crate) fn start(socket: &Path, command: &str) -> Self {
         let terminal = Self { socket: socket.to_owned() };
         terminal.tmux(&["-f", "/dev/null", "new-session", "-d", "-x", "80", "-y", "24", command]);
@@ -32,14 +34,14 @@ impl Terminal {
         terminal
     }
 
-    /// A shell in a mount namespace in which `run` is /run/palisade.
-    pub(crate) fn shell(run: &Path) -> Self {
+    /// Starts a shell in a mount namespace in which `runtime_dir` is mounted at `/run/palisade`.
+    pub(crate) fn shell(runtime_dir: &Path) -> Self {
         let command = format!(
             "unshare -m sh -c 'mount -t tmpfs tmpfs /run && mkdir /run/palisade && mount --bind {} /run/palisade && PS1=ready: exec sh -i'",
-            run.display()
+            runtime_dir.display()
         );
-        let terminal = Self::start(&run.join("tmux"), &command);
-        terminal.shows("ready:");
+        let terminal = Self::start(&runtime_dir.join("tmux"), &command);
+        terminal.wait_for_text("ready:");
         terminal
     }
 
@@ -56,39 +58,39 @@ impl Terminal {
         self.tmux(&["capture-pane", "-p"])
     }
 
-    /// The value of one of tmux's variables.
-    pub(crate) fn about(&self, what: &str) -> String {
-        self.tmux(&["display-message", "-p", what]).trim().to_owned()
+    /// Expands a tmux format string, such as `#{pane_pid}`.
+    pub(crate) fn format_variables(&self, format: &str) -> String {
+        self.tmux(&["display-message", "-p", format]).trim().to_owned()
     }
 
-    /// A line, and the Enter key.
-    pub(crate) fn types(&self, line: &str) {
+    /// Types a line and presses Enter.
+    pub(crate) fn type_line(&self, line: &str) {
         self.tmux(&["send-keys", "-l", line]);
         self.tmux(&["send-keys", "Enter"]);
     }
 
-    /// The screen, once it is so.
+    /// Waits until the screen satisfies `condition`, and returns the screen.
     #[track_caller]
-    pub(crate) fn waits(&self, what: &str, there: impl Fn(&str) -> bool) -> String {
-        let end = Instant::now() + LIMIT;
+    pub(crate) fn wait_until(&self, description: &str, condition: impl Fn(&str) -> bool) -> String {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let screen = self.screen();
-            if there(&screen) {
+            if condition(&screen) {
                 return screen;
             }
-            assert!(Instant::now() < end, "not so: {what}\n{screen}");
+            assert!(Instant::now() < deadline, "not so: {description}\n{screen}");
         }
     }
 
-    /// The screen, once this stands on it.
+    /// Waits until the screen contains `text`, and returns the screen.
     #[track_caller]
-    pub(crate) fn shows(&self, part: &str) -> String {
-        self.waits(part, |screen| screen.contains(part))
+    pub(crate) fn wait_for_text(&self, text: &str) -> String {
+        self.wait_until(text, |screen| screen.contains(text))
     }
 
-    /// The program in the terminal.
-    pub(crate) fn program(&self) -> Option<String> {
-        let shell = self.about("#{pane_pid}");
+    /// Returns the process id of the `palisade` that runs in the terminal.
+    pub(crate) fn palisade_pid(&self) -> Option<String> {
+        let shell = self.format_variables("#{pane_pid}");
         let mut parents = vec![shell];
         while let Some(parent) = parents.pop() {
             let children =
@@ -107,12 +109,12 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        // Its server ends with it; one that is gone is no failure.
+        // The server may already have exited, so errors are ignored.
         drop(Command::new("tmux").arg("-S").arg(&self.socket).arg("kill-server").output());
     }
 }
 
-fn status() -> Value {
+fn initial_status() -> Value {
     json!({
         "cluster": "edge-7", "host": "a", "incarnation": "0123456789abcdef", "admitted": true, "quorate": true, "found": null,
         "coordinator": "a", "view": ["a", "b"], "electorate": ["a", "b"], "dead": [],
@@ -128,8 +130,8 @@ fn status() -> Value {
     })
 }
 
-/// The path of a request without its query, and its body.
-fn request(stream: &std::os::unix::net::UnixStream) -> Option<(String, Option<Value>)> {
+/// Reads an HTTP request. Returns its path without the query, and its JSON body.
+fn read_request(stream: &std::os::unix::net::UnixStream) -> Option<(String, Option<Value>)> {
     let mut stream = BufReader::new(stream);
     let head: Vec<String> =
         stream.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
@@ -139,29 +141,32 @@ fn request(stream: &std::os::unix::net::UnixStream) -> Option<(String, Option<Va
     Some((head.first()?.split([' ', '?']).nth(1)?.to_owned(), body))
 }
 
-/// A fake of the agent: keeps notes, and answers everything else with whatever the status is now.
-pub(crate) struct Agent {
+/// A fake agent. It stores and serves notes (the JSON documents that jobs keep in the cluster), and answers
+/// every other request with the current status.
+pub(crate) struct FakeAgent {
     socket: PathBuf,
     status: Arc<Mutex<Value>>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Agent {
+impl FakeAgent {
     pub(crate) fn start(socket: &Path) -> Self {
         let listener = UnixListener::bind(socket).unwrap();
-        let (status, stop) = (Arc::new(Mutex::new(status())), Arc::new(AtomicBool::new(false)));
-        let (told, stopped) = (Arc::clone(&status), Arc::clone(&stop));
+        let status = Arc::new(Mutex::new(initial_status()));
+        let stop = Arc::new(AtomicBool::new(false));
+        let served_status = Arc::clone(&status);
+        let stop_requested = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
             let mut notes = std::collections::BTreeMap::<String, Value>::new();
             for stream in listener.incoming() {
-                if stopped.load(Ordering::Acquire) {
+                if stop_requested.load(Ordering::Acquire) {
                     return;
                 }
                 let mut stream = stream.unwrap();
-                let Some((path, sent)) = request(&stream) else { continue };
-                let (code, body) = match (path.strip_prefix("/v1/notes"), sent) {
-                    (None, _) => (200, told.lock().unwrap().clone()),
+                let Some((path, request_body)) = read_request(&stream) else { continue };
+                let (code, body) = match (path.strip_prefix("/v1/notes"), request_body) {
+                    (None, _) => (200, served_status.lock().unwrap().clone()),
                     (Some(""), _) => (200, notes.values().map(|note| note["head"].clone()).collect()),
                     (Some(name), None) => {
                         notes.get(name).map_or((410, json!({})), |note| (200, note.clone()))
@@ -172,19 +177,20 @@ impl Agent {
                     }
                 };
                 let body = body.to_string();
-                // A client that is gone is no failure of the test.
+                // The client may have disconnected, which is not a failure of the test.
                 drop(write!(stream, "HTTP/1.1 {code} OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()));
             }
         });
         Self { socket: socket.to_owned(), status, stop, thread: Some(thread) }
     }
 
-    pub(crate) fn says(&self, name: &str, value: Value) {
+    pub(crate) fn set_status_field(&self, name: &str, value: Value) {
         *self.status.lock().unwrap().get_mut(name).unwrap() = value;
     }
 
     pub(crate) fn stop(mut self) {
         self.stop.store(true, Ordering::Release);
+        // Wake the thread, which is blocked in `accept`.
         drop(std::os::unix::net::UnixStream::connect(&self.socket));
         self.thread.take().unwrap().join().unwrap();
         palisade_testing::remove_file(&self.socket).unwrap();
