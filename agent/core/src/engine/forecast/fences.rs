@@ -33,8 +33,8 @@ impl Forecaster<'_> {
     /// Returns the longest time from the departure until all departing hosts are proven off, given the result
     /// of `forecast_fences`.
     pub(super) fn time_to_proof(&self, fences: &[FenceForecast]) -> Duration {
-        // The loss is noticed after `suspect_after`, and collecting the votes for a quorum of the survivors
-        // takes up to one lease.
+        // The survivors notice the loss after `suspect_after`. They then need up to one `lease` (the time for
+        // which a vote is valid) to collect the votes for their new quorum.
         let timing = self.engine.timing();
         let detection_ms = timing.suspect_after.0 + timing.lease.0;
         if self.departure.is_planned() {
@@ -51,6 +51,7 @@ impl Forecaster<'_> {
         Duration(detection_ms + slowest_fence_ms)
     }
 
+    /// Returns how long it would take to prove `victim` off after its loss has been detected.
     fn fence_duration_ms(&self, victim: HostId, fence: &FenceForecast) -> u64 {
         if fence.obstacle.is_some() {
             return fence.watchdog_bound_ms.unwrap_or(0);
@@ -58,7 +59,7 @@ impl Forecaster<'_> {
         let cluster = &self.engine.cluster;
         let timing = self.engine.timing();
 
-        // A host at the other site first gets the time to kill its workloads and leave by itself
+        // A host at the other site is first given time to kill its workloads and leave by itself
         // (`witness/proto/PROTOCOL.md`, "Sites", rule 5).
         let is_at_other_site = self
             .survivors
@@ -151,8 +152,7 @@ impl Forecaster<'_> {
         victims.len() > fencing.budget as usize
     }
 
-    /// Returns the obstacle on the first level if every level has one, or `None` if all devices of some level
-    /// work.
+    /// Returns `None` if all devices of some level work. Otherwise, returns the obstacle on the first level.
     fn obstacle_on_all_levels(
         &self,
         fencer: Incarnation,
@@ -204,8 +204,8 @@ impl Forecaster<'_> {
         }
         let Some(effect) = engine.isolation_effect(victim) else { return false };
 
-        // An isolation by firewalls needs every other living host to take part, which a second departing host
-        // would not do.
+        // Isolation by firewall needs every other living host to block the victim. A second departing host
+        // would not be there to do that.
         let is_only_departure = self.departing_incarnations.len() == 1;
         let can_isolate = |survivor: &Incarnation| {
             self.general_obstacle(*survivor).is_none()

@@ -8,8 +8,8 @@
 //! the forecast uncertain.
 //!
 //! A forecast is based on heartbeats and on the status reports that the caller has collected from the
-//! members, so every member arrives at the same result. A fact that no host has reported never counts in
-//! favour of a departure. Forecasting does not change the engine.
+//! members, so every member arrives at the same result. If a fact has not been reported, the forecast makes
+//! the pessimistic assumption. Forecasting does not change the engine.
 //!
 //! An *incarnation* is one membership of a host, which ends when the host reboots or leaves.
 
@@ -89,7 +89,7 @@ impl Engine {
         let hosts = [host];
         let forecaster = self.forecaster(&hosts, DepartureKind::Crash, None, self.now);
         let quorum = forecaster.forecast_quorum();
-        quorum.is_quorate() && !forecaster.outlasts_grace(&quorum)
+        quorum.is_quorate() && !forecaster.quorum_gap_exceeds_grace(&quorum)
     }
 
     fn forecaster<'a>(
@@ -102,7 +102,8 @@ impl Engine {
         let view = self.quorum.view();
         let is_departing = |member: &Incarnation| hosts.contains(&member.host);
         let survivors = view.iter().copied().filter(|member| !is_departing(member)).collect();
-        // A planned departure is an order, which only a connected member can receive.
+        // A planned departure requires an operator's order, and only a connected member can receive that
+        // order.
         let can_depart = |member: &Incarnation| !departure.is_planned() || view.contains(member);
         let departing_incarnations =
             self.electorate.living_voters().filter(is_departing).filter(can_depart).collect();
@@ -154,7 +155,7 @@ impl Forecaster<'_> {
         forecast.workloads = self.place_orphans(&orphans, self.time_to_proof(&forecast.fences));
 
         forecast.concerns.extend(self.membership_concerns(&already_out));
-        if self.outlasts_grace(&forecast.quorum) {
+        if self.quorum_gap_exceeds_grace(&forecast.quorum) {
             forecast.concerns.push(ClusterConcern::GraceTooShort);
         }
         forecast.concerns.extend(self.down_workload_concerns(&orphans));
@@ -203,7 +204,8 @@ impl Forecaster<'_> {
             || engine.heartbeat_of(member).is_some_and(|heartbeat| {
                 heartbeat.quorate && self.survivors.iter().all(|survivor| heartbeat.view.contains(*survivor))
             });
-        // A host that is leaving refuses all workloads for that reason, so it is enough to check one of them.
+        // A host that is leaving reports `StartRefusal::Leaving` for every workload, so it is enough to check
+        // the first one.
         let is_leaving =
             engine.cluster.workloads.first().is_some_and(|workload| {
                 self.start_refusals(member, workload).contains(&StartRefusal::Leaving)
@@ -237,7 +239,7 @@ impl Forecaster<'_> {
         concerns
     }
 
-    /// Returns a concern if the survivors would have a quorum, but would lose it with one more host.
+    /// Returns a concern if the survivors would have a quorum, but would lose it if one more host failed.
     fn quorum_margin_concern(&self, quorum: &QuorumForecast) -> Option<ClusterConcern> {
         if !quorum.is_quorate() || quorum.margin != 0 {
             return None;

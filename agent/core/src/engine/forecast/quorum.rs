@@ -1,9 +1,9 @@
 //! Predicts whether the remaining hosts (the *survivors*) would keep their quorum after other hosts have
 //! departed.
 //!
-//! The *margin* is the number of further hosts that could be lost before the quorum is. A negative margin
-//! means that there is no quorum. The *witness* is an optional tie-breaker outside the cluster, whose vote is
-//! counted only if every survivor can reach it.
+//! The *margin* is the number of further hosts that could be lost without losing the quorum. A negative
+//! margin means that there is no quorum. The *witness* is an optional tie-breaker outside the cluster, whose
+//! vote is counted only if every survivor can reach it.
 //!
 //! Even survivors that have enough votes can be without a quorum for a moment. If that lasts longer than the
 //! configured grace period, they kill their workloads.
@@ -79,7 +79,7 @@ impl Forecaster<'_> {
         let cluster = &self.engine.cluster;
         match self.departure {
             DepartureKind::Drain => vec![cluster.votes_needed(self.living_hosts())],
-            // A host that announces its leave is proven dead at once, and is soon no longer counted.
+            // A host that announces that it is leaving needs no fence, and is soon removed from the voters.
             DepartureKind::Leave => {
                 vec![
                     cluster.votes_needed(
@@ -99,7 +99,7 @@ impl Forecaster<'_> {
 
     /// Whether the survivors would be without a quorum for so long that they kill their workloads, or that
     /// their watchdogs reset them.
-    pub(super) fn outlasts_grace(&self, quorum: &QuorumForecast) -> bool {
+    pub(super) fn quorum_gap_exceeds_grace(&self, quorum: &QuorumForecast) -> bool {
         let Some(gap_ms) = self.quorum_gap_ms(quorum) else { return false };
         let cluster = &self.engine.cluster;
         let timing = self.engine.timing();
@@ -119,13 +119,13 @@ impl Forecaster<'_> {
     fn quorum_gap_ms(&self, quorum: &QuorumForecast) -> Option<u64> {
         let timing = self.engine.timing();
         match self.departure {
-            // A host that has left is counted until its last votes have expired, and the survivors are too
-            // few until then.
+            // A host that has left still counts towards the vote threshold until its last votes have expired.
+            // Until then, the survivors are too few to meet that threshold.
             DepartureKind::Leave if self.survivors.len() < self.engine.quorum_threshold().without_witness => {
                 Some(timing.vote_renewal_time().0)
             }
-            // The survivors must notice the loss, and then get the witness's vote. Their old votes cover the
-            // first lease of that time.
+            // The survivors must notice the loss, and then get the witness's vote. Their existing votes stay
+            // valid for one `lease`, so that time is subtracted.
             DepartureKind::Crash | DepartureKind::Drill | DepartureKind::PowerOutage
                 if quorum.votes == VoteSufficiency::WithWitness =>
             {

@@ -18,7 +18,7 @@ use crate::status::{
 };
 use palisade_config::Workload;
 
-/// The data with which a host would take a workload over.
+/// How complete a host's data would be when it takes a workload over.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum TakeoverData {
     Complete,
@@ -27,7 +27,8 @@ pub(super) enum TakeoverData {
 }
 
 impl Forecaster<'_> {
-    /// Predicts with which data `member` would take the workload over, or why it could not.
+    /// Predicts whether `member` would take the workload over with complete data or with missing writes, or
+    /// why it could not take over.
     ///
     /// `refusals` are the member's present reasons not to start the workload, and `time_to_proof` is the time
     /// until the departing hosts would be proven off.
@@ -96,7 +97,7 @@ impl Forecaster<'_> {
         };
         workload.replicates_async
             && is_at_other_site
-            && self.drains_home_of(workload)
+            && self.drains_home_site_of(workload)
             && !self.departing_incarnations.iter().any(is_stopping_on)
     }
 

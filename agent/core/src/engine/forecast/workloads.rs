@@ -1,8 +1,8 @@
 //! Predicts where the workloads of departing hosts (the *orphans*) would start, or why they would not.
 //!
-//! The orphans are placed one by one on the remaining members (the *survivors*), so that each placement sees
-//! the memory that the earlier ones have used, and their affinity rules. The logic mirrors the real placement
-//! in `workloads/placement.rs`, and the simulation tests check that the two agree.
+//! The orphans are placed one by one on the remaining members (the *survivors*), so that each placement takes
+//! into account the memory and the affinity rules of the orphans that were placed before. The logic mirrors
+//! the real placement in `workloads/placement.rs`, and the simulation tests check that the two agree.
 //!
 //! A *drained* host is one that an operator has ordered to run no workloads. A *guest* is a virtual machine.
 //! In all signatures, `time_to_proof` is the time until the departing hosts would be proven off, which adds
@@ -143,7 +143,7 @@ impl<'a> Forecaster<'a> {
         orphans: &[&'b Workload],
         time_to_proof: Duration,
     ) -> Option<&'b Workload> {
-        let rivals = || orphans.iter().copied().filter(|other| are_kept_apart(workload, other));
+        let rivals = || orphans.iter().copied().filter(|other| have_anti_affinity(workload, other));
         let first_rival = rivals().next()?;
 
         let mut placed = Vec::new();
@@ -158,8 +158,8 @@ impl<'a> Forecaster<'a> {
         }
     }
 
-    /// Returns the host that would take the workload, or else the name and the obstacle of each host that
-    /// might have.
+    /// Returns the host that would take the workload, or, if there is none, the name and the obstacle of each
+    /// host that was considered.
     fn choose_host(
         &self,
         workload: &Workload,
@@ -226,7 +226,7 @@ impl<'a> Forecaster<'a> {
     ) -> Result<Candidate, TakeoverObstacle> {
         let engine = self.engine;
         if let Some(home) = engine.pinned_home_site(workload, host)
-            && !self.drains_home_of(workload)
+            && !self.drains_home_site_of(workload)
         {
             return Err(TakeoverObstacle::KeptAtSite(home.name.clone()));
         }
@@ -240,8 +240,9 @@ impl<'a> Forecaster<'a> {
         if is_drained && self.departure == DepartureKind::Drain {
             return Err(TakeoverObstacle::Drained);
         }
-        let conflicts =
-            |other: &Workload| are_kept_apart(workload, other) && self.would_run(other.id, member, placed);
+        let conflicts = |other: &Workload| {
+            have_anti_affinity(workload, other) && self.would_run(other.id, member, placed)
+        };
         if engine.cluster.workloads.iter().any(conflicts) {
             return Err(TakeoverObstacle::AntiAffinity);
         }
@@ -251,7 +252,7 @@ impl<'a> Forecaster<'a> {
 
         let refusals = self.start_refusals(member, workload);
         for refusal in &refusals {
-            if !self.may_refusal_end(*refusal, workload, member, placed) {
+            if !self.may_refusal_be_temporary(*refusal, workload, member, placed) {
                 return Err(TakeoverObstacle::Refuses(*refusal));
             }
         }
@@ -264,7 +265,7 @@ impl<'a> Forecaster<'a> {
     }
 
     /// Whether a reason for which `member` refuses the workload now may no longer apply after the departure.
-    fn may_refusal_end(
+    fn may_refusal_be_temporary(
         &self,
         refusal: StartRefusal,
         workload: &Workload,
@@ -276,8 +277,8 @@ impl<'a> Forecaster<'a> {
             return true;
         }
         match refusal {
-            // A drained host takes a workload as a last resort, and `check_takeover` judges the replica as it
-            // would be by then.
+            // A drained host still takes a workload as a last resort. An out-of-sync replica is left to
+            // `check_takeover`, which predicts its state at the time of the takeover.
             StartRefusal::Drained | StartRefusal::ReplicaOutOfSync => true,
             StartRefusal::NoReadableReplica => self.would_run_database_of(workload, member, placed),
             // Without status reports the reason is unknown. The reason is assumed to be a drain or a lagging
@@ -332,7 +333,7 @@ impl<'a> Forecaster<'a> {
 
     /// Whether the departure is a drain after which the whole home site of the workload is drained, as by
     /// `palisade site away`.
-    pub(super) fn drains_home_of(&self, workload: &Workload) -> bool {
+    pub(super) fn drains_home_site_of(&self, workload: &Workload) -> bool {
         let home = self.engine.cluster.home_site(workload);
         self.departure == DepartureKind::Drain
             && home.is_some_and(|home| self.engine.would_site_be_away(home, self.departing_hosts))
@@ -369,8 +370,8 @@ impl<'a> Forecaster<'a> {
         })
     }
 
-    /// Whether `member` would have enough memory left for the workload's guest, by the sizes that the member
-    /// itself has measured. An unknown size is assumed to fit.
+    /// Whether `member` would have enough memory left for the workload's guest, according to the sizes that
+    /// the member itself has measured. An unknown size is assumed to fit.
     fn guest_fits(&self, workload: &Workload, member: Incarnation, placed: &Placements) -> bool {
         let engine = self.engine;
         let is_local = member == engine.me;
@@ -411,6 +412,6 @@ impl<'a> Forecaster<'a> {
 }
 
 /// Whether two different workloads belong to the same `anti_affinity` group, and so must not share a host.
-fn are_kept_apart(first: &Workload, second: &Workload) -> bool {
+fn have_anti_affinity(first: &Workload, second: &Workload) -> bool {
     first.id != second.id && first.anti_affinity.is_some() && first.anti_affinity == second.anti_affinity
 }

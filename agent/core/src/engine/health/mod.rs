@@ -1,4 +1,4 @@
-//! Tracks the health of this host, and decides what a failure leads to.
+//! Tracks the health of this host, and decides how to respond to a failure.
 //!
 //! A *probe* is a configured check that the daemon runs regularly, for example of a storage or of a network
 //! link. Depending on the probe's policy, its failure is only reported, makes the host hand its workloads
@@ -26,7 +26,7 @@ use crate::health::UnhealthyProbe;
 use crate::persisted::PersistedState;
 use palisade_config::{Cluster, ProbeId};
 
-/// The state of a probe that is not healthy, or was not healthy in its last sample.
+/// The state of a probe that is unhealthy, or whose last run did not succeed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct ProbeState {
     unhealthy: UnhealthyProbe,
@@ -47,7 +47,7 @@ pub(crate) struct LocalHealth {
     unhealthy_probes: BTreeMap<ProbeId, ProbeState>,
     /// Whether the daemon has reported the results of the probes at least once.
     has_probe_results: bool,
-    /// The health in the last heartbeat of this host.
+    /// The health that this host reported in its last heartbeat.
     advertised_class: HealthClass,
     /// The workloads that should leave this host, but that no other host can take.
     stuck_workloads: WorkloadSet,
@@ -59,12 +59,12 @@ pub(crate) struct LocalHealth {
     /// Whether the daemon has raised alarms of its own.
     #[serde(default)]
     has_external_alarms: bool,
-    /// The workloads that this host should not run, but that run nowhere and have no other possible host,
-    /// each with the time at which this was first noticed.
+    /// The *orphaned* workloads, each with the time at which it became orphaned. Such a workload runs
+    /// nowhere, and its only possible host is this one, which is drained or unhealthy.
     #[serde(default)]
     orphaned_since: BTreeMap<WorkloadId, Time>,
-    #[serde(default)]
     /// Whether a hardware component shows signs of imminent failure.
+    #[serde(default)]
     is_about_to_fail: bool,
 }
 
@@ -96,7 +96,8 @@ impl LocalHealth {
         &self.stuck_workloads
     }
 
-    /// Returns the reasons why this host must not become a member. The list is empty if there are none.
+    /// Returns the reasons why this host must not be *armed*, that is, must not become a member. The list is
+    /// empty if there are none.
     pub(crate) fn must_not_arm_reasons(&self) -> &[String] {
         &self.must_not_arm_reasons
     }

@@ -6,9 +6,9 @@
 //!
 //! If a shared component such as a switch fails, the same probe fails on many hosts, and moving workloads
 //! would not help. To recognize such a *common failure*, each host lists a probe in its heartbeats as soon as
-//! one sample fails. It acts only later, on a verdict, and after a delay in which its peers have had time to
-//! report the same failure. Probes that check the same component have the same *cause*, and share one id in
-//! heartbeats.
+//! one sample fails. The host acts only after it has reached a verdict, and after a further delay that lets
+//! its peers report the same failure. Probes that check the same component have the same *cause*, and share
+//! one id in heartbeats.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ const NEEDS_ATTENTION_ID: FailedProbeId = 0;
 /// fail. An older agent treats it as the id of an unknown probe.
 const ABOUT_TO_FAIL_ID: FailedProbeId = 1;
 
-/// The time within which a peer has sampled a probe and reported the result, in probe intervals.
+/// The number of probe intervals that a peer may need to sample a probe and report the result.
 const PEER_REPORT_INTERVALS: u32 = 3;
 
 /// The extent of a failure that this host shares with its peers. Both counts include this host.
@@ -95,8 +95,8 @@ impl Engine {
                 self.now.after(self.delay_before_acting(probe, is_first_verdict))
             }
         };
-        // Nothing is reported about a probe before its first sample, so operators know it as healthy until
-        // then.
+        // Nothing is reported about a probe before its first sample, so its last reported verdict is taken to
+        // be `Healthy` until then.
         let was_reported = previous.is_some_and(|previous| previous.unhealthy.has_sample);
         let reported_verdict = if was_reported { previous_verdict } else { ProbeVerdict::Healthy };
 
@@ -108,12 +108,12 @@ impl Engine {
         }
     }
 
-    /// Returns how long this host waits after a verdict, so that each peer has reported the same failure or
-    /// has timed out by then.
+    /// Returns how long this host waits after a verdict, so that every peer with the same failure has time to
+    /// report it.
     ///
-    /// The wait is based on the slowest probe with the same cause. The time that this host has needed to
-    /// reach its verdict is deducted, except for a first verdict, for which the samples are taken in quick
-    /// succession.
+    /// The wait is based on the slowest probe with the same cause. The time that this host took to reach its
+    /// verdict is subtracted. Nothing is subtracted for a probe's first verdict, because its first samples
+    /// are taken in quick succession.
     fn delay_before_acting(&self, probe: &Probe, is_first_verdict: bool) -> Duration {
         let slowest_interval =
             self.probes_with_same_cause(probe).map(|other| other.interval).max().unwrap_or(probe.interval);
@@ -176,12 +176,12 @@ impl Engine {
         self.health.unhealthy_probes.retain(|id, _| new.probe(*id).is_some());
     }
 
-    /// Notes if the engine is called much later than it has requested, for example because the host is
-    /// overloaded.
+    /// Records a stall if the engine is called much later than its requested wakeup time, for example because
+    /// the host is overloaded.
     ///
-    /// Missed heartbeats are then probably this host's own fault. It reports itself as degraded for a while,
-    /// so that the cluster prefers its peers if it has to choose. This affects only that ranking, and never
-    /// the validity of a vote.
+    /// Missed heartbeats are then probably this host's own fault. So this host reports itself as degraded for
+    /// a while, which makes the cluster prefer other hosts whenever it ranks them by health. The validity of
+    /// this host's votes is not affected.
     pub(in crate::engine) fn detect_stall(&mut self) {
         if self.now.since(self.next_wakeup).0 > self.timing().suspect_after.0 / 2 {
             self.health.last_stall_at = Some(self.now);
@@ -219,8 +219,8 @@ impl Engine {
             return heapless::Vec::new();
         }
 
-        // Until the first results arrive, every probe is listed, so that no peer mistakes a common failure
-        // for its own.
+        // Until the first results arrive, every probe is listed. Otherwise, a peer could conclude that a
+        // common failure affects that peer alone.
         let may_be_failing = |probe: &Probe| {
             !self.health.has_probe_results
                 || self
@@ -279,7 +279,7 @@ impl Engine {
         self.health.has_external_alarms || has_unhealthy_verdict || self.alarms.has_host_specific_alarm()
     }
 
-    /// Whether a reachable peer cannot read this wire version.
+    /// Whether any reachable peer runs an agent that is too old to read wire format `version`.
     pub(in crate::engine) fn hears_older_agent(&self, version: u8) -> bool {
         self.heard_peers().any(|accepted| accepted.heartbeat.max_wire_version < version)
     }
@@ -297,8 +297,8 @@ impl Engine {
 impl Engine {
     /// Assuming that `probe` fails on this host, returns the extent of the failure if it is a common one.
     ///
-    /// SAFE-8: a host must not act on a failure that at least two hosts have, if these are at least half of
-    /// the reachable hosts that run a probe with that cause.
+    /// SAFE-8: a host must not act on a common failure. A failure is common if it affects at least two hosts,
+    /// and at least half of the reachable hosts that run a probe with that cause.
     pub(super) fn common_failure(&self, probe: &Probe) -> Option<CommonFailure> {
         if mutant::is_active(Mutant::DrainOnClusterWideFault) {
             return None;

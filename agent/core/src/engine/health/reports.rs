@@ -26,7 +26,7 @@ impl Engine {
         self.run_state_machines();
     }
 
-    /// Handles the result of a check of the storage with this index in the configuration.
+    /// Handles the result of a storage check. `index` is the storage's position in the configuration.
     pub fn handle_storage_health(&mut self, index: usize, health: StorageHealth, now: Time) {
         self.begin_input(now);
         if let Some(storage) = self.cluster.storages.get(index)
@@ -60,7 +60,7 @@ impl Engine {
         self.run_state_machines();
     }
 
-    /// Keeps this host out of the cluster for as long as `reasons` is not empty.
+    /// Keeps this host from being *armed* (joining the cluster) for as long as `reasons` is not empty.
     ///
     /// The daemon no longer sends this input. The handler exists so that recordings of earlier releases can
     /// be replayed.

@@ -39,8 +39,8 @@ impl Engine {
         self.admin_state().maintenance_until.contains_key(&host)
     }
 
-    /// Whether the cluster must leave `host` off and outside because of its maintenance. This holds even if
-    /// the host has not received the order itself.
+    /// Whether the cluster must neither power on nor admit `host`, because it is in maintenance. This holds
+    /// even if the host has not received the order itself.
     pub(in crate::engine) fn is_kept_out_for_maintenance(&self, host: HostId) -> bool {
         self.is_in_maintenance(host) && !mutant::is_active(Mutant::PowerOnHostInMaintenance)
     }
@@ -89,7 +89,7 @@ impl Engine {
     }
 }
 
-// Changing the orders. Each handler returns the answer for the operator.
+// Changing the orders. Each handler returns the reply for the operator.
 impl Engine {
     pub(super) fn set_host_drained(
         &mut self,
@@ -111,7 +111,8 @@ impl Engine {
     }
 
     /// Drains all hosts of a site, or ends their drain. This is a single change, so that no workload moves to
-    /// a host that is drained next (`witness/proto/PROTOCOL.md`, "Sites", rule 9).
+    /// a host of the same site that is about to be drained too (`witness/proto/PROTOCOL.md`, "Sites", rule
+    /// 9).
     pub(super) fn set_site_drained(
         &mut self,
         name: &str,
@@ -338,7 +339,7 @@ impl Engine {
     }
 }
 
-// Acting on the orders in each turn of the engine.
+// Acting on the orders after each input to the engine.
 impl Engine {
     pub(in crate::engine) fn run_admin_orders(&mut self) {
         self.run_disarm_order();
@@ -352,7 +353,7 @@ impl Engine {
         }
     }
 
-    /// Arms fencing again when its time is up, and maintains the alarm until then.
+    /// Re-arms fencing when the disarm order expires, and keeps the alarm raised until then.
     fn run_disarm_order(&mut self) {
         if let Some(until) = self.admin_state().disarmed_until {
             if self.now < until {

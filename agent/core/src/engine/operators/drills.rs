@@ -1,12 +1,12 @@
 //! Carries out the two orders that a *drill* needs. A drill tests a failover by crashing a host or killing a
 //! workload on purpose.
 //!
-//! The cluster limits how many hosts it fences within a period (the *fence budget*), and keeps a host off
-//! that is fenced too often (*quarantine*). The first order exempts the target of a drill from both counts
-//! (SAFE-8). The second order kills a workload.
+//! The cluster limits how many hosts it fences within a period (the *fence budget*), and keeps a host powered
+//! off if it is fenced too often (*quarantine*). The first order exempts the target of a drill from both
+//! limits (SAFE-8). The second order kills a workload.
 //!
-//! The engine makes no other exception for a drill: it detects, fences and proves the loss of the host as it
-//! would in a real failure.
+//! The engine makes no other exception for a drill: it detects the loss of the host, fences the host and
+//! verifies the fence, just as in a real failure.
 
 use palisade_proto::mutant::{self, Mutant};
 use palisade_proto::{Duration, HostId, Incarnation, Time, WorkloadId};

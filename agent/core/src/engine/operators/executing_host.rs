@@ -5,8 +5,8 @@
 //! id in the group that has the quorum). The daemon forwards such an order to the host that this module
 //! chooses.
 //!
-//! The decision changes nothing, and is not recorded. The host that carries out or rejects the order writes
-//! the journal record.
+//! Choosing the host has no side effects, and is not recorded. The host that carries out or rejects the order
+//! writes the journal record.
 
 use palisade_proto::{HostId, Time};
 
@@ -21,8 +21,8 @@ impl Engine {
     pub fn executing_host(&self, request: &OrderRequest, now: Time) -> Option<HostId> {
         let unless_local = |host: HostId| if host == self.me.host { None } else { Some(host) };
 
-        // While a new cluster is being formed, the host that leads this cold start needs the confirmation,
-        // and no host has a quorum yet.
+        // While a new cluster is being formed (a *cold start*), no host has a quorum yet. A confirmation that
+        // a host is off then goes to the *decider*, the host that leads the cold start.
         if let OrderRequest::ConfirmDead { host, .. } = request
             && !self.is_admitted()
             && let Some(lock) = self.cold_start.lock()
@@ -64,8 +64,9 @@ impl Engine {
             {
                 self.power_switcher_of(*host).map(|switcher| switcher.host)
             }
-            // The host that switches the target's power can power it on. But only the coordinator can end a
-            // quarantine, which keeps a host off after too many fences.
+            // The *power switcher*, the host that operates the target's power devices, can power the target
+            // on. But only the coordinator can end a quarantine, which keeps a host off after too many
+            // fences.
             OrderRequest::Unfence { host, .. }
                 if self.power_switcher_of(*host).is_some() && !self.is_quarantined(*host) =>
             {

@@ -1,7 +1,8 @@
 //! Carries out the orders that operators give to the cluster.
 //!
-//! Some orders take effect once, such as a manual fence. *Admin orders* last, and spread to all hosts through
-//! heartbeats: they drain a host, put it into maintenance, leave a workload unmanaged, or disarm fencing.
+//! Some orders take effect once, such as a manual fence. *Admin orders* stay in effect until they are ended,
+//! and spread to all hosts through heartbeats: they drain a host, put it into maintenance, leave a workload
+//! unmanaged, or disarm fencing.
 //!
 //! This module holds the state, and its submodules hold the rules:
 //!
@@ -30,11 +31,11 @@ use crate::persisted::{PersistedState, PowerDownTimes};
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct OperatorState {
     admin_state: AdminState,
-    /// The facts from which the alarms about drains and maintenance were last built. The alarms are rebuilt
-    /// only when these change.
+    /// The drained hosts and the hosts in maintenance, as of the last update of their alarms. The alarms are
+    /// rebuilt only when this value changes.
     alarmed_hosts: AlarmedHosts,
-    /// The member whose fence is part of a drill and does not count towards the limit on fences, with the end
-    /// of that exemption.
+    /// The target of a *drill* (a failover test), and the time at which its exemption ends. Until then,
+    /// fencing this member does not count towards the *fence budget*, the limit on fences within a period.
     #[serde(default)]
     budget_exemption: Option<(Incarnation, Time)>,
     /// Present while this host is about to shut down.
@@ -72,8 +73,8 @@ impl OperatorState {
         &self.admin_state
     }
 
-    /// Makes the next turn update the alarms about drains and maintenance, because a reload may have changed
-    /// the hosts or their names.
+    /// Forces the alarms about drains and maintenance to be rebuilt, because a reload may have changed the
+    /// hosts or their names.
     pub(crate) fn reset_alarmed_hosts(&mut self) {
         self.alarmed_hosts = AlarmedHosts::default();
     }

@@ -19,11 +19,12 @@ use crate::record::{AlarmCode, WorkloadChangeReason, WorkloadState};
 use crate::status::PowerDownStatus;
 use palisade_config::{KILL_TIMEOUT, Workload};
 
-/// The delay before the first workload stops, in which the other hosts on the same UPS get their orders too.
-/// Without it, a stopped workload could restart on a host that is also about to shut down.
+/// The delay before the first workload stops. This gives the other hosts on the same UPS time to receive
+/// their orders too. Without the delay, a stopped workload could restart on a host that is also about to shut
+/// down.
 const DELAY_BEFORE_FIRST_STOP: Duration = Duration::secs(2);
-/// If the host is still running this long after it became ready, no shutdown is coming, and the host takes
-/// workloads again.
+/// If the host is still running this long after it became ready to shut down, the order expires, and the host
+/// accepts workloads again.
 const ORDER_EXPIRY_AFTER_READY: Duration = Duration::secs(300);
 const MAX_POWER_DOWN_TIMEOUT: Duration = Duration::secs(24 * 3600);
 
@@ -58,7 +59,7 @@ impl Engine {
         self.operator_state.power_down.is_some()
     }
 
-    /// Stops or kills the workloads whose turn has come, and notes when the host is ready for its shutdown.
+    /// Stops or kills the workloads that are due, and notes when the host is ready for its shutdown.
     pub(in crate::engine) fn run_power_down(&mut self) {
         let now = self.now;
         let ready_since = self.operator_state.power_down.and_then(|order| order.ready_since);
@@ -111,7 +112,8 @@ impl Engine {
 
     fn kill_at_power_down_deadline(&mut self, id: WorkloadId) {
         let text = "the host shuts down, and the workload has not stopped within the deadline".to_owned();
-        // For a workload whose start has not begun, withdrawing the host's claim to it is enough.
+        // A workload that this host has reserved but not started yet needs no kill. Withdrawing the
+        // reservation (the *claim*) is enough.
         self.withdraw_claim(id, &text);
         if self.workloads.local_phases().contains_key(&id) {
             let reason = WorkloadChangeReason::Evacuated { reason: text.clone(), drained: false };

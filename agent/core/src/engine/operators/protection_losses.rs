@@ -48,8 +48,8 @@ impl Engine {
                 warnings_for(&[*host], DepartureKind::Leave)
             }
             OrderRequest::Fence { host, .. } => {
-                // Until a fenced host is proven off, the effect on the quorum is that of a crash. From then
-                // on, the effect is that of a host that has left.
+                // Until a fenced host is proven off, it affects the quorum like a crashed host. Afterwards,
+                // it affects the quorum like a host that has left. So the warnings of both forecasts apply.
                 let quorum_gap =
                     self.forecast_from(&[*host], DepartureKind::Crash, statuses, now).describe_quorum_gap();
                 quorum_gap.into_iter().chain(warnings_for(&[*host], DepartureKind::Leave)).collect()
@@ -108,7 +108,8 @@ impl Engine {
         )]
     }
 
-    /// Warns of each workload that depends on the one being stopped, and that keeps running.
+    /// Returns a warning for each workload that depends on the workload `id`, and would keep running after
+    /// `id` has stopped.
     fn workload_stop_warnings(&self, id: WorkloadId) -> Vec<String> {
         let name = self.named_workload(id);
         let mut warnings = Vec::new();

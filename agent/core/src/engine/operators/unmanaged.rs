@@ -2,7 +2,8 @@
 //!
 //! While a workload is *unmanaged*, the cluster does not check, restart or move it. Its host keeps the
 //! workload reserved whether it appears to run or not, and every host refuses to start it. The order lasts
-//! until an operator ends it. Its duration only determines when the alarm about it is reported as overdue.
+//! until an operator ends it. The order's duration only determines when the alarm about it is reported as
+//! overdue.
 //!
 //! The safety rules still apply: a host that leaves the cluster or has to kill its workloads also ends the
 //! unmanaged ones.
@@ -65,7 +66,7 @@ impl Engine {
         }
 
         // SAFE-13: a database server that was started by hand could acknowledge writes that its replicas do
-        // not have. DRBD replicates below the workload, so it does not depend on how the workload was
+        // not have. DRBD replicates at the block level, so its safety does not depend on how the workload was
         // started.
         let is_replicated_by_its_server = workload.is_replicated()
             && !workload.parts.iter().any(|part| matches!(part.kind, PartKind::Drbd(_)));
@@ -93,8 +94,9 @@ impl Engine {
         operator: &str,
     ) -> Result<String, RequestRefusedError> {
         // If a peer is too old to know about unmanaged workloads, this host sends no admin orders at all
-        // while any workload is unmanaged. Managing the workloads again is the only way to end that, so the
-        // version check ignores them.
+        // while any workload is unmanaged. The only way out of that state is to manage the workloads again.
+        // So this order must not be refused because of such a peer, and the version check assumes that no
+        // workload is unmanaged.
         let has_unmanaged = false;
         let has_maintenance = !self.operator_state.admin_state.maintenance_until.is_empty();
         self.check_admin_change(min_wire_version(has_unmanaged, has_maintenance))?;
@@ -154,11 +156,11 @@ impl Engine {
             }
             self.update_unmanaged_alarms(workload, planned_end);
         }
-        self.forget_removed_unmanaged();
+        self.end_order_for_removed_workload();
     }
 
-    /// Raises the one alarm that applies, and clears the other. `planned_end` is `None` for a managed
-    /// workload, which has neither.
+    /// Raises either the alarm that the workload is unmanaged or the alarm that the order is overdue, and
+    /// clears the other. `planned_end` is `None` for a managed workload, in which case both are cleared.
     fn update_unmanaged_alarms(&mut self, workload: &Workload, planned_end: Option<Time>) {
         let name = &workload.name;
         let active_code = planned_end.map(|end| {
@@ -180,7 +182,7 @@ impl Engine {
 
     /// Ends the order for a workload that all members have removed from their configurations, because its id
     /// may be reused.
-    fn forget_removed_unmanaged(&mut self) {
+    fn end_order_for_removed_workload(&mut self) {
         let Some(removed_id) =
             self.unmanaged_workloads().iter().find(|id| self.cluster.workload(*id).is_none())
         else {
@@ -192,7 +194,8 @@ impl Engine {
                     .heartbeat_of(member)
                     .is_some_and(|heartbeat| heartbeat.config_digest == self.config_digest)
         };
-        // Only one host, the coordinator, makes this change. The others learn of it from its heartbeats.
+        // Only one host, the *coordinator* (the first member of the group that has a quorum), makes this
+        // change. The others learn of it from its heartbeats.
         if self.is_coordinator(self.now) && self.electorate.living_voters().all(has_same_config) {
             self.operator_state.admin_state.unmanaged_until.remove(&removed_id);
             self.commit_admin_change(

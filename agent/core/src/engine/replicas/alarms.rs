@@ -22,6 +22,7 @@ const MISSING_REPLICA_DELAY: Duration = Duration::secs(10);
 const STALLED_WRITES_DELAY: Duration = Duration::secs(3);
 
 impl Engine {
+    /// Updates the alarms about missing replicas, stalled writes and diverged replicas.
     pub(super) fn watch_replicas(&mut self) {
         let cluster = std::sync::Arc::clone(&self.cluster);
         for workload in &cluster.workloads {
@@ -54,7 +55,7 @@ impl Engine {
 
     /// Raises the alarm about a problem that the local replica's driver cannot fix, or clears the alarm if
     /// `problem` is `None`.
-    pub(super) fn report_keeper_problem(&mut self, id: WorkloadId, problem: Option<&str>) {
+    pub(super) fn report_replica_problem(&mut self, id: WorkloadId, problem: Option<&str>) {
         let name = self.named_workload(id);
         let here = self.host_name(self.me.host);
         let message =
@@ -97,8 +98,8 @@ impl Engine {
         let others: Vec<HostId> = others.collect();
         let has_in_sync_standby =
             replica.known_sync_set.complete_replicas.iter().any(|member| *member != self.me);
-        // A lagging replica is good enough if its lag is within `max_loss` and the sync set lists its host as
-        // a *successor*, that is, as a host that may take over despite missing writes.
+        // A lagging replica provides enough redundancy if its lag is within `max_loss` and the sync set lists
+        // its host as a *successor*, that is, as a host that may take over despite missing writes.
         let is_within_max_loss = |notice: &ReplicaNotice| {
             notice.state == ReplicaState::Usable
                 && notice.max_lag.is_some_and(|lag| lag <= workload.max_data_loss)

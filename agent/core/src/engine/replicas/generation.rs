@@ -8,9 +8,9 @@
 //! write. A new generation appends a number to the sync set's `generations`, and lists only the host with the
 //! new data. Such a sync set ranks above all earlier ones.
 //!
-//! A *keeper* is the process that manages a replica on its host, and reports what is on the disk. A
-//! *successor* is a host that may take over although its replica lags. See `witness/proto/PROTOCOL.md`,
-//! "Generations", for the full rules.
+//! A *driver* manages the replica on each host, and reports what is on the disk. A *successor* is a host that
+//! may take over although its replica lags. See `witness/proto/PROTOCOL.md`, "Generations", for the full
+//! rules.
 
 use std::collections::BTreeSet;
 
@@ -24,13 +24,13 @@ use crate::engine::workloads::WorkloadPhase;
 use crate::record::ReplicaChange;
 use palisade_config::Workload;
 
-/// How long to wait for a keeper's first report before an alarm is raised. This allows for a slow disk after
+/// How long to wait for a driver's first report before an alarm is raised. This allows for a slow disk after
 /// a boot.
-const KEEPER_START_GRACE: Duration = Duration::secs(30);
+const DRIVER_START_GRACE: Duration = Duration::secs(30);
 
 /// Returns the successors for the first sync set of a generation. The set is empty, because no other replica
 /// has the new data yet.
-pub(super) fn first_successors(previous: &SyncSet) -> SuccessorSet {
+pub(super) fn initial_successors(previous: &SyncSet) -> SuccessorSet {
     if mutant::is_active(Mutant::AllowLossyTakeoverByOldGeneration) {
         previous.successors
     } else {
@@ -64,6 +64,7 @@ impl Engine {
         Ok(format!("the data of {name} on {here} supersedes all other replicas"))
     }
 
+    /// Returns an error unless the workload is stopped, and the state of all other replicas is known.
     fn check_generation_may_begin(&self, id: WorkloadId) -> Result<(), RequestRefusedError> {
         let refused = |reason: String| Err(RequestRefusedError::ReplicaStateForbids { reason });
         let name = self.named_workload(id);
@@ -106,7 +107,7 @@ impl Engine {
     ///
     /// The rollback begins a new generation immediately. If it waited until the workload starts, the other
     /// host could start first with the data that the operator wants to discard.
-    pub(super) fn return_to_superseded_data(
+    pub(super) fn roll_back_to_superseded_data(
         &mut self,
         id: WorkloadId,
         nonce: u64,
@@ -137,8 +138,9 @@ impl Engine {
             return;
         };
         let Some(replica) = self.workloads.replicas.get_mut(&id) else { return };
-        // Proceed only if this host had already qualified as the primary for this start, and only once per
-        // start. Otherwise, a host with an outdated replica could override the up-to-date ones.
+        // Proceed only if this host has already been found eligible to become the primary for this start
+        // (identified by `claim`), and only once per start. Otherwise, a host with an outdated replica could
+        // override the up-to-date ones.
         if replica.proposed_for_claim == Some(claim) && replica.replaced_for_claim != Some(claim) {
             replica.replaced_for_claim = Some(claim);
             self.begin_generation(id, self.derive_nonce(claim));
@@ -185,27 +187,27 @@ impl Engine {
         if mutant::is_active(Mutant::KeepGenerationWhenDataReplaced) {
             return;
         }
-        // Only a takeover increments the term. An unchanged term shows that the workload has not run with the
-        // new data yet.
+        // The *term* counts how often a host has become the primary, so it is not incremented here. An
+        // unchanged term shows that the workload has not run with the new data yet.
         let sync_set = SyncSet {
             generations,
             term: replica.stored_sync_set.term,
             version: 0,
             written_by: Some(self.me),
             complete_replicas: [self.me].into_iter().collect(),
-            successors: first_successors(&replica.known_sync_set),
+            successors: initial_successors(&replica.known_sync_set),
         };
         replica.proposed_for_claim = None;
         replica.accepted_loss = None;
         self.workloads.disputed_workloads.remove(id);
         self.record_replica_change(id, ReplicaChange::NewGeneration, self.me.host, &sync_set);
-        self.write_sync_set(id, sync_set);
+        self.publish_sync_set(id, sync_set);
     }
 
     /// Writes a generation that this host has begun to the disk, once every member has confirmed it.
     ///
     /// The write is repeated if a command later replaces the data directory, and with it the stored sync set.
-    /// This function applies only to a stopped workload, because a start stores the sync set itself.
+    /// This function acts only on a stopped workload, because starting a workload stores its sync set anyway.
     fn store_generation(&mut self, id: WorkloadId) {
         let Some(replica) = self.workloads.replicas.get(&id) else { return };
         let is_due = replica.known_sync_set.written_by == Some(self.me)
@@ -233,8 +235,9 @@ impl Engine {
         numbers.iter().skip(numbers.len().saturating_sub(MAX_GENERATIONS)).copied().collect()
     }
 
-    /// Derives a substitute for a random number from this host's incarnation id and `seq`. The engine has no
-    /// source of randomness, because a replay of its inputs must give the same results.
+    /// Derives a pseudo-random number from `seq` and from this host's incarnation id, which differs for each
+    /// boot. The engine has no source of randomness, because a replay of its inputs must give the same
+    /// results.
     pub(super) fn derive_nonce(&self, seq: Seq) -> u64 {
         self.me.id.0.iter().fold(seq, |number, byte| number.wrapping_mul(257).wrapping_add(u64::from(*byte)))
     }
@@ -262,7 +265,7 @@ impl Engine {
         })
     }
 
-    /// Returns the members whose keepers have not read their disks yet.
+    /// Returns the members whose drivers have not read their disks yet.
     fn hosts_with_unread_disk(&self, id: WorkloadId) -> Vec<HostId> {
         let unread = self
             .other_replica_holders(id)
@@ -270,7 +273,7 @@ impl Engine {
         unread.map(|(member, _)| member.host).collect()
     }
 
-    /// Returns the members whose replicas are in an unknown state: their keepers have not read the disk yet,
+    /// Returns the members whose replicas are in an unknown state: their drivers have not read the disk yet,
     /// or their heartbeats do not mention the replica.
     pub(super) fn hosts_without_report(&self, id: WorkloadId) -> Vec<HostId> {
         let missing = self
@@ -279,22 +282,23 @@ impl Engine {
         missing.map(|(member, _)| member.host).collect()
     }
 
+    /// Tracks how long this host has been waiting for another member to report the state of its replica.
     pub(super) fn watch_unreported_replicas(&mut self, id: WorkloadId) {
         let is_report_missing = !self.hosts_without_report(id).is_empty();
         let Some(replica) = self.workloads.replicas.get_mut(&id) else { return };
         if is_report_missing {
-            replica.keeper_unreported_since.get_or_insert(self.now);
+            replica.report_awaited_since.get_or_insert(self.now);
         } else {
-            replica.keeper_unreported_since = None;
+            replica.report_awaited_since = None;
         }
     }
 
-    /// Whether some keeper is still starting up. The alarm that the workload runs nowhere is suppressed
-    /// meanwhile.
-    pub(in crate::engine) fn awaits_replica_keepers(&self, id: WorkloadId) -> bool {
+    /// Whether the driver of some replica is still starting up. The alarm that the workload runs nowhere is
+    /// suppressed meanwhile.
+    pub(in crate::engine) fn awaits_replica_drivers(&self, id: WorkloadId) -> bool {
         let Some(replica) = self.workloads.replicas.get(&id) else { return false };
         let is_within_grace =
-            replica.keeper_unreported_since.is_none_or(|since| self.now < since.after(KEEPER_START_GRACE));
+            replica.report_awaited_since.is_none_or(|since| self.now < since.after(DRIVER_START_GRACE));
         let awaits_members = replica.is_declared_origin || !self.hosts_with_unread_disk(id).is_empty();
         !replica.has_driver_report || (awaits_members && is_within_grace)
     }

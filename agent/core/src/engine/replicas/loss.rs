@@ -13,8 +13,9 @@ use crate::record;
 use palisade_config::{PartKind, Workload};
 
 impl Engine {
-    /// Whether this host is the last known primary, and the absent hosts that it waits for were in sync with
-    /// it. In that case, its replica is missing writes only if one of those hosts has run the workload since.
+    /// Whether this host is the last known primary, and its last sync set lists the absent hosts that could
+    /// have taken over from it. In that case, the local replica lacks writes only if one of those hosts has
+    /// run the workload in the meantime.
     pub(super) fn was_in_sync_with_absent_hosts(&self, id: WorkloadId) -> bool {
         let Some(replica) = self.workloads.replicas.get(&id) else { return false };
         let known = &replica.known_sync_set;

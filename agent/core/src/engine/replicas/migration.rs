@@ -30,7 +30,8 @@ pub(super) enum StandbyOpenState {
     Closed,
     Ordered,
     Open,
-    /// The invitation has ended. The host is checking whether the guest arrived just before that.
+    /// The invitation has ended. Before it closes the replica, this host checks whether the guest arrived at
+    /// the last moment.
     Ending,
 }
 
@@ -127,6 +128,8 @@ impl Engine {
             && !self.exit_state.has_begun()
     }
 
+    /// Opens and closes the local replicas for arriving guests, and takes over the data of guests that have
+    /// arrived.
     pub(super) fn run_replica_migrations(&mut self) {
         let may_migrate = |(id, replica): &(&WorkloadId, &LocalReplica)| {
             replica.open_state != StandbyOpenState::Closed || self.may_run_without_claim(**id)
@@ -134,7 +137,7 @@ impl Engine {
         let ids: Vec<WorkloadId> =
             self.workloads.replicas.iter().filter(may_migrate).map(|(id, _)| *id).collect();
         for id in ids {
-            self.take_over_guest(id);
+            self.take_over_data_of_arrived_guest(id);
             let next_state = self.open_or_close_replica(id);
             let is_migrating = self.migration_destination(id).is_some();
             if let Some(replica) = self.workloads.replicas.get_mut(&id) {
@@ -185,7 +188,7 @@ impl Engine {
             (None | Some(WorkloadPhase::NotCheckedYet), StandbyOpenState::Ending)
                 if phase.is_none() || self.is_guest_arriving(id) =>
             {
-                self.end_arrival(id);
+                self.abort_arrival(id);
                 StandbyOpenState::Closed
             }
             (
@@ -201,7 +204,7 @@ impl Engine {
     }
 
     /// Takes over the data for a guest that has arrived, or kills the guest if this replica may lack writes.
-    fn take_over_guest(&mut self, id: WorkloadId) {
+    fn take_over_data_of_arrived_guest(&mut self, id: WorkloadId) {
         let needs_takeover = self
             .workloads
             .replicas
@@ -215,14 +218,14 @@ impl Engine {
             return;
         }
         if self.lacks_writes(id) {
-            self.end_arrival(id);
+            self.abort_arrival(id);
         } else if self.is_quorate(self.now) {
             self.try_take_over_data(id, 0);
         }
     }
 
     /// Kills the guest, even if it is still arriving. The driver then closes the replica.
-    fn end_arrival(&mut self, id: WorkloadId) {
+    fn abort_arrival(&mut self, id: WorkloadId) {
         let detail =
             "the live migration to this host is given up, and its replica of the disks is closed again"
                 .to_owned();

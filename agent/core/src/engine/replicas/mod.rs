@@ -60,8 +60,8 @@ use crate::engine::Engine;
 /// This host's replica of one workload's data.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct LocalReplica {
-    /// The newest sync set that this incarnation knows. It is saved in `/run`, so that a restart of the agent
-    /// does not forget it.
+    /// The newest sync set that this incarnation knows. This sync set is saved in `/run`, so that a restart
+    /// of the agent does not forget it.
     known_sync_set: SyncSet,
     /// The sync set that is stored on disk with the replica. This is usually the last one under which this
     /// host was the primary.
@@ -76,7 +76,8 @@ struct LocalReplica {
     accepted_loss: Option<u64>,
     /// The claim (the attempt to start the workload here) for which this host has proposed `known_sync_set`.
     proposed_for_claim: Option<Seq>,
-    /// The standbys that the backend was last told to wait for, and the number of that order.
+    /// The last order that told the backend which standbys to wait for: those standbys, and the order's
+    /// number.
     wait_order: Option<(Vec<HostId>, u64)>,
     /// The number of the last `wait_order` that the backend has confirmed.
     confirmed_wait_order: Option<u64>,
@@ -87,18 +88,21 @@ struct LocalReplica {
     connected_standbys: BTreeSet<HostId>,
     /// The standbys that are disconnected, or that have kept this primary waiting for too long.
     lagging_standbys: BTreeSet<HostId>,
-    last_order: u64,
+    /// The number of the last order to the backend. The backend repeats this number in its confirmation.
+    #[serde(rename = "last_order")]
+    last_order_number: u64,
     /// The primary that this replica was told to follow.
     followed_primary: Option<HostId>,
     /// Whether this replica has to be rebuilt before it can follow the primary.
     cannot_follow: bool,
-    /// Since when this host has had the only in-sync replica.
+    /// The time since which this host has had the only in-sync replica.
     sole_replica_since: Option<Time>,
-    /// Since when writes have waited for a lagging standby.
+    /// The time since which writes have waited for a lagging standby.
     stalled_since: Option<Time>,
     /// The time and the value of the driver's last report of this replica's lag.
     reported_lag: Option<(Time, Duration)>,
-    /// The other living members with a replica.
+    /// The other living members with a replica, as of the last update. This is used to detect the death of
+    /// such a member.
     other_members: BTreeSet<Incarnation>,
     /// The latest time at which another host may have been the primary without this incarnation's knowledge.
     unknown_primary_until: Option<Time>,
@@ -118,28 +122,29 @@ struct LocalReplica {
     /// When this primary asked the destination of a live migration to open its replica.
     #[serde(default)]
     migration_invited_at: Option<Time>,
-    /// Whether a setup command has chosen this replica as the source of all others. This is reset when the
-    /// resulting generation begins.
+    /// Whether a setup command has chosen this replica as the *origin*, from which all other replicas are
+    /// copied. This is reset when the resulting generation begins.
     #[serde(default)]
     is_declared_origin: bool,
     /// The claim during which the driver has reported that the data was replaced.
     #[serde(default)]
     replaced_for_claim: Option<Seq>,
-    /// Since when this process has run the workload as the primary.
+    /// The time since which this process has run the workload as the primary.
     #[serde(default)]
     primary_since: Option<Time>,
-    /// Since when this host has been waiting for another member to report the state of its replica.
-    #[serde(default)]
-    keeper_unreported_since: Option<Time>,
-    /// This host's promise not to take over after a long time without quorum. See `standby_timeout`.
+    /// The time since which this host has been waiting for another member to report the state of its replica.
+    #[serde(default, rename = "keeper_unreported_since")]
+    report_awaited_since: Option<Time>,
+    /// This standby's promise that it will not take over after it has been without a quorum for a given time.
+    /// See `standby_timeout`.
     #[serde(default)]
     standby_promise: Option<StandbyPromiseState>,
     /// The silent standbys that this primary is about to drop from its sync set.
     #[serde(default)]
     silent_standbys: BTreeMap<Incarnation, SilentStandby>,
     /// The sync set that was current when the rebuild of this replica began.
-    #[serde(default)]
-    rebuilt_under: Option<SyncSet>,
+    #[serde(default, rename = "rebuilt_under")]
+    sync_set_at_rebuild: Option<SyncSet>,
 }
 
 impl LocalReplica {
@@ -149,7 +154,7 @@ impl LocalReplica {
         let promise = self.standby_promise.take();
         *self = Self {
             known_sync_set: self.known_sync_set.clone(),
-            last_order: self.last_order,
+            last_order_number: self.last_order_number,
             standby_promise: promise,
             ..Self::default()
         };
@@ -172,8 +177,8 @@ impl LocalReplica {
     }
 
     fn next_order_number(&mut self) -> u64 {
-        self.last_order += 1;
-        self.last_order
+        self.last_order_number += 1;
+        self.last_order_number
     }
 }
 
@@ -187,7 +192,7 @@ impl Engine {
         self.begin_input(now);
         let me = self.me;
         if let ReplicaReport::Problem(problem) = &report {
-            self.report_keeper_problem(id, problem.as_deref());
+            self.report_replica_problem(id, problem.as_deref());
         }
         if let Some(replica) = self.workloads.replicas.get_mut(&id) {
             match report {
@@ -280,7 +285,7 @@ impl Engine {
             .workloads
             .replicas
             .iter()
-            .filter_map(|(id, replica)| Some((*id, self.primary_unaware_of_loss(*id, replica)?)))
+            .filter_map(|(id, replica)| Some((*id, self.primary_lacking_local_generation(*id, replica)?)))
             .collect();
         for (id, primary) in unaware_primaries {
             let name = self.named_workload(id);
@@ -297,7 +302,11 @@ impl Engine {
 
     /// Returns the running primary if this replica has a generation that the primary lacks, and is not marked
     /// as disputed yet.
-    fn primary_unaware_of_loss(&self, id: WorkloadId, replica: &LocalReplica) -> Option<Incarnation> {
+    fn primary_lacking_local_generation(
+        &self,
+        id: WorkloadId,
+        replica: &LocalReplica,
+    ) -> Option<Incarnation> {
         let stored = &replica.stored_sync_set;
         let has_undisputed_generation = replica.has_driver_report
             && !stored.generations.is_empty()
@@ -329,7 +338,7 @@ impl Engine {
                 Some(replica) if !replica.has_driver_report || replica.storing_sync_set.is_some() => {}
                 Some(replica) if !replica.stored_sync_set.is_disputed() => {
                     let sync_set = replica.stored_sync_set.to_disputed(u64::from_le_bytes(self.me.id.0));
-                    self.write_sync_set(id, sync_set.clone());
+                    self.publish_sync_set(id, sync_set.clone());
                     self.store_sync_set(id, sync_set);
                 }
                 Some(_) | None => self.workloads.disputed_workloads.remove(id),
@@ -337,8 +346,8 @@ impl Engine {
         }
     }
 
-    /// Whether a member last reported that it could take over without a loss. After a split brain, both sides
-    /// report this.
+    /// Whether `member` last reported that its replica is usable and in sync. The report is not verified:
+    /// after a split brain, the hosts on both sides report this.
     pub(in crate::engine) fn reports_replica_in_sync(&self, member: Incarnation, id: WorkloadId) -> bool {
         if member == self.me && self.has_expired_as_standby(id) {
             return false;
@@ -358,7 +367,7 @@ impl Engine {
         })
     }
 
-    /// Returns the current sync set if this incarnation has written it and has stored it on disk.
+    /// Returns the current sync set if this incarnation is its author and has stored it on disk.
     #[must_use]
     pub fn sync_set_in_force(&self, id: WorkloadId) -> Option<&SyncSet> {
         let replica = self.workloads.replicas.get(&id)?;
@@ -404,7 +413,7 @@ impl Engine {
                     let sync_set = replica.known_sync_set.clone();
                     self.store_sync_set(notice.workload, sync_set);
                 }
-                self.record_left_out_of_sync_set(notice.workload, &before);
+                self.record_removal_from_sync_set(notice.workload, &before);
             }
         }
     }
@@ -474,16 +483,18 @@ impl Engine {
         unaware.map(|(member, _)| member)
     }
 
-    /// Sets a new sync set, and saves it in `/run` before the next heartbeat announces it.
-    fn write_sync_set(&mut self, id: WorkloadId, sync_set: SyncSet) {
+    /// Replaces the known sync set, which the next heartbeat then announces. The sync set is saved in `/run`
+    /// first, but is not stored with the replica yet.
+    fn publish_sync_set(&mut self, id: WorkloadId, sync_set: SyncSet) {
         if let Some(replica) = self.workloads.replicas.get_mut(&id) {
             replica.known_sync_set = sync_set;
-            replica.rebuilt_under = None;
+            replica.sync_set_at_rebuild = None;
             self.has_unsent_changes = true;
             self.save_state();
         }
     }
 
+    /// Asks the driver to write `sync_set` to the disk, next to the replica.
     fn store_sync_set(&mut self, id: WorkloadId, sync_set: SyncSet) {
         if let Some(replica) = self.workloads.replicas.get_mut(&id) {
             replica.storing_sync_set = Some(sync_set.clone());

@@ -38,12 +38,13 @@ pub(crate) struct ReplicaNoticeRotation {
 struct SentNotice {
     /// The notice without `max_lag`, which changes all the time.
     notice: ReplicaNotice,
-    /// The first heartbeat for which the notice was valid.
+    /// The sequence number of the first heartbeat since the notice last changed.
     #[serde(rename = "since")]
     unchanged_since: Seq,
-    /// The last heartbeat that carried the notice.
+    /// The sequence number of the last heartbeat that carried the notice.
     #[serde(rename = "last")]
     last_sent_in: Seq,
+    /// How often the notice has been sent since it changed, up to [`CHANGED_NOTICE_REPEATS`].
     repeats: u8,
 }
 
@@ -51,8 +52,9 @@ struct SentNotice {
 #[serde(rename = "Heard")]
 struct ReceivedNotice {
     notice: ReplicaNotice,
-    /// The last heartbeat for which the notice is known to be valid.
-    holds_at: Seq,
+    /// The sequence number of the sender's last heartbeat for which the notice is known to be valid.
+    #[serde(rename = "holds_at")]
+    valid_through: Seq,
     /// The time to which the notice's `max_lag` refers.
     #[serde(rename = "at")]
     lag_updated_at: Time,
@@ -172,8 +174,8 @@ impl Engine {
                 return false;
             }
             let Some(age) = notice_age(heartbeat, *id) else { return false };
-            if entry.holds_at.saturating_add(u64::from(age)) >= heartbeat.seq {
-                entry.holds_at = heartbeat.seq;
+            if entry.valid_through.saturating_add(u64::from(age)) >= heartbeat.seq {
+                entry.valid_through = heartbeat.seq;
             }
             entry.notice.max_lag = entry
                 .notice
@@ -187,7 +189,7 @@ impl Engine {
         {
             heard.insert(
                 (host, notice.workload),
-                ReceivedNotice { notice: notice.clone(), holds_at: heartbeat.seq, lag_updated_at: now },
+                ReceivedNotice { notice: notice.clone(), valid_through: heartbeat.seq, lag_updated_at: now },
             );
         }
     }
@@ -209,7 +211,8 @@ impl Engine {
     pub(in crate::engine) fn has_current_replica_notices(&self, id: WorkloadId) -> bool {
         let is_current = |heartbeat: &Heartbeat| {
             let heard = self.workloads.notice_rotation.heard.get(&(heartbeat.from.host, id));
-            notice_age(heartbeat, id).is_none() || heard.is_some_and(|heard| heard.holds_at == heartbeat.seq)
+            notice_age(heartbeat, id).is_none()
+                || heard.is_some_and(|heard| heard.valid_through == heartbeat.seq)
         };
         mutant::is_active(Mutant::AcceptOutdatedReplicaNotice)
             || self.electorate.living_voters().filter_map(|member| self.heartbeat_of(member)).all(is_current)
@@ -220,10 +223,11 @@ impl Engine {
         let newer = self.workloads.replicas.iter().filter_map(|(id, replica)| {
             self.last_replica_notice(heartbeat, *id).filter(|notice| {
                 let sync_set = &notice.sync_set;
-                // A sync set is normally adopted only from its author. The exception is one that begins a new
-                // *generation* (a replacement of the data, as in a restore), because its author may have
-                // rebooted since. The exception does not apply while any host has the workload, because the
-                // new generation would then indicate a split brain.
+                // A sync set is normally adopted only from its author. A sync set that begins a new
+                // *generation* (a replacement of the data, as in a restore) is also adopted from other
+                // senders, because its author may have rebooted since. However, it is not adopted from them
+                // while any host is starting or running the workload. An unknown generation would then
+                // indicate a split brain.
                 let is_new_generation = !replica.known_sync_set.descends_from(sync_set)
                     && !sync_set.contains_host(self.me.host)
                     && !self.is_any_host_busy(*id);
@@ -236,6 +240,8 @@ impl Engine {
     }
 }
 
+/// Returns for how many heartbeats the sender's notice has been unchanged, or `None` if the sender does not
+/// send that notice in rotation.
 fn notice_age(heartbeat: &Heartbeat, id: WorkloadId) -> Option<u8> {
     let index = heartbeat.notice_ages.binary_search_by_key(&id, |age| age.workload).ok()?;
     Some(heartbeat.notice_ages.get(index)?.unchanged_heartbeats)

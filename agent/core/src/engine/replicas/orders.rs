@@ -50,7 +50,7 @@ impl Engine {
         };
         if let Some((member, _)) = in_sync_holder {
             if self.has_superseded_data(id) {
-                return self.return_to_superseded_data(id, nonce, operator);
+                return self.roll_back_to_superseded_data(id, nonce, operator);
             }
             return refused(format!(
                 "the replica of {name} on {other} is in sync, so nothing has to be lost. `palisade status` on {other} shows why {name} does not start there",
@@ -144,8 +144,8 @@ impl Engine {
         ))
     }
 
-    /// Returns the member to which an order to accept a loss applies. `None` means this host, which is
-    /// preferred if its replica is usable.
+    /// Returns the host to which an order to accept a loss has to be forwarded. Returns `None` if this host
+    /// should handle the order, because its own replica is usable or no other replica is.
     pub(in crate::engine) fn host_for_accepted_loss(&self, id: WorkloadId) -> Option<HostId> {
         let own = self.workloads.replicas.get(&id);
         let is_usable = |(_, notice): &(Incarnation, Option<&ReplicaNotice>)| {

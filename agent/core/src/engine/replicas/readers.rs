@@ -21,8 +21,8 @@ const MAX_READER_LAG: Duration = Duration::secs(5);
 const SETTLE_TIME: Duration = Duration::secs(5);
 
 impl LocalReplica {
-    /// Updates the period in which this standby may serve readers. The standby has applied everything that it
-    /// had received `delay_ms` ago. `None` means that it does not answer queries.
+    /// Updates the period in which this standby may serve readers. `delay_ms` is the time by which applying
+    /// the received writes lags behind receiving them, or `None` if the standby does not answer queries.
     pub(super) fn note_apply_delay(&mut self, me: Incarnation, delay_ms: Option<u64>, now: Time) {
         let receive_lag = if self.known_sync_set.complete_replicas.contains(&me) {
             Some(Duration(0))
@@ -64,8 +64,8 @@ impl Engine {
         }
     }
 
-    /// Whether the workload is a reader, and `member` is the primary of its database. Such a member is chosen
-    /// last.
+    /// Whether the workload is a reader, and `member` is the primary of its database. Such a member gets the
+    /// reader only if no standby can take it.
     pub(in crate::engine) fn would_read_from_primary(
         &self,
         workload: &Workload,

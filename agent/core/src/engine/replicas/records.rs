@@ -9,7 +9,7 @@ use crate::engine::Engine;
 use crate::record::{self, ReplicaChange};
 
 impl Engine {
-    /// Records how the primary's newly stored sync set differs from the one `before`.
+    /// Records how the primary's newly stored sync set differs from `before`, the previously stored sync set.
     pub(super) fn record_sync_set(&mut self, id: WorkloadId, before: &SyncSet) {
         let Some(replica) = self
             .workloads
@@ -39,7 +39,7 @@ impl Engine {
 
     /// Writes a record if a sync set received from the primary has removed this host. The primary records the
     /// removal too, but its journal may be unavailable after a failure.
-    pub(super) fn record_left_out_of_sync_set(&mut self, id: WorkloadId, before: &SyncSet) {
+    pub(super) fn record_removal_from_sync_set(&mut self, id: WorkloadId, before: &SyncSet) {
         let Some(replica) = self.workloads.replicas.get(&id) else { return };
         if before.complete_replicas.contains(&self.me)
             && !replica.known_sync_set.complete_replicas.contains(&self.me)

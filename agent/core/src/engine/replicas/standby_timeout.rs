@@ -6,8 +6,8 @@
 //!
 //! With the setting `standby_timeout`, each standby makes a *promise*: after that much time without quorum,
 //! it *expires*, and no longer considers itself in sync. While the primary has quorum without the standby,
-//! the standby cannot have quorum. So once that has lasted for the timeout, the primary knows that the
-//! standby will not take over, and can stop waiting for it (SAFE-13).
+//! the standby cannot have quorum. So once the primary has had quorum without the standby for the whole
+//! timeout, it knows that the standby will not take over, and can stop waiting for it (SAFE-13).
 //!
 //! Having quorum renews a promise that has not expired. See `witness/proto/PROTOCOL.md`, "A standby that
 //! stays silent", for the full rules.
@@ -26,7 +26,8 @@ use palisade_config::PartKind;
 /// How many times a promise is renewed within its timeout. Each renewal writes the state file.
 const RENEWALS_PER_TIMEOUT: u64 = 8;
 
-/// A standby's promise, with the progress of renewing or relaxing it.
+/// A standby's promise, and any pending request to renew the promise or to *relax* it (raise or remove its
+/// timeout).
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct StandbyPromiseState {
     saved: StandbyPromise,
@@ -99,8 +100,9 @@ impl Engine {
             && replica.known_sync_set.complete_replicas.contains(&self.me)
     }
 
-    /// Whether this host has an expired promise that the voting history could renew. If so, it is worth
-    /// asking the witness (the external tie-breaker) for its past votes.
+    /// Whether this host has an expired promise that could be renewed by showing that no quorum has existed
+    /// without this host. If so, it is worth asking the witness (the external tie-breaker) for its past
+    /// votes.
     pub(in crate::engine) fn has_expired_standby(&self) -> bool {
         let may_be_renewed = |id: WorkloadId| {
             self.promise(id).is_some_and(|promise| promise.saved.voters == *self.electorate.voters())
@@ -125,7 +127,7 @@ impl Engine {
         for id in ids {
             self.renew_expired_promise(id);
             self.renew_promise_by_quorum(id);
-            self.follow_configured_timeout(id);
+            self.apply_configured_timeout(id);
         }
     }
 
@@ -180,7 +182,7 @@ impl Engine {
         let Some(known) = self.workloads.replicas.get(&id).map(|replica| &replica.known_sync_set) else {
             return false;
         };
-        // This host wrote the sync set itself. No other host can have replaced it without this host's
+        // If this host wrote the sync set itself, no other host can have replaced it without this host's
         // confirmation.
         if known.written_by == Some(self.me) {
             return true;
@@ -196,7 +198,7 @@ impl Engine {
 
     /// Applies a changed `standby_timeout`. A shorter timeout applies at once. A longer one, or none, applies
     /// only when every member with a replica has heard of it.
-    fn follow_configured_timeout(&mut self, id: WorkloadId) {
+    fn apply_configured_timeout(&mut self, id: WorkloadId) {
         let configured = self.configured_standby_timeout(id);
         let now = self.now;
         let next_seq = self.next_seq;
@@ -279,6 +281,7 @@ impl Engine {
             .all(|member| self.standby_expires_at(id, member).is_some_and(|expiry| self.now > expiry))
     }
 
+    /// Returns the time after which the promise of the silent standby `member` has certainly expired.
     fn standby_expires_at(&self, id: WorkloadId, member: Incarnation) -> Option<Time> {
         let silence = self.workloads.replicas.get(&id)?.silent_standbys.get(&member)?;
         let start = silence.since.max(self.quorum.held_since()?).max(self.quorum.outside_since(member)?);

@@ -28,7 +28,7 @@ use crate::engine::workloads::WorkloadPhase;
 use crate::record::{ReplicaChange, WorkloadChangeReason};
 
 impl Engine {
-    /// Runs one turn of replication for every replica on this host.
+    /// Advances the replication state of every replica on this host.
     pub(in crate::engine) fn run_replication(&mut self) {
         self.store_disputed_marks();
         self.run_generations();
@@ -78,9 +78,9 @@ impl Engine {
         self.watch_replicas();
     }
 
-    /// Stops a standby that was removed from the configuration, as soon as the primary has dropped it from
-    /// the sync set. The host keeps reporting the replica in its heartbeats. Returns true if the standby
-    /// keeps replicating.
+    /// Stops the local standby if the configuration no longer lists this host, as soon as the primary has
+    /// dropped the standby from the sync set. The host keeps reporting the replica in its heartbeats. Returns
+    /// true if the standby keeps replicating.
     fn stop_standby_unless_needed(&mut self, id: WorkloadId) -> bool {
         let workload = self.cluster.workload(id).filter(|workload| workload.is_replicated());
         let is_configured_host = workload.map(|workload| workload.hosts.contains(&self.me.host));
@@ -121,14 +121,14 @@ impl Engine {
         let may_reinitialise = is_dropped || mutant::is_active(Mutant::RebuildReplicaWhileInSyncSet);
         let Some(host) = replica.known_sync_set.written_by.map(|writer| writer.host) else { return };
         // A rebuilt replica has no stored sync set, and is reported as absent until it gets one. Storing the
-        // current sync set is safe, because the primary has stored it too, so no older one can take effect
-        // again.
+        // current sync set here is safe. The primary has already stored the same sync set, so even a power
+        // failure cannot bring back an older version.
         let needs_sync_set = replica.state == ReplicaState::Usable
             && replica.advertised_state() == ReplicaState::Absent
             && is_dropped;
-        // The primary lists a replica only after the replica has received data of the current generation. So
-        // a listed replica can record that generation on its own disk.
-        let has_joined_generation = notice.sync_set == replica.known_sync_set
+        // The primary lists a replica in the sync set only after the replica has received data of the current
+        // generation. So a listed replica can record that generation on its own disk.
+        let has_received_current_generation = notice.sync_set == replica.known_sync_set
             && !replica.stored_sync_set.descends_from(&replica.known_sync_set)
             && replica.state == ReplicaState::Usable
             && !replica.cannot_follow
@@ -155,11 +155,11 @@ impl Engine {
                 || replica.stored_sync_set == SyncSet::for_origin(me);
             let order = ReplicaOrder::Reinitialise { primary: host, keeps_old_replica };
             let known = replica.known_sync_set.clone();
-            replica.rebuilt_under = Some(known.clone());
+            replica.sync_set_at_rebuild = Some(known.clone());
             self.actions.push_back(EngineAction::Replica { id, order });
             self.record_replica_change(id, ReplicaChange::Rebuilding, me, &known);
         }
-        if has_joined_generation {
+        if has_received_current_generation {
             self.store_known_sync_set(id);
         } else if needs_sync_set {
             self.store_after_rebuild(id);
@@ -175,7 +175,7 @@ impl Engine {
             return;
         };
         let older =
-            replica.rebuilt_under.as_ref().filter(|earlier| replica.known_sync_set.supersedes(earlier));
+            replica.sync_set_at_rebuild.as_ref().filter(|earlier| replica.known_sync_set.supersedes(earlier));
         let sync_set = older.unwrap_or(&replica.known_sync_set).clone();
         self.store_sync_set(id, sync_set);
     }
@@ -193,9 +193,9 @@ impl Engine {
         replica.primary_since.get_or_insert(self.now);
         let Some(replica) = self.workloads.replicas.get(&id) else { return };
         if replica.known_sync_set == replica.stored_sync_set {
-            // A primary whose own disk has failed reads and writes through its standbys, so it removes none
-            // of them. The only entry that it may remove is an old incarnation of a host whose new
-            // incarnation is listed too.
+            // If the primary's own disk has failed, all I/O goes to the standbys, so none of them may be
+            // removed. The primary may then remove only an outdated entry: an old incarnation of a host whose
+            // new incarnation is listed too.
             let depends_on_standbys =
                 replica.has_failed_disk() && !mutant::is_active(Mutant::DropStandbyDespiteFailedDisk);
             let is_replaced = |old: &Incarnation| {
@@ -224,7 +224,7 @@ impl Engine {
             if remaining_replicas != next_sync_set.complete_replicas
                 || remaining_successors != current_successors
             {
-                self.write_sync_set(
+                self.publish_sync_set(
                     id,
                     SyncSet {
                         complete_replicas: remaining_replicas,
@@ -370,7 +370,7 @@ impl Engine {
         };
         replica.catching_up_standby = None;
         if mutant::is_active(Mutant::AnnounceAddedReplicaBeforeSaving) {
-            return self.write_sync_set(id, sync_set);
+            return self.publish_sync_set(id, sync_set);
         }
         self.store_sync_set(id, sync_set);
     }

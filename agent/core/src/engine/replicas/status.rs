@@ -139,16 +139,17 @@ impl Engine {
             .unwrap_or_default()
     }
 
-    /// Explains why no host may start the workload, and what to do. Returns `None` unless the replicas are
-    /// what prevents a start.
+    /// Explains why no host may start the workload, and what to do. Returns `None` unless the state of the
+    /// replicas prevents the start.
     fn describe_replica_start_obstacle(&self, workload: &Workload) -> Option<String> {
         let id = workload.id;
-        let is_refused = |member: &Incarnation| {
+        let refuses_workload = |member: &Incarnation| {
             self.heartbeat_of(*member).is_none_or(|heartbeat| {
                 self.last_replica_notice(heartbeat, id).is_none() || heartbeat.refused_workloads.contains(id)
             })
         };
-        let others_refuse = self.quorum.view().iter().filter(|member| **member != self.me).all(is_refused);
+        let others_refuse =
+            self.quorum.view().iter().filter(|member| **member != self.me).all(refuses_workload);
         let needs_start = !self.workloads.desired_state().stopped.contains(id) && !self.is_any_host_busy(id);
         if needs_start && others_refuse { self.describe_missing_writes(workload) } else { None }
     }
@@ -194,7 +195,7 @@ impl Engine {
                 "{0} has newer writes than the replica on {here}, and cannot start {name} now: see `palisade status` on {0}. To give up these writes, run {accept}",
                 names(&hosts)
             ),
-            MissingWritesReason::KeepersNotReported(hosts) => format!(
+            MissingWritesReason::DisksNotRead(hosts) => format!(
                 "{name} waits until {0} has read its replica, which may be newer than the one on {here}. If that takes long, see the agent's log on {0}. If its data is lost for good, run {accept}",
                 if hosts.is_empty() { "each host".to_owned() } else { names(&hosts) }
             ),

@@ -99,8 +99,9 @@ impl ReplicaTable {
     }
 }
 
-/// The workloads that have run on two hosts at once. A workload stays in this set until its replica is marked
-/// as disputed on the disk, which protects the replica from being overwritten.
+/// The workloads that have run on two hosts at once. The local replica of such a workload is *disputed*: it
+/// may hold writes that exist nowhere else, so it must not be overwritten. A workload stays in this set until
+/// that mark has been written to the disk.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(in crate::engine) struct DisputedWorkloads(WorkloadSet);

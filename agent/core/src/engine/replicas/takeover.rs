@@ -20,7 +20,7 @@ use palisade_proto::replication::{MAX_GENERATIONS, MAX_REPLICAS, ReplicaNotice, 
 use palisade_proto::{Duration, HostId, Incarnation, Seq, WorkloadId};
 
 use super::LocalReplica;
-use super::generation::first_successors;
+use super::generation::initial_successors;
 use crate::engine::Engine;
 use palisade_config::{PartKind, Workload};
 
@@ -35,9 +35,8 @@ pub(super) enum MissingWritesReason {
     HostsUnavailable(Vec<HostId>),
     /// These members have newer writes.
     NewerOnMembers(Vec<HostId>),
-    /// These members have not read their disks yet, which may hold a newer generation. (A *keeper* is the
-    /// process that manages a replica.)
-    KeepersNotReported(Vec<HostId>),
+    /// These members have not read their disks yet. Their replicas may hold a newer generation.
+    DisksNotRead(Vec<HostId>),
 }
 
 /// The facts from which a new primary builds its first sync set.
@@ -97,7 +96,7 @@ impl Engine {
             return Ok(basis_with_loss(nonce));
         }
         if replica.is_declared_origin {
-            return Err(MissingWritesReason::KeepersNotReported(self.hosts_without_report(id)));
+            return Err(MissingWritesReason::DisksNotRead(self.hosts_without_report(id)));
         }
         // The replicas have diverged if the workload has run twice, or if two hosts have begun generations
         // independently.
@@ -127,7 +126,7 @@ impl Engine {
             && !unreported_hosts.is_empty()
             && !mutant::is_active(Mutant::TreatUnreadReplicaAsAbsent)
         {
-            return Err(MissingWritesReason::KeepersNotReported(unreported_hosts));
+            return Err(MissingWritesReason::DisksNotRead(unreported_hosts));
         }
 
         // Second case: no newer sync set can exist, because all hosts that could have written one are present
@@ -161,12 +160,16 @@ impl Engine {
         // written a newer sync set before the replica was rebuilt.
         let has_sync_set = replica.advertised_state() != ReplicaState::Absent
             || mutant::is_active(Mutant::TrustPeerSyncSetWithoutLocalOne);
-        let all_are_present = has_sync_set && newest.contains_host(self.me.host) && missing_hosts.is_empty();
+        let are_all_writers_present =
+            has_sync_set && newest.contains_host(self.me.host) && missing_hosts.is_empty();
 
-        if !is_in_sync_set && !all_are_present && !mutant::is_active(Mutant::PromoteReplicaOutsideSyncSet) {
-            let other_is_complete = complete_hosts().all(is_present)
+        if !is_in_sync_set
+            && !are_all_writers_present
+            && !mutant::is_active(Mutant::PromoteReplicaOutsideSyncSet)
+        {
+            let is_other_replica_complete = complete_hosts().all(is_present)
                 || notices.iter().any(|(member, notice)| lists_as_complete(&notice.sync_set, *member));
-            if !other_is_complete
+            if !is_other_replica_complete
                 && *newest == replica.known_sync_set
                 && self.allows_loss(replica, &notices, max_loss)
             {
@@ -181,7 +184,7 @@ impl Engine {
 
         let complete_members = notices.iter().filter(|(member, notice)| {
             (lists_as_complete(&notice.sync_set, *member) && notice.state != ReplicaState::Partial)
-                || (all_are_present
+                || (are_all_writers_present
                     && newest.contains_host(member.host)
                     && notice.state == ReplicaState::Usable)
         });
@@ -230,8 +233,8 @@ impl Engine {
             return false;
         };
         // SAFE-13: if this host was down, its `max_loss` setting may be outdated. The setting is known to be
-        // current if this host belongs to the cluster that saw the primary die. It is also current if the
-        // primary's host has rejoined, because hosts join only with matching configurations.
+        // current in two cases. Either this host belongs to the cluster that has proven the primary dead, or
+        // the primary's host has rejoined, which requires matching configurations.
         let has_current_configuration = |primary: Incarnation| {
             let mut others = self.electorate.living_voters().filter(|member| member.host != self.me.host);
             self.electorate.is_dead(primary)
@@ -260,7 +263,8 @@ impl Engine {
     }
 
     /// Updates the latest time at which another host may have been acting as the primary without this host's
-    /// knowledge. This is the time at which this host joined, or last saw a member with a replica die.
+    /// knowledge. That time is when this host joined the cluster or when it last learned that a member with a
+    /// replica had died, whichever is later.
     pub(super) fn update_unknown_primary_times(&mut self) {
         let ids: Vec<WorkloadId> = self.workloads.replicas.keys().copied().collect();
         for id in ids.into_iter().filter(|id| {
@@ -317,8 +321,11 @@ impl Engine {
             let complete = complete.into_iter().take(MAX_REPLICAS).collect();
             // This sync set is announced before it is stored, so it must not add a successor. After a power
             // failure, this host would not know that the new successor may have taken over.
-            let successors =
-                if generations == newest.generations { newest.successors } else { first_successors(&newest) };
+            let successors = if generations == newest.generations {
+                newest.successors
+            } else {
+                initial_successors(&newest)
+            };
             let sync_set = SyncSet {
                 generations,
                 term,
@@ -340,7 +347,7 @@ impl Engine {
                 replica.reported_lag = None;
                 replica.primary_since = None;
             }
-            self.write_sync_set(id, sync_set);
+            self.publish_sync_set(id, sync_set);
         }
 
         if !self.is_sync_set_in_force(id) {

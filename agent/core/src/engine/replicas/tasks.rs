@@ -4,7 +4,7 @@
 //! restarts, the primary *releases* it: the primary removes the standby from the *sync set*, the list of the
 //! replicas that every write has to wait for.
 //!
-//! Each step is safe by itself, so a command may be interrupted after any of them.
+//! Each step is safe on its own, so a command may be interrupted after any of them.
 
 use palisade_proto::{Duration, HostId, WorkloadId};
 
@@ -58,7 +58,7 @@ impl Engine {
         Ok(format!("the database server of {name} on {host} {outcome}"))
     }
 
-    /// Restarts the primary in place. This host keeps the workload throughout, so no other host starts it
+    /// Restarts the primary on this host. This host keeps the workload throughout, so no other host starts it
     /// unless this start fails (SAFE-1).
     fn restart_primary(
         &mut self,
@@ -70,13 +70,13 @@ impl Engine {
         }
         let name = &workload.name;
         let here = self.host_name(self.me.host).to_owned();
-        let cleared_by =
+        let safety_evidence =
             self.restart_clearance(workload).ok_or_else(|| RequestRefusedError::ReplicaStateForbids {
                 reason: format!(
                     "{here} could not start {name} again now. `palisade status` on {here} shows the reason"
                 ),
             })?;
-        self.record_restart_intent(workload.id, first_part, cleared_by);
+        self.record_restart_intent(workload.id, first_part, safety_evidence);
         Ok(format!("workload {name} stops on {here}, and starts there again"))
     }
 

@@ -10,7 +10,7 @@ use crate::engine::Engine;
 use crate::record::AlarmCode;
 
 impl Engine {
-    /// Returns the workloads that are running on this host, without those that are starting or stopping.
+    /// Returns the workloads that are running on this host, excluding those that are starting or stopping.
     #[must_use]
     pub fn workloads_running_locally(&self) -> WorkloadSet {
         let workloads = &self.workloads;
@@ -24,11 +24,12 @@ impl Engine {
         }
     }
 
-    /// Begins to start the parts from the index `first_part` on.
+    /// Initiates the start of the part at index `first_part` and of all later parts.
     ///
-    /// SAFE-1: like any start, this has to wait while another member is busy with the workload, which each
-    /// member is until it has checked that the new parts do not run there. No retry is needed here, because
-    /// the driver reports the missing parts again after each poll.
+    /// SAFE-1: nothing is started while another member reports that it may be running the workload. After a
+    /// reload, every member reports that until it has checked that the new parts are not running there. A
+    /// skipped start needs no retry logic, because the driver reports the missing parts again after each
+    /// poll.
     pub(super) fn start_added_parts(&mut self, id: WorkloadId, first_part: u8) {
         self.note_parts_changing(id);
         if self.workloads.is_running_locally(id)

@@ -50,13 +50,16 @@ impl Adoptions {
 impl Engine {
     /// Adopts a workload that a poll has found running, if an operator may have started it. Returns whether
     /// the workload was adopted.
-    pub(super) fn adopt_started_by_hand(&mut self, id: WorkloadId, observed: &WorkloadRunState) -> bool {
-        let is_found = match observed {
+    pub(super) fn adopt_if_started_manually(&mut self, id: WorkloadId, observed: &WorkloadRunState) -> bool {
+        let is_found_running = match observed {
             // A partly running workload counts, because an operator may start a service without its address.
             WorkloadRunState::Running | WorkloadRunState::Paused | WorkloadRunState::PartlyRunning(_) => true,
             WorkloadRunState::Stopped | WorkloadRunState::Unknown(_) => false,
         };
-        if !is_found || !self.may_adopt(id) || mutant::is_active(Mutant::SkipAdoptingUnmanagedWorkload) {
+        if !is_found_running
+            || !self.may_adopt(id)
+            || mutant::is_active(Mutant::SkipAdoptingUnmanagedWorkload)
+        {
             return false;
         }
 
@@ -76,7 +79,8 @@ impl Engine {
         if self.workloads.is_held_locally(id) || !self.can_keep_adopted(id) {
             return false;
         }
-        // SAFE-13: this host's replica has to become the primary, which needs a quorum and all writes.
+        // SAFE-13: adopting a replicated workload makes this host the primary. That requires a quorum, and a
+        // local replica that has every acknowledged write.
         if self.is_replicated_workload(id) && (!self.is_quorate(self.now) || self.lacks_writes(id)) {
             return false;
         }
@@ -120,7 +124,8 @@ impl Engine {
         self.heartbeats_of_possible_runners(id).any(|heartbeat| heartbeat.is_running(id))
     }
 
-    /// Whether a member was heard within the grace period. If none has been heard yet, the period counts from
+    /// Whether a heartbeat from a member has arrived within `grace_after_last_feed`, a part of the grace
+    /// period that is allowed after a loss of quorum. If none has ever arrived, the period is measured from
     /// the start of this process.
     fn has_recently_heard_member(&self) -> bool {
         let last_heard = self
@@ -169,7 +174,8 @@ impl Engine {
         }
     }
 
-    /// Kills a workload that this host has adopted while joining, if a member could start or already runs it.
+    /// Kills a workload that this host has adopted while joining, if a member could start the workload or is
+    /// already running it.
     fn kill_adopted_if_unsafe(&mut self, id: WorkloadId) {
         if !self.workloads.is_running_locally(id) {
             return;
@@ -191,8 +197,8 @@ impl Engine {
         self.has_unsent_changes = true;
     }
 
-    /// Whether this host is joining and runs the workload by adoption. Such a workload may keep running while
-    /// the host is admitted.
+    /// Whether this host is still joining, and has adopted the running workload. Such a workload does not
+    /// prevent the host from becoming a member.
     pub(super) fn is_adopted_while_joining(&self, id: WorkloadId) -> bool {
         self.membership.presence() == MemberPresence::Joining
             && self.workloads.adoptions.contains(id)

@@ -1,7 +1,7 @@
 //! Keeps workloads with the same `affinity` setting together on one host.
 //!
 //! Such workloads are called *companions*. Affinity is only a preference: if no host can run all companions,
-//! they run on different hosts, and the coordinator raises an alarm.
+//! they run on different hosts. The *coordinator*, the member that places workloads, then raises an alarm.
 
 use palisade_proto::{HostId, Incarnation};
 
@@ -32,7 +32,8 @@ impl Engine {
         })
     }
 
-    /// Returns the host to which the workload is moving, or else the host that has it and will keep it.
+    /// Returns the host to which the workload is moving, or otherwise its current host, unless that host is
+    /// about to give the workload up.
     fn expected_host_of(&self, workload: &Workload) -> Option<HostId> {
         let id = workload.id;
         if let Some(destination) = self.planned_destination(id) {
@@ -61,7 +62,7 @@ impl Engine {
         }
     }
 
-    /// Returns the text of the alarm if `workload` runs apart from the most important workload of its group.
+    /// Returns the text of the alarm if `workload` and its highest-priority companion run on different hosts.
     /// Only the coordinator raises this alarm.
     fn separation_alarm(&self, workload: &Workload) -> Option<String> {
         let leader = self.affinity_companions(workload).min_by_key(|companion| priority_order(companion))?;

@@ -24,12 +24,13 @@ use palisade_config::PartKind;
 pub(super) const HANDOVER_TIMEOUT: Duration = Duration::secs(6);
 /// If a guest appears on another host within this time after it ended here, it has migrated and not failed.
 const MAX_REAPPEARANCE_DELAY: Duration = Duration::secs(5);
-/// Within this time after a migration begins, the receiving host has a process for the guest.
+/// The maximum time from the start of a migration until the guest's process exists on the receiving host.
 const MAX_RECEIVE_DELAY: Duration = Duration::secs(5);
 
 /// What to do with a guest that a poll has found although this host has not started it.
 enum FoundGuestVerdict {
-    /// The guest did not come here legitimately, so the rules for other workloads apply.
+    /// The guest did not come here legitimately, so it is treated like any other workload that is found
+    /// running.
     NotAnArrival,
     /// The guest's memory is still being copied to this host.
     StillArriving,
@@ -221,7 +222,8 @@ impl Engine {
             .any(|member| member != self.me && self.is_busy_with_workload(member, id));
 
         // libvirt keeps a guest paused while it starts it, so a start looks like an arrival until the guest
-        // runs. A guest with replicated disks cannot have been started, because its disks were closed.
+        // runs. A guest with replicated disks cannot have been started here, because only its current host
+        // can write to those disks.
         let has_booted_instead =
             was_arriving && !is_paused && !has_arrived && !self.workloads.replicas.contains_key(&id);
         let is_manual_start = is_marked_stopped
@@ -250,8 +252,9 @@ impl Engine {
     }
 
     /// Whether an administrator may start the stopped guest directly in libvirt. This is allowed if the guest
-    /// stays off after a shutdown. A manual start is also allowed for a guest without an `xml` setting,
-    /// because such a guest is defined only on the host that has its newest definition.
+    /// is configured to stay off after a shutdown. A manual start is also allowed for a guest without an
+    /// `xml` setting. Such a guest is defined in libvirt on only one host, so it cannot be started from an
+    /// outdated definition.
     fn allows_start_in_libvirt(&self, id: WorkloadId) -> bool {
         let has_arrived = self.has_guest_arrived(id);
         self.cluster.workload(id).is_some_and(|workload| {
@@ -282,8 +285,9 @@ impl Engine {
 
     /// Polls each guest whose possible sender has just been proven dead or isolated.
     ///
-    /// SAFE-1: the migration may have finished just before the sender was lost. The sender no longer keeps
-    /// other hosts from starting the guest, so this host has to.
+    /// SAFE-1: the migration may have finished just before the sender was lost. The lost sender no longer
+    /// blocks a start of the guest on other hosts. This host therefore reports the guest as busy until it
+    /// knows whether the guest has arrived.
     fn poll_guests_of_lost_senders(&mut self) {
         let current_senders = self.possible_guest_senders();
         let previous_senders =
@@ -301,7 +305,8 @@ impl Engine {
         }
     }
 
-    /// Returns the members that are busy with a guest without running it, as the sender of a migration is.
+    /// Returns the members that may be sending a guest, each with that guest. A sender reports the guest as
+    /// busy, but not as running.
     fn possible_guest_senders(&self) -> BTreeSet<(Incarnation, WorkloadId)> {
         let mut senders = BTreeSet::new();
         let ids = self.cluster.workloads.iter().map(|workload| workload.id);
@@ -343,7 +348,8 @@ impl Engine {
         false
     }
 
-    /// Polls the guests of lost senders, and kills found guests that turn out not to have migrated.
+    /// Polls the guests whose sender has been lost, and kills the guests that seemed to have migrated here
+    /// but are still running on another host.
     pub(in crate::engine) fn run_arrivals(&mut self) {
         self.poll_guests_of_lost_senders();
         for (id, found_at) in self.workloads.arrived_guests_since.clone() {

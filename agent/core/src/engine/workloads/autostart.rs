@@ -4,8 +4,8 @@
 //! boot would start it a second time. So this host refuses the workload, and kills it if it finds it running.
 //! The host stays a member, and runs all other workloads.
 //!
-//! The alarm `HostNotArmed` is the only record of this condition. The forecast also reads that alarm, to warn
-//! against a reboot of the host.
+//! The alarm `HostNotArmed` is the only record of this condition. The `forecast` module also reads that
+//! alarm, in order to warn operators before they reboot the host.
 
 use palisade_proto::WorkloadId;
 
@@ -32,8 +32,8 @@ impl Engine {
         self.alarms.is_active((id, AlarmCode::HostNotArmed))
     }
 
-    /// Returns the field `not_armed_reasons` of the status: the reasons that concern the whole host, followed
-    /// by those of single workloads.
+    /// Returns the reasons why this host refuses workloads that could start without the agent, for the status
+    /// field `not_armed_reasons`. Host-wide reasons come first, followed by per-workload reasons.
     pub(in crate::engine) fn autostart_reasons(&self) -> Vec<String> {
         let workload_reasons = self
             .cluster

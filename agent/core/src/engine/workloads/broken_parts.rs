@@ -1,8 +1,9 @@
 //! Recovers a workload when one of its parts has ended while the others are still running.
 //!
-//! The failed part and the parts after it are started again on the same host. The host keeps its claim to the
-//! workload throughout, so no other host can start it meanwhile (SAFE-1). If the part may not start again
-//! here, the whole workload is stopped, and the coordinator chooses a host for it.
+//! A workload consists of *parts* that start in order, such as a mount, an address and a service. The failed
+//! part and all later parts are restarted on the same host. The host keeps the workload reserved throughout,
+//! so no other host can start it meanwhile (SAFE-1). If the part may not restart here, the whole workload is
+//! stopped, and the cluster chooses a host for it again.
 
 use palisade_proto::WorkloadId;
 
@@ -28,7 +29,7 @@ impl Engine {
 
     /// Continues a restart whose intent has reached the disk. The conditions are checked again, because they
     /// may have changed during the write. Returns whether `ticket` belongs to such a restart.
-    pub(super) fn on_part_start_durable(&mut self, ticket: JournalTicket) -> bool {
+    pub(super) fn on_restart_intent_durable(&mut self, ticket: JournalTicket) -> bool {
         let pending = WorkloadPhase::PartRestartPending(ticket);
         let Some((&id, _)) = self.workloads.local_phases.iter().find(|(_, phase)| **phase == pending) else {
             return false;

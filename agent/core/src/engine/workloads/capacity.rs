@@ -2,7 +2,7 @@
 //! this host.
 //!
 //! Whether a host *has room* depends only on the `memory` settings in the configuration. A host without that
-//! setting always has room, and a workload without it needs none. Workloads with the setting `spread` prefer
+//! setting always has room, and a workload without it needs none. Workloads with the `spread` setting prefer
 //! the host with the most *free memory*, which also takes into account what the hosts have measured.
 
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ impl Engine {
     }
 
     /// Whether the workload is moving to `member`, or is already there and is not moving away.
-    pub(super) fn is_headed_for_or_on(&self, id: WorkloadId, member: Incarnation) -> bool {
+    pub(super) fn is_expected_on(&self, id: WorkloadId, member: Incarnation) -> bool {
         match self.planned_destination(id) {
             Some(destination) => destination == member.host,
             None => self.is_busy_with_workload(member, id),
@@ -60,7 +60,7 @@ impl Engine {
     }
 
     /// Returns the memory of a member, rounded up to that of the largest host of a similar size. A member
-    /// whose memory is unknown counts as being as large as the largest host.
+    /// whose memory is unknown is assumed to be as large as the largest host.
     fn rounded_memory_of(&self, member: Incarnation) -> u64 {
         let upper_limit = self
             .known_memory_of(member)

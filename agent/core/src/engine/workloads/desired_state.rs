@@ -31,8 +31,8 @@ impl Engine {
     /// change, for the journal.
     pub(super) fn set_desired_state(&mut self, id: WorkloadId, state: DesiredRunState, ordered_by: String) {
         match state {
-            // The version is raised even if the workload was not marked as stopped. A new version makes the
-            // other hosts forget their failures too, so that they try the workload again.
+            // The version is incremented even if the workload was not marked as stopped. A new version makes
+            // the other hosts forget their failures too, so that they try the workload again.
             DesiredRunState::Running => {
                 self.workloads.desired_state.stopped.remove(id);
                 self.clear_failures(id);
@@ -46,8 +46,8 @@ impl Engine {
         }
     }
 
-    /// Removes the marks of workloads that are no longer in the configuration of any living member. Their ids
-    /// may be reused for new workloads, which no operator has stopped.
+    /// Clears the stopped mark of workloads that are no longer in the configuration of any living member.
+    /// Their ids may be reused for new workloads, which no operator has stopped.
     pub(super) fn unmark_removed_workloads(&mut self) {
         let stopped = &self.workloads.desired_state.stopped;
         let removed: Vec<WorkloadId> =
@@ -88,7 +88,8 @@ impl Engine {
 
         self.workloads.desired_state = received;
         self.has_unsent_changes = true;
-        // The new version may stand for an order to start a workload that has failed here.
+        // The new version may result from an operator's order to start a workload that has failed here.
+        // Forget the failures, so that this host tries again.
         let failed: Vec<WorkloadId> = self.workloads.failures.keys().copied().collect();
         for id in failed {
             self.clear_failures(id);

@@ -19,14 +19,15 @@ use crate::record::{self, AlarmCode, AlarmSubject};
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct DoubleRun {
     detected_at: Time,
-    /// The first heartbeat that this host sent after the detection. The other member has to echo it, which
-    /// proves that its report is not outdated. This is `None` once the double run has been reported.
+    /// The sequence number of the first heartbeat that this host sent after the detection. The other member
+    /// has to acknowledge (*echo*) that heartbeat, which proves that the member's report is current. This is
+    /// `None` once the double run has been reported.
     awaited_echo: Option<Seq>,
 }
 
 impl Engine {
-    /// Records a split-brain alarm. This alarm lasts until an operator acknowledges it, even across a reboot,
-    /// so the daemon keeps it instead of the engine.
+    /// Writes a split-brain alarm to the journal. The alarm has to survive reboots until an operator
+    /// acknowledges it, so the daemon tracks it rather than the engine's own alarm table.
     pub(in crate::engine) fn report_split_brain(&mut self, id: Option<WorkloadId>, description: &str) {
         let subject =
             AlarmSubject { workload: id.map(|id| self.named_workload(id).name), ..AlarmSubject::default() };
@@ -49,8 +50,8 @@ impl Engine {
         self.report_split_brain(Some(id), &description);
     }
 
-    /// Reports each workload that runs both here and on the sender of `heartbeat`, which does not regard this
-    /// host as a member. Returns whether there is such a workload.
+    /// Reports each workload that runs both here and on the sender of `heartbeat`. The sender is a host that
+    /// does not regard this host as a member. Returns whether there is such a workload.
     pub(in crate::engine) fn report_double_runs_with(
         &mut self,
         heartbeat: &Heartbeat,
@@ -71,8 +72,9 @@ impl Engine {
         heartbeat.is_running(id) && self.workloads.phase(id).is_some_and(WorkloadPhase::is_active)
     }
 
-    /// Marks the replicas that both sides may have written to, before this host yields to the sender of
-    /// `heartbeat`. `is_rival` says whether the sender belongs to a separately formed cluster.
+    /// Marks the local replicas as disputed if both this host and the other side of a split brain may have
+    /// written to the data. Call this before this host yields to the sender of `heartbeat`. `is_rival` says
+    /// whether the sender belongs to a separately formed cluster.
     ///
     /// SAFE-13: these replicas may hold acknowledged writes that exist nowhere else.
     pub(in crate::engine) fn mark_replicas_disputed(&mut self, heartbeat: &Heartbeat, is_rival: bool) {
@@ -124,8 +126,9 @@ impl Engine {
         })
     }
 
-    /// Whether `other` receives this host's heartbeats, but reports that it does not. A member does that to a
-    /// host that it has isolated: see [`Self::excludes_unannounced_isolation`].
+    /// Whether `other` receives this host's heartbeats, but reports that it does not hear this host. A member
+    /// behaves like this towards a host that it has isolated (cut off from the storage or the network). See
+    /// [`Self::excludes_unannounced_isolation`].
     fn is_deliberately_ignored_by(&self, other: Incarnation) -> bool {
         self.fresh_heartbeat_of(other).is_some_and(|heartbeat| {
             !heartbeat.recently_heard.contains(self.me) && !heartbeat.view.contains(self.me)
@@ -137,8 +140,8 @@ impl Engine {
         let double_run = *self.workloads.double_runs.entry(id).or_insert(just_detected);
         let Some(awaited_echo) = double_run.awaited_echo else { return };
 
-        // After a manual migration, both hosts report the guest for a moment. The module `arrivals` handles
-        // that case, and gets the time to act first.
+        // After a manual migration, both hosts report the guest for a moment. The `arrivals` module handles
+        // that case, so wait long enough for it to act first.
         let is_guest = self.cluster.workload(id).is_some_and(|workload| workload.has_guest());
         let delay = if is_guest { HANDOVER_TIMEOUT.times(2) } else { Duration(0) };
         let is_confirmed =

@@ -1,8 +1,9 @@
 //! Counts the failures of each workload on this host, and decides when the host may try the workload again.
 //!
-//! After [`MAX_FAILURES`] failures, this host refuses the workload, so the coordinator chooses another host.
-//! If no other host can run the workload either, giving up would keep it down even after the cause is gone.
-//! Each host then retries after a backoff that doubles with every failure, so the hosts tend to take turns.
+//! After [`MAX_FAILURES`] failures, this host refuses the workload, so the *coordinator* (the member that
+//! places workloads) chooses another host. If no other host can run the workload either, giving up would keep
+//! it down even after the cause is gone. Each host then retries after a backoff that doubles with every
+//! failure, so the hosts tend to take turns.
 
 use palisade_proto::message::HealthClass;
 use palisade_proto::mutant::{self, Mutant};
@@ -113,9 +114,9 @@ impl Engine {
     pub(in crate::engine) fn run_failure_backoff(&mut self) {
         for (id, failures) in self.workloads.failures.clone() {
             let expires_at = failures.last_at.after(FAILURE_EXPIRY);
-            // The failures do not expire while the workload runs on a drained host. That host would hand it
-            // over at once, which would interrupt a working service for an attempt that is likely to fail
-            // again.
+            // The failures do not expire while the workload runs on a drained host (one that an operator
+            // wants to empty). Once this host accepted the workload again, the drained host would hand it
+            // over at once. That would interrupt a working service for a start that is likely to fail.
             if self.now >= expires_at && !self.runs_on_a_drained_host(id) {
                 self.clear_failures(id);
                 continue;
@@ -139,7 +140,7 @@ impl Engine {
     ///
     /// Several hosts can make this offer at the same time. A host does not withdraw its offer in response to
     /// another offer, because all hosts might then withdraw together. Instead, the coordinator chooses one
-    /// host, and the others withdraw once that host has claimed the workload.
+    /// host, and the others withdraw their offers once that host begins to start the workload.
     fn may_retry_failed_workload(&mut self, id: WorkloadId) -> bool {
         let is_already_allowed = self.workloads.retry_allowed.contains(id);
         if self.workloads.local_phases.contains_key(&id) {
@@ -181,7 +182,7 @@ impl Engine {
         if self.now < backoff_end { Some(backoff_end.since(self.now)) } else { None }
     }
 
-    /// Whether another member of the view could start the workload, even one that is drained or unhealthy.
+    /// Whether another connected member could start the workload, even one that is drained or unhealthy.
     fn could_run_on_other_member(&self, workload: &Workload) -> bool {
         self.quorum.view().iter().any(|member| *member != self.me && self.could_run(workload, *member))
     }

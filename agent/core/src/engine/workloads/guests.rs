@@ -1,11 +1,12 @@
 //! Tracks the virtual machines (*guests*) that this host may run: whether each could start here, how much
 //! memory is left for them, and why one is paused.
 //!
-//! The driver regularly sends a *reading* for each guest, which says how much memory the guest needs, and
-//! whether anything would prevent its start, such as a missing disk.
+//! The *driver*, which controls the guests through libvirt, regularly sends a *reading* for each guest, which
+//! says how much memory the guest needs, and whether anything would prevent its start, such as a missing
+//! disk.
 //!
-//! A guest starts only if this host has enough memory for all of it. Otherwise, the kernel could run out of
-//! memory later, and kill an arbitrary guest.
+//! A guest starts only if this host has room for the guest's entire memory. Otherwise, the kernel could run
+//! out of memory later, and kill an arbitrary guest.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,16 +42,18 @@ pub(super) struct LocalGuests {
     unread: WorkloadSet,
     /// The measured number of bytes that all guests together may use.
     memory: Option<u64>,
-    /// The other hosts that became busy with a guest and have not run it since, because they are only polling
-    /// it or are about to start it.
+    /// The other hosts that have reserved a guest (report it as *busy*) but have not run it since, each with
+    /// that guest. Such a host is only polling the guest, or is about to start it.
     pub(super) busy_without_running: BTreeSet<(HostId, WorkloadId)>,
     /// The members that are busy with a guest and do not run it at present. Each may be sending the guest
     /// here.
     pub(super) possible_senders: BTreeSet<(Incarnation, WorkloadId)>,
     /// Until when this host postpones leaving the cluster, in case one of those guests arrives.
     pub(super) awaits_arrivals_until: Option<Time>,
+    /// Whether that deadline has passed, and the guests that may have arrived have been killed.
     pub(super) has_stopped_awaiting_arrivals: bool,
-    /// Whether this host is moving its workloads away in order to be fenced, because a storage hangs.
+    /// Whether this host is moving its workloads away because I/O to a storage hangs. The host asks to be
+    /// fenced afterwards.
     #[serde(default)]
     pub(super) is_evacuating: bool,
 }
@@ -63,6 +66,7 @@ pub(super) struct Guest {
     pub(super) is_arriving: bool,
     /// The live migration from this host to another, if one is in progress.
     pub(super) migration: Option<LiveMigration>,
+    /// The last planned migration, if it has failed and the guest is still here.
     pub(super) failed_move: Option<FailedMove>,
     /// Whether libvirt reports that the guest's process on this host was created by a migration.
     #[serde(default)]
@@ -72,7 +76,8 @@ pub(super) struct Guest {
 }
 
 impl Guest {
-    /// Forgets what is known about the guest's current process, because that process is started or ended.
+    /// Forgets what is known about the guest's current process, because that process is about to be started
+    /// or stopped.
     pub(super) fn forget_process_state(&mut self) {
         self.pause = None;
         self.migration = None;
@@ -262,7 +267,7 @@ impl Engine {
     }
 
     /// Whether a guest has to wait for its own first reading, or for that of a guest with a higher priority.
-    /// Otherwise, it could take the memory that the more important guest turns out to need.
+    /// Without this wait, the guest could take the memory that the more important guest turns out to need.
     pub(super) fn awaits_guest_reading(&self, workload: &Workload) -> bool {
         let must_be_read_first = |id| {
             id == workload.id

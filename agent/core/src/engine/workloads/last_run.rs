@@ -5,9 +5,10 @@
 //! cannot have a quorum either while this host has one. So if this host's quorum has been unbroken since the
 //! workload last ran here, that member cannot have started the workload since (SAFE-1).
 //!
-//! A member that was still in the view at that time is not covered by this argument, because every loss of a
-//! member from the view breaks the quorum, if only for an instant. The exception also never applies to a
-//! member that has a replica of the workload's data.
+//! This shortcut applies only to a member that was already outside the view when the workload last ran here.
+//! If a member drops out of the view later, this host's quorum is briefly interrupted, and the host forgets
+//! where each workload last ran. The shortcut also never applies to a member that has a replica of the
+//! workload's data.
 
 use std::collections::BTreeMap;
 
@@ -77,12 +78,12 @@ impl Engine {
 
     /// SAFE-1: whether this host may start the workload without an answer from `member`.
     pub(super) fn may_restart_without_member(&self, member: Incarnation, id: WorkloadId) -> bool {
-        self.last_ran_on(id) == Some(self.me) && self.is_absent_and_idle(member, id)
+        self.last_ran_on(id) == Some(self.me) && self.is_absent_without_claim_or_replica(member, id)
     }
 
-    /// Whether a member is outside the view, and has neither a claim to the workload nor a replica of its
-    /// data.
-    fn is_absent_and_idle(&self, member: Incarnation, id: WorkloadId) -> bool {
+    /// Whether a member is outside the view, has no replica of the workload's data, and has not *claimed* the
+    /// workload (announced that it intends to run it).
+    fn is_absent_without_claim_or_replica(&self, member: Incarnation, id: WorkloadId) -> bool {
         // This host may already have answered the member's claim. The member would then start the workload as
         // soon as it has a quorum again.
         let has_claim = self.is_busy_with_workload(member, id)
@@ -92,7 +93,7 @@ impl Engine {
 
     /// Returns the only member that can start the workload while other members are absent. Returns `None` if
     /// no member is absent, or if the workload has to wait for the absent ones.
-    pub(super) fn sole_restart_host(&self, workload: &Workload) -> Option<Incarnation> {
+    pub(super) fn only_host_able_to_restart(&self, workload: &Workload) -> Option<Incarnation> {
         let id = workload.id;
         let last_host = self.last_ran_on(id)?;
         let absent_members: Vec<Incarnation> = self
@@ -106,27 +107,27 @@ impl Engine {
             return None;
         }
 
-        // Another host that has claimed the workload waits for the absent members, and blocks any other
-        // start.
+        // If another host has claimed the workload, that host keeps waiting for the absent members. Its claim
+        // meanwhile blocks a start on `last_host`.
         let is_claimed_elsewhere = self
             .quorum
             .view()
             .iter()
             .any(|member| *member != last_host && self.is_busy_with_workload(*member, id));
         let can_restart = !is_claimed_elsewhere
-            && absent_members.iter().all(|member| self.is_absent_and_idle(*member, id))
+            && absent_members.iter().all(|member| self.is_absent_without_claim_or_replica(*member, id))
             && self.could_run(workload, last_host);
         if can_restart { Some(last_host) } else { None }
     }
 
-    /// Whether the workload can start without a proof that the absent members are off.
-    pub(super) fn can_restart_without_proof(&self, id: WorkloadId) -> bool {
-        self.cluster.workload(id).is_some_and(|workload| self.sole_restart_host(workload).is_some())
+    /// Whether the workload can start although the absent members have not been fenced.
+    pub(super) fn can_restart_without_fence(&self, id: WorkloadId) -> bool {
+        self.cluster.workload(id).is_some_and(|workload| self.only_host_able_to_restart(workload).is_some())
     }
 }
 
-/// Whether the phase shows that this host runs the workload with the consent of the other members. A kill
-/// does not show that, because the agent also kills workloads that it has never claimed.
+/// Whether the phase shows that this host runs the workload with the consent of the other members. A workload
+/// that is being killed does not count, because the agent also kills workloads that it has never claimed.
 fn runs_under_claim(phase: WorkloadPhase) -> bool {
     match phase {
         WorkloadPhase::Starting | WorkloadPhase::Running | WorkloadPhase::PartRestartPending(_) => true,

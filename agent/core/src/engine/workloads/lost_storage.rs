@@ -35,12 +35,14 @@ const DISK_CHECK_VERSION: u8 = POWER_DEBT_VERSION;
 /// The timers for a guest that has lost its storage.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct GuestStorageLoss {
-    /// Since when another host has been able to take the guest. `storage_timeout` counts from this time.
+    /// The time since which another host has been able to take the guest. `storage_timeout` counts from this
+    /// time.
     #[serde(rename = "since")]
     movable_since: Option<Time>,
     /// Whether no other host could take the guest at some time during this loss, which suggests that the
     /// storage itself was down.
-    was_shared: bool,
+    #[serde(rename = "was_shared")]
+    was_shared_outage: bool,
     /// The last time at which the guest ran here without a disk.
     #[serde(rename = "last")]
     last_seen_at: Option<Time>,
@@ -82,8 +84,8 @@ impl Engine {
             .is_some_and(|last_seen_at| self.now < last_seen_at.after(GUEST_RECOVERY_TIME))
     }
 
-    /// Returns the guest's storage fault if it belongs in the host's alarm about lost storage. That is true
-    /// for every fault, except for a missing file on a storage on which no other guest has a fault.
+    /// Returns the guest's storage fault if it belongs in the host's alarm about lost storage. Only a missing
+    /// file is left out of that alarm, and only if no other guest has a fault on the same storage.
     pub(super) fn shared_storage_fault(&self, id: WorkloadId) -> Option<&StorageFault> {
         let fault = self.reported_storage_fault(id)?;
         let is_other_guest_on_same_storage = |other: &WorkloadId| {
@@ -168,13 +170,14 @@ impl Engine {
             loss.last_seen_at = Some(now);
         }
         loss.began_at = if is_lost { loss.began_at.or(Some(now)) } else { None };
-        // A host that lacks only the guest's CD accepts the guest once it has heard of the loss. So the lack
-        // of a destination means nothing until the other hosts have had time to answer.
+        // A host that lacks the guest's CD image refuses the guest while the guest runs normally, but accepts
+        // it after hearing of the storage loss. So wait one round trip before concluding that no other host
+        // can take the guest.
         let is_known_to_all = loss.began_at.is_some_and(|began_at| now >= began_at.after(round_trip));
-        loss.was_shared = is_known_to_all && (loss.was_shared || !has_destination);
+        loss.was_shared_outage = is_known_to_all && (loss.was_shared_outage || !has_destination);
         loss.movable_since = if is_lost && has_destination { loss.movable_since.or(Some(now)) } else { None };
 
-        let extra_wait = if loss.was_shared { EXTRA_WAIT_AFTER_SHARED_OUTAGE } else { Duration(0) };
+        let extra_wait = if loss.was_shared_outage { EXTRA_WAIT_AFTER_SHARED_OUTAGE } else { Duration(0) };
         let due_at = loss.movable_since?.after(self.cluster.fencing.storage_timeout?).after(extra_wait);
         self.wake_at(due_at);
 
@@ -203,8 +206,8 @@ impl Engine {
             self.guest(id)?.pause.as_ref().map(|pause| &pause.cause),
             Some(GuestCondition::PausedByHand | GuestCondition::SelfSuspended | GuestCondition::SavedToFile)
         );
-        // A guest that is being stopped counts, because it can neither shut down nor migrate without its
-        // disks.
+        // A guest that is being stopped gracefully still needs its disks, in order to shut down or to
+        // migrate.
         let needs_disks =
             matches!(phase, WorkloadPhase::Running | WorkloadPhase::Stopping { is_kill: false, .. });
         if is_paused_on_purpose || !needs_disks {

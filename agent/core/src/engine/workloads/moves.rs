@@ -1,8 +1,9 @@
 //! Moves a workload from this host to another at an operator's request.
 //!
 //! A move needs no protocol of its own. This host stops the workload and refuses it for a while. The
-//! coordinator then sees a workload that runs nowhere, and places it on another host, which claims and starts
-//! it with the usual safety checks. A virtual machine is migrated live instead, if it can be.
+//! *coordinator* (the member that assigns workloads to hosts) then sees a workload that runs nowhere, and
+//! places it on another host. That host claims and starts the workload with the usual safety checks. A
+//! virtual machine is migrated live instead, if it can be.
 //!
 //! If the operator names a destination, this host lists it in the field `placements` of its heartbeats. Only
 //! the coordinator's placements are orders. The coordinator treats those of other hosts as requests.
@@ -40,9 +41,9 @@ pub(super) fn time_for_move(workload: &Workload) -> Duration {
 }
 
 impl Engine {
-    /// Begins to move a running workload, together with the local workloads that have the same `affinity`.
-    /// `may_restart` says whether a guest is restarted if its live migration fails. Returns the reply for the
-    /// operator.
+    /// Begins to move a running workload, together with its *companions*, the local workloads that have the
+    /// same `affinity`. `may_restart` says whether a guest is restarted if its live migration fails. Returns
+    /// the reply for the operator.
     pub(in crate::engine) fn order_move(
         &mut self,
         id: WorkloadId,
@@ -141,7 +142,8 @@ impl Engine {
         }
     }
 
-    /// Refuses to stop workloads that could not start again until a lost host has been fenced.
+    /// Returns an error if any of the workloads could not start on another host until a lost host has been
+    /// fenced.
     fn check_start_elsewhere(&self, workloads: &[&Workload]) -> Result<(), RequestRefusedError> {
         for workload in workloads.iter().filter(|workload| !workload.can_migrate()) {
             if let Some(lost_host) = self.lost_hosts_that_could_run(workload.id).first() {
@@ -198,8 +200,10 @@ impl Engine {
 
     fn has_move_succeeded(&self, id: WorkloadId) -> bool {
         if self.may_arrive_by_migration(id) {
-            // SAFE-1: a host is also busy with a guest while it only polls whether the guest has arrived. If
-            // that ended the move, this host could start the guest again before the receiver has noticed it.
+            // SAFE-1: the move of a guest succeeds only when another host reports the guest as running. A
+            // report that a host is busy is not enough, because that host may only be polling for the guest.
+            // If the move ended that early, this host could start the guest again before the receiver has
+            // noticed its arrival.
             self.living_member_running(id).is_some()
         } else {
             self.quorum
@@ -247,8 +251,9 @@ impl Engine {
 
     /// Returns the field `placements` for this host's heartbeats, which has three kinds of entries:
     ///
-    /// 1. Every host lists itself for the workloads that it is busy with, but does not run. This is how
-    ///    [`palisade_proto::Heartbeat::is_running`] tells the two apart.
+    /// 1. Every host lists itself for the workloads that it has reserved (is *busy* with), but is not
+    ///    running. [`palisade_proto::Heartbeat::is_running`] uses these entries to tell reserved workloads
+    ///    from running ones.
     /// 2. The coordinator adds the hosts that it has chosen for workloads.
     /// 3. Every other host adds the requested destinations of its moves.
     pub(in crate::engine) fn advertised_placements(&self) -> heapless::Vec<Placement, MAX_PLACEMENTS> {
@@ -283,8 +288,8 @@ impl Engine {
     }
 
     /// Whether heartbeats report the workload as running. A workload that is about to restart on this host
-    /// still counts as running. Otherwise, the other hosts of a guest would poll whether it has migrated to
-    /// them, and would block the restart by being busy meanwhile.
+    /// still counts as running. Otherwise, a guest's other hosts would poll whether the guest has migrated to
+    /// them. They would report the guest as busy during that poll, which would block the restart.
     fn is_advertised_as_running(&self, id: WorkloadId, phase: WorkloadPhase) -> bool {
         phase == WorkloadPhase::Running
             || (matches!(phase, WorkloadPhase::PartRestartPending(_)) && self.is_restarting_in_place(id))

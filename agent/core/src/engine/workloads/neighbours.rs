@@ -2,11 +2,12 @@
 //!
 //! Before a host takes over a workload's IP address, it asks the network whether another machine has it. A
 //! switch may answer from its cache, on behalf of a host that is off or has released the address. Knowing the
-//! MAC addresses of all hosts lets the driver tell such an answer from that of a machine outside the cluster.
+//! MAC addresses of all hosts lets a host tell such an answer from that of a machine outside the cluster. The
+//! other hosts are called *neighbours* here, as in the kernel's ARP table.
 //!
-//! A cleared claim already proves that no other host runs the workload (SAFE-1). So an answer with another
-//! host's MAC address prevents the start only if that host reports a *conflicting address*, which means that
-//! it has the IP address although it does not run the workload.
+//! By the time of this check, the other members have already confirmed that they do not run the workload
+//! (SAFE-1). So an answer with another host's MAC address prevents the start only if that host reports a
+//! *conflicting address*, which means that it has the IP address although it does not run the workload.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,7 @@ const CHANGE_REPEATS: Seq = 2;
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct NeighbourTable {
     own: NeighbourInfo,
-    /// The first heartbeat after this host's conflicting addresses last changed.
+    /// The sequence number of the first heartbeat after this host's conflicting addresses last changed.
     #[serde(rename = "own_from")]
     own_change_seq: Seq,
     /// The last report of each other host, including hosts that are off.
@@ -90,9 +91,9 @@ impl Engine {
     /// Returns this host's report for the heartbeat `seq`, or an empty report if none is due.
     ///
     /// A change of the conflicting addresses is sent at once, because another host may be about to take one
-    /// of them. Otherwise, the report is sent only occasionally. An older agent cannot parse a heartbeat with
-    /// this field, and so misses only a few heartbeats until this host notices it and stops sending the
-    /// field.
+    /// of them. Otherwise, the report is sent only occasionally. This limits the harm to an older agent,
+    /// which cannot parse a heartbeat with this field. Such an agent misses only a few heartbeats before this
+    /// host detects its version and stops sending the field.
     pub(in crate::engine) fn advertised_neighbour_info(&self, seq: Seq) -> NeighbourInfo {
         let table = &self.workloads.neighbours;
         let has_just_changed = seq < table.own_change_seq.saturating_add(CHANGE_REPEATS);

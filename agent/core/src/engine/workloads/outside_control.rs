@@ -24,7 +24,7 @@ use palisade_config::Workload;
 
 impl Engine {
     /// Returns the workloads that this host reports as busy although it no longer manages them. Workloads
-    /// that have been marked as stopped instead are not included.
+    /// that are protected by being marked as stopped are not included.
     pub(in crate::engine) fn outside_control_workloads(
         &self,
     ) -> impl Iterator<Item = (WorkloadId, OutsideControlReason)> {
@@ -51,8 +51,9 @@ impl Engine {
     /// agent has begun itself are handled by the module `migration` instead.
     pub(super) fn hold_migrated_guest(&mut self, id: WorkloadId) {
         use WorkloadPhase::{PartRestartPending, Running, Stopping};
-        // A joining host also kills guests whose state it cannot read. libvirt may then report an old
-        // migration that is no longer relevant.
+        // Ignore the report on a joining host. Such a host kills every guest whose state it cannot read, so
+        // the phase `Stopping` does not show that the guest was running. libvirt may be reporting an old
+        // migration.
         let was_running_here = self.membership.presence() != MemberPresence::Joining
             && matches!(self.workloads.phase(id), Some(Running | PartRestartPending(_) | Stopping { .. }));
         if was_running_here
@@ -82,7 +83,7 @@ impl Engine {
         let ids: Vec<WorkloadId> = self.workloads.outside_control.keys().copied().collect();
         for id in ids {
             // `RemovedFromConfig` makes the final heartbeats list the workload as busy. The remaining members
-            // then raise the alarm about the workload in this host's place.
+            // then take over the alarm about the workload.
             self.workloads.outside_control.insert(id, OutsideControlReason::RemovedFromConfig);
             self.mark_uncontrolled_workload_stopped(id);
         }
@@ -90,8 +91,8 @@ impl Engine {
 
     /// Handles the final heartbeat of a member that leaves while it is still busy with some workloads.
     ///
-    /// That member has marked these workloads as stopped. This host marks them too, because the member's
-    /// change can be overwritten by a concurrent change of the desired state.
+    /// That member has marked these workloads as stopped. This host marks them too, because a concurrent
+    /// change to the set of stopped workloads could overwrite the member's change.
     pub(in crate::engine) fn note_workloads_left_behind(&mut self, heartbeat: &Heartbeat) {
         if !self.electorate.is_living_voter(heartbeat.from) {
             return;
@@ -127,7 +128,7 @@ impl Engine {
 
         let cluster = std::sync::Arc::clone(&self.cluster);
         for workload in &cluster.workloads {
-            let message = self.outside_hosts_alarm(workload);
+            let message = self.describe_workload_outside_its_hosts(workload);
             self.alarms.set(&mut self.actions, (workload.id, AlarmCode::WorkloadOutsideItsHosts), message);
         }
     }
@@ -172,7 +173,7 @@ impl Engine {
     }
 
     /// Returns the text of the alarm about a workload that runs, or may run, where it should not.
-    fn outside_hosts_alarm(&self, workload: &Workload) -> Option<String> {
+    fn describe_workload_outside_its_hosts(&self, workload: &Workload) -> Option<String> {
         let id = workload.id;
         let name = &workload.name;
         let local_host = self.host_name(self.me.host);

@@ -17,8 +17,8 @@ use crate::record::{AlarmCode, WorkloadChangeReason};
 use crate::status::{PeerCheckState, PeerCheckStatus, join_with_and};
 use palisade_config::Workload;
 
-/// A peer has to fail for this long before it counts. Switches and routers may need a few seconds to learn
-/// that an address has moved.
+/// How long a peer's checks must keep failing before this host reacts. Switches and routers may need a few
+/// seconds to learn that an address has moved.
 const FAILURE_TOLERANCE: Duration = Duration::secs(10);
 
 /// Whether peers have been able to connect to a workload since it started on this host.
@@ -42,8 +42,8 @@ pub(super) enum PeerReachability {
 }
 
 impl PeerReachability {
-    /// Forgets a failure that has not counted yet. While the workload fails its local check, a peer's failure
-    /// says nothing about the network.
+    /// Forgets a failure that has lasted for less than [`FAILURE_TOLERANCE`]. Call this when the local check
+    /// fails: while the workload fails its local check, a peer's failure says nothing about the network.
     pub(super) fn forget_pending_failure(&mut self) {
         if matches!(self, Self::Failing { .. }) {
             *self = Self::Untested;
@@ -84,7 +84,7 @@ impl Engine {
             self.alarms.clear(&mut self.actions, alarm);
             return;
         };
-        // The workload can move back only at the moment when the failure begins to count.
+        // Moving back is considered only once, when the state changes from `Failing` to `Lost`.
         if was_failing && let Some(previous_host) = self.host_to_return_to(workload, results) {
             self.move_back_to(previous_host, workload, &error);
             return;
@@ -159,8 +159,8 @@ impl Engine {
         let is_reached_by_any = results.iter().any(|(_, result)| *result == PeerCheckResult::Reached);
         for (peer, result) in results {
             let PeerCheckResult::Lost { last_reached_on: Some(previous_host), .. } = result else { continue };
-            // The previous host only ever checked the workload locally. So if it is unable to connect now
-            // while another peer can, its own network is at fault.
+            // While the previous host ran the workload, it reached the workload without using the network. So
+            // if that host cannot connect now while another peer can, the fault lies in its own network.
             let is_fault_of_previous_host = previous_host == peer && is_reached_by_any;
             if *previous_host == self.me.host || is_fault_of_previous_host {
                 continue;
@@ -179,7 +179,8 @@ impl Engine {
         let reason =
             format!("{error}, which worked while the workload ran on {}", self.host_name(previous.host));
         self.give_up_workload(id, &reason);
-        // A drained host is not requested as the destination. It gets the workload only as a last resort.
+        // If an operator has drained the previous host, do not request it as the destination. A drained host
+        // gets the workload only if no other host can run it.
         if self.may_take(workload, previous) {
             let deadline = self.now.after(time_for_move(workload));
             self.workloads.moves.insert(id, PendingMove { destination: Some(previous.host), deadline });

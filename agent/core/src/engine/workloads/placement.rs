@@ -1,8 +1,9 @@
 //! Chooses the host on which each workload should start.
 //!
-//! Only the *coordinator* does this. It is the first member of the *view*, the set of members that currently
-//! reach each other, and it needs a quorum. For each workload that should run and that no host is busy with,
-//! the coordinator picks a member, and announces this *placement* in its heartbeats.
+//! Only the *coordinator* does this, and only while it has a quorum. The coordinator is the first member of
+//! the *view*, the set of members that currently reach each other. For each workload that should run and that
+//! no host is *busy* with (is starting, running or stopping), the coordinator picks a member, and announces
+//! this *placement* in its heartbeats.
 //!
 //! A placement does not permit a start. The chosen host still has to claim the workload, and to wait for the
 //! other members (see `claims`). So a workload can be placed while its previous host is still being fenced.
@@ -39,7 +40,8 @@ use palisade_config::Workload;
 /// 1. Whether the member should be avoided, for example because that would violate an `affinity`.
 /// 2. Whether the member lacks the configured memory. This does not exclude the member, because an
 ///    overcommitted host is better than no service.
-/// 3. Whether the member was not the last primary. After a restore, only that host has the new data.
+/// 3. Whether the member was not the last primary. The last primary is preferred, because only that host has
+///    the new data after a restore.
 /// 4. The member's health.
 /// 5. The member's free memory, if the workload has the setting `spread`.
 /// 6. The member's position in the workload's `hosts`.
@@ -120,7 +122,7 @@ impl Engine {
         let restart_host = if mutant::is_active(Mutant::IgnoreLastRunInPlacement) {
             None
         } else {
-            self.sole_restart_host(workload)
+            self.only_host_able_to_restart(workload)
         };
         let current_placement = self.workloads.placements.get(&workload.id).copied();
 
@@ -172,7 +174,7 @@ impl Engine {
         candidates.min_by_key(|&member| {
             let is_avoided = self.would_read_from_primary(workload, member)
                 || self.would_split_companions(workload, member);
-            self.placement_rank(workload, member, is_avoided, |id| self.is_headed_for_or_on(id, member))
+            self.placement_rank(workload, member, is_avoided, |id| self.is_expected_on(id, member))
         })
     }
 
@@ -348,7 +350,7 @@ impl Engine {
 
     /// Returns the lost hosts that have to be proven off or isolated before the workload can start anywhere.
     pub(in crate::engine) fn hosts_awaiting_proof(&self, id: WorkloadId) -> Vec<HostId> {
-        if self.can_restart_without_proof(id) {
+        if self.can_restart_without_fence(id) {
             return Vec::new();
         }
         self.lost_hosts_that_could_run(id)
@@ -369,7 +371,7 @@ impl Engine {
             !self.workloads.is_marked_stopped(workload.id)
                 && !self.is_running_somewhere(workload.id)
                 && !self.is_isolated_from_workload(lost_member, workload.id)
-                && !self.can_restart_without_proof(workload.id)
+                && !self.can_restart_without_fence(workload.id)
         };
         self.cluster.workloads.iter().filter(is_waiting).map(|workload| workload.name.as_str()).collect()
     }
@@ -384,12 +386,13 @@ impl Engine {
             self.quorum.held_since().is_some_and(|since| self.now >= since.after(self.timing().rejoin_hold));
         let is_dependency_starting =
             self.unmet_dependency(workload).is_some_and(|dependency| self.is_any_host_busy(dependency));
-        let is_expected = !has_cluster_settled
-            || self.awaits_replica_keepers(workload.id)
+        let is_probably_temporary = !has_cluster_settled
+            || self.awaits_replica_drivers(workload.id)
             || self.is_powering_down()
             || is_dependency_starting;
 
-        let message = if is_expected { None } else { Some(self.describe_unplaceable_workload(workload)) };
+        let message =
+            if is_probably_temporary { None } else { Some(self.describe_unplaceable_workload(workload)) };
         self.alarms.set(&mut self.actions, (workload.id, AlarmCode::RunsNowhere), message);
     }
 
@@ -416,7 +419,7 @@ impl Engine {
         let id = workload.id;
         let (lost_member, reason) =
             unfenced_hosts.iter().find(|(member, _)| !self.is_isolated_from_workload(*member, id))?;
-        if self.can_restart_without_proof(id) {
+        if self.can_restart_without_fence(id) {
             return None;
         }
         let is_running = self.workloads.is_running_locally(id)

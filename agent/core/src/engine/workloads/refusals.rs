@@ -1,7 +1,8 @@
 //! Lists the reasons for which this host refuses to start a workload.
 //!
-//! Each heartbeat carries the set of workloads that its sender refuses, so that the coordinator can choose
-//! another host. The reasons themselves are not sent, and appear only in this host's status.
+//! Each heartbeat carries the set of workloads that its sender refuses, so that the member that places
+//! workloads can choose another host. The reasons themselves are not sent, and appear only in this host's
+//! status.
 
 use palisade_proto::WorkloadSet;
 use palisade_proto::mutant::{self, Mutant};
@@ -28,7 +29,7 @@ impl Engine {
         self.start_refusals(workload).any(|refusal| refusal != StartRefusal::FailedTooOften)
     }
 
-    /// Whether the state of this host forbids a start even if all other hosts are lost.
+    /// Whether this host would refuse to start the workload even if all other hosts were lost.
     pub(in crate::engine) fn is_start_forbidden(&self, workload: &Workload) -> bool {
         self.start_refusals(workload).any(|refusal| {
             matches!(

@@ -69,8 +69,8 @@ impl Engine {
             WorkloadReport::KilledAfterFailedStop(error) => {
                 let detail =
                     format!("the agent killed the workload, because it could not be stopped: {error}");
-                // A failed stop is shown in the status for the same time as other failures, but does not add
-                // to the failure count.
+                // The status shows a failed stop for as long as any other failure, but the failure count is
+                // not incremented.
                 self.workloads.note_failure_time(id, self.now);
                 self.workloads.last_failures.insert(id, detail.clone());
                 self.apply_stopped(id, detail);
@@ -166,7 +166,8 @@ impl Engine {
                 let detail = "the guest was migrated by hand".to_owned();
                 self.record_workload_state(id, WorkloadState::Stopped, detail, None);
             }
-            // This is not counted as a failure. The host refuses the guest anyway until the lock is released.
+            // This is not counted as a failure. Another host has locked the guest's disk, and this host
+            // refuses the guest anyway until that lock is released.
             Some(WorkloadPhase::Starting) if is_disk_locked => {
                 self.release_workload(id);
                 self.record_workload_state(
@@ -227,7 +228,7 @@ impl Engine {
             return;
         }
         self.update_unknown_state_alarm(id, &observed);
-        if self.adopt_started_by_hand(id, &observed) {
+        if self.adopt_if_started_manually(id, &observed) {
             return;
         }
 
@@ -318,8 +319,9 @@ impl Engine {
             self.kill_workload(id);
             return;
         }
-        // A link failure can remove an IP address and the quorum at the same time. The address cannot be
-        // added again without a quorum, and trying to would stop the remaining parts.
+        // A link failure can remove an IP address and the quorum at the same time. Without a quorum, the
+        // recovery could not add the address again, and would stop the remaining parts instead. So the
+        // recovery waits if the quorum is expected to return.
         let is_waiting_for_quorum = !self.is_quorate(self.now) && self.expects_quorum_to_return();
         if !is_waiting_for_quorum {
             self.recover_broken_part(id, error);

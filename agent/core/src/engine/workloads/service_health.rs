@@ -54,7 +54,8 @@ struct HangBackoff {
     tries: u32,
     #[serde(rename = "next")]
     next_restart_at: Time,
-    /// The members of the view when the backoff began. Each had tried the workload, or was unable to run it.
+    /// The members that were connected when the backoff began. Each had tried the workload, or was unable to
+    /// run it.
     #[serde(rename = "tried")]
     tried_members: BTreeSet<Incarnation>,
 }
@@ -241,9 +242,10 @@ impl Engine {
             |member: Incarnation| backoff.is_none_or(|backoff| !backoff.tried_members.contains(&member));
         let earlier_failures = self.workloads.failure_count(workload.id);
 
-        // A drained host refuses all workloads, so its heartbeat does not show whether it could take this one
-        // back. So the return is attempted only once. The attempt raises the failure count to `MAX_FAILURES`,
-        // which rules out a second one.
+        // The workload may have worked on a host that an operator has since drained. A drained host refuses
+        // all workloads in its heartbeats, so this host cannot tell whether moving the workload back would
+        // succeed. The move is therefore attempted only once: it raises the failure count to `MAX_FAILURES`,
+        // which rules out a second attempt.
         let can_return_to_drained_host = !has_answered
             && earlier_failures < MAX_FAILURES
             && self
@@ -273,7 +275,8 @@ impl Engine {
             && workload.hosts.contains(&member.host)
             && self.pinned_home_site(workload, member.host).is_none()
             && has_all_data()
-            // This condition also ensures that recordings of earlier releases replay with the same decisions.
+            // Older agents do not take workloads back. This check also keeps the decisions unchanged when
+            // inputs that were recorded by earlier releases are replayed.
             && !self.knows_older_agent(RETURN_TO_DRAINED_VERSION)
     }
 
@@ -289,11 +292,12 @@ impl Engine {
             backoff.next_restart_at = self.now.after(Duration(INITIAL_RETRY_DELAY.0 << backoff.tries));
         }
         if mutant::is_active(Mutant::RestartHungServiceBeforeJournaling) {
-            self.on_part_start_durable(ticket);
+            self.on_restart_intent_durable(ticket);
         }
     }
 
-    /// Stops the workload so that it starts on another host. A live migration would only move the hang along.
+    /// Stops the workload so that it starts on another host. A live migration would not help, because the
+    /// workload would still be hung afterwards.
     fn stop_hung_service(&mut self, hung: &HungService) {
         self.stop_workload(
             hung.id,
@@ -321,7 +325,8 @@ impl Engine {
     }
 }
 
-// Restarts in place. These also start newly added parts, and restart a database at an operator's request.
+// Restarting in place. This mechanism is also used to start newly added parts, and to restart a database at
+// an operator's request.
 impl Engine {
     /// Returns the evidence that a restart in place is safe, or `None` if the workload may not restart now.
     ///
@@ -340,8 +345,8 @@ impl Engine {
         self.clearance_for_held_claim(workload.id)
     }
 
-    /// Writes the intent to restart the parts from the index `first_part` on. SAFE-5: the parts are not
-    /// touched until the record with the returned ticket is on the disk.
+    /// Writes the intent to restart the part at index `first_part` and all later parts. SAFE-5: the parts are
+    /// not touched until the record with the returned ticket is on the disk.
     pub(in crate::engine) fn record_restart_intent(
         &mut self,
         id: WorkloadId,
@@ -378,6 +383,7 @@ impl Engine {
         self.workloads.services.get(&id).is_some_and(|service| service.restart_from_part.is_some())
     }
 
+    /// Cancels a pending restart in place if this host can no longer start the workload.
     pub(super) fn cancel_restart_if_impossible(&mut self, id: WorkloadId) {
         if self.cluster.workload(id).is_some_and(|workload| self.is_unable_to_start(workload)) {
             self.cancel_in_place_restart(id);

@@ -1,8 +1,8 @@
 //! Tells the drivers to start, stop and kill workloads, and records these steps in the journal.
 //!
 //! The functions here only carry out decisions that other modules have made. A workload that is being stopped
-//! or killed keeps its phase, and so cannot start on another host, until its driver reports that it has
-//! ended.
+//! or killed stays reserved for (*claimed* by) this host, and so cannot start on another host, until its
+//! driver reports that it has ended.
 
 use palisade_proto::WorkloadId;
 use palisade_proto::mutant::{self, Mutant};
