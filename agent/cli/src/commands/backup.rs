@@ -1,4 +1,4 @@
-//! `palisade backup`.
+//! `palisade backup`: the subcommands that make, list, test and restore backups.
 
 use clap::Args;
 

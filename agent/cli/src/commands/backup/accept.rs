@@ -1,4 +1,7 @@
-//! `palisade backup accept`.
+//! `palisade backup accept`: lets the operator acknowledge two signs of data loss.
+//!
+//! A backup that has shrunk sharply suspends retention, because older backups may hold data that it lacks. Backups
+//! that have vanished from a repository cause a warning. Both conditions last until the operator accepts them.
 
 use std::process::ExitCode;
 
@@ -25,17 +28,19 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(Options { name, reason, yes }: &Options) -> CommandResult {
-    let all = BackupContext::load()?.find_for_each_host(name)?;
-    let shrunk: Vec<_> = all.iter().filter_map(|backup| Some((backup, backup.pending_shrink()?))).collect();
-    let mut vanished: Vec<_> = all.iter().map(|backup| (backup, backup.describe_vanished())).collect();
-    vanished.retain(|(_, sentences)| !sentences.is_empty());
+    let backups = BackupContext::load()?.find_for_each_host(name)?;
+    let shrunk: Vec<_> =
+        backups.iter().filter_map(|backup| Some((backup, backup.pending_shrink()?))).collect();
+    let mut vanished: Vec<_> = backups.iter().map(|backup| (backup, backup.describe_vanished())).collect();
+    vanished.retain(|(_, losses)| !losses.is_empty());
     if shrunk.is_empty() && vanished.is_empty() {
         print(&format!(
             "backup {name} has not shrunk, and none of its backups has vanished, so there is nothing to accept\n"
         ));
     }
-    for (backup, sentences) in vanished {
-        print(&format!("The loss to accept: {}.\n", sentences.join(". ")));
+
+    for (backup, losses) in vanished {
+        print(&format!("The loss to accept: {}.\n", losses.join(". ")));
         if !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
             return Err(CommandError::failed("nothing was accepted, because you did not answer yes"));
         }
@@ -44,9 +49,10 @@ pub(crate) fn run(Options { name, reason, yes }: &Options) -> CommandResult {
             "the loss is accepted. The next backup and the next check of the repository no longer warn of it\n",
         );
     }
-    for (backup, (why, size)) in shrunk {
+
+    for (backup, (cause, size)) in shrunk {
         print(&format!(
-            "No old backups are deleted, because {why}.\nThe size to accept is {size}. `keep` then also deletes larger backups.\n"
+            "No old backups are deleted, because {cause}.\nThe size to accept is {size}. `keep` then also deletes larger backups.\n"
         ));
         if !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
             return Err(CommandError::failed("the size was not accepted, because you did not answer yes"));

@@ -1,4 +1,7 @@
-//! `palisade backup adopt`.
+//! `palisade backup adopt`: marks existing backups, or a replaced repository, as belonging to this cluster.
+//!
+//! Retention only deletes backups that belong to this cluster. Adopting a backup can therefore lead to its
+//! deletion, so the command first shows what it has found and asks for confirmation.
 
 use std::process::ExitCode;
 
@@ -33,49 +36,53 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(Options { name, snapshot, cluster, reason, yes }: &Options) -> CommandResult {
-    let all = BackupContext::load()?.find_for_each_host(name)?;
-    let (mut wanted, mut failures) = (Vec::new(), Vec::new());
-    for adoption in all
-        .iter()
-        .flat_map(|backup| BackupAdoption::for_each_repository(backup, snapshot, cluster.as_deref()))
-    {
-        match adoption {
-            Ok(adoption) if adoption.is_new_repository || !adoption.snapshots.is_empty() => {
-                wanted.push(adoption)
+    let backups = BackupContext::load()?.find_for_each_host(name)?;
+    let mut adoptions = Vec::new();
+    let mut errors = Vec::new();
+    for backup in &backups {
+        for adoption in BackupAdoption::for_each_repository(backup, snapshot, cluster.as_deref()) {
+            match adoption {
+                Ok(adoption) if adoption.is_new_repository || !adoption.snapshots.is_empty() => {
+                    adoptions.push(adoption);
+                }
+                Ok(_) => {}
+                Err(error) => errors.push(error.to_string()),
             }
-            Ok(_) => {}
-            Err(why) => failures.push(why.to_string()),
         }
     }
-    wanted.iter().for_each(|adoption| print(&in_words(adoption)));
-    if !wanted.is_empty() {
+
+    for adoption in &adoptions {
+        print(&describe_adoption(adoption));
+    }
+    if !adoptions.is_empty() {
         print("Go on only if no other cluster has made these backups, or still uses them.\n");
         if !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
             return Err(CommandError::failed("nothing was adopted, because you did not answer yes"));
         }
-    } else if failures.is_empty() {
+    } else if errors.is_empty() {
         print(&format!(
             "there is nothing to adopt. `palisade backup list {name}` shows whose each backup is\n"
         ));
     }
-    for adoption in &wanted {
+
+    for adoption in &adoptions {
         match adoption.apply(&operator_reason(reason.as_deref())) {
             Ok(()) => print(&format!("{}: adopted\n", adoption.repository_location())),
-            Err(why) => failures.push(format!("{}: {why}", adoption.repository_location())),
+            Err(error) => errors.push(format!("{}: {error}", adoption.repository_location())),
         }
     }
-    if failures.is_empty() { Ok(ExitCode::SUCCESS) } else { Err(CommandError::failed(failures.join(". "))) }
+    if errors.is_empty() { Ok(ExitCode::SUCCESS) } else { Err(CommandError::failed(errors.join(". "))) }
 }
 
-fn in_words(adoption: &BackupAdoption<'_>) -> String {
-    let BackupAdoption { is_new_repository, snapshots, outdated_count: outdated, .. } = adoption;
+fn describe_adoption(adoption: &BackupAdoption<'_>) -> String {
+    let BackupAdoption { is_new_repository, snapshots, outdated_count, .. } = adoption;
     let mut text = format!("{}:\n", adoption.repository_location());
     if *is_new_repository {
         text += "  This repository is not one that was here before. Backups will go to it too.\n";
     }
     if let (Some(first), Some(last)) = (snapshots.first(), snapshots.last()) {
         text += &format!(
-            "  Backups to adopt: {}, from {} to {}\n  Backups that `keep` deletes after the next one: at least {outdated}\n",
+            "  Backups to adopt: {}, from {} to {}\n  Backups that `keep` deletes after the next one: at least {outdated_count}\n",
             snapshots.len(),
             time::format_utc(first.time),
             time::format_utc(last.time)

@@ -1,4 +1,7 @@
-//! `palisade backup files`.
+//! `palisade backup files`: lists or fetches files inside the backup of a virtual machine.
+//!
+//! Opening the backup's disk images needs temporary resources. The command therefore runs as a restore job, which
+//! excludes other restores on this host and tracks what has to be cleaned up.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -20,7 +23,7 @@ pub(crate) struct Options {
     /// The backup's name in the configuration, or that of a guest.
     name: String,
     /// A file or directory of the guest.
-    #[arg(default_value = "/", value_parser = absolute)]
+    #[arg(default_value = "/", value_parser = parse_absolute_path)]
     path: String,
     /// Copy it into a new directory below this one, instead of listing it.
     #[arg(long = "as", value_name = "DIR")]
@@ -32,8 +35,8 @@ pub(crate) struct Options {
     choice: BackupSelection,
 }
 
-fn absolute(path: &str) -> Result<String, String> {
-    if !path.starts_with('/') || path.split('/').any(|name| name == "..") {
+fn parse_absolute_path(path: &str) -> Result<String, String> {
+    if !path.starts_with('/') || path.split('/').any(|component| component == "..") {
         return Err(
             "write an absolute path without `..`, such as /etc/fstab, or /Users for C:\\Users".to_owned()
         );
@@ -43,43 +46,49 @@ fn absolute(path: &str) -> Result<String, String> {
 
 pub(crate) fn run(options: &Options) -> CommandResult {
     let backup = BackupContext::load()?.find_stored(&options.name)?;
-    let run = JobRun::begin(RESTORE_JOB)?;
-    let run = run.ok_or_else(|| CommandError::failed("another restore is under way on this host"))?;
-    run.clean_up_interrupted()?.iter().for_each(|left| eprintln!("warning: {left}"));
-    let ended = read(options, &backup, &run);
-    let cleaned = run.clean_up();
-    ended?;
-    cleaned?;
+    let Some(job) = JobRun::begin(RESTORE_JOB)? else {
+        return Err(CommandError::failed("another restore is under way on this host"));
+    };
+    for warning in job.clean_up_interrupted()? {
+        eprintln!("warning: {warning}");
+    }
+
+    // The cleanup also runs after a failure. If both fail, the first error is the one to report.
+    let result = list_or_fetch(options, &backup, &job);
+    let cleanup_result = job.clean_up();
+    result?;
+    cleanup_result?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn read(
-    Options { name, path, folder, filesystem, choice }: &Options,
-    backup: &LocalBackup,
-    run: &JobRun<'_>,
-) -> Result<(), CommandError> {
-    let (at, which) = choice.resolve(backup)?;
-    let files = GuestFiles::open(backup, at, which, filesystem.as_deref(), run)
-        .map_err(|why| CommandError::failed(why.to_string()))?;
+fn list_or_fetch(options: &Options, backup: &LocalBackup, job: &JobRun<'_>) -> Result<(), CommandError> {
+    let Options { name, path, folder, filesystem, choice } = options;
+    let (restore_point, source) = choice.resolve(backup)?;
+    let files = GuestFiles::open(backup, restore_point, source, filesystem.as_deref(), job)
+        .map_err(|error| CommandError::failed(error.to_string()))?;
     let time = time::format_utc(files.snapshot.time);
     eprintln!("reading the backup of {time} in {}", files.snapshot.repository);
-    files.remarks.iter().for_each(|remark| eprintln!("{remark}"));
+    for remark in &files.remarks {
+        eprintln!("{remark}");
+    }
+
     let Some(folder) = folder else {
-        print(&files.list(path).map_err(|why| CommandError::failed(why.to_string()))?);
+        print(&files.list(path).map_err(|error| CommandError::failed(error.to_string()))?);
         return Ok(());
     };
     let folder = std::path::absolute(folder).map_err(|error| io_error("--as", &error))?;
-    let copy = files
+    let fetched_path = files
         .fetch(path, &folder)
-        .map_err(|why| CommandError::failed(format!("nothing was restored: {why}")))?;
-    print(&format!("the copy of {path} is {}\n", copy.display()));
-    let record = format!(
+        .map_err(|error| CommandError::failed(format!("nothing was restored: {error}")))?;
+    print(&format!("the copy of {path} is {}\n", fetched_path.display()));
+
+    let audit_record = format!(
         "{} was fetched from the backup {name} of {time}, {}",
         to_reason_line(path),
         operator_reason(None)
     );
-    backup
-        .write_to_journal(&record)
-        .unwrap_or_else(|why| eprintln!("warning: this restore is not in the audit log: {why}"));
+    if let Err(error) = backup.write_to_journal(&audit_record) {
+        eprintln!("warning: this restore is not in the audit log: {error}");
+    }
     Ok(())
 }

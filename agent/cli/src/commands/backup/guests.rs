@@ -1,4 +1,6 @@
-//! `palisade backup guests`: writes the `[[backup]]` that saves all virtual machines.
+//! `palisade backup guests`: adds one `[[backup]]` table to cluster.toml that covers all protected virtual machines.
+//!
+//! The command creates the password and the repositories, and then pushes the new configuration to all hosts.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -39,44 +41,54 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let (new, lines) = with_table(&load_config_to_push()?, options)?;
-    let hosts = HostConnections::connect_available(from_cluster(new.cluster())?)?;
-    let password = Path::new(&options.password_file);
-    let has_password = password.try_exists().map_err(|error| io_error(password.display(), &error))?;
+    let (new_config, diff) = add_backup_table(&load_config_to_push()?, options)?;
+    let hosts = HostConnections::connect_available(from_cluster(new_config.cluster())?)?;
+    let password_file = Path::new(&options.password_file);
+    let has_password =
+        password_file.try_exists().map_err(|error| io_error(password_file.display(), &error))?;
     print(&format!(
-        "cluster.toml changes on every host:\n{lines}{}\nThe password is {} {}, which is copied to every host.\n",
-        describe_covered_guests(new.cluster()).join("\n"),
+        "cluster.toml changes on every host:\n{diff}{}\nThe password is {} {}, which is copied to every host.\n",
+        describe_covered_guests(new_config.cluster()).join("\n"),
         if has_password { "the one in" } else { "a new one in" },
-        password.display()
+        password_file.display()
     ));
     require_confirmation(options.yes)?;
+
     if !has_password {
-        keys::create_key_file(password).map_err(|error| io_error(password.display(), &error))?;
+        keys::create_key_file(password_file).map_err(|error| io_error(password_file.display(), &error))?;
     }
-    // This comes first, because the first backups begin with the push. The table is new, whatever an earlier one had in this place.
-    let backups = BackupContext { cluster: Cluster::clone(new.cluster()), ..BackupContext::load()? };
-    if let Some(table) = backups.guest_backup() {
-        create_repositories(&table, true)
-            .map_err(|failure| failure.with_hint_if(true, "cluster.toml was not changed"))?;
+    // The first backups start as soon as the configuration is pushed, so the repositories have to exist by then.
+    // The `[[backup]]` is new, so a repository is created even where an earlier backup used to have one.
+    let backups = BackupContext { cluster: Cluster::clone(new_config.cluster()), ..BackupContext::load()? };
+    if let Some(backup) = backups.guest_backup() {
+        create_repositories(&backup, true)
+            .map_err(|error| error.with_hint_if(true, "cluster.toml was not changed"))?;
     }
-    push_without_asking(&hosts, &new, "palisade backup guests")?;
+    push_without_asking(&hosts, &new_config, "palisade backup guests")?;
     print("Each host now saves its running guests in turn. To follow that, run `palisade backup list`\n");
     Ok(ExitCode::SUCCESS)
 }
 
-/// The file with the new table, and the lines that differ.
-fn with_table(before: &ConfigWithText, options: &Options) -> Result<(ConfigWithText, String), CommandError> {
-    if let Some(table) = &before.cluster().guest_backup {
+/// Returns the configuration with the new `[[backup]]` table, and the diff to show to the operator.
+fn add_backup_table(
+    config: &ConfigWithText,
+    options: &Options,
+) -> Result<(ConfigWithText, String), CommandError> {
+    if let Some(existing) = &config.cluster().guest_backup {
         return Err(CommandError::failed(format!(
             "backup `{}` already saves all guests. To change it, edit its [[backup]] in {CONFIG_PATH}, and run `palisade push`",
-            table.settings.name
+            existing.settings.name
         )));
     }
-    let except = options.except.iter().map(|name| Ok(guests::find_guest(before.cluster(), name)?.workload));
-    let except = except.collect::<Result<Vec<_>, CommandError>>()?;
+    let mut excluded_workloads = Vec::new();
+    for name in &options.except {
+        excluded_workloads.push(guests::find_guest(config.cluster(), name)?.workload);
+    }
     let Options { repository, password_file, environment_file, .. } = options;
-    edit_config_with_diff(before, |edit| {
-        edit.add_guest_backup(repository, password_file, environment_file.as_deref(), &except)
+    edit_config_with_diff(config, |edit| {
+        edit.add_guest_backup(repository, password_file, environment_file.as_deref(), &excluded_workloads)
     })
-    .map_err(|why| CommandError::usage(format!("cluster.toml would not be valid with this backup:\n{why}")))
+    .map_err(|reason| {
+        CommandError::usage(format!("cluster.toml would not be valid with this backup:\n{reason}"))
+    })
 }

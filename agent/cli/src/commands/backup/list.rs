@@ -1,4 +1,7 @@
-//! `palisade backup list`: the last backups, and those in a repository.
+//! `palisade backup list`: shows the state of the configured backups, or the contents of one backup's repositories.
+//!
+//! Without a name, the command reads the records that the backup jobs keep on this host. With a name, it queries
+//! the repositories and lists their *snapshots*, which are the individual saved versions.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -32,47 +35,39 @@ pub(crate) struct Options {
     json: bool,
 }
 
-/// A backup on this host, as `--json` prints it.
+/// The state of one configured backup on this host, as `--json` prints it.
 #[derive(Debug, Serialize)]
-struct Row {
-    /// Absent if each host saves itself.
+struct BackupRow {
+    /// The workload that is backed up. `None` if each host backs up its own files.
     workload: Option<String>,
-    /// The job that makes it, under the backup's own name.
+    /// The job that makes the backups. Its name is replaced by the name of the backup.
     #[serde(flatten)]
     save: JobStatus,
-    /// Its other jobs.
+    /// The backup's other jobs, such as the restore test.
     jobs: Vec<JobStatus>,
-    /// The names of those of its jobs that wait for their turn.
+    /// The names of the backup's jobs that are waiting in the queue.
     queued: Vec<String>,
-    /// The restores from this backup that are under way, on any host.
+    /// The restores from this backup that are in progress on any host.
     restores: Vec<RunningRestore>,
 }
 
-pub(crate) fn run(Options { name, cluster, json }: &Options) -> CommandResult {
-    let backups = BackupContext::load()?;
-    let mut restores = running_restores::read_all(backups.status.as_ref(), &backups.local_host_name);
-    restores.retain(|restore| name.as_ref().is_none_or(|name| *name == restore.backup));
-    let text = match name {
-        Some(name) => stored(&backups.find_stored(name)?, cluster.as_deref(), *json)?,
-        None => {
-            let rows = backups
-                .cluster
-                .backups
-                .iter()
-                .map(|backup| row(&backups, backup, &restores))
-                .collect::<Result<Vec<_>, _>>()?;
-            match rows.as_slice() {
-                _ if *json => serde_json::to_string(&rows).map_err(CommandError::invalid_response)? + "\n",
-                [] => "no backup is configured\n".to_owned() + &backups.describe_removed_guests(),
-                rows => render(rows) + &backups.describe_removed_guests(),
-            }
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let context = BackupContext::load()?;
+    let mut restores = running_restores::read_all(context.status.as_ref(), &context.local_host_name);
+    let text = match &options.name {
+        Some(name) => {
+            restores.retain(|restore| restore.backup == *name);
+            list_snapshots(&context.find_stored(name)?, options)?
         }
+        None => list_backups(&context, &restores, options)?,
     };
     print(&text);
-    if !json {
-        print(&running_restores::describe_all(&restores));
+    if options.json {
+        return Ok(ExitCode::SUCCESS);
     }
-    if !json && !backups.cluster.backups.is_empty() && !has_scheduler() {
+
+    print(&running_restores::describe_all(&restores));
+    if !context.cluster.backups.is_empty() && !has_scheduler() {
         eprintln!(
             "warning: no backups are made on this host, because palisade-jobs is not running. Run `systemctl start palisade-jobs`"
         );
@@ -80,63 +75,36 @@ pub(crate) fn run(Options { name, cluster, json }: &Options) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The backups in the repositories that answer.
-fn stored(backup: &LocalBackup, cluster: Option<&str>, json: bool) -> Result<String, CommandError> {
-    let (listed, silent): (Vec<_>, Vec<_>) = backup.snapshots().into_iter().partition(Result::is_ok);
-    let silent: Vec<String> = silent.into_iter().filter_map(Result::err).collect();
-    if listed.is_empty() {
-        return Err(CommandError::failed(silent.join(". ")));
-    }
-    silent.iter().for_each(|why| eprintln!("warning: {why}"));
-    let is_wanted = |one: &BackupSnapshot| match cluster {
-        Some(name) => one.origin.as_ref().is_some_and(|maker| maker.cluster == name),
-        None => one.owner != SnapshotOwner::OtherCluster,
+/// Lists the snapshots of `backup`. An unreachable repository only causes a warning, as long as another one answers.
+fn list_snapshots(backup: &LocalBackup, options: &Options) -> Result<String, CommandError> {
+    let is_requested = |snapshot: &BackupSnapshot| match &options.cluster {
+        Some(cluster) => snapshot.origin.as_ref().is_some_and(|origin| origin.cluster == *cluster),
+        None => snapshot.owner != SnapshotOwner::OtherCluster,
     };
-    let (snapshots, others): (Vec<BackupSnapshot>, Vec<_>) =
-        listed.into_iter().flatten().flatten().partition(is_wanted);
-    let others: BTreeSet<&str> =
-        others.iter().filter_map(|one| Some(&*one.origin.as_ref()?.cluster)).collect();
-    for other in others.iter().filter(|_| cluster.is_none() && !json) {
-        eprintln!(
-            "note: cluster {other} also has backups of this name there. To list them, add --cluster {other}"
-        );
-    }
-    if json {
+    let (snapshots, hidden): (Vec<_>, Vec<_>) = read_snapshots(backup)?.into_iter().partition(is_requested);
+    if options.json {
         return Ok(serde_json::to_string(&snapshots).map_err(CommandError::invalid_response)? + "\n");
+    }
+
+    if options.cluster.is_none() {
+        let other_clusters: BTreeSet<&str> =
+            hidden.iter().filter_map(|snapshot| Some(snapshot.origin.as_ref()?.cluster.as_str())).collect();
+        for cluster in other_clusters {
+            eprintln!(
+                "note: cluster {cluster} also has backups of this name there. To list them, add --cluster {cluster}"
+            );
+        }
     }
     let name = &backup.settings.name;
     if snapshots.is_empty() {
         return Ok(format!("the repository has no backup `{name}` yet\n"));
     }
-    let with_heads = |heads: &[&str], rows: Vec<Vec<String>>| {
-        format_table(&[vec![heads.iter().map(|head| (*head).to_owned()).collect()], rows].concat())
-    };
-    let cells = |one: &BackupSnapshot| {
-        let bytes = one.bytes.map_or_else(|| "-".to_owned(), format_size);
-        vec![time::format_utc(one.time), one.short_id().to_owned(), bytes, one.repository.clone(), marks(one)]
-    };
-    let mut text =
-        with_heads(&["TIME", "SNAPSHOT", "SIZE", "REPOSITORY", ""], snapshots.iter().map(cells).collect());
+
+    let mut text = format_snapshots(&snapshots);
     text.extend(backup.describe_recovery_windows().into_iter().map(|sentence| sentence + "\n"));
     backup.sync_job_records();
-    let proofs = JobFiles(&BackupTask::RestoreTest.job_name(name))
-        .read_record()
-        .unwrap_or_default()
-        .history
-        .passed_restore_tests;
-    if !proofs.is_empty() {
-        let time = |ms| time::format_utc(from_unix_ms(ms));
-        let rows = proofs.into_iter().map(|one| {
-            vec![
-                time(one.started_unix_ms),
-                one.snapshot,
-                format_duration(one.recovery_ms),
-                format_duration(one.data_age_ms),
-            ]
-        });
-        text += &with_heads(&["RESTORE TEST", "SNAPSHOT", "RESTORED IN", "AGE OF THE DATA"], rows.collect());
-    }
-    if snapshots.iter().any(|one| one.owner == SnapshotOwner::Unclaimed) {
+    text += &format_passed_restore_tests(name);
+    if snapshots.iter().any(|snapshot| snapshot.owner == SnapshotOwner::Unclaimed) {
         text += &format!(
             "An unclaimed backup does not name this cluster, so it is never deleted. If it is yours, run `palisade backup adopt {name}`\n"
         );
@@ -147,37 +115,119 @@ fn stored(backup: &LocalBackup, cluster: Option<&str>, json: bool) -> Result<Str
     Ok(text)
 }
 
-fn marks(one: &BackupSnapshot) -> String {
-    let owner = match one.owner {
-        SnapshotOwner::Own => None,
-        SnapshotOwner::Unclaimed => Some("unclaimed"),
-        SnapshotOwner::Manual => Some("made without Palisade"),
-        SnapshotOwner::OtherCluster => Some("of another cluster"),
-    };
-    let hold = match one.pin_note.as_deref() {
-        Some("") => Some("pinned".to_owned()),
-        Some(note) => Some(format!("pinned: {note}")),
-        None => {
-            one.kept_until(SystemTime::now()).map(|until| format!("kept until {}", time::format_utc(until)))
+fn read_snapshots(backup: &LocalBackup) -> Result<Vec<BackupSnapshot>, CommandError> {
+    let mut listings = Vec::new();
+    let mut errors = Vec::new();
+    for result in backup.snapshots() {
+        match result {
+            Ok(listing) => listings.push(listing),
+            Err(error) => errors.push(error),
         }
-    };
-    let marks = [(one.restore_tested, "proven"), (!one.complete, "incomplete"), (one.shrunk, "shrunk")];
-    marks
-        .into_iter()
-        .filter_map(|(has_it, mark)| has_it.then_some(mark))
-        .chain(owner)
-        .chain(hold.as_deref())
-        .collect::<Vec<_>>()
-        .join(", ")
+    }
+    if listings.is_empty() {
+        return Err(CommandError::failed(errors.join(". ")));
+    }
+    for error in errors {
+        eprintln!("warning: {error}");
+    }
+    Ok(listings.into_iter().flatten().collect())
 }
 
-fn row(backups: &BackupContext, backup: &Backup, restores: &[RunningRestore]) -> Result<Row, CommandError> {
-    let here = backups.local_backup(backup);
-    // The scheduler keeps these records current. To ask every member about each of hundreds of guests would take long.
-    if !backup.is_guest_backup() || !has_scheduler() {
-        here.sync_job_records();
+fn format_snapshots(snapshots: &[BackupSnapshot]) -> String {
+    let mut table = vec![["TIME", "SNAPSHOT", "SIZE", "REPOSITORY", ""].map(str::to_owned).to_vec()];
+    for snapshot in snapshots {
+        table.push(vec![
+            time::format_utc(snapshot.time),
+            snapshot.short_id().to_owned(),
+            snapshot.bytes.map_or_else(|| "-".to_owned(), format_size),
+            snapshot.repository.clone(),
+            format_snapshot_labels(snapshot),
+        ]);
     }
-    let status = |task: BackupTask| {
+    format_table(&table)
+}
+
+/// Returns a table of the restore tests that the backup has passed, or an empty string if there are none.
+fn format_passed_restore_tests(backup_name: &str) -> String {
+    let record = JobFiles(&BackupTask::RestoreTest.job_name(backup_name)).read_record().unwrap_or_default();
+    let tests = record.history.passed_restore_tests;
+    if tests.is_empty() {
+        return String::new();
+    }
+    let mut table =
+        vec![["RESTORE TEST", "SNAPSHOT", "RESTORED IN", "AGE OF THE DATA"].map(str::to_owned).to_vec()];
+    for test in tests {
+        table.push(vec![
+            time::format_utc(from_unix_ms(test.started_unix_ms)),
+            test.snapshot,
+            format_duration(test.recovery_ms),
+            format_duration(test.data_age_ms),
+        ]);
+    }
+    format_table(&table)
+}
+
+fn format_snapshot_labels(snapshot: &BackupSnapshot) -> String {
+    let mut labels = Vec::new();
+    if snapshot.restore_tested {
+        labels.push("proven");
+    }
+    if !snapshot.complete {
+        labels.push("incomplete");
+    }
+    if snapshot.shrunk {
+        labels.push("shrunk");
+    }
+    match snapshot.owner {
+        SnapshotOwner::Own => {}
+        SnapshotOwner::Unclaimed => labels.push("unclaimed"),
+        SnapshotOwner::Manual => labels.push("made without Palisade"),
+        SnapshotOwner::OtherCluster => labels.push("of another cluster"),
+    }
+    let retention_label = match snapshot.pin_note.as_deref() {
+        Some("") => Some("pinned".to_owned()),
+        Some(note) => Some(format!("pinned: {note}")),
+        None => snapshot
+            .kept_until(SystemTime::now())
+            .map(|until| format!("kept until {}", time::format_utc(until))),
+    };
+    labels.extend(retention_label.as_deref());
+    labels.join(", ")
+}
+
+/// Lists the configured backups with the state of their jobs.
+fn list_backups(
+    context: &BackupContext,
+    restores: &[RunningRestore],
+    options: &Options,
+) -> Result<String, CommandError> {
+    let mut rows = Vec::new();
+    for backup in &context.cluster.backups {
+        rows.push(read_backup_row(context, backup, restores)?);
+    }
+    if options.json {
+        return Ok(serde_json::to_string(&rows).map_err(CommandError::invalid_response)? + "\n");
+    }
+    let tables = if rows.is_empty() {
+        "no backup is configured\n".to_owned()
+    } else {
+        format_backups(&rows) + &format_other_jobs(&rows)
+    };
+    Ok(tables + &context.describe_removed_guests())
+}
+
+fn read_backup_row(
+    context: &BackupContext,
+    backup: &Backup,
+    restores: &[RunningRestore],
+) -> Result<BackupRow, CommandError> {
+    let local_backup = context.local_backup(backup);
+    // A sync asks every member for its job records, which would be slow with hundreds of guests. The scheduler
+    // keeps the records of guests up to date, so they need no sync while it is running.
+    if !backup.is_guest_backup() || !has_scheduler() {
+        local_backup.sync_job_records();
+    }
+    let job_status = |task: BackupTask| {
         JobFiles(&task.job_name(&backup.name))
             .status()
             .map_err(|error| io_error("the result of the last run", &error))
@@ -185,66 +235,79 @@ fn row(backups: &BackupContext, backup: &Backup, restores: &[RunningRestore]) ->
     let save = JobStatus {
         name: backup.name.clone(),
         interval_ms: backup.schedule.longest_gap().0,
-        // The row has this field already.
+        // `BackupRow` has its own field `workload`, and the flattened JSON must not contain the key twice.
         workload: None,
-        ..status(BackupTask::Save)?
+        ..job_status(BackupTask::Save)?
     };
     let jobs =
-        backup.tasks().filter(|task| *task != BackupTask::Save).map(status).collect::<Result<_, _>>()?;
-    let is_queued = |job: &String| {
-        JobFiles(job).read_scheduling().is_ok_and(|plan| plan.is_some_and(|plan| plan.is_queued))
+        backup.tasks().filter(|task| *task != BackupTask::Save).map(job_status).collect::<Result<_, _>>()?;
+    let is_queued = |job_name: &String| {
+        JobFiles(job_name)
+            .read_scheduling()
+            .is_ok_and(|scheduling| scheduling.is_some_and(|scheduling| scheduling.is_queued))
     };
     let queued = backup.tasks().map(|task| task.job_name(&backup.name)).filter(is_queued).collect();
     let restores = restores.iter().filter(|restore| restore.backup == backup.name).cloned().collect();
-    Ok(Row { workload: here.workload, save, jobs, queued, restores })
+    Ok(BackupRow { workload: local_backup.workload, save, jobs, queued, restores })
 }
 
-fn render(rows: &[Row]) -> String {
-    let heads =
-        ["BACKUP", "SAVES", "EVERY", "LAST BACKUP", "LAST RESTORE TEST", "STATE"].map(str::to_owned).to_vec();
-    let cells = |Row { workload, save, jobs, queued, .. }: &Row| {
-        let saves =
+fn format_backups(rows: &[BackupRow]) -> String {
+    let header = ["BACKUP", "SAVES", "EVERY", "LAST BACKUP", "LAST RESTORE TEST", "STATE"];
+    let mut table = vec![header.map(str::to_owned).to_vec()];
+    for BackupRow { workload, save, jobs, queued, .. } in rows {
+        let subject =
             workload.as_ref().map_or_else(|| "each host".to_owned(), |name| format!("workload {name}"));
-        let proven_ms =
+        let restore_tested_ago_ms =
             jobs.iter().find(|job| job.last_restore_test.is_some()).and_then(|job| job.last_success_ago_ms);
-        vec![
+        let is_queued = queued.contains(&BackupTask::Save.job_name(&save.name));
+        table.push(vec![
             save.name.clone(),
-            saves,
+            subject,
             format_duration(save.interval_ms),
             format_ago(save.last_success_ago_ms),
-            format_ago(proven_ms),
-            state(save, queued.contains(&BackupTask::Save.job_name(&save.name))),
-        ]
-    };
-    let lines: Vec<_> = std::iter::once(heads).chain(rows.iter().map(cells)).collect();
-    let ready = JobFiles(BACKUP_READINESS_JOB).status().ok().filter(|job| job.failure.is_some());
-    let others = rows.iter().flat_map(|row| row.jobs.iter().map(|job| (job, row.queued.contains(&job.name))));
-    let others = others
-        .chain(ready.iter().map(|job| (job, false)))
-        .filter(|(job, _)| job.not_run_here_reason.is_none());
-    let others: Vec<_> = others
-        .map(|(job, is_queued)| {
-            // "never" would read as a failure.
-            let is_new = job.last_success_ago_ms.is_none() && job.failure.is_none();
-            let success = if is_new { "-".to_owned() } else { format_ago(job.last_success_ago_ms) };
-            vec![job.name.clone(), success, state(job, is_queued)]
-        })
-        .collect();
-    let heads = ["JOB", "LAST SUCCESS", "STATE"].map(str::to_owned).to_vec();
-    format_table(&lines)
-        + &if others.is_empty() { String::new() } else { format_table(&[vec![heads], others].concat()) }
+            format_ago(restore_tested_ago_ms),
+            describe_job_state(save, is_queued),
+        ]);
+    }
+    format_table(&table)
 }
 
-fn state(job: &JobStatus, is_queued: bool) -> String {
-    let JobStatus { progress, not_run_here_reason: not_here, failure, warning, result, .. } = job;
-    let failure = failure.as_ref().map(|why| format!("FAILED: {why}"));
-    let told = progress
-        .as_ref()
-        .map(format_progress_bar)
-        .or_else(|| not_here.clone())
-        .or(failure)
-        .or_else(|| is_queued.then(|| "waits for its turn".to_owned()))
-        .or_else(|| warning.clone())
-        .or_else(|| result.clone());
-    told.unwrap_or_else(|| "has not run yet".to_owned())
+/// Returns a table of the backups' other jobs that run on this host, or an empty string if there are none. The job
+/// that checks whether this host is ready to make backups is listed only if it has failed.
+fn format_other_jobs(rows: &[BackupRow]) -> String {
+    let failed_readiness_job =
+        JobFiles(BACKUP_READINESS_JOB).status().ok().filter(|job| job.failure.is_some());
+    let jobs = rows.iter().flat_map(|row| row.jobs.iter().map(|job| (job, row.queued.contains(&job.name))));
+
+    let mut table = Vec::new();
+    for (job, is_queued) in jobs.chain(failed_readiness_job.as_ref().map(|job| (job, false))) {
+        if job.not_run_here_reason.is_some() {
+            continue;
+        }
+        // For a job that has not run yet, "never" would look like a failure.
+        let is_new = job.last_success_ago_ms.is_none() && job.failure.is_none();
+        let last_success = if is_new { "-".to_owned() } else { format_ago(job.last_success_ago_ms) };
+        table.push(vec![job.name.clone(), last_success, describe_job_state(job, is_queued)]);
+    }
+    if table.is_empty() {
+        return String::new();
+    }
+    table.insert(0, ["JOB", "LAST SUCCESS", "STATE"].map(str::to_owned).to_vec());
+    format_table(&table)
+}
+
+fn describe_job_state(job: &JobStatus, is_queued: bool) -> String {
+    if let Some(progress) = &job.progress {
+        format_progress_bar(progress)
+    } else if let Some(reason) = &job.not_run_here_reason {
+        reason.clone()
+    } else if let Some(error) = &job.failure {
+        format!("FAILED: {error}")
+    } else if is_queued {
+        "waits for its turn".to_owned()
+    } else if let Some(message) = job.warning.as_ref().or(job.result.as_ref()) {
+        message.clone()
+    } else {
+        "has not run yet".to_owned()
+    }
 }

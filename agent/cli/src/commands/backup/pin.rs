@@ -1,4 +1,4 @@
-//! `palisade backup pin`.
+//! `palisade backup pin`: protects a backup from being deleted by the retention policy.
 
 use clap::Args;
 

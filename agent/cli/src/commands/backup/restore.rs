@@ -1,3 +1,3 @@
-//! `palisade backup restore`, which is `palisade restore`.
+//! `palisade backup restore`: an alias of `palisade restore`.
 
 pub(crate) use crate::restore::{Options, run};

@@ -1,10 +1,13 @@
-//! `palisade backup run`.
+//! `palisade backup run`: makes a backup now, and waits for the result.
+//!
+//! If the name is that of the `[[backup]]` table that covers all virtual machines (guests), the command backs up
+//! each guest that runs on this host.
 
 use std::process::ExitCode;
 
 use clap::Args;
 use palisade_client::join_with_and;
-use palisade_config::BackupTask;
+use palisade_config::{Backup, BackupTask};
 use palisade_jobs::backup::LocalBackup;
 
 use crate::backups::{BackupContext, create_repositories, set_pin, warn_of_older_releases};
@@ -32,59 +35,64 @@ pub(crate) struct Options {
     routine: bool,
 }
 
-pub(crate) fn run(options @ Options { name, init, anew, .. }: &Options) -> CommandResult {
-    let backups = BackupContext::load()?;
-    if let Some(table) = backups.guest_backup().filter(|table| table.settings.name == *name) {
-        if *init {
-            create_repositories(&table, *anew)?;
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let context = BackupContext::load()?;
+    if let Some(all_guests) = context.guest_backup().filter(|backup| backup.settings.name == options.name) {
+        if options.init {
+            create_repositories(&all_guests, options.anew)?;
         }
-        return save_guests(&backups, options);
+        return save_all_guests(&context, options);
     }
-    let backup = backups.find(name)?;
-    if *init {
-        backups.check_can_save(&backup)?;
-        create_repositories(&backup, *anew)?;
+
+    let backup = context.find(&options.name)?;
+    if options.init {
+        context.check_can_save(&backup)?;
+        create_repositories(&backup, options.anew)?;
     }
-    save_one(&backups, &backup, options)
+    save_and_pin(&context, &backup, options)
 }
 
-fn save_one(backups: &BackupContext, backup: &LocalBackup, options: &Options) -> CommandResult {
-    match (backups.save_now(backup, options.routine), &options.pin) {
-        (Ok(_), Some(note)) => set_pin(backup, None, Some(note)),
-        (Err(failure), Some(_)) => {
-            Err(CommandError::failed(format!("nothing was pinned: {}", failure.message)))
-        }
-        (Ok(saved), None) if !options.routine => {
-            warn_of_older_releases(backup);
-            Ok(saved)
-        }
-        (ended, None) => ended,
+/// Makes one backup, and pins it if `--pin` was given.
+fn save_and_pin(context: &BackupContext, backup: &LocalBackup, options: &Options) -> CommandResult {
+    let result = context.save_now(backup, options.routine);
+    if let Some(note) = &options.pin {
+        result.map_err(|error| CommandError::failed(format!("nothing was pinned: {}", error.message)))?;
+        return set_pin(backup, None, Some(note));
     }
+    if result.is_ok() && !options.routine {
+        warn_of_older_releases(backup);
+    }
+    result
 }
 
-/// Saves the guests of this host in turn, also after a failure.
-fn save_guests(backups: &BackupContext, options: &Options) -> CommandResult {
-    let mut failed = Vec::new();
-    for backup in backups.cluster.backups.iter().filter(|backup| backup.is_guest_backup()) {
-        let (name, backup) = (&backup.name, backups.local_backup(backup));
-        let save = || {
-            if options.anew {
-                create_repositories(&backup, true)?;
-            }
-            if let Err(elsewhere) = backups.check_runs_locally(&backup.job(BackupTask::Save)) {
-                print(&format!("{name} is left out: {}\n", elsewhere.message));
-                return Ok(ExitCode::SUCCESS);
-            }
-            print(&format!("saving {name}\n"));
-            save_one(backups, &backup, options)
-        };
-        if let Err(failure) = save() {
-            eprintln!("warning: {}", failure.message);
-            failed.push(name);
+/// Backs up the guests of this host one after the other. A failure does not stop the remaining backups.
+fn save_all_guests(context: &BackupContext, options: &Options) -> CommandResult {
+    let mut failed_guests = Vec::new();
+    for backup in context.cluster.backups.iter().filter(|backup| backup.is_guest_backup()) {
+        if let Err(error) = save_guest_if_local(context, backup, options) {
+            eprintln!("warning: {}", error.message);
+            failed_guests.push(&backup.name);
         }
     }
-    match failed.as_slice() {
-        [] => Ok(ExitCode::SUCCESS),
-        failed => Err(CommandError::failed(format!("the backup of {} has failed", join_with_and(failed)))),
+    if !failed_guests.is_empty() {
+        return Err(CommandError::failed(format!(
+            "the backup of {} has failed",
+            join_with_and(&failed_guests)
+        )));
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn save_guest_if_local(context: &BackupContext, settings: &Backup, options: &Options) -> CommandResult {
+    let name = &settings.name;
+    let backup = context.local_backup(settings);
+    if options.anew {
+        create_repositories(&backup, true)?;
+    }
+    if let Err(reason) = context.check_runs_locally(&backup.job(BackupTask::Save)) {
+        print(&format!("{name} is left out: {}\n", reason.message));
+        return Ok(ExitCode::SUCCESS);
+    }
+    print(&format!("saving {name}\n"));
+    save_and_pin(context, &backup, options)
 }

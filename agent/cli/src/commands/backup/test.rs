@@ -1,4 +1,4 @@
-//! `palisade backup test`.
+//! `palisade backup test`: runs a backup's restore test now, instead of waiting for its schedule.
 
 use clap::Args;
 use palisade_config::BackupTask;

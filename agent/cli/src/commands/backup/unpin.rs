@@ -1,4 +1,4 @@
-//! `palisade backup unpin`.
+//! `palisade backup unpin`: makes a pinned or manual backup subject to the retention policy again.
 
 use clap::Args;
 

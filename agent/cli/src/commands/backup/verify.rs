@@ -1,4 +1,4 @@
-//! `palisade backup verify`.
+//! `palisade backup verify`: checks a backup's repository, or with `--live` the original data, for damage.
 
 use clap::Args;
 use palisade_config::BackupTask;
@@ -17,7 +17,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(Options { name, live }: &Options) -> CommandResult {
-    let backups = BackupContext::load()?;
-    backups
-        .run_now(&backups.find(name)?, if *live { BackupTask::Scrub } else { BackupTask::VerifyRepository })
+    let task = if *live { BackupTask::Scrub } else { BackupTask::VerifyRepository };
+    let context = BackupContext::load()?;
+    context.run_now(&context.find(name)?, task)
 }
