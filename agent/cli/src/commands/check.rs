@@ -1,4 +1,4 @@
-//! `palisade check`.
+//! `palisade check`: the subcommands that test a host's configuration, fence devices and watchdog.
 
 use clap::Args;
 

@@ -1,4 +1,7 @@
-//! `palisade check fences`: proves every fence path from this host, and switches nothing.
+//! `palisade check fences`: tests from this host that every fence device works, without switching any power.
+//!
+//! The command logs in to each device itself. A real fence uses the connections of the agent, which may still have
+//! an old password or address, so the command also reports the failures that the agent has seen.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -24,61 +27,68 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    check(options.checked.path())
+    check_fence_devices(options.checked.path())
 }
 
-fn check(config: &Path) -> CommandResult {
+fn check_fence_devices(config: &Path) -> CommandResult {
     let cluster = load_config_without_fallback(config)?;
-    if cluster.devices.is_empty() && hosts_without_off_proof(&cluster).is_empty() {
+    let unfenceable_hosts = hosts_without_off_proof(&cluster);
+    if cluster.devices.is_empty() {
+        if !unfenceable_hosts.is_empty() {
+            return Err(CommandError::failed(
+                "no fence device is configured, so no host can be fenced. Add a [[device]] for each host to cluster.toml",
+            ));
+        }
         print(
             "no fence device is configured. The cluster relies on its watchdogs, and `palisade status` shows whether they cover each loss\n",
         );
         return Ok(ExitCode::SUCCESS);
     }
-    if cluster.devices.is_empty() {
-        return Err(CommandError::failed(
-            "no fence device is configured, so no host can be fenced. Add a [[device]] for each host to cluster.toml",
-        ));
-    }
+
     let devices: Vec<Device> = reachable_devices(&cluster, &cluster.devices).cloned().collect();
-    let mut verdicts = check_devices(&cluster, &devices)?;
+    let mut results = check_devices(&cluster, &devices)?;
     let agent_paths = read_agent_paths(config);
     let agent_failures =
-        add_agent_failures(&devices, agent_paths.as_deref().unwrap_or_default(), &mut verdicts);
-    print(&report(&cluster, &devices, &verdicts));
+        add_agent_failures(&devices, agent_paths.as_deref().unwrap_or_default(), &mut results);
+
+    print(&format_results(&cluster, &devices, &results));
     if agent_failures > 0 {
         print(
             "note: a fence uses the agent's own connections. If you have changed cluster.toml or a password, run `palisade push`. If you have \
              repaired the device, run `palisade reload`, which makes the agent test it again\n",
         );
-    } else if agent_paths.is_some() && verdicts.iter().all(Result::is_ok) {
+    } else if agent_paths.is_some() && results.iter().all(Result::is_ok) {
         print("the agent on this host reports no failure of its own connections\n");
     }
-    let is_all = devices.len() == cluster.devices.len();
-    if !is_all {
+    let has_checked_all = devices.len() == cluster.devices.len();
+    if !has_checked_all {
         print(
             "note: because of `power_from = \"site\"`, the power devices of the other site were not checked. Run this command there too\n",
         );
     }
-    let unproven = verdicts.iter().filter(|verdict| verdict.is_err()).count();
-    let unfenced = hosts_without_off_proof(&cluster);
-    if unproven > 0 {
+
+    let failed_count = results.iter().filter(|result| result.is_err()).count();
+    if failed_count > 0 {
         return Err(CommandError::failed(format!(
-            "{unproven} of {} fence devices do not work. The table above shows why",
-            verdicts.len()
+            "{failed_count} of {} fence devices do not work. The table above shows why",
+            results.len()
         )));
     }
-    if !unfenced.is_empty() {
+    if !unfenceable_hosts.is_empty() {
         return Err(CommandError::failed(format!(
             "these hosts have no fence device: {}. Add a [[device]] for each of them to cluster.toml",
-            unfenced.join(", ")
+            unfenceable_hosts.join(", ")
         )));
     }
-    print(&format!("every {}fence device works from this host\n", if is_all { "" } else { "checked " }));
+    print(&format!(
+        "every {}fence device works from this host\n",
+        if has_checked_all { "" } else { "checked " }
+    ));
     Ok(ExitCode::SUCCESS)
 }
 
-/// The agent's last test of each device. `None`: no agent answers, or `config` is not the agent's file.
+/// Returns the result of the agent's last test of each device, or `None` if no agent answers or `config` is not the
+/// file that the agent uses.
 fn read_agent_paths(config: &Path) -> Option<Vec<FencePathStatus>> {
     if config != Path::new(CONFIG_PATH) {
         return None;
@@ -86,34 +96,34 @@ fn read_agent_paths(config: &Path) -> Option<Vec<FencePathStatus>> {
     Some(routes::status().send(Path::new(AGENT_SOCKET)).ok()?.fence_paths)
 }
 
-/// A device that works with a new login still cannot fence if it fails for the agent. Returns the number of such devices.
+/// Marks each device as failed that passed this command's check but fails for the agent. Returns their number.
 fn add_agent_failures(
     devices: &[Device],
     paths: &[FencePathStatus],
-    verdicts: &mut [DeviceCheckResult],
+    results: &mut [DeviceCheckResult],
 ) -> usize {
     let mut failures = 0;
-    for (device, verdict) in devices.iter().zip(verdicts) {
+    for (device, result) in devices.iter().zip(results) {
         let path = paths.iter().find(|path| path.device == device.name);
         if let Some(FencePathStatus { error: Some(error), tested_ago_ms, .. }) = path
-            && verdict.is_ok()
+            && result.is_ok()
         {
             let age = tested_ago_ms.map(|ms| format!(" {} s ago", ms / 1000)).unwrap_or_default();
-            *verdict = Err(format!("a new login works, but the agent's own connection failed{age}: {error}"));
+            *result = Err(format!("a new login works, but the agent's own connection failed{age}: {error}"));
             failures += 1;
         }
     }
     failures
 }
 
-fn report(cluster: &Cluster, devices: &[Device], verdicts: &[DeviceCheckResult]) -> String {
+fn format_results(cluster: &Cluster, devices: &[Device], results: &[DeviceCheckResult]) -> String {
     let mut rows = vec![["DEVICE", "FENCES", "ADDRESS", "STATE", "RESULT"].map(str::to_owned).to_vec()];
-    for (device, verdict) in devices.iter().zip(verdicts) {
+    for (device, result) in devices.iter().zip(results) {
         let host = cluster.host(device.target_host).map_or("?", |host| &host.name);
-        let (power, verdict) = match verdict {
-            Ok(proven) => (
-                power_state_name(proven.reading),
-                format!("works: {} {}", device.kind.hints().success_message, proven.identity),
+        let (power, description) = match result {
+            Ok(verified) => (
+                power_state_name(verified.reading),
+                format!("works: {} {}", device.kind.hints().success_message, verified.identity),
             ),
             Err(error) => ("-", format!("NOT working: {error}")),
         };
@@ -122,7 +132,7 @@ fn report(cluster: &Cluster, devices: &[Device], verdicts: &[DeviceCheckResult])
             host.to_owned(),
             device.kind.location(),
             power.to_owned(),
-            verdict,
+            description,
         ]);
     }
     format_table(&rows)

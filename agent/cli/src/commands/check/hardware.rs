@@ -1,4 +1,7 @@
-//! `palisade check hardware`: reads the fence devices and the watchdogs, and writes a report that names no machine.
+//! `palisade check hardware`: reads the fence devices and watchdogs of a host, without switching anything.
+//!
+//! The output has two parts. The first is for the administrator, and may name hosts and addresses. The second is a
+//! Markdown report for sharing with others, so it must not contain anything that identifies a machine.
 
 mod vendors;
 
@@ -10,7 +13,7 @@ use clap::Args;
 use palisade_agent::{fences, identity, watchdog};
 use palisade_config::{Cluster, Device};
 use palisade_devices::survey::{DeviceSurvey, SurveyTranscript, survey_device};
-use palisade_ladder::{DeviceError as DeviceFailure, DeviceResponse};
+use palisade_ladder::{DeviceError, DeviceResponse};
 
 use crate::command::{CommandError, CommandResult, io_error, print, write_new_file};
 use crate::config_files::{CONFIG_PATH, ConfigFileArgument, load_config_without_fallback};
@@ -33,57 +36,68 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
+    // The watchdogs can be checked before the host has a configuration.
     let path = options.checked.path();
-    let cluster = (path != Path::new(CONFIG_PATH) || palisade_client::is_set_up())
-        .then(|| load_config_without_fallback(path))
-        .transpose()?;
-    let (mut rows, mut faults) = (Vec::new(), 0);
-    let devices = cluster.iter().flat_map(|cluster| {
-        reachable_devices(cluster, &cluster.devices).map(move |device| (cluster, device))
-    });
-    for (number, (cluster, device)) in (1..).zip(devices) {
-        let read = read(cluster, device).and_then(|survey| {
-            rows.push(row(device, &survey));
-            record(options.record.as_deref(), number, survey.transcript.as_ref())?;
-            tell(device, cluster.host(device.target_host).map_or("HOST", |host| &host.name), survey)
-        });
-        if let Err(why) = read {
-            print(&format!("{}: NOT working: {why}\n", device.name));
-            faults += 1;
+    let expects_config = path != Path::new(CONFIG_PATH) || palisade_client::is_set_up();
+    let cluster = if expects_config { Some(load_config_without_fallback(path)?) } else { None };
+
+    let mut report_rows = Vec::new();
+    let mut failed_count = 0;
+    if let Some(cluster) = &cluster {
+        for (number, device) in (1..).zip(reachable_devices(cluster, &cluster.devices)) {
+            let result = run_survey(cluster, device).and_then(|survey| {
+                report_rows.push(device_report_row(device, &survey));
+                save_transcript(options.record.as_deref(), number, survey.transcript.as_ref())?;
+                let host_name = cluster.host(device.target_host).map_or("HOST", |host| &host.name);
+                print_survey(device, host_name, survey)
+            });
+            if let Err(error) = result {
+                print(&format!("{}: NOT working: {error}\n", device.name));
+                failed_count += 1;
+            }
         }
     }
-    if rows.is_empty() && faults == 0 {
+    if report_rows.is_empty() && failed_count == 0 {
         print("no fence device is configured. Run `palisade init` first, which starts nothing\n");
     }
-    rows.extend(watchdogs(cluster.as_ref()));
-    let head = format!(
+    report_rows.extend(check_watchdogs(cluster.as_ref()));
+
+    let header = format!(
         "Read by `palisade check hardware` {}:\n\n| device | tested with | not tested |\n|---|---|---|\n",
         env!("CARGO_PKG_VERSION")
     );
-    let report = head + &rows.concat();
+    let report = header + &report_rows.concat();
     print(&format!(
         "\nNothing was switched. The following report has no addresses and no serial numbers.\n\n{report}"
     ));
-    options.out.iter().try_for_each(|out| write_new_file(out, report.as_bytes()))?;
-    match faults {
-        0 => Ok(ExitCode::SUCCESS),
-        _ => Err(CommandError::failed(format!(
-            "{faults} of the fence devices do not work. The first lines show why"
-        ))),
+    if let Some(report_file) = &options.out {
+        write_new_file(report_file, report.as_bytes())?;
     }
+    if failed_count > 0 {
+        return Err(CommandError::failed(format!(
+            "{failed_count} of the fence devices do not work. The first lines show why"
+        )));
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
-/// One device after the other: the hosts of a chassis share one BMC.
-fn read(cluster: &Cluster, device: &Device) -> Result<DeviceSurvey, String> {
+/// Logs in to `device` and reads its state. Devices are surveyed one at a time, because the hosts in a chassis may
+/// share one BMC.
+fn run_survey(cluster: &Cluster, device: &Device) -> Result<DeviceSurvey, String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| error.to_string())?;
-    let me = identity::find_local_host(cluster).map(|host| host.id);
-    Ok(runtime.block_on(fences::with_driver_context(device, cluster, me, survey_device)?))
+    let local_host = identity::find_local_host(cluster).map(|host| host.id);
+    Ok(runtime.block_on(fences::with_driver_context(device, cluster, local_host, survey_device)?))
 }
 
-fn record(folder: Option<&Path>, number: u32, transcript: Option<&SurveyTranscript>) -> Result<(), String> {
+/// Writes the BMC's answers to `folder`, if `--record` was given and the survey has produced a transcript.
+fn save_transcript(
+    folder: Option<&Path>,
+    number: u32,
+    transcript: Option<&SurveyTranscript>,
+) -> Result<(), String> {
     let Some((folder, transcript)) = folder.zip(transcript) else { return Ok(()) };
     let path = folder.join(format!("bmc-{number}.json"));
     let text = serde_json::to_string_pretty(transcript).map_err(|error| error.to_string())?;
@@ -91,53 +105,59 @@ fn record(folder: Option<&Path>, number: u32, transcript: Option<&SurveyTranscri
     written.map_err(|error| io_error(path.display(), &error).message)
 }
 
-/// The lines for the administrator, which may name the machine.
-fn tell(
-    device: &Device,
-    host: &str,
-    DeviceSurvey { answer, duration: took, transcript }: DeviceSurvey,
-) -> Result<(), String> {
-    let proven = evaluate_response(device, answer)?;
-    let findings = transcript.map(|transcript| transcript.description);
-    let model = findings
-        .as_ref()
-        .map_or_else(|| format!("a device of kind `{}`", device.kind.name()), vendors::describe_model);
-    print(&format!("{}: OK, reads `{}` ({model})\n", device.name, power_state_name(proven.reading)));
-    // A proof takes up to six answers, and a fence needs three of them for one command if it has to log in.
-    let slow = (took > Duration::from_millis(device.answer_timeout.0)).then(|| {
-        format!("it took {} ms with the login, which is more than its `deadline`. A fence may need a second try, unless you raise that setting", took.as_millis())
-    });
-    let known = findings
-        .iter()
-        .flat_map(|findings| findings.notes.iter().cloned().chain(vendors::vendor_notes(findings, host)));
-    slow.into_iter().chain(known).for_each(|note| print(&format!("  {note}\n")));
+/// Prints the result of a survey for the administrator. Fails if the device does not work.
+fn print_survey(device: &Device, host: &str, survey: DeviceSurvey) -> Result<(), String> {
+    let verified = evaluate_response(device, survey.answer)?;
+    let bmc = survey.transcript.map(|transcript| transcript.description);
+    let model = match &bmc {
+        Some(bmc) => vendors::describe_model(bmc),
+        None => format!("a device of kind `{}`", device.kind.name()),
+    };
+    print(&format!("{}: OK, reads `{}` ({model})\n", device.name, power_state_name(verified.reading)));
+
+    let mut notes = Vec::new();
+    // A survey takes up to six round trips. A fence that has to log in first needs three within the timeout, so
+    // a slow survey suggests that the timeout is tight.
+    if survey.duration > Duration::from_millis(device.answer_timeout.0) {
+        notes.push(format!(
+            "it took {} ms with the login, which is more than its `deadline`. A fence may need a second try, unless you raise that setting",
+            survey.duration.as_millis()
+        ));
+    }
+    if let Some(bmc) = &bmc {
+        notes.extend(bmc.notes.iter().cloned());
+        notes.extend(vendors::vendor_notes(bmc, host));
+    }
+    for note in notes {
+        print(&format!("  {note}\n"));
+    }
     Ok(())
 }
 
-/// The line of the report. The words of a failure may have an address or a UUID, so only its kind is told.
-fn row(device: &Device, DeviceSurvey { answer, duration: took, transcript }: &DeviceSurvey) -> String {
+/// Returns the device's row in the shareable report. An error message may contain an address or a UUID, so the row
+/// gives only the kind of the error.
+fn device_report_row(device: &Device, survey: &DeviceSurvey) -> String {
+    let DeviceSurvey { answer, duration, transcript } = survey;
     let result = match answer {
-        Ok(DeviceResponse::PathVerified(proven)) if proven.may_fence => {
+        Ok(DeviceResponse::PathVerified(verified)) if verified.may_fence => {
             format!(
                 "login, identity and the reading `{}` in {} ms",
-                power_state_name(proven.reading),
-                took.as_millis()
+                power_state_name(verified.reading),
+                duration.as_millis()
             )
         }
-        Ok(_) | Err(DeviceFailure::PrivilegeTooLow { .. }) => "FAILED: the account may not switch".to_owned(),
-        Err(DeviceFailure::NoAnswer { .. } | DeviceFailure::Unreachable { .. }) => {
-            "FAILED: no answer".to_owned()
-        }
-        Err(DeviceFailure::LoginRefused { .. } | DeviceFailure::NoCommonCipher { .. }) => {
+        Ok(_) | Err(DeviceError::PrivilegeTooLow { .. }) => "FAILED: the account may not switch".to_owned(),
+        Err(DeviceError::NoAnswer { .. } | DeviceError::Unreachable { .. }) => "FAILED: no answer".to_owned(),
+        Err(DeviceError::LoginRefused { .. } | DeviceError::NoCommonCipher { .. }) => {
             "FAILED: the login was rejected".to_owned()
         }
-        Err(DeviceFailure::WrongIdentity { .. }) => "FAILED: it has another identity".to_owned(),
+        Err(DeviceError::WrongIdentity { .. }) => "FAILED: it has another identity".to_owned(),
         Err(
-            DeviceFailure::Refused { .. }
-            | DeviceFailure::MalformedResponse { .. }
-            | DeviceFailure::Cancelled
-            | DeviceFailure::NotSent { .. }
-            | DeviceFailure::NotReserved { .. },
+            DeviceError::Refused { .. }
+            | DeviceError::MalformedResponse { .. }
+            | DeviceError::Cancelled
+            | DeviceError::NotSent { .. }
+            | DeviceError::NotReserved { .. },
         ) => "FAILED: an unexpected answer".to_owned(),
     };
     let model = transcript
@@ -147,47 +167,46 @@ fn row(device: &Device, DeviceSurvey { answer, duration: took, transcript }: &De
     format!("| `{}` | {}{result} | switching |\n", device.kind.name(), model.replace('|', " "))
 }
 
-/// Tells about each watchdog, and returns their lines of the report.
-fn watchdogs(cluster: Option<&Cluster>) -> Vec<String> {
-    let configured = cluster.and_then(|cluster| cluster.watchdog.as_ref());
-    let all = watchdog::list_watchdogs(configured.is_some_and(|its| its.hosts_never_paused));
-    let has_failed = |device: &Path| {
-        let Ok((boot, Some(last))) = trial::last_test() else { return false };
-        let margin_ms = configured.map_or(last.margin_ms, |its| its.reset_margin.0);
-        last.has_failed_on(&watchdog::WatchdogTrial::hardware_id(device), margin_ms, &boot)
-    };
-    if all.is_empty() {
+/// Prints the state of each watchdog for the administrator, and returns their rows in the shareable report.
+fn check_watchdogs(cluster: Option<&Cluster>) -> Vec<String> {
+    let settings = cluster.and_then(|cluster| cluster.watchdog.as_ref());
+    let watchdogs = watchdog::list_watchdogs(settings.is_some_and(|settings| settings.hosts_never_paused));
+    if watchdogs.is_empty() {
         print(
             "this host has no watchdog, or its driver is not loaded. /usr/share/doc/palisade/manual/reference/watchdogs.md#drivers lists the drivers\n",
         );
     }
-    let tell =
-        |watchdog::WatchdogInfo { device, identity, unusable_reason: obstacle }: watchdog::WatchdogInfo| {
-            if has_failed(&device) {
-                print(&format!(
-                    "watchdog \"{identity}\": {} has FAILED its last test. See `palisade check watchdog`\n",
-                    device.display()
-                ));
-                return format!(
-                    "| watchdog | {}: FAILED to reset its host in time | |\n",
-                    identity.replace('|', " ")
-                );
-            }
-            let (words, result) = match obstacle {
-                None => (
-                    format!(
-                        "{}: it could prove that this host is off. `palisade check watchdog` tests that by a reset",
-                        device.display()
-                    ),
-                    "can",
-                ),
-                Some(why) => (why.to_string(), "cannot"),
-            };
-            print(&format!("watchdog \"{identity}\": {words}\n"));
-            format!(
-                "| watchdog | {}: its driver's options say that it {result} be used for fencing | the reset |\n",
-                identity.replace('|', " ")
-            )
+    let has_failed_reset_test = |device: &Path| {
+        let Ok((boot_id, Some(last_test))) = trial::last_test() else { return false };
+        let margin_ms = settings.map_or(last_test.margin_ms, |settings| settings.reset_margin.0);
+        last_test.has_failed_on(&watchdog::WatchdogTrial::hardware_id(device), margin_ms, &boot_id)
+    };
+
+    let mut rows = Vec::new();
+    for watchdog::WatchdogInfo { device, identity, unusable_reason } in watchdogs {
+        // A `|` would end the cell of the Markdown table.
+        let table_cell = identity.replace('|', " ");
+        if has_failed_reset_test(&device) {
+            print(&format!(
+                "watchdog \"{identity}\": {} has FAILED its last test. See `palisade check watchdog`\n",
+                device.display()
+            ));
+            rows.push(format!("| watchdog | {}: FAILED to reset its host in time | |\n", table_cell));
+            continue;
+        }
+        let description = match &unusable_reason {
+            None => format!(
+                "{}: it could prove that this host is off. `palisade check watchdog` tests that by a reset",
+                device.display()
+            ),
+            Some(reason) => reason.to_string(),
         };
-    all.into_iter().map(tell).collect()
+        print(&format!("watchdog \"{identity}\": {description}\n"));
+        let can_or_cannot = if unusable_reason.is_none() { "can" } else { "cannot" };
+        rows.push(format!(
+            "| watchdog | {}: its driver's options say that it {can_or_cannot} be used for fencing | the reset |\n",
+            table_cell
+        ));
+    }
+    rows
 }

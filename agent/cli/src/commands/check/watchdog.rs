@@ -1,4 +1,7 @@
-//! `palisade check watchdog`: lets the hardware watchdog reset this host, and tells after the reset how long that took.
+//! `palisade check watchdog`: tests the hardware watchdog by letting it reset this host.
+//!
+//! The operator runs the command twice. The first run stops feeding the watchdog, and records the elapsed time until
+//! the host is reset. The second run, after the reboot, reports whether the reset came in time.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -26,37 +29,38 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let (boot, last) = last_test()?;
-    if let Some(last) = last.as_ref().filter(|last| last.boot_id != boot && !last.was_shown_to_operator) {
-        store_test_record(&WatchdogTrial { was_shown_to_operator: true, ..last.clone() })?;
-        return result(last).map(|result| {
-            print(&format!("{result}\nTo test the watchdog again, run the same command again\n"));
-            ExitCode::SUCCESS
-        });
+    let (boot_id, previous_test) = last_test()?;
+    if let Some(test) = &previous_test
+        && test.boot_id != boot_id
+        && !test.was_shown_to_operator
+    {
+        store_test_record(&WatchdogTrial { was_shown_to_operator: true, ..test.clone() })?;
+        let result = describe_test_result(test)?;
+        print(&format!("{result}\nTo test the watchdog again, run the same command again\n"));
+        return Ok(ExitCode::SUCCESS);
     }
-    // The watchdog is tested before the cluster is set up.
+
+    // The watchdog can be tested before the host has a configuration.
     let path = options.checked.path();
-    let has_cluster = path != Path::new(CONFIG_PATH) || palisade_client::is_set_up();
-    let cluster = has_cluster.then(|| load_config_without_fallback(path)).transpose()?;
+    let expects_config = path != Path::new(CONFIG_PATH) || palisade_client::is_set_up();
+    let cluster = if expects_config { Some(load_config_without_fallback(path)?) } else { None };
     run_reset_test(cluster.as_ref().and_then(|cluster| cluster.watchdog.as_ref()), options.yes)
 }
 
-/// The result of a test, which is read after the reset.
-fn result(test: &WatchdogTrial) -> Result<String, CommandError> {
-    let (device, ran, timeout) = (
-        test.device.display(),
-        seconds_with_tenths(test.ran_after_start_ms),
-        seconds_with_tenths(test.timeout_ms),
-    );
+/// Describes a finished test. Returns the description as an error if the reset came too early or too late.
+fn describe_test_result(test: &WatchdogTrial) -> Result<String, CommandError> {
+    let device = test.device.display();
+    let elapsed = seconds_with_tenths(test.ran_after_start_ms);
+    let timeout = seconds_with_tenths(test.timeout_ms);
     match test.reset_timing(test.margin_ms) {
         ResetTiming::InTime => Ok(format!(
-            "{device} works: it reset this host {ran} after its last feed, with a time-out of {timeout}"
+            "{device} works: it reset this host {elapsed} after its last feed, with a time-out of {timeout}"
         )),
         ResetTiming::Early => Err(CommandError::failed(format!(
-            "the test of {device} ended after {ran}, before the time-out of {timeout}, and proves nothing. Run the same command again"
+            "the test of {device} ended after {elapsed}, before the time-out of {timeout}, and proves nothing. Run the same command again"
         ))),
         ResetTiming::NeedsMarginSecs(margin) => Err(CommandError::failed(format!(
-            "{device} reset this host {ran} after its last feed. That is later than its time-out of {timeout} and the `margin` allow. \
+            "{device} reset this host {elapsed} after its last feed. That is later than its time-out of {timeout} and the `margin` allow. \
              Write `margin = \"{margin}s\"` under [watchdog], and run `palisade push`. Until then, the agent does not arm this watchdog"
         ))),
     }
@@ -68,21 +72,23 @@ mod tests {
 
     #[test]
     fn a_late_reset_needs_a_longer_margin() {
-        let test = |ran_ms| WatchdogTrial {
+        let test_with_reset_after = |elapsed_ms| WatchdogTrial {
             boot_id: String::new(),
             device: "/dev/watchdog0".into(),
             timeout_ms: 10_000,
             margin_ms: 2_000,
-            ran_after_start_ms: ran_ms,
+            ran_after_start_ms: elapsed_ms,
             hardware_id: String::new(),
             was_shown_to_operator: false,
             has_failed: false,
             other_failed_hardware_ids: Vec::new(),
         };
-        let good = result(&test(10_190)).unwrap();
-        assert!(good.starts_with("/dev/watchdog0 works: it reset this host 10.1 s after"), "{good}");
-        let late = result(&test(14_300)).unwrap_err();
+        let in_time = describe_test_result(&test_with_reset_after(10_190)).unwrap();
+        assert!(in_time.starts_with("/dev/watchdog0 works: it reset this host 10.1 s after"), "{in_time}");
+        let late = describe_test_result(&test_with_reset_after(14_300)).unwrap_err();
         assert!(late.exit_status == 1 && late.message.contains("`margin = \"14s\"`"), "{late:?}");
-        assert!(result(&test(400)).unwrap_err().message.contains("proves nothing"));
+        assert!(
+            describe_test_result(&test_with_reset_after(400)).unwrap_err().message.contains("proves nothing")
+        );
     }
 }

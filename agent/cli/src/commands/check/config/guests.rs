@@ -1,5 +1,8 @@
-//! The requirements of live migrations from this host: libvirt on the other hosts, a connection for the memory of the guests, processors
-//! that fit, and a lock manager.
+//! Checks whether virtual machines (guests) can be migrated live from this host.
+//!
+//! A live migration needs access to libvirt on the target host, a TCP connection for the guest's memory, and a
+//! compatible processor. libvirt's lock manager should be on too, so that a broken migration cannot leave the
+//! guest running on both hosts.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -7,78 +10,89 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
 use palisade_agent::identity;
-use palisade_config::{Cluster, Host, Workload};
+use palisade_config::{Cluster, Workload};
 use palisade_guests::cpu_compatibility::libvirt_uri;
 use palisade_os::program::{self, TimeLimit};
 
 use crate::guests::processors::compatibility_warnings;
 
-/// The settings of libvirt's QEMU driver.
-const SETTINGS: &str = "/etc/libvirt/qemu.conf";
-/// The first port on which a host receives the memory of guests, unless its settings name others.
-const PORT: u16 = 49152;
+const QEMU_DRIVER_CONFIG: &str = "/etc/libvirt/qemu.conf";
+/// The first port of libvirt's default range for incoming migrations.
+const MIGRATION_PORT: u16 = 49152;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Warnings. None, if no workload that this host may run is migrated live.
+/// Returns a warning for each obstacle to a live migration of the guests that this host may run.
 pub(super) fn migration_warnings(cluster: &Cluster) -> Vec<String> {
-    let Some(me) = identity::find_local_host(cluster) else { return Vec::new() };
+    let Some(local_host) = identity::find_local_host(cluster) else { return Vec::new() };
     let guests: Vec<&Workload> = cluster
         .workloads
         .iter()
-        .filter(|workload| workload.can_migrate() && workload.hosts.contains(&me.id))
+        .filter(|workload| workload.can_migrate() && workload.hosts.contains(&local_host.id))
         .collect();
-    let others: BTreeSet<_> =
-        guests.iter().flat_map(|guest| &guest.hosts).copied().filter(|host| *host != me.id).collect();
-    let of_host = |other: &Host| {
-        let shared = guests.iter().filter(|guest| guest.hosts.contains(&other.id));
-        let moves: Vec<_> = shared.map(|guest| (*guest, me.name.as_str(), other.name.as_str())).collect();
-        unreachable(&other.name).map_or_else(|| compatibility_warnings(&me.name, &moves), |why| vec![why])
-    };
-    let unlocked = guests.first().and_then(|_| {
-        let settings = std::fs::read_to_string(SETTINGS).ok()?;
-        (!has_lock_manager(&settings)).then(|| {
-            format!(
-                "libvirt's lock manager is off on this host. If the connection breaks at the end of a live migration, a guest could run on two hosts. Write lock_manager = \"lockd\" into {SETTINGS}, then run `systemctl enable --now virtlockd.socket` and `systemctl restart libvirtd`"
-            )
-        })
-    });
-    unlocked
-        .into_iter()
-        .chain(others.into_iter().filter_map(|host| cluster.host(host)).flat_map(of_host))
-        .collect()
+    if guests.is_empty() {
+        return Vec::new();
+    }
+
+    let mut warnings = Vec::new();
+    if std::fs::read_to_string(QEMU_DRIVER_CONFIG).is_ok_and(|config| !has_lock_manager(&config)) {
+        warnings.push(format!(
+            "libvirt's lock manager is off on this host. If the connection breaks at the end of a live migration, a guest could run on two hosts. Write lock_manager = \"lockd\" into {QEMU_DRIVER_CONFIG}, then run `systemctl enable --now virtlockd.socket` and `systemctl restart libvirtd`"
+        ));
+    }
+
+    let target_ids: BTreeSet<_> =
+        guests.iter().flat_map(|guest| &guest.hosts).copied().filter(|id| *id != local_host.id).collect();
+    for target in target_ids.into_iter().filter_map(|id| cluster.host(id)) {
+        if let Some(warning) = connectivity_warning(&target.name) {
+            warnings.push(warning);
+            continue;
+        }
+        let migrations: Vec<_> = guests
+            .iter()
+            .filter(|guest| guest.hosts.contains(&target.id))
+            .map(|guest| (*guest, local_host.name.as_str(), target.name.as_str()))
+            .collect();
+        warnings.extend(compatibility_warnings(&local_host.name, &migrations));
+    }
+    warnings
 }
 
-fn has_lock_manager(settings: &str) -> bool {
-    let mut written = settings.lines().filter_map(|line| line.trim().strip_prefix("lock_manager"));
-    let value = written.next_back().and_then(|rest| rest.trim_start().strip_prefix('='));
-    value
-        .is_some_and(|value| ["\"lockd\"", "\"sanlock\""].iter().any(|known| value.trim().starts_with(known)))
+/// Whether the last `lock_manager` line in `config` selects a real lock manager.
+fn has_lock_manager(config: &str) -> bool {
+    let mut assignments = config.lines().filter_map(|line| line.trim().strip_prefix("lock_manager"));
+    let value = assignments.next_back().and_then(|rest| rest.trim_start().strip_prefix('='));
+    value.is_some_and(|value| {
+        ["\"lockd\"", "\"sanlock\""].iter().any(|manager| value.trim().starts_with(manager))
+    })
 }
 
-/// Why guests cannot be migrated to this host.
-fn unreachable(host: &str) -> Option<String> {
-    let instead = format!(
+/// Returns a warning if this host cannot make the connections that a migration to `host` needs.
+fn connectivity_warning(host: &str) -> Option<String> {
+    let consequence = format!(
         "guests cannot be migrated live to host `{host}`, so a move there fails unless you add --restart"
     );
-    let place = libvirt_uri(host);
-    // libvirt sends the memory of a guest to the name that the other host has given itself.
-    let mut hostname = program::command("timeout", &["5", "virsh", "-q", "-c", &place, "hostname"]);
-    let Ok(name) = program::stdout(&mut hostname, TimeLimit::QUICK_QUERY).map(|name| name.trim().to_owned())
+    let uri = libvirt_uri(host);
+    // libvirt sends a guest's memory to the host name that the target reports, which may differ from `host`.
+    let mut hostname_command = program::command("timeout", &["5", "virsh", "-q", "-c", &uri, "hostname"]);
+    let Ok(name) =
+        program::stdout(&mut hostname_command, TimeLimit::QUICK_QUERY).map(|name| name.trim().to_owned())
     else {
-        return Some(format!("{instead}: `virsh -c qemu+ssh://{host}/system hostname` fails on this host"));
-    };
-    let Ok(mut addresses) = (name.as_str(), PORT).to_socket_addrs() else {
         return Some(format!(
-            "{instead}: this host cannot resolve `{name}`, the name that libvirt on host `{host}` gives. Add the name to /etc/hosts"
+            "{consequence}: `virsh -c qemu+ssh://{host}/system hostname` fails on this host"
+        ));
+    };
+    let Ok(mut addresses) = (name.as_str(), MIGRATION_PORT).to_socket_addrs() else {
+        return Some(format!(
+            "{consequence}: this host cannot resolve `{name}`, the name that libvirt on host `{host}` gives. Add the name to /etc/hosts"
         ));
     };
     let address = addresses.next()?;
     match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
         Ok(_) => None,
-        // Nothing listens there before a migration.
+        // libvirt only listens during a migration. A refusal still shows that the packets reach the target.
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => None,
         Err(error) => Some(format!(
-            "{instead}: this host cannot connect to TCP port {PORT} of {name} ({}): {error}. Open the TCP ports 49152 to 49215 in the firewall of host `{host}`",
+            "{consequence}: this host cannot connect to TCP port {MIGRATION_PORT} of {name} ({}): {error}. Open the TCP ports 49152 to 49215 in the firewall of host `{host}`",
             address.ip()
         )),
     }
@@ -89,8 +103,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_manager_is_on_only_if_the_settings_name_one() {
-        for (settings, on) in [
+    fn only_lockd_and_sanlock_count_as_a_lock_manager() {
+        for (config, is_enabled) in [
             ("", false),
             ("#lock_manager = \"lockd\"\n", false),
             ("lock_manager = \"lockd\"\n", true),
@@ -98,7 +112,7 @@ mod tests {
             ("lock_manager = \"nop\"\n", false),
             ("lock_manager = \"lockd\"\nlock_manager = \"nop\"\n", false),
         ] {
-            assert_eq!(has_lock_manager(settings), on, "{settings:?}");
+            assert_eq!(has_lock_manager(config), is_enabled, "{config:?}");
         }
     }
 }

@@ -1,103 +1,126 @@
-//! Everything that happens by itself at a time, in words, so that an operator sees whether the file says what was meant.
+//! Describes everything that the configuration schedules: backups, notifications, failbacks, drills and reminders.
+//!
+//! The descriptions are in plain words, so that the operator can see whether the file says what was meant.
 
 use palisade_client::join_with_and;
 use palisade_config::{
     Backup, BackupTool, Cluster, DrillKind, DrillSettings, NotifyChannel, NotifyTransport, Schedule,
-    SecretAgeReminders, TimeWindow, format_interval,
+    SecretAgeReminders, TimeWindow, Workload, format_interval,
 };
 use palisade_proto::Duration;
 
-/// One line for each. Empty if the configuration has none.
+/// Returns a section with one line for each schedule, or an empty string if there are no schedules.
 pub(super) fn describe(cluster: &Cluster) -> String {
-    let mut lines: Vec<String> = cluster.backup_tables().map(backup).collect();
+    let mut lines: Vec<String> = cluster.backup_tables().map(describe_backup).collect();
     lines.extend(crate::backups::describe_covered_guests(cluster));
-    lines.extend(cluster.notify_channels.iter().map(channel));
-    lines.extend(cluster.workloads.iter().filter_map(|workload| {
-        let (name, failback) = (&workload.name, workload.failback.as_ref()?);
-        Some(format!(
-            "workload `{name}`: fails back after {}, from {}",
-            length(failback.delay),
-            failback.time_window
-        ))
-    }));
-    lines.extend(drills(&cluster.drills));
-    lines.extend(reminders(&cluster.reminders));
+    lines.extend(cluster.notify_channels.iter().map(describe_channel));
+    lines.extend(cluster.workloads.iter().filter_map(describe_failback));
+    lines.extend(describe_drills(&cluster.drills));
+    lines.extend(describe_reminders(&cluster.reminders));
     if lines.is_empty() {
         return String::new();
     }
     format!("SCHEDULES (times of day are in each host's time zone)\n  {}\n\n", lines.join("\n  "))
 }
 
-fn backup(backup: &Backup) -> String {
-    let mut told = vec![format!("saved {}", backup.schedule)];
+fn describe_backup(backup: &Backup) -> String {
+    let mut clauses = vec![format!("saved {}", backup.schedule)];
     match &backup.tool {
         BackupTool::PgBackRest { full_every, .. } | BackupTool::VirtNbdBackup { full_every, .. } => {
-            told.push(format!("in full {}", Schedule::Every(*full_every)));
+            clauses.push(format!("in full {}", Schedule::Every(*full_every)));
         }
         BackupTool::Restic { .. } | BackupTool::ResticGuest { .. } | BackupTool::Command(_) => {}
     }
-    told.push(
-        backup
-            .restore_test
-            .as_ref()
-            .map_or("no restore test".to_owned(), |prove| format!("restore test {}", prove.schedule)),
-    );
-    told.extend(backup.scrub.as_ref().map(|scrub| format!("live data checked {}", scrub.schedule)));
-    told.push(backup.retention.map_or("keeps all backups".to_owned(), |keep| {
-        let counts = keep.counts.iter().filter(|(_, count)| *count > 0).map(|(name, count)| match *name {
-            "last" => format!("the last {count}"),
-            name => format!("{count} {name}"),
-        });
-        format!("keeps {}", join_with_and(&counts.collect::<Vec<_>>()))
-    }));
-    format!("backup `{}`: {}", backup.name, told.join("; "))
-}
-
-fn channel(channel: &NotifyChannel) -> String {
-    if let (NotifyTransport::HealthPing(_), Some(time)) = (&channel.transport, channel.repeat_interval) {
-        return format!("channel `{}`: pings {} while all is well", channel.name, Schedule::Every(time));
+    match &backup.restore_test {
+        Some(test) => clauses.push(format!("restore test {}", test.schedule)),
+        None => clauses.push("no restore test".to_owned()),
     }
-    let again = |time| format!("{} until it is acknowledged or over", Schedule::Every(time));
-    format!(
-        "channel `{}`: sends an incident {}",
-        channel.name,
-        channel.repeat_interval.map_or("once".to_owned(), again)
-    )
+    if let Some(scrub) = &backup.scrub {
+        clauses.push(format!("live data checked {}", scrub.schedule));
+    }
+    clauses.push(describe_retention(backup));
+    format!("backup `{}`: {}", backup.name, clauses.join("; "))
 }
 
-fn drills(drills: &DrillSettings) -> Option<String> {
+fn describe_retention(backup: &Backup) -> String {
+    let Some(retention) = &backup.retention else { return "keeps all backups".to_owned() };
+    let rules: Vec<String> = retention
+        .counts
+        .iter()
+        .filter(|(_, count)| *count > 0)
+        .map(|(rule, count)| match *rule {
+            "last" => format!("the last {count}"),
+            period => format!("{count} {period}"),
+        })
+        .collect();
+    format!("keeps {}", join_with_and(&rules))
+}
+
+fn describe_channel(channel: &NotifyChannel) -> String {
+    if let (NotifyTransport::HealthPing(_), Some(interval)) = (&channel.transport, channel.repeat_interval) {
+        return format!("channel `{}`: pings {} while all is well", channel.name, Schedule::Every(interval));
+    }
+    let frequency = match channel.repeat_interval {
+        Some(interval) => format!("{} until it is acknowledged or over", Schedule::Every(interval)),
+        None => "once".to_owned(),
+    };
+    format!("channel `{}`: sends an incident {}", channel.name, frequency)
+}
+
+fn describe_failback(workload: &Workload) -> Option<String> {
+    let failback = workload.failback.as_ref()?;
+    let name = &workload.name;
+    Some(format!(
+        "workload `{name}`: fails back after {}, from {}",
+        format_with_count(failback.delay),
+        failback.time_window
+    ))
+}
+
+fn describe_drills(drills: &DrillSettings) -> Option<String> {
     let hours = &drills.hours;
     let Some(schedule) = &drills.schedule else {
-        return (*hours != TimeWindow::default()).then(|| format!("drills: only by a command, from {hours}"));
+        if *hours == TimeWindow::default() {
+            return None;
+        }
+        return Some(format!("drills: only by a command, from {hours}"));
     };
-    let fault = |kind: &DrillKind| match kind {
-        DrillKind::Host => "a host",
-        DrillKind::Link => "a link",
-        DrillKind::Workload => "a workload",
-        DrillKind::Site | DrillKind::SiteCut => "a site",
+    let targets: Vec<&str> = schedule
+        .kinds
+        .iter()
+        .map(|kind| match kind {
+            DrillKind::Host => "a host",
+            DrillKind::Link => "a link",
+            DrillKind::Workload => "a workload",
+            DrillKind::Site | DrillKind::SiteCut => "a site",
+        })
+        .collect();
+    let announcement = match schedule.announce_before {
+        Some(lead_time) => format!("announced {} before", format_with_count(lead_time)),
+        None => "not announced".to_owned(),
     };
-    let faults: Vec<&str> = schedule.kinds.iter().map(fault).collect();
-    let announced = schedule
-        .announce_before
-        .map_or("not announced".to_owned(), |time| format!("announced {} before", length(time)));
     Some(format!(
-        "drills: {} fails {}, from {hours}; {announced}",
-        faults.join(" or "),
+        "drills: {} fails {}, from {hours}; {announcement}",
+        targets.join(" or "),
         Schedule::Every(schedule.interval)
     ))
 }
 
-fn reminders(reminders: &SecretAgeReminders) -> Option<String> {
-    let ages = [("keys", reminders.max_key_age), ("passwords", reminders.max_password_age)];
-    let told: Vec<String> = ages
-        .iter()
-        .filter_map(|(what, age)| Some(format!("{what} that are older than {}", length((*age)?))))
-        .collect();
-    (!told.is_empty()).then(|| format!("reminders: of {}", join_with_and(&told)))
+fn describe_reminders(reminders: &SecretAgeReminders) -> Option<String> {
+    let mut clauses = Vec::new();
+    for (secrets, max_age) in [("keys", reminders.max_key_age), ("passwords", reminders.max_password_age)] {
+        if let Some(max_age) = max_age {
+            clauses.push(format!("{secrets} that are older than {}", format_with_count(max_age)));
+        }
+    }
+    if clauses.is_empty() {
+        return None;
+    }
+    Some(format!("reminders: of {}", join_with_and(&clauses)))
 }
 
-/// `1 day`, `90 minutes`.
-fn length(time: Duration) -> String {
-    let words = format_interval(time);
-    if words.contains(' ') { words } else { format!("1 {words}") }
+/// Formats a duration as `90 minutes` or `1 day`. For the latter, [`format_interval`] returns only `day`.
+fn format_with_count(duration: Duration) -> String {
+    let text = format_interval(duration);
+    if text.contains(' ') { text } else { format!("1 {text}") }
 }

@@ -1,4 +1,4 @@
-//! Configurations with faults, and the messages of the check about them.
+//! Tests the output of `palisade check config` for valid and invalid configurations.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -20,7 +20,7 @@ machine = "4c4c4544-0051-3510-8052-b4c04f4d3131"
 links = ["10.77.1.2:7411"]
 "#;
 
-fn file(dir: &TempDir, key: &str) -> std::path::PathBuf {
+fn write_config(dir: &TempDir, key: &str) -> std::path::PathBuf {
     let path = dir.path().join("cluster.toml");
     std::fs::write(&path, format!("[cluster]\nname = \"x\"\nkeys = [ {{ id = 1, {key} }} ]\n{HOSTS}"))
         .unwrap();
@@ -33,37 +33,37 @@ fn write_key(path: &Path) {
 }
 
 #[test]
-fn a_sound_configuration_is_summed_up() {
+fn a_valid_configuration_is_summarized() {
     let dir = TempDir::new();
     let key = dir.path().join("key");
     write_key(&key);
-    let file = file(&dir, &format!("file = {key:?}"));
-    assert_eq!(check(&file).unwrap(), ExitCode::SUCCESS);
-    let text = summary(&load_config_without_fallback(&file).unwrap());
+    let file = write_config(&dir, &format!("file = {key:?}"));
+    assert_eq!(check_config_file(&file).unwrap(), ExitCode::SUCCESS);
+    let text = summarize(&load_config_without_fallback(&file).unwrap());
     assert!(
         text.starts_with("cluster `x`: 2 hosts, no witness, 0 fence devices, 0 workloads; digest "),
         "{text}"
     );
     assert!(text.contains("  voter's lease      1011 ms"), "{text}");
-    let (_, bears) = text.split_once("\nthis configuration bears ").unwrap();
-    assert!(text.contains("\n  fence_delay  ") && bears.contains("\nnote: "), "{text}");
+    let (_, after_tolerance) = text.split_once("\nthis configuration bears ").unwrap();
+    assert!(text.contains("\n  fence_delay  ") && after_tolerance.contains("\nnote: "), "{text}");
     let capacity = text.lines().find(|line| line.starts_with("capacity ")).unwrap();
-    let words: Vec<&str> = capacity.split("  ").filter(|word| !word.is_empty()).map(str::trim).collect();
-    assert_eq!(words, ["capacity", "l3", "capacity", "60 s", "190 s", "report"]);
+    let cells: Vec<&str> = capacity.split("  ").filter(|cell| !cell.is_empty()).map(str::trim).collect();
+    assert_eq!(cells, ["capacity", "l3", "capacity", "60 s", "190 s", "report"]);
 }
 
 #[test]
 #[ignore = "needs root and openssh-client"]
-fn secrets_that_cannot_serve_are_named() {
+fn each_unusable_secret_is_reported() {
     let dir = TempDir::new();
     let path = |name: &str| dir.path().join(name);
     write_key(&path("key"));
     std::fs::copy(path("key"), path("copy")).unwrap();
     std::fs::write(path("pass"), "x".repeat(21)).unwrap();
     std::fs::set_permissions(path("pass"), std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
-    let file = file(&dir, &format!("file = {:?}", path("key")));
+    let file = write_config(&dir, &format!("file = {:?}", path("key")));
     let text = std::fs::read_to_string(&file).unwrap();
-    let more = format!(
+    let extra_tables = format!(
         "[witness]\nbroker = \"mqtt://10.0.0.9\"\nkeys = [ {{ id = 1, file = {:?} }} ]\n[[device]]\nname = \"bmc-a\"\n\
              kind = \"ipmi\"\nfences = \"a\"\naddress = \"10.0.1.1:623\"\nuser = \"u\"\npassword = {{ file = {:?} }}\n\
              guid = \"a123456789abcdefa123456789abcd01\"\n",
@@ -71,11 +71,11 @@ fn secrets_that_cannot_serve_are_named() {
         path("pass")
     );
     for (key, passphrase) in [("locked", "words"), ("open", "")] {
-        let made = std::process::Command::new("ssh-keygen")
+        let keygen_status = std::process::Command::new("ssh-keygen")
             .args(["-q", "-t", "ed25519", "-N", passphrase, "-f"])
             .arg(path(key))
             .status();
-        assert!(made.unwrap().success());
+        assert!(keygen_status.unwrap().success());
     }
     std::fs::write(path("known"), "").unwrap();
     let redfish = format!(
@@ -84,7 +84,7 @@ fn secrets_that_cannot_serve_are_named() {
         path("pass"),
         path("pass")
     );
-    let wall = |host: &str, key: &str| {
+    let firewall_device = |host: &str, key: &str| {
         format!(
             "[[device]]\nname = \"wall-{host}\"\nkind = \"nft\"\nfences = \"{host}\"\nlevel = 2\nssh = \"p@10.0.0.9\"\n\
                  identity = {:?}\nknown_hosts = {:?}\naddresses = [\"10.0.0.{}\"]\n",
@@ -93,10 +93,11 @@ fn secrets_that_cannot_serve_are_named() {
             host.len() + usize::from(host == "b")
         )
     };
-    let more = more + &redfish + &wall("a", "locked") + &wall("b", "open");
-    std::fs::write(&file, text + &more).unwrap();
-    let failure = check(&file).unwrap_err();
-    for said in [
+    let extra_tables =
+        extra_tables + &redfish + &firewall_device("a", "locked") + &firewall_device("b", "open");
+    std::fs::write(&file, text + &extra_tables).unwrap();
+    let error = check_config_file(&file).unwrap_err();
+    for expected in [
         "witness key 1 is a copy of cluster key 1",
         "password of device `bmc-a` has 21 bytes, but the device accepts at most 20",
         "device `bmc-b`: ca ",
@@ -105,20 +106,21 @@ fn secrets_that_cannot_serve_are_named() {
         "must be a private SSH key without a passphrase",
         "known has no host key of 10.0.0.9. Run `ssh-keyscan -p 22 10.0.0.9 >>",
     ] {
-        assert!(failure.message.contains(said), "{}", failure.message);
+        assert!(error.message.contains(expected), "{}", error.message);
     }
 }
 
 #[test]
 #[ignore = "needs root"]
-fn without_root_it_says_that_it_needs_root() {
+fn secrets_that_only_root_can_read_cause_advice_to_use_sudo() {
     let dir = TempDir::new();
     let key = dir.path().join("key");
     write_key(&key);
-    let file = file(&dir, &format!("file = {key:?}"));
-    let failure = palisade_agent::testing::agent::run_unprivileged(move || check(&file)).unwrap_err();
+    let file = write_config(&dir, &format!("file = {key:?}"));
+    let error =
+        palisade_agent::testing::agent::run_unprivileged(move || check_config_file(&file)).unwrap_err();
     assert_eq!(
-        (failure.exit_status, failure.message.as_str()),
+        (error.exit_status, error.message.as_str()),
         (
             2,
             "only root can read 1 of the keys and passwords that the configuration names. Run the same command with sudo"
@@ -127,24 +129,25 @@ fn without_root_it_says_that_it_needs_root() {
 }
 
 #[test]
-fn a_missing_key_and_a_missing_file_are_each_one_message_and_status_2() {
+fn a_missing_key_or_configuration_exits_with_status_2() {
     let dir = TempDir::new();
-    let failure = check(&file(&dir, "file = \"/nonexistent/key\"")).unwrap_err();
+    let error = check_config_file(&write_config(&dir, "file = \"/nonexistent/key\"")).unwrap_err();
     assert_eq!(
-        failure.message,
+        error.message,
         "cluster key 1: secret /nonexistent/key: No such file or directory (os error 2). Write the secret into this file, or \
              correct the path"
     );
-    assert_eq!(failure.exit_status, 2);
-    let failure = check(&dir.path().join("none.toml")).unwrap_err();
-    assert!(failure.exit_status == 2 && failure.message.contains("none.toml"), "{}", failure.message);
+    assert_eq!(error.exit_status, 2);
+    let error = check_config_file(&dir.path().join("none.toml")).unwrap_err();
+    assert!(error.exit_status == 2 && error.message.contains("none.toml"), "{}", error.message);
 }
 
-/// A configuration whose host `a` is this machine, with a workload and more tables. `DIR` stands for the directory.
-fn with_jobs(dir: &TempDir, tables: &str) -> std::path::PathBuf {
+/// Writes a configuration in which host `a` is this machine, with one workload and the given `tables`. `DIR` in
+/// `tables` is replaced by the path of `dir`.
+fn write_config_with_jobs(dir: &TempDir, tables: &str) -> std::path::PathBuf {
     let key = dir.path().join("key");
     write_key(&key);
-    let file = file(dir, &format!("file = {key:?}"));
+    let file = write_config(dir, &format!("file = {key:?}"));
     let machine = identity::machine_uuid().expect("this test needs root").to_string();
     let text =
         std::fs::read_to_string(&file).unwrap().replace("4c4c4544-0051-3510-8052-b4c04f4d3130", &machine);
@@ -182,8 +185,9 @@ fn write_secret(path: &Path, text: &str) {
 
 #[test]
 #[ignore = "needs root"]
-fn schedules_are_said_back_in_words() {
-    let text = summary(&load_config_without_fallback(&with_jobs(&TempDir::new(), JOBS)).unwrap());
+fn the_summary_describes_each_schedule() {
+    let text =
+        summarize(&load_config_without_fallback(&write_config_with_jobs(&TempDir::new(), JOBS)).unwrap());
     let schedules: Vec<&str> =
         text.lines().skip_while(|line| !line.starts_with("SCHEDULES")).skip(1).collect();
     assert_eq!(
@@ -200,49 +204,49 @@ fn schedules_are_said_back_in_words() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_files_and_programs_of_jobs_are_checked_as_the_jobs_use_them() {
+fn the_secret_files_and_programs_of_jobs_are_validated() {
     let dir = TempDir::new();
-    let cluster = load_config_without_fallback(&with_jobs(&dir, JOBS)).unwrap();
-    let judged = |environment: &str, url: &str| {
+    let cluster = load_config_without_fallback(&write_config_with_jobs(&dir, JOBS)).unwrap();
+    let check_with = |environment: &str, url: &str| {
         write_secret(&dir.path().join("env"), environment);
         write_secret(&dir.path().join("url"), url);
         config_checks::check_config(&cluster, SecretFiles::CURRENT)
     };
-    let sound = judged("\u{feff}export A=\"b\" # id\r\nB=c\r\n", "\u{feff}# chat\r\nhttps://chat.lan/x\r\n");
-    assert_eq!((sound.skipped, sound.errors), (vec![], vec![]));
-    let [before, check] = sound.warnings.as_slice() else { panic!("{:?}", sound.warnings) };
+    let findings =
+        check_with("\u{feff}export A=\"b\" # id\r\nB=c\r\n", "\u{feff}# chat\r\nhttps://chat.lan/x\r\n");
+    assert_eq!((findings.skipped, findings.errors), (vec![], vec![]));
+    let [before, check] = findings.warnings.as_slice() else { panic!("{:?}", findings.warnings) };
     assert!(
         before.starts_with("`before` of backup `shop`") && before.contains("/dump is missing"),
         "{before}"
     );
     assert!(check.starts_with("`check` of backup `shop`") && check.contains("not an executable"), "{check}");
-    for (environment, url, why) in [
+    for (environment, url, expected) in [
         ("A: b", "https://chat.lan/x", "env, line 1: write this line as NAME=VALUE"),
         ("RESTIC_REPOSITORY=/mnt/old", "https://chat.lan/x", "made with this line are in /mnt/old"),
         ("", "URL=https://chat.lan/x", "url does not contain one URL"),
     ] {
-        let faults = judged(environment, url).errors;
-        assert!(matches!(faults.as_slice(), [fault] if fault.contains(why)), "{faults:?}");
+        let errors = check_with(environment, url).errors;
+        assert!(matches!(errors.as_slice(), [fault] if fault.contains(expected)), "{errors:?}");
     }
 }
 
-/// The other hosts still have the previous file while they check.
+/// A host checks a push while its previous environment file is still installed. The check must read the pushed file.
 #[test]
 #[ignore = "needs root"]
-fn a_push_is_judged_by_the_new_environment() {
+fn a_push_validates_the_new_environment_file() {
     let dir = TempDir::new();
-    let config = with_jobs(&dir, JOBS);
+    let config = write_config_with_jobs(&dir, JOBS);
     let text =
         std::fs::read_to_string(&config).unwrap().replace("systemd = \"shop.service\"", "podman = \"shop\"");
-    let (path, wrong) = (dir.path().join("env"), "RESTIC_REPOSITORY=/mnt/old");
+    let path = dir.path().join("env");
+    let invalid = "RESTIC_REPOSITORY=/mnt/old";
     write_secret(&dir.path().join("url"), "https://chat.lan/x");
-    for (present, new) in [(wrong, "A=b"), ("A=b", wrong)] {
-        write_secret(&path, present);
-        let sent = [(&path, new), (&config, &text)].map(|(path, content)| crate::file_bundle::BundledFile {
-            path,
-            mode: 0o600,
-            content: content.as_bytes(),
+    for (installed, pushed) in [(invalid, "A=b"), ("A=b", invalid)] {
+        write_secret(&path, installed);
+        let bundle = [(&path, pushed), (&config, &text)].map(|(path, content)| {
+            crate::file_bundle::BundledFile { path, mode: 0o600, content: content.as_bytes() }
         });
-        assert_eq!(crate::staged_files::stage(&sent, &config).is_err(), new == wrong, "{new}");
+        assert_eq!(crate::staged_files::stage(&bundle, &config).is_err(), pushed == invalid, "{pushed}");
     }
 }
