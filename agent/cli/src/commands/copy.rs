@@ -1,4 +1,4 @@
-//! `palisade replica`, or `palisade copy`: the replicas of workloads' data.
+//! `palisade replica`: the subcommands that manage the replicas of workloads' data. `palisade copy` is an alias.
 
 mod servers;
 

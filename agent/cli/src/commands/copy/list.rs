@@ -1,4 +1,4 @@
-//! `palisade copy list`.
+//! `palisade replica list`: shows the state of each replica, merged from the reports of all hosts.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -22,31 +22,33 @@ pub(crate) struct Options {
     json: bool,
 }
 
-/// The copies of one workload.
+/// The replicas of one workload, as `--json` prints them.
 #[derive(Serialize)]
-struct Copied<'a> {
+struct WorkloadReplicas<'a> {
     workload: &'a str,
     #[serde(flatten)]
-    copies: &'a ReplicationStatus,
+    replication: &'a ReplicationStatus,
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
     let socket = Path::new(AGENT_SOCKET);
     let mut status = agent_socket::status(socket)?;
     if let Some(name) = &options.workload {
-        let names: Vec<String> = status.workloads.iter().map(|workload| workload.name.clone()).collect();
-        if !names.contains(name) {
-            return Err(crate::orders::unknown_name_error("workload", name, &names));
+        let known_names: Vec<String> =
+            status.workloads.iter().map(|workload| workload.name.clone()).collect();
+        if !known_names.contains(name) {
+            return Err(crate::orders::unknown_name_error("workload", name, &known_names));
         }
         status.workloads.retain(|workload| workload.name == *name);
     }
     status.workloads.retain(|workload| workload.replication.is_some());
     merge_peer_status(socket, &mut status);
+
     let text = if options.json {
-        let copied = status.workloads.iter().filter_map(|workload| {
-            Some(Copied { workload: &workload.name, copies: workload.replication.as_ref()? })
+        let entries = status.workloads.iter().filter_map(|workload| {
+            Some(WorkloadReplicas { workload: &workload.name, replication: workload.replication.as_ref()? })
         });
-        serde_json::to_string(&copied.collect::<Vec<_>>()).map_err(CommandError::invalid_response)?
+        serde_json::to_string(&entries.collect::<Vec<_>>()).map_err(CommandError::invalid_response)?
     } else if status.workloads.is_empty() {
         "no workload's data is replicated. `palisade replica setup` gives a PostgreSQL database a replica"
             .to_owned()

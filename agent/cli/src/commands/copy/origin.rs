@@ -1,4 +1,7 @@
-//! `palisade copy origin`.
+//! `palisade replica origin`: declares the data on this host to be the source of a workload's first replica.
+//!
+//! This is only allowed while no host has a usable replica. Two origins would create two unrelated histories of the
+//! data, and the cluster could start the workload from either of them.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -8,15 +11,16 @@ use clap::Args;
 use palisade_agent::identity;
 use palisade_client::AGENT_SOCKET;
 use palisade_client::replication::data_locator;
-use palisade_client::status::{ReplicaRole, Status};
+use palisade_client::status::{ReplicaRole, ReplicationStatus, Status};
 use palisade_os::wait;
 
 use crate::command::{CommandError, CommandResult, print};
 use crate::config_files::{CONFIG_PATH, load_config};
 use crate::{agent_socket, data_generation};
 
-/// After the push of a new workload, its keepers have so long to look at their data.
-const KEEPERS_START: Duration = Duration::from_secs(30);
+/// How long to wait for the keepers (the processes that manage the replicas) to report. They need a moment to
+/// inspect their data after a new workload has been pushed.
+const KEEPER_REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Bootstrap replication from the data on this host. The other hosts then replicate it, and lose what they had before.
@@ -28,56 +32,68 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> CommandResult {
     let name = &options.workload;
-    let read = || agent_socket::status(Path::new(AGENT_SOCKET));
-    wait::until_true(KEEPERS_START, POLL_INTERVAL, || {
-        !read().is_ok_and(|status| awaits_keeper(&status, name))
+    let read_status = || agent_socket::status(Path::new(AGENT_SOCKET));
+    wait::until_true(KEEPER_REPORT_TIMEOUT, POLL_INTERVAL, || {
+        !read_status().is_ok_and(|status| has_unreported_replica(&status, name))
     });
-    let status = read()?;
+    let status = read_status()?;
+
     let cluster = load_config(Path::new(CONFIG_PATH))?;
-    let names: Vec<String> = cluster.workloads.iter().map(|workload| workload.name.clone()).collect();
-    let workload = cluster.workloads.iter().find(|workload| workload.name == *name);
-    let workload = workload.ok_or_else(|| crate::orders::unknown_name_error("workload", name, &names))?;
-    let me = identity::find_local_host(&cluster).filter(|me| workload.hosts.contains(&me.id));
-    let me =
-        me.ok_or_else(|| CommandError::failed(format!("this host is not in `hosts` of workload {name}")))?;
-    let part = workload.parts.iter().find(|part| part.kind.is_replicated());
-    let part = part.ok_or_else(|| {
-        CommandError::failed(format!("the hosts do not replicate the data of workload {name}"))
-    })?;
-    // Two first copies would be two different histories, and each of them could start.
-    let copies = status
-        .workloads
-        .iter()
-        .find(|there| there.name == *name)
-        .and_then(|there| there.replication.as_ref());
-    let copies = copies.ok_or_else(|| {
-        CommandError::failed("the agent does not know these replicas yet. Run `palisade reload` first")
-    })?;
-    for copy in &copies.replicas {
-        let why = match copy.state {
-            ReplicaRole::Primary | ReplicaRole::Standby => {
-                format!("{} already has a replica: see `palisade replica list {name}`", copy.host)
-            }
-            ReplicaRole::Unknown | ReplicaRole::Other(_) => {
-                format!("{} does not tell whether it already has a replica. Start its agent first", copy.host)
-            }
-            ReplicaRole::Partial | ReplicaRole::Absent => continue,
-        };
-        return Err(CommandError::failed(why));
-    }
-    palisade_replication::declare_origin(part.kind.name(), &data_locator(&part.kind), me.id)?;
-    data_generation::await_origin_generation(name, &me.name, copies.data_generation)?;
+    let Some(workload) = cluster.workloads.iter().find(|workload| workload.name == *name) else {
+        let known_names: Vec<String> =
+            cluster.workloads.iter().map(|workload| workload.name.clone()).collect();
+        return Err(crate::orders::unknown_name_error("workload", name, &known_names));
+    };
+    let Some(local_host) =
+        identity::find_local_host(&cluster).filter(|host| workload.hosts.contains(&host.id))
+    else {
+        return Err(CommandError::failed(format!("this host is not in `hosts` of workload {name}")));
+    };
+    let Some(part) = workload.parts.iter().find(|part| part.kind.is_replicated()) else {
+        return Err(CommandError::failed(format!("the hosts do not replicate the data of workload {name}")));
+    };
+    let workload_status = status.workloads.iter().find(|workload| workload.name == *name);
+    let Some(replication) = workload_status.and_then(|workload| workload.replication.as_ref()) else {
+        return Err(CommandError::failed(
+            "the agent does not know these replicas yet. Run `palisade reload` first",
+        ));
+    };
+    check_no_usable_replica(replication, name)?;
+
+    palisade_replication::declare_origin(part.kind.name(), &data_locator(&part.kind), local_host.id)?;
+    data_generation::await_origin_generation(name, &local_host.name, replication.data_generation)?;
     print(&format!(
         "{} has the first copy of the data of {name}. The other hosts replicate it when the workload runs\n",
-        me.name
+        local_host.name
     ));
     Ok(ExitCode::SUCCESS)
 }
 
+/// Fails unless every host has reported that its replica is absent or incomplete.
+fn check_no_usable_replica(replication: &ReplicationStatus, workload: &str) -> Result<(), CommandError> {
+    for replica in &replication.replicas {
+        let reason = match replica.state {
+            ReplicaRole::Primary | ReplicaRole::Standby => {
+                format!("{} already has a replica: see `palisade replica list {workload}`", replica.host)
+            }
+            ReplicaRole::Unknown | ReplicaRole::Other(_) => format!(
+                "{} does not tell whether it already has a replica. Start its agent first",
+                replica.host
+            ),
+            ReplicaRole::Partial | ReplicaRole::Absent => continue,
+        };
+        return Err(CommandError::failed(reason));
+    }
+    Ok(())
+}
+
 /// Whether a connected host has not reported its replica yet.
-fn awaits_keeper(status: &Status, name: &str) -> bool {
-    let copies = status.workload_named(name).and_then(|workload| workload.replication.as_ref());
-    copies.is_some_and(|copies| {
-        copies.replicas.iter().any(|one| one.state == ReplicaRole::Unknown && status.view.contains(&one.host))
+fn has_unreported_replica(status: &Status, name: &str) -> bool {
+    let replication = status.workload_named(name).and_then(|workload| workload.replication.as_ref());
+    replication.is_some_and(|replication| {
+        replication
+            .replicas
+            .iter()
+            .any(|replica| replica.state == ReplicaRole::Unknown && status.view.contains(&replica.host))
     })
 }

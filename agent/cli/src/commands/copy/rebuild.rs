@@ -1,4 +1,4 @@
-//! `palisade copy rebuild`.
+//! `palisade replica rebuild`: orders a host to delete its replica and copy the data from the primary again.
 
 use clap::Args;
 use palisade_client::OrderBody;

@@ -1,8 +1,11 @@
-//! `palisade copy reload`.
+//! `palisade replica reload`: makes PostgreSQL reload its configuration files on every host with a replica.
+//!
+//! A failure on one host does not stop the reload on the others. All errors are reported at the end.
 
 use std::process::ExitCode;
 
 use clap::Args;
+use palisade_client::status::ReplicaStatus;
 
 use super::servers::DatabaseServers;
 use crate::command::{CommandError, CommandResult, print};
@@ -23,32 +26,43 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> CommandResult {
     let name = &options.workload;
     let servers = DatabaseServers { workload: name, reason: &options.reason };
-    let mut faults = Vec::new();
-    for copy in servers.read_fresh()?.replicas() {
-        let host = &copy.host;
-        let reloaded = DatabaseServers::unreachable_reason(copy)
-            .map_or_else(|| servers.reload(host), |why| Err(CommandError::failed(why)));
-        let errors = match reloaded {
-            Ok(server) => server.config_file_errors.into_iter().chain(server.task_error).collect(),
-            Err(failure) => vec![failure.message],
-        };
+
+    let mut error_lines = Vec::new();
+    for replica in servers.read_fresh()?.replicas() {
+        let host = &replica.host;
+        let errors = reload_replica(&servers, replica);
         if errors.is_empty() {
             print(&format!("PostgreSQL on {host} has read its configuration files\n"));
         }
-        faults.extend(errors.iter().map(|error| format!("\n  {host}: {error}")));
+        error_lines.extend(errors.iter().map(|error| format!("\n  {host}: {error}")));
     }
-    for copy in servers.read()?.replicas().into_iter().filter(|copy| !copy.restart_pending.is_empty()) {
-        let reasons = copy.restart_pending.join(", ");
-        print(&format!(
-            "restart pending on {}: {reasons}. Run `palisade replica restart {name}`\n",
-            copy.host
-        ));
+
+    for replica in servers.read()?.replicas() {
+        if !replica.restart_pending.is_empty() {
+            let reasons = replica.restart_pending.join(", ");
+            print(&format!(
+                "restart pending on {}: {reasons}. Run `palisade replica restart {name}`\n",
+                replica.host
+            ));
+        }
     }
-    match faults.is_empty() {
-        true => Ok(ExitCode::SUCCESS),
-        false => Err(CommandError::failed(format!(
+
+    if !error_lines.is_empty() {
+        return Err(CommandError::failed(format!(
             "the reload of {name} is not complete. Repair these causes, and repeat the command:{}",
-            faults.concat()
-        ))),
+            error_lines.concat()
+        )));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Reloads one server, and returns the errors that occurred, including those in its configuration files.
+fn reload_replica(servers: &DatabaseServers<'_>, replica: &ReplicaStatus) -> Vec<String> {
+    if let Some(reason) = DatabaseServers::unreachable_reason(replica) {
+        return vec![reason];
+    }
+    match servers.reload(&replica.host) {
+        Ok(server) => server.config_file_errors.into_iter().chain(server.task_error).collect(),
+        Err(error) => vec![error.message],
     }
 }

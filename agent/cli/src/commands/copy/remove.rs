@@ -1,4 +1,7 @@
-//! `palisade replica remove`.
+//! `palisade replica remove`: takes a replicated PostgreSQL database out of the cluster.
+//!
+//! The command stops the workload, removes it from cluster.toml, and starts the database as an ordinary Debian
+//! service on the host of the last primary. The standbys keep their data, but stay stopped.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -15,7 +18,7 @@ use crate::order_effect::{OrderEffect, WaitOptions};
 use crate::terminal::require_confirmation;
 use crate::{agent_socket, hand_back, orders, remote_tasks};
 
-const REASON: &str = "palisade replica remove";
+const AUDIT_REASON: &str = "palisade replica remove";
 
 /// Hand a replicated PostgreSQL database back to Debian.
 ///
@@ -32,50 +35,60 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let (name, before) = (&options.workload, load_config_to_push()?);
-    let cluster = before.cluster();
-    let names: Vec<String> = cluster.workloads.iter().map(|one| one.name.clone()).collect();
-    let workload =
-        cluster.workload_named(name).ok_or_else(|| orders::unknown_name_error("workload", name, &names))?;
-    let (part, database) = database_of(cluster, workload)?;
-    let (new, lines) = edit_config_with_diff(&before, |edit| edit.remove_workload(name)).map_err(|why| {
-        CommandError::failed(format!("cluster.toml would not be valid without workload {name}:\n{why}"))
-    })?;
+    let name = &options.workload;
+    let old_config = load_config_to_push()?;
+    let cluster = old_config.cluster();
+    let known_names: Vec<String> = cluster.workloads.iter().map(|workload| workload.name.clone()).collect();
+    let workload = cluster
+        .workload_named(name)
+        .ok_or_else(|| orders::unknown_name_error("workload", name, &known_names))?;
+    let (part, database) = removable_database(cluster, workload)?;
+    let (new_config, diff) =
+        edit_config_with_diff(&old_config, |edit| edit.remove_workload(name)).map_err(|reason| {
+            CommandError::failed(format!(
+                "cluster.toml would not be valid without workload {name}:\n{reason}"
+            ))
+        })?;
+
     let hosts = HostConnections::connect_available(from_cluster(cluster)?)?;
     let has_replica = |host: &&TargetHost| {
-        cluster.host_named(&host.name).is_some_and(|one| workload.hosts.contains(&one.id))
+        cluster.host_named(&host.name).is_some_and(|host| workload.hosts.contains(&host.id))
     };
-    let replicas: Vec<&TargetHost> = hosts.all().iter().filter(has_replica).collect();
+    let replica_hosts: Vec<&TargetHost> = hosts.all().iter().filter(has_replica).collect();
     // Only the primary of a running workload is known to have every write.
-    let primary = replica_on(&replicas, name, true)?;
+    let primary = find_primary_host(&replica_hosts, name, Primary::Running)?;
     print(&format!(
         "PostgreSQL {database} restarts on {0}, and Debian runs it there from then on. It has no standby and no failover, and clients have to \
-         use an address of {0}.\ncluster.toml changes on every host:\n{lines}",
+         use an address of {0}.\ncluster.toml changes on every host:\n{diff}",
         primary.name
     ));
     require_confirmation(options.yes)?;
-    orders::give(OrderKind::Stop, name, REASON, true)?;
+
+    orders::give(OrderKind::Stop, name, AUDIT_REASON, true)?;
     WaitOptions::default().wait_for(OrderEffect::Stopped(name))?;
-    let pushed = replica_on(&replicas, name, false)
-        .and_then(|primary| push_without_asking(&hosts, &new, REASON).map(|()| primary));
-    let primary = pushed.map_err(|failure| {
+    // The workload may have failed over while the operator was reading, so look up the primary again.
+    let pushed = find_primary_host(&replica_hosts, name, Primary::MostRecent)
+        .and_then(|primary| push_without_asking(&hosts, &new_config, AUDIT_REASON).map(|()| primary));
+    let primary = pushed.map_err(|error| {
         CommandError::failed(format!(
             "{}\npalisade: {name} is stopped. To go on as before, run `palisade workload start {name}`",
-            failure.message
+            error.message
         ))
     })?;
-    start(&hosts, primary, &database).map_err(|failure| {
+
+    start_standalone(&hosts, primary, &database).map_err(|error| {
         let command = hand_back::start_command(part);
         CommandError::failed(format!(
             "{}\npalisade: to start the database by hand, run `{command}` on {}",
-            failure.message, primary.name
+            error.message, primary.name
         ))
     })?;
     print(&format!(
         "PostgreSQL {database} accepts writes on {}, and belongs to Debian there\n",
         primary.name
     ));
-    for host in replicas.iter().filter(|host| **host != primary) {
+
+    for host in replica_hosts.iter().filter(|host| **host != primary) {
         hosts.ask(host, &remote_tasks::remove_database_settings(&database, &false))?;
         let Database { version, name } = &database;
         print(&format!(
@@ -86,18 +99,20 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Fails if the workload has more than a database and virtual IPs.
-fn database_of<'a>(
+/// Returns the workload's PostgreSQL part and the database that it names.
+///
+/// Fails if removing the workload would affect anything else: a part other than a virtual IP, or a backup.
+fn removable_database<'a>(
     cluster: &Cluster,
     workload: &'a Workload,
 ) -> Result<(&'a PartKind, Database), CommandError> {
     let name = &workload.name;
     let kinds = || workload.parts.iter().map(|part| &part.kind);
-    let found = kinds().find_map(|kind| {
+    let database_part = kinds().find_map(|kind| {
         let PartKind::Postgres(part) = kind else { return None };
         Some((kind, Database { version: part.version, name: part.name.clone() }))
     });
-    let found = found.ok_or_else(|| {
+    let database_part = database_part.ok_or_else(|| {
         CommandError::failed(format!(
             "workload {name} has no part `postgres`. For a VM, run `palisade guest remove`"
         ))
@@ -113,36 +128,50 @@ fn database_of<'a>(
             backup.name
         )));
     }
-    Ok(found)
+    Ok(database_part)
 }
 
-/// The host of the last primary. With `must_run`, it has to be the primary now.
-fn replica_on<'a>(
-    replicas: &[&'a TargetHost],
+/// Which host [`find_primary_host`] accepts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Primary {
+    /// The host must be running the primary now.
+    Running,
+    /// The host was the last to run the primary, which may have stopped since.
+    MostRecent,
+}
+
+fn find_primary_host<'a>(
+    replica_hosts: &[&'a TargetHost],
     name: &str,
-    must_run: bool,
+    required: Primary,
 ) -> Result<&'a TargetHost, CommandError> {
     let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
-    let copies =
-        status.workloads.iter().find(|one| one.name == name).and_then(|one| one.replication.as_ref());
-    let runs =
-        |host: &&str| copies.and_then(|copies| copies.replica_on(host)).is_some_and(|copy| copy.is_primary());
-    let last =
-        copies.and_then(|copies| copies.last_primary.as_deref()).filter(|host| !must_run || runs(host));
-    let host = replicas.iter().copied().find(|host| Some(host.name.as_str()) == last);
-    host.ok_or_else(|| {
-        CommandError::failed(format!(
-            "no reachable host is the primary of {name}. Run `palisade workload start {name}` first"
-        ))
-    })
+    let workload = status.workloads.iter().find(|workload| workload.name == name);
+    if let Some(replication) = workload.and_then(|workload| workload.replication.as_ref())
+        && let Some(host) =
+            replica_hosts.iter().find(|host| replication.last_primary.as_ref() == Some(&host.name))
+    {
+        let is_running = replication.replica_on(&host.name).is_some_and(|replica| replica.is_primary());
+        if is_running || required == Primary::MostRecent {
+            return Ok(host);
+        }
+    }
+    Err(CommandError::failed(format!(
+        "no reachable host is the primary of {name}. Run `palisade workload start {name}` first"
+    )))
 }
 
-fn start(hosts: &HostConnections, primary: &TargetHost, database: &Database) -> Result<(), CommandError> {
+/// Removes the replication settings on `primary`, starts the database there, and checks that it accepts writes.
+fn start_standalone(
+    hosts: &HostConnections,
+    primary: &TargetHost,
+    database: &Database,
+) -> Result<(), CommandError> {
     hosts.ask(primary, &remote_tasks::remove_database_settings(database, &true))?;
     hosts.ask(primary, &remote_tasks::enable_database(database))?;
     hosts.ask(primary, &remote_tasks::start_database(database))?;
-    if let Some(why) = hosts.ask(primary, &remote_tasks::prove_database_writes(database))? {
-        print(&format!("warning: the role palisade was not dropped: {why}\n"));
+    if let Some(reason) = hosts.ask(primary, &remote_tasks::prove_database_writes(database))? {
+        print(&format!("warning: the role palisade was not dropped: {reason}\n"));
     }
     Ok(())
 }

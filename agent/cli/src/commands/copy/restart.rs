@@ -1,4 +1,7 @@
-//! `palisade copy restart`. A standby restarts first, so a program or a setting with which PostgreSQL does not start never stops the primary.
+//! `palisade replica restart`: restarts PostgreSQL on every host with a replica, one host at a time.
+//!
+//! The standbys restart first. If a new binary or setting prevents PostgreSQL from starting, the command stops
+//! there, and the primary keeps running. This file plans the restart, and [`steps`] carries it out.
 
 mod steps;
 
@@ -36,87 +39,110 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-/// What the command is going to do.
+/// The hosts to restart, and how.
 struct RestartPlan {
     primary: String,
     standbys: Vec<String>,
     method: RestartMethod,
 }
 
-/// How the primary restarts.
+/// How the primary is restarted.
 enum RestartMethod {
-    /// The standby on this host takes over.
-    Switchover(String),
-    /// With the reason.
-    InPlace(String),
+    /// The standby on `successor` is promoted, and the old primary restarts as a standby.
+    Switchover { successor: String },
+    /// The primary restarts on its own host, and stays the primary.
+    InPlace(InPlaceReason),
+}
+
+/// Why the restart does not use a switchover.
+enum InPlaceReason {
+    /// The operator has given `--in-place`.
+    Requested,
+    /// The restart lowers these settings. PostgreSQL requires a standby's values to be at least its primary's, so
+    /// the primary has to get the lower values first.
+    LowersSettings(Vec<String>),
+    /// No standby can take over.
+    NoSuccessor,
+    /// The cluster has sites, and no standby at the primary's site can take over.
+    NoSuccessorAtSite,
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
     crate::orders::check_reason(&options.reason)?;
     let name = &options.workload;
     let servers = DatabaseServers { workload: name, reason: &options.reason };
-    let before = servers.read_fresh()?;
+    let database = servers.read_fresh()?;
     if let Some(host) = &options.standby {
-        return steps::restart_standby_only(&servers, &before, host).map(|()| ExitCode::SUCCESS);
+        steps::restart_standby_only(&servers, &database, host)?;
+        return Ok(ExitCode::SUCCESS);
     }
-    let plan = plan(&before, options.in_place)
-        .map_err(|why| CommandError::failed(format!("nothing was restarted, because {why}")))?;
-    print(&plan.words());
-    terminal::confirm_losses(&plan.warnings(&before), options.yes)?;
+
+    let plan = plan_restart(&database, options)
+        .map_err(|reason| CommandError::failed(format!("nothing was restarted, because {reason}")))?;
+    print(&plan.describe());
+    terminal::confirm_losses(&plan.warnings(&database), options.yes)?;
+
     crate::backups::wait_for_backups(name);
-    steps::restart_all(&servers, &plan).map_err(|failure| {
-        let runs = servers.read().ok().and_then(|now| Some(now.primary()?.host.clone()));
-        let runs = runs.map_or_else(
-            || format!("`palisade status` shows whether {name} runs"),
-            |host| format!("{name} runs on {host}"),
-        );
-        CommandError::failed(format!(
-            "{}. The restart ends here, and {runs}. Repair the cause, and repeat the command",
-            failure.message
-        ))
-    })?;
+    steps::restart_all(&servers, &plan).map_err(|error| add_current_primary(&servers, &error))?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn plan(now: &DatabaseWorkloadStatus, in_place: bool) -> Result<RestartPlan, String> {
-    let name = &now.0.name;
-    let primary =
-        now.primary().ok_or_else(|| format!("workload {name} is not running. See `palisade status`"))?;
-    if let Some(why) = now.replicas().into_iter().find_map(restart_obstacle) {
-        return Err(why);
-    }
-    let standbys: Vec<&ReplicaStatus> =
-        now.replicas().into_iter().filter(|copy| !copy.is_primary()).collect();
-    let status = agent_socket::status(Path::new(AGENT_SOCKET)).map_err(|failure| failure.message)?;
-    let can_run = |copy: &&&ReplicaStatus| {
-        copy.is_in_sync && now.0.takeover_candidates.iter().flatten().any(|host| *host == copy.host)
+/// Extends the error of a failed restart with where the workload runs now.
+fn add_current_primary(servers: &DatabaseServers<'_>, error: &CommandError) -> CommandError {
+    let name = servers.workload;
+    let primary_host = servers.read().ok().and_then(|database| Some(database.primary()?.host.clone()));
+    let location = match primary_host {
+        Some(host) => format!("{name} runs on {host}"),
+        None => format!("`palisade status` shows whether {name} runs"),
     };
-    let is_near = |copy: &&&ReplicaStatus| status.site_of(&copy.host) == status.site_of(&primary.host);
-    let lowered =
-        primary.server.as_ref().map(|server| server.lowered_settings.as_slice()).unwrap_or_default();
-    let way = match standbys.iter().filter(can_run).find(is_near) {
-        _ if in_place => RestartMethod::InPlace("of --in-place".to_owned()),
-        _ if !lowered.is_empty() => {
-            RestartMethod::InPlace(format!("a switchover cannot lower {}", join_with_and(lowered)))
-        }
-        Some(successor) => RestartMethod::Switchover(successor.host.clone()),
-        None if status.sites.is_empty() => {
-            RestartMethod::InPlace("no other host can take over now".to_owned())
-        }
-        None => RestartMethod::InPlace("no other host at its site can take over now".to_owned()),
+    CommandError::failed(format!(
+        "{}. The restart ends here, and {location}. Repair the cause, and repeat the command",
+        error.message
+    ))
+}
+
+fn plan_restart(database: &DatabaseWorkloadStatus, options: &Options) -> Result<RestartPlan, String> {
+    let name = &database.workload.name;
+    let primary =
+        database.primary().ok_or_else(|| format!("workload {name} is not running. See `palisade status`"))?;
+    if let Some(obstacle) = database.replicas().into_iter().find_map(restart_obstacle) {
+        return Err(obstacle);
+    }
+
+    let standbys: Vec<&ReplicaStatus> =
+        database.replicas().into_iter().filter(|replica| !replica.is_primary()).collect();
+    let status = agent_socket::status(Path::new(AGENT_SOCKET)).map_err(|error| error.message)?;
+    let takeover_candidates = database.workload.takeover_candidates.as_deref().unwrap_or_default();
+    let successor = standbys.iter().find(|standby| {
+        let can_take_over = standby.is_in_sync && takeover_candidates.contains(&standby.host);
+        can_take_over && status.site_of(&standby.host) == status.site_of(&primary.host)
+    });
+    let lowered_settings =
+        primary.server.as_ref().map(|server| server.lowered_settings.clone()).unwrap_or_default();
+
+    let method = if options.in_place {
+        RestartMethod::InPlace(InPlaceReason::Requested)
+    } else if !lowered_settings.is_empty() {
+        RestartMethod::InPlace(InPlaceReason::LowersSettings(lowered_settings))
+    } else if let Some(successor) = successor {
+        RestartMethod::Switchover { successor: successor.host.clone() }
+    } else if status.sites.is_empty() {
+        RestartMethod::InPlace(InPlaceReason::NoSuccessor)
+    } else {
+        RestartMethod::InPlace(InPlaceReason::NoSuccessorAtSite)
     };
     Ok(RestartPlan {
         primary: primary.host.clone(),
-        standbys: standbys.iter().map(|copy| copy.host.clone()).collect(),
-        method: way,
+        standbys: standbys.iter().map(|standby| standby.host.clone()).collect(),
+        method,
     })
 }
 
-/// Why this copy must not be restarted, or could not confirm it.
-fn restart_obstacle(copy: &ReplicaStatus) -> Option<String> {
-    let host = &copy.host;
-    let Some(server) = &copy.server else { return DatabaseServers::unreachable_reason(copy) };
-    if !copy.is_primary() && copy.state != ReplicaRole::Standby {
+/// Returns the reason why `replica` must not be restarted now, or why its restart could not be verified.
+fn restart_obstacle(replica: &ReplicaStatus) -> Option<String> {
+    let host = &replica.host;
+    let Some(server) = &replica.server else { return DatabaseServers::unreachable_reason(replica) };
+    if !replica.is_primary() && replica.state != ReplicaRole::Standby {
         return Some(format!(
             "the replica on {host} is not usable yet. `palisade replica list` shows what it does"
         ));
@@ -127,34 +153,45 @@ fn restart_obstacle(copy: &ReplicaStatus) -> Option<String> {
             server.config_file_errors.join(". ")
         ));
     }
-    let silent = server.no_answer_reason.as_ref().filter(|_| copy.is_primary());
-    silent.map(|why| format!("the primary on {host} does not answer: {why}"))
+    if replica.is_primary()
+        && let Some(reason) = &server.no_answer_reason
+    {
+        return Some(format!("the primary on {host} does not answer: {reason}"));
+    }
+    None
 }
 
 impl RestartPlan {
-    fn words(&self) -> String {
+    /// Returns the steps as a numbered list.
+    fn describe(&self) -> String {
         let primary = &self.primary;
-        let standbys = self.standbys.iter().map(|host| format!("the standby on {host} restarts"));
-        let last = match &self.method {
-            RestartMethod::Switchover(host) => {
-                format!("{host} takes over, and {primary} restarts as a standby")
+        let mut steps: Vec<String> =
+            self.standbys.iter().map(|host| format!("the standby on {host} restarts")).collect();
+        steps.push(match &self.method {
+            RestartMethod::Switchover { successor } => {
+                format!("{successor} takes over, and {primary} restarts as a standby")
             }
-            RestartMethod::InPlace(why) => format!("the primary restarts on {primary}, because {why}"),
-        };
-        standbys.chain([last]).zip(1..).map(|(step, number)| format!("{number}. {step}\n")).collect()
+            RestartMethod::InPlace(reason) => {
+                let reason = reason.describe();
+                format!("the primary restarts on {primary}, because {reason}")
+            }
+        });
+        (1..).zip(steps).map(|(number, step)| format!("{number}. {step}\n")).collect()
     }
 
-    fn warnings(&self, now: &DatabaseWorkloadStatus) -> Vec<String> {
-        let name = &now.0.name;
+    fn warnings(&self, database: &DatabaseWorkloadStatus) -> Vec<String> {
+        let name = &database.workload.name;
         let mut warnings =
             vec![format!("the clients of {name} lose their connections and their open transactions once")];
         if self.standbys.len() == 1 {
-            warnings.push(match is_synchronous_strict(now) {
-                true => "while a standby restarts, writes wait, because of `synchronous_strict`".to_owned(),
-                false => "while a standby restarts, no other host can take over".to_owned(),
-            });
+            let warning = if database.is_synchronous_strict() {
+                "while a standby restarts, writes wait, because of `synchronous_strict`"
+            } else {
+                "while a standby restarts, no other host can take over"
+            };
+            warnings.push(warning.to_owned());
         }
-        if let RestartMethod::Switchover(_) = self.method {
+        if let RestartMethod::Switchover { .. } = self.method {
             warnings.push(
                 "unlogged tables are empty after the switchover. To keep their rows, add --in-place"
                     .to_owned(),
@@ -164,6 +201,16 @@ impl RestartPlan {
     }
 }
 
-fn is_synchronous_strict(now: &DatabaseWorkloadStatus) -> bool {
-    now.0.replication.as_ref().is_some_and(|copies| copies.synchronous_strict)
+impl InPlaceReason {
+    /// Returns the text that follows "because" in the description of the plan.
+    fn describe(&self) -> String {
+        match self {
+            Self::Requested => "of --in-place".to_owned(),
+            Self::LowersSettings(settings) => {
+                format!("a switchover cannot lower {}", join_with_and(settings))
+            }
+            Self::NoSuccessor => "no other host can take over now".to_owned(),
+            Self::NoSuccessorAtSite => "no other host at its site can take over now".to_owned(),
+        }
+    }
 }

@@ -1,4 +1,8 @@
-//! `palisade copy restart-keepers`.
+//! `palisade replica restart-keepers`: replaces the keepers on this host that still run an old version of Palisade.
+//!
+//! A *keeper* is the process that manages one replica. Keepers outlive a restart of the agent, so a package upgrade
+//! does not replace them. This command kills each outdated keeper when that is safe, and waits until a new keeper
+//! has been started and has reported to the agent.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -15,7 +19,8 @@ use palisade_os::wait;
 use crate::agent_socket;
 use crate::command::{CommandError, CommandResult, print};
 
-/// An agent that has just restarted needs a few seconds for its quorum, and a keeper starts again within a second.
+/// Long enough for an agent that has just restarted to regain its quorum, which takes a few seconds, and for the
+/// keepers to restart, which takes about one.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -28,8 +33,8 @@ pub(crate) struct Options {}
 
 pub(crate) fn run(_: &Options) -> CommandResult {
     let deadline = Instant::now() + TIMEOUT;
-    let mut ended = Vec::new();
-    let mut restarted: Vec<String> = Vec::new();
+    let mut killed_pids = Vec::new();
+    let mut restarted_workloads: Vec<String> = Vec::new();
     loop {
         let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
         if status.version.as_deref() != Some(VERSION) {
@@ -38,48 +43,51 @@ pub(crate) fn run(_: &Options) -> CommandResult {
                 describe_version(status.version.as_deref())
             )));
         }
-        let mut remaining = unreported(&status);
+
+        let mut pending = describe_unreported_keepers(&status);
         for outdated in outdated_keepers(&status) {
             let pid = outdated.keeper.pid;
-            if outdated.restart_obstacle.is_none() && !ended.contains(&pid) {
-                end(pid)?;
-                ended.push(pid);
-                restarted.extend(outdated.workloads.iter().map(|&name| name.to_owned()));
+            if outdated.restart_obstacle.is_none() && !killed_pids.contains(&pid) {
+                kill_keeper(pid)?;
+                killed_pids.push(pid);
+                restarted_workloads.extend(outdated.workloads.iter().map(|&name| name.to_owned()));
             }
-            let why = outdated.restart_obstacle.as_deref().unwrap_or("no new keeper has reported");
-            remaining.push(format!(
-                "the keeper of {} has not restarted: {why}",
+            let reason = outdated.restart_obstacle.as_deref().unwrap_or("no new keeper has reported");
+            pending.push(format!(
+                "the keeper of {} has not restarted: {reason}",
                 join_with_and(&outdated.workloads)
             ));
         }
-        if remaining.is_empty() {
-            restarted
-                .iter()
-                .for_each(|name| print(&format!("The keeper of {name} runs version {VERSION} now\n")));
+
+        if pending.is_empty() {
+            for name in &restarted_workloads {
+                print(&format!("The keeper of {name} runs version {VERSION} now\n"));
+            }
             return Ok(ExitCode::SUCCESS);
         }
         if Instant::now() > deadline {
-            let remaining = remaining.join(". ");
+            let pending = pending.join(". ");
             return Err(CommandError::failed(format!(
-                "{remaining}. Run `palisade replica restart-keepers` later"
+                "{pending}. Run `palisade replica restart-keepers` later"
             )));
         }
         wait::pause(POLL_INTERVAL);
     }
 }
 
-/// A sentence for each copy on this host whose keeper has not told the agent about itself yet.
-fn unreported(status: &Status) -> Vec<String> {
-    let silent = status.workloads.iter().filter(|workload| {
-        let own = workload.replication.as_ref().and_then(|copies| copies.replica_on(&status.host));
-        own.is_some_and(|copy| copy.keeper.is_none())
+/// Returns a sentence for each replica on this host whose keeper has not reported to the agent yet.
+fn describe_unreported_keepers(status: &Status) -> Vec<String> {
+    let unreported = status.workloads.iter().filter(|workload| {
+        let local_replica =
+            workload.replication.as_ref().and_then(|replication| replication.replica_on(&status.host));
+        local_replica.is_some_and(|replica| replica.keeper.is_none())
     });
-    silent.map(|workload| format!("the keeper of {} has not reported", workload.name)).collect()
+    unreported.map(|workload| format!("the keeper of {} has not reported", workload.name)).collect()
 }
 
-/// Its supervisor or the agent then starts the installed program.
-fn end(pid: i32) -> Result<(), CommandError> {
-    let signal = |signal| {
+/// Kills the keeper with the process id `pid`. The keeper's supervisor or the agent then starts the installed version.
+fn kill_keeper(pid: i32) -> Result<(), CommandError> {
+    let send_signal = |signal| {
         kill(Pid::from_raw(pid), signal).map_err(|error| {
             CommandError::failed(format!(
                 "cannot end the keeper with the process id {pid}: {error}. Run this command as root"
@@ -88,24 +96,26 @@ fn end(pid: i32) -> Result<(), CommandError> {
     };
     let arguments = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     match arguments.split(|byte| *byte == 0).collect::<Vec<_>>().as_slice() {
-        // SAFE-13: the administrator's `follow` could overwrite the data after a promotion, and a keeper before 0.4.0 has not recorded it.
+        // SAFE-13: this kind of keeper runs the administrator's `follow` program, which copies data from the
+        // primary. If `follow` outlived its keeper, it could overwrite the data after a promotion. Keepers before
+        // 0.4.0 do not record their children, so freeze the keeper and kill the children first.
         [_, b"keep-copy", b"keep", b"copy", ..] => {
-            signal(Signal::SIGSTOP)?;
-            let list = format!("/proc/{pid}/task/{pid}/children");
-            let children = std::fs::read_to_string(&list).or_else(|error| {
-                signal(Signal::SIGCONT)?;
+            send_signal(Signal::SIGSTOP)?;
+            let children_path = format!("/proc/{pid}/task/{pid}/children");
+            let children = std::fs::read_to_string(&children_path).or_else(|error| {
+                send_signal(Signal::SIGCONT)?;
                 Err(CommandError::failed(format!(
-                    "cannot read {list}: {error}. A program of this keeper could outlive it, so the keeper goes on until this host reboots"
+                    "cannot read {children_path}: {error}. A program of this keeper could outlive it, so the keeper goes on until this host reboots"
                 )))
             })?;
             for child in children.split_whitespace().filter_map(|child| child.parse().ok()) {
-                // It may have ended in this moment.
+                // The child may have just exited, so an error is ignored.
                 let _ = killpg(Pid::from_raw(child), Signal::SIGKILL);
             }
-            signal(Signal::SIGKILL)
+            send_signal(Signal::SIGKILL)
         }
-        [_, b"keep-copy" | b"keep-drbd", ..] => signal(Signal::SIGKILL),
-        // The keeper has ended since it reported, and another process may have its number.
+        [_, b"keep-copy" | b"keep-drbd", ..] => send_signal(Signal::SIGKILL),
+        // The keeper has exited since it reported, and another process may have reused its id.
         _ => Ok(()),
     }
 }
@@ -117,8 +127,9 @@ mod tests {
 
     use super::*;
 
+    /// SAFE-13: a keeper's children must not outlive it. A process that is not a keeper must be left alone.
     #[test]
-    fn safe_13_a_keeper_ends_with_its_follow_and_another_process_goes_on() {
+    fn safe_13_only_a_keeper_is_killed_together_with_its_children() {
         let dir = tempfile::tempdir().unwrap();
         for (name, is_keeper) in [("keep-copy", true), ("other", false)] {
             let script = format!(
@@ -131,7 +142,7 @@ mod tests {
                 shell.args([name, "keep", "copy"]).current_dir(&dir).stdout(Stdio::piped()).spawn().unwrap();
             let mut output = BufReader::new(process.stdout.take().unwrap()).lines().map(Result::unwrap);
             assert_eq!(output.next().unwrap(), "runs");
-            end(process.id().try_into().unwrap()).unwrap();
+            kill_keeper(process.id().try_into().unwrap()).unwrap();
             assert_eq!((output.next().is_none(), !process.wait().unwrap().success()), (is_keeper, is_keeper));
         }
     }

@@ -1,4 +1,8 @@
-//! The database servers of one workload, for `palisade copy restart` and `reload`: their readings, and orders whose effect a reading confirms.
+//! Reads the status of a workload's PostgreSQL servers, sends orders to them, and waits for the orders to take effect.
+//!
+//! `palisade replica restart` and `palisade replica reload` do not connect to PostgreSQL themselves. On each host, a
+//! keeper process polls the server and publishes a numbered *reading* of its state through the agent. The commands
+//! send their orders to the agents, and watch the readings for the result.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -14,39 +18,42 @@ use crate::order_effect::OrderEffect;
 use crate::status_report::replicas::merge_peer_status;
 use crate::{agent_socket, orders};
 
-/// The pause between two readings.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The pause between two readings while the clients wait for a switchover, and for how long at most. Only this host is asked so often.
-const SWITCHOVER_POLL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(15));
-/// A command that is silent for longer seems to hang.
-const SILENT: Duration = Duration::from_secs(10);
-/// A step fails if its server has made no progress for so long. A start or a stop takes less after a checkpoint.
+/// Clients are blocked during a switchover, so the local agent is polled more often then.
+const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(15);
+/// After this time, a wait prints what it is waiting for, so that the command does not seem to hang.
+const PROGRESS_MESSAGE_DELAY: Duration = Duration::from_secs(10);
+/// A step fails if its server makes no progress for this long. After a checkpoint, a start or a stop is faster.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(120);
-/// The time limit of a reading or a reload, which take about a second.
+/// The timeout for a new reading or a reload, each of which takes about a second.
 const READING_TIMEOUT: Duration = Duration::from_secs(20);
-/// The time limit of a checkpoint, which may write all of `shared_buffers`.
+/// The timeout for a checkpoint, which may have to write all of `shared_buffers`.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// A workload with a database, and the reason of the operator.
+/// The PostgreSQL servers of one workload.
 pub(super) struct DatabaseServers<'a> {
     pub(super) workload: &'a str,
+    /// The operator's reason, which the audit log records with each order.
     pub(super) reason: &'a str,
 }
 
-/// The workload as all of its hosts report it.
-pub(super) struct DatabaseWorkloadStatus(pub(super) WorkloadStatus);
+/// The status of a database workload, merged from the reports of all its hosts.
+pub(super) struct DatabaseWorkloadStatus {
+    pub(super) workload: WorkloadStatus,
+}
 
 impl DatabaseWorkloadStatus {
-    /// The primary first.
+    /// Returns all replicas, with the primary first.
     pub(super) fn replicas(&self) -> Vec<&ReplicaStatus> {
-        let mut copies: Vec<&ReplicaStatus> =
-            self.0.replication.iter().flat_map(|copies| &copies.replicas).collect();
-        copies.sort_by_key(|copy| !copy.is_primary());
-        copies
+        let mut replicas: Vec<&ReplicaStatus> =
+            self.workload.replication.iter().flat_map(|replication| &replication.replicas).collect();
+        replicas.sort_by_key(|replica| !replica.is_primary());
+        replicas
     }
 
     pub(super) fn replica(&self, host: &str) -> Option<&ReplicaStatus> {
-        self.0.replication.as_ref()?.replica_on(host)
+        self.workload.replication.as_ref()?.replica_on(host)
     }
 
     pub(super) fn server(&self, host: &str) -> Option<&DatabaseServerStatus> {
@@ -54,56 +61,65 @@ impl DatabaseWorkloadStatus {
     }
 
     pub(super) fn primary(&self) -> Option<&ReplicaStatus> {
-        self.replicas().into_iter().find(|copy| copy.is_primary())
+        self.replicas().into_iter().find(|replica| replica.is_primary())
+    }
+
+    /// Whether the primary blocks writes while it has no standby.
+    pub(super) fn is_synchronous_strict(&self) -> bool {
+        self.workload.replication.as_ref().is_some_and(|replication| replication.synchronous_strict)
     }
 }
 
 impl DatabaseServers<'_> {
-    /// Asks all hosts.
+    /// Fetches the latest readings from all hosts.
     pub(super) fn read(&self) -> Result<DatabaseWorkloadStatus, CommandError> {
         let socket = Path::new(AGENT_SOCKET);
         let mut status = agent_socket::status(socket)?;
-        let names: Vec<String> = status.workloads.iter().map(|workload| workload.name.clone()).collect();
+        let known_names: Vec<String> =
+            status.workloads.iter().map(|workload| workload.name.clone()).collect();
         status.workloads.retain(|workload| workload.name == self.workload);
         merge_peer_status(socket, &mut status);
         status
             .workloads
             .pop()
-            .map(DatabaseWorkloadStatus)
-            .ok_or_else(|| orders::unknown_name_error("workload", self.workload, &names))
+            .map(|workload| DatabaseWorkloadStatus { workload })
+            .ok_or_else(|| orders::unknown_name_error("workload", self.workload, &known_names))
     }
 
-    /// Asks all hosts after each server has been read anew, so that a file counts that was changed just before the command.
+    /// Like [`Self::read`], but first waits for a new reading of each server. The result therefore reflects a
+    /// configuration file that was edited just before the call.
     pub(super) fn read_fresh(&self) -> Result<DatabaseWorkloadStatus, CommandError> {
-        let first = self.read()?;
+        let initial = self.read()?;
         let cluster = load_config(Path::new(CONFIG_PATH)).ok();
         let configured = cluster.as_ref().and_then(|cluster| cluster.workload_named(self.workload));
-        let is_database = |part: &Part| matches!(part.kind, PartKind::Postgres(_));
-        if first.0.replication.is_none()
-            || configured.is_some_and(|workload| !workload.parts.iter().any(is_database))
-        {
+        let is_postgres = |part: &Part| matches!(part.kind, PartKind::Postgres(_));
+        let lacks_postgres_part = configured.is_some_and(|workload| !workload.parts.iter().any(is_postgres));
+        if initial.workload.replication.is_none() || lacks_postgres_part {
             return Err(CommandError::failed(format!("workload {} has no part `postgres`", self.workload)));
         }
-        self.poll_until(READING_TIMEOUT, |now| {
-            // The next reading may have begun before the change.
-            let is_old = |copy: &&ReplicaStatus| {
-                let numbers = first.server(&copy.host).zip(copy.server.as_ref());
-                numbers.is_some_and(|(first, now)| {
-                    (first.reading_number..first.reading_number + 2).contains(&now.reading_number)
-                })
+
+        let has_stale_reading = |replica: &ReplicaStatus| {
+            let (Some(initial), Some(current)) = (initial.server(&replica.host), &replica.server) else {
+                return false;
             };
-            match now.replicas().into_iter().find(is_old) {
-                Some(copy) => PollResult::Pending(format!("{} has no new reading of PostgreSQL", copy.host)),
+            // The reading after the initial one may have begun before the edit, so it is stale too.
+            (initial.reading_number..initial.reading_number + 2).contains(&current.reading_number)
+        };
+        self.poll_until(READING_TIMEOUT, |database| {
+            match database.replicas().into_iter().find(|replica| has_stale_reading(replica)) {
+                Some(replica) => {
+                    PollResult::Pending(format!("{} has no new reading of PostgreSQL", replica.host))
+                }
                 None => PollResult::Done(()),
             }
         })?;
         self.read()
     }
 
-    /// Why no order can be given about this copy.
-    pub(super) fn unreachable_reason(copy: &ReplicaStatus) -> Option<String> {
-        let host = &copy.host;
-        match (copy.has_host_answered, &copy.server) {
+    /// Returns the reason why the server of `replica` cannot be given orders, if there is one.
+    pub(super) fn unreachable_reason(replica: &ReplicaStatus) -> Option<String> {
+        let host = &replica.host;
+        match (replica.has_host_answered, &replica.server) {
             (false, _) => {
                 Some(format!("{host} does not report its replica. See `palisade status` on {host}"))
             }
@@ -114,86 +130,91 @@ impl DatabaseServers<'_> {
         }
     }
 
-    /// Gives an order about the copy on `host`, or about a move there.
-    pub(super) fn send_order(&self, verb: OrderKind, host: &str) -> Result<(), CommandError> {
+    /// Sends an order for the replica on `host`. For a move, `host` is the destination.
+    pub(super) fn send_order(&self, kind: OrderKind, host: &str) -> Result<(), CommandError> {
         let body = OrderBody { target_host: host.to_owned(), ..OrderBody::new(self.workload, self.reason) };
-        let unknown =
+        let unknown_name_error =
             |name: &str, known: &[String]| orders::unknown_name_error("host or workload", name, known);
-        agent_socket::give_order(Path::new(AGENT_SOCKET), verb, &body, unknown).map(drop)
+        agent_socket::give_order(Path::new(AGENT_SOCKET), kind, &body, unknown_name_error).map(drop)
     }
 
-    /// Returns as soon as `host` runs the workload. `false`: it has not done so promptly.
+    /// Waits until `host` runs the workload. Returns `false` if that takes longer than [`SWITCHOVER_TIMEOUT`].
     pub(super) fn await_takeover(&self, host: &str) -> bool {
-        let (interval, limit) = SWITCHOVER_POLL;
-        wait::until_true(limit, interval, || {
+        wait::until_true(SWITCHOVER_TIMEOUT, SWITCHOVER_POLL_INTERVAL, || {
             let mut effect = OrderEffect::RunsOn { workload: self.workload, host };
             agent_socket::status(Path::new(AGENT_SOCKET))
                 .is_ok_and(|status| effect.progress(&status).is_done())
         })
     }
 
-    /// Has the server on `host` read its files. Returns the first reading after that.
+    /// Makes the server on `host` reload its configuration files, and returns the first reading after the reload.
     pub(super) fn reload(&self, host: &str) -> Result<DatabaseServerStatus, CommandError> {
-        self.task(OrderKind::ReloadReplica, host, "its reload", READING_TIMEOUT)
+        self.run_task(OrderKind::ReloadReplica, host, "its reload", READING_TIMEOUT)
     }
 
-    /// Has the server on `host` write its changed pages, which it would otherwise do while it stops.
+    /// Makes the server on `host` write its dirty pages now, so that a subsequent shutdown is quick.
     pub(super) fn checkpoint(&self, host: &str) -> Result<(), CommandError> {
-        let error =
-            self.task(OrderKind::CheckpointReplica, host, "its checkpoint", CHECKPOINT_TIMEOUT)?.task_error;
-        error.map_or(Ok(()), |why| {
-            Err(CommandError::failed(format!("the checkpoint on {host} has failed: {why}")))
-        })
+        let server =
+            self.run_task(OrderKind::CheckpointReplica, host, "its checkpoint", CHECKPOINT_TIMEOUT)?;
+        match server.task_error {
+            Some(error) => Err(CommandError::failed(format!("the checkpoint on {host} has failed: {error}"))),
+            None => Ok(()),
+        }
     }
 
-    fn task(
+    /// Orders a reload or a checkpoint, and returns the first reading after the keeper has finished it.
+    fn run_task(
         &self,
-        verb: OrderKind,
+        kind: OrderKind,
         host: &str,
-        what: &str,
-        limit: Duration,
+        task_name: &str,
+        timeout: Duration,
     ) -> Result<DatabaseServerStatus, CommandError> {
         let before = self.read()?.server(host).cloned();
         let before = before
             .ok_or_else(|| CommandError::failed(format!("{host} does not report its replica any more")))?;
-        self.send_order(verb, host)?;
-        self.poll_until(limit, |now| match now.server(host) {
+        self.send_order(kind, host)?;
+        self.poll_until(timeout, |database| match database.server(host) {
             Some(server) if server.reading_number < before.reading_number => PollResult::Failed(format!(
-                "the program that keeps the replica on {host} has started again during {what}"
+                "the program that keeps the replica on {host} has started again during {task_name}"
             )),
             Some(server) if server.finished_task_count > before.finished_task_count => {
                 PollResult::Done(server.clone())
             }
-            None if now.replica(host).is_none_or(|copy| copy.state == ReplicaRole::Unknown) => {
-                PollResult::Failed(format!("{host} was lost during {what}"))
+            None if database.replica(host).is_none_or(|replica| replica.state == ReplicaRole::Unknown) => {
+                PollResult::Failed(format!("{host} was lost during {task_name}"))
             }
-            Some(_) | None => PollResult::Pending(format!("PostgreSQL on {host} has not ended {what}")),
+            Some(_) | None => PollResult::Pending(format!("PostgreSQL on {host} has not ended {task_name}")),
         })
     }
 
-    /// Reads until a step is done, has failed, or has made no progress for `limit`.
+    /// Polls the status until `check` reports success or failure, or until there was no progress for `timeout`.
     pub(super) fn poll_until<T>(
         &self,
-        limit: Duration,
-        mut judge: impl FnMut(&DatabaseWorkloadStatus) -> PollResult<T>,
+        timeout: Duration,
+        mut check: impl FnMut(&DatabaseWorkloadStatus) -> PollResult<T>,
     ) -> Result<T, CommandError> {
-        let (begun, mut is_told) = (Instant::now(), false);
-        let read = || {
-            // The agent of this host may be restarting.
-            let poll =
-                self.read().map_or_else(|failure| PollResult::Pending(failure.message), |now| judge(&now));
-            if let PollResult::Pending(state) | PollResult::PendingBytes(state, _) = &poll
-                && begun.elapsed() > SILENT
-                && !std::mem::replace(&mut is_told, true)
+        let started_at = Instant::now();
+        let mut has_printed_progress = false;
+        let poll = || {
+            let result = match self.read() {
+                Ok(database) => check(&database),
+                // The local agent may be restarting, so keep trying.
+                Err(error) => PollResult::Pending(error.message),
+            };
+            if let PollResult::Pending(state) | PollResult::PendingBytes(state, _) = &result
+                && started_at.elapsed() > PROGRESS_MESSAGE_DELAY
+                && !has_printed_progress
             {
+                has_printed_progress = true;
                 eprintln!("{state}. The command waits. It is safe to end it with Ctrl-C");
             }
-            poll
+            result
         };
-        wait::until(limit, POLL_INTERVAL, read).map_err(|unreached| match unreached {
-            WaitError::Failed(why) => CommandError::failed(why),
+        wait::until(timeout, POLL_INTERVAL, poll).map_err(|error| match error {
+            WaitError::Failed(reason) => CommandError::failed(reason),
             WaitError::TimedOut(state) => {
-                CommandError::failed(format!("after {} s without progress, {state}", limit.as_secs()))
+                CommandError::failed(format!("after {} s without progress, {state}", timeout.as_secs()))
             }
         })
     }

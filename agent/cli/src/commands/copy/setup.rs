@@ -1,4 +1,8 @@
-//! `palisade copy setup`: turns a single PostgreSQL database into one with a copy on each host of its workload.
+//! `palisade replica setup`: turns a standalone PostgreSQL database into a replicated workload.
+//!
+//! The command runs on the host that has the data, and works in three stages. [`plan`] chooses the database and the
+//! hosts, and drafts the new cluster.toml. [`checks`] verifies the prerequisites on all hosts. After the operator has
+//! confirmed, [`handover`] makes the changes, and rolls them back if the database does not start.
 
 mod checks;
 mod handover;
@@ -19,8 +23,8 @@ use crate::config_files::load_config_with_text;
 use crate::hosts::{HostConnections, TargetHost, from_cluster};
 use crate::{agent_socket, remote_tasks, terminal};
 
-/// Sent to the other host to see how fast the network is.
-const SAMPLE: usize = 32 << 20;
+/// How many bytes are sent to another host to measure the network's throughput.
+const THROUGHPUT_SAMPLE_BYTES: usize = 32 << 20;
 
 /// Replicate a PostgreSQL database of this host to the other hosts of its workload.
 ///
@@ -48,27 +52,11 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-/// The hosts that are to have a copy.
+/// The hosts that will have a replica.
 struct ReplicaHosts<'a> {
     connections: &'a HostConnections,
     local: &'a TargetHost,
     others: Vec<&'a TargetHost>,
-}
-
-/// Their clusters before anything changes.
-struct DatabasesBeforeSetup<'a> {
-    local: DatabaseFacts,
-    others: Vec<(&'a TargetHost, DatabaseFacts)>,
-}
-
-impl<'a> DatabasesBeforeSetup<'a> {
-    /// The other hosts that still have an earlier replica of this database.
-    fn earlier_replicas(&self) -> impl Iterator<Item = &'a TargetHost> {
-        self.others
-            .iter()
-            .filter(|(_, facts)| facts.is_earlier_replica_of(&self.local))
-            .map(|(host, _)| *host)
-    }
 }
 
 impl<'a> ReplicaHosts<'a> {
@@ -77,41 +65,57 @@ impl<'a> ReplicaHosts<'a> {
     }
 }
 
+/// The state of PostgreSQL on each of the [`ReplicaHosts`] before anything is changed.
+struct DatabasesBeforeSetup<'a> {
+    local: DatabaseFacts,
+    others: Vec<(&'a TargetHost, DatabaseFacts)>,
+}
+
+impl<'a> DatabasesBeforeSetup<'a> {
+    fn read(hosts: &ReplicaHosts<'a>, plan: &SetupPlan) -> Result<Self, CommandError> {
+        let local = DatabaseFacts::read(&plan.database)?;
+        let mut others = Vec::new();
+        for &host in &hosts.others {
+            others.push((host, hosts.connections.ask(host, &remote_tasks::database_facts(&plan.database))?));
+        }
+        Ok(Self { local, others })
+    }
+
+    /// Returns the other hosts that still have a replica of this database from an earlier setup.
+    fn earlier_replicas(&self) -> impl Iterator<Item = &'a TargetHost> {
+        self.others
+            .iter()
+            .filter(|(_, facts)| facts.is_earlier_replica_of(&self.local))
+            .map(|(host, _)| *host)
+    }
+}
+
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let before = load_config_with_text()?;
-    let all = from_cluster(before.cluster())?;
-    let here = all.iter().find(|host| host.ssh_destination.is_none()).cloned();
-    let here = here.ok_or_else(|| CommandError::failed("this host is not in the configuration"))?;
-    let status = if is_agent_absent(Path::new(AGENT_SOCKET)) {
-        None
-    } else {
-        Some(agent_socket::status(Path::new(AGENT_SOCKET))?)
+    let config = load_config_with_text()?;
+    let all_hosts = from_cluster(config.cluster())?;
+    let Some(local_host) = all_hosts.iter().find(|host| host.ssh_destination.is_none()).cloned() else {
+        return Err(CommandError::failed("this host is not in the configuration"));
     };
-    let plan = plan::plan_setup(options, before, &here.name, status.as_ref())?;
+    let socket = Path::new(AGENT_SOCKET);
+    let status = if is_agent_absent(socket) { None } else { Some(agent_socket::status(socket)?) };
+    let plan = plan::plan_setup(options, config, &local_host.name, status.as_ref())?;
     if status.is_some_and(|status| !status.quorate) {
         return Err(CommandError::failed(
             "this host has no quorum, so it could not start the database. To see the cause, run `palisade status`",
         ));
     }
-    let (hosts, cluster) = (HostConnections::connect_all(all)?, plan.new_config.cluster());
-    let ids = cluster.workload_named(&plan.workload).map(|one| one.hosts.as_slice()).unwrap_or_default();
-    let has_copy =
-        |host: &&TargetHost| cluster.host_named(&host.name).is_some_and(|host| ids.contains(&host.id));
-    let others = hosts.all().iter().filter(|host| **host != here).filter(has_copy).collect();
-    let copies = ReplicaHosts { connections: &hosts, local: &here, others };
 
-    let others = copies
-        .others
-        .iter()
-        .map(|host| Ok((*host, hosts.ask(host, &remote_tasks::database_facts(&plan.database))?)));
-    let seen = DatabasesBeforeSetup {
-        local: DatabaseFacts::read(&plan.database)?,
-        others: others.collect::<Result<_, CommandError>>()?,
+    let connections = HostConnections::connect_all(all_hosts)?;
+    let hosts = select_replica_hosts(&connections, &local_host, &plan);
+    let databases = DatabasesBeforeSetup::read(&hosts, &plan)?;
+    let origin = checks::check_prerequisites(&hosts, &plan, &databases)?;
+    let bytes_per_second = match hosts.others.first() {
+        Some(host) => measure_bytes_per_second(&connections, host)?,
+        None => 1,
     };
-    let origin = checks::check_prerequisites(&copies, &plan, &seen)?;
-    let speed = copies.others.first().map(|host| bytes_per_second(&hosts, host)).transpose()?.unwrap_or(1);
-    print(&in_words(&plan, &copies, &origin, speed));
-    for host in seen.earlier_replicas() {
+
+    print(&describe_setup(&plan, &hosts, &origin, bytes_per_second));
+    for host in databases.earlier_replicas() {
         print(&format!(
             "warning: the earlier replica on {} is stopped, and set aside beside its data directory. Writes that only it has are given up\n",
             host.name
@@ -120,52 +124,75 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     if !options.yes && !terminal::ask_for_yes("Type yes to continue: ")? {
         return Err(CommandError::failed("nothing was done, because you did not answer yes"));
     }
-    handover::hand_over_to_agents(&copies, &plan, &seen, &origin.peer_requirements)?;
-    print(&match plan.agents_running {
-        true => format!(
+
+    handover::hand_over_to_agents(&hosts, &plan, &databases, &origin.peer_requirements)?;
+    if plan.agents_running {
+        print(&format!(
             "The other replicas are being built. `palisade replica list {}` shows when they are in sync\n",
             plan.workload
-        ),
-        false => {
-            "PostgreSQL runs as before. To start the cluster and the replication, run `palisade start`\n"
-                .to_owned()
-        }
-    });
+        ));
+    } else {
+        print("PostgreSQL runs as before. To start the cluster and the replication, run `palisade start`\n");
+    }
     Ok(ExitCode::SUCCESS)
 }
 
-fn bytes_per_second(hosts: &HostConnections, host: &TargetHost) -> Result<u64, CommandError> {
-    let begun = Instant::now();
-    let sent = hosts.run(host, &["sh", "-c", "cat >/dev/null"], &vec![0; SAMPLE]);
-    sent.map_err(|why| CommandError::failed(format!("{}: {why}", host.name)))?;
-    let ms = time::duration_ms(begun.elapsed()).max(1);
-    Ok((SAMPLE as u64 * 1000 / ms).max(1))
+/// Selects the hosts that the new configuration lists for the workload.
+fn select_replica_hosts<'a>(
+    connections: &'a HostConnections,
+    local: &'a TargetHost,
+    plan: &SetupPlan,
+) -> ReplicaHosts<'a> {
+    let cluster = plan.new_config.cluster();
+    let host_ids =
+        cluster.workload_named(&plan.workload).map(|workload| workload.hosts.as_slice()).unwrap_or_default();
+    let gets_replica =
+        |host: &TargetHost| cluster.host_named(&host.name).is_some_and(|host| host_ids.contains(&host.id));
+    let others = connections.all().iter().filter(|host| *host != local && gets_replica(host)).collect();
+    ReplicaHosts { connections, local, others }
 }
 
-fn in_words(plan: &SetupPlan, copies: &ReplicaHosts<'_>, origin: &OriginDatabase, speed: u64) -> String {
-    let (name, title, here, bytes) =
-        (&plan.workload, &plan.database, &copies.local.name, origin.local_requirements.total_bytes());
-    let others = copies.others.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(" and ");
-    let when = match plan.agents_running {
-        true => format!("PostgreSQL is stopped on {here} for some seconds. Then it runs as workload {name}"),
-        false => format!("PostgreSQL runs as before until `palisade start`. Then it runs as workload {name}"),
+/// Measures the throughput of ssh to `host`. The result is at least 1, so that it can be used as a divisor.
+fn measure_bytes_per_second(connections: &HostConnections, host: &TargetHost) -> Result<u64, CommandError> {
+    let started_at = Instant::now();
+    let sent = connections.run(host, &["sh", "-c", "cat >/dev/null"], &vec![0; THROUGHPUT_SAMPLE_BYTES]);
+    sent.map_err(|error| CommandError::failed(format!("{}: {error}", host.name)))?;
+    let elapsed_ms = time::duration_ms(started_at.elapsed()).max(1);
+    Ok((THROUGHPUT_SAMPLE_BYTES as u64 * 1000 / elapsed_ms).max(1))
+}
+
+fn describe_setup(
+    plan: &SetupPlan,
+    hosts: &ReplicaHosts<'_>,
+    origin: &OriginDatabase,
+    bytes_per_second: u64,
+) -> String {
+    let SetupPlan { workload, database, .. } = plan;
+    let local_host = &hosts.local.name;
+    let other_hosts = hosts.others.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(" and ");
+    let bytes = origin.local_requirements.total_bytes();
+    let downtime = if plan.agents_running {
+        format!("PostgreSQL is stopped on {local_host} for some seconds. Then it runs as workload {workload}")
+    } else {
+        format!("PostgreSQL runs as before until `palisade start`. Then it runs as workload {workload}")
     };
+
     let mut text = format!(
-        "PostgreSQL {title} on {here} gets a replica on {others}:\n\
-         - The configuration of PostgreSQL on {others} is replaced by the one of {here}.\n\
-         - {when}.\n\
-         - {} of data is copied to {others} while PostgreSQL runs. At {} a second, as measured now, this takes {}.\n\
-         - When the replica is in sync, each commit waits until {others} has it too.\n\
-         - From now on, only Palisade starts PostgreSQL {title}, also after a reboot.\n",
+        "PostgreSQL {database} on {local_host} gets a replica on {other_hosts}:\n\
+         - The configuration of PostgreSQL on {other_hosts} is replaced by the one of {local_host}.\n\
+         - {downtime}.\n\
+         - {} of data is copied to {other_hosts} while PostgreSQL runs. At {} a second, as measured now, this takes {}.\n\
+         - When the replica is in sync, each commit waits until {other_hosts} has it too.\n\
+         - From now on, only Palisade starts PostgreSQL {database}, also after a reboot.\n",
         format_size(bytes),
-        format_size(speed),
-        format_duration(bytes.saturating_mul(1000) / speed)
+        format_size(bytes_per_second),
+        format_duration(bytes.saturating_mul(1000) / bytes_per_second)
     );
     if !plan.diff.is_empty() {
         text += &format!("cluster.toml changes on every host:\n{}", plan.diff);
     }
     for warning in &origin.findings.warnings {
-        // The names of tables and roles are the users' own.
+        // Warnings quote the names of tables and roles, in which database users could hide escape sequences.
         text += &format!("warning: {}\n", warning.replace(char::is_control, " "));
     }
     text

@@ -1,4 +1,7 @@
-//! `palisade copy upgrade`: the steps of the plan `upgrade-WORKLOAD`. `steps` has their conditions, and `palisade_replication::upgrade` the work on each host.
+//! `palisade replica upgrade`: the individual steps of a major upgrade of PostgreSQL.
+//!
+//! The runbook `upgrade-WORKLOAD` calls these subcommands in order. [`steps`] checks the preconditions of each step
+//! and coordinates the hosts. The work on each host is done by `palisade_replication::upgrade`.
 
 mod database;
 mod steps;
@@ -65,7 +68,7 @@ enum Step {
 }
 
 pub(crate) fn run(Options { step }: &Options) -> CommandResult {
-    let done = match step {
+    let summary = match step {
         Step::Prepare { workload, to } => DatabaseToUpgrade::find(workload)?.prepare(*to),
         Step::Switch { workload } => DatabaseToUpgrade::find(workload)?.switch(),
         Step::Convert { workload } => DatabaseToUpgrade::find(workload)?.convert(),
@@ -74,6 +77,6 @@ pub(crate) fn run(Options { step }: &Options) -> CommandResult {
         Step::Back { workload, accept_loss } => DatabaseToUpgrade::find(workload)?.roll_back(*accept_loss),
         Step::Discard { workload } => DatabaseToUpgrade::find(workload)?.discard(),
     };
-    print(&format!("{}\n", done?));
+    print(&format!("{}\n", summary?));
     Ok(ExitCode::SUCCESS)
 }

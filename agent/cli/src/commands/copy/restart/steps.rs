@@ -1,4 +1,10 @@
-//! The steps of a restart. Each begins only after a reading has confirmed the one before.
+//! Carries out a rolling restart of a replicated PostgreSQL database.
+//!
+//! Each step sends an order to the agents, and then polls the servers' status until the order has taken effect. The
+//! next step only begins after that.
+//!
+//! Replication is synchronous, so commits on the primary wait for a standby that is in sync. To *release* a standby
+//! is to tell the primary to stop waiting for it. With the setting `synchronous_strict`, that is not allowed.
 
 use std::time::{Duration, Instant};
 
@@ -7,94 +13,93 @@ use palisade_config::OrderKind;
 use palisade_os::wait::PollResult;
 
 use super::super::servers::{DatabaseServers, DatabaseWorkloadStatus, STEP_TIMEOUT};
-use super::{RestartMethod, RestartPlan, is_synchronous_strict, restart_obstacle};
+use super::{RestartMethod, RestartPlan, restart_obstacle};
 use crate::command::{CommandError, print};
 
-/// A server that stays down for so long with an error does not start. The error of an earlier run is in its log for a shorter time.
-const FAILED_START: Duration = Duration::from_secs(10);
-/// A primary goes on without a standby within a few heartbeats.
+/// A server that reports an exit error for this long has failed to start. For a shorter time, the error may still be
+/// left over from the server's previous run.
+const START_FAILURE_DELAY: Duration = Duration::from_secs(10);
+/// How long to wait for the release of a standby, which normally takes a few heartbeats.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) fn restart_all(
-    servers: &DatabaseServers<'_>,
-    RestartPlan { primary, standbys, method: way }: &RestartPlan,
-) -> Result<(), CommandError> {
+/// Restarts the standbys and then the primary. Fails if a restart is still pending on any host afterwards.
+pub(super) fn restart_all(servers: &DatabaseServers<'_>, plan: &RestartPlan) -> Result<(), CommandError> {
+    let RestartPlan { primary, standbys, method } = plan;
     for host in standbys {
         restart_standby(servers, host, primary)?;
     }
     servers.checkpoint(primary)?;
-    if let RestartMethod::Switchover(host) = way {
-        await_standby(servers, &Before { started_ms: None, ..Before::of(&servers.read()?, host) })?;
+    if let RestartMethod::Switchover { successor } = method {
+        await_standby(servers, &Baseline::without_restart(&servers.read()?, successor))?;
     }
-    // Minutes may have passed since the plan.
-    let now = servers.read()?;
-    still_runs_on(&now, primary)?;
-    if let Some(why) = now.replicas().into_iter().find_map(restart_obstacle) {
-        return Err(CommandError::failed(why));
+
+    // Minutes may have passed since the plan was made, so check its assumptions again.
+    let database = servers.read()?;
+    check_is_primary(&database, primary)?;
+    if let Some(obstacle) = database.replicas().into_iter().find_map(restart_obstacle) {
+        return Err(CommandError::failed(obstacle));
     }
-    let before = Before::of(&now, primary);
-    match way {
-        RestartMethod::Switchover(host) => {
-            servers.send_order(OrderKind::Move, host)?;
-            if !is_synchronous_strict(&now) && servers.await_takeover(host) {
-                // Otherwise the clients would also wait for the start of the previous primary. If this fails, they do.
+
+    let old_primary = Baseline::before_restart(&database, primary);
+    match method {
+        RestartMethod::Switchover { successor } => {
+            servers.send_order(OrderKind::Move, successor)?;
+            if !database.is_synchronous_strict() && servers.await_takeover(successor) {
+                // Without the release, commits on the new primary wait until the old one is back as a standby.
+                // That only delays the clients, so a failed release is ignored.
                 drop(servers.send_order(OrderKind::ReleaseReplica, primary));
             }
-            await_primary(servers, host, &before)?;
-            print(&await_standby(servers, &before)?);
+            await_primary(servers, successor, &old_primary)?;
+            print(&await_standby(servers, &old_primary)?);
         }
         RestartMethod::InPlace(_) => {
             servers.send_order(OrderKind::RestartReplica, primary)?;
-            await_primary(servers, primary, &before)?;
+            await_primary(servers, primary, &old_primary)?;
             servers.read_fresh()?;
             for host in standbys {
-                await_standby(servers, &Before { started_ms: None, ..Before::of(&now, host) })?;
-                // Only now may the standby have the lower values.
-                if servers
+                await_standby(servers, &Baseline::without_restart(&database, host))?;
+                // Some settings, such as `max_connections`, must not be lower on a standby than on its primary.
+                // A standby can only lower them now, which takes a second restart.
+                let has_settings_to_lower = servers
                     .read_fresh()?
                     .server(host)
-                    .is_some_and(|server| !server.lowered_settings.is_empty())
-                {
+                    .is_some_and(|server| !server.lowered_settings.is_empty());
+                if has_settings_to_lower {
                     servers.checkpoint(primary)?;
                     restart_standby(servers, host, primary)?;
                 }
             }
         }
     }
-    // A standby may have paused or restarted since its own step, because of the primary's new values.
+
+    // The primary's new settings may have made a standby pause or restart, so wait for the standbys once more.
     servers.read_fresh()?;
-    for host in standbys
-        .iter()
-        .filter(|host| !matches!(way, RestartMethod::Switchover(successor) if successor == *host))
-    {
-        await_standby(servers, &Before { started_ms: None, ..Before::of(&now, host) })?;
+    for host in standbys {
+        let is_promoted = matches!(method, RestartMethod::Switchover { successor } if successor == host);
+        if !is_promoted {
+            await_standby(servers, &Baseline::without_restart(&database, host))?;
+        }
     }
-    match servers.read()?.replicas().into_iter().find(|copy| !copy.restart_pending.is_empty()) {
-        Some(copy) => Err(CommandError::failed(format!(
-            "a restart is still pending on {}: {}",
-            copy.host,
-            copy.restart_pending.join(", ")
-        ))),
-        None => Ok(()),
-    }
+    check_no_restart_pending(&servers.read()?)
 }
 
-/// For `--standby`.
+/// Restarts only the standby on `host`, and only if a restart is pending there. This implements `--standby`.
 pub(super) fn restart_standby_only(
     servers: &DatabaseServers<'_>,
-    now: &DatabaseWorkloadStatus,
+    database: &DatabaseWorkloadStatus,
     host: &str,
 ) -> Result<(), CommandError> {
     let name = servers.workload;
-    let (Some(copy), Some(primary)) = (now.replica(host).filter(|copy| !copy.is_primary()), now.primary())
+    let (Some(replica), Some(primary)) =
+        (database.replica(host).filter(|replica| !replica.is_primary()), database.primary())
     else {
         return Err(CommandError::failed(format!(
             "{host} has no standby that follows a primary of {name}. See `palisade replica list`"
         )));
     };
-    match restart_obstacle(copy) {
-        Some(why) => Err(CommandError::failed(format!("nothing was restarted, because {why}"))),
-        None if copy.restart_pending.is_empty() => {
+    match restart_obstacle(replica) {
+        Some(obstacle) => Err(CommandError::failed(format!("nothing was restarted, because {obstacle}"))),
+        None if replica.restart_pending.is_empty() => {
             print(&format!("no restart is pending on {host}\n"));
             Ok(())
         }
@@ -102,105 +107,146 @@ pub(super) fn restart_standby_only(
     }
 }
 
-/// A server before a step.
-struct Before<'a> {
+/// The state of a server before a step, against which the step's effect is checked.
+struct Baseline<'a> {
     host: &'a str,
-    /// `None`: any start will do.
-    started_ms: Option<u64>,
-    /// A copy at the other site does not count with `replication = "async"`.
-    counted: bool,
+    /// When the server process that has to be replaced was started. If `None`, any running process is accepted.
+    started_at_ms: Option<u64>,
+    /// Whether the replica has to be in sync again afterwards. A replica at another site is never in sync with
+    /// `replication = "async"`.
+    was_in_sync: bool,
 }
 
-impl<'a> Before<'a> {
-    fn of(now: &DatabaseWorkloadStatus, host: &'a str) -> Self {
-        let started_ms = now.server(host).and_then(|server| server.started_at_ms);
-        Self { host, started_ms, counted: now.replica(host).is_some_and(|copy| copy.is_in_sync) }
+impl<'a> Baseline<'a> {
+    /// The baseline for a server that is about to be restarted.
+    fn before_restart(database: &DatabaseWorkloadStatus, host: &'a str) -> Self {
+        Self {
+            host,
+            started_at_ms: database.server(host).and_then(|server| server.started_at_ms),
+            was_in_sync: database.replica(host).is_some_and(|replica| replica.is_in_sync),
+        }
+    }
+
+    /// The baseline for a server that only has to catch up with its primary.
+    fn without_restart(database: &DatabaseWorkloadStatus, host: &'a str) -> Self {
+        Self { started_at_ms: None, ..Self::before_restart(database, host) }
     }
 }
 
-fn still_runs_on(now: &DatabaseWorkloadStatus, primary: &str) -> Result<(), CommandError> {
-    match now.primary().is_some_and(|copy| copy.host == primary) {
-        true => Ok(()),
-        false => Err(CommandError::failed(format!("{primary} is not the primary any more"))),
+fn check_is_primary(database: &DatabaseWorkloadStatus, host: &str) -> Result<(), CommandError> {
+    if database.primary().is_some_and(|primary| primary.host == host) {
+        return Ok(());
+    }
+    Err(CommandError::failed(format!("{host} is not the primary any more")))
+}
+
+fn check_no_restart_pending(database: &DatabaseWorkloadStatus) -> Result<(), CommandError> {
+    match database.replicas().into_iter().find(|replica| !replica.restart_pending.is_empty()) {
+        Some(replica) => Err(CommandError::failed(format!(
+            "a restart is still pending on {}: {}",
+            replica.host,
+            replica.restart_pending.join(", ")
+        ))),
+        None => Ok(()),
     }
 }
 
 fn restart_standby(servers: &DatabaseServers<'_>, host: &str, primary: &str) -> Result<(), CommandError> {
-    // The standby is away for a shorter time then. One that cannot do it may need the restart all the more.
+    // A checkpoint shortens the downtime. A failure is ignored, because the restart may be what repairs the standby.
     drop(servers.checkpoint(host));
-    let now = servers.read()?;
-    still_runs_on(&now, primary)?;
-    let before = Before::of(&now, host);
-    if before.counted && !is_synchronous_strict(&now) {
-        // Otherwise the clients would wait until the primary has noticed that the standby is gone.
+    let database = servers.read()?;
+    check_is_primary(&database, primary)?;
+
+    let baseline = Baseline::before_restart(&database, host);
+    if baseline.was_in_sync && !database.is_synchronous_strict() {
+        // Without the release, commits would wait until the primary notices that the standby is gone.
         servers.send_order(OrderKind::ReleaseReplica, host)?;
-        let released = servers.poll_until(RELEASE_TIMEOUT, |now| {
-            match now.replica(host).is_some_and(|copy| copy.is_in_sync) {
-                true => PollResult::Pending(format!("{primary} still waits for the replica on {host}")),
-                false => PollResult::Done(()),
+        let released = servers.poll_until(RELEASE_TIMEOUT, |database| {
+            if database.replica(host).is_some_and(|replica| replica.is_in_sync) {
+                PollResult::Pending(format!("{primary} still waits for the replica on {host}"))
+            } else {
+                PollResult::Done(())
             }
         });
-        // The restart is as safe without it.
+        // The release only avoids a delay, so the restart continues after a timeout too.
         drop(released);
     }
+
     servers.send_order(OrderKind::RestartReplica, host)?;
-    print(&await_standby(servers, &before)?);
+    print(&await_standby(servers, &baseline)?);
     Ok(())
 }
 
-/// Waits until a server has started again, follows the primary, and can take over if it has counted before. Returns that as a line.
-fn await_standby(servers: &DatabaseServers<'_>, before: &Before<'_>) -> Result<String, CommandError> {
-    let (host, mut down_since) = (before.host, None);
-    servers.poll_until(STEP_TIMEOUT, |now| {
-        let Some((copy, server)) = now.replica(host).zip(now.server(host)) else {
+/// Waits until the server of `baseline` runs as a standby and follows the primary. If the replica was in sync
+/// before, it must also be ready to take over. Returns a line that reports this to the operator.
+fn await_standby(servers: &DatabaseServers<'_>, baseline: &Baseline<'_>) -> Result<String, CommandError> {
+    let host = baseline.host;
+    let mut down_since = None;
+    servers.poll_until(STEP_TIMEOUT, |database| {
+        let (Some(replica), Some(server)) = (database.replica(host), database.server(host)) else {
             return PollResult::Pending(format!("{host} does not report its replica"));
         };
-        down_since = server.exit_error.as_ref().map(|_| down_since.unwrap_or_else(Instant::now));
-        if let Some(error) =
-            server.exit_error.as_ref().filter(|_| down_since.is_some_and(|at| at.elapsed() > FAILED_START))
-        {
-            return PollResult::Failed(format!("PostgreSQL does not start on {host}: {error}"));
+        if let Some(error) = &server.exit_error {
+            if down_since.get_or_insert_with(Instant::now).elapsed() > START_FAILURE_DELAY {
+                return PollResult::Failed(format!("PostgreSQL does not start on {host}: {error}"));
+            }
+        } else {
+            down_since = None;
         }
-        if server.started_at_ms.is_none() || server.started_at_ms == before.started_ms {
-            let why = server.no_answer_reason.as_deref().unwrap_or("it has not stopped yet");
-            return PollResult::Pending(format!("PostgreSQL on {host} has not started again: {why}"));
+        if server.started_at_ms.is_none() || server.started_at_ms == baseline.started_at_ms {
+            let reason = server.no_answer_reason.as_deref().unwrap_or("it has not stopped yet");
+            return PollResult::Pending(format!("PostgreSQL on {host} has not started again: {reason}"));
         }
-        let runs = format!("{host} runs PostgreSQL {} as a standby", server.version);
-        let behind = |state: &str| {
+        if replica.is_primary() {
+            return PollResult::Failed(format!("{host} has become the primary"));
+        }
+
+        // As long as the number of unapplied bytes falls, the wait does not time out.
+        let catching_up = |state: &str| {
             PollResult::PendingBytes(
                 format!("the replica on {host} {state}"),
-                copy.unapplied_bytes().unwrap_or(u64::MAX),
+                replica.unapplied_bytes().unwrap_or(u64::MAX),
             )
         };
-        match copy.takeover_readiness() {
-            _ if copy.is_primary() => PollResult::Failed(format!("{host} has become the primary")),
-            _ if copy.behind_bytes.is_none() => behind("does not follow the primary"),
-            TakeoverReadiness::Ready => PollResult::Done(format!("{runs}, and can take over\n")),
-            TakeoverReadiness::OutOfSync if !before.counted => PollResult::Done(format!("{runs}\n")),
-            TakeoverReadiness::OutOfSync | TakeoverReadiness::Unknown => behind("is not in sync"),
-            TakeoverReadiness::Slow(_) => behind("has not applied all that it has received"),
-            TakeoverReadiness::WouldFail(why) => behind(&format!("cannot take over: {why}")),
+        if replica.behind_bytes.is_none() {
+            return catching_up("does not follow the primary");
+        }
+        let summary = format!("{host} runs PostgreSQL {} as a standby", server.version);
+        match replica.takeover_readiness() {
+            TakeoverReadiness::Ready => PollResult::Done(format!("{summary}, and can take over\n")),
+            TakeoverReadiness::OutOfSync if !baseline.was_in_sync => PollResult::Done(format!("{summary}\n")),
+            TakeoverReadiness::OutOfSync | TakeoverReadiness::Unknown => catching_up("is not in sync"),
+            TakeoverReadiness::Slow(_) => catching_up("has not applied all that it has received"),
+            TakeoverReadiness::WouldFail(reason) => catching_up(&format!("cannot take over: {reason}")),
         }
     })
 }
 
-/// Waits until `host` accepts the writes, and the server that was the primary `before` does not.
-fn await_primary(servers: &DatabaseServers<'_>, host: &str, before: &Before<'_>) -> Result<(), CommandError> {
+/// Waits until another server process than that of `old_primary` accepts writes. Fails if it is not on `host`.
+fn await_primary(
+    servers: &DatabaseServers<'_>,
+    host: &str,
+    old_primary: &Baseline<'_>,
+) -> Result<(), CommandError> {
     let name = servers.workload;
-    let version = servers.poll_until(STEP_TIMEOUT, |now| {
-        let Some((copy, server)) = now.primary().and_then(|copy| Some((copy, copy.server.as_ref()?))) else {
+    let version = servers.poll_until(STEP_TIMEOUT, |database| {
+        let Some((primary, server)) =
+            database.primary().and_then(|primary| Some((primary, primary.server.as_ref()?)))
+        else {
             return PollResult::Pending(format!("workload {name} does not run"));
         };
-        // Only a standby reports a delay.
-        let is_new = server.started_at_ms.is_some() && server.replay_delay_ms.is_none();
-        match () {
-            () if !is_new || (copy.host == before.host && server.started_at_ms == before.started_ms) => {
-                PollResult::Pending(format!("workload {name} has not started again"))
-            }
-            () if copy.host == host => PollResult::Done(server.version.clone()),
-            () => PollResult::Failed(format!(
+        // A server that still reports a replay delay has not finished its promotion.
+        let accepts_writes = server.started_at_ms.is_some() && server.replay_delay_ms.is_none();
+        let is_old_process =
+            primary.host == old_primary.host && server.started_at_ms == old_primary.started_at_ms;
+        if !accepts_writes || is_old_process {
+            PollResult::Pending(format!("workload {name} has not started again"))
+        } else if primary.host == host {
+            PollResult::Done(server.version.clone())
+        } else {
+            PollResult::Failed(format!(
                 "{host} has not started {name}. To see the cause, run `palisade why {name}`"
-            )),
+            ))
         }
     })?;
     print(&format!("{host} runs PostgreSQL {version} as the primary\n"));

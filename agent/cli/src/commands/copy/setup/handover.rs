@@ -1,4 +1,7 @@
-//! Hands the database over to the agents. If any step fails, up to its first start, all hosts get back what they had.
+//! Hands a PostgreSQL database over to the cluster's agents.
+//!
+//! The handover copies PostgreSQL's configuration to the other hosts, stops the database, pushes the new cluster.toml,
+//! and waits until the agents have started the database. If any of these steps fails, all hosts are rolled back.
 
 use std::path::Path;
 
@@ -16,94 +19,104 @@ use crate::hosts::TargetHost;
 use crate::order_effect::{OrderEffect, WaitOptions};
 use crate::{agent_socket, orders, remote_tasks};
 
-/// The part of the journal's sentence about the reload.
-const REASON: &str = "palisade replica setup";
+const AUDIT_REASON: &str = "palisade replica setup";
 
-/// How far the setup has come.
+/// How far the handover has progressed, which determines what a rollback has to undo.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
-    /// The other hosts get the configuration of PostgreSQL, and the database goes on.
+    /// The other hosts are receiving PostgreSQL's configuration. The database is still running.
     Preparing,
-    /// The database is stopped, and changed.
+    /// The database is being stopped and marked as the origin of the replicas.
     Stopping,
-    /// The agents have the new cluster.toml.
+    /// The agents have the new cluster.toml, and are starting the database.
     Starting,
 }
 
 pub(super) fn hand_over_to_agents(
-    copies: &ReplicaHosts<'_>,
+    hosts: &ReplicaHosts<'_>,
     plan: &SetupPlan,
-    seen: &DatabasesBeforeSetup<'_>,
-    needs: &DatabaseRequirements,
+    databases: &DatabasesBeforeSetup<'_>,
+    peer_requirements: &DatabaseRequirements,
 ) -> Result<(), CommandError> {
-    copies.all().try_for_each(|host| {
-        copies.connections.ask(host, &remote_tasks::save_database_configuration(&plan.database))
-    })?;
+    for host in hosts.all() {
+        hosts.connections.ask(host, &remote_tasks::save_database_configuration(&plan.database))?;
+    }
+
     let stage = std::cell::Cell::new(Stage::Preparing);
-    let prepared = discard_replicas(copies, plan, seen).and_then(|()| prepare(copies, plan, needs));
-    let switched = prepared.and_then(|()| {
+    let prepared = discard_earlier_replicas(hosts, plan, databases)
+        .and_then(|()| configure_peers(hosts, plan, peer_requirements));
+    let result = prepared.and_then(|()| {
         setup::set_autostart(&plan.database, false)?;
-        push(copies, &plan.new_config, &|reports| {
-            reports.protection_losses.iter().for_each(|loss| print(&format!("warning: {loss}\n")));
+        // The callback runs after all hosts have checked the new configuration, and before any of them uses it.
+        push_config(hosts, &plan.new_config, &|reports| {
+            for loss in &reports.protection_losses {
+                print(&format!("warning: {loss}\n"));
+            }
             stage.set(Stage::Stopping);
-            release(plan, copies.local)
+            stop_and_declare_origin(plan, hosts.local)
         })?;
         stage.set(Stage::Starting);
-        if plan.agents_running { start(plan, plan.is_already_managed) } else { Ok(()) }
+        if plan.agents_running { await_workload_start(plan, plan.is_already_managed) } else { Ok(()) }
     });
-    // If the agents had the part before, they go on with these files.
-    let Some(failure) = switched.as_ref().err().filter(|_| !plan.was_replicated) else {
-        return switched;
-    };
+    let Err(error) = result else { return Ok(()) };
+    // If cluster.toml already had the `postgres` part, the agents keep using PostgreSQL's new files, so these stay.
+    if plan.was_replicated {
+        return Err(error);
+    }
+
     eprintln!("The setup has failed, and everything is put back as it was");
-    let outcome = match put_back(copies, plan, seen, stage.get()) {
-        Ok(()) if seen.local.is_running => {
+    let outcome = match roll_back(hosts, plan, databases, stage.get()) {
+        Ok(()) if databases.local.is_running => {
             "PostgreSQL runs as before. Correct the cause, then run the same command again".to_owned()
         }
         Ok(()) => {
             "PostgreSQL is as it was before. Correct the cause, then run the same command again".to_owned()
         }
-        Err(left) => format!("the previous state was NOT restored: {}", left.message),
+        Err(rollback_error) => format!("the previous state was NOT restored: {}", rollback_error.message),
     };
-    Err(CommandError::failed(format!("{}\npalisade: {outcome}", failure.message)))
+    Err(CommandError::failed(format!("{}\npalisade: {outcome}", error.message)))
 }
 
-/// SAFE-13: the agents would start an earlier replica in the place of this host's data. The operator has given these replicas up.
-fn discard_replicas(
-    copies: &ReplicaHosts<'_>,
+/// Sets aside the replicas of an earlier setup, which the operator has given up with `--discard-replicas`.
+///
+/// SAFE-13: otherwise the agents would start the database from such a replica instead of from this host's data.
+fn discard_earlier_replicas(
+    hosts: &ReplicaHosts<'_>,
     plan: &SetupPlan,
-    seen: &DatabasesBeforeSetup<'_>,
+    databases: &DatabasesBeforeSetup<'_>,
 ) -> Result<(), CommandError> {
-    for host in seen.earlier_replicas() {
-        copies.connections.ask(host, &remote_tasks::discard_replica(&plan.database, &id_of(plan, host)?))?;
+    for host in databases.earlier_replicas() {
+        hosts.connections.ask(host, &remote_tasks::discard_replica(&plan.database, &host_id(plan, host)?))?;
     }
     Ok(())
 }
 
-fn id_of(plan: &SetupPlan, host: &TargetHost) -> Result<HostId, CommandError> {
+fn host_id(plan: &SetupPlan, host: &TargetHost) -> Result<HostId, CommandError> {
     let id = plan.new_config.cluster().host_named(&host.name).map(|host| host.id);
     id.ok_or_else(|| CommandError::failed(format!("{} is not in the configuration", host.name)))
 }
 
-/// Gives the other hosts the configuration of PostgreSQL. Their data follows when the agents run.
-fn prepare(
-    copies: &ReplicaHosts<'_>,
+/// Copies PostgreSQL's configuration to the other hosts. The agents copy the data later.
+fn configure_peers(
+    hosts: &ReplicaHosts<'_>,
     plan: &SetupPlan,
-    needs: &DatabaseRequirements,
+    requirements: &DatabaseRequirements,
 ) -> Result<(), CommandError> {
     let files = setup::read_configuration(&plan.database)?;
-    let packed: Vec<BundledFile<'_>> =
+    let bundle: Vec<BundledFile<'_>> =
         files.iter().map(|(path, mode, content)| BundledFile { path, mode: *mode, content }).collect();
-    for host in &copies.others {
-        let failed = |why: String| CommandError::failed(format!("{}: {why}", host.name));
-        copies.connections.ask(host, &remote_tasks::prepare_database(&plan.database, needs))?;
-        copies.connections.ask(host, &remote_tasks::receive_database(&plan.database, &packed))?;
-        let there = copies.connections.ask(host, &remote_tasks::database_facts(&plan.database))?;
-        if (there.port, there.data_folder.as_ref()) != (Some(needs.port), Some(&needs.data.path)) {
-            return Err(failed(there.config_error.unwrap_or_else(|| {
+    for host in &hosts.others {
+        let host_error = |reason: String| CommandError::failed(format!("{}: {reason}", host.name));
+        hosts.connections.ask(host, &remote_tasks::prepare_database(&plan.database, requirements))?;
+        hosts.connections.ask(host, &remote_tasks::receive_database(&plan.database, &bundle))?;
+        let facts = hosts.connections.ask(host, &remote_tasks::database_facts(&plan.database))?;
+        if (facts.port, facts.data_folder.as_ref())
+            != (Some(requirements.port), Some(&requirements.data.path))
+        {
+            return Err(host_error(facts.config_error.unwrap_or_else(|| {
                 format!(
                     "with the configuration of {}, PostgreSQL has another `port` or `data_directory` on this host. Remove them from its own files in conf.d",
-                    copies.local.name
+                    hosts.local.name
                 )
             })));
         }
@@ -111,26 +124,26 @@ fn prepare(
     Ok(())
 }
 
-fn push(
-    copies: &ReplicaHosts<'_>,
-    written: &ConfigWithText,
-    agree: ConfirmPush<'_>,
+fn push_config(
+    hosts: &ReplicaHosts<'_>,
+    config: &ConfigWithText,
+    before_commit: ConfirmPush<'_>,
 ) -> Result<(), CommandError> {
     push_with_files(
-        copies.connections,
-        written.cluster(),
-        written.text().as_bytes(),
+        hosts.connections,
+        config.cluster(),
+        config.text().as_bytes(),
         &[],
-        Some(REASON),
-        agree,
+        Some(AUDIT_REASON),
+        before_commit,
     )
 }
 
-/// Stops the database, and declares its data the origin of all copies.
-fn release(plan: &SetupPlan, here: &TargetHost) -> Result<(), CommandError> {
-    let id = id_of(plan, here)?;
+/// Stops the database, and declares its data to be the origin of all replicas.
+fn stop_and_declare_origin(plan: &SetupPlan, local_host: &TargetHost) -> Result<(), CommandError> {
+    let id = host_id(plan, local_host)?;
     if plan.is_already_managed {
-        stop(plan)?;
+        stop_workload(plan)?;
     }
     if plan.agents_running {
         setup::stop(&plan.database)?;
@@ -138,59 +151,79 @@ fn release(plan: &SetupPlan, here: &TargetHost) -> Result<(), CommandError> {
     Ok(palisade_replication::declare_origin("postgres", &plan.database.to_string(), id)?)
 }
 
-fn stop(plan: &SetupPlan) -> Result<(), CommandError> {
-    orders::give(OrderKind::Stop, &plan.workload, REASON, true)?;
+fn stop_workload(plan: &SetupPlan) -> Result<(), CommandError> {
+    orders::give(OrderKind::Stop, &plan.workload, AUDIT_REASON, true)?;
     WaitOptions::default().wait_for(OrderEffect::Stopped(&plan.workload)).map(drop)
 }
 
-fn start(plan: &SetupPlan, was_stopped: bool) -> Result<(), CommandError> {
+/// Waits until the workload runs. A workload that this command has stopped first needs an order to start.
+fn await_workload_start(plan: &SetupPlan, was_stopped: bool) -> Result<(), CommandError> {
     if was_stopped {
-        orders::give(OrderKind::Start, &plan.workload, REASON, true)?;
+        orders::give(OrderKind::Start, &plan.workload, AUDIT_REASON, true)?;
     }
     WaitOptions::default().wait_for(OrderEffect::Runs(&plan.workload)).map(drop)
 }
 
-fn put_back(
-    copies: &ReplicaHosts<'_>,
+/// Undoes a handover that has failed in `stage`.
+fn roll_back(
+    hosts: &ReplicaHosts<'_>,
     plan: &SetupPlan,
-    seen: &DatabasesBeforeSetup<'_>,
+    databases: &DatabasesBeforeSetup<'_>,
     stage: Stage,
 ) -> Result<(), CommandError> {
     if stage == Stage::Starting {
-        stop(plan)?;
-        keeps_newest_data(plan, copies.local)?;
-        push(copies, &plan.old_config, &|_| Ok(()))?;
+        stop_workload(plan)?;
+        check_no_peer_in_sync(plan, hosts.local)?;
+        push_config(hosts, &plan.old_config, &|_| Ok(()))?;
     }
-    // The database comes first, and does not wait for a host that has failed.
-    let own = restore(copies, plan, copies.local, seen.local.is_running && !plan.is_already_managed);
-    let others: Vec<_> =
-        seen.others.iter().map(|(host, was)| restore(copies, plan, host, was.is_running)).collect();
-    own?;
+    // The local database is restored first. An error on another host is only reported at the end, so that it cannot
+    // prevent the restart of the database.
+    let local_result =
+        restore_host(hosts, plan, hosts.local, databases.local.is_running && !plan.is_already_managed);
+    let peer_results: Vec<_> = databases
+        .others
+        .iter()
+        .map(|(host, facts)| restore_host(hosts, plan, host, facts.is_running))
+        .collect();
+    local_result?;
     if stage > Stage::Preparing && plan.should_run {
-        start(plan, true)?;
+        await_workload_start(plan, true)?;
     }
-    others.into_iter().collect()
+    peer_results.into_iter().collect()
 }
 
-fn restore(
-    copies: &ReplicaHosts<'_>,
+/// Restores PostgreSQL's saved configuration on `host`, and starts the database there if `should_start` is set.
+fn restore_host(
+    hosts: &ReplicaHosts<'_>,
     plan: &SetupPlan,
     host: &TargetHost,
-    starts: bool,
+    should_start: bool,
 ) -> Result<(), CommandError> {
-    copies.connections.ask(host, &remote_tasks::restore_database_configuration(&plan.database))?;
-    if starts { copies.connections.ask(host, &remote_tasks::start_database(&plan.database)) } else { Ok(()) }
+    hosts.connections.ask(host, &remote_tasks::restore_database_configuration(&plan.database))?;
+    if should_start {
+        hosts.connections.ask(host, &remote_tasks::start_database(&plan.database))
+    } else {
+        Ok(())
+    }
 }
 
-/// SAFE-13: the database has run for a moment, so another host may have writes that this one lacks.
-fn keeps_newest_data(plan: &SetupPlan, here: &TargetHost) -> Result<(), CommandError> {
+/// Fails if another host already has a replica that is in sync.
+///
+/// SAFE-13: such a replica may have been the primary for a moment, and may have writes that this host lacks. A
+/// rollback would lose those writes.
+fn check_no_peer_in_sync(plan: &SetupPlan, local_host: &TargetHost) -> Result<(), CommandError> {
     let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
-    let own = status.workloads.iter().filter(|workload| workload.name == plan.workload);
-    let mut copies = own.flat_map(|workload| &workload.replication).flat_map(|copies| &copies.replicas);
-    match copies.find(|copy| copy.is_in_sync && copy.host != here.name) {
-        Some(copy) => Err(CommandError::failed(format!(
+    let synced_peer = status
+        .workloads
+        .iter()
+        .filter(|workload| workload.name == plan.workload)
+        .flat_map(|workload| &workload.replication)
+        .flat_map(|replication| &replication.replicas)
+        .find(|replica| replica.is_in_sync && replica.host != local_host.name);
+    match synced_peer {
+        Some(replica) => Err(CommandError::failed(format!(
             "{} already has a complete replica. Correct the cause, then run `palisade workload start {}`",
-            copy.host, plan.workload
+            replica.host, plan.workload
         ))),
         None => Ok(()),
     }

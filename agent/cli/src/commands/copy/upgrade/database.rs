@@ -1,4 +1,7 @@
-//! The database that is upgraded: its configuration, its state, and the way to its hosts.
+//! Gives the steps of a major PostgreSQL upgrade access to the workload's configuration, status and hosts.
+//!
+//! In this module, a *cluster* of type [`PgCluster`] is a PostgreSQL instance with its data directory, such as
+//! `15/main`. During an upgrade, each host has an old and a new cluster, and cluster.toml names the one in use.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,74 +21,80 @@ use crate::hosts::{HostConnections, TargetHost, from_cluster, require_all_ok};
 use crate::remote_tasks::{self, RemoteTask};
 use crate::{agent_socket, orders};
 
-/// Between two readings of the status.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// An alarm about a copy that lasts so long needs an operator.
-const ALARM_TIMEOUT: Duration = Duration::from_secs(300);
+/// A wait for a replica is given up once the replica has been failing for this long, because it needs an operator.
+const REPLICA_FAILURE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The workload, and the way to its hosts.
+/// A PostgreSQL workload, with connections to all hosts.
 pub(super) struct DatabaseToUpgrade {
     pub(super) configuration: ConfigWithText,
     pub(super) workload: Workload,
-    /// The cluster that the configuration names now.
+    /// The PostgreSQL cluster that cluster.toml named when the command started.
     pub(super) configured_cluster: PgCluster,
     hosts: HostConnections,
     pub(super) local_host: TargetHost,
 }
 
 impl DatabaseToUpgrade {
+    /// Looks up the workload `name`, and connects to all hosts. Fails unless this host has one of its replicas.
     pub(super) fn find(name: &str) -> Result<Self, CommandError> {
         let configuration = load_config_with_text()?;
         let cluster = configuration.cluster();
-        let names: Vec<String> = cluster.workloads.iter().map(|workload| workload.name.clone()).collect();
+        let known_names: Vec<String> =
+            cluster.workloads.iter().map(|workload| workload.name.clone()).collect();
         let workload = cluster.workload_named(name).cloned();
-        let workload = workload.ok_or_else(|| orders::unknown_name_error("workload", name, &names))?;
-        let configured = workload.parts.iter().find_map(|part| {
+        let workload = workload.ok_or_else(|| orders::unknown_name_error("workload", name, &known_names))?;
+        let configured_cluster = workload.parts.iter().find_map(|part| {
             let PartKind::Postgres(part) = &part.kind else { return None };
             Some(PgCluster { version: part.version, name: part.name.clone() })
         });
-        let configured = configured
+        let configured_cluster = configured_cluster
             .ok_or_else(|| CommandError::usage(format!("workload {name} has no part `postgres`")))?;
+
         let hosts = HostConnections::connect_all(from_cluster(cluster)?)?;
-        let here = hosts.all().iter().find(|host| host.ssh_destination.is_none()).cloned();
-        let here = here.filter(|here| has_copy(&configuration, &workload, here)).ok_or_else(|| {
+        let local_host = hosts.all().iter().find(|host| host.ssh_destination.is_none()).cloned();
+        let local_host = local_host
+            .filter(|local_host| has_replica(&configuration, &workload, local_host))
+            .ok_or_else(|| {
             CommandError::failed(format!(
                 "this host has no replica of {name}. Run this command on a host in its `hosts`"
             ))
         })?;
-        Ok(Self { configuration, workload, configured_cluster: configured, hosts, local_host: here })
+        Ok(Self { configuration, workload, configured_cluster, hosts, local_host })
     }
 
     pub(super) fn replica_hosts(&self) -> impl Iterator<Item = &TargetHost> {
-        self.hosts.all().iter().filter(|host| has_copy(&self.configuration, &self.workload, host))
+        self.hosts.all().iter().filter(|host| has_replica(&self.configuration, &self.workload, host))
     }
 
+    /// Returns the workload's backup that archives the write-ahead log, if there is one.
     pub(super) fn backup(&self) -> Option<&Backup> {
         let mut backups = self.configuration.cluster().backups.iter();
         backups.find(|backup| backup.workload == Some(self.workload.id) && backup.archives_wal())
     }
 
-    /// The upgrade that was prepared last.
+    /// Reads the record of the upgrade that was prepared last.
     pub(super) fn prepared_upgrade_record(&self) -> Result<Option<UpgradeRecord>, CommandError> {
         Ok(UpgradeRecord::read(&self.workload.name)?)
     }
 
-    /// The upgrade that was prepared last, if the configuration names one of its two clusters.
+    /// Returns the upgrade that was prepared last. Fails unless cluster.toml names its old or its new cluster.
     pub(super) fn current_upgrade(&self) -> Result<MajorUpgrade, CommandError> {
-        let upgrade = self.prepared_upgrade_record()?.map(|record| record.upgrade);
-        upgrade.filter(|upgrade| [&upgrade.old, &upgrade.new].contains(&&self.configured_cluster)).ok_or_else(
-            || {
-                let name = &self.workload.name;
-                CommandError::failed(format!(
-                    "no upgrade of {name} is prepared. Run `palisade replica upgrade prepare {name}`"
-                ))
-            },
-        )
+        if let Some(UpgradeRecord { upgrade, .. }) = self.prepared_upgrade_record()?
+            && (upgrade.old == self.configured_cluster || upgrade.new == self.configured_cluster)
+        {
+            return Ok(upgrade);
+        }
+        let name = &self.workload.name;
+        Err(CommandError::failed(format!(
+            "no upgrade of {name} is prepared. Run `palisade replica upgrade prepare {name}`"
+        )))
     }
 
-    /// The upgrade that was prepared last, once the configuration has been switched to its new cluster.
+    /// Returns the upgrade that was prepared last. Fails unless cluster.toml already names its new cluster.
     pub(super) fn switched_upgrade(&self) -> Result<MajorUpgrade, CommandError> {
-        let (upgrade, name) = (self.current_upgrade()?, &self.workload.name);
+        let name = &self.workload.name;
+        let upgrade = self.current_upgrade()?;
         if self.configured_cluster == upgrade.new {
             return Ok(upgrade);
         }
@@ -95,7 +104,7 @@ impl DatabaseToUpgrade {
         )))
     }
 
-    /// Has each host with a copy carry a task out, which must succeed on all of them.
+    /// Runs `task` on every host with a replica. Fails if the task fails on any of them.
     pub(super) fn ask_replica_hosts<A: Send>(&self, task: &RemoteTask<A>) -> Result<Vec<A>, CommandError> {
         require_all_ok(self.hosts.ask_each(self.replica_hosts(), task))
     }
@@ -104,20 +113,26 @@ impl DatabaseToUpgrade {
         self.hosts.ask(&self.local_host, task)
     }
 
-    fn state(&self) -> Result<(WorkloadStatus, ReplicationStatus), CommandError> {
-        let (status, name) = (agent_socket::status(Path::new(AGENT_SOCKET))?, &self.workload.name);
-        let state = status.workload_named(name).filter(|_| status.quorate);
-        state.and_then(|state| Some((state.clone(), state.replication.clone()?))).ok_or_else(|| {
-            CommandError::failed(format!(
-                "this host has no quorum, or does not know {name} yet. See `palisade status`"
-            ))
-        })
+    /// Reads the status of the workload. Fails without a quorum, because the status may then be out of date.
+    fn read_status(&self) -> Result<(WorkloadStatus, ReplicationStatus), CommandError> {
+        let name = &self.workload.name;
+        let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
+        if status.quorate
+            && let Some(workload) = status.workload_named(name)
+            && let Some(replication) = &workload.replication
+        {
+            return Ok((workload.clone(), replication.clone()));
+        }
+        Err(CommandError::failed(format!(
+            "this host has no quorum, or does not know {name} yet. See `palisade status`"
+        )))
     }
 
     pub(super) fn require_running_locally(&self) -> Result<ReplicationStatus, CommandError> {
-        let ((state, copies), name) = (self.state()?, &self.workload.name);
-        match state.running_host() {
-            Some(host) if host == self.local_host.name => Ok(copies),
+        let name = &self.workload.name;
+        let (workload, replication) = self.read_status()?;
+        match workload.running_host() {
+            Some(host) if host == self.local_host.name => Ok(replication),
             Some(host) => Err(CommandError::failed(format!("{name} runs on {host}. Run this command there"))),
             None => Err(CommandError::failed(format!(
                 "{name} is not running. Run `palisade workload start {name} --reason upgrade` first"
@@ -126,16 +141,19 @@ impl DatabaseToUpgrade {
     }
 
     pub(super) fn require_stopped(&self) -> Result<ReplicationStatus, CommandError> {
-        let ((state, copies), name) = (self.state()?, &self.workload.name);
-        if state.desired == DesiredState::Stopped && state.busy_hosts.is_empty() {
-            return Ok(copies);
+        let name = &self.workload.name;
+        let (workload, replication) = self.read_status()?;
+        if workload.desired == DesiredState::Stopped && workload.busy_hosts.is_empty() {
+            return Ok(replication);
         }
         Err(CommandError::failed(format!(
             "{name} is not stopped. Run `palisade workload stop {name} --reason upgrade` first"
         )))
     }
 
-    /// SAFE-13: only the last primary surely has every write.
+    /// Fails unless the workload is stopped and this host was its last primary.
+    ///
+    /// SAFE-13: only the last primary is certain to have every write.
     pub(super) fn require_stopped_locally(&self) -> Result<(), CommandError> {
         match self.require_stopped()?.last_primary {
             Some(host) if host == self.local_host.name => Ok(()),
@@ -148,12 +166,13 @@ impl DatabaseToUpgrade {
         }
     }
 
-    /// Whether a standby is as good as the configuration wants it.
-    pub(super) fn is_standby_ready(&self, copy: &ReplicaStatus) -> bool {
-        copy.is_in_sync || (self.workload.replicates_async && is_usable(copy))
+    /// Whether `replica` is in sync. With asynchronous replication, it only has to be usable.
+    pub(super) fn is_standby_ready(&self, replica: &ReplicaStatus) -> bool {
+        replica.is_in_sync || (self.workload.replicates_async && is_usable(replica))
     }
 
-    /// Names this cluster in the configuration of all hosts, and waits until the other one has stopped everywhere.
+    /// Writes `cluster` into cluster.toml on all hosts, and waits until the other cluster of `upgrade` has stopped
+    /// everywhere.
     pub(super) fn switch_configuration(
         &self,
         cluster: &PgCluster,
@@ -161,41 +180,59 @@ impl DatabaseToUpgrade {
     ) -> Result<(), CommandError> {
         if self.configured_cluster != *cluster {
             let name = cluster.to_string();
-            let new = edit_or_advise_manual_push(&self.configuration, |edit| {
+            let new_config = edit_or_advise_manual_push(&self.configuration, |edit| {
                 edit.set_database(&self.workload.name, &name)
             })?
             .config;
             let reason = Some("palisade replica upgrade");
-            push_with_files(&self.hosts, new.cluster(), new.text().as_bytes(), &[], reason, &|reports| {
-                reports.protection_losses.iter().for_each(|loss| print(&format!("warning: {loss}\n")));
-                Ok(())
-            })?;
+            push_with_files(
+                &self.hosts,
+                new_config.cluster(),
+                new_config.text().as_bytes(),
+                &[],
+                reason,
+                &|reports| {
+                    for loss in &reports.protection_losses {
+                        print(&format!("warning: {loss}\n"));
+                    }
+                    Ok(())
+                },
+            )?;
         }
-        let other = if *cluster == upgrade.new { &upgrade.old } else { &upgrade.new };
-        self.ask_replica_hosts(&remote_tasks::await_database_end(other)).map(drop)
+        let replaced_cluster = if *cluster == upgrade.new { &upgrade.old } else { &upgrade.new };
+        self.ask_replica_hosts(&remote_tasks::await_database_end(replaced_cluster)).map(drop)
     }
 
-    /// Waits until the agents report each copy like this.
+    /// Waits until `is_ready` holds for every replica.
+    ///
+    /// Fails after `timeout`, or earlier if a replica keeps failing or its host stays unreachable.
     pub(super) fn await_replicas(
         &self,
-        limit: Duration,
-        is_right: impl Fn(&ReplicaStatus) -> bool,
+        timeout: Duration,
+        is_ready: impl Fn(&ReplicaStatus) -> bool,
     ) -> Result<(), CommandError> {
-        let (begun, mut quiet, name) = (Instant::now(), Instant::now(), &self.workload.name);
+        let name = &self.workload.name;
+        let started_at = Instant::now();
+        let mut last_healthy_at = Instant::now();
         loop {
-            let (_, copies) = self.state()?;
-            let Some(copy) = copies.replicas.iter().find(|copy| !is_right(copy)) else { return Ok(()) };
-            let there = agent_socket::status_of_host(Path::new(AGENT_SOCKET), &copy.host).ok();
-            let has_failed = there.is_none_or(|there| {
-                there
+            let (_, replication) = self.read_status()?;
+            let Some(replica) = replication.replicas.iter().find(|replica| !is_ready(replica)) else {
+                return Ok(());
+            };
+
+            let host_status = agent_socket::status_of_host(Path::new(AGENT_SOCKET), &replica.host);
+            let is_healthy = host_status.is_ok_and(|status| {
+                !status
                     .active_alarms()
                     .any(|alarm| alarm.code == AlarmCode::ReplicaFailed && alarm.is_about_workload(name))
             });
-            quiet = if has_failed { quiet } else { Instant::now() };
-            if begun.elapsed() > limit || quiet.elapsed() > ALARM_TIMEOUT {
+            if is_healthy {
+                last_healthy_at = Instant::now();
+            }
+            if started_at.elapsed() > timeout || last_healthy_at.elapsed() > REPLICA_FAILURE_TIMEOUT {
                 return Err(CommandError::failed(format!(
                     "the replica of {name} on {0} is still `{1}`. To see why, run `palisade status` on {0}",
-                    copy.host, copy.state
+                    replica.host, replica.state
                 )));
             }
             wait::pause(POLL_INTERVAL);
@@ -203,10 +240,10 @@ impl DatabaseToUpgrade {
     }
 }
 
-fn has_copy(configuration: &ConfigWithText, workload: &Workload, host: &TargetHost) -> bool {
+fn has_replica(configuration: &ConfigWithText, workload: &Workload, host: &TargetHost) -> bool {
     configuration.cluster().host_named(&host.name).is_some_and(|host| workload.hosts.contains(&host.id))
 }
 
-pub(super) fn is_usable(copy: &ReplicaStatus) -> bool {
-    copy.state.is_usable()
+pub(super) fn is_usable(replica: &ReplicaStatus) -> bool {
+    replica.state.is_usable()
 }
