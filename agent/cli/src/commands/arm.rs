@@ -1,4 +1,4 @@
-//! `palisade arm`.
+//! `palisade arm`: resumes automatic fencing before the time given to `palisade disarm` has run out.
 
 use clap::Args;
 use palisade_config::OrderKind;

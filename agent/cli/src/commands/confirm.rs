@@ -1,4 +1,8 @@
-//! `palisade confirm`: an operator states that a host is dead. The statement is shown before it is made, and it can be signed.
+//! `palisade confirm`: lets an operator declare that a host, or every host of a site, is powered off.
+//!
+//! The cluster accepts the operator's *statement* in place of a successful fence, and starts the host's workloads
+//! elsewhere. A false statement can therefore run a workload twice. The command shows the statement before sending
+//! it, and can sign it with the operator's key.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -17,8 +21,8 @@ use crate::command::{CommandError, CommandResult, NO_REASON, print};
 use crate::orders::{confirm_by_name, print_progress_hint, require_known_site, warn_of_effects};
 use crate::signature::sign;
 
-/// A host that has said nothing for longer is not asked.
-const HEARD: Duration = Duration::from_secs(5);
+/// A host whose last heartbeat is older than this is not asked for its status.
+const MAX_HEARTBEAT_AGE: Duration = Duration::from_secs(5);
 
 /// Confirm that a host or site is off, after you have checked it. Its workloads then fail over.
 ///
@@ -52,77 +56,46 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    confirm(Path::new(AGENT_SOCKET), options)
-}
-
-/// The status of a host that has a quorum, if this one has none. That host then takes the statement, which names the life that it knows.
-fn with_quorum(socket: &Path, status: Status) -> Status {
-    if status.quorate {
-        return status;
-    }
-    // For a host that is not a member yet, no other host is one.
-    let heard = |ms: u64| Duration::from_millis(ms) < HEARD;
-    let others =
-        status.hosts.iter().filter(|host| host.name != status.host && host.heard_ago_ms.is_some_and(heard));
-    let told = others
-        .filter_map(|host| agent_socket::status_of_host(socket, &host.name).ok())
-        .find(|told| told.quorate);
-    told.unwrap_or(status)
-}
-
-fn confirm(socket: &Path, options: &Options) -> CommandResult {
-    let Options { host, site, reason, checked, even_if_on, key, yes } = options;
-    let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let (checked, reason) = (words(checked), words(reason));
-    if checked.is_empty() || reason.is_empty() {
+    let socket = Path::new(AGENT_SOCKET);
+    let evidence = collapse_whitespace(&options.checked);
+    let reason = collapse_whitespace(&options.reason);
+    if evidence.is_empty() || reason.is_empty() {
         return Err(CommandError::usage(
             "--checked and --reason must not be empty, because they become part of your statement that the host is off",
         ));
     }
     crate::orders::check_reason(&reason)?;
-    if let Some(key) = key {
-        std::fs::File::open(key).map_err(|error| {
-            CommandError::failed(format!(
-                "nothing was done, because signing with {} failed: {error}",
-                key.display()
-            ))
-        })?;
+    if let Some(key) = &options.key {
+        check_key_is_readable(key)?;
     }
+
     let status = agent_socket::status(socket)?;
-    let (what, name, hosts) = match site {
-        Some(site) => ("site", site.clone(), unproven_at(&status, site)?),
-        None => ("host", host.clone().unwrap_or_default(), Vec::from_iter(host.clone())),
+    let (target_kind, target_name, hosts) = match &options.site {
+        Some(site) => ("site", site.clone(), unconfirmed_hosts_at(&status, site)?),
+        None => ("host", options.host.clone().unwrap_or_default(), Vec::from_iter(options.host.clone())),
     };
-    hosts.iter().try_for_each(|host| warn_of_effects(&status, OrderKind::Confirm, host, *yes))?;
-    let status = with_quorum(socket, status);
-    let statement = |host: &String| {
-        let life = status.host_named(host).and_then(|known| known.incarnation.clone());
-        let (cluster, life) =
-            (status.cluster.clone(), life.unwrap_or_else(|| UNKNOWN_INCARNATION.to_owned()));
-        let (checked, reason) = (checked.clone(), reason.clone());
-        HostOffStatement {
-            cluster,
-            host: host.clone(),
-            incarnation: life,
-            evidence: checked,
-            reason,
-            time: SystemTime::now(),
-        }
-        .text()
-    };
-    let statements: Vec<String> = hosts.iter().map(statement).collect();
-    if !yes && !hosts.is_empty() {
-        print(&format!("{SILENCE_WARNING}\n\n{}\n", statements.join("\n")));
-        confirm_by_name(what, &name)?;
+    for host in &hosts {
+        warn_of_effects(&status, OrderKind::Confirm, host, options.yes)?;
     }
+
+    let status = prefer_quorate_status(socket, status);
+    let statements: Vec<String> =
+        hosts.iter().map(|host| statement_text(&status, host, &evidence, &reason)).collect();
+    if !options.yes && !hosts.is_empty() {
+        print(&format!("{SILENCE_WARNING}\n\n{}\n", statements.join("\n")));
+        confirm_by_name(target_kind, &target_name)?;
+    }
+
     for (index, (host, text)) in hosts.iter().zip(statements).enumerate() {
-        let signature = key.as_deref().map(|key| sign(key, STATEMENT_NAMESPACE, &text)).transpose()?;
+        let signature =
+            options.key.as_deref().map(|key| sign(key, STATEMENT_NAMESPACE, &text)).transpose()?;
         let body = OrderBody { statement: Some(text), signature, ..OrderBody::new(host, &reason) };
-        // If one host of a site has power, the operator is mistaken about the site, so none of its hosts is confirmed.
-        let along_with = hosts.iter().skip(index + 1).cloned().collect();
+        // If any host of the site has power, the operator is mistaken about the whole site. The agent therefore
+        // also reads the power of the remaining hosts before it accepts this statement.
+        let hosts_confirmed_next = hosts.iter().skip(index + 1).cloned().collect();
         let request = routes::confirm_host_off(
             &body,
-            &ConfirmOptions { even_if_powered_on: *even_if_on, hosts_confirmed_next: along_with },
+            &ConfirmOptions { even_if_powered_on: options.even_if_on, hosts_confirmed_next },
         );
         print(&format!("{}\n", agent_socket::execute(socket, &request)?));
         print_progress_hint(host);
@@ -130,22 +103,68 @@ fn confirm(socket: &Path, options: &Options) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The hosts of a site for which a proof is missing.
-fn unproven_at(status: &Status, site: &str) -> Result<Vec<String>, CommandError> {
+fn collapse_whitespace(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+fn check_key_is_readable(key: &Path) -> Result<(), CommandError> {
+    std::fs::File::open(key).map_err(|error| {
+        CommandError::failed(format!(
+            "nothing was done, because signing with {} failed: {error}",
+            key.display()
+        ))
+    })?;
+    Ok(())
+}
+
+/// Returns the status of a host that has a quorum, or `local_status` if no such host answers.
+///
+/// If this host has no quorum, the statement is handled by a host that has one. The statement must therefore name
+/// the incarnation (the particular boot) of the dead host that is known there.
+fn prefer_quorate_status(socket: &Path, local_status: Status) -> Status {
+    if local_status.quorate {
+        return local_status;
+    }
+    // A host that has not joined yet sees no members, so peers are chosen by their heartbeats instead.
+    let is_recent = |age_ms: u64| Duration::from_millis(age_ms) < MAX_HEARTBEAT_AGE;
+    let quorate_status = local_status
+        .hosts
+        .iter()
+        .filter(|host| host.name != local_status.host && host.heard_ago_ms.is_some_and(is_recent))
+        .filter_map(|host| agent_socket::status_of_host(socket, &host.name).ok())
+        .find(|peer_status| peer_status.quorate);
+    quorate_status.unwrap_or(local_status)
+}
+
+fn statement_text(status: &Status, host: &str, evidence: &str, reason: &str) -> String {
+    let incarnation = status.host_named(host).and_then(|host| host.incarnation.clone());
+    let statement = HostOffStatement {
+        cluster: status.cluster.clone(),
+        host: host.to_owned(),
+        incarnation: incarnation.unwrap_or_else(|| UNKNOWN_INCARNATION.to_owned()),
+        evidence: evidence.to_owned(),
+        reason: reason.to_owned(),
+        time: SystemTime::now(),
+    };
+    statement.text()
+}
+
+/// Returns the hosts of `site` that are not yet known to be off. Fails if a host of the site is evidently running.
+fn unconfirmed_hosts_at(status: &Status, site: &str) -> Result<Vec<String>, CommandError> {
     require_known_site(status, site)?;
-    let hosts = || status.hosts_at(site).map(|host| &host.name);
-    if let Some(member) = hosts().find(|host| **host == status.host || status.view.contains(host)) {
+    let host_names = || status.hosts_at(site).map(|host| &host.name);
+    if let Some(member) = host_names().find(|host| **host == status.host || status.view.contains(host)) {
         return Err(CommandError::failed(format!(
             "nothing was done, because {member} at site {site} is running. To confirm a single host, give its name instead of --site"
         )));
     }
-    let unproven: Vec<String> = status
+    let unconfirmed: Vec<String> = status
         .hosts_at(site)
         .filter(|host| !host.is_out_of_cluster())
         .map(|host| host.name.clone())
         .collect();
-    if unproven.is_empty() {
+    if unconfirmed.is_empty() {
         print(&format!("no host of site {site} needs a statement: each is confirmed off or has left\n"));
     }
-    Ok(unproven)
+    Ok(unconfirmed)
 }

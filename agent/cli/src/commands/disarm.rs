@@ -1,4 +1,7 @@
-//! `palisade disarm`.
+//! `palisade disarm`: suspends automatic fencing for a limited time, for example during work on the network.
+//!
+//! A host that has not received the order still stops its workloads when it loses its quorum. The command therefore
+//! waits for every host to acknowledge the order, and only then reports that the work is safe.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -13,7 +16,7 @@ use palisade_os::wait;
 use crate::command::{CommandError, CommandResult, NO_REASON, format_duration, print};
 use crate::{agent_socket, orders};
 
-/// A host that can be reached acknowledges within a few heartbeats.
+/// How long to wait for the acknowledgements. A reachable host needs only a few heartbeats.
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -40,47 +43,53 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     wait::until_true(ACKNOWLEDGE_TIMEOUT, POLL_INTERVAL, || {
         agent_socket::status(socket).is_ok_and(|status| disarm_progress(&status).is_done())
     });
-    let is_current = |host: &str| {
+
+    // Only releases that acknowledge the order report an outage tolerance. A single host needs no acknowledgement.
+    let supports_acknowledgement = |host: &str| {
         agent_socket::status_of_host(socket, host)
-            .is_ok_and(|there| there.outage_tolerance.is_some() || there.hosts.len() == 1)
+            .is_ok_and(|host_status| host_status.outage_tolerance.is_some() || host_status.hosts.len() == 1)
     };
-    print(&result(&agent_socket::status(socket)?, is_current)?);
+    print(&describe_outcome(&agent_socket::status(socket)?, supports_acknowledgement)?);
     Ok(ExitCode::SUCCESS)
 }
 
-/// `is_current` asks whether the agent of a host acknowledges. With an earlier release in the cluster, the status awaits no host.
-fn result(status: &Status, is_current: impl Fn(&str) -> bool) -> Result<String, CommandError> {
-    let Some(left_ms) = status.disarmed_remaining_ms else {
+/// Tells the operator whether work on the network is safe now.
+///
+/// If any host runs an older release, the status lists no missing acknowledgements at all. An empty list is therefore
+/// only trusted if `supports_acknowledgement` is true for every host.
+fn describe_outcome(
+    status: &Status,
+    supports_acknowledgement: impl Fn(&str) -> bool,
+) -> Result<String, CommandError> {
+    let Some(remaining_ms) = status.disarmed_remaining_ms else {
         return Ok(format!("warning: automatic fencing is armed again. {DISARM_PENDING_WARNING}\n"));
     };
     match disarm_progress(status) {
         EffectProgress::Done(_) if status.disarm_unacknowledged_by.is_empty() => {}
-        EffectProgress::Done(words) => return Ok(format!("warning: {words}\n")),
-        EffectProgress::Pending(why) | EffectProgress::Stuck(why) | EffectProgress::Failed(why) => {
+        EffectProgress::Done(message) => return Ok(format!("warning: {message}\n")),
+        EffectProgress::Pending(reason) | EffectProgress::Stuck(reason) | EffectProgress::Failed(reason) => {
             return Err(CommandError::failed(format!(
-                "the command was accepted, but {why}. To see the cause, run `palisade status`"
+                "the command was accepted, but {reason}. To see the cause, run `palisade status`"
             )));
         }
     }
-    let hosts = status.hosts.iter().filter(|host| !host.is_out_of_cluster());
-    let warnings: String = hosts
-        .map(|host| host.name.as_str())
-        .filter(|host| !is_current(host))
-        .map(|host| {
-            format!(
-                "warning: {host} has an earlier release or does not answer, and may still stop its workloads. {DISARM_PENDING_WARNING}\n"
-            )
-        })
-        .collect();
-    Ok(match warnings.is_empty() {
-        true => {
-            format!(
-                "all hosts have acknowledged it. Work on the network is safe for {}\n",
-                format_duration(left_ms)
-            )
+
+    let mut warnings = String::new();
+    for host in status.hosts.iter().filter(|host| !host.is_out_of_cluster()) {
+        let name = &host.name;
+        if !supports_acknowledgement(name) {
+            warnings += &format!(
+                "warning: {name} has an earlier release or does not answer, and may still stop its workloads. {DISARM_PENDING_WARNING}\n"
+            );
         }
-        false => warnings,
-    })
+    }
+    if !warnings.is_empty() {
+        return Ok(warnings);
+    }
+    Ok(format!(
+        "all hosts have acknowledged it. Work on the network is safe for {}\n",
+        format_duration(remaining_ms)
+    ))
 }
 
 #[cfg(test)]
@@ -94,11 +103,13 @@ mod tests {
         let b = || "b".to_owned();
         let hosts = vec![HostStatus { name: b(), state: HostState::Member, ..HostStatus::default() }];
         let mut status = Status { hosts, disarmed_remaining_ms: Some(60_000), ..Status::default() };
-        assert!(result(&status, |_| true).unwrap().contains("is safe for 1 min"));
-        assert!(result(&status, |_| false).unwrap().starts_with("warning: b has an earlier release"));
+        assert!(describe_outcome(&status, |_| true).unwrap().contains("is safe for 1 min"));
+        assert!(
+            describe_outcome(&status, |_| false).unwrap().starts_with("warning: b has an earlier release")
+        );
         status.disarm_unacknowledged_by.push(b());
-        assert!(result(&status, |_| true).unwrap().contains("b is unreachable"));
+        assert!(describe_outcome(&status, |_| true).unwrap().contains("b is unreachable"));
         status.view.push(b());
-        assert_eq!(result(&status, |_| true).unwrap_err().exit_status, 1);
+        assert_eq!(describe_outcome(&status, |_| true).unwrap_err().exit_status, 1);
     }
 }

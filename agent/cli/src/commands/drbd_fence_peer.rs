@@ -1,4 +1,6 @@
-//! `palisade drbd-fence-peer`: the handler that DRBD runs when it has lost the other host. All writes wait until it has ended.
+//! `palisade drbd-fence-peer`: the `fence-peer` handler that DRBD runs when it loses the connection to its peer.
+//!
+//! DRBD suspends all writes to the resource until the handler exits.
 
 use clap::Args;
 

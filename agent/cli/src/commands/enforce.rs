@@ -1,4 +1,6 @@
-//! `palisade enforce`: ends shadow mode, on all hosts or on none.
+//! `palisade enforce`: ends shadow mode, in which fences are only recorded, and makes the cluster really fence hosts.
+//!
+//! The mode is a setting in cluster.toml, so the command changes that file and pushes it to the hosts.
 
 use std::process::ExitCode;
 
@@ -24,12 +26,12 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> CommandResult {
     let reason = check_reason(&options.reason).map_err(CommandError::usage)?;
-    let written = load_config_with_text()?;
+    let config = load_config_with_text()?;
     let hosts = HostConnections::connect_available_for(
-        from_cluster(written.cluster())?,
-        ConnectionPurpose::for_push(written.cluster()),
+        from_cluster(config.cluster())?,
+        ConnectionPurpose::for_push(config.cluster()),
     )?;
-    enforce_fencing(&hosts, &written, &reason, options.yes)?;
+    enforce_fencing(&hosts, &config, &reason, options.yes)?;
     outdated_hosts::report_absent_hosts(&hosts);
     Ok(ExitCode::SUCCESS)
 }

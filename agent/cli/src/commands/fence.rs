@@ -1,4 +1,7 @@
-//! `palisade fence`: fences a host by this host's agent, or without an agent.
+//! `palisade fence`: powers a host off at the operator's request.
+//!
+//! Normally the command sends an order to the local agent, and the cluster does the fencing. [`dry_run`] only shows
+//! what would happen, and [`direct`] operates the fence devices without an agent.
 
 mod direct;
 mod dry_run;
@@ -59,10 +62,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     if options.direct {
         return direct::run(socket, options);
     }
-    let (host, reason) = (options.host.clone(), options.reason.clone());
-    orders::give_fence_order(
-        OrderKind::Fence,
-        &FenceOrderOptions { host, reason, yes: options.yes },
-        &options.waiting,
-    )
+    let order =
+        FenceOrderOptions { host: options.host.clone(), reason: options.reason.clone(), yes: options.yes };
+    orders::give_fence_order(OrderKind::Fence, &order, &options.waiting)
 }

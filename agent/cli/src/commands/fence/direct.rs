@@ -1,8 +1,11 @@
-//! `palisade fence HOST --direct`: a fence by hand where no agent has a quorum, or none runs, from the configuration alone. It drives
-//! the same devices, and the same judge decides what is a proof. Never: a fence past an agent that has a quorum, or a word of success
-//! without a reading.
+//! `palisade fence HOST --direct`: fences a host without an agent, using only the configuration.
 //!
-//! Nobody knows here who has the quorum: that is the operator's risk, and is said before.
+//! This is for emergencies in which the local agent has no quorum or is not running. The command uses the same device
+//! drivers and the same rules as an agent, so it only reports success after a device has read the host as off. It
+//! refuses to run while the local agent has a quorum.
+//!
+//! The other hosts may still be a working cluster that needs the target. The command cannot know that, so it explains
+//! the risk and asks the operator to accept it. This file does those checks, and [`fence`] operates the devices.
 
 mod fence;
 
@@ -22,20 +25,27 @@ use crate::config_files::{JOURNAL_PATH, load_config};
 use crate::orders;
 use fence::DirectFence;
 
-/// Beside the journal of an agent that runs, which no second one may write.
-const JOURNAL_BY_HAND: &str = "/var/lib/palisade/journal-by-hand";
+/// The default audit log while an agent is running. The agent's own log allows only one writer.
+const DIRECT_FENCE_JOURNAL_PATH: &str = "/var/lib/palisade/journal-by-hand";
+
+/// The states of this host's agent in which a direct fence is allowed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LocalAgent {
+    NotRunning,
+    WithoutQuorum,
+}
+
+/// The devices that take one thing (power, storage or network) away from a host, grouped by level. The levels are
+/// tried in ascending order, and a level succeeds only if all of its devices do.
+type FenceChain = (FenceEffect, BTreeMap<u8, Vec<DeviceId>>);
 
 pub(super) fn run(socket: &Path, options: &Options) -> CommandResult {
     let Options { host: name, reason, yes, without_quorum, config, journal, .. } = options;
-    let agent = agent_without_quorum(socket)?;
-    let journal = if agent && journal == Path::new(JOURNAL_PATH) {
-        PathBuf::from(JOURNAL_BY_HAND)
+    let agent = check_agent_has_no_quorum(socket)?;
+    let journal = if agent == LocalAgent::WithoutQuorum && journal == Path::new(JOURNAL_PATH) {
+        PathBuf::from(DIRECT_FENCE_JOURNAL_PATH)
     } else {
         journal.clone()
-    };
-    let quorum = match agent {
-        true => "this host's agent has no quorum",
-        false => "no agent is running on this host, so it is unknown whether the other hosts have a quorum",
     };
     let reason = reason.trim();
     if reason.is_empty() {
@@ -43,15 +53,14 @@ pub(super) fn run(socket: &Path, options: &Options) -> CommandResult {
             "--reason must not be empty, because the reason is written to the audit log",
         ));
     }
+
     let cluster = load_config(config)?;
-    let host = cluster.host_named(name).ok_or_else(|| {
-        orders::unknown_host_error(
-            name,
-            &cluster.hosts.iter().map(|host| host.name.clone()).collect::<Vec<_>>(),
-        )
-    })?;
-    let me = identity::find_local_host(&cluster);
-    if me.is_some_and(|me| me.id == host.id) {
+    let Some(target) = cluster.host_named(name) else {
+        let known_hosts: Vec<String> = cluster.hosts.iter().map(|host| host.name.clone()).collect();
+        return Err(orders::unknown_host_error(name, &known_hosts));
+    };
+    let local_host = identity::find_local_host(&cluster);
+    if local_host.is_some_and(|host| host.id == target.id) {
         return Err(CommandError::failed(format!(
             "a host cannot fence itself. Run this command on a host other than `{name}`"
         )));
@@ -61,49 +70,61 @@ pub(super) fn run(socket: &Path, options: &Options) -> CommandResult {
             "no host was fenced, because fencing is in shadow mode. Set `mode = \"enforce\"` under [fencing] in cluster.toml",
         ));
     }
-    let (chains, left_out) = chains(&cluster, host.id);
+    let (chains, skipped_levels) = usable_chains(&cluster, target.id);
     if chains.is_empty() {
-        return Err(CommandError::failed(match left_out.is_empty() {
-            true => format!("host `{name}` has no fence device. Add a [[device]] to cluster.toml"),
-            false => format!(
+        let message = if skipped_levels.is_empty() {
+            format!("host `{name}` has no fence device. Add a [[device]] to cluster.toml")
+        } else {
+            format!(
                 "no fence device of host `{name}` can be used without an agent: {}. Run this command without --direct",
-                left_out.join("; ")
-            ),
-        }));
+                skipped_levels.join("; ")
+            )
+        };
+        return Err(CommandError::failed(message));
     }
-    print(&risk(&cluster, host, &chains, &left_out, quorum));
+
+    let quorum_state = match agent {
+        LocalAgent::WithoutQuorum => "this host's agent has no quorum",
+        LocalAgent::NotRunning => {
+            "no agent is running on this host, so it is unknown whether the other hosts have a quorum"
+        }
+    };
+    print(&describe_risk(&cluster, target, &chains, &skipped_levels, quorum_state));
     if !without_quorum {
         return Err(CommandError::usage(format!(
-            "nothing was done: {quorum}. To fence the host without a quorum, add --without-quorum"
+            "nothing was done: {quorum_state}. To fence the host without a quorum, add --without-quorum"
         )));
     }
     if !yes {
         orders::confirm_by_name("host", name)?;
-        // That may have taken a while.
-        agent_without_quorum(socket)?;
+        // The agent may have gained a quorum while the operator was answering.
+        check_agent_has_no_quorum(socket)?;
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| CommandError::failed(format!("cannot start: {error}")))?;
-    let teller = me.map_or("operator", |host| host.name.as_str()).to_owned();
-    let by = orders::operator_name();
+    let journal_author = local_host.map_or("operator", |host| host.name.as_str());
+    let operator = orders::operator_name();
     runtime.block_on(async {
-        let mut direct = DirectFence::begin(&cluster, host, me.map(|host| host.id), &journal, &teller)?;
-        let ended = direct.fence(&by, reason, chains).await;
-        direct.finish().await;
-        if agent {
+        let mut fence =
+            DirectFence::begin(&cluster, target, local_host.map(|host| host.id), &journal, journal_author)?;
+        let result = fence.fence(&operator, reason, chains).await;
+        fence.finish().await;
+        if agent == LocalAgent::WithoutQuorum {
             print(&format!(
                 "To see the records of this fence, run `palisade why {name} --journal {}`\n",
                 journal.display()
             ));
         }
-        ended
+        result
     })
 }
 
-/// Whether an agent runs here. One that has a quorum is nobody's to pass.
-fn agent_without_quorum(socket: &Path) -> Result<bool, CommandError> {
+/// Fails if this host's agent has a quorum, because the cluster can then do the fencing safely. Also fails if an
+/// agent is running but does not answer.
+fn check_agent_has_no_quorum(socket: &Path) -> Result<LocalAgent, CommandError> {
     if UnixStream::connect(socket).is_err() {
-        return Ok(false);
+        return Ok(LocalAgent::NotRunning);
     }
     if has_quorum(socket)? {
         return Err(CommandError::failed(format!(
@@ -111,50 +132,59 @@ fn agent_without_quorum(socket: &Path) -> Result<bool, CommandError> {
             socket.display()
         )));
     }
-    Ok(true)
+    Ok(LocalAgent::WithoutQuorum)
 }
 
 fn has_quorum(socket: &Path) -> Result<bool, CommandError> {
-    let status = agent_socket::status(socket).map_err(|failure| CommandError {
+    let status = agent_socket::status(socket).map_err(|error| CommandError {
         message: format!(
             "an agent runs on this host, but does not report whether it has a quorum: {}. Run `systemctl stop palisade`, then try again",
-            failure.message
+            error.message
         ),
-        ..failure
+        ..error
     })?;
     Ok(status.quorate)
 }
 
-/// One thing to take from the host, and the levels that do.
-type FenceChain = (FenceEffect, BTreeMap<u8, Vec<DeviceId>>);
-
-/// Power first, then whatever else cuts it off; without the levels that cannot be used from here, each with its reason. A level
-/// proves with all of its devices or not at all.
-fn chains(cluster: &Cluster, host: HostId) -> (Vec<FenceChain>, Vec<String>) {
-    let (mut chains, mut left_out) = (Vec::new(), Vec::new());
+/// Returns the chains for fencing `host`, with power first, and a description of each level that was skipped.
+///
+/// Some devices can only be operated by an agent. A level needs all of its devices, so one such device makes the whole
+/// level unusable.
+fn usable_chains(cluster: &Cluster, host: HostId) -> (Vec<FenceChain>, Vec<String>) {
+    let mut chains = Vec::new();
+    let mut skipped_levels = Vec::new();
     for effect in [FenceEffect::Power, FenceEffect::Storage, FenceEffect::Network] {
+        let devices: Vec<(DeviceId, &Device)> = (0u16..)
+            .map(DeviceId)
+            .zip(&cluster.devices)
+            .filter(|(_, device)| device.target_host == host && device.effect == effect)
+            .collect();
         let mut levels: BTreeMap<u8, Vec<DeviceId>> = BTreeMap::new();
-        let devices = (0u16..).map(DeviceId).zip(&cluster.devices);
-        let of_it = |device: &Device| device.target_host == host && device.effect == effect;
-        for (id, device) in devices.clone().filter(|(_, device)| of_it(device)) {
-            levels.entry(device.level).or_default().push(id);
+        for (id, device) in &devices {
+            levels.entry(device.level).or_default().push(*id);
         }
-        for (_, device) in devices.filter(|(_, device)| of_it(device)) {
-            if let Some(why) = device.kind.agent_only_reason()
+        for (_, device) in &devices {
+            if let Some(reason) = device.kind.agent_only_reason()
                 && levels.remove(&device.level).is_some()
             {
-                left_out.push(format!("level {} ({}: {why})", device.level, device.name));
+                skipped_levels.push(format!("level {} ({}: {reason})", device.level, device.name));
             }
         }
         if !levels.is_empty() {
             chains.push((effect, levels));
         }
     }
-    (chains, left_out)
+    (chains, skipped_levels)
 }
 
-/// The warning that the operator has to confirm before the fence.
-fn risk(cluster: &Cluster, host: &Host, chains: &[FenceChain], left_out: &[String], quorum: &str) -> String {
+/// Returns the warning that the operator has to confirm before the fence.
+fn describe_risk(
+    cluster: &Cluster,
+    host: &Host,
+    chains: &[FenceChain],
+    skipped_levels: &[String],
+    quorum_state: &str,
+) -> String {
     let name = &host.name;
     let mut rows = vec![["LEVEL", "CUTS", "DEVICE"].map(str::to_owned).to_vec()];
     for (effect, levels) in chains {
@@ -168,26 +198,26 @@ fn risk(cluster: &Cluster, host: &Host, chains: &[FenceChain], left_out: &[Strin
             }
         }
     }
-    let may_run: Vec<&str> = cluster
+    let workloads: Vec<&str> = cluster
         .workloads
         .iter()
         .filter(|workload| workload.hosts.contains(&host.id))
         .map(|workload| workload.name.as_str())
         .collect();
-    let may_run = if may_run.is_empty() { "no workload".to_owned() } else { may_run.join(", ") };
+    let workloads = if workloads.is_empty() { "no workload".to_owned() } else { workloads.join(", ") };
     format!(
         "This command fences host `{name}` from this host, without an agent:\n\n{}{}\n\
-         Workloads that may be running on `{name}`, and would stop: {may_run}.\n\
+         Workloads that may be running on `{name}`, and would stop: {workloads}.\n\
          This command does not start them on other hosts. Only agents do that.\n\n\
-         The risk: {quorum}.\n\
+         The risk: {quorum_state}.\n\
          The other hosts may be a working cluster that needs `{name}`, or that is about to\n\
          fence this host. Do not start workloads of `{name}` elsewhere before this command\n\
          prints PROVEN. Otherwise, two hosts could write to the same data.\n",
         format_table(&rows),
-        if left_out.is_empty() {
+        if skipped_levels.is_empty() {
             String::new()
         } else {
-            format!("Fence levels that this command cannot use: {}\n", left_out.join("; "))
+            format!("Fence levels that this command cannot use: {}\n", skipped_levels.join("; "))
         },
     )
 }
@@ -211,7 +241,7 @@ mod tests {
     use palisade_agent::testing::agent::spawn_fake_agent;
 
     #[test]
-    fn while_an_agent_answers_here_nothing_is_fenced_without_it() {
+    fn a_direct_fence_is_refused_while_the_agent_has_a_quorum() {
         let dir = TempDir::new();
         let options = Options {
             host: "b".to_owned(),
@@ -224,24 +254,24 @@ mod tests {
             journal: dir.path().join("journal"),
             config: dir.path().join("none.toml"),
         };
-        let failure = run(&spawn_fake_agent(&dir), &options).unwrap_err();
+        let error = run(&spawn_fake_agent(&dir), &options).unwrap_err();
         assert!(
-            failure.exit_status == 1 && failure.message.contains("runs and has a quorum"),
+            error.exit_status == 1 && error.message.contains("runs and has a quorum"),
             "{}",
-            failure.message
+            error.message
         );
         assert!(!options.journal.exists());
-        let failure = run(&dir.path().join("nobody.sock"), &options).unwrap_err();
+        let error = run(&dir.path().join("nobody.sock"), &options).unwrap_err();
         assert!(
-            failure.exit_status == 2
-                && failure.message.contains("Give the path of the cluster's configuration file"),
+            error.exit_status == 2
+                && error.message.contains("Give the path of the cluster's configuration file"),
             "{}",
-            failure.message
+            error.message
         );
     }
 
     #[test]
-    fn a_level_that_needs_an_agent_is_left_out_as_a_whole() {
+    fn a_level_that_needs_an_agent_is_skipped() {
         let cluster = Cluster::parse(
             r#"
 [cluster]
@@ -276,16 +306,23 @@ addresses = ["10.77.1.2"]
             "test",
         )
         .unwrap();
-        let (chains, left_out) = chains(&cluster, HostId::new(1).unwrap());
+        let (chains, skipped_levels) = usable_chains(&cluster, HostId::new(1).unwrap());
         let power = BTreeMap::from([(1, vec![DeviceId(0)])]);
         assert_eq!(chains, [(FenceEffect::Power, power)]);
         assert!(
-            left_out.len() == 1
-                && left_out[0].contains("wall-b: only the agents of the other hosts can use this device"),
-            "{left_out:?}"
+            skipped_levels.len() == 1
+                && skipped_levels[0]
+                    .contains("wall-b: only the agents of the other hosts can use this device"),
+            "{skipped_levels:?}"
         );
-        let told = risk(&cluster, cluster.host_named("b").unwrap(), &chains, &left_out, "nobody knows");
-        assert!(told.contains("Fence levels that this command cannot use: level 2"), "{told}");
-        assert!(told.lines().all(|line| line.chars().count() <= 132), "{told}");
+        let warning = describe_risk(
+            &cluster,
+            cluster.host_named("b").unwrap(),
+            &chains,
+            &skipped_levels,
+            "nobody knows",
+        );
+        assert!(warning.contains("Fence levels that this command cannot use: level 2"), "{warning}");
+        assert!(warning.lines().all(|line| line.chars().count() <= 132), "{warning}");
     }
 }

@@ -1,4 +1,7 @@
-//! `palisade fence HOST --dry-run`: how a host would be fenced now, and what would follow. Sends nothing.
+//! `palisade fence HOST --dry-run`: shows how a host would be fenced now, and what would happen to its workloads.
+//!
+//! The devices come from the configuration, their health from the agent's status, and the consequences from the
+//! agent's forecast for a crash of the host. No command is sent to any device.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -25,119 +28,137 @@ pub(super) fn run(socket: &Path, config: &Path, name: &str) -> CommandResult {
             config.display()
         ))
     })?;
-    print(&report(
-        &cluster,
-        &status,
-        host,
-        request_forecast(socket, HostsToLose::Host(name), DepartureKind::Crash),
-    ));
+    let forecast = request_forecast(socket, HostsToLose::Host(name), DepartureKind::Crash);
+    print(&format_report(&cluster, &status, host, forecast));
     Ok(ExitCode::SUCCESS)
 }
 
-fn report(cluster: &Cluster, status: &Status, host: &Host, prediction: Result<Forecast, String>) -> String {
+fn format_report(
+    cluster: &Cluster,
+    status: &Status,
+    host: &Host,
+    forecast: Result<Forecast, String>,
+) -> String {
     let state = status
         .hosts
         .iter()
         .find(|known| known.name == host.name)
         .map_or("unknown", |known| known.state.name());
-    let mut out = format!("Host {} is `{state}`. A fence would use these devices:\n\n", host.name);
-    if cluster.fencing.mode == FencingMode::Shadow {
-        out = format!(
-            "Host {} is `{state}`. Fencing is in shadow mode, so a fence would have no effect. In enforce mode, a fence would use these devices:\n\n",
-            host.name
-        );
-    }
     let mut devices: Vec<&Device> = cluster.devices_of(host.id).collect();
     devices.sort_by_key(|device| device.level);
-    if devices.is_empty() {
-        out = format!("Host {} is `{state}`. No fence device is configured for it.\n", host.name);
+
+    let mut text = if devices.is_empty() {
+        format!("Host {} is `{state}`. No fence device is configured for it.\n", host.name)
+    } else if cluster.fencing.mode == FencingMode::Shadow {
+        format!(
+            "Host {} is `{state}`. Fencing is in shadow mode, so a fence would have no effect. In enforce mode, a fence would use these devices:\n\n",
+            host.name
+        )
     } else {
-        let mut fences = prediction.iter().flat_map(|prediction| &prediction.fences);
-        let is_out_of_reach = fences.any(|fence| fence.obstacle == Some(FenceObstacle::OutOfReach));
-        out += &ladder(status, host, &devices, is_out_of_reach);
+        format!("Host {} is `{state}`. A fence would use these devices:\n\n", host.name)
+    };
+    if !devices.is_empty() {
+        let is_power_out_of_reach = forecast.as_ref().is_ok_and(|forecast| {
+            forecast.fences.iter().any(|fence| fence.obstacle == Some(FenceObstacle::OutOfReach))
+        });
+        text += &format_devices(status, host, &devices, is_power_out_of_reach);
     }
-    out += &format!("\n{}", outcome(cluster, prediction));
-    out += "\nNothing was sent.\n";
-    out
+    text += &format!("\n{}", format_forecast(cluster, forecast));
+    text += "\nNothing was sent.\n";
+    text
 }
 
-fn ladder(status: &Status, host: &Host, devices: &[&Device], is_out_of_reach: bool) -> String {
+/// Formats the host's fence devices. `is_power_out_of_reach` means that only hosts at the same site may use the power
+/// devices, and that no such host is left.
+fn format_devices(status: &Status, host: &Host, devices: &[&Device], is_power_out_of_reach: bool) -> String {
     let mut rows = vec![["LEVEL", "CUTS", "DEVICE", "STARTS", "LAST CHECK"].map(str::to_owned).to_vec()];
     for device in devices {
-        let takes = match device.effect {
+        let effect = match device.effect {
             FenceEffect::Power => "power".to_owned(),
             FenceEffect::Storage => format!("storage {}", device.blocked_storages.join(", ")),
             FenceEffect::Network => "network".to_owned(),
         };
-        let begins = begins(devices, device);
-        let path = status.fence_paths.iter().find(|path| path.device == device.name);
-        let path = match path.map(|path| (path.verified_ago_ms, path.error.as_deref())) {
-            _ if is_out_of_reach && device.effect == FenceEffect::Power => {
-                "NOT working: no other member is at its site".to_owned()
-            }
-            None if status.site_of(&status.host) != status.site_of(&host.name) => {
-                "checked at its own site".to_owned()
-            }
-            None | Some((None, None)) => "not checked yet".to_owned(),
-            Some((proven, Some(error))) => {
-                format!("NOT working: {error} (last worked {})", format_ago(proven))
-            }
-            Some((proven, None)) => format!("worked {}", format_ago(proven)),
+        let trigger = describe_trigger(devices, device).to_owned();
+        let last_check = if is_power_out_of_reach && device.effect == FenceEffect::Power {
+            "NOT working: no other member is at its site".to_owned()
+        } else {
+            describe_last_check(status, host, device)
         };
-        rows.push(vec![device.level.to_string(), takes, device.name.clone(), begins.to_owned(), path]);
+        rows.push(vec![device.level.to_string(), effect, device.name.clone(), trigger, last_check]);
     }
     format_table(&rows)
 }
 
-fn begins(devices: &[&Device], device: &Device) -> &'static str {
-    let same =
-        |other: &&&Device| (other.effect == FenceEffect::Power) == (device.effect == FenceEffect::Power);
-    let first = devices.iter().filter(same).map(|other| other.level).min() == Some(device.level);
-    // Without a device for the power, that part of a fence has failed from the beginning.
-    let power_failed = devices.iter().all(|other| other.effect != FenceEffect::Power).then_some(0);
-    match (first, device.effect == FenceEffect::Power || Device::is_isolation_due(devices, power_failed)) {
-        (true, true) => "at once",
-        (true, false) => "if the power devices fail",
-        (false, _) => "if the previous level fails",
+/// Describes the result of the agent's most recent test of `device`.
+fn describe_last_check(status: &Status, host: &Host, device: &Device) -> String {
+    let path = status.fence_paths.iter().find(|path| path.device == device.name);
+    match path.map(|path| (path.verified_ago_ms, path.error.as_deref())) {
+        None if status.site_of(&status.host) != status.site_of(&host.name) => {
+            "checked at its own site".to_owned()
+        }
+        None | Some((None, None)) => "not checked yet".to_owned(),
+        Some((verified_ago_ms, Some(error))) => {
+            format!("NOT working: {error} (last worked {})", format_ago(verified_ago_ms))
+        }
+        Some((verified_ago_ms, None)) => format!("worked {}", format_ago(verified_ago_ms)),
     }
 }
 
-/// The forecast, or why there is none.
-fn outcome(cluster: &Cluster, prediction: Result<Forecast, String>) -> String {
-    let prediction = match prediction {
-        Ok(prediction) => prediction,
-        Err(why) => return format!("Where the workloads of the host would start is unknown: {why}\n"),
+/// Describes when a fence would use `device`. Power devices and isolation devices (storage and network) form two
+/// separate sequences of levels.
+fn describe_trigger(devices: &[&Device], device: &Device) -> &'static str {
+    let is_power = |device: &Device| device.effect == FenceEffect::Power;
+    let first_level =
+        devices.iter().filter(|other| is_power(other) == is_power(device)).map(|other| other.level).min();
+    if first_level != Some(device.level) {
+        return "if the previous level fails";
+    }
+    // If the host has no power device, powering it off counts as having failed from the start.
+    let has_power_device = devices.iter().any(|other| is_power(other));
+    let failed_power_level = if has_power_device { None } else { Some(0) };
+    if is_power(device) || Device::is_isolation_due(devices, failed_power_level) {
+        "at once"
+    } else {
+        "if the power devices fail"
+    }
+}
+
+/// Formats the consequences of losing the host, or the reason why the agent cannot predict them.
+fn format_forecast(cluster: &Cluster, forecast: Result<Forecast, String>) -> String {
+    let forecast = match forecast {
+        Ok(forecast) => forecast,
+        Err(reason) => return format!("Where the workloads of the host would start is unknown: {reason}\n"),
     };
-    let findings = prediction
-        .findings()
-        .into_iter()
-        .filter(|finding| !matches!(finding.topic, FindingTopic::Workload(_)));
+    let findings =
+        forecast.findings().into_iter().filter(|finding| !matches!(finding.topic, FindingTopic::Workload(_)));
     let rows = findings.map(|finding| {
         vec![finding.topic.to_string(), if finding.is_met { "yes" } else { "NO" }.to_owned(), finding.detail]
     });
     let conditions = format!("If the host were lost now:\n{}", format_table(&rows.collect::<Vec<_>>()));
-    if matches!(prediction.quorum.votes, VoteSufficiency::AskedHostNotQuorate(_)) {
+    if matches!(forecast.quorum.votes, VoteSufficiency::AskedHostNotQuorate(_)) {
         return conditions;
     }
-    format!("{conditions}\n{}", workloads(cluster, prediction.workloads))
+    format!("{conditions}\n{}", format_workloads(cluster, forecast.workloads))
 }
 
-fn workloads(cluster: &Cluster, there: Vec<WorkloadForecast>) -> String {
-    if there.is_empty() {
+fn format_workloads(cluster: &Cluster, workloads: Vec<WorkloadForecast>) -> String {
+    if workloads.is_empty() {
         return "No workload is known to be running on the host.\n".to_owned();
     }
     let mut rows =
         vec![["WORKLOAD", "STARTS ON", "PROOF NEEDED FOR THE START ELSEWHERE"].map(str::to_owned).to_vec()];
-    for WorkloadForecast { name, starts_on, problem: trouble, .. } in there {
-        let on = starts_on.unwrap_or_else(|| "no host".to_owned())
-            + &trouble.map(|why| format!(" ({why})")).unwrap_or_default();
-        let isolation = cluster
-            .workload_named(&name)
-            .into_iter()
-            .flat_map(|workload| &workload.accepted_isolation)
-            .map(|effect| effect.proof_kind().name());
-        let proofs = ["death"].into_iter().chain(isolation).collect::<Vec<_>>().join(", ");
-        rows.push(vec![name, on, proofs]);
+    for WorkloadForecast { name, starts_on, problem, .. } in workloads {
+        let mut destination = starts_on.unwrap_or_else(|| "no host".to_owned());
+        if let Some(problem) = problem {
+            destination += &format!(" ({problem})");
+        }
+        // Proof that the host is off always suffices. A workload may also accept proof that the host is isolated.
+        let mut accepted_proofs = vec!["death"];
+        if let Some(workload) = cluster.workload_named(&name) {
+            accepted_proofs
+                .extend(workload.accepted_isolation.iter().map(|effect| effect.proof_kind().name()));
+        }
+        rows.push(vec![name, destination, accepted_proofs.join(", ")]);
     }
     format_table(&rows)
 }
@@ -214,10 +235,10 @@ unit = "log.service"
     }
 
     #[test]
-    fn it_tells_the_ladder_path_by_path_and_what_would_stop() {
+    fn the_report_lists_the_devices_and_the_affected_workloads() {
         let cluster = Cluster::parse(CLUSTER, "test").unwrap();
         let host = |name: &str| cluster.host_named(name).unwrap();
-        let prediction = |workloads| -> Forecast {
+        let forecast = |workloads| -> Forecast {
             serde_json::from_value(serde_json::json!({
                 "hosts": ["b"], "departure": "crash", "fences": [], "workloads": workloads, "concerns": [],
                 "quorum": { "survivors": ["a"], "votes": { "too_few": 2 }, "margin": -1, "margin_before": 0 },
@@ -228,8 +249,8 @@ unit = "log.service"
             { "name": "db", "starts_on": "a", "trouble": null, "fate": "starts" },
             { "name": "log", "starts_on": null, "trouble": "a is drained", "fate": { "stranded": [["a", "drained"]] } },
         ]);
-        let told = report(&cluster, &status(), host("b"), Ok(prediction(workloads)));
-        for line in [
+        let report = format_report(&cluster, &status(), host("b"), Ok(forecast(workloads)));
+        for expected in [
             "Host b is `suspect`. A fence would use these devices:",
             "1      power           bmc-b   at once                          NOT working: no answer within 4000 ms (last worked 5 min ago)",
             "2      storage images  san-b   if the power devices fail  worked 12.0 s ago",
@@ -238,10 +259,13 @@ unit = "log.service"
             "quorum  NO  1 of the 2 hosts that a quorum needs are connected",
             "Nothing was sent.",
         ] {
-            let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-            assert!(told.lines().any(|said| words(said) == words(line)), "{line}\n---\n{told}");
+            let collapse_spaces = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+            assert!(
+                report.lines().any(|actual| collapse_spaces(actual) == collapse_spaces(expected)),
+                "{expected}\n---\n{report}"
+            );
         }
-        let told = report(&cluster, &status(), host("a"), Ok(prediction(serde_json::json!([]))));
-        assert!(told.contains("No fence device") && told.contains("No workload is known"), "{told}");
+        let report = format_report(&cluster, &status(), host("a"), Ok(forecast(serde_json::json!([]))));
+        assert!(report.contains("No fence device") && report.contains("No workload is known"), "{report}");
     }
 }

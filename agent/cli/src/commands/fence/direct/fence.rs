@@ -1,4 +1,8 @@
-//! One fence without an agent: its orders, its records, and its proof or the reasons why there is none.
+//! Operates the fence devices for `palisade fence --direct`, and records each step in the audit log.
+//!
+//! The decisions are made by [`Fence`], the same state machine that the agent uses. It does no I/O: it issues orders
+//! for devices, receives their answers, and eventually yields a *proof* that the host is off or isolated. This file
+//! sends those orders, and feeds the answers and the time back.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,7 +13,7 @@ use palisade_agent::fences::device_access;
 use palisade_agent::journal::{DurableRecord, Journal, JournalHealth, JournalWriterOptions};
 use palisade_client::duration::decimal_seconds;
 use palisade_client::sanitize_line;
-use palisade_config::{Cluster, Device, Host};
+use palisade_config::{Cluster, Host};
 use palisade_core::record::{
     self, AlarmCode, AlarmSubject, Event, FenceFailure, FenceReason, NamedIncarnation, OrderKind, ProofBasis,
     WithheldReason, WithheldStep,
@@ -17,9 +21,8 @@ use palisade_core::record::{
 use palisade_devices::scsi::FenceSender;
 use palisade_devices::{DeviceHandle, Warrant};
 use palisade_ladder::{
-    AfterFence, DeviceCommand, DeviceError as DeviceFailure, DeviceId, DeviceReading, DeviceResponse, Fence,
-    FenceEffect, FenceLevel, FenceOutcome, FencePlan, FenceProof, FenceStartMode, LadderOrder, OffReading,
-    ProofEvidence,
+    AfterFence, DeviceCommand, DeviceError, DeviceId, DeviceReading, DeviceResponse, Fence, FenceEffect,
+    FenceLevel, FenceOutcome, FencePlan, FenceProof, FenceStartMode, LadderOrder, OffReading, ProofEvidence,
 };
 use palisade_os::time;
 use palisade_proto::{HostId, Incarnation, Time};
@@ -29,230 +32,236 @@ use tokio::task::JoinSet;
 use super::{FenceChain, device_name, effect_name};
 use crate::command::{CommandError, CommandResult, print};
 
-/// A disk that has not taken an intent after so long takes none: nothing is sent.
-const DURABLE_WAIT: Duration = Duration::from_secs(5);
-/// For a life that is not known here.
-const NO_LIFE: [u8; 8] = [0; 8];
+/// How long to wait for a record to reach the disk of the audit log.
+const JOURNAL_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+/// Stands in for the id of the target's incarnation (its current boot), which only agents know.
+const UNKNOWN_INCARNATION_ID: [u8; 8] = [0; 8];
 
-/// One fence by hand.
+/// A fence of one host that is in progress.
 pub(super) struct DirectFence<'a> {
     cluster: &'a Cluster,
     victim: Incarnation,
-    who: NamedIncarnation,
+    /// The victim as the audit log names it.
+    named_victim: NamedIncarnation,
+    /// The driver of each device, or the reason why the driver could not be set up.
     handles: BTreeMap<DeviceId, Result<DeviceHandle, String>>,
     journal: Journal,
-    durable: mpsc::Receiver<DurableRecord>,
-    token: u64,
-    begun: Instant,
-    under_way: JoinSet<Answered>,
+    /// Reports the token of each record that has reached the disk.
+    durable_records: mpsc::Receiver<DurableRecord>,
+    last_token: u64,
+    started_at: Instant,
+    pending_orders: JoinSet<AnsweredOrder>,
 }
 
 /// An order to a fence device, with its answer.
-struct Answered {
+struct AnsweredOrder {
     order: LadderOrder,
-    answer: Result<DeviceResponse, DeviceFailure>,
-    took: Duration,
+    answer: Result<DeviceResponse, DeviceError>,
+    duration: Duration,
+}
+
+enum ChainOutcome {
+    Proven(FenceProof),
+    /// Every level has failed. The text gives the reasons.
+    Failed(String),
 }
 
 impl<'a> DirectFence<'a> {
+    /// Opens the audit log, and starts the drivers of the devices that fence `target`.
     pub(super) fn begin(
         cluster: &'a Cluster,
-        host: &Host,
-        me: Option<HostId>,
-        journal: &Path,
-        teller: &str,
+        target: &Host,
+        local_host: Option<HostId>,
+        journal_dir: &Path,
+        journal_author: &str,
     ) -> Result<Self, CommandError> {
-        let mut life = NO_LIFE;
-        ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut life)
+        // Like a run of an agent, this command gets a random incarnation id of its own.
+        let mut own_incarnation_id = [0; 8];
+        ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut own_incarnation_id)
             .map_err(|_| CommandError::failed("the kernel provides no random bytes"))?;
-        let (journal, durable) =
-            Journal::open(JournalWriterOptions::new(journal.to_owned(), teller, life)).map_err(|error| {
-                CommandError::failed(format!(
-                    "the host was not fenced, because the audit log cannot be opened: {error}. Choose another directory with --journal"
-                ))
-            })?;
-        let by = FenceSender {
-            incarnation: Incarnation::new(me.unwrap_or(host.id), life),
+        let journal_options =
+            JournalWriterOptions::new(journal_dir.to_owned(), journal_author, own_incarnation_id);
+        let (journal, durable_records) = Journal::open(journal_options).map_err(|error| {
+            CommandError::failed(format!(
+                "the host was not fenced, because the audit log cannot be opened: {error}. Choose another directory with --journal"
+            ))
+        })?;
+
+        let sender = FenceSender {
+            incarnation: Incarnation::new(local_host.unwrap_or(target.id), own_incarnation_id),
             is_first_since_boot: false,
         };
-        let handle =
-            |device: &Device| device_access(device, cluster, me).map(|access| access.spawn(by, None));
-        let devices = (0u16..).map(DeviceId).zip(&cluster.devices);
-        let handles = devices
-            .filter(|(_, device)| device.target_host == host.id && device.kind.agent_only_reason().is_none())
-            .map(|(id, device)| (id, handle(device)))
-            .collect();
-        let victim = Incarnation::new(host.id, NO_LIFE);
+        let mut handles = BTreeMap::new();
+        for (id, device) in (0u16..).map(DeviceId).zip(&cluster.devices) {
+            if device.target_host == target.id && device.kind.agent_only_reason().is_none() {
+                let handle =
+                    device_access(device, cluster, local_host).map(|access| access.spawn(sender, None));
+                handles.insert(id, handle);
+            }
+        }
+
+        let victim = Incarnation::new(target.id, UNKNOWN_INCARNATION_ID);
         Ok(Self {
             cluster,
             victim,
-            who: NamedIncarnation::new(&host.name, victim),
+            named_victim: NamedIncarnation::new(&target.name, victim),
             handles,
             journal,
-            durable,
-            token: 0,
-            begun: Instant::now(),
-            under_way: JoinSet::new(),
+            durable_records,
+            last_token: 0,
+            started_at: Instant::now(),
+            pending_orders: JoinSet::new(),
         })
     }
 
-    pub(super) async fn fence(&mut self, by: &str, reason: &str, chains: Vec<FenceChain>) -> CommandResult {
-        let name = self.who.host.clone();
-        let asked = format!("fence {name} ({reason})");
-        let outcome = "fenced by this command itself, without an agent and without a quorum".to_owned();
-        let about = AlarmSubject { host: Some(name.clone()), ..AlarmSubject::default() };
-        self.intend(record::Operator {
-            ordered_by: by.to_owned(),
-            order_description: asked,
-            outcome,
+    /// Records the operator's decision, and tries each chain in turn until one yields a proof.
+    pub(super) async fn fence(
+        &mut self,
+        operator: &str,
+        reason: &str,
+        chains: Vec<FenceChain>,
+    ) -> CommandResult {
+        let name = self.named_victim.host.clone();
+        self.record_durably(record::Operator {
+            ordered_by: operator.to_owned(),
+            order_description: format!("fence {name} ({reason})"),
+            outcome: "fenced by this command itself, without an agent and without a quorum".to_owned(),
             statement: None,
             order: Some(OrderKind::Fence),
             refusal: None,
-            subject: about,
+            subject: AlarmSubject { host: Some(name.clone()), ..AlarmSubject::default() },
         })
         .await?;
-        let said = format!("{reason} (directly, without a quorum)");
-        let because = format!("operator {by}: {said}");
-        let reason = Some(FenceReason::Operator { ordered_by: by.to_owned(), reason: said });
-        self.intend(record::FenceDecided { victim: self.who.clone(), reason_text: because, reason }).await?;
+        let full_reason = format!("{reason} (directly, without a quorum)");
+        self.record_durably(record::FenceDecided {
+            victim: self.named_victim.clone(),
+            reason_text: format!("operator {operator}: {full_reason}"),
+            reason: Some(FenceReason::Operator { ordered_by: operator.to_owned(), reason: full_reason }),
+        })
+        .await?;
+
         let mut failures = Vec::new();
         for (effect, levels) in chains {
             match self.run_chain(effect, &levels).await? {
-                Ok(proof) => return Ok(self.proven(&proof)),
-                Err(why) => failures.push(why),
+                ChainOutcome::Proven(proof) => return Ok(self.report_proof(&proof)),
+                ChainOutcome::Failed(failure) => failures.push(failure),
             }
         }
-        let why = failures.join("; ");
-        let victim = self.who.clone();
+
+        let failures = failures.join("; ");
         self.record(record::FenceFailed {
-            victim,
-            reason: why.clone(),
+            victim: self.named_victim.clone(),
+            reason: failures.clone(),
             retry_in_ms: 0,
             reason_code: Some(FenceFailure::NotConfirmed),
-            device_answers: why.clone(),
+            device_answers: failures.clone(),
         });
         Err(CommandError::failed(format!(
-            "host `{name}` is NOT proven to be off: {why}. The host may still be running, so do not start its workloads on other hosts. Make sure \
+            "host `{name}` is NOT proven to be off: {failures}. The host may still be running, so do not start its workloads on other hosts. Make sure \
              yourself that the host has no power, then run `palisade confirm {name} --checked TEXT`"
         )))
     }
 
-    /// One run through the levels; `Err`: why it came to no proof.
+    /// Tries the levels of one chain once. Returns an error only if the audit log cannot be written.
     async fn run_chain(
         &mut self,
         effect: FenceEffect,
         levels: &BTreeMap<u8, Vec<DeviceId>>,
-    ) -> Result<Result<FenceProof, String>, CommandError> {
+    ) -> Result<ChainOutcome, CommandError> {
         let mut fence = Fence::new(self.victim, self.plan(effect, levels), self.now());
-        let mut setbacks = Vec::new();
+        let mut device_failures = Vec::new();
         loop {
             while let Some(order) = fence.poll_order(self.now()) {
-                self.send(&mut fence, order).await?;
+                self.send_order(&mut fence, order).await?;
             }
             while let Some(outcome) = fence.poll_outcome() {
                 match outcome {
                     FenceOutcome::Proven(proof) => {
-                        self.under_way.abort_all();
-                        return Ok(Ok(proof));
+                        self.pending_orders.abort_all();
+                        return Ok(ChainOutcome::Proven(proof));
                     }
                     FenceOutcome::Exhausted { .. } => {
-                        // The command does not try again by itself: the operator decides.
+                        // An agent would start over after a pause. Here the operator decides whether to retry.
                         let _ = fence.abandon(self.now());
-                        self.under_way.abort_all();
-                        let why = if setbacks.is_empty() {
+                        self.pending_orders.abort_all();
+                        let reason = if device_failures.is_empty() {
                             "no device confirmed that the host was fenced".to_owned()
                         } else {
-                            setbacks.join("; ")
+                            device_failures.join("; ")
                         };
-                        return Ok(Err(format!("{}: {why}", effect_name(effect))));
+                        return Ok(ChainOutcome::Failed(format!("{}: {reason}", effect_name(effect))));
                     }
-                    FenceOutcome::LevelFailed { failures: found, .. } => {
-                        let told = found
-                            .iter()
-                            .map(|(id, setback)| format!("{}: {setback}", device_name(self.cluster, *id)));
-                        setbacks.extend(told);
+                    FenceOutcome::LevelFailed { failures, .. } => {
+                        for (device, failure) in &failures {
+                            device_failures
+                                .push(format!("{}: {failure}", device_name(self.cluster, *device)));
+                        }
                     }
-                    FenceOutcome::WrongIdentity { device, error: failure } => {
-                        let what = format!(
-                            "{}: {failure}. No command was sent to this device. Correct its address or identity in cluster.toml",
-                            device_name(self.cluster, device)
-                        );
-                        self.say(&what);
-                        let about = AlarmSubject {
-                            device: Some(device_name(self.cluster, device)),
-                            ..AlarmSubject::default()
-                        };
-                        self.record(record::Alarm {
-                            message: what,
-                            code: Some(AlarmCode::DeviceIdentityMismatch),
-                            subject: about,
-                        });
+                    FenceOutcome::WrongIdentity { device, error } => {
+                        self.report_wrong_identity(device, &error)
                     }
-                    FenceOutcome::AcknowledgedUnverified { device } => {
-                        let why = format!(
-                            "{} acknowledged the command, but its power state could not be read",
-                            device_name(self.cluster, device)
-                        );
-                        self.record(record::Withheld {
-                            action: format!("taking {} for dead", self.who.host),
-                            reason_text: why,
-                            step: Some(WithheldStep::AcceptProof),
-                            reason: Some(WithheldReason::NotConfirmed),
-                            subject: AlarmSubject {
-                                host: Some(self.who.host.clone()),
-                                ..AlarmSubject::default()
-                            },
-                        });
-                    }
+                    FenceOutcome::AcknowledgedUnverified { device } => self.record_unverified_off(device),
                     FenceOutcome::WithheldByBudget { .. }
                     | FenceOutcome::AccessRestored { .. }
                     | FenceOutcome::AccessNotRestored { .. } => {}
                 }
             }
-            self.wait(&mut fence).await;
+            self.handle_next_event(&mut fence).await;
         }
     }
 
     fn plan(&self, effect: FenceEffect, levels: &BTreeMap<u8, Vec<DeviceId>>) -> FencePlan {
-        let device = |id: &DeviceId| self.cluster.devices.get(usize::from(id.0)).map(|device| (*id, device));
-        let all = || levels.values().flatten().filter_map(device);
-        // No earlier read has shown its state.
-        let planned = |(id, device): (DeviceId, &Device)| device.to_planned(id, false);
-        let level = |ids: &Vec<DeviceId>| FenceLevel {
-            devices: ids.iter().filter_map(device).map(planned).collect(),
+        let look_up = |id: &DeviceId| self.cluster.devices.get(usize::from(id.0)).map(|device| (*id, device));
+        // Unlike an agent, this command has no earlier reading of any device.
+        let was_read_on = false;
+        let plan_level = |ids: &Vec<DeviceId>| FenceLevel {
+            devices: ids
+                .iter()
+                .filter_map(look_up)
+                .map(|(id, device)| device.to_planned(id, was_read_on))
+                .collect(),
         };
-        let looks = all().all(|(_, device)| device.kind.has_fast_read());
+        let all_read_fast =
+            levels.values().flatten().filter_map(look_up).all(|(_, device)| device.kind.has_fast_read());
         FencePlan {
             effect,
-            levels: levels.values().map(level).collect(),
-            start_mode: if looks { FenceStartMode::ReadFirst } else { FenceStartMode::CutAtOnce },
-            // Who gives it back is the cluster's to say, or the operator's.
+            levels: levels.values().map(plan_level).collect(),
+            start_mode: if all_read_fast { FenceStartMode::ReadFirst } else { FenceStartMode::CutAtOnce },
+            // Powering the host on again is left to the cluster or the operator.
             after_off: AfterFence::StayOff,
             order_deadline: self.cluster.timing.order_deadline,
             follows_earlier_off: false,
         }
     }
 
-    async fn send(&mut self, fence: &mut Fence, order: LadderOrder) -> Result<(), CommandError> {
+    /// Sends `order` to its device in the background. [`Self::handle_next_event`] receives the answer.
+    async fn send_order(&mut self, fence: &mut Fence, order: LadderOrder) -> Result<(), CommandError> {
         let name = device_name(self.cluster, order.device);
         let handle = match self.handles.get(&order.device) {
             Some(Ok(handle)) => handle.clone(),
             unusable => {
-                let why = unusable.and_then(|handle| handle.as_ref().err().cloned());
-                self.say(&format!("{name}: {}", why.as_deref().unwrap_or("the fence device cannot be used")));
-                let answer = Err(DeviceFailure::Cancelled);
+                let error = unusable.and_then(|handle| handle.as_ref().err().cloned());
+                self.print_progress(&format!(
+                    "{name}: {}",
+                    error.as_deref().unwrap_or("the fence device cannot be used")
+                ));
+                let answer = Err(DeviceError::Cancelled);
                 fence.handle_answer(order.device, order.command, order.attempt, answer, self.now());
                 return Ok(());
             }
         };
         match order.command {
             DeviceCommand::Off | DeviceCommand::On => {
-                // SAFE-5: the intent is on the disk before the command leaves.
-                let victim = self.who.clone();
-                let (device, command, attempt) = (name.clone(), order.command, order.attempt);
-                self.intend(record::OrderIntended { victim, device, command, attempt, owes_power_on: false })
-                    .await?;
-                self.say(&format!("{name}: sending off"));
+                // SAFE-5: the audit log must have the order on disk before the device receives it.
+                self.record_durably(record::OrderIntended {
+                    victim: self.named_victim.clone(),
+                    device: name.clone(),
+                    command: order.command,
+                    attempt: order.attempt,
+                    owes_power_on: false,
+                })
+                .await?;
+                self.print_progress(&format!("{name}: sending off"));
             }
             DeviceCommand::Read | DeviceCommand::VerifyPath => {}
         }
@@ -260,46 +269,78 @@ impl<'a> DirectFence<'a> {
             fence.withdraw(order.device, self.now());
             return Ok(());
         }
-        let deadline = self.begun + Duration::from_millis(order.deadline.0);
-        self.under_way.spawn(async move {
-            let sent = Instant::now();
-            // By hand: no quorum to lose.
+        let deadline = self.started_at + Duration::from_millis(order.deadline.0);
+        self.pending_orders.spawn(async move {
+            let sent_at = Instant::now();
+            // An agent's permission to send ends when it loses its quorum. Here, only the deadline limits it.
             let warrant = Warrant::from(tokio::time::Instant::from(deadline));
             let answer = handle.run(order.command, warrant).await;
-            Answered { order, answer, took: sent.elapsed() }
+            AnsweredOrder { order, answer, duration: sent_at.elapsed() }
         });
         Ok(())
     }
 
-    /// Until a device answers, or the fence has something to do.
-    async fn wait(&mut self, fence: &mut Fence) {
-        let wake = fence.next_wakeup().map_or(self.begun, |at| self.begun + Duration::from_millis(at.0));
-        let answered = tokio::select! {
-            Some(answered) = self.under_way.join_next() => answered,
-            () = tokio::time::sleep_until(wake.into()) => return fence.handle_time(self.now()),
+    /// Waits for a device's answer or for the next timer of `fence`, and passes that event to `fence`.
+    async fn handle_next_event(&mut self, fence: &mut Fence) {
+        let wake_at = fence
+            .next_wakeup()
+            .map_or(self.started_at, |time| self.started_at + Duration::from_millis(time.0));
+        let task_result = tokio::select! {
+            Some(task_result) = self.pending_orders.join_next() => task_result,
+            () = tokio::time::sleep_until(wake_at.into()) => return fence.handle_time(self.now()),
         };
-        let Ok(Answered { order, answer, took }) = answered else { return };
-        let (device, words) = (device_name(self.cluster, order.device), in_words(&answer));
-        self.say(&format!("{device}: {words}"));
-        let took_ms = time::duration_ms(took);
-        let (victim, command) = (self.who.clone(), order.command);
-        let code = Some((&answer).into());
+        let Ok(AnsweredOrder { order, answer, duration }) = task_result else { return };
+
+        let device = device_name(self.cluster, order.device);
+        let description = describe_answer(&answer);
+        self.print_progress(&format!("{device}: {description}"));
         self.record(record::OrderAnswered {
-            victim,
+            victim: self.named_victim.clone(),
             device,
-            command,
-            answer: words,
-            took_ms,
-            answer_code: code,
+            command: order.command,
+            answer: description,
+            took_ms: time::duration_ms(duration),
+            answer_code: Some((&answer).into()),
         });
-        // SAFE-4: what an answer amounts to is the ladder's to say; only a reading after the order is a proof.
+        // SAFE-4: only the state machine interprets answers. An acknowledgement proves nothing without a later
+        // reading of "off".
         fence.handle_answer(order.device, order.command, order.attempt, answer, self.now());
     }
 
-    fn proven(&mut self, proof: &FenceProof) -> ExitCode {
-        let name = self.who.host.clone();
-        let (evidence, basis) = self.evidence(proof);
-        let victim = self.who.clone();
+    fn report_wrong_identity(&mut self, device: DeviceId, error: &DeviceError) {
+        let name = device_name(self.cluster, device);
+        let message = format!(
+            "{}: {error}. No command was sent to this device. Correct its address or identity in cluster.toml",
+            name
+        );
+        self.print_progress(&message);
+        self.record(record::Alarm {
+            message,
+            code: Some(AlarmCode::DeviceIdentityMismatch),
+            subject: AlarmSubject { device: Some(name), ..AlarmSubject::default() },
+        });
+    }
+
+    /// Records that the host does not count as off, because `device` acknowledged the order but could not be read.
+    fn record_unverified_off(&mut self, device: DeviceId) {
+        let host = self.named_victim.host.clone();
+        self.record(record::Withheld {
+            action: format!("taking {host} for dead"),
+            reason_text: format!(
+                "{} acknowledged the command, but its power state could not be read",
+                device_name(self.cluster, device)
+            ),
+            step: Some(WithheldStep::AcceptProof),
+            reason: Some(WithheldReason::NotConfirmed),
+            subject: AlarmSubject { host: Some(host), ..AlarmSubject::default() },
+        });
+    }
+
+    /// Records and prints that the host is off, or that it is only isolated.
+    fn report_proof(&mut self, proof: &FenceProof) -> ExitCode {
+        let name = self.named_victim.host.clone();
+        let (evidence, basis) = self.describe_evidence(proof);
+        let victim = self.named_victim.clone();
         let kind = proof.kind().name().to_owned();
         if proof.proves_death() {
             self.record(record::Dead { victim, proof_kind: kind.clone(), evidence: evidence.clone(), basis });
@@ -322,29 +363,27 @@ impl<'a> DirectFence<'a> {
         ExitCode::SUCCESS
     }
 
-    /// The evidence of a proof, in words and as a code.
-    fn evidence(&self, proof: &FenceProof) -> (String, Option<ProofBasis>) {
+    /// Returns the evidence of `proof` as text, and in the structured form for the audit log.
+    fn describe_evidence(&self, proof: &FenceProof) -> (String, Option<ProofBasis>) {
         match proof.evidence() {
-            ProofEvidence::PowerOff { readings, has_cut_power: cut }
-            | ProofEvidence::Isolated { readings, has_cut_path: cut } => {
-                let name = |reading: &OffReading| device_name(self.cluster, reading.device);
-                let read = readings.iter().map(|reading| {
+            ProofEvidence::PowerOff { readings, has_cut_power: has_switched }
+            | ProofEvidence::Isolated { readings, has_cut_path: has_switched } => {
+                let name_of = |reading: &OffReading| device_name(self.cluster, reading.device);
+                let mut clauses = Vec::new();
+                for reading in readings {
                     let answer = if reading.already_off {
                         "reported that the host was already off"
                     } else {
                         "acknowledged the command"
                     };
-                    format!("{} {answer} and then reported `off`", name(reading))
-                });
-                let before = if *cut { "" } else { " (the host was off before)" };
-                let told = format!("{}{before}", read.collect::<Vec<_>>().join(", "));
-                (
-                    told,
-                    Some(ProofBasis::DevicesReadOff {
-                        devices: readings.iter().map(name).collect(),
-                        was_already_off: !cut,
-                    }),
-                )
+                    clauses.push(format!("{} {answer} and then reported `off`", name_of(reading)));
+                }
+                let suffix = if *has_switched { "" } else { " (the host was off before)" };
+                let basis = ProofBasis::DevicesReadOff {
+                    devices: readings.iter().map(name_of).collect(),
+                    was_already_off: !has_switched,
+                };
+                (format!("{}{suffix}", clauses.join(", ")), Some(basis))
             }
             ProofEvidence::FoundOff { .. }
             | ProofEvidence::Left
@@ -355,44 +394,48 @@ impl<'a> DirectFence<'a> {
         }
     }
 
-    /// Milliseconds since this fence began.
+    /// Returns the time since the start of this fence, which serves as the state machine's clock.
     fn now(&self) -> Time {
-        Time(time::duration_ms(self.begun.elapsed()))
+        Time(time::duration_ms(self.started_at.elapsed()))
     }
 
-    fn say(&self, text: &str) {
-        let ms = self.now().0;
-        print(&format!("{:>9} s  {}\n", decimal_seconds(ms), sanitize_line(text)));
+    fn print_progress(&self, text: &str) {
+        let elapsed_ms = self.now().0;
+        print(&format!("{:>9} s  {}\n", decimal_seconds(elapsed_ms), sanitize_line(text)));
     }
 
-    /// Writes a record that nothing waits for. It reaches the disk when the journal is closed, at the latest.
+    /// Appends a record to the audit log without waiting. The record reaches the disk in [`Self::finish`] at the latest.
     fn record(&mut self, event: impl Into<Event>) {
         if let Err(error) = self.journal.try_append(&event.into(), None) {
-            self.say(&format!("cannot write this step of the fence to the audit log: {error}"));
+            self.print_progress(&format!("cannot write this step of the fence to the audit log: {error}"));
         }
     }
 
-    /// SAFE-5: durable, or nothing is sent.
-    async fn intend(&mut self, event: impl Into<Event>) -> Result<(), CommandError> {
-        self.token += 1;
-        let lost = |what: String| {
+    /// Appends a record to the audit log, and waits until it is on the disk.
+    ///
+    /// SAFE-5: if this fails, the caller must not send any further command to a device.
+    async fn record_durably(&mut self, event: impl Into<Event>) -> Result<(), CommandError> {
+        self.last_token += 1;
+        let journal_error = |reason: String| {
             CommandError::failed(format!(
-                "nothing more was sent to a fence device, because the audit log cannot be written: {what}. Choose another directory with --journal"
+                "nothing more was sent to a fence device, because the audit log cannot be written: {reason}. Choose another directory with --journal"
             ))
         };
-        self.journal.try_append(&event.into(), Some(self.token)).map_err(|error| lost(error.to_string()))?;
-        let token = self.token;
-        let durable = async {
-            while let Some(done) = self.durable.recv().await {
-                if done.token == token {
+        self.journal
+            .try_append(&event.into(), Some(self.last_token))
+            .map_err(|error| journal_error(error.to_string()))?;
+        let token = self.last_token;
+        let wait_for_sync = async {
+            while let Some(durable) = self.durable_records.recv().await {
+                if durable.token == token {
                     return true;
                 }
             }
             false
         };
-        match tokio::time::timeout(DURABLE_WAIT, durable).await {
+        match tokio::time::timeout(JOURNAL_SYNC_TIMEOUT, wait_for_sync).await {
             Ok(true) => Ok(()),
-            Ok(false) | Err(_) => Err(lost(match self.journal.health() {
+            Ok(false) | Err(_) => Err(journal_error(match self.journal.health() {
                 JournalHealth::Failing { error } => error,
                 JournalHealth::Stalled { .. } | JournalHealth::Ok => {
                     "the audit log's disk does not respond".to_owned()
@@ -401,22 +444,23 @@ impl<'a> DirectFence<'a> {
         }
     }
 
+    /// Stops the drivers, and flushes the audit log.
     pub(super) async fn finish(self) {
         drop(self.handles);
-        if tokio::time::timeout(DURABLE_WAIT, self.journal.close()).await.is_err() {
+        if tokio::time::timeout(JOURNAL_SYNC_TIMEOUT, self.journal.close()).await.is_err() {
             print("the audit log's disk does not respond. The last records may be lost\n");
         }
     }
 }
 
-fn in_words(answer: &Result<DeviceResponse, DeviceFailure>) -> String {
+fn describe_answer(answer: &Result<DeviceResponse, DeviceError>) -> String {
     match answer {
         Ok(DeviceResponse::Acknowledged) => "acknowledged".to_owned(),
         Ok(DeviceResponse::AlreadyInState) => "already off".to_owned(),
         Ok(DeviceResponse::Reading(DeviceReading::On)) => "reads on".to_owned(),
         Ok(DeviceResponse::Reading(DeviceReading::Off)) => "reads off".to_owned(),
         Ok(DeviceResponse::Reading(DeviceReading::Unknown)) => "reads unknown".to_owned(),
-        Ok(DeviceResponse::PathVerified(proven)) => format!("works, identity {}", proven.identity),
-        Err(failure) => failure.to_string(),
+        Ok(DeviceResponse::PathVerified(verified)) => format!("works, identity {}", verified.identity),
+        Err(error) => error.to_string(),
     }
 }
