@@ -1,4 +1,4 @@
-//! `palisade guest`: virtual machines.
+//! `palisade guest`: the subcommands that manage libvirt virtual machines, which libvirt calls guests.
 
 use clap::Args;
 

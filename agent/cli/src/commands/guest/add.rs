@@ -1,4 +1,11 @@
-//! `palisade guest add`: brings running virtual machines under protection.
+//! `palisade guest add`: puts running virtual machines (guests) under the cluster's protection, without a restart.
+//!
+//! The command asks every host which guests it has, and whether it could start those of the other hosts. [`plan`]
+//! decides from the answers which guests can be added. After the operator has confirmed, each guest is *adopted*: its
+//! state (the libvirt definition, UEFI variables and so on) is saved where the other hosts can read it, and its
+//! autostart is switched off. Finally, cluster.toml gets a workload for each guest.
+//!
+//! All of this assumes that the disks are on shared storage. With `--copy`, [`replication`] handles local disks.
 
 mod naming;
 mod plan;
@@ -19,7 +26,7 @@ use palisade_config::ConfigWithText;
 use palisade_core::guest::GuestStateLocation;
 use palisade_guests::adoption::{AdoptionCandidate, HostFitness};
 use palisade_os::wait;
-use plan::{GuestAddPlan, SurveyedGuest};
+use plan::{GuestAddPlan, Objection, SurveyedGuest};
 
 use crate::command::{CommandError, CommandResult, print};
 use crate::config_change::{load_config_to_push, push_without_asking};
@@ -29,8 +36,8 @@ use crate::hosts::{HostConnections, TargetHost, from_cluster};
 use crate::terminal::require_confirmation;
 use crate::{agent_socket, remote_tasks};
 
-/// For so long the command waits until the hosts have checked the new guests.
-const CHECKED_WITHIN: Duration = Duration::from_secs(60);
+/// How long to wait for the agents to report that the new guests are protected.
+const PROTECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Protect running guests, without a restart.
@@ -73,8 +80,18 @@ pub(crate) struct Options {
     yes: bool,
 }
 
+/// A guest whose workload has been added to cluster.toml.
+struct AddedGuest<'a> {
+    workload: String,
+    host: &'a TargetHost,
+    /// Whether another host was able to start the guest when the hosts were asked.
+    has_failover_host: bool,
+}
+
 pub(crate) fn run(options: &Options) -> CommandResult {
-    if let Some(folder) = options.state.as_ref().filter(|folder| !folder.starts_with('/')) {
+    if let Some(folder) = &options.state
+        && !folder.starts_with('/')
+    {
         return Err(CommandError::usage(format!(
             "--state {folder}: write the whole path, which begins with a slash"
         )));
@@ -82,50 +99,38 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     if let Some(name) = &options.name {
         naming::check_chosen_name(name, options.names.len())?;
     }
-    let before = load_config_to_push()?;
+    let config = load_config_to_push()?;
     let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
     if !status.quorate {
         return Err(CommandError::failed("this host has no quorum. To see the cause, run `palisade status`"));
     }
-    let hosts = HostConnections::connect_available(from_cluster(before.cluster())?)?;
-    complete_push(&hosts, &before, &status, options)?;
-    let found = hosts.all().iter().map(|host| Ok((host, hosts.ask(host, &remote_tasks::survey_guests())?)));
-    let found = found.collect::<Result<Vec<_>, CommandError>>()?;
-    vouch(&hosts, &before, &status, options)?;
-    // A host that is down may have an earlier release, which rejects the new settings.
-    let mut plan = GuestAddPlan::new(before, hosts.absent_hosts().is_empty() && is_upgraded(&status));
-    let chosen = plan.select_guests(&found, options)?;
+
+    let hosts = HostConnections::connect_available(from_cluster(config.cluster())?)?;
+    finish_interrupted_push(&hosts, &config, &status, options)?;
+    let mut guests_by_host = Vec::new();
+    for host in hosts.all() {
+        guests_by_host.push((host, hosts.ask(host, &remote_tasks::survey_guests())?));
+    }
+    apply_same_disk_to_protected_guests(&hosts, &config, &status, options)?;
+
+    // An absent host may have an older release, which would reject newer settings.
+    let all_hosts_upgraded = hosts.absent_hosts().is_empty() && all_members_run_this_version(&status);
+    let mut plan = GuestAddPlan::new(config, all_hosts_upgraded);
+    let selected = plan.select_guests(&guests_by_host, options)?;
     if options.copy {
-        return replication::add(&hosts, &plan, &chosen, options);
+        return replication::add(&hosts, &plan, &selected, options);
     }
     record_aliases(&hosts, &plan)?;
     for host in hosts.all() {
-        let guests: Vec<_> =
-            chosen.iter().filter(|(on, _)| *on == host).map(|(_, guest)| guest.clone()).collect();
-        if !guests.is_empty() {
-            let candidates = hosts.ask(host, &remote_tasks::examine_guests(&guests))?;
-            let judged = judge(&hosts, host, &candidates, &options.same_disk);
-            hosts.ask(host, &remote_tasks::unmark_guests(&candidates))?;
-            let names: Vec<String> = guests.iter().map(|guest| guest.domain.clone()).collect();
-            let others = hosts.all().iter().filter(|other| *other != host);
-            let processors: Rc<[_]> = others
-                .map(|other| compare_processors(&hosts, host, &names, other))
-                .collect::<Result<_, _>>()?;
-            for ((guest, candidate), others) in guests.into_iter().zip(candidates).zip(judged?) {
-                let absent = hosts.absent_hosts().iter().map(|(name, _)| name.clone()).collect();
-                plan.add(SurveyedGuest {
-                    guest,
-                    candidate,
-                    host,
-                    other_hosts: others,
-                    absent_hosts: absent,
-                    processor_comparisons: Rc::clone(&processors),
-                });
-            }
+        let guests =
+            selected.iter().filter(|selected| selected.host == host).map(|selected| selected.guest.clone());
+        for surveyed in survey_guests_on(&hosts, host, guests.collect(), &options.same_disk)? {
+            plan.add(surveyed);
         }
     }
+
     print(&plan.describe());
-    // A guest that was named must not be left out silently in a script.
+    // If the operator has named the guests, either all of them are added or none. Only `--all` skips guests.
     if !plan.objections.is_empty() && (!options.all || plan.guests.is_empty()) {
         return Err(CommandError::failed("nothing was changed"));
     }
@@ -133,213 +138,276 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         return Ok(ExitCode::SUCCESS);
     }
     require_confirmation(options.yes)?;
-    adopt(&hosts, &plan, &options.same_disk).inspect_err(|_| undo(&hosts, &plan))?;
-    let is_fit = |seen: &SurveyedGuest<'_>| {
-        seen.other_hosts.iter().any(|(_, fitness)| *fitness == HostFitness::CanStart)
-    };
-    let added = plan.guests.iter().map(|seen| AddedGuest {
-        workload: seen.guest.workload.clone(),
-        host: seen.host,
-        has_failover_host: is_fit(seen),
-    });
-    let protection = await_protection(&added.collect::<Vec<_>>());
+
+    adopt_and_push(&hosts, &plan, &options.same_disk).inspect_err(|_| undo_adoption(&hosts, &plan))?;
+    let added: Vec<_> = plan
+        .guests
+        .iter()
+        .map(|surveyed| AddedGuest {
+            workload: surveyed.guest.workload.clone(),
+            host: surveyed.host,
+            has_failover_host: surveyed
+                .other_hosts
+                .iter()
+                .any(|(_, fitness)| *fitness == HostFitness::CanStart),
+        })
+        .collect();
+    let protection = await_protection(&added);
     check_none_left_out(&plan.objections).and(protection)
 }
 
-/// A host finds a guest whose setting `domain` is not its name only by its UUID.
+/// Pushes cluster.toml again if it has a requested guest that the local agent does not know.
+///
+/// This happens if an earlier run was interrupted during its push. The local agent is the last one to reload, so it
+/// is enough to look at its status.
+fn finish_interrupted_push(
+    hosts: &HostConnections,
+    config: &ConfigWithText,
+    status: &Status,
+    options: &Options,
+) -> Result<(), CommandError> {
+    let is_unknown_to_agent = |guest: &GuestSpec| {
+        (options.all || options.names.contains(&guest.domain))
+            && status.workload_named(&guest.workload).is_none_or(|workload| workload.guest.is_none())
+    };
+    let Some(guest) = configured_guests(config.cluster()).into_iter().find(is_unknown_to_agent) else {
+        return Ok(());
+    };
+    print(&format!(
+        "{} is in cluster.toml, but the agent does not use that file yet. The file is copied to every host first.\n",
+        guest.domain
+    ));
+    require_confirmation(options.yes)?;
+    push_config(hosts, config)
+}
+
+/// Records the disks of `--same-disk` as shared, for the requested guests that are already protected.
+fn apply_same_disk_to_protected_guests(
+    hosts: &HostConnections,
+    config: &ConfigWithText,
+    status: &Status,
+    options: &Options,
+) -> Result<(), CommandError> {
+    let is_affected = |guest: &GuestSpec| {
+        let is_named =
+            options.names.contains(&guest.domain) || options.names.contains(&libvirt_name(&guest.domain));
+        !options.same_disk.is_empty() && guest.xml.is_none() && is_named
+    };
+    for guest in configured_guests(config.cluster()).into_iter().filter(is_affected) {
+        let name = &guest.workload;
+        let Some(running_host) = status.workload_named(name).and_then(|workload| workload.running_host())
+        else {
+            return Err(CommandError::failed(format!(
+                "{name} does not run. Start it, or run `palisade guest define {name}` on the host that has its disks"
+            )));
+        };
+        print(&format!(
+            "The other hosts will start {name} from the disks that they have under these paths.\n"
+        ));
+        require_confirmation(options.yes)?;
+        hosts.ask(
+            replicated::find_host(hosts, running_host)?,
+            &remote_tasks::adopt_guests(running_host, std::slice::from_ref(&guest), &options.same_disk),
+        )?;
+    }
+    Ok(())
+}
+
+/// Whether every member runs the agent of this version. An older agent may still run after a package upgrade.
+fn all_members_run_this_version(status: &Status) -> bool {
+    let agent_version =
+        |host: &String| agent_socket::status_of_host(Path::new(AGENT_SOCKET), host).ok()?.version;
+    status.view.iter().all(|host| agent_version(host).as_deref() == Some(VERSION))
+}
+
+/// Tells all hosts the UUID of each guest that has an alias.
+///
+/// A guest's `domain` setting is normally its name in libvirt. If another guest has that setting already, the new
+/// guest gets an alias instead, and the hosts can only find it by its UUID.
 fn record_aliases(hosts: &HostConnections, plan: &GuestAddPlan<'_>) -> Result<(), CommandError> {
     for (domain, (running_host, guest)) in &plan.aliased_guests {
         for host in hosts.all() {
-            let (uuid, name) = (guest.uuid.clone(), guest.name.clone());
-            let identity = GuestIdentity { uuid, name, is_last_host: host == *running_host };
+            let identity = GuestIdentity {
+                uuid: guest.uuid.clone(),
+                name: guest.name.clone(),
+                is_last_host: host == *running_host,
+            };
             hosts.ask(host, &remote_tasks::identify_guest(domain, &identity))?;
         }
     }
     Ok(())
 }
 
-/// With `--all`, the other guests are added first. A script or a plan must still see that the command has not protected all of them.
-fn check_none_left_out(objections: &[(String, String)]) -> CommandResult {
-    if objections.is_empty() {
-        return Ok(ExitCode::SUCCESS);
-    }
-    let reasons: Vec<String> =
-        objections.iter().map(|(name, why)| format!("{name} is NOT PROTECTED: {why}")).collect();
-    Err(CommandError::failed(format!(
-        "{}. To leave a guest unprotected on purpose, run `palisade guest ignore NAME`",
-        reasons.join(". ")
-    )))
-}
-
-/// Whether all members run the agent of this version. An earlier one may go on running after the package is installed.
-fn is_upgraded(status: &Status) -> bool {
-    let version = |host: &String| agent_socket::status_of_host(Path::new(AGENT_SOCKET), host).ok()?.version;
-    status.view.iter().all(|host| version(host).as_deref() == Some(VERSION))
-}
-
-/// Whether the processor of the host `to` fits these guests of the host `on`.
-fn compare_processors(
-    hosts: &HostConnections,
-    on: &TargetHost,
-    guests: &[String],
-    to: &TargetHost,
-) -> Result<ProcessorComparison, CommandError> {
-    Ok(ProcessorComparison {
-        target_host: to.name.clone(),
-        incompatibilities: hosts.ask(on, &remote_tasks::compare_processors(guests, &to.name))?,
-    })
-}
-
-/// An earlier run may have been interrupted after it has written cluster.toml. The agent of this host is the last one to reload.
-fn complete_push(
-    hosts: &HostConnections,
-    file: &ConfigWithText,
-    status: &Status,
-    options: &Options,
-) -> Result<(), CommandError> {
-    let is_unknown = |guest: &GuestSpec| {
-        (options.all || options.names.contains(&guest.domain))
-            && status.workload_named(&guest.workload).is_none_or(|workload| workload.guest.is_none())
-    };
-    let Some(guest) = configured_guests(file.cluster()).into_iter().find(is_unknown) else { return Ok(()) };
-    print(&format!(
-        "{} is in cluster.toml, but the agent does not use that file yet. The file is copied to every host first.\n",
-        guest.domain
-    ));
-    require_confirmation(options.yes)?;
-    push(hosts, file)
-}
-
-/// Notes the disks of `--same-disk` for the guests that are protected already.
-fn vouch(
-    hosts: &HostConnections,
-    file: &ConfigWithText,
-    status: &Status,
-    options: &Options,
-) -> Result<(), CommandError> {
-    let is_meant = |guest: &GuestSpec| {
-        let is_named =
-            options.names.contains(&guest.domain) || options.names.contains(&libvirt_name(&guest.domain));
-        !options.same_disk.is_empty() && guest.xml.is_none() && is_named
-    };
-    for guest in configured_guests(file.cluster()).into_iter().filter(is_meant) {
-        let name = &guest.workload;
-        let on = status.workload_named(name).and_then(|workload| workload.running_host());
-        let on = on.ok_or_else(|| CommandError::failed(format!("{name} does not run. Start it, or run `palisade guest define {name}` on the host that has its disks")))?;
-        print(&format!(
-            "The other hosts will start {name} from the disks that they have under these paths.\n"
-        ));
-        require_confirmation(options.yes)?;
-        hosts.ask(
-            replicated::find_host(hosts, on)?,
-            &remote_tasks::adopt_guests(on, std::slice::from_ref(&guest), &options.same_disk),
-        )?;
-    }
-    Ok(())
-}
-
-fn push(hosts: &HostConnections, new: &ConfigWithText) -> Result<(), CommandError> {
-    push_without_asking(hosts, new, "palisade guest add")
-}
-
-/// For each candidate, what each other host makes of it.
-fn judge<'a>(
+/// Finds out whether each other host could run `guests`, which are running on `host`.
+///
+/// To detect shared storage, `host` puts marker files next to the disks, and the other hosts look for those files.
+fn survey_guests_on<'a>(
     hosts: &'a HostConnections,
-    on: &TargetHost,
+    host: &'a TargetHost,
+    guests: Vec<GuestSpec>,
+    same_disks: &[PathBuf],
+) -> Result<Vec<SurveyedGuest<'a>>, CommandError> {
+    if guests.is_empty() {
+        return Ok(Vec::new());
+    }
+    let candidates = hosts.ask(host, &remote_tasks::examine_guests(&guests))?;
+    // The marker files have to be removed even if another host fails, so this result is only checked below.
+    let fitness_by_guest = ask_fitness(hosts, host, &candidates, same_disks);
+    hosts.ask(host, &remote_tasks::unmark_guests(&candidates))?;
+
+    let domains: Vec<String> = guests.iter().map(|guest| guest.domain.clone()).collect();
+    let processor_comparisons: Rc<[_]> = hosts
+        .all()
+        .iter()
+        .filter(|other| *other != host)
+        .map(|other| compare_processors(hosts, host, &domains, other))
+        .collect::<Result<_, _>>()?;
+
+    let mut surveyed = Vec::new();
+    for ((guest, candidate), other_hosts) in guests.into_iter().zip(candidates).zip(fitness_by_guest?) {
+        surveyed.push(SurveyedGuest {
+            guest,
+            candidate,
+            host,
+            other_hosts,
+            absent_hosts: hosts.absent_hosts().iter().map(|(name, _)| name.clone()).collect(),
+            processor_comparisons: Rc::clone(&processor_comparisons),
+        });
+    }
+    Ok(surveyed)
+}
+
+/// Asks every host but `running_host` whether it could start the `candidates`. Returns one list for each candidate.
+fn ask_fitness<'a>(
+    hosts: &'a HostConnections,
+    running_host: &TargetHost,
     candidates: &[AdoptionCandidate],
     same_disks: &[PathBuf],
 ) -> Result<Vec<Vec<(&'a TargetHost, HostFitness)>>, CommandError> {
-    let mut judged = vec![Vec::new(); candidates.len()];
-    for other in hosts.all().iter().filter(|other| *other != on) {
-        let fitness = hosts.ask(other, &remote_tasks::judge_guests(&on.name, candidates, same_disks))?;
-        judged.iter_mut().zip(fitness).for_each(|(all, one)| all.push((other, one)));
+    let mut fitness_by_guest = vec![Vec::new(); candidates.len()];
+    for other in hosts.all().iter().filter(|other| *other != running_host) {
+        let answers =
+            hosts.ask(other, &remote_tasks::judge_guests(&running_host.name, candidates, same_disks))?;
+        for (fitness_of_guest, answer) in fitness_by_guest.iter_mut().zip(answers) {
+            fitness_of_guest.push((other, answer));
+        }
     }
-    Ok(judged)
+    Ok(fitness_by_guest)
 }
 
-fn adopt(
+/// Checks whether the processor of `target` is compatible with the `guests` that run on `source`.
+fn compare_processors(
+    hosts: &HostConnections,
+    source: &TargetHost,
+    guests: &[String],
+    target: &TargetHost,
+) -> Result<ProcessorComparison, CommandError> {
+    Ok(ProcessorComparison {
+        target_host: target.name.clone(),
+        incompatibilities: hosts.ask(source, &remote_tasks::compare_processors(guests, &target.name))?,
+    })
+}
+
+/// Adopts the guests of `plan`, tells the other hosts where each guest's state is saved, and pushes cluster.toml.
+fn adopt_and_push(
     hosts: &HostConnections,
     plan: &GuestAddPlan<'_>,
     same_disks: &[PathBuf],
 ) -> Result<(), CommandError> {
-    let mut places: Vec<(&SurveyedGuest<'_>, GuestStateLocation)> = Vec::new();
+    let mut state_locations: Vec<(&SurveyedGuest<'_>, GuestStateLocation)> = Vec::new();
     for host in hosts.all() {
-        let its = || plan.guests.iter().filter(|seen| seen.host == host);
-        let guests: Vec<_> = its().map(|seen| seen.guest.clone()).collect();
-        // An absent host has seen no mark.
-        let marked = its()
-            .filter(|seen| seen.absent_hosts.is_empty())
-            .flat_map(|seen| seen.candidate.marked_folders());
-        let same: Vec<PathBuf> = marked.chain(same_disks.iter().cloned()).collect();
-        let saved = hosts.ask(host, &remote_tasks::adopt_guests(&host.name, &guests, &same))?;
-        places.extend(its().zip(saved));
+        let guests_on_host = || plan.guests.iter().filter(|surveyed| surveyed.host == host);
+        let specs: Vec<_> = guests_on_host().map(|surveyed| surveyed.guest.clone()).collect();
+        // A directory only counts as shared if every host has had the chance to look for its marker file.
+        let verified_folders = guests_on_host()
+            .filter(|surveyed| surveyed.absent_hosts.is_empty())
+            .flat_map(|surveyed| surveyed.candidate.marked_folders());
+        let shared_paths: Vec<PathBuf> = verified_folders.chain(same_disks.iter().cloned()).collect();
+        let locations = hosts.ask(host, &remote_tasks::adopt_guests(&host.name, &specs, &shared_paths))?;
+        state_locations.extend(guests_on_host().zip(locations));
     }
+
     for host in hosts.all() {
-        let shared = places.iter().filter(|(seen, _)| seen.hosts_sharing_disks().any(|other| other == host));
-        hosts.ask(
-            host,
-            &remote_tasks::learn_places(&shared.map(|(_, place)| place.clone()).collect::<Vec<_>>()),
-        )?;
+        let reachable_locations: Vec<_> = state_locations
+            .iter()
+            .filter(|(surveyed, _)| surveyed.hosts_sharing_disks().any(|other| other == host))
+            .map(|(_, location)| location.clone())
+            .collect();
+        hosts.ask(host, &remote_tasks::learn_places(&reachable_locations))?;
     }
-    push(hosts, &plan.new_config)
+    push_config(hosts, &plan.new_config)
 }
 
-/// Without a workload, a guest needs its autostart again.
-fn undo(hosts: &HostConnections, plan: &GuestAddPlan<'_>) {
-    let new: Vec<_> = plan
+fn push_config(hosts: &HostConnections, config: &ConfigWithText) -> Result<(), CommandError> {
+    push_without_asking(hosts, config, "palisade guest add")
+}
+
+/// Hands the new guests back to libvirt after a failure. Otherwise they would have neither a workload nor autostart.
+fn undo_adoption(hosts: &HostConnections, plan: &GuestAddPlan<'_>) {
+    let new_guests: Vec<_> = plan
         .guests
         .iter()
-        .filter(|seen| !plan.was_configured(&seen.guest.domain))
-        .map(|seen| seen.guest.clone())
+        .filter(|surveyed| !plan.was_configured(&surveyed.guest.domain))
+        .map(|surveyed| surveyed.guest.clone())
         .collect();
     for host in hosts.all() {
-        if let Err(failure) = hosts.ask(host, &remote_tasks::hand_guests_back(&host.name, &new)) {
+        if let Err(error) = hosts.ask(host, &remote_tasks::hand_guests_back(&host.name, &new_guests)) {
             eprintln!(
                 "warning: {}. Check the autostart of the guests there with `virsh list --all --autostart`",
-                failure.message
+                error.message
             );
         }
     }
 }
 
-/// A guest that has got its workload.
-struct AddedGuest<'a> {
-    workload: String,
-    host: &'a TargetHost,
-    has_failover_host: bool,
+/// Waits until the agents report that each guest still runs on its host and, where expected, has a failover host.
+/// Prints the state of each guest.
+fn await_protection(guests: &[AddedGuest<'_>]) -> CommandResult {
+    let is_protected = |status: &Status, guest: &AddedGuest<'_>| {
+        let Some(workload) = status.workload_named(&guest.workload) else { return false };
+        let can_fail_over = workload.takeover_candidates.as_ref().is_some_and(|hosts| !hosts.is_empty());
+        workload.running_host() == Some(&guest.host.name) && (can_fail_over || !guest.has_failover_host)
+    };
+    let all_protected = |status: &Status| guests.iter().all(|guest| is_protected(status, guest));
+    let read_status = || agent_socket::status(Path::new(AGENT_SOCKET));
+    wait::until_true(PROTECTION_TIMEOUT, POLL_INTERVAL, || {
+        read_status().is_ok_and(|status| all_protected(&status))
+    });
+
+    let status = read_status()?;
+    for workload in guests.iter().filter_map(|guest| status.workload_named(&guest.workload)) {
+        let name = &workload.name;
+        let failover_hosts = workload.takeover_candidates.as_deref().unwrap_or_default();
+        let line = match workload.running_host() {
+            Some(host) if failover_hosts.is_empty() => {
+                format!("{name} runs on {host}, but is NOT PROTECTED: no other host can start it now\n")
+            }
+            Some(host) => {
+                format!("{name} runs on {host}, and can also run on {}\n", failover_hosts.join(", "))
+            }
+            None => format!("no agent reports that {name} runs\n"),
+        };
+        print(&line);
+    }
+    if !all_protected(&status) {
+        return Err(CommandError::failed(
+            "the guests were added, but not all are protected. To see the cause, run `palisade guest list`",
+        ));
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
-/// Reads from the agents that each guest runs as before, and that the hosts which were fit could start it.
-fn await_protection(guests: &[AddedGuest<'_>]) -> CommandResult {
-    let is_protected = |status: &Status, seen: &AddedGuest<'_>| {
-        status.workload_named(&seen.workload).is_some_and(|one| {
-            one.running_host() == Some(&seen.host.name)
-                && (!seen.has_failover_host || one.takeover_candidates.iter().flatten().next().is_some())
-        })
-    };
-    let read = || agent_socket::status(Path::new(AGENT_SOCKET));
-    wait::until_true(CHECKED_WITHIN, POLL_INTERVAL, || {
-        read().is_ok_and(|status| guests.iter().all(|seen| is_protected(&status, seen)))
-    });
-    let status = read()?;
-    for workload in guests.iter().filter_map(|seen| status.workload_named(&seen.workload)) {
-        let name = &workload.name;
-        print(
-            &match (workload.running_host(), workload.takeover_candidates.as_deref().unwrap_or_default()) {
-                (Some(host), []) => {
-                    format!("{name} runs on {host}, but is NOT PROTECTED: no other host can start it now\n")
-                }
-                (Some(host), others) => {
-                    format!("{name} runs on {host}, and can also run on {}\n", others.join(", "))
-                }
-                (None, _) => format!("no agent reports that {name} runs\n"),
-            },
-        );
+/// Fails if `--all` has skipped any guests, so that a script can see that not every guest is protected.
+fn check_none_left_out(objections: &[Objection]) -> CommandResult {
+    if objections.is_empty() {
+        return Ok(ExitCode::SUCCESS);
     }
-    match guests.iter().all(|seen| is_protected(&status, seen)) {
-        true => Ok(ExitCode::SUCCESS),
-        false => Err(CommandError::failed(
-            "the guests were added, but not all are protected. To see the cause, run `palisade guest list`",
-        )),
-    }
+    let reasons: Vec<String> = objections
+        .iter()
+        .map(|Objection { guest, reason }| format!("{guest} is NOT PROTECTED: {reason}"))
+        .collect();
+    Err(CommandError::failed(format!(
+        "{}. To leave a guest unprotected on purpose, run `palisade guest ignore NAME`",
+        reasons.join(". ")
+    )))
 }

@@ -1,4 +1,7 @@
-//! `palisade guest add-disk`.
+//! `palisade guest add-disk`: attaches a new, empty DRBD volume to a running virtual machine (guest).
+//!
+//! The guest's volume layout records the new disk as unattached until the guest has received it. If the command is
+//! interrupted, the next run continues with that disk instead of creating another one.
 
 use std::process::ExitCode;
 
@@ -25,35 +28,40 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let (Options { name, size: bytes, yes }, written) = (options, load_config_with_text()?);
-    crate::guests::find_guest(written.cluster(), name)?;
-    let hosts = HostConnections::connect_all(from_cluster(written.cluster())?)?;
-    let mut copied = ReplicatedGuest::read(&hosts, written.cluster(), name)?;
-    let guest = copied.require_running(&hosts)?;
+    let Options { name, size: bytes, yes } = options;
+    let config = load_config_with_text()?;
+    crate::guests::find_guest(config.cluster(), name)?;
+    let hosts = HostConnections::connect_all(from_cluster(config.cluster())?)?;
+    let mut replicated = ReplicatedGuest::read(&hosts, config.cluster(), name)?;
+    let running_guest = replicated.require_running(&hosts)?;
+
     let is_free = |disk: &String| {
-        !guest.all_drive_names.contains(disk)
-            && copied.layout.volumes.iter().all(|volume| volume.disk != *disk)
+        !running_guest.all_drive_names.contains(disk)
+            && replicated.layout.volumes.iter().all(|volume| volume.disk != *disk)
     };
-    // An interrupted command has made this volume. A disk that was detached later has data, and is never offered again.
-    let disk = match copied.layout.unattached_disk.clone() {
+    // Only a volume that the guest has never received is reused. A disk that the guest once had may contain data,
+    // even if it is detached now.
+    let disk = match replicated.layout.unattached_disk.clone() {
         Some(disk) => disk,
         None => ('a'..='z')
             .map(|letter| format!("vd{letter}"))
             .find(is_free)
             .ok_or_else(|| CommandError::failed("the guest has no free name for a disk"))?,
     };
-    let mut layout = copied.layout.clone();
+    let mut layout = replicated.layout.clone();
     match layout.volumes.iter_mut().find(|volume| volume.disk == disk) {
         Some(volume) => volume.bytes = volume.bytes.max(*bytes),
-        None => layout.add_volume(&disk, *bytes, copied.facts())?,
+        None => layout.add_volume(&disk, *bytes, replicated.facts())?,
     }
     layout.unattached_disk = Some(disk.clone());
     let bytes = layout.volumes.last().map_or(*bytes, |volume| volume.bytes);
-    copied.layout = layout;
+    replicated.layout = layout;
+
     print(&format!("{name} gets the empty disk {disk} with {}.\n", format_size(bytes)));
-    let disk = copied.attach_disk_after_confirmation(&hosts, &disk, || require_confirmation(*yes))?;
-    (copied.layout.unattached_disk, copied.layout.zeroed_bytes) = (None, None);
-    crate::guests::replicated::configure_volumes(&hosts, &copied.layout)?;
+    let disk = replicated.attach_disk_after_confirmation(&hosts, &disk, || require_confirmation(*yes))?;
+    replicated.layout.unattached_disk = None;
+    replicated.layout.zeroed_bytes = None;
+    crate::guests::replicated::configure_volumes(&hosts, &replicated.layout)?;
     print(&format!("{name} has the disk {disk} now\n"));
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,6 @@
-//! `palisade guest define`.
+//! `palisade guest define`: defines a stopped virtual machine (guest) in this host's libvirt, from its saved state.
+//!
+//! Only one host may have the current definition of a guest, so the command refuses if the guest might be running.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -24,7 +26,8 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> CommandResult {
     let guest = guests::find_guest(&load_config(Path::new(CONFIG_PATH))?, &options.guest)?;
-    let (status, name) = (agent_socket::status(Path::new(AGENT_SOCKET))?, &guest.workload);
+    let name = &guest.workload;
+    let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
     if let Some(xml) = &guest.xml {
         return Err(CommandError::failed(format!(
             "guest {} starts from {}. Edit that file on every host",
@@ -32,14 +35,15 @@ pub(crate) fn run(options: &Options) -> CommandResult {
             xml.display()
         )));
     }
-    let may_run = status.workload_named(name).is_none_or(|one| {
-        one.should_run() || !one.busy_hosts.is_empty() || !one.awaits_fencing_of.is_empty()
+    let may_run = status.workload_named(name).is_none_or(|workload| {
+        workload.should_run() || !workload.busy_hosts.is_empty() || !workload.awaits_fencing_of.is_empty()
     });
     if may_run || !status.quorate {
         return Err(CommandError::failed(format!(
             "workload {name} may be running. Run `palisade workload stop {name}` first"
         )));
     }
+
     palisade_guests::adoption::define(&status.host, &guest, options.trust)?;
     print(&format!(
         "guest {} is defined on {}. Edit it with virsh or virt-manager, then run `palisade workload start {name}`\n",

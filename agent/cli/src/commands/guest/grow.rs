@@ -1,4 +1,4 @@
-//! `palisade guest grow`.
+//! `palisade guest grow`: enlarges a DRBD volume on both hosts, and shows the new size to the running guest.
 
 use std::process::ExitCode;
 
@@ -29,30 +29,37 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let (Options { name, disk, size: bytes, yes }, written) = (options, load_config_with_text()?);
-    crate::guests::find_guest(written.cluster(), name)?;
-    let hosts = HostConnections::connect_all(from_cluster(written.cluster())?)?;
-    let mut copied = ReplicatedGuest::read(&hosts, written.cluster(), name)?;
-    let guest = copied.require_running(&hosts)?;
-    let copied_disks = || guest.disks.iter().filter(|one| one.drbd_minor.is_some());
-    let known: Vec<String> = copied_disks().map(|one| one.name.clone()).collect();
-    let minor = copied_disks().find(|one| one.name == *disk).and_then(|one| one.drbd_minor);
-    let volume = copied.layout.volumes.iter_mut().skip(1).find(|volume| Some(volume.minor) == minor);
-    let volume = volume.ok_or_else(|| unknown_name_error("replicated disk", disk, &known))?;
+    let Options { name, disk, size: bytes, yes } = options;
+    let config = load_config_with_text()?;
+    crate::guests::find_guest(config.cluster(), name)?;
+    let hosts = HostConnections::connect_all(from_cluster(config.cluster())?)?;
+    let mut replicated = ReplicatedGuest::read(&hosts, config.cluster(), name)?;
+    let running_guest = replicated.require_running(&hosts)?;
+
+    // The guest may know the disk by another name than the layout does, so the volume is found by its device number.
+    let replicated_disks = || running_guest.disks.iter().filter(|guest_disk| guest_disk.drbd_minor.is_some());
+    let known_disks: Vec<String> = replicated_disks().map(|guest_disk| guest_disk.name.clone()).collect();
+    let minor = replicated_disks()
+        .find(|guest_disk| guest_disk.name == *disk)
+        .and_then(|guest_disk| guest_disk.drbd_minor);
+    // The first volume holds the guest's saved state, and is not one of its disks.
+    let volume = replicated.layout.volumes.iter_mut().skip(1).find(|volume| Some(volume.minor) == minor);
+    let volume = volume.ok_or_else(|| unknown_name_error("replicated disk", disk, &known_disks))?;
     if *bytes < volume.bytes {
         return Err(CommandError::usage(format!(
             "disk {disk} already has {}, and a disk never shrinks. Write the new size, not the difference",
             format_size(volume.bytes)
         )));
     }
+
     print(&format!(
         "Disk {disk} of {name} grows from {} to {}. This cannot be undone.\n",
         format_size(volume.bytes),
         format_size(*bytes)
     ));
     volume.bytes = *bytes;
-    let in_layout = volume.disk.clone();
-    copied.attach_disk_after_confirmation(&hosts, &in_layout, || require_confirmation(*yes))?;
+    let layout_disk_name = volume.disk.clone();
+    replicated.attach_disk_after_confirmation(&hosts, &layout_disk_name, || require_confirmation(*yes))?;
     print(&format!(
         "disk {disk} of {name} has {} now. Enlarge its partition and its file system inside the guest\n",
         format_size(*bytes)

@@ -1,4 +1,6 @@
-//! `palisade guest ignore`.
+//! `palisade guest ignore`: marks virtual machines (guests) as deliberately unprotected, or removes that mark.
+//!
+//! The mark is stored in the guest's libvirt metadata, on every host that has a definition of the guest.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -6,6 +8,7 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::guests::guests_of;
 use palisade_config::Cluster;
+use palisade_guests::adoption::DiscoveredGuest;
 
 use crate::command::{CommandError, CommandResult, print};
 use crate::config_files::{CONFIG_PATH, load_config};
@@ -29,52 +32,72 @@ pub(crate) struct Options {
 
 pub(crate) fn run(Options { names, undo }: &Options) -> CommandResult {
     let cluster = load_config(Path::new(CONFIG_PATH))?;
-    let all = from_cluster(&cluster)?;
-    // The guests of this host need no other host, which may have another version during an update.
-    let mut hosts = HostConnections::connect_all(
-        all.iter().filter(|host| host.ssh_destination.is_none()).cloned().collect(),
-    )?;
-    let mut found = hosts.ask_all(&remote_tasks::survey_guests())?;
-    if !names.iter().all(|name| found.iter().flatten().any(|guest| guest.is_active && guest.name == *name)) {
+    let all_hosts = from_cluster(&cluster)?;
+
+    // Other hosts are only contacted if necessary, because they may have another version during a rolling update.
+    let local_host = all_hosts.iter().filter(|host| host.ssh_destination.is_none()).cloned().collect();
+    let mut hosts = HostConnections::connect_all(local_host)?;
+    let mut guests_by_host = hosts.ask_all(&remote_tasks::survey_guests())?;
+    let runs_locally =
+        |name: &String| guests_by_host.iter().flatten().any(|guest| guest.is_active && guest.name == *name);
+    if !names.iter().all(runs_locally) {
         drop(hosts);
-        hosts = HostConnections::connect_available(all)?;
-        found = hosts.ask_all(&remote_tasks::survey_guests())?;
+        hosts = HostConnections::connect_available(all_hosts)?;
+        guests_by_host = hosts.ask_all(&remote_tasks::survey_guests())?;
     }
-    let mut marks: Vec<(&String, &TargetHost)> = Vec::new();
+
+    // All names are checked before any guest is marked.
+    let mut targets = Vec::new();
     for name in names {
-        let with_it = hosts
-            .all()
-            .iter()
-            .zip(&found)
-            .filter_map(|(host, guests)| Some((host, guests.iter().find(|guest| guest.name == *name)?)));
-        let (protecting, others): (Vec<_>, Vec<_>) = with_it.partition(|(host, guest)| {
-            guest.configured_domain.as_ref().is_some_and(|domain| protects(&cluster, host, domain))
-        });
-        if others.is_empty() {
-            return Err(match protecting.is_empty() {
-                true => CommandError::usage(format!(
-                    "no host has a guest `{name}`. `palisade guest list` shows the guests that run"
-                )),
-                false => CommandError::failed(format!(
-                    "guest {name} is protected. Hand it back to libvirt with `palisade guest remove` first"
-                )),
-            });
+        for host in hosts_with_unprotected_guest(&cluster, hosts.all(), &guests_by_host, name)? {
+            targets.push((name, host));
         }
-        marks.extend(others.into_iter().map(|(host, _)| (name, host)));
     }
-    for (name, host) in marks {
-        hosts.ask(host, &remote_tasks::ignore_guest(name, &!undo))?;
-        let result = if *undo {
-            "is no longer ignored"
-        } else {
+    for (name, host) in targets {
+        let is_ignored = !undo;
+        hosts.ask(host, &remote_tasks::ignore_guest(name, &is_ignored))?;
+        let outcome = if is_ignored {
             "is ignored. It stops with its host, and no other host starts it"
+        } else {
+            "is no longer ignored"
         };
-        print(&format!("guest {name} on {} {result}\n", host.name));
+        print(&format!("guest {name} on {} {outcome}\n", host.name));
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn protects(cluster: &Cluster, host: &TargetHost, domain: &str) -> bool {
+/// Returns the hosts that have an unprotected guest called `name`. Fails if there are none.
+fn hosts_with_unprotected_guest<'a>(
+    cluster: &Cluster,
+    hosts: &'a [TargetHost],
+    guests_by_host: &[Vec<DiscoveredGuest>],
+    name: &str,
+) -> Result<Vec<&'a TargetHost>, CommandError> {
+    let mut matching_hosts = Vec::new();
+    let mut has_protected_guest = false;
+    for (host, guests) in hosts.iter().zip(guests_by_host) {
+        let Some(guest) = guests.iter().find(|guest| guest.name == name) else { continue };
+        if guest.configured_domain.as_ref().is_some_and(|domain| is_protected_on(cluster, host, domain)) {
+            has_protected_guest = true;
+        } else {
+            matching_hosts.push(host);
+        }
+    }
+    if !matching_hosts.is_empty() {
+        Ok(matching_hosts)
+    } else if has_protected_guest {
+        Err(CommandError::failed(format!(
+            "guest {name} is protected. Hand it back to libvirt with `palisade guest remove` first"
+        )))
+    } else {
+        Err(CommandError::usage(format!(
+            "no host has a guest `{name}`. `palisade guest list` shows the guests that run"
+        )))
+    }
+}
+
+/// Whether a workload that may run on `host` has the guest `domain`.
+fn is_protected_on(cluster: &Cluster, host: &TargetHost, domain: &str) -> bool {
     cluster
         .host_named(&host.name)
         .is_some_and(|host| guests_of(cluster, host.id).iter().any(|guest| guest.domain == domain))

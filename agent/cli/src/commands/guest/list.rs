@@ -1,4 +1,7 @@
-//! `palisade guest list`.
+//! `palisade guest list`: shows where each virtual machine (guest) runs, and how well it is protected.
+//!
+//! Some facts are only known to the host concerned, such as what it lacks for starting a guest. The command therefore
+//! combines the status of all members.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,120 +27,167 @@ pub(crate) struct Options {
     json: bool,
 }
 
+/// One protected guest, as `--json` prints it.
 #[derive(Serialize)]
-struct Listed<'a> {
+struct GuestRow<'a> {
     workload: &'a str,
     state: &'static str,
     runs_on: Option<&'a str>,
-    /// Absent without a quorum.
+    /// The hosts to which the guest can fail over. `None` if this host has no quorum, and so cannot know.
     can_run_on: Option<&'a [String]>,
-    /// What each host lacks for a start.
-    lacks: BTreeMap<&'a str, &'a str>,
+    /// For each host that cannot start the guest, what is missing there.
+    #[serde(rename = "lacks")]
+    missing_prerequisites: BTreeMap<&'a str, &'a str>,
     has_backup: bool,
-    /// How long ago a backup was last restored and has answered.
-    proven_ms: Option<u64>,
+    /// How long ago a backup of the guest last passed a restore test.
+    #[serde(rename = "proven_ms")]
+    restore_tested_ago_ms: Option<u64>,
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let (cluster, socket) = (load_config(Path::new(CONFIG_PATH))?, Path::new(AGENT_SOCKET));
+    let cluster = load_config(Path::new(CONFIG_PATH))?;
+    let socket = Path::new(AGENT_SOCKET);
     let mut status = agent_socket::status(socket)?;
-    let others = status
+    let peer_statuses = status
         .view
         .iter()
         .filter(|host| **host != status.host)
         .filter_map(|host| agent_socket::status_of_host(socket, host).ok());
-    let all: Vec<Status> = others.chain([status.clone()]).collect();
-    for there in &all {
-        status.merge_guests_from(there);
-        status.merge_unprotected_from(there);
+    let member_statuses: Vec<Status> = peer_statuses.chain([status.clone()]).collect();
+    for member_status in &member_statuses {
+        status.merge_guests_from(member_status);
+        status.merge_unprotected_from(member_status);
     }
-    let guests = status.workloads.iter().filter(|workload| workload.guest.is_some());
-    let guests: Vec<Listed<'_>> = guests.map(|workload| listed(workload, &all, &cluster)).collect();
-    print(&match options.json {
-        true => serde_json::to_string(&guests).map_err(CommandError::invalid_response)? + "\n",
-        false => in_words(&guests, &status),
-    });
+
+    let guests: Vec<GuestRow<'_>> = status
+        .workloads
+        .iter()
+        .filter(|workload| workload.guest.is_some())
+        .map(|workload| guest_row(workload, &member_statuses, &cluster))
+        .collect();
+    let text = if options.json {
+        serde_json::to_string(&guests).map_err(CommandError::invalid_response)? + "\n"
+    } else {
+        format_guests(&guests, &status) + &format_notes(&guests, &status)
+    };
+    print(&text);
     Ok(ExitCode::SUCCESS)
 }
 
-fn listed<'a>(workload: &'a WorkloadStatus, all: &'a [Status], cluster: &Cluster) -> Listed<'a> {
-    let (name, guest) = (workload.name.as_str(), workload.guest.clone().unwrap_or_default());
-    let backups =
-        cluster.backups.iter().filter(|backup| backup.workload.is_some_and(|id| id.0 == workload.id));
-    let proofs: Vec<String> = backups.map(|backup| BackupTask::RestoreTest.job_name(&backup.name)).collect();
-    let jobs = all
+fn guest_row<'a>(
+    workload: &'a WorkloadStatus,
+    member_statuses: &'a [Status],
+    cluster: &Cluster,
+) -> GuestRow<'a> {
+    let name = workload.name.as_str();
+    let restore_test_jobs: Vec<String> = cluster
+        .backups
         .iter()
-        .flat_map(|there| &there.jobs)
-        .filter(|job| proofs.contains(&job.name) && job.last_restore_test.is_some());
-    let lacks = |there: &'a Status| {
-        Some((there.host.as_str(), there.workload_named(name)?.missing_prerequisite.as_deref()?))
-    };
-    Listed {
+        .filter(|backup| backup.workload.is_some_and(|id| id.0 == workload.id))
+        .map(|backup| BackupTask::RestoreTest.job_name(&backup.name))
+        .collect();
+    let restore_tested_ago_ms = member_statuses
+        .iter()
+        .flat_map(|status| &status.jobs)
+        .filter(|job| restore_test_jobs.contains(&job.name) && job.last_restore_test.is_some())
+        .filter_map(|job| job.last_success_ago_ms)
+        .min();
+    let missing_prerequisites = member_statuses
+        .iter()
+        .filter_map(|status| {
+            Some((status.host.as_str(), status.workload_named(name)?.missing_prerequisite.as_deref()?))
+        })
+        .collect();
+    GuestRow {
         workload: name,
-        state: match workload.running_host() {
-            Some(_) if guest.pause_reason.is_some() => "paused",
-            _ if guest.migration.is_some() => "migrating",
-            Some(_) => "running",
-            None if !workload.claimed_on.is_empty() => "starting",
-            None if !workload.busy_hosts.is_empty() => "stopping",
-            None if workload.should_run() => "down",
-            None => "stopped",
-        },
+        state: state_name(workload),
         runs_on: workload.running_host(),
         can_run_on: workload.takeover_candidates.as_deref(),
-        lacks: all.iter().filter_map(lacks).collect(),
-        has_backup: !proofs.is_empty(),
-        proven_ms: jobs.filter_map(|job| job.last_success_ago_ms).min(),
+        missing_prerequisites,
+        has_backup: !restore_test_jobs.is_empty(),
+        restore_tested_ago_ms,
     }
 }
 
-fn in_words(guests: &[Listed<'_>], status: &Status) -> String {
-    let mut rows =
-        vec![["GUEST", "STATE", "ON", "FAILOVER TARGET", "LAST TESTED BACKUP"].map(str::to_owned).to_vec()];
-    let mut notes = String::new();
+fn state_name(workload: &WorkloadStatus) -> &'static str {
+    let guest = workload.guest.clone().unwrap_or_default();
+    let is_running = workload.running_host().is_some();
+    if is_running && guest.pause_reason.is_some() {
+        "paused"
+    } else if guest.migration.is_some() {
+        "migrating"
+    } else if is_running {
+        "running"
+    } else if !workload.claimed_on.is_empty() {
+        "starting"
+    } else if !workload.busy_hosts.is_empty() {
+        "stopping"
+    } else if workload.should_run() {
+        "down"
+    } else {
+        "stopped"
+    }
+}
+
+/// Formats a table of the protected guests, followed by the running guests that are not protected.
+fn format_guests(guests: &[GuestRow<'_>], status: &Status) -> String {
+    let mut rows = Vec::new();
     for guest in guests {
-        let others = match guest.can_run_on {
+        let failover_hosts = match guest.can_run_on {
             None => "unknown".to_owned(),
             Some([]) => "no other host".to_owned(),
             Some(hosts) => hosts.join(", "),
         };
-        let proven = if guest.has_backup { format_ago(guest.proven_ms) } else { "no backup".to_owned() };
+        let last_tested =
+            if guest.has_backup { format_ago(guest.restore_tested_ago_ms) } else { "no backup".to_owned() };
         rows.push(vec![
             guest.workload.to_owned(),
             guest.state.to_owned(),
             guest.runs_on.unwrap_or("-").to_owned(),
-            others,
-            proven,
+            failover_hosts,
+            last_tested,
         ]);
-        notes.extend(
-            guest
-                .lacks
-                .iter()
-                .map(|(host, why)| format!("{} cannot start on {host}: {why}\n", guest.workload)),
-        );
     }
-    for guest in guests.iter().filter_map(|guest| status.workload_named(guest.workload)) {
-        if !guest.possibly_running_on.is_empty() {
-            let hosts = palisade_client::status::join_with_or(&guest.possibly_running_on);
-            notes += &format!("{} may still be running on {hosts}: this host has no quorum\n", guest.name);
+    for unprotected in status.unprotected_by_host() {
+        for (is_ignored, label) in [(false, "NOT PROTECTED"), (true, "none, ignored")] {
+            for name in unprotected.names(is_ignored) {
+                rows.push([name, "running", &unprotected.host, label, "-"].map(str::to_owned).to_vec());
+            }
         }
     }
-    for on in status.unprotected_by_host() {
-        for (is_ignored, target) in [(false, "NOT PROTECTED"), (true, "none, ignored")] {
-            let row = |name| [name, "running", &on.host, target, "-"].map(str::to_owned).to_vec();
-            rows.extend(on.names(is_ignored).into_iter().map(row));
-        }
-        let is_unknown = on.guests.is_none() && status.view.contains(&on.host);
-        notes.extend(
-            on.warning(None).or(is_unknown.then(|| on.describe_unreported())).map(|note| note + "\n"),
-        );
+    if rows.is_empty() {
+        return "no guest is protected. To protect the guests that run, run `palisade guest add --all`\n"
+            .to_owned();
     }
-    match rows.len() {
-        1 => {
-            "no guest is protected. To protect the guests that run, run `palisade guest add --all`\n"
-                .to_owned()
-                + &notes
+    rows.insert(
+        0,
+        ["GUEST", "STATE", "ON", "FAILOVER TARGET", "LAST TESTED BACKUP"].map(str::to_owned).to_vec(),
+    );
+    format_table(&rows)
+}
+
+/// Formats the lines below the table, which explain problems and gaps in the information.
+fn format_notes(guests: &[GuestRow<'_>], status: &Status) -> String {
+    let mut notes = String::new();
+    for guest in guests {
+        for (host, missing) in &guest.missing_prerequisites {
+            notes += &format!("{} cannot start on {host}: {missing}\n", guest.workload);
         }
-        _ => format_table(&rows) + &notes,
     }
+    for workload in guests.iter().filter_map(|guest| status.workload_named(guest.workload)) {
+        if !workload.possibly_running_on.is_empty() {
+            let hosts = palisade_client::status::join_with_or(&workload.possibly_running_on);
+            notes += &format!("{} may still be running on {hosts}: this host has no quorum\n", workload.name);
+        }
+    }
+    for unprotected in status.unprotected_by_host() {
+        let is_unreported = unprotected.guests.is_none() && status.view.contains(&unprotected.host);
+        let note = match unprotected.warning(None) {
+            Some(warning) => warning,
+            None if is_unreported => unprotected.describe_unreported(),
+            None => continue,
+        };
+        notes += &(note + "\n");
+    }
+    notes
 }

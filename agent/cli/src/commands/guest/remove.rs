@@ -1,4 +1,10 @@
-//! `palisade guest remove`.
+//! `palisade guest remove`: ends the cluster's protection of virtual machines (guests), and hands them back to libvirt.
+//!
+//! The command removes each guest's workload from cluster.toml. What else happens depends on the guest:
+//!
+//! - A guest on shared storage keeps running, and gets its original autostart setting back.
+//! - A guest on DRBD is first moved to image files, and restarted once. See [`replication`].
+//! - A guest whose disks have been deleted is removed from libvirt on every host.
 
 mod replication;
 
@@ -8,9 +14,10 @@ use std::process::ExitCode;
 use clap::Args;
 use palisade_client::guests::{GuestSpec, is_drbd_volume};
 use palisade_client::{AGENT_SOCKET, live_restore, running_restores};
-use palisade_config::{OrderKind, Workload};
+use palisade_config::{Cluster, ConfigWithText, OrderKind, Workload};
 use palisade_guests::adoption::DiscoveredGuest;
 use palisade_guests::deletion::DeletedGuest;
+use replication::ReplicatedGuestRemoval;
 
 use crate::command::{CommandError, CommandResult, print};
 use crate::config_change::{edit_config_with_diff, load_config_to_push, push_without_asking};
@@ -42,9 +49,135 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-/// A guest that runs from its backup needs the settings of that backup, which go away with its workload.
+/// The guests to remove, and the configuration without them.
+struct RemovalPlan {
+    guests: Vec<GuestSpec>,
+    new_config: ConfigWithText,
+    diff: String,
+}
+
+pub(crate) fn run(options: &Options) -> CommandResult {
+    let old_config = load_config_to_push()?;
+    let RemovalPlan { guests: mut existing_guests, new_config, diff } =
+        plan_removal(&old_config, &options.names)?;
+
+    let hosts = HostConnections::connect_available(from_cluster(old_config.cluster())?)?;
+    let deleted_guests = find_deleted_guests(&hosts, &existing_guests)?;
+    existing_guests.retain(|guest| deleted_guests.iter().all(|deleted| deleted.guest != *guest));
+    let definitions: Vec<DiscoveredGuest> =
+        hosts.ask_all(&remote_tasks::survey_guests())?.into_iter().flatten().collect();
+    check_definitions_are_reachable(&hosts, &existing_guests, &definitions)?;
+    for DeletedGuest { guest, .. } in &deleted_guests {
+        print(&format!(
+            "No host has the disks of guest {} any more, so no host keeps its definition.\n",
+            guest.domain
+        ));
+    }
+    let drbd_removals = existing_guests
+        .iter()
+        .filter(|guest| is_on_drbd(guest))
+        .map(|guest| ReplicatedGuestRemoval::read(&hosts, old_config.cluster(), guest, &options.to))
+        .collect::<Result<Vec<_>, _>>()?;
+
+    let restarts: String = drbd_removals.iter().map(ReplicatedGuestRemoval::describe).collect();
+    print(&format!(
+        "No host starts {} any more when a host is lost, and no backup is made. {}\ncluster.toml changes on every host:\n{diff}",
+        options.names.join(", "),
+        if restarts.is_empty() { "No guest is restarted." } else { &restarts }
+    ));
+    require_confirmation(options.yes)?;
+
+    for deleted in &deleted_guests {
+        stop_start_attempts(&deleted.guest.workload)?;
+    }
+    for removal in &drbd_removals {
+        removal.move_off_volumes(&hosts)?;
+    }
+    push_without_asking(&hosts, &new_config, AUDIT_REASON)?;
+    for removal in &drbd_removals {
+        removal.start_guest(&hosts)?;
+    }
+    for deleted in &deleted_guests {
+        for host in hosts.all() {
+            hosts.ask(host, &remote_tasks::discard_guest(deleted))?;
+        }
+        print(&format!("guest {} is removed\n", deleted.guest.domain));
+    }
+    let handed_back = hand_back_to_libvirt(&hosts, &existing_guests, &definitions)?;
+    for removal in &drbd_removals {
+        removal.retire_volumes(&hosts)?;
+    }
+
+    match existing_guests.iter().find(|guest| !handed_back.contains(&guest.domain)) {
+        None => Ok(ExitCode::SUCCESS),
+        Some(guest) => Err(CommandError::failed(format!(
+            "guest {} was removed from the cluster, but no host has its newest definition in libvirt. Its saved state was not deleted: /usr/share/doc/palisade/manual/reference/virtual-machines.md#where-the-state-is",
+            guest.domain
+        ))),
+    }
+}
+
+fn plan_removal(config: &ConfigWithText, names: &[String]) -> Result<RemovalPlan, CommandError> {
+    let mut plan = RemovalPlan { guests: Vec::new(), new_config: config.clone(), diff: String::new() };
+    for name in names {
+        let guest = guests::find_guest(config.cluster(), name)?;
+        check_removable(config.cluster(), &guest, name)?;
+        if plan.guests.contains(&guest) {
+            continue;
+        }
+        let workload = &guest.workload;
+        let (new_config, diff) =
+            edit_config_with_diff(&plan.new_config, |edit| edit.remove_workload(workload)).map_err(
+                |reason| {
+                    CommandError::failed(format!(
+                        "cluster.toml would not be valid without workload {workload}:\n{reason}"
+                    ))
+                },
+            )?;
+        plan.new_config = new_config;
+        plan.diff += &diff;
+        plan.guests.push(guest);
+    }
+    Ok(plan)
+}
+
+/// Fails if libvirt could not run the guest on its own, or if something else depends on the guest's workload. `name`
+/// is the guest's name as the operator has typed it.
+fn check_removable(cluster: &Cluster, guest: &GuestSpec, name: &str) -> Result<(), CommandError> {
+    let workload = &guest.workload;
+    if guest.xml.is_some() {
+        return Err(CommandError::failed(format!(
+            "guest {name} starts from a file, so libvirt has no lasting definition of it. Run `palisade guest add {}` first",
+            guest.domain
+        )));
+    }
+    // A guest on DRBD has two parts: its volumes and the guest itself.
+    let has_no_other_parts = |workload: &Workload| {
+        workload.is_plain_libvirt_guest() || (is_on_drbd(guest) && workload.parts.len() == 2)
+    };
+    if !cluster.workload_named(workload).is_some_and(has_no_other_parts) {
+        return Err(CommandError::failed(format!(
+            "workload {workload} has other parts besides guest {name}. Remove them from cluster.toml first, and run `palisade push`"
+        )));
+    }
+    let workload_id = cluster.workload_named(workload).map(|workload| workload.id);
+    if let Some(backup) = cluster.backup_tables().find(|backup| backup.workload == workload_id) {
+        return Err(CommandError::failed(format!(
+            "backup {} saves guest {name}. Remove that [[backup]] from cluster.toml first. Its repository stays",
+            backup.name
+        )));
+    }
+    check_no_live_restore(workload)
+}
+
+fn is_on_drbd(guest: &GuestSpec) -> bool {
+    guest.state_setting.as_deref().is_some_and(is_drbd_volume)
+}
+
+/// Fails if the guest is running directly from a backup. Such a live restore needs the backup's settings, which would
+/// disappear together with the workload.
 fn check_no_live_restore(workload: &str) -> Result<(), CommandError> {
-    // Without an agent, the push fails later.
+    // If the agent does not answer, the push of cluster.toml will fail and report that.
     let Ok(status) = agent_socket::status(Path::new(AGENT_SOCKET)) else { return Ok(()) };
     let restores = running_restores::in_cluster(&status);
     match restores.iter().find(|restore| restore.is_live && restore.workload.as_deref() == Some(workload)) {
@@ -57,143 +190,82 @@ fn check_no_live_restore(workload: &str) -> Result<(), CommandError> {
     }
 }
 
-pub(crate) fn run(options: &Options) -> CommandResult {
-    let (before, mut removed, mut lines) = (load_config_to_push()?, Vec::new(), String::new());
-    let mut new = before.clone();
-    for name in &options.names {
-        let guest = guests::find_guest(before.cluster(), name)?;
-        let workload = &guest.workload;
-        if guest.xml.is_some() {
-            return Err(CommandError::failed(format!(
-                "guest {name} starts from a file, so libvirt has no lasting definition of it. Run `palisade guest add {}` first",
-                guest.domain
-            )));
-        }
-        let is_copied = guest.state_setting.as_deref().is_some_and(is_drbd_volume);
-        let is_alone = |one: &Workload| one.is_plain_libvirt_guest() || (is_copied && one.parts.len() == 2);
-        if !before.cluster().workload_named(workload).is_some_and(is_alone) {
-            return Err(CommandError::failed(format!(
-                "workload {workload} has other parts besides guest {name}. Remove them from cluster.toml first, and run `palisade push`"
-            )));
-        }
-        let id = before.cluster().workload_named(workload).map(|workload| workload.id);
-        if let Some(backup) = before.cluster().backup_tables().find(|backup| backup.workload == id) {
-            return Err(CommandError::failed(format!(
-                "backup {} saves guest {name}. Remove that [[backup]] from cluster.toml first. Its repository stays",
-                backup.name
-            )));
-        }
-        check_no_live_restore(workload)?;
-        if !removed.contains(&guest) {
-            let (after, differing) = edit_config_with_diff(&new, |edit| edit.remove_workload(workload))
-                .map_err(|why| {
-                    CommandError::failed(format!(
-                        "cluster.toml would not be valid without workload {workload}:\n{why}"
-                    ))
-                })?;
-            (new, lines) = (after, lines + &differing);
-            removed.push(guest);
-        }
-    }
-    let hosts = HostConnections::connect_available(from_cluster(before.cluster())?)?;
-    let deleted = deleted(&hosts, &removed)?;
-    removed.retain(|guest| deleted.iter().all(|one| one.guest != *guest));
-    let defined: Vec<DiscoveredGuest> =
-        hosts.ask_all(&remote_tasks::survey_guests())?.into_iter().flatten().collect();
-    check_defined(&hosts, &removed, &defined)?;
-    for DeletedGuest { guest, .. } in &deleted {
-        print(&format!(
-            "No host has the disks of guest {} any more, so no host keeps its definition.\n",
-            guest.domain
-        ));
-    }
-    let copied = removed.iter().filter(|guest| guest.state_setting.as_deref().is_some_and(is_drbd_volume));
-    let copied = copied
-        .map(|guest| replication::ReplicatedGuestRemoval::read(&hosts, before.cluster(), guest, &options.to))
-        .collect::<Result<Vec<_>, _>>()?;
-    let restarts: String = copied.iter().map(replication::ReplicatedGuestRemoval::describe).collect();
-    print(&format!(
-        "No host starts {} any more when a host is lost, and no backup is made. {}\ncluster.toml changes on every host:\n{lines}",
-        options.names.join(", "),
-        if restarts.is_empty() { "No guest is restarted." } else { &restarts }
-    ));
-    require_confirmation(options.yes)?;
-    deleted.iter().try_for_each(|one| end_starts(&one.guest.workload))?;
-    copied.iter().try_for_each(|leaving| leaving.move_off_volumes(&hosts))?;
-    push_without_asking(&hosts, &new, AUDIT_REASON)?;
-    copied.iter().try_for_each(|leaving| leaving.start_guest(&hosts))?;
-    for one in &deleted {
-        hosts.all().iter().try_for_each(|host| hosts.ask(host, &remote_tasks::discard_guest(one)))?;
-        print(&format!("guest {} is removed\n", one.guest.domain));
-    }
-    let mut kept = Vec::new();
-    for host in hosts.all() {
-        let held = hosts.ask(host, &remote_tasks::hand_guests_back(&host.name, &removed))?;
-        let found = hosts.ask(host, &remote_tasks::survey_guests())?;
-        for (guest, _) in removed.iter().zip(&held).filter(|(_, held)| held.is_some()) {
-            let before = find_defined(&defined, guest);
-            let is_it = |one: &&DiscoveredGuest| {
-                before.map_or(one.name == guest.domain, |before| one.uuid == before.uuid)
-            };
-            let Some(DiscoveredGuest { name, is_active, has_autostart, .. }) = found.iter().find(is_it)
-            else {
-                continue;
-            };
-            let (state, boot) =
-                (if *is_active { "runs" } else { "is shut off" }, if *has_autostart { "on" } else { "off" });
-            print(&format!(
-                "guest {name} {state} on {}, and belongs to libvirt there. Its autostart is {boot}\n",
-                host.name
-            ));
-            kept.push(guest.domain.clone());
-        }
-    }
-    copied.iter().try_for_each(|leaving| leaving.retire_volumes(&hosts))?;
-    match removed.iter().find(|guest| !kept.contains(&guest.domain)) {
-        None => Ok(ExitCode::SUCCESS),
-        Some(guest) => Err(CommandError::failed(format!(
-            "guest {} was removed from the cluster, but no host has its newest definition in libvirt. Its saved state was not deleted: /usr/share/doc/palisade/manual/reference/virtual-machines.md#where-the-state-is",
-            guest.domain
-        ))),
-    }
-}
-
-/// Those of the guests that were deleted with their disks.
-fn deleted(hosts: &HostConnections, guests: &[GuestSpec]) -> Result<Vec<DeletedGuest>, CommandError> {
-    let remains = hosts.ask_all(&remote_tasks::remains_of_guests(guests))?;
-    let check = |(at, guest)| {
-        let its: Vec<_> = remains.iter().filter_map(|of_host| of_host.get(at)).collect();
-        DeletedGuest::check(guest, &its, hosts.absent_hosts().is_empty())
+/// Returns those of `guests` that somebody has deleted together with their disks.
+fn find_deleted_guests(
+    hosts: &HostConnections,
+    guests: &[GuestSpec],
+) -> Result<Vec<DeletedGuest>, CommandError> {
+    let leftovers_by_host = hosts.ask_all(&remote_tasks::remains_of_guests(guests))?;
+    let check_deleted = |(index, guest)| {
+        let leftovers: Vec<_> =
+            leftovers_by_host.iter().filter_map(|host_leftovers| host_leftovers.get(index)).collect();
+        DeletedGuest::check(guest, &leftovers, hosts.absent_hosts().is_empty())
     };
-    Ok(guests.iter().enumerate().filter_map(check).collect())
+    Ok(guests.iter().enumerate().filter_map(check_deleted).collect())
 }
 
-/// The hosts try to start a deleted guest in turn, and an agent rejects the removal of a workload that it is starting.
-fn end_starts(workload: &str) -> Result<(), CommandError> {
-    // A cluster that takes no such order, as for an unmanaged workload, does not start it either.
+/// Fails if a guest is defined only on a host that is down.
+///
+/// A stopped guest is only defined on the host that ran it last. `palisade guest define` can define it elsewhere, but
+/// only as long as the guest has a workload.
+fn check_definitions_are_reachable(
+    hosts: &HostConnections,
+    guests: &[GuestSpec],
+    definitions: &[DiscoveredGuest],
+) -> Result<(), CommandError> {
+    if hosts.absent_hosts().is_empty() {
+        return Ok(());
+    }
+    match guests.iter().find(|guest| find_definition(definitions, guest).is_none()) {
+        Some(guest) => Err(CommandError::failed(format!(
+            "only a host that is away has guest {0} in libvirt. Run `palisade guest define {0}` first",
+            guest.workload
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn find_definition<'a>(definitions: &'a [DiscoveredGuest], guest: &GuestSpec) -> Option<&'a DiscoveredGuest> {
+    definitions.iter().find(|definition| definition.configured_domain.as_ref() == Some(&guest.domain))
+}
+
+/// Stops the workload of a deleted guest. The hosts keep trying to start such a guest, and an agent rejects the
+/// removal of a workload that it is starting.
+fn stop_start_attempts(workload: &str) -> Result<(), CommandError> {
+    // If the cluster rejects the order, for example because the workload is unmanaged, it is not starting the guest either.
     if orders::give(OrderKind::Stop, workload, AUDIT_REASON, true).is_ok() {
         WaitOptions::default().wait_for(OrderEffect::Stopped(workload))?;
     }
     Ok(())
 }
 
-fn find_defined<'a>(defined: &'a [DiscoveredGuest], guest: &GuestSpec) -> Option<&'a DiscoveredGuest> {
-    defined.iter().find(|one| one.configured_domain.as_ref() == Some(&guest.domain))
-}
-
-/// A stopped guest is defined only on its last host. After the removal, no command would define it on another one.
-fn check_defined(
+/// Hands the guests back to libvirt on every host, and prints their state. Returns the `domain` setting of each guest
+/// that some host still has. `earlier_definitions` are from before the removal.
+fn hand_back_to_libvirt(
     hosts: &HostConnections,
     guests: &[GuestSpec],
-    defined: &[DiscoveredGuest],
-) -> Result<(), CommandError> {
-    if hosts.absent_hosts().is_empty() {
-        return Ok(());
+    earlier_definitions: &[DiscoveredGuest],
+) -> Result<Vec<String>, CommandError> {
+    let mut handed_back = Vec::new();
+    for host in hosts.all() {
+        // The result for a guest is `None` if this host does not keep its definition.
+        let results = hosts.ask(host, &remote_tasks::hand_guests_back(&host.name, guests))?;
+        let definitions = hosts.ask(host, &remote_tasks::survey_guests())?;
+        for (guest, _) in guests.iter().zip(&results).filter(|(_, result)| result.is_some()) {
+            // The guest may have been renamed in libvirt, so its UUID is used if it is known.
+            let definition = match find_definition(earlier_definitions, guest) {
+                Some(earlier) => definitions.iter().find(|definition| definition.uuid == earlier.uuid),
+                None => definitions.iter().find(|definition| definition.name == guest.domain),
+            };
+            let Some(DiscoveredGuest { name, is_active, has_autostart, .. }) = definition else { continue };
+            let state = if *is_active { "runs" } else { "is shut off" };
+            let autostart = if *has_autostart { "on" } else { "off" };
+            print(&format!(
+                "guest {name} {state} on {}, and belongs to libvirt there. Its autostart is {autostart}\n",
+                host.name
+            ));
+            handed_back.push(guest.domain.clone());
+        }
     }
-    guests.iter().find(|guest| find_defined(defined, guest).is_none()).map_or(Ok(()), |guest| {
-        Err(CommandError::failed(format!(
-            "only a host that is away has guest {0} in libvirt. Run `palisade guest define {0}` first",
-            guest.workload
-        )))
-    })
+    Ok(handed_back)
 }

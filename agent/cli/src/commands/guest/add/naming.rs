@@ -1,12 +1,14 @@
-//! Chooses the name of a new guest's workload. libvirt accepts almost any name, but a workload's name has only ASCII letters, digits, dots,
-//! underscores and hyphens.
+//! Chooses the name of the workload for a new virtual machine (guest).
+//!
+//! libvirt accepts almost any name for a guest, but a workload's name may only contain ASCII letters, digits, dots,
+//! underscores and hyphens, and must be unique.
 
 use palisade_config::{Cluster, PartKind};
 
 use crate::command::CommandError;
 
 const NAME_MAX: usize = 64;
-/// This much of a long name is left out for a number.
+/// The room that is reserved at the end of a long name for a suffix such as `-2`.
 const SUFFIX_MAX: usize = 4;
 
 /// Checks the argument of `--name`.
@@ -16,16 +18,16 @@ pub(super) fn check_chosen_name(name: &str, guest_count: usize) -> Result<(), Co
             "--name names one workload. Add each guest with a command of its own",
         ));
     }
-    let valid = derive_name(name);
-    if name != valid {
+    let valid_name = derive_name(name);
+    if name != valid_name {
         return Err(CommandError::usage(format!(
-            "`{name}` is not a valid name of a workload. Use at most {NAME_MAX} letters, digits, dots, underscores and hyphens, such as `{valid}`"
+            "`{name}` is not a valid name of a workload. Use at most {NAME_MAX} letters, digits, dots, underscores and hyphens, such as `{valid_name}`"
         )));
     }
     Ok(())
 }
 
-/// The name that follows from the guest's name, with a number if it `is_taken`.
+/// Derives a valid name from the guest's name `domain`, and appends a number if that name is taken.
 pub(super) fn free_name(domain: &str, is_taken: impl Fn(&str) -> bool) -> String {
     let mut name = derive_name(domain);
     let stem: String = name.chars().take(NAME_MAX - SUFFIX_MAX).collect();
@@ -37,7 +39,10 @@ pub(super) fn free_name(domain: &str, is_taken: impl Fn(&str) -> bool) -> String
     name
 }
 
-/// Whether a workload has this name. One that an interrupted `guest add --copy` has left does not count, because that command goes on with it.
+/// Whether a workload has this name, ignoring case.
+///
+/// A workload with only a DRBD part of the same name does not count. An interrupted `guest add --copy` has left it
+/// behind, and the next run has to choose the same name in order to continue.
 pub(super) fn is_used(cluster: &Cluster, name: &str) -> bool {
     cluster.workloads.iter().any(|workload| {
         let is_unfinished = match workload.parts.as_slice() {
@@ -48,9 +53,11 @@ pub(super) fn is_used(cluster: &Cluster, name: &str) -> bool {
     })
 }
 
+/// Transliterates `domain` to ASCII, and replaces each run of invalid characters with a hyphen.
 fn derive_name(domain: &str) -> String {
     let ascii = deunicode::deunicode(domain);
-    let words = ascii.split(|letter: char| !letter.is_ascii_alphanumeric() && !"._-".contains(letter));
+    let words =
+        ascii.split(|character: char| !character.is_ascii_alphanumeric() && !"._-".contains(character));
     let joined = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-");
     if joined.is_empty() { "guest".to_owned() } else { joined.chars().take(NAME_MAX).collect() }
 }
@@ -60,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_guest_gets_a_valid_name_of_its_own() {
+    fn derived_names_are_valid_and_unique() {
         let long = "x".repeat(100);
         for (domain, taken, expected) in [
             ("erp", &[][..], "erp"),

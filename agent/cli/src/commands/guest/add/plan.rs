@@ -1,4 +1,8 @@
-//! What `palisade guest add` will change, and what stands against it. Nothing here asks a host.
+//! Decides which virtual machines (guests) `palisade guest add` protects, and drafts the new cluster.toml.
+//!
+//! The plan is built in two rounds. [`GuestAddPlan::select_guests`] picks the guests and names their workloads. The
+//! caller then asks the other hosts about those guests, and passes each result to [`GuestAddPlan::add`]. A guest that
+//! fails in either round gets an [`Objection`]. This file does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -14,25 +18,51 @@ use crate::guests::configured_guests;
 use crate::guests::processors::ProcessorComparison;
 use crate::hosts::TargetHost;
 
-/// The reasons for which a guest does not get `migrate = true`.
+// The reasons why a guest cannot be migrated live, and so does not get `migrate = true`.
 pub(super) const HOST_DEVICE_REASON: &str = "it has a device of its host, so a move restarts it";
 pub(super) const INCOMPATIBLE_CPU_REASON: &str =
     "no other host has a processor that fits it, so a move restarts it";
 
-/// A running guest, as all hosts see it.
+/// The definition of a guest in the libvirt of one host.
+type GuestOnHost<'a, 'g> = (&'a TargetHost, &'g DiscoveredGuest);
+
+/// Why a guest cannot be added.
+#[derive(Clone)]
+pub(super) struct Objection {
+    pub(super) guest: String,
+    pub(super) reason: String,
+}
+
+/// A guest that has passed the first round, and the host on which it runs.
+pub(super) struct SelectedGuest<'a> {
+    pub(super) host: &'a TargetHost,
+    pub(super) guest: GuestSpec,
+}
+
+/// The result of the first round for one guest name.
+enum Selection<'a, 'g> {
+    Add(GuestOnHost<'a, 'g>),
+    /// The guest is left alone, optionally with a note for the operator. This is not an error.
+    Skip(Option<String>),
+    /// The guest should be added, but cannot be, for the given reason.
+    Reject(String),
+}
+
+/// A running guest, together with what the other hosts have reported about their ability to run it.
 pub(super) struct SurveyedGuest<'a> {
     pub(super) guest: GuestSpec,
     pub(super) candidate: AdoptionCandidate,
+    /// The host on which the guest runs.
     pub(super) host: &'a TargetHost,
     pub(super) other_hosts: Vec<(&'a TargetHost, HostFitness)>,
-    /// The hosts that are out of the cluster. Each checks the guest when it is back.
+    /// The hosts that could not be asked because they are down. They check the guest themselves when they return.
     pub(super) absent_hosts: Vec<String>,
-    /// Of each other host.
+    /// One comparison for each of the other hosts.
     pub(super) processor_comparisons: Rc<[ProcessorComparison]>,
 }
 
 impl<'a> SurveyedGuest<'a> {
-    /// The other hosts that have its disks.
+    /// Returns the other hosts that can access the guest's disks.
     pub(super) fn hosts_sharing_disks(&self) -> impl Iterator<Item = &'a TargetHost> {
         self.other_hosts
             .iter()
@@ -40,84 +70,98 @@ impl<'a> SurveyedGuest<'a> {
             .map(|(host, _)| *host)
     }
 
-    /// The processors of the hosts to which it could migrate.
-    fn targets(&self) -> impl Iterator<Item = &ProcessorComparison> {
-        self.processor_comparisons.iter().filter(|other| {
+    /// Returns the processor comparisons for the hosts to which the guest could migrate if the processor fits.
+    fn migration_targets(&self) -> impl Iterator<Item = &ProcessorComparison> {
+        self.processor_comparisons.iter().filter(|comparison| {
             !self.candidate.has_passthrough_devices
-                && self.hosts_sharing_disks().any(|host| host.name == other.target_host)
+                && self.hosts_sharing_disks().any(|host| host.name == comparison.target_host)
         })
     }
 
-    /// Why it can migrate live to no host.
-    fn restart_cause(&self) -> Option<&'static str> {
+    /// Returns the reason why the guest cannot be migrated live to any host, if there is one.
+    fn live_migration_obstacle(&self) -> Option<&'static str> {
         if self.candidate.has_passthrough_devices {
             return Some(HOST_DEVICE_REASON);
         }
-        let fits_nowhere = self.targets().next().is_some()
-            && self.targets().all(|other| other.is_incompatible_with(&self.guest.domain));
-        (fits_nowhere && self.absent_hosts.is_empty()).then_some(INCOMPATIBLE_CPU_REASON)
+        let no_processor_fits = self.migration_targets().next().is_some()
+            && self.migration_targets().all(|target| target.is_incompatible_with(&self.guest.domain));
+        if no_processor_fits && self.absent_hosts.is_empty() { Some(INCOMPATIBLE_CPU_REASON) } else { None }
     }
 
-    fn objection(&self) -> Option<String> {
+    /// Fails with the reason if the guest's storage does not allow a failover.
+    fn check_storage(&self) -> Result<(), String> {
         if self.candidate.state_folder.is_none() {
-            return Some(
+            return Err(
                 "none of its disks is a file. Name a shared directory for its state with --state DIR"
                     .to_owned(),
             );
         }
-        if let Some(why) = &self.candidate.state_write_problem {
-            return Some(format!("its state cannot be saved in {why}"));
+        if let Some(problem) = &self.candidate.state_write_problem {
+            return Err(format!("its state cannot be saved in {problem}"));
         }
-        let apart = self.other_hosts.iter().filter_map(|(host, fitness)| match fitness {
-            HostFitness::DisksNotShared(why) => Some(format!(" {}: {why}.", host.name)),
-            HostFitness::CanStart | HostFitness::MissingRequirement(_) => None,
-        });
-        // Such a guest has no disks on the other hosts while it runs here.
-        (self.hosts_sharing_disks().next().is_none()
-            && self.absent_hosts.is_empty()
-            && !self.guest.gets_disks_later)
-            .then(|| {
-                format!(
-                    "no other host has its disks.{} Add --copy, or move the disks to shared storage first",
-                    apart.collect::<String>()
-                )
-            })
+        // If another part of the workload provides the disks, the other hosts cannot see them before a failover.
+        let may_have_shared_disks = self.hosts_sharing_disks().next().is_some()
+            || !self.absent_hosts.is_empty()
+            || self.guest.gets_disks_later;
+        if may_have_shared_disks {
+            return Ok(());
+        }
+        let mut details = String::new();
+        for (host, fitness) in &self.other_hosts {
+            if let HostFitness::DisksNotShared(reason) = fitness {
+                details += &format!(" {}: {reason}.", host.name);
+            }
+        }
+        Err(format!(
+            "no other host has its disks.{} Add --copy, or move the disks to shared storage first",
+            details
+        ))
     }
 
     fn warnings(&self) -> Vec<String> {
-        let of_hosts = self.other_hosts.iter().filter_map(|(host, fitness)| match fitness {
-            HostFitness::CanStart => None,
-            HostFitness::MissingRequirement(why) => Some(format!("{} cannot start it yet: {why}", host.name)),
-            HostFitness::DisksNotShared(why) => Some(format!("it will not run on {}: {why}", host.name)),
-        });
-        let processors = self.targets().flat_map(|other| other.warnings(|guest| guest == self.guest.domain));
-        let absent = self.absent_hosts.iter().map(|host| format!("{host} was not asked. When it is back, `palisade guest list` says whether it can start the guest"));
-        of_hosts.chain(absent).chain(processors).chain(self.restart_cause().map(str::to_owned)).collect()
+        let mut warnings = Vec::new();
+        for (host, fitness) in &self.other_hosts {
+            match fitness {
+                HostFitness::CanStart => {}
+                HostFitness::MissingRequirement(reason) => {
+                    warnings.push(format!("{} cannot start it yet: {reason}", host.name))
+                }
+                HostFitness::DisksNotShared(reason) => {
+                    warnings.push(format!("it will not run on {}: {reason}", host.name))
+                }
+            }
+        }
+        for host in &self.absent_hosts {
+            warnings.push(format!(
+                "{host} was not asked. When it is back, `palisade guest list` says whether it can start the guest"
+            ));
+        }
+        for target in self.migration_targets() {
+            warnings.extend(target.warnings(|guest| guest == self.guest.domain));
+        }
+        warnings.extend(self.live_migration_obstacle().map(str::to_owned));
+        warnings
     }
 
-    /// The lines of its new workload.
-    fn workload(&self, may_spread: bool) -> String {
-        let hosts: Vec<String> = [self.host]
-            .into_iter()
+    /// Returns the body of the guest's `[[workload]]` table. `supports_spread` says whether all hosts understand the
+    /// setting `spread`, which distributes the guests of a failed host over the remaining hosts.
+    fn workload_toml(&self, supports_spread: bool) -> String {
+        let hosts: Vec<String> = std::iter::once(self.host)
             .chain(self.hosts_sharing_disks())
             .map(|host| &host.name)
             .chain(&self.absent_hosts)
             .map(|name| quote_toml(name))
             .collect();
-        let state = self
-            .guest
-            .state_setting
-            .iter()
-            .map(|folder| format!(", state = {}", quote_toml(&folder.to_string_lossy())));
-        let options: String = self
-            .restart_cause()
-            .is_none()
-            .then(|| ", migrate = true".to_owned())
-            .into_iter()
-            .chain(state)
-            .collect();
-        let [name, domain] = [&self.guest.workload, &self.guest.domain].map(|name| quote_toml(name));
-        let spread = if may_spread && hosts.len() > 2 { "spread = true\n" } else { "" };
+        let mut options = String::new();
+        if self.live_migration_obstacle().is_none() {
+            options += ", migrate = true";
+        }
+        if let Some(folder) = &self.guest.state_setting {
+            options += &format!(", state = {}", quote_toml(&folder.to_string_lossy()));
+        }
+        let name = quote_toml(&self.guest.workload);
+        let domain = quote_toml(&self.guest.domain);
+        let spread = if supports_spread && hosts.len() > 2 { "spread = true\n" } else { "" };
         format!(
             "name = {name}\nhosts = [{}]\n{spread}libvirt = {{ domain = {domain}{options} }}\n",
             hosts.join(", ")
@@ -126,29 +170,31 @@ impl<'a> SurveyedGuest<'a> {
 }
 
 pub(super) struct GuestAddPlan<'a> {
-    /// The guests of the configuration before the command.
+    /// The guests that were in cluster.toml before the command.
     configured: Vec<GuestSpec>,
     pub(super) new_config: ConfigWithText,
-    /// Whether all members run this release. An earlier one knows neither the setting `spread` nor a guest's UUID.
-    is_upgraded: bool,
-    /// The guests whose name is another guest's setting `domain`, by the setting that they get instead.
+    /// Whether all hosts run this release. Older releases support neither the setting `spread` nor aliases.
+    all_hosts_upgraded: bool,
+    /// The new guests that need an alias as their `domain` setting, keyed by that alias. A guest needs one if its
+    /// name is the `domain` setting of a protected guest that has since been renamed in libvirt.
     pub(super) aliased_guests: BTreeMap<String, (&'a TargetHost, DiscoveredGuest)>,
-    lines: String,
+    /// The changes to cluster.toml, for the operator.
+    diff: String,
+    /// The guests that will be added.
     pub(super) guests: Vec<SurveyedGuest<'a>>,
-    /// Each guest that cannot be added, and why.
-    pub(super) objections: Vec<(String, String)>,
+    pub(super) objections: Vec<Objection>,
     pub(super) notes: Vec<String>,
 }
 
 impl<'a> GuestAddPlan<'a> {
-    pub(super) fn new(before: ConfigWithText, is_upgraded: bool) -> Self {
-        let configured = configured_guests(before.cluster());
+    pub(super) fn new(config: ConfigWithText, all_hosts_upgraded: bool) -> Self {
+        let configured = configured_guests(config.cluster());
         Self {
             configured,
-            new_config: before,
-            is_upgraded,
+            new_config: config,
+            all_hosts_upgraded,
             aliased_guests: BTreeMap::new(),
-            lines: String::new(),
+            diff: String::new(),
             guests: Vec::new(),
             objections: Vec::new(),
             notes: Vec::new(),
@@ -159,155 +205,233 @@ impl<'a> GuestAddPlan<'a> {
         self.configured.iter().any(|guest| guest.domain == domain)
     }
 
-    /// The running guests with these names, each with its host. Without names: all that the configuration lacks, and that are not ignored.
+    /// Selects the guests that the operator has named or, with `--all`, every running guest that is neither protected
+    /// nor marked as ignored. `guests_by_host` lists what libvirt has on each host.
     pub(super) fn select_guests(
         &mut self,
-        found: &[(&'a TargetHost, Vec<DiscoveredGuest>)],
+        guests_by_host: &[(&'a TargetHost, Vec<DiscoveredGuest>)],
         options: &Options,
-    ) -> Result<Vec<(&'a TargetHost, GuestSpec)>, CommandError> {
-        let names = &options.names;
-        let all = || found.iter().flat_map(|(host, guests)| guests.iter().map(move |guest| (*host, guest)));
-        let known: BTreeSet<&String> = all().map(|(_, guest)| &guest.name).collect();
-        if let Some(unknown) = names.iter().find(|name| !known.contains(name)) {
-            let known: Vec<&str> = known.iter().map(|name| name.as_str()).collect();
-            let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+    ) -> Result<Vec<SelectedGuest<'a>>, CommandError> {
+        let discovered: Vec<GuestOnHost<'a, '_>> = guests_by_host
+            .iter()
+            .flat_map(|(host, guests)| guests.iter().map(move |guest| (*host, guest)))
+            .collect();
+        let known_names: BTreeSet<&String> = discovered.iter().map(|(_, guest)| &guest.name).collect();
+        if let Some(unknown) = options.names.iter().find(|name| !known_names.contains(name)) {
+            let names: Vec<&str> = known_names.iter().map(|name| name.as_str()).collect();
+            let name_list = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
             return Err(CommandError::usage(format!(
-                "no host has a guest `{unknown}`. The guests in libvirt: {known}"
+                "no host has a guest `{unknown}`. The guests in libvirt: {name_list}"
             )));
         }
-        let is_protected = |guest: &DiscoveredGuest| {
-            let mut without_xml = self.configured.iter().filter(|configured| configured.xml.is_none());
-            without_xml.any(|configured| guest.configured_domain.as_ref() == Some(&configured.domain))
+        let protected_uuids: BTreeSet<&String> = discovered
+            .iter()
+            .filter(|(_, guest)| self.is_protected(guest))
+            .map(|(_, guest)| &guest.uuid)
+            .collect();
+
+        let mut selected = Vec::new();
+        for name in
+            known_names.into_iter().filter(|name| options.names.is_empty() || options.names.contains(name))
+        {
+            let definitions: Vec<_> = discovered
+                .iter()
+                .copied()
+                .filter(|(_, guest)| guest.name == *name && !protected_uuids.contains(&guest.uuid))
+                .collect();
+            match self.classify(name, &definitions, options) {
+                Selection::Add((host, guest)) => {
+                    let workload = match &options.name {
+                        Some(workload) => workload.clone(),
+                        None => self.free_workload_name(name, &discovered, &selected),
+                    };
+                    let guest = self.make_spec((host, guest), workload, &discovered, options);
+                    selected.push(SelectedGuest { host, guest });
+                }
+                Selection::Skip(note) => self.notes.extend(note),
+                Selection::Reject(reason) => self.objections.push(Objection { guest: name.clone(), reason }),
+            }
+        }
+        Ok(selected)
+    }
+
+    /// Whether `guest` has been added before. A guest that cluster.toml starts from a fixed `xml` file does not count,
+    /// because adding it replaces that setting.
+    fn is_protected(&self, guest: &DiscoveredGuest) -> bool {
+        self.configured.iter().any(|configured| {
+            configured.xml.is_none() && guest.configured_domain.as_ref() == Some(&configured.domain)
+        })
+    }
+
+    fn find_configured(&self, domain: &str) -> Option<&GuestSpec> {
+        self.configured.iter().find(|guest| guest.domain == domain)
+    }
+
+    /// Decides what to do about the guest `name`. `definitions` are the unprotected guests of that name on all hosts.
+    fn classify<'g>(
+        &self,
+        name: &str,
+        definitions: &[GuestOnHost<'a, 'g>],
+        options: &Options,
+    ) -> Selection<'a, 'g> {
+        let was_named = !options.names.is_empty();
+        if definitions.is_empty() {
+            let note = if was_named { Some(format!("{name} is in cluster.toml already")) } else { None };
+            return Selection::Skip(note);
+        }
+
+        let configured = self.find_configured(name);
+        let running: Vec<_> = definitions.iter().copied().filter(|(_, guest)| guest.is_active).collect();
+        if !was_named {
+            if configured.is_some_and(|guest| guest.xml.is_some()) {
+                return Selection::Skip(None);
+            }
+            if running.is_empty() {
+                return Selection::Skip(Some(format!("{name} does not run, and is left to libvirt")));
+            }
+            if running.iter().all(|(_, guest)| guest.is_marked_unprotected) {
+                return Selection::Skip(Some(format!("{name} is ignored, and is left to libvirt")));
+            }
+        }
+
+        let can_use_alias = !options.copy && self.all_hosts_upgraded;
+        if let Some(other) = configured
+            && other.xml.is_none()
+            && !can_use_alias
+        {
+            return Selection::Reject(format!(
+                "workload {0} protects another guest that was added under this name. Rename this one with `virsh domrename`, or run `palisade guest remove {0}` first",
+                other.workload
+            ));
+        }
+        match running.as_slice() {
+            [] => Selection::Reject(
+                "it does not run. Start it on the host that has its newest definition".to_owned(),
+            ),
+            [(host, guest)] => match definitions.iter().find(|(_, other)| other.uuid != guest.uuid) {
+                Some((other_host, _)) => Selection::Reject(format!(
+                    "{} has another guest of this name. Rename that one with `virsh domrename`",
+                    other_host.name
+                )),
+                None => Selection::Add((host, guest)),
+            },
+            [(first_host, _), (second_host, _), ..] => Selection::Reject(format!(
+                "a guest of this name runs on {} and on {}. Shut one down, and rename it with `virsh domrename`",
+                first_host.name, second_host.name
+            )),
+        }
+    }
+
+    /// Derives an unused workload name from `guest_name`.
+    fn free_workload_name(
+        &self,
+        guest_name: &str,
+        discovered: &[GuestOnHost<'_, '_>],
+        selected: &[SelectedGuest<'_>],
+    ) -> String {
+        naming::free_name(guest_name, |workload| {
+            // The name of another guest is reserved, so that this other guest can use it when it is added later.
+            let is_name_of_other_guest =
+                workload != guest_name && discovered.iter().any(|(_, other)| other.name == workload);
+            is_name_of_other_guest
+                || naming::is_used(self.new_config.cluster(), workload)
+                || selected.iter().any(|other| other.guest.workload.eq_ignore_ascii_case(workload))
+        })
+    }
+
+    /// Returns the settings for a selected guest, and assigns an alias to the guest if it needs one.
+    fn make_spec(
+        &mut self,
+        (host, guest): GuestOnHost<'a, '_>,
+        workload: String,
+        discovered: &[GuestOnHost<'_, '_>],
+        options: &Options,
+    ) -> GuestSpec {
+        let name = &guest.name;
+        let domain = match self.find_configured(name) {
+            None => name.clone(),
+            // The guest has a workload already, and only loses its `xml` setting.
+            Some(configured) if configured.xml.is_some() => {
+                return GuestSpec { xml: None, ..configured.clone() };
+            }
+            Some(renamed) => {
+                let alias = naming::free_name(&workload, |domain| {
+                    self.was_configured(domain)
+                        || self.aliased_guests.contains_key(domain)
+                        || discovered.iter().any(|(_, other)| other.name == domain)
+                });
+                self.notes.push(format!(
+                    "{name} is called {} from here on, because workload {} protects a guest that was added as {name}. Its name in libvirt stays",
+                    alias, renamed.workload
+                ));
+                self.aliased_guests.insert(alias.clone(), (host, guest.clone()));
+                alias
+            }
         };
-        let protected: BTreeSet<&String> =
-            all().filter(|(_, guest)| is_protected(guest)).map(|(_, guest)| &guest.uuid).collect();
-        let mut chosen: Vec<(&TargetHost, GuestSpec)> = Vec::new();
-        for name in known.into_iter().filter(|name| names.is_empty() || names.contains(name)) {
-            let same = || all().filter(|(_, guest)| guest.name == *name && !protected.contains(&guest.uuid));
-            if same().next().is_none() {
-                self.notes.extend((!names.is_empty()).then(|| format!("{name} is in cluster.toml already")));
-                continue;
-            }
-            let configured = self.configured.iter().find(|guest| guest.domain == *name);
-            let running: Vec<(&TargetHost, &DiscoveredGuest)> =
-                same().filter(|(_, guest)| guest.is_active).collect();
-            let objection = match (configured, running.as_slice()) {
-                (Some(guest), _) if guest.xml.is_some() && names.is_empty() => continue,
-                (_, [_, ..])
-                    if names.is_empty() && running.iter().all(|(_, guest)| guest.is_marked_unprotected) =>
-                {
-                    self.notes.push(format!("{name} is ignored, and is left to libvirt"));
-                    continue;
-                }
-                (_, []) if names.is_empty() => {
-                    self.notes.push(format!("{name} does not run, and is left to libvirt"));
-                    continue;
-                }
-                (Some(other), _) if other.xml.is_none() && (options.copy || !self.is_upgraded) => format!(
-                    "workload {0} protects another guest that was added under this name. Rename this one with `virsh domrename`, or run `palisade guest remove {0}` first",
-                    other.workload
-                ),
-                (_, []) => "it does not run. Start it on the host that has its newest definition".to_owned(),
-                (_, [(host, guest)]) => match same().find(|(_, other)| other.uuid != guest.uuid) {
-                    Some((other, _)) => format!(
-                        "{} has another guest of this name. Rename that one with `virsh domrename`",
-                        other.name
-                    ),
-                    None => {
-                        let is_taken = |workload: &str| {
-                            // A guest whose own name is valid keeps it, whichever is added first.
-                            all().any(|(_, other)| other.name == workload && other.name != *name)
-                                || naming::is_used(self.new_config.cluster(), workload)
-                                || chosen
-                                    .iter()
-                                    .any(|(_, other)| other.workload.eq_ignore_ascii_case(workload))
-                        };
-                        let mut new = GuestSpec {
-                            domain: name.clone(),
-                            workload: options
-                                .name
-                                .clone()
-                                .unwrap_or_else(|| naming::free_name(name, is_taken)),
-                            xml: None,
-                            state_setting: options.state.as_ref().map(Into::into),
-                            storage: None,
-                            gets_disks_later: false,
-                        };
-                        match configured {
-                            None => {}
-                            Some(same) if same.xml.is_some() => new = GuestSpec { xml: None, ..same.clone() },
-                            Some(renamed) => {
-                                new.domain = naming::free_name(&new.workload, |domain| {
-                                    self.was_configured(domain)
-                                        || self.aliased_guests.contains_key(domain)
-                                        || all().any(|(_, other)| other.name == domain)
-                                });
-                                self.notes.push(format!(
-                                    "{name} is called {} from here on, because workload {} protects a guest that was added as {name}. Its name in libvirt stays",
-                                    new.domain, renamed.workload
-                                ));
-                                self.aliased_guests.insert(new.domain.clone(), (*host, (*guest).clone()));
-                            }
-                        }
-                        chosen.push((*host, new));
-                        continue;
-                    }
-                },
-                (_, [(one, _), (other, _), ..]) => {
-                    format!(
-                        "a guest of this name runs on {} and on {}. Shut one down, and rename it with `virsh domrename`",
-                        one.name, other.name
-                    )
-                }
-            };
-            self.objections.push((name.clone(), objection));
-        }
-        Ok(chosen)
-    }
-
-    /// Adds a guest, unless something stands against it.
-    pub(super) fn add(&mut self, seen: SurveyedGuest<'a>) {
-        let name = &seen.guest.domain;
-        let changed = seen.objection().map_or(Ok(()), Err).and_then(|()| {
-            let changed = edit_config_with_diff(&self.new_config, |edit| match self.was_configured(name) {
-                true => edit.remove_xml(&seen.guest.workload, name),
-                false => edit.add_workload(&seen.workload(self.is_upgraded)),
-            });
-            changed.map_err(|why| format!("cluster.toml would not be valid with it:\n{why}"))
-        });
-        match changed {
-            Ok((new, lines)) => {
-                self.new_config = new;
-                self.lines += &lines;
-                self.guests.push(seen);
-            }
-            Err(why) => self.objections.push((name.clone(), why)),
+        GuestSpec {
+            domain,
+            workload,
+            xml: None,
+            state_setting: options.state.as_ref().map(Into::into),
+            storage: None,
+            gets_disks_later: false,
         }
     }
 
+    /// Adds a guest to the new configuration, or records an objection to it.
+    pub(super) fn add(&mut self, surveyed: SurveyedGuest<'a>) {
+        match self.config_with(&surveyed) {
+            Ok((config, diff)) => {
+                self.new_config = config;
+                self.diff += &diff;
+                self.guests.push(surveyed);
+            }
+            Err(reason) => self.objections.push(Objection { guest: surveyed.guest.domain, reason }),
+        }
+    }
+
+    /// Returns the configuration with the guest added and the diff, or the reason why the guest cannot be added.
+    fn config_with(&self, surveyed: &SurveyedGuest<'_>) -> Result<(ConfigWithText, String), String> {
+        surveyed.check_storage()?;
+        let GuestSpec { domain, workload, .. } = &surveyed.guest;
+        edit_config_with_diff(&self.new_config, |edit| {
+            if self.was_configured(domain) {
+                edit.remove_xml(workload, domain);
+            } else {
+                edit.add_workload(&surveyed.workload_toml(self.all_hosts_upgraded));
+            }
+        })
+        .map_err(|error| format!("cluster.toml would not be valid with it:\n{error}"))
+    }
+
+    /// Describes the plan, so that the operator can confirm it.
     pub(super) fn describe(&self) -> String {
         let mut lines = self.notes.clone();
-        for seen in &self.guests {
-            let what = match seen.candidate.has_uefi_and_tpm {
+        for surveyed in &self.guests {
+            let saved_state = match surveyed.candidate.has_uefi_and_tpm {
                 (false, false) => "definition",
                 (true, false) => "definition, UEFI variables",
                 (false, true) => "definition, TPM",
                 (true, true) => "definition, UEFI variables, TPM",
             };
-            let folder = seen.candidate.state_folder.clone().unwrap_or_default();
+            let folder = surveyed.candidate.state_folder.clone().unwrap_or_default();
             lines.push(format!(
-                "{} runs on {}. Its {what} and list of snapshots are saved in {}",
-                seen.guest.domain,
-                seen.host.name,
+                "{} runs on {}. Its {saved_state} and list of snapshots are saved in {}",
+                surveyed.guest.domain,
+                surveyed.host.name,
                 folder.display()
             ));
-            lines.extend(seen.warnings().iter().map(|warning| format!("  warning: {warning}")));
+            lines.extend(surveyed.warnings().iter().map(|warning| format!("  warning: {warning}")));
         }
         if !self.guests.is_empty() {
             lines.push("No guest is restarted. Autostart is switched off, because from now on only Palisade starts these guests.".to_owned());
-            lines.push(format!("cluster.toml changes on every host:\n{}", self.lines.trim_end()));
+            lines.push(format!("cluster.toml changes on every host:\n{}", self.diff.trim_end()));
         }
-        lines.extend(self.objections.iter().map(|(name, why)| format!("{name} is NOT ADDED: {why}")));
+        lines.extend(
+            self.objections
+                .iter()
+                .map(|Objection { guest, reason }| format!("{guest} is NOT ADDED: {reason}")),
+        );
         if lines.is_empty() {
             lines.push("no host runs a guest that cluster.toml lacks".to_owned());
         }

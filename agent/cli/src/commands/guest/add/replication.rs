@@ -1,287 +1,352 @@
-//! `palisade guest add --copy`: moves the disks of a running guest to DRBD, and protects the guest.
+//! `palisade guest add --copy`: moves the local disks of a running virtual machine (guest) to DRBD, and protects it.
 //!
-//! The workload gets its part `drbd` first, so the agents keep the copies before the guest depends on them. The guest becomes a part of the
-//! workload only when all its disks are there. So no host ever starts it from half a copy.
+//! The workload is added in two steps. At first it has only a `drbd` part, so that the agents manage the replicas
+//! before the guest depends on them. The guest is added to the workload after all of its disks have moved. No host can
+//! therefore start the guest from an incomplete copy.
+//!
+//! The command can be interrupted at any point. Each step checks what an earlier run has done, and continues there.
 
+use std::path::Path;
 use std::process::ExitCode;
 
-use palisade_client::format_size;
 use palisade_client::guests::GuestSpec;
-use palisade_config::{ConfigWithText, PartKind, quote_toml};
+use palisade_client::{AGENT_SOCKET, format_size};
+use palisade_config::{ConfigWithText, PartKind, Workload, quote_toml};
 use palisade_guests::disk_replication::{DrbdLayout, GuestFacts, HostStorageFacts, LayoutHost};
 
-use super::plan::{GuestAddPlan, HOST_DEVICE_REASON, INCOMPATIBLE_CPU_REASON};
-use super::{AddedGuest, Options, await_protection, check_none_left_out, compare_processors, push};
+use super::plan::{GuestAddPlan, HOST_DEVICE_REASON, INCOMPATIBLE_CPU_REASON, Objection, SelectedGuest};
+use super::{AddedGuest, Options, await_protection, check_none_left_out, compare_processors, push_config};
 use crate::command::{CommandError, CommandResult, print};
 use crate::config_change::edit_config_with_diff;
 use crate::config_files::load_config_with_text;
 use crate::guests::processors::ProcessorComparison;
 use crate::guests::replicated::{self, wait_until};
 use crate::hosts::{HostConnections, PROGRAM_NAME, TargetHost};
-use crate::remote_tasks;
 use crate::terminal::require_confirmation;
+use crate::{agent_socket, remote_tasks};
 
-/// What a link of 1 Gbit/s carries, in bytes per minute.
-const GIGABIT_MINUTE: u64 = 60 * 110_000_000;
+/// The throughput of a 1 Gbit/s link, for estimating how long the copy takes.
+const GIGABIT_BYTES_PER_MINUTE: u64 = 60 * 110_000_000;
 
-/// A guest whose disks can be copied.
-struct Copy<'a> {
-    on: &'a TargetHost,
+/// The plan for moving one guest's disks to DRBD.
+struct ReplicationPlan<'a> {
+    /// The host on which the guest runs.
+    host: &'a TargetHost,
     guest: GuestFacts,
     layout: DrbdLayout,
-    /// Of both hosts, in the order of the layout.
-    facts: [HostStorageFacts; 2],
-    /// Of the other host.
-    processor: ProcessorComparison,
+    /// The storage of `host`.
+    host_storage: HostStorageFacts,
+    /// The storage of the peer, which is the host that gets the second replica.
+    peer_storage: HostStorageFacts,
+    peer_processor: ProcessorComparison,
 }
 
 pub(super) fn add(
     hosts: &HostConnections,
-    plan: &GuestAddPlan<'_>,
-    chosen: &[(&TargetHost, GuestSpec)],
+    selection: &GuestAddPlan<'_>,
+    selected: &[SelectedGuest<'_>],
     options: &Options,
 ) -> CommandResult {
-    let (mut copies, mut objections) = (Vec::<Copy<'_>>::new(), plan.objections.clone());
-    print(&plan.notes.iter().map(|note| format!("{note}\n")).collect::<String>());
-    for (on, guest) in chosen {
-        match examine(hosts, on, guest, options, &copies).and_then(|copy| Ok((copy.in_words()?, copy))) {
-            Ok((words, copy)) => {
-                print(&words);
-                copies.push(copy);
+    for note in &selection.notes {
+        print(&format!("{note}\n"));
+    }
+    let mut plans = Vec::new();
+    let mut objections = selection.objections.clone();
+    for SelectedGuest { host, guest } in selected {
+        match plan_replication(hosts, host, guest, options, &plans)
+            .and_then(|plan| Ok((plan.describe()?, plan)))
+        {
+            Ok((description, plan)) => {
+                print(&description);
+                plans.push(plan);
             }
-            Err(failure) => objections.push((guest.domain.clone(), failure.message)),
+            Err(error) => objections.push(Objection { guest: guest.domain.clone(), reason: error.message }),
         }
     }
-    print(&objections.iter().map(|(name, why)| format!("{name} is NOT ADDED: {why}\n")).collect::<String>());
-    if !objections.is_empty() && (!options.all || copies.is_empty()) {
+    for Objection { guest, reason } in &objections {
+        print(&format!("{guest} is NOT ADDED: {reason}\n"));
+    }
+
+    // If the operator has named the guests, either all of them are added or none. Only `--all` skips guests.
+    if !objections.is_empty() && (!options.all || plans.is_empty()) {
         return Err(CommandError::failed("nothing was changed"));
     }
-    if copies.is_empty() {
+    if plans.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
     print(
         "No guest is restarted. The old disks stay until you delete them. Autostart is switched off, and cluster.toml gets a workload for each guest.\n",
     );
     require_confirmation(options.yes)?;
-    await_protection(&copies.iter().map(|copy| copy.carry_out(hosts)).collect::<Result<Vec<_>, _>>()?)?;
+
+    let added = plans.iter().map(|plan| plan.execute(hosts)).collect::<Result<Vec<_>, _>>()?;
+    await_protection(&added)?;
     check_none_left_out(&objections)
 }
 
-/// `earlier`: the other guests of this command, which take devices, ports and room too.
-fn examine<'a>(
+/// Plans the volumes for one guest, without changing anything. `earlier_plans` are those for the other guests of this
+/// command, whose devices, ports and disk space are no longer available.
+fn plan_replication<'a>(
     hosts: &HostConnections,
-    on: &'a TargetHost,
+    host: &'a TargetHost,
     GuestSpec { domain, workload: name, .. }: &GuestSpec,
     options: &Options,
-    earlier: &[Copy<'_>],
-) -> Result<Copy<'a>, CommandError> {
-    let before = load_config_with_text()?;
-    if before.cluster().workload_named(name).is_some_and(|workload| !matches!(workload.parts.as_slice(), [part] if matches!(&part.kind, PartKind::Drbd(drbd) if drbd.resource == *name))) {
-        return Err(CommandError::failed(format!("cluster.toml already has a workload {name}. Choose another name with --name")));
+    earlier_plans: &[ReplicationPlan<'_>],
+) -> Result<ReplicationPlan<'a>, CommandError> {
+    let config = load_config_with_text()?;
+    if config.cluster().workload_named(name).is_some_and(|workload| !is_unfinished_workload(workload, name)) {
+        return Err(CommandError::failed(format!(
+            "cluster.toml already has a workload {name}. Choose another name with --name"
+        )));
     }
-    let guest = hosts.ask(on, &remote_tasks::guest_facts(domain))?;
-    guest.disk_move_obstacle.clone().map_or(Ok(()), |why| Err(CommandError::failed(why)))?;
-    let read = |host: &TargetHost| {
-        let mut facts =
-            hosts.ask(host, &remote_tasks::volume_facts(name, &(host != on).then(|| guest.xml.clone())))?;
-        earlier.iter().for_each(|copy| copy.layout.reserve(&host.name, &mut facts));
-        Ok::<_, CommandError>(facts)
-    };
-    let own = read(on)?;
-    let begun = own
-        .layout
-        .iter()
-        .flat_map(|layout| &layout.hosts)
-        .map(|side| &side.host)
-        .find(|host| **host != on.name);
-    let others: Vec<&TargetHost> = hosts.all().iter().filter(|host| *host != on).collect();
-    let other = match (begun.or(options.with.as_ref()), others.as_slice()) {
-        (Some(name), _) if *name != on.name => replicated::find_host(hosts, name)?,
-        (None, [only]) => only,
-        (None, []) if let [(dead, _)] = hosts.absent_hosts() => replicated::find_host(hosts, dead)?,
-        (Some(_) | None, _) => {
-            return Err(CommandError::usage(format!(
-                "it runs on {}. Name another host for its replica with --with HOST",
-                on.name
-            )));
+    let guest = hosts.ask(host, &remote_tasks::guest_facts(domain))?;
+    if let Some(obstacle) = &guest.disk_move_obstacle {
+        return Err(CommandError::failed(obstacle));
+    }
+
+    // Given the guest's definition, a host also checks whether it could start the guest.
+    let read_storage = |target: &TargetHost, definition: Option<String>| {
+        let mut storage = hosts.ask(target, &remote_tasks::volume_facts(name, &definition))?;
+        for plan in earlier_plans {
+            plan.layout.reserve(&target.name, &mut storage);
         }
+        Ok::<_, CommandError>(storage)
     };
-    let facts = [own, read(other)?];
-    let side = |host: &TargetHost, facts| {
-        let address = before
+    let host_storage = read_storage(host, None)?;
+    let peer = choose_peer(hosts, host, &host_storage, options)?;
+    let peer_storage = read_storage(peer, Some(guest.xml.clone()))?;
+
+    let layout_host = |target: &TargetHost, storage| {
+        let address = config
             .cluster()
-            .host_named(&host.name)
+            .host_named(&target.name)
             .and_then(|host| host.replication_address.or(host.link_addresses.first().map(|link| link.ip())));
         LayoutHost::choose(
-            &host.name,
+            &target.name,
             address.ok_or("the host has no link")?,
-            facts,
+            storage,
             options.volume_group.as_deref(),
         )
     };
-    let layout = match facts[0].layout.clone() {
-        Some(begun) => begun.check_guest_unchanged(&guest, &on.name).map(|()| begun),
-        None => side(on, &facts[0]).and_then(|first| {
-            DrbdLayout::new(name, &guest, [first, side(other, &facts[1])?], facts.each_ref())
+    let layout = match host_storage.layout.clone() {
+        Some(existing) => existing.check_guest_unchanged(&guest, &host.name).map(|()| existing),
+        None => layout_host(host, &host_storage).and_then(|first| {
+            DrbdLayout::new(
+                name,
+                &guest,
+                [first, layout_host(peer, &peer_storage)?],
+                [&host_storage, &peer_storage],
+            )
         }),
     };
-    let processor = compare_processors(hosts, on, std::slice::from_ref(domain), other)?;
-    let copy = Copy { on, guest, layout: layout?, facts, processor };
-    if copy.facts[1].layout.as_ref().is_some_and(|there| *there != copy.layout) {
+    let peer_processor = compare_processors(hosts, host, std::slice::from_ref(domain), peer)?;
+    let plan = ReplicationPlan { host, guest, layout: layout?, host_storage, peer_storage, peer_processor };
+    if plan.peer_storage.layout.as_ref().is_some_and(|existing| *existing != plan.layout) {
         return Err(CommandError::failed(format!(
             "{} has another /etc/drbd.d/{name}.res, from an earlier command. Run `drbdadm down {name}` there, and remove the file",
-            other.name
+            peer.name
         )));
     }
-    // What the file would not take is found before anything changes.
-    let all = earlier
-        .iter()
-        .chain([&copy])
-        .try_fold(before, |file, copy| copy.with_guest(&copy.with_disks(&file)?));
-    all.map(drop).map(|()| copy)
+
+    // Try all edits of cluster.toml in memory, so that an invalid result is found before anything has changed.
+    let mut trial_config = config;
+    for planned in earlier_plans.iter().chain([&plan]) {
+        trial_config = planned.config_with_guest(&planned.config_with_disks(&trial_config)?)?;
+    }
+    Ok(plan)
 }
 
-impl<'a> Copy<'a> {
-    /// Why it cannot migrate live.
-    fn restart_cause(&self) -> Option<&'static str> {
-        self.guest
-            .has_passthrough_devices
-            .then_some(HOST_DEVICE_REASON)
-            .or(self.processor.is_incompatible_with(self.layout.domain()).then_some(INCOMPATIBLE_CPU_REASON))
+/// Whether `workload` has only the DRBD resource `name`, which is how an interrupted run leaves it.
+fn is_unfinished_workload(workload: &Workload, name: &str) -> bool {
+    let [part] = workload.parts.as_slice() else { return false };
+    matches!(&part.kind, PartKind::Drbd(drbd) if drbd.resource == name)
+}
+
+/// Chooses the host for the second replica: the one that an interrupted run has chosen, or else the one given with
+/// `--with`, or else the only other host.
+fn choose_peer<'h>(
+    hosts: &'h HostConnections,
+    host: &TargetHost,
+    host_storage: &HostStorageFacts,
+    options: &Options,
+) -> Result<&'h TargetHost, CommandError> {
+    let earlier_peer = host_storage
+        .layout
+        .iter()
+        .flat_map(|layout| &layout.hosts)
+        .map(|layout_host| &layout_host.host)
+        .find(|name| **name != host.name);
+    let other_hosts: Vec<&TargetHost> = hosts.all().iter().filter(|other| *other != host).collect();
+    match (earlier_peer.or(options.with.as_ref()), other_hosts.as_slice()) {
+        (Some(name), _) if *name != host.name => replicated::find_host(hosts, name),
+        (None, [only]) => Ok(only),
+        // The only other host is down. Looking it up produces the error that says so.
+        (None, []) if let [(absent, _)] = hosts.absent_hosts() => replicated::find_host(hosts, absent),
+        (Some(_) | None, _) => Err(CommandError::usage(format!(
+            "it runs on {}. Name another host for its replica with --with HOST",
+            host.name
+        ))),
+    }
+}
+
+impl<'a> ReplicationPlan<'a> {
+    /// Returns the reason why the guest cannot be migrated live to the peer, if there is one.
+    fn live_migration_obstacle(&self) -> Option<&'static str> {
+        if self.guest.has_passthrough_devices {
+            Some(HOST_DEVICE_REASON)
+        } else if self.peer_processor.is_incompatible_with(self.layout.domain()) {
+            Some(INCOMPATIBLE_CPU_REASON)
+        } else {
+            None
+        }
     }
 
-    fn in_words(&self) -> Result<String, CommandError> {
-        let DrbdLayout { name, port, hosts: [_, other], .. } = &self.layout;
-        let room = replicated::check_free_space(&self.layout, self.facts.each_ref())?;
-        let disks = self.guest.disks.iter().zip(self.layout.disks());
-        let disks = disks.map(|(disk, volume)| {
-            format!(
+    /// Describes the plan for the operator. Fails if either host lacks the disk space.
+    fn describe(&self) -> Result<String, CommandError> {
+        let DrbdLayout { name, port, hosts: [_, peer], .. } = &self.layout;
+        let space_report =
+            replicated::check_free_space(&self.layout, [&self.host_storage, &self.peer_storage])?;
+
+        let mut details = String::new();
+        for (disk, volume) in self.guest.disks.iter().zip(self.layout.disks()) {
+            details += &format!(
                 "  {}: {} from {} to {}\n",
                 disk.name,
                 format_size(disk.bytes),
                 disk.source,
                 volume.device().display()
-            )
-        });
-        let minutes = self.guest.disks.iter().map(|disk| disk.bytes).sum::<u64>().div_ceil(GIGABIT_MINUTE);
-        let lacks = self.facts[1]
-            .start_obstacle
-            .iter()
-            .map(|why| format!("  warning: {} cannot start it yet: {why}\n", other.host));
-        let moves =
-            self.processor.warnings(|_| true).into_iter().chain(self.restart_cause().map(str::to_owned));
-        let moves = moves.map(|warning| format!("  warning: {warning}\n"));
+            );
+        }
+        if let Some(obstacle) = &self.peer_storage.start_obstacle {
+            details += &format!("  warning: {} cannot start it yet: {obstacle}\n", peer.host);
+        }
+        let mut migration_warnings = self.peer_processor.warnings(|_| true);
+        migration_warnings.extend(self.live_migration_obstacle().map(str::to_owned));
+        for warning in migration_warnings {
+            details += &format!("  warning: {warning}\n");
+        }
+
+        let total_bytes: u64 = self.guest.disks.iter().map(|disk| disk.bytes).sum();
+        let minutes = total_bytes.div_ceil(GIGABIT_BYTES_PER_MINUTE);
         Ok(format!(
-            "{name} runs on {}. DRBD keeps its disks there and on {}, over TCP port {port}. Copying them takes about {minutes} min at 1 Gbit/s:\n{}{room}",
-            self.on.name,
-            other.host,
-            disks.chain(lacks).chain(moves).collect::<String>()
+            "{name} runs on {}. DRBD keeps its disks there and on {}, over TCP port {port}. Copying them takes about {minutes} min at 1 Gbit/s:\n{}{space_report}",
+            self.host.name, peer.host, details
         ))
     }
 
-    /// The configuration with a workload for the disks alone.
-    fn with_disks(&self, before: &ConfigWithText) -> Result<ConfigWithText, CommandError> {
-        if before.cluster().workload_named(&self.layout.name).is_some() {
-            return Ok(before.clone());
+    /// Returns `config` with a workload that has only the `drbd` part, unless the workload exists already.
+    fn config_with_disks(&self, config: &ConfigWithText) -> Result<ConfigWithText, CommandError> {
+        if config.cluster().workload_named(&self.layout.name).is_some() {
+            return Ok(config.clone());
         }
-        let (name, [first, second]) =
-            (quote_toml(&self.layout.name), self.layout.hosts.each_ref().map(|side| quote_toml(&side.host)));
-        let lines =
+        let name = quote_toml(&self.layout.name);
+        let [first, second] = self.layout.hosts.each_ref().map(|layout_host| quote_toml(&layout_host.host));
+        let table =
             format!("name = {name}\nhosts = [{first}, {second}]\nparts = [\n  {{ drbd = {name} }},\n]\n");
-        valid(edit_config_with_diff(before, |edit| edit.add_workload(&lines)))
+        validated_config(edit_config_with_diff(config, |edit| edit.add_workload(&table)))
     }
 
-    fn with_guest(&self, before: &ConfigWithText) -> Result<ConfigWithText, CommandError> {
-        let (name, state) = (&self.layout.name, self.layout.state_device());
-        let migrate = if self.restart_cause().is_some() { "" } else { ", migrate = true" };
+    /// Returns `config` with the guest added to the workload of [`Self::config_with_disks`].
+    fn config_with_guest(&self, config: &ConfigWithText) -> Result<ConfigWithText, CommandError> {
+        let name = &self.layout.name;
+        let migrate = if self.live_migration_obstacle().is_some() { "" } else { ", migrate = true" };
         let part = format!(
             "libvirt = {{ domain = {}{migrate}, state = {} }}",
             quote_toml(self.layout.domain()),
-            quote_toml(&state.to_string_lossy())
+            quote_toml(&self.layout.state_device().to_string_lossy())
         );
         let mut is_added = false;
-        let changed = edit_config_with_diff(before, |edit| is_added = edit.add_part(name, "drbd", &part));
-        valid(if is_added {
-            changed
-        } else {
-            Err(format!("write the parts of workload {name} as one list `parts`"))
-        })
+        let edit_result = edit_config_with_diff(config, |edit| is_added = edit.add_part(name, "drbd", &part));
+        if !is_added {
+            return validated_config(Err(format!("write the parts of workload {name} as one list `parts`")));
+        }
+        validated_config(edit_result)
     }
 
-    fn carry_out(&self, hosts: &HostConnections) -> Result<AddedGuest<'a>, CommandError> {
-        let (Self { on, layout, .. }, name) = (self, &self.layout.name);
+    fn execute(&self, hosts: &HostConnections) -> Result<AddedGuest<'a>, CommandError> {
+        let Self { host, layout, .. } = self;
+        let name = &layout.name;
         if load_config_with_text()?.cluster().workload_named(name).is_none() {
             print(&format!("making the volumes of {name}\n"));
-            // The file comes first, so that the next run finds the same devices and port.
+            // DRBD's resource file is written first, so that a run after an interruption uses the same devices and port.
             replicated::configure_volumes(hosts, layout)?;
-            replicated::create_volumes(hosts, on, layout)?;
+            replicated::create_volumes(hosts, host, layout)?;
         }
-        // An interrupted command may have written the file without a reload.
+        // This asks the agent, because an interrupted run may have written cluster.toml without reloading it.
         if replicated::workload_status(name)?.is_none() {
-            push(hosts, &self.with_disks(&load_config_with_text()?)?)?;
+            push_config(hosts, &self.config_with_disks(&load_config_with_text()?)?)?;
         }
-        let what = format!(
-            "the disks of {name} are not primary on {0} and complete on both hosts. See `palisade replica list {name}`, and move the workload to {0} if it runs elsewhere",
-            on.name
-        );
-        let mut rejected = None;
-        let begun = wait_until(&what, || {
-            let Some(status) = replicated::workload_status(name)? else { return Ok(false) };
-            if status.replication.as_ref().is_some_and(|copies| copies.last_primary.is_none()) {
-                // This is rejected until both hosts have told that they have no copy, and from then on.
-                rejected = hosts.run(on, &[PROGRAM_NAME, "copy", "origin", name], &[]).err();
-            }
-            Ok(status.running_host() == Some(&on.name) && replicated::is_in_sync(&status))
-        });
-        begun.map_err(|failure| rejected.map_or(failure, CommandError::failed))?;
-        let places: Vec<_> =
+        self.await_replicas_in_sync(hosts)?;
+
+        let destinations: Vec<_> =
             layout.disks().iter().map(|volume| (volume.disk.clone(), volume.device())).collect();
-        replicated::move_disks(hosts, on, layout.domain(), &places)?;
-        // A disk may have been attached meanwhile.
-        layout
-            .check_guest_unchanged(&hosts.ask(on, &remote_tasks::guest_facts(layout.domain()))?, &on.name)?;
-        let new = self.with_guest(&load_config_with_text()?)?;
-        let saved = hosts.ask(
-            on,
-            &remote_tasks::adopt_guests(
-                &on.name,
-                &[crate::guests::find_guest(new.cluster(), layout.domain())?],
-                &[],
-            ),
-        )?;
-        hosts
-            .ask(replicated::find_host(hosts, &layout.hosts[1].host)?, &remote_tasks::learn_places(&saved))?;
-        push(hosts, &new)?;
-        wait_until(
-            &format!("the agent has not taken the guest over. See `palisade status` on {}", on.name),
-            || {
-                let status = crate::agent_socket::status_of_host(
-                    std::path::Path::new(palisade_client::AGENT_SOCKET),
-                    &on.name,
-                )?;
-                Ok(status.workload_named(name).is_some_and(|workload| {
-                    workload.running_host().is_some() && workload.starting_part.is_none()
-                }))
-            },
-        )?;
-        for (disk, _) in
-            self.guest.disks.iter().zip(&places).filter(|(disk, (_, place))| *place != *disk.source)
-        {
-            print(&format!(
-                "{name} no longer uses {} on {}. Delete it when you no longer want it\n",
-                disk.source, on.name
-            ));
+        replicated::move_disks(hosts, host, layout.domain(), &destinations)?;
+        // Somebody may have attached another disk during the move.
+        let current_guest = hosts.ask(host, &remote_tasks::guest_facts(layout.domain()))?;
+        layout.check_guest_unchanged(&current_guest, &host.name)?;
+
+        let new_config = self.config_with_guest(&load_config_with_text()?)?;
+        let spec = crate::guests::find_guest(new_config.cluster(), layout.domain())?;
+        let state_locations = hosts.ask(host, &remote_tasks::adopt_guests(&host.name, &[spec], &[]))?;
+        let peer = replicated::find_host(hosts, &layout.hosts[1].host)?;
+        hosts.ask(peer, &remote_tasks::learn_places(&state_locations))?;
+        push_config(hosts, &new_config)?;
+        self.await_takeover_by_agent()?;
+
+        for (disk, (_, destination)) in self.guest.disks.iter().zip(&destinations) {
+            if *destination != *disk.source {
+                print(&format!(
+                    "{name} no longer uses {} on {}. Delete it when you no longer want it\n",
+                    disk.source, host.name
+                ));
+            }
         }
         Ok(AddedGuest {
             workload: name.clone(),
-            host: on,
-            has_failover_host: self.facts[1].start_obstacle.is_none(),
+            host,
+            has_failover_host: self.peer_storage.start_obstacle.is_none(),
+        })
+    }
+
+    /// Makes the guest's host the first primary of the new volumes, and waits until both replicas are in sync.
+    fn await_replicas_in_sync(&self, hosts: &HostConnections) -> Result<(), CommandError> {
+        let name = &self.layout.name;
+        let timeout_message = format!(
+            "the disks of {name} are not primary on {0} and complete on both hosts. See `palisade replica list {name}`, and move the workload to {0} if it runs elsewhere",
+            self.host.name
+        );
+        let mut origin_error = None;
+        let result = wait_until(&timeout_message, || {
+            let Some(status) = replicated::workload_status(name)? else { return Ok(false) };
+            if status.replication.as_ref().is_some_and(|replication| replication.last_primary.is_none()) {
+                // This command fails until both hosts have reported empty volumes, and fails again after it has
+                // succeeded once. Its error therefore only matters if the wait times out.
+                origin_error = hosts.run(self.host, &[PROGRAM_NAME, "copy", "origin", name], &[]).err();
+            }
+            Ok(status.running_host() == Some(&self.host.name) && replicated::is_in_sync(&status))
+        });
+        result.map_err(|error| origin_error.map_or(error, CommandError::failed))
+    }
+
+    /// Waits until the agent on the guest's host reports all parts of the workload as running.
+    fn await_takeover_by_agent(&self) -> Result<(), CommandError> {
+        let timeout_message =
+            format!("the agent has not taken the guest over. See `palisade status` on {}", self.host.name);
+        wait_until(&timeout_message, || {
+            let status = agent_socket::status_of_host(Path::new(AGENT_SOCKET), &self.host.name)?;
+            let workload = status.workload_named(&self.layout.name);
+            Ok(workload.is_some_and(|workload| {
+                workload.running_host().is_some() && workload.starting_part.is_none()
+            }))
         })
     }
 }
 
-fn valid(changed: Result<(ConfigWithText, String), String>) -> Result<ConfigWithText, CommandError> {
-    changed
-        .map(|(new, _)| new)
-        .map_err(|why| CommandError::failed(format!("cluster.toml would not be valid with it:\n{why}")))
+/// Returns the configuration from the result of an edit, or explains why the edit was rejected.
+fn validated_config(
+    edit_result: Result<(ConfigWithText, String), String>,
+) -> Result<ConfigWithText, CommandError> {
+    edit_result
+        .map(|(config, _)| config)
+        .map_err(|reason| CommandError::failed(format!("cluster.toml would not be valid with it:\n{reason}")))
 }
