@@ -1,4 +1,4 @@
-//! `palisade host`: drains a host, and changes the hosts of a running cluster.
+//! `palisade host`: the subcommands that drain, update, add, replace and remove the hosts of a cluster.
 
 mod add;
 mod drain;

@@ -1,4 +1,4 @@
-//! `palisade host list`.
+//! `palisade host list`: prints the hosts from the local agent's status.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -19,9 +19,10 @@ pub(crate) struct Options {
 
 pub(super) fn run(options: &Options) -> CommandResult {
     let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
-    let text = match options.json {
-        true => serde_json::to_string(&status.hosts).map_err(CommandError::invalid_response)?,
-        false => status_report::format_hosts(&status),
+    let text = if options.json {
+        serde_json::to_string(&status.hosts).map_err(CommandError::invalid_response)?
+    } else {
+        status_report::format_hosts(&status)
     };
     print(&format!("{}\n", text.trim_end()));
     Ok(ExitCode::SUCCESS)

@@ -1,4 +1,7 @@
-//! `palisade host remove`.
+//! `palisade host remove`: removes a host from the cluster.
+//!
+//! [`remove`] does the work. This file handles a name that is not in cluster.toml, which may be a typing error or may
+//! belong to a host that an earlier run has removed.
 
 use std::process::ExitCode;
 
@@ -26,16 +29,20 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let (before, name) = (load_config_with_text()?, options.host.as_str());
-    if let Some(gone) = before.cluster().host_named(name) {
-        return remove(&before, HostsToLose::Host(name), &[gone], options.yes);
+    let name = options.host.as_str();
+    let config = load_config_with_text()?;
+    if let Some(host) = config.cluster().host_named(name) {
+        return remove(&config, HostsToLose::Host(name), &[host], options.yes);
     }
-    let is_in_use = active_config().is_some_and(|used| used.cluster().host_named(name).is_some());
-    if !is_in_use && ConfigEditor::parse(before.text()).is_some_and(|file| file.has_removed_host(name)) {
+
+    let is_known_to_agent = active_config().is_some_and(|active| active.cluster().host_named(name).is_some());
+    if !is_known_to_agent
+        && ConfigEditor::parse(config.text()).is_some_and(|editor| editor.has_removed_host(name))
+    {
         print(&format!("{name} is no longer in the cluster. Nothing was changed\n"));
         return Ok(ExitCode::SUCCESS);
     }
-    let known: Vec<String> = before.cluster().hosts.iter().map(|host| host.name.clone()).collect();
-    Err(orders::unknown_host_error(name, &known)
+    let known_hosts: Vec<String> = config.cluster().hosts.iter().map(|host| host.name.clone()).collect();
+    Err(orders::unknown_host_error(name, &known_hosts)
         .with_hint_if(true, "If an earlier run was interrupted, run `palisade push`"))
 }

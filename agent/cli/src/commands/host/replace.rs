@@ -1,4 +1,8 @@
-//! `palisade host replace`: takes a host back whose mainboard, disk or BMC was exchanged.
+//! `palisade host replace`: brings a host back into the cluster after its hardware was replaced.
+//!
+//! cluster.toml identifies each host by the UUID of its mainboard, and each BMC (the management controller that
+//! fences the host) by an identity of its own. The command updates those values, pushes the file and the keys, revokes
+//! the old machine's ssh key, and starts the agent. It then rebuilds the guests' replicas that the host has lost.
 
 use std::process::ExitCode;
 
@@ -10,7 +14,9 @@ use palisade_config::{
 
 use crate::bmc_login::{BmcOption, BmcTarget, check_host_names};
 use crate::command::{CommandError, CommandResult, print};
-use crate::config_change::{confirm_changes, edit_or_advise_manual_push, outdated_hosts, push_with_files};
+use crate::config_change::{
+    ConfigChange, confirm_changes, edit_or_advise_manual_push, outdated_hosts, push_with_files,
+};
 use crate::config_files::load_config_with_text;
 use crate::draft::{BmcAccess, DraftHost, certificate_file, password_file};
 use crate::fence_path_checks::find_fencing_gaps;
@@ -45,228 +51,300 @@ pub(crate) struct Options {
     yes: bool,
 }
 
+/// A new value for a setting of a fence device.
+struct DeviceSetting {
+    device: String,
+    key: &'static str,
+    /// The value as TOML.
+    value: String,
+}
+
+/// The changes that a replaced BMC requires.
+#[derive(Default)]
+struct BmcUpdate {
+    settings: Vec<DeviceSetting>,
+    /// The BMC's new password and certificate, which every host needs.
+    generated_files: Vec<GeneratedFile>,
+}
+
+/// The machine that takes the place of the configured host.
+struct Replacement<'a> {
+    connections: &'a HostConnections,
+    host: &'a TargetHost,
+    facts: &'a HostFacts,
+    /// One entry for each connected host.
+    all_facts: &'a [HostFacts],
+}
+
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let (before, name) = (load_config_with_text()?, options.host.as_str());
-    let all = from_cluster(before.cluster())?;
-    let Some(old) = before.cluster().host_named(name) else {
-        let known: Vec<String> = all.into_iter().map(|host| host.name).collect();
-        return Err(orders::unknown_host_error(name, &known)
+    let name = options.host.as_str();
+    let old_config = load_config_with_text()?;
+    let targets = from_cluster(old_config.cluster())?;
+    let Some(old_host) = old_config.cluster().host_named(name) else {
+        let known_hosts: Vec<String> = targets.into_iter().map(|host| host.name).collect();
+        return Err(orders::unknown_host_error(name, &known_hosts)
             .with_hint_if(true, "To add a new host, run `palisade host add`"));
     };
-    if all.iter().any(|host| host.name == name && host.ssh_destination.is_none()) {
+    if targets.iter().any(|host| host.name == name && host.ssh_destination.is_none()) {
         return Err(CommandError::usage(format!(
             "{name} is this host. Run the same command on another host of the cluster"
         )));
     }
-    if let Some(disk) = options.disk.as_ref().filter(|disk| !disk.starts_with('/')) {
+    if let Some(disk) = &options.disk
+        && !disk.starts_with('/')
+    {
         return Err(CommandError::usage(format!(
             "--disk {disk}: write the whole path of the device, such as /dev/sdb"
         )));
     }
-    let given = membership::parse_bmc_option(name, options.bmc.as_deref())?;
-    let mut wrong = check_host_names(given.as_slice(), &[name.to_owned()]);
-    if given.is_some() {
-        wrong.extend(membership::remote_site_bmc_error(before.cluster(), name, old.site.as_deref()));
-    }
-    if !wrong.is_empty() {
-        return Err(combine_errors(&wrong));
-    }
+    let bmc_option = check_bmc_option(&old_config, old_host, options.bmc.as_deref())?;
+
     let hosts =
-        HostConnections::connect_available_for(all, ConnectionPurpose::HostSetup { yes: options.yes })?;
+        HostConnections::connect_available_for(targets, ConnectionPurpose::HostSetup { yes: options.yes })?;
     hosts.require_host(name)?;
-    let seen = gather(&hosts, [])?;
-    require_agent_units(&seen)?;
-    let status = membership::cluster_status(&seen)?;
-    let found = hosts.all().iter().zip(&seen).find(|(host, _)| host.name == name);
-    let Some((host, facts)) = found else { return Err(membership::missing_facts_error(name)) };
-    let obstacles = obstacles(&before, old, facts, status.as_ref());
+    let all_facts = gather(&hosts, [])?;
+    require_agent_units(&all_facts)?;
+    let status = membership::cluster_status(&all_facts)?;
+    let Some((host, facts)) = hosts.all().iter().zip(&all_facts).find(|(host, _)| host.name == name) else {
+        return Err(membership::missing_facts_error(name));
+    };
+    let obstacles = find_obstacles(&old_config, old_host, facts, status.as_ref());
     if !obstacles.is_empty() {
         return Err(combine_errors(&obstacles));
     }
 
-    let refill = ReplicaRebuild::read(&hosts, before.cluster(), host, options.disk.as_deref())?;
-    let machine = (MachineId::parse(&facts.machine_uuid) != Some(old.machine_id))
-        .then(|| quote_toml(&facts.machine_uuid));
-    let new = edit_or_advise_manual_push(&before, |edit| {
-        machine.iter().for_each(|machine| edit.set_value("host", name, "machine", machine));
-    })?;
-    let exchanged = Exchanged { hosts: &hosts, host, facts, seen: &seen };
-    let (settings, made) = exchanged.bmc(&new.config, old, given.as_ref())?;
-    let new = edit_or_advise_manual_push(&before, |edit| {
-        machine.iter().for_each(|machine| edit.set_value("host", name, "machine", machine));
-        settings.iter().for_each(|(device, key, value)| edit.set_value("device", device, key, value));
-    })?;
-    let text = new.config.text().as_bytes();
+    let replica_rebuild = ReplicaRebuild::read(&hosts, old_config.cluster(), host, options.disk.as_deref())?;
+    let replacement = Replacement { connections: &hosts, host, facts, all_facts: &all_facts };
+    // The BMC is tested with a configuration that already has the new machine UUID.
+    let with_new_uuid = replacement.edit_config(&old_config, old_host, &[])?;
+    let bmc_update = replacement.plan_bmc_update(&with_new_uuid.config, old_host, bmc_option.as_ref())?;
+    let ConfigChange { config: new_config, diff } =
+        replacement.edit_config(&old_config, old_host, &bmc_update.settings)?;
+    let mut effects = replica_rebuild.describe();
+    for problem in replacement.describe_unrunnable_workloads(&new_config)? {
+        effects.push(format!("warning: {problem}"));
+    }
+
     let reason = format!("host {name} was replaced");
-    let mut effects = refill.describe();
-    effects.extend(unable(&hosts, host, &new.config)?.into_iter().map(|why| format!("warning: {why}")));
-    push_with_files(&hosts, new.config.cluster(), text, &made, Some(&reason), &|reports| {
-        confirm_changes(&before, &new.diff, &effects, reports, options.yes)
-    })?;
+    push_with_files(
+        &hosts,
+        new_config.cluster(),
+        new_config.text().as_bytes(),
+        &bmc_update.generated_files,
+        Some(&reason),
+        &|reports| confirm_changes(&old_config, &diff, &effects, reports, options.yes),
+    )?;
     let public_key = hosts.ask(host, &remote_tasks::root_public_key())?;
     root_keys::revoke(&hosts, &KeyRevocation { host: name.to_owned(), public_key, is_host_replaced: true })?;
-    root_keys::offer_root_logins(&hosts, &seen, options.yes)?;
+    root_keys::offer_root_logins(&hosts, &all_facts, options.yes)?;
     outdated_hosts::report_absent_hosts(&hosts);
     for (absent, _) in hosts.absent_hosts() {
         print(&format!(
             "note: the old machine of {name} may still log in as root on {absent}. When {absent} is back, run the same command again\n"
         ));
     }
-    if status.is_none() {
+    let Some(status) = status else {
         print("the cluster has not been started yet. To start it, run `palisade start`\n");
         return Ok(ExitCode::SUCCESS);
-    }
+    };
+
     membership::join_cluster(&hosts, host, name)?;
-    refill.run()?;
-    if status.is_some_and(|status| {
-        status.hosts.iter().any(|host| host.name == name && host.maintenance_remaining_ms.is_some())
-    }) {
+    replica_rebuild.run()?;
+    if status.hosts.iter().any(|host| host.name == name && host.maintenance_remaining_ms.is_some()) {
         print(&format!(
             "{name} is still in maintenance. To end the maintenance, run `palisade maintenance off {name}`\n"
         ));
     }
-    let mut unable = unable(&hosts, host, &new.config)?;
-    if unable.is_empty() {
+    let mut problems = replacement.describe_unrunnable_workloads(&new_config)?;
+    if problems.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
-    unable.push(format!("{name} is a member, but cannot take these workloads over. Install what it lacks"));
-    Err(combine_errors(&unable))
+    problems.push(format!("{name} is a member, but cannot take these workloads over. Install what it lacks"));
+    Err(combine_errors(&problems))
 }
 
-/// The workloads that the new machine cannot run, a sentence each.
-fn unable(
-    hosts: &HostConnections,
-    host: &TargetHost,
-    written: &ConfigWithText,
-) -> Result<Vec<String>, CommandError> {
-    let unable = hosts.ask(host, &remote_tasks::unrunnable_workloads(written.text()))?;
-    Ok(unable
-        .iter()
-        .map(|(workload, why)| format!("{workload} cannot run on {}: {why}", host.name))
-        .collect())
+/// Parses and checks the argument of `--bmc`.
+fn check_bmc_option(
+    config: &ConfigWithText,
+    host: &ConfiguredHost,
+    argument: Option<&str>,
+) -> Result<Option<BmcOption>, CommandError> {
+    let bmc_option = membership::parse_bmc_option(&host.name, argument)?;
+    let mut errors = check_host_names(bmc_option.as_slice(), std::slice::from_ref(&host.name));
+    if bmc_option.is_some() {
+        errors.extend(membership::remote_site_bmc_error(config.cluster(), &host.name, host.site.as_deref()));
+    }
+    if errors.is_empty() { Ok(bmc_option) } else { Err(combine_errors(&errors)) }
 }
 
-/// Why this machine cannot take the place of the host.
-fn obstacles(
-    before: &ConfigWithText,
-    old: &ConfiguredHost,
+/// Returns the reasons why the machine with these `facts` cannot take the place of `old_host`.
+fn find_obstacles(
+    config: &ConfigWithText,
+    old_host: &ConfiguredHost,
     facts: &HostFacts,
     status: Option<&Status>,
 ) -> Vec<String> {
-    let (cluster, name) = (before.cluster(), &old.name);
-    let mut obstacles: Vec<String> =
-        membership::foreign_cluster_error(cluster, name, facts).into_iter().collect();
+    let cluster = config.cluster();
+    let name = &old_host.name;
+    let mut obstacles = Vec::from_iter(membership::foreign_cluster_error(cluster, name, facts));
+
     let machine = MachineId::parse(&facts.machine_uuid);
-    if let Some(other) =
-        machine.and_then(|machine| cluster.host_of_machine(machine)).filter(|other| other.id != old.id)
+    if let Some(other) = machine.and_then(|machine| cluster.host_of_machine(machine))
+        && other.id != old_host.id
     {
-        obstacles.push(format!("{name}: this machine is host {} of the cluster. Check that ssh reaches the right machine under this name", other.name));
+        obstacles.push(format!(
+            "{name}: this machine is host {} of the cluster. Check that ssh reaches the right machine under this name",
+            other.name
+        ));
     }
-    let known = status.and_then(|status| status.hosts.iter().find(|host| host.name == *name));
-    if machine != Some(old.machine_id) && known.is_some_and(|host| !host.is_out_of_cluster()) {
+
+    // The old machine could still be running workloads, unless the cluster knows that it is off.
+    let host_status = status.and_then(|status| status.hosts.iter().find(|host| host.name == *name));
+    if machine != Some(old_host.machine_id) && host_status.is_some_and(|host| !host.is_out_of_cluster()) {
         obstacles.push(format!(
             "the other hosts do not know yet that the old machine of {name} is off. Check that it has no power, and run `palisade confirm`. Then run the same command again"
         ));
     }
-    let has = |link: &std::net::SocketAddr| {
-        link.is_ipv6() || facts.addresses.iter().any(|(own, _)| link.ip() == *own)
-    };
-    let missing = old.link_addresses.iter().filter(|link| !has(link)).map(|link| link.ip().to_string());
-    let missing: Vec<String> = missing.collect();
-    if !missing.is_empty() {
+
+    // `facts` only lists IPv4 addresses, so IPv6 links cannot be checked.
+    let missing_ips: Vec<String> = old_host
+        .link_addresses
+        .iter()
+        .filter(|link| link.is_ipv4() && !facts.addresses.iter().any(|(address, _)| link.ip() == *address))
+        .map(|link| link.ip().to_string())
+        .collect();
+    if !missing_ips.is_empty() {
         obstacles.push(format!(
             "{name} has no network interface with the address {}, which the cluster knows. Give {name} this address, or correct `links` in cluster.toml",
-            missing.join(" and ")
+            missing_ips.join(" and ")
         ));
     }
     obstacles
 }
 
-/// A setting of a fence device: the device, the key, and the value as it is written in the file.
-type Setting = (String, &'static str, String);
-
-struct Exchanged<'a> {
-    hosts: &'a HostConnections,
-    host: &'a TargetHost,
-    facts: &'a HostFacts,
-    seen: &'a [HostFacts],
-}
-
-impl Exchanged<'_> {
-    /// The new settings of the BMC, and the files that go with them. Nothing, if the BMC is the same as before.
-    fn bmc(
+impl Replacement<'_> {
+    /// Returns `config` with the machine's UUID, if that has changed, and with the given device settings.
+    fn edit_config(
         &self,
-        new: &ConfigWithText,
-        old: &ConfiguredHost,
-        given: Option<&BmcOption>,
-    ) -> Result<(Vec<Setting>, Vec<GeneratedFile>), CommandError> {
+        config: &ConfigWithText,
+        old_host: &ConfiguredHost,
+        device_settings: &[DeviceSetting],
+    ) -> Result<ConfigChange, CommandError> {
+        let uuid = &self.facts.machine_uuid;
+        edit_or_advise_manual_push(config, |edit| {
+            if MachineId::parse(uuid) != Some(old_host.machine_id) {
+                edit.set_value("host", &old_host.name, "machine", &quote_toml(uuid));
+            }
+            for DeviceSetting { device, key, value } in device_settings {
+                edit.set_value("device", device, key, value);
+            }
+        })
+    }
+
+    /// Returns a sentence for each workload that the machine is configured for, but cannot run.
+    fn describe_unrunnable_workloads(&self, config: &ConfigWithText) -> Result<Vec<String>, CommandError> {
+        let unrunnable =
+            self.connections.ask(self.host, &remote_tasks::unrunnable_workloads(config.text()))?;
+        Ok(unrunnable
+            .iter()
+            .map(|(workload, reason)| format!("{workload} cannot run on {}: {reason}", self.host.name))
+            .collect())
+    }
+
+    /// Logs in to the machine's BMC, and returns its new settings. The result is empty if the host has no BMC, or if
+    /// the configured login still works and the operator has not given another one.
+    fn plan_bmc_update(
+        &self,
+        config: &ConfigWithText,
+        old_host: &ConfiguredHost,
+        bmc_option: Option<&BmcOption>,
+    ) -> Result<BmcUpdate, CommandError> {
         let is_bmc = |device: &&Device| matches!(device.kind, DeviceKind::Ipmi(_) | DeviceKind::Redfish(_));
-        let bmc = new.cluster().devices_of(old.id).find(is_bmc);
-        let Some(bmc) = bmc.filter(|bmc| {
-            given.is_some()
-                || find_fencing_gaps(new.cluster(), &[(*bmc).clone()]).is_ok_and(|gaps| !gaps.is_empty())
-        }) else {
-            return Ok((Vec::new(), Vec::new()));
+        let Some(device) = config.cluster().devices_of(old_host.id).find(is_bmc) else {
+            return Ok(BmcUpdate::default());
         };
-        let name = &old.name;
-        let known: Vec<(&str, &HostFacts)> =
-            self.hosts.all().iter().map(|host| host.name.as_str()).zip(self.seen).collect();
+        let needs_new_login = bmc_option.is_some()
+            || find_fencing_gaps(config.cluster(), std::slice::from_ref(device))
+                .is_ok_and(|gaps| !gaps.is_empty());
+        if !needs_new_login {
+            return Ok(BmcUpdate::default());
+        }
+
+        let name = &old_host.name;
+        let facts_by_name: Vec<(&str, &HostFacts)> =
+            self.connections.all().iter().map(|host| host.name.as_str()).zip(self.all_facts).collect();
         let mut draft = DraftHost {
             name: name.clone(),
-            site: old.site.clone(),
+            site: old_host.site.clone(),
             machine_uuid: self.facts.machine_uuid.clone(),
-            links: old.link_addresses.clone(),
+            links: old_host.link_addresses.clone(),
             bmc: None,
         };
-        let target = BmcTarget {
-            hosts: self.hosts,
+        let bmc = BmcTarget {
+            hosts: self.connections,
             host: self.host,
             draft: &draft,
             host_facts: self.facts,
-            all_hosts: &known,
+            all_hosts: &facts_by_name,
             is_at_other_site: false,
         };
-        let login = target.log_in(given).map_err(|why| CommandError::failed(format!("{name}: {why}")))?;
-        let mut made = draft.set_bmc_login(login);
-        let settings = match (&draft.bmc, &bmc.kind) {
-            (None, _) => Vec::new(),
-            (Some(BmcAccess::Ipmi(login)), DeviceKind::Ipmi(ipmi)) => {
-                let setting = login.identity.setting_name();
-                if setting != ipmi.identity.setting_name() {
-                    return Err(CommandError::failed(format!(
-                        "the new BMC is identified by `{setting}`. In device `{}` of cluster.toml, replace the line of `{}` with `{}`, then run the same command again",
-                        bmc.name,
-                        ipmi.identity.setting_name(),
-                        login.identity.to_toml()
-                    )));
+        let login =
+            bmc.log_in(bmc_option).map_err(|error| CommandError::failed(format!("{name}: {error}")))?;
+        let mut generated_files = draft.set_bmc_login(login);
+        let settings = match &draft.bmc {
+            Some(access) => device_settings(device, access, name)?,
+            None => Vec::new(),
+        };
+
+        // The password is generated for the default path, but the device's settings may name another file.
+        if let Some((_, SecretRef::File(configured_path))) = device.kind.secrets().into_iter().next() {
+            for (path, ..) in &mut generated_files {
+                if path.as_os_str() == password_file(name).as_str() {
+                    path.clone_from(configured_path);
                 }
-                let suite = Some(login.cipher_suite).filter(|suite| *suite != ipmi.cipher_suite.number());
-                [
-                    ("address", quote_toml(&login.address.to_string())),
-                    ("user", quote_toml(&login.user)),
-                    (setting, quote_toml(&login.identity.digits().0)),
-                ]
-                .into_iter()
-                .chain(suite.map(|suite| ("cipher_suite", suite.to_string())))
-                .collect()
             }
-            (Some(BmcAccess::Redfish(service)), DeviceKind::Redfish(_)) => vec![
-                ("address", quote_toml(&service.address.to_string())),
-                ("user", quote_toml(&service.user)),
-                ("ca", quote_toml(&certificate_file(name))),
-            ],
-            (Some(_), _) => {
+        }
+        Ok(BmcUpdate { settings, generated_files })
+    }
+}
+
+/// Returns the settings that make `device` use the new BMC of `host_name`. Fails if changing values is not enough,
+/// because the BMC uses another protocol or another kind of identity.
+fn device_settings(
+    device: &Device,
+    access: &BmcAccess,
+    host_name: &str,
+) -> Result<Vec<DeviceSetting>, CommandError> {
+    let setting = |key, value| DeviceSetting { device: device.name.clone(), key, value };
+    match (access, &device.kind) {
+        (BmcAccess::Ipmi(login), DeviceKind::Ipmi(configured)) => {
+            let identity_key = login.identity.setting_name();
+            if identity_key != configured.identity.setting_name() {
                 return Err(CommandError::failed(format!(
-                    "device `{}` in cluster.toml has another kind than the new BMC. Write its new settings by hand (`man 5 palisade.toml`), then run the same command again",
-                    bmc.name
+                    "the new BMC is identified by `{identity_key}`. In device `{}` of cluster.toml, replace the line of `{}` with `{}`, then run the same command again",
+                    device.name,
+                    configured.identity.setting_name(),
+                    login.identity.to_toml()
                 )));
             }
-        };
-        // The file may have another name than `palisade init` gives it.
-        if let Some((_, SecretRef::File(path))) = bmc.kind.secrets().into_iter().next() {
-            let ours = made.iter_mut().filter(|(made, ..)| made.as_os_str() == password_file(name).as_str());
-            ours.for_each(|(made, ..)| made.clone_from(path));
+            let mut settings = vec![
+                setting("address", quote_toml(&login.address.to_string())),
+                setting("user", quote_toml(&login.user)),
+                setting(identity_key, quote_toml(&login.identity.digits().0)),
+            ];
+            if login.cipher_suite != configured.cipher_suite.number() {
+                settings.push(setting("cipher_suite", login.cipher_suite.to_string()));
+            }
+            Ok(settings)
         }
-        Ok((settings.into_iter().map(|(key, value)| (bmc.name.clone(), key, value)).collect(), made))
+        (BmcAccess::Redfish(service), DeviceKind::Redfish(_)) => Ok(vec![
+            setting("address", quote_toml(&service.address.to_string())),
+            setting("user", quote_toml(&service.user)),
+            setting("ca", quote_toml(&certificate_file(host_name))),
+        ]),
+        _ => Err(CommandError::failed(format!(
+            "device `{}` in cluster.toml has another kind than the new BMC. Write its new settings by hand (`man 5 palisade.toml`), then run the same command again",
+            device.name
+        ))),
     }
 }

@@ -1,4 +1,7 @@
-//! `palisade host update`: asks the forecast about each host, then runs the plan that updates them.
+//! `palisade host update`: starts a rolling update of the hosts' packages.
+//!
+//! The update itself is a *plan*, a runbook that the cluster executes, so it continues when this host reboots. The
+//! command first checks for each host whether the cluster can do without it, and then starts the plan and follows it.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -8,7 +11,7 @@ use palisade_client::AGENT_SOCKET;
 use palisade_client::forecast::{HostsToLose, request_forecast};
 use palisade_client::status::DepartureKind;
 use palisade_client::verdict::RebootVerdict;
-use palisade_config::{OrderKind, PlanStep, RebootPolicy, UpdateStep, update_plan_name};
+use palisade_config::{Cluster, OrderKind, PlanStep, RebootPolicy, UpdateStep, update_plan_name};
 use palisade_jobs::plan::describe_obstacles;
 
 use crate::command::{CommandError, CommandResult, print};
@@ -42,38 +45,26 @@ pub(crate) struct Options {
 pub(super) fn run(options: &Options) -> CommandResult {
     orders::check_reason(&options.reason)?;
     let cluster = load_config(Path::new(CONFIG_PATH))?;
-    if let Some(name) = options.host.as_ref().filter(|name| cluster.host_named(name).is_none()) {
-        return Err(orders::unknown_name_error(
-            "host",
-            name,
-            &cluster.hosts.iter().map(|host| host.name.clone()).collect::<Vec<_>>(),
-        ));
+    if let Some(name) = &options.host
+        && cluster.host_named(name).is_none()
+    {
+        let known_hosts: Vec<String> = cluster.hosts.iter().map(|host| host.name.clone()).collect();
+        return Err(orders::unknown_name_error("host", name, &known_hosts));
     }
     let (_, plan) = plans::find_plan(&update_plan_name(options.host.as_deref()))?;
+
     let mut is_safe = true;
     for step in &plan.steps {
-        let PlanStep::UpdateHost(host, UpdateStep::Check) = step else { continue };
-        let forecast =
-            request_forecast(Path::new(AGENT_SOCKET), HostsToLose::Host(host), DepartureKind::Leave);
-        let moves = forecast.iter().flat_map(|forecast| &forecast.workloads);
-        let moves: Vec<String> = moves
-            .filter_map(|one| Some(format!("{} moves to {}", one.name, one.starts_on.as_ref()?)))
-            .collect();
-        print(&format!(
-            "{host}: {}\n",
-            if moves.is_empty() { "no workload moves".to_owned() } else { moves.join(", ") }
-        ));
-        let (against, notes) =
-            (describe_obstacles(&cluster, host), RebootVerdict::from_forecast(host, forecast).notes);
-        against.iter().for_each(|why| print(&format!("  NOT SAFE: {why}\n")));
-        notes.iter().for_each(|note| print(&format!("  note: {note}\n")));
-        is_safe &= against.is_empty();
+        if let PlanStep::UpdateHost(host, UpdateStep::Check) = step {
+            is_safe &= preview_host_update(&cluster, host);
+        }
     }
     if !is_safe {
         return Err(CommandError::failed(
             "nothing was done, for the reasons above. Correct them, then run the same command again",
         ));
     }
+
     let program = cluster.update.update_command.iter().flatten().next().map_or("apt or dnf", String::as_str);
     let reboots = match cluster.update.reboot_policy {
         RebootPolicy::IfNeeded => "reboots if that is needed",
@@ -91,6 +82,28 @@ pub(super) fn run(options: &Options) -> CommandResult {
     if !options.yes && !terminal::ask_for_yes("Type yes to continue: ")? {
         return Err(CommandError::failed("nothing was done, because you did not answer yes"));
     }
+
     plans::give_order(OrderKind::PlanRun, name, None, None, &options.reason)?;
     options.following.follow(name)
+}
+
+/// Prints what would happen if `host` left the cluster for its update. Returns whether that would be safe.
+fn preview_host_update(cluster: &Cluster, host: &str) -> bool {
+    let forecast = request_forecast(Path::new(AGENT_SOCKET), HostsToLose::Host(host), DepartureKind::Leave);
+    let moves: Vec<String> = forecast
+        .iter()
+        .flat_map(|forecast| &forecast.workloads)
+        .filter_map(|workload| Some(format!("{} moves to {}", workload.name, workload.starts_on.as_ref()?)))
+        .collect();
+    let move_list = if moves.is_empty() { "no workload moves".to_owned() } else { moves.join(", ") };
+    print(&format!("{host}: {move_list}\n"));
+
+    let obstacles = describe_obstacles(cluster, host);
+    for obstacle in &obstacles {
+        print(&format!("  NOT SAFE: {obstacle}\n"));
+    }
+    for note in RebootVerdict::from_forecast(host, forecast).notes {
+        print(&format!("  note: {note}\n"));
+    }
+    obstacles.is_empty()
 }
