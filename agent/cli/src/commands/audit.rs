@@ -1,4 +1,8 @@
-//! `palisade audit`: the fence certificate, made on a host and verified anywhere; the journal's chain.
+//! `palisade audit`: exports incidents from the audit log, and verifies exports and whole logs.
+//!
+//! Each host's audit log (the *journal*) is a hash chain of numbered records. A *fence certificate* is the excerpt
+//! of that chain that covers one incident, and can be verified on any machine. Root on a host could rewrite the
+//! host's whole chain, so the certificates of several hosts are also compared with each other.
 
 use std::fs::File;
 use std::io::Read;
@@ -10,7 +14,8 @@ use clap::{Args, Subcommand};
 use palisade_client::sanitize_line;
 use palisade_config::Operator;
 use palisade_core::record::{self, Event};
-use palisade_journal::certificate::{self, BYTES_MAX, OperatorAction, VerifiedCertificate, cross_check};
+use palisade_journal::certificate::cross_check::{self, CrossCheckResult};
+use palisade_journal::certificate::{self, BYTES_MAX, OperatorAction, VerifiedCertificate};
 use palisade_journal::incident::{self, IncidentReport};
 use palisade_journal::{self as journal, ChainError, ChainErrorKind, JournalLine};
 
@@ -21,8 +26,11 @@ use crate::command::{CommandError, CommandResult, print};
 use crate::config_files::{CONFIG_PATH, JOURNAL_PATH, load_config};
 use crate::{drills, incidents};
 
-/// So many records before an incident may stand in its certificate, so that it shows who was counted and what stood.
+/// The most records from before an incident that its certificate includes. These records show the membership and
+/// the state of the cluster when the incident began.
 const CONTEXT_RECORDS: u64 = 500;
+/// The exit status of [`CommandError::usage`]. Here it means that an argument could not be checked at all.
+const USAGE_EXIT_STATUS: u8 = 2;
 
 /// Verify the audit log, or export an incident from it as a fence certificate.
 #[derive(Debug, Args)]
@@ -79,87 +87,95 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 
 fn export(options: &ExportOptions) -> CommandResult {
     let ExportOptions { about, out, journal, config } = options;
-    let (account, entries) = incidents::read_incident(journal, config, about)?;
-    let (first, last) = range(&account, &entries).ok_or_else(|| {
-        CommandError::failed(format!(
+    let (incident, records) = incidents::read_incident(journal, config, about)?;
+    let Some((first_record, last_record)) = records_to_export(&incident, &records) else {
+        return Err(CommandError::failed(format!(
             "the audit log has no incident to export: {}. To list the incidents, run `palisade why`",
-            account.headline
-        ))
-    })?;
-    let journal_of =
-        entries.iter().find(|entry| entry.number == first).map_or("", |entry| entry.host.as_str());
-    write_certificate(
-        &JournalRange {
-            subject: &account.host,
-            journal_host: journal_of,
-            headline: &account.headline,
-            first_record: first,
-            last_record: last,
-        },
-        journal,
-        config,
-        out.as_deref(),
-    )
+            incident.headline
+        )));
+    };
+    let journal_host =
+        records.iter().find(|record| record.number == first_record).map_or("", |record| record.host.as_str());
+    let range = JournalRange {
+        subject: &incident.host,
+        journal_host,
+        headline: &incident.headline,
+        first_record,
+        last_record,
+    };
+    write_certificate(&range, journal, config, out.as_deref())
 }
 
-/// From the beginning of the life that tells (if that is near) to the incident's last record.
-fn range(account: &IncidentReport, entries: &[JournalLine]) -> Option<(u64, u64)> {
-    let of_it = || account.record_indices.iter().filter_map(|at| entries.get(*at));
-    let (begins, last) = (of_it().map(|entry| entry.number).min()?, of_it().map(|entry| entry.number).max()?);
-    let life = &of_it().find(|entry| entry.number == begins)?.incarnation;
-    let from = begins.saturating_sub(CONTEXT_RECORDS);
-    let near =
-        entries.iter().filter(|entry| (from..=begins).contains(&entry.number) && entry.incarnation == *life);
-    Some((near.map(|entry| entry.number).min().unwrap_or(begins), last))
+/// Returns the numbers of the first and the last record for the certificate of `incident`.
+///
+/// The range begins up to [`CONTEXT_RECORDS`] before the incident, but stays within the incarnation (one run of
+/// the agent) that wrote the incident's first record.
+fn records_to_export(incident: &IncidentReport, records: &[JournalLine]) -> Option<(u64, u64)> {
+    let incident_records = || incident.record_indices.iter().filter_map(|index| records.get(*index));
+    let start = incident_records().min_by_key(|record| record.number)?;
+    let last_number = incident_records().map(|record| record.number).max()?;
+
+    let context = start.number.saturating_sub(CONTEXT_RECORDS)..=start.number;
+    let first_number = records
+        .iter()
+        .filter(|record| context.contains(&record.number) && record.incarnation == start.incarnation)
+        .map(|record| record.number)
+        .min()
+        .unwrap_or(start.number);
+    Some((first_number, last_number))
 }
 
 fn verify(options: &VerifyOptions) -> CommandResult {
-    let VerifyOptions { paths, config, operator } = options;
-    let operators = operators(config.as_deref(), operator)?;
-    let (mut text, mut holds) = (String::new(), true);
-    let mut shown = Vec::new();
-    for path in paths {
-        let told = if path.is_dir() {
-            journal_of(path, &operators)
+    let operators = load_trusted_operators(options.config.as_deref(), &options.operator)?;
+
+    let mut report = String::new();
+    let mut is_valid = true;
+    let mut certificates = Vec::new();
+    for path in &options.paths {
+        let description = if path.is_dir() {
+            verify_journal(path, &operators)
         } else {
-            one(path, &operators).map(|certificate| {
-                let told = certificate_in_words(path, &certificate);
-                shown.push(certificate);
-                told
+            verify_certificate(path, &operators).map(|certificate| {
+                let description = describe_certificate(path, &certificate);
+                certificates.push(certificate);
+                description
             })
         };
-        match told {
-            Ok(told) => text.push_str(&told),
-            Err(failure) if failure.exit_status == 2 => return Err(failure),
-            Err(failure) => {
-                holds = false;
-                text.push_str(&format!("{}: NOT VALID: {}\n", path.display(), failure.message));
+        match description {
+            Ok(description) => report.push_str(&description),
+            Err(error) if error.exit_status == USAGE_EXIT_STATUS => return Err(error),
+            Err(error) => {
+                is_valid = false;
+                report.push_str(&format!("{}: NOT VALID: {}\n", path.display(), error.message));
             }
         }
     }
-    let findings = cross_check::cross_check(&shown);
-    holds &=
-        !findings.iter().any(|finding| matches!(finding, cross_check::CrossCheckResult::Contradict { .. }));
-    findings.iter().for_each(|finding| text.push_str(&in_words(finding)));
-    if let Some(first) = shown.first() {
-        text.push_str(&limits(first, shown.len()));
+
+    for finding in &cross_check::cross_check(&certificates) {
+        if matches!(finding, CrossCheckResult::Contradict { .. }) {
+            is_valid = false;
+        }
+        report.push_str(&describe_cross_check(finding));
     }
-    print(&text);
-    if holds {
-        Ok(ExitCode::SUCCESS)
-    } else {
-        Err(CommandError::failed(
+    if let Some(first) = certificates.first() {
+        report.push_str(&describe_limits_of_verification(first, certificates.len()));
+    }
+
+    print(&report);
+    if !is_valid {
+        return Err(CommandError::failed(
             "at least one fence certificate or audit log is not valid. Look for NOT VALID or CONTRADICT in the output above",
-        ))
+        ));
     }
+    Ok(ExitCode::SUCCESS)
 }
 
-fn one(path: &Path, operators: &[Operator]) -> Result<VerifiedCertificate, CommandError> {
-    let unreadable = |error: std::io::Error| CommandError::usage(format!("{}: {error}", path.display()));
+fn verify_certificate(path: &Path, operators: &[Operator]) -> Result<VerifiedCertificate, CommandError> {
+    let read_error = |error: std::io::Error| CommandError::usage(format!("{}: {error}", path.display()));
     let mut bytes = Vec::new();
-    let file = File::open(path).map_err(unreadable)?;
-    // SAFE-12: whatever the file is, no more than a certificate's worth of it is read.
-    file.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(unreadable)?;
+    let file = File::open(path).map_err(read_error)?;
+    // SAFE-12: the file is untrusted input, so the amount that is read is bounded.
+    file.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(read_error)?;
     if bytes.len() > BYTES_MAX {
         return Err(CommandError::failed(format!("not a fence certificate: larger than {BYTES_MAX} bytes")));
     }
@@ -171,98 +187,101 @@ fn one(path: &Path, operators: &[Operator]) -> Result<VerifiedCertificate, Comma
             path.display()
         )));
     }
-    certificate::verify(&bytes, operators).map_err(|flaw| CommandError::failed(flaw.to_string()))
+    certificate::verify(&bytes, operators).map_err(|error| CommandError::failed(error.to_string()))
 }
 
-fn certificate_in_words(path: &Path, shown: &VerifiedCertificate) -> String {
-    let VerifiedCertificate { header: head, records: entries, last_hash, operator_actions: words } = shown;
-    let last = entries.last().map_or(head.first_record_number, |entry| entry.number);
-    let moments = incident::merge_journals(vec![entries.clone()]);
-    // From the records, and not as the head has it: the head is nobody's word.
-    let report = entries
-        .iter()
-        .rev()
-        .filter_map(job_record_in)
-        .find_map(|job| job.report.filter(|_| job.note_name == head.subject_host));
-    let told = match report.and_then(|report| serde_json::from_str(&report).ok()) {
-        Some(drill) => {
-            drills::format_report(&drill).lines().map(sanitize_line).collect::<Vec<_>>().join("\n  ")
-        }
-        None => {
-            incident::report_for_host(&moments, &head.subject_host, &incident::ClusterNames::default())
-                .headline
-        }
-    };
-    let missing = match shown.omitted_records() {
+fn describe_certificate(path: &Path, certificate: &VerifiedCertificate) -> String {
+    let VerifiedCertificate { header, records, last_hash, operator_actions } = certificate;
+    let last_number = records.last().map_or(header.first_record_number, |record| record.number);
+    let position = match certificate.omitted_records() {
         0 => "the newest record".to_owned(),
         count => format!("followed by {count} more"),
     };
     let mut text = format!(
-        "{}: valid\n  audit records {} to {last} of host {}, none missing. When the certificate was made ({}), record {last} was {missing}\n  hash of record {last}: {last_hash}\n  {}\n",
+        "{}: valid\n  audit records {} to {last_number} of host {}, none missing. When the certificate was made ({}), record {last_number} was {position}\n  hash of record {last_number}: {last_hash}\n  {}\n",
         path.display(),
-        head.first_record_number,
-        head.journal_host,
-        head.created_at,
-        told
+        header.first_record_number,
+        header.journal_host,
+        header.created_at,
+        summarize_incident(certificate)
     );
-    words.iter().for_each(|word| text.push_str(&word_in_words(word)));
+    text.extend(operator_actions.iter().map(describe_operator_action));
     text
 }
 
-fn word_in_words(word: &OperatorAction) -> String {
-    let OperatorAction { record_number: n, description: deed, signer, has_unknown_key: unknown_key } = word;
-    let whose = match (signer, unknown_key) {
-        (Some(signer), _) => format!("The statement is signed by {signer}, and the signature is valid"),
-        (None, true) => {
+/// Describes the drill or the incident that a certificate covers.
+///
+/// The certificate's header has a headline too. The hash chain does not protect the header, so the summary is
+/// derived from the records instead.
+fn summarize_incident(certificate: &VerifiedCertificate) -> String {
+    let subject = &certificate.header.subject_host;
+    let drill_json = certificate
+        .records
+        .iter()
+        .rev()
+        .filter_map(job_record_in)
+        .filter(|job| job.note_name == *subject)
+        .find_map(|job| job.report);
+    if let Some(drill) = drill_json.and_then(|json| serde_json::from_str(&json).ok()) {
+        return drills::format_report(&drill).lines().map(sanitize_line).collect::<Vec<_>>().join("\n  ");
+    }
+    let timeline = incident::merge_journals(vec![certificate.records.clone()]);
+    incident::report_for_host(&timeline, subject, &incident::ClusterNames::default()).headline
+}
+
+fn describe_operator_action(action: &OperatorAction) -> String {
+    let OperatorAction { record_number, description, signer, has_unknown_key } = action;
+    let signature_status = match signer {
+        Some(signer) => format!("The statement is signed by {signer}, and the signature is valid"),
+        None if *has_unknown_key => {
             "The statement is signed with an unknown key. To check the signature, add the operator's public key with --operator"
                 .to_owned()
         }
-        (None, false) => "The statement is NOT signed, so root on the audit log's host may have forged it".to_owned(),
+        None => "The statement is NOT signed, so root on the audit log's host may have forged it".to_owned(),
     };
-    format!("  record {n}: an operator {deed}. {whose}\n")
+    format!("  record {record_number}: an operator {description}. {signature_status}\n")
 }
 
-fn in_words(finding: &cross_check::CrossCheckResult) -> String {
+fn describe_cross_check(finding: &CrossCheckResult) -> String {
     match finding {
-        cross_check::CrossCheckResult::Agree { reporter: teller, prover, victim, proof } => format!(
-            "hosts {teller} and {prover} agree that host {victim} is off. The certificate of {prover} has the proof ({proof}), and {teller} recorded \
+        CrossCheckResult::Agree { reporter, prover, victim, proof } => format!(
+            "hosts {reporter} and {prover} agree that host {victim} is off. The certificate of {prover} has the proof ({proof}), and {reporter} recorded \
              that {prover} had a proof\n"
         ),
-        cross_check::CrossCheckResult::Contradict { reporter: teller, prover, victim } => format!(
-            "hosts {teller} and {prover} CONTRADICT each other. {teller} recorded that {prover} had proof that host {victim} is off, but the \
+        CrossCheckResult::Contradict { reporter, prover, victim } => format!(
+            "hosts {reporter} and {prover} CONTRADICT each other. {reporter} recorded that {prover} had proof that host {victim} is off, but the \
              certificate of {prover} has no such proof from that time. One of the two audit logs was changed\n"
         ),
-        cross_check::CrossCheckResult::ProverCertificateMissing { reporter: teller, prover, victim } => {
-            format!(
-                "host {teller} recorded that host {prover} has proof that host {victim} is off. To see the proof, run `palisade audit export {victim}` \
+        CrossCheckResult::ProverCertificateMissing { reporter, prover, victim } => format!(
+            "host {reporter} recorded that host {prover} has proof that host {victim} is off. To see the proof, run `palisade audit export {victim}` \
              on {prover}\n"
-            )
-        }
+        ),
     }
 }
 
-fn limits(shown: &VerifiedCertificate, count: usize) -> String {
-    let host = &shown.header.journal_host;
-    let more = if count > 1 {
+/// Explains which kinds of forgery a successful verification does not rule out.
+fn describe_limits_of_verification(certificate: &VerifiedCertificate, certificate_count: usize) -> String {
+    let host = &certificate.header.journal_host;
+    let advice = if certificate_count > 1 {
         "If the fence certificates of several hosts agree, one host alone cannot have forged the records."
     } else {
         "To find out whether the records were forged, also verify the fence certificates of other hosts."
     };
     format!(
         "Valid means that no record was changed, moved or removed after it was written. Root on host {host} could still have \
-         rewritten all records, or removed the last ones. {more}\n"
+         rewritten all records, or removed the last ones. {advice}\n"
     )
 }
 
-/// The whole journal.
-fn journal_of(dir: &Path, operators: &[Operator]) -> Result<String, CommandError> {
-    let summary = journal::verify(dir).map_err(|error| match error.kind {
-        ChainErrorKind::Unreadable(_) if error.line == 0 => CommandError::usage(error.to_string()),
-        ChainErrorKind::Unreadable(_)
-        | ChainErrorKind::HashMismatch
-        | ChainErrorKind::InvalidRecord(_)
-        | ChainErrorKind::BrokenLink
-        | ChainErrorKind::UnexpectedNumber { .. } => CommandError::failed(meaning(&error)),
+/// Verifies the hash chain and the operators' signatures of the whole audit log in `dir`, and describes the result.
+fn verify_journal(dir: &Path, operators: &[Operator]) -> Result<String, CommandError> {
+    let summary = journal::verify(dir).map_err(|error| {
+        let could_not_open = matches!(error.kind, ChainErrorKind::Unreadable(_)) && error.line == 0;
+        if could_not_open {
+            CommandError::usage(error.to_string())
+        } else {
+            CommandError::failed(explain_chain_error(&error))
+        }
     })?;
     if summary.file_count == 0 {
         return Err(CommandError::usage(format!(
@@ -270,6 +289,7 @@ fn journal_of(dir: &Path, operators: &[Operator]) -> Result<String, CommandError
             dir.display()
         )));
     }
+
     let mut text = format!(
         "{}: valid\n  audit records {} to {} in {} files, none missing\n  hash of the newest record: {}\n",
         dir.display(),
@@ -284,55 +304,67 @@ fn journal_of(dir: &Path, operators: &[Operator]) -> Result<String, CommandError
     if summary.unfinished_bytes > 0 {
         text.push_str("  the last line of the audit log is incomplete, because the agent was still writing it or a crash cut it off\n");
     }
-    let mut stated: Vec<JournalLine> = Vec::new();
+
+    let statements = read_operator_statements(dir)?;
+    let actions =
+        certificate::verify_operator_actions(&statements, operators).map_err(|(index, reason)| {
+            let number = statements.get(index).map_or(0, |record| record.number);
+            CommandError::failed(format!(
+                "audit log record {number}: the operator's signature is not valid: {reason}"
+            ))
+        })?;
+    text.extend(actions.iter().map(describe_operator_action));
+    Ok(text)
+}
+
+/// Returns the first [`RECORDS_MAX`] records that contain a statement by an operator.
+fn read_operator_statements(dir: &Path) -> Result<Vec<JournalLine>, CommandError> {
+    let mut statements = Vec::new();
     let scanned = journal::scan(dir, |line| {
         let event = serde_json::from_value(line.event.clone());
-        if stated.len() < RECORDS_MAX
-            && matches!(event, Ok(Event::Operator(record::Operator { statement: Some(_), .. })))
-        {
-            stated.push(line);
+        let has_statement = matches!(event, Ok(Event::Operator(record::Operator { statement: Some(_), .. })));
+        if has_statement && statements.len() < RECORDS_MAX {
+            statements.push(line);
         }
         ControlFlow::Continue(())
     });
     scanned.map_err(|error| CommandError::usage(format!("{}: {error}", dir.display())))?;
-    let words = certificate::verify_operator_actions(&stated, operators).map_err(|(at, why)| {
-        let n = stated.get(at).map_or(0, |entry| entry.number);
-        CommandError::failed(format!("audit log record {n}: the operator's signature is not valid: {why}"))
-    })?;
-    words.iter().for_each(|word| text.push_str(&word_in_words(word)));
-    Ok(text)
+    Ok(statements)
 }
 
-fn meaning(error: &ChainError) -> String {
-    let means = match &error.kind {
+fn explain_chain_error(error: &ChainError) -> String {
+    let explanation = match &error.kind {
         ChainErrorKind::Unreadable(_) => "",
         ChainErrorKind::HashMismatch => ": the line was changed after it was written, or the disk is damaged",
         ChainErrorKind::InvalidRecord(_) => ": the line was not written by a Palisade agent",
         ChainErrorKind::BrokenLink => ": the previous line was changed, or a line was added or removed",
         ChainErrorKind::UnexpectedNumber { .. } => ": lines were removed or reordered",
     };
-    format!("{error}{means}")
+    format!("{error}{explanation}")
 }
 
-/// Whose signatures count: those of the configuration, and those given by hand.
-fn operators(config: Option<&Path>, files: &[PathBuf]) -> Result<Vec<Operator>, CommandError> {
-    let mut all = match config {
+/// Returns the operators whose signatures are accepted: those in the configuration, and one for each key file.
+fn load_trusted_operators(
+    config: Option<&Path>,
+    key_files: &[PathBuf],
+) -> Result<Vec<Operator>, CommandError> {
+    let mut operators = match config {
         Some(path) => load_config(path)?.operators.clone(),
         None => configured_operators(Path::new(CONFIG_PATH)),
     };
-    for path in files {
+    for path in key_files {
         let mut line = String::new();
         let read = File::open(path).and_then(|file| file.take(4096).read_to_string(&mut line));
         read.map_err(|error| CommandError::usage(format!("{}: {error}", path.display())))?;
         let name = path.file_stem().map_or_else(|| "?".into(), |name| name.to_string_lossy());
-        all.push(Operator::from_public_key(&name, &line).ok_or_else(|| {
+        operators.push(Operator::from_public_key(&name, &line).ok_or_else(|| {
             let path = path.display();
             CommandError::usage(format!(
                 "{path}: not an OpenSSH Ed25519 public key. Use the file that ends in .pub"
             ))
         })?);
     }
-    Ok(all)
+    Ok(operators)
 }
 
 #[cfg(test)]
@@ -343,14 +375,14 @@ mod tests {
 
     use super::*;
 
-    fn journal(dir: &Path, host: &str, events: &[Event]) {
+    fn write_journal(dir: &Path, host: &str, events: &[Event]) {
         let opened = Journal::open(JournalOptions::new(dir.to_owned(), host, [1; 8]));
         let (mut journal, _durable) = opened.unwrap();
         events.iter().for_each(|event| journal.try_append(event, None).unwrap());
         palisade_agent::testing::run_async(async { journal.close().await.unwrap() });
     }
 
-    fn dead(proof: &str, evidence: &str) -> Event {
+    fn dead_event(proof: &str, evidence: &str) -> Event {
         let victim = NamedIncarnation { host: "b".to_owned(), life: "0123456789abcdef".to_owned() };
         Event::Dead(record::Dead {
             victim,
@@ -360,13 +392,13 @@ mod tests {
         })
     }
 
-    fn exported(dir: &TempDir, host: &str, events: &[Event]) -> PathBuf {
-        let (from, out) = (dir.path().join(host), dir.path().join(format!("{host}.cert")));
-        journal(&from, host, events);
+    fn export_events(dir: &TempDir, host: &str, events: &[Event]) -> PathBuf {
+        let (journal_dir, out) = (dir.path().join(host), dir.path().join(format!("{host}.cert")));
+        write_journal(&journal_dir, host, events);
         let options = ExportOptions {
             about: "b".to_owned(),
             out: Some(out.clone()),
-            journal: from,
+            journal: journal_dir,
             config: dir.path().join("none.toml"),
         };
         assert_eq!(export(&options).unwrap(), ExitCode::SUCCESS);
@@ -377,7 +409,7 @@ mod tests {
         out
     }
 
-    fn verified(paths: &[&Path]) -> CommandResult {
+    fn verify_paths(paths: &[&Path]) -> CommandResult {
         verify(&VerifyOptions {
             paths: paths.iter().map(|path| path.to_path_buf()).collect(),
             config: None,
@@ -386,42 +418,47 @@ mod tests {
     }
 
     #[test]
-    fn what_is_exported_is_verified_with_its_journal_and_with_what_other_hosts_heard() {
+    fn certificates_are_verified_and_cross_checked() {
         let dir = TempDir::new();
-        let a = exported(&dir, "a", &[dead("power_off", "bmc-b acknowledged the off and then read off")]);
-        let c = exported(&dir, "c", &[dead("gossiped", "a holds the proof")]);
-        assert_eq!(verified(&[&a, &c, &dir.path().join("a")]).unwrap(), ExitCode::SUCCESS);
-        let text = certificate_in_words(&a, &one(&a, &[]).unwrap());
+        let a = export_events(
+            &dir,
+            "a",
+            &[dead_event("power_off", "bmc-b acknowledged the off and then read off")],
+        );
+        let c = export_events(&dir, "c", &[dead_event("gossiped", "a holds the proof")]);
+        assert_eq!(verify_paths(&[&a, &c, &dir.path().join("a")]).unwrap(), ExitCode::SUCCESS);
+        let text = describe_certificate(&a, &verify_certificate(&a, &[]).unwrap());
         assert!(text.lines().skip(1).all(|line| line.starts_with("  ")), "{text}");
-        // A journal that was rewritten holds by itself, and not against what the other one heard.
+        // A completely rewritten audit log is valid on its own. Only the certificate of `c` contradicts it.
         let rewritten = TempDir::new();
-        let a = exported(&rewritten, "a", &[dead("left", "its own word")]);
-        assert_eq!(verified(&[&a]).unwrap(), ExitCode::SUCCESS);
-        let nothing = exported(&rewritten, "x", &[dead("left", "its own word")]);
-        assert_eq!(verified(&[&nothing, &c]).unwrap(), ExitCode::SUCCESS, "of another host");
+        let a = export_events(&rewritten, "a", &[dead_event("left", "its own word")]);
+        assert_eq!(verify_paths(&[&a]).unwrap(), ExitCode::SUCCESS);
+        let unrelated = export_events(&rewritten, "x", &[dead_event("left", "its own word")]);
+        assert_eq!(verify_paths(&[&unrelated, &c]).unwrap(), ExitCode::SUCCESS, "of another host");
         palisade_testing::remove_dir_all(rewritten.path().join("a")).unwrap();
         palisade_testing::remove_file(&a).unwrap();
         let victim = NamedIncarnation { host: "b".to_owned(), life: "0123456789abcdef".to_owned() };
         let decided =
             Event::FenceDecided(record::FenceDecided { victim, reason_text: "x".to_owned(), reason: None });
-        let a = exported(&rewritten, "a", &[decided]);
-        assert_eq!(verified(&[&a, &c]).unwrap_err().exit_status, 1);
+        let a = export_events(&rewritten, "a", &[decided]);
+        assert_eq!(verify_paths(&[&a, &c]).unwrap_err().exit_status, 1);
     }
 
     #[test]
-    fn what_does_not_hold_is_told_from_what_is_not_there() {
+    fn invalid_and_missing_files_have_different_exit_statuses() {
         let dir = TempDir::new();
-        let cert = exported(&dir, "a", &[dead("power_off", "x read off"), dead("left", "y")]);
+        let cert =
+            export_events(&dir, "a", &[dead_event("power_off", "x read off"), dead_event("left", "y")]);
         let mut text = std::fs::read_to_string(&cert).unwrap();
         text = text.replace("power_off", "power_ofF");
         std::fs::write(&cert, text).unwrap();
-        assert_eq!(verified(&[&cert]).unwrap_err().exit_status, 1);
-        assert_eq!(verified(&[&dir.path().join("nowhere")]).unwrap_err().exit_status, 2);
+        assert_eq!(verify_paths(&[&cert]).unwrap_err().exit_status, 1);
+        assert_eq!(verify_paths(&[&dir.path().join("nowhere")]).unwrap_err().exit_status, 2);
         let file = palisade_testing::read_dir(dir.path().join("a")).unwrap().next().unwrap().unwrap().path();
-        assert!(verified(&[&file]).unwrap_err().message.contains("the audit log's directory"));
+        assert!(verify_paths(&[&file]).unwrap_err().message.contains("the audit log's directory"));
         let mut text = std::fs::read_to_string(&file).unwrap();
         text = text.replace("power_off", "power_ofF");
         std::fs::write(&file, text).unwrap();
-        assert_eq!(verified(&[&dir.path().join("a")]).unwrap_err().exit_status, 1);
+        assert_eq!(verify_paths(&[&dir.path().join("a")]).unwrap_err().exit_status, 1);
     }
 }

@@ -1,4 +1,4 @@
-//! `palisade drill`.
+//! `palisade drill`: the subcommands that cause a fault on purpose, and report how the cluster recovered.
 
 use clap::Args;
 

@@ -1,4 +1,4 @@
-//! `palisade drill host`.
+//! `palisade drill host`: starts a drill that simulates the failure of a host.
 
 use clap::Args;
 use palisade_client::drills::DrillKind;

@@ -1,4 +1,4 @@
-//! `palisade drill link`.
+//! `palisade drill link`: starts a drill that simulates the failure of each heartbeat link of a host.
 
 use clap::Args;
 use palisade_client::drills::DrillKind;

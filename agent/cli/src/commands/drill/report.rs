@@ -1,4 +1,6 @@
-//! `palisade drill report`.
+//! `palisade drill report`: shows the results of past drills as text or JSON, or exports them to a file.
+//!
+//! The report of each drill is stored as a *note*, a small document that the agents replicate to all hosts.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -35,59 +37,77 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let Options { number, since, json, html, certificate } = options;
-    let from_ms = since
-        .as_deref()
-        .map(parse_duration_ms)
-        .transpose()?
-        .map_or(0, |length_ms| now_ms().saturating_sub(length_ms));
+    let since_unix_ms = match &options.since {
+        Some(period) => now_ms().saturating_sub(parse_duration_ms(period)?),
+        None => 0,
+    };
     let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
-    let mut numbers: Vec<u32> = notes::read_heads()?.iter().filter_map(NoteHead::drill_number).collect();
-    numbers.retain(|one| number.is_none_or(|number| number == *one));
-    numbers.sort_unstable();
-    let mut all: Vec<Drill> = Vec::new();
-    for one in numbers {
-        all.extend(notes::read::<Drill>(&drill::note_name(one))?.filter(|drill| drill.began_ms >= from_ms));
-    }
-    if let (Some(number), []) = (number, all.as_slice()) {
+    let drills = read_drills(options.number, since_unix_ms)?;
+    if let Some(number) = options.number
+        && drills.is_empty()
+    {
         return Err(CommandError::usage(format!(
             "there is no drill {number}. `palisade drill report` lists the drills"
         )));
     }
-    if let Some((path, number)) = certificate.as_ref().zip(*number) {
+
+    if let (Some(path), Some(number)) = (&options.certificate, options.number) {
         certificates::export_drill(&drill::note_name(number), path)?;
     }
-    if let Some(path) = html {
-        let page = palisade_web::printable::render_drills(
-            &status.cluster,
-            &all.iter().rev().collect::<Vec<_>>(),
-            &format_utc_ms(now_ms()),
-        );
-        write_new_file(path, page.as_bytes())?;
-        print(&format!("Wrote {}. Open it in a browser to print it\n", path.display()));
+    if let Some(path) = &options.html {
+        write_html_report(path, &status.cluster, &drills)?;
     }
-    match (number, all.first()) {
-        _ if html.is_some() || certificate.is_some() => {}
-        (Some(_), Some(one)) if *json => {
-            print(&format!("{}\n", serde_json::to_string(one).map_err(CommandError::invalid_response)?))
-        }
-        _ if *json => {
-            print(&format!("{}\n", serde_json::to_string(&all).map_err(CommandError::invalid_response)?))
-        }
-        (Some(_), Some(one)) => print(&drills::format_report(one)),
-        _ => {
-            let schedule = status
-                .notes
-                .iter()
-                .find(|head| head.name == "schedule")
-                .map(|head| format!("\n{}\n", head.summary));
-            print(&format!("{}{}", list(&all), schedule.unwrap_or_default()));
-        }
+    if options.html.is_some() || options.certificate.is_some() {
+        return Ok(ExitCode::SUCCESS);
     }
+
+    let single_drill = if options.number.is_some() { drills.first() } else { None };
+    let text = match single_drill {
+        Some(drill) if options.json => {
+            format!("{}\n", serde_json::to_string(drill).map_err(CommandError::invalid_response)?)
+        }
+        Some(drill) => drills::format_report(drill),
+        None if options.json => {
+            format!("{}\n", serde_json::to_string(&drills).map_err(CommandError::invalid_response)?)
+        }
+        None => {
+            let schedule_note = status.notes.iter().find(|note| note.name == "schedule");
+            let schedule = schedule_note.map(|note| format!("\n{}\n", note.summary)).unwrap_or_default();
+            format!("{}{}", format_drill_list(&drills), schedule)
+        }
+    };
+    print(&text);
     Ok(ExitCode::SUCCESS)
 }
 
-fn list(drills: &[Drill]) -> String {
+/// Reads the drills that began at or after `since_unix_ms`, oldest first. With `only_number`, reads just that drill.
+fn read_drills(only_number: Option<u32>, since_unix_ms: u64) -> Result<Vec<Drill>, CommandError> {
+    let mut numbers: Vec<u32> = notes::read_heads()?.iter().filter_map(NoteHead::drill_number).collect();
+    if let Some(only_number) = only_number {
+        numbers.retain(|number| *number == only_number);
+    }
+    numbers.sort_unstable();
+
+    let mut drills = Vec::new();
+    for number in numbers {
+        if let Some(drill) = notes::read::<Drill>(&drill::note_name(number))?
+            && drill.began_ms >= since_unix_ms
+        {
+            drills.push(drill);
+        }
+    }
+    Ok(drills)
+}
+
+fn write_html_report(path: &Path, cluster_name: &str, drills: &[Drill]) -> Result<(), CommandError> {
+    let newest_first: Vec<&Drill> = drills.iter().rev().collect();
+    let page = palisade_web::printable::render_drills(cluster_name, &newest_first, &format_utc_ms(now_ms()));
+    write_new_file(path, page.as_bytes())?;
+    print(&format!("Wrote {}. Open it in a browser to print it\n", path.display()));
+    Ok(())
+}
+
+fn format_drill_list(drills: &[Drill]) -> String {
     if drills.is_empty() {
         return "there was no drill. `palisade drill host HOST --dry-run` shows what one would do\n"
             .to_owned();
@@ -101,6 +121,6 @@ fn list(drills: &[Drill]) -> String {
             drill.describe_result(),
         ]
     };
-    let head = ["DRILL", "BEGAN", "VERDICT", "FAULT", "RESULT"].map(str::to_owned).to_vec();
-    format_table(&[head].into_iter().chain(drills.iter().map(row)).collect::<Vec<_>>())
+    let header = ["DRILL", "BEGAN", "VERDICT", "FAULT", "RESULT"].map(str::to_owned).to_vec();
+    format_table(&[header].into_iter().chain(drills.iter().map(row)).collect::<Vec<_>>())
 }

@@ -1,4 +1,4 @@
-//! `palisade drill site`.
+//! `palisade drill site`: starts a drill that evacuates a site, or cuts it off from the other site.
 
 use clap::Args;
 use palisade_client::drills::DrillKind;
@@ -19,9 +19,6 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    drills::begin_drill(
-        if options.cut { DrillKind::SiteCut } else { DrillKind::Site },
-        &options.site,
-        &options.drill,
-    )
+    let kind = if options.cut { DrillKind::SiteCut } else { DrillKind::Site };
+    drills::begin_drill(kind, &options.site, &options.drill)
 }

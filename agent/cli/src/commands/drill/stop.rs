@@ -1,4 +1,4 @@
-//! `palisade drill stop`.
+//! `palisade drill stop`: ends the running drill early, or clears the alarm about the last one.
 
 use clap::Args;
 use palisade_config::OrderKind;

@@ -1,4 +1,4 @@
-//! `palisade drill workload`.
+//! `palisade drill workload`: starts a drill that simulates the crash of a workload.
 
 use clap::Args;
 use palisade_client::drills::DrillKind;
