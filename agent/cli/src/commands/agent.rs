@@ -1,7 +1,7 @@
-//! `palisade agent`: becomes the program of the agent, which lies beside this one.
+//! `palisade agent`: replaces this process with `palisade-agent`, which is installed in the same directory.
 
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use clap::Args;
@@ -9,8 +9,7 @@ use clap::Args;
 use crate::command::{CommandError, CommandResult};
 use crate::config_files::ConfigOption;
 
-/// The agent's program.
-const PROGRAM: &str = "palisade-agent";
+const AGENT_PROGRAM: &str = "palisade-agent";
 
 /// Run this host's agent (the systemd unit palisade does this).
 #[derive(Debug, Args)]
@@ -20,10 +19,10 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    // The process goes on, so systemd keeps its watchdog, its file descriptors and its process id.
     let config =
         std::path::absolute(&options.config.config).unwrap_or_else(|_| options.config.config.clone());
-    let program = beside(std::env::current_exe().ok().as_deref());
+    let program = agent_program_path();
+    // `exec` keeps the process id and the file descriptors, so systemd's supervision and watchdog carry over.
     let error = Command::new(&program).arg(config).exec();
     Err(CommandError::failed(format!(
         "cannot start the agent: {}: {error}. Install the whole package `palisade`, which has both programs",
@@ -31,7 +30,13 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     )))
 }
 
-/// The agent's program in the folder of this one, also if an upgrade has just replaced this one.
-fn beside(own: Option<&Path>) -> PathBuf {
-    own.map_or_else(|| PathBuf::from(PROGRAM), |own| own.with_file_name(PROGRAM))
+/// Returns the path of the agent's executable.
+///
+/// After a package upgrade, the kernel appends ` (deleted)` to the path of this executable. Replacing the whole
+/// file name gives the right path in that case too.
+fn agent_program_path() -> PathBuf {
+    match std::env::current_exe() {
+        Ok(own_path) => own_path.with_file_name(AGENT_PROGRAM),
+        Err(_) => PathBuf::from(AGENT_PROGRAM),
+    }
 }

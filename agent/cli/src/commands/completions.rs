@@ -1,4 +1,4 @@
-//! `palisade completions`: made from the command line itself, so that a script always has every command.
+//! `palisade completions`: generates a shell completion script from clap's definition of the command line.
 
 use std::process::ExitCode;
 

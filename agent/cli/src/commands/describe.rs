@@ -1,5 +1,7 @@
-//! `palisade describe`: what this host's tables in the configuration are, as far as the host itself knows. Changes nothing, unless it is
-//! to make an account in the BMC.
+//! `palisade describe`: prints the `[[host]]` and `[[device]]` tables for this host, ready to paste into cluster.toml.
+//!
+//! The values come from the machine itself and from its BMC (the management controller that switches its power).
+//! The command changes nothing, unless `--make-login` asks it to create an account in the BMC.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -12,7 +14,7 @@ use palisade_agent::health::bmc::{self, BmcLanConfig};
 use palisade_agent::identity;
 use palisade_client::order::is_valid_name;
 use palisade_config::{IpmiIdentity, quote_toml};
-use palisade_ladder::DeviceError as DeviceFailure;
+use palisade_ladder::DeviceError;
 
 use crate::command::{CommandError, CommandResult, print};
 use crate::staged_files::replace_secret;
@@ -42,27 +44,31 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         Some(name) => name.clone(),
         None => host_name()?,
     };
-    let machine = identity::machine_uuid().map_err(|error| CommandError::failed(error.to_string()))?;
-    let links = links(&options.peers)?;
+    let machine_uuid = identity::machine_uuid().map_err(|error| CommandError::failed(error.to_string()))?;
+    let links = link_addresses(&options.peers)?;
     let mut lan = bmc::read_lan_config();
     let mut bmc_identity = match bmc::read_guid() {
         Some(guid) => Some(IpmiIdentity::Guid(guid)),
         None => palisade_agent::fences::read_local_bmc_mac().map(IpmiIdentity::Mac),
     };
-    let tested = match options.make_login {
-        true => make_login(&name, &machine, &mut bmc_identity, lan.as_mut())?,
-        false => String::new(),
+    let login_comment = if options.make_login {
+        create_bmc_account(&name, &machine_uuid, &mut bmc_identity, lan.as_mut())?
+    } else {
+        String::new()
     };
-    print(&tables(options.id, &name, &machine, &links, bmc_identity.as_ref(), lan.as_ref()));
-    print(&tested);
+    print(&format_tables(options.id, &name, &machine_uuid, &links, bmc_identity.as_ref(), lan.as_ref()));
+    print(&login_comment);
     Ok(ExitCode::SUCCESS)
 }
 
-/// Makes the account that [`tables`] name, lays its password where they say, and logs in over the network. What came of that, as a comment.
-/// Corrects what the BMC says otherwise over the network than to its host: its identity and its cipher suites.
-fn make_login(
+/// Creates the BMC account that [`format_tables`] refers to, saves its password, and tests it over the network.
+/// Returns a TOML comment with the result.
+///
+/// A BMC may report a different identity or other cipher suites over the network than it does to its own host. Other
+/// hosts use the network, so a successful login overwrites `bmc_identity` and the suites in `lan`.
+fn create_bmc_account(
     name: &str,
-    machine: &str,
+    machine_uuid: &str,
     bmc_identity: &mut Option<IpmiIdentity>,
     lan: Option<&mut BmcLanConfig>,
 ) -> Result<String, CommandError> {
@@ -72,67 +78,75 @@ fn make_login(
         )));
     }
     let password = bmc::make_account()?;
-    let file = PathBuf::from(draft::password_file(name));
-    replace_secret(&file, password.as_bytes())?;
+    let password_file = PathBuf::from(draft::password_file(name));
+    replace_secret(&password_file, password.as_bytes())?;
     let Some(lan) = lan else { return Ok(String::new()) };
-    let login = bmc_login::try_login(name, machine, lan, bmc_identity.clone(), password.as_bytes());
-    let login =
-        login.map(|(identity, suite)| (*bmc_identity, lan.cipher_suites) = (Some(identity), vec![suite]));
-    tested(&file, login)
+    let login = bmc_login::try_login(name, machine_uuid, lan, bmc_identity.clone(), password.as_bytes());
+    let login = login.map(|(identity, suite)| {
+        *bmc_identity = Some(identity);
+        lan.cipher_suites = vec![suite];
+    });
+    describe_login_test(&password_file, login)
 }
 
-/// A comment about the login to the new account, whose password is in `file`.
-fn tested(file: &Path, login: Result<(), (DeviceFailure, String)>) -> Result<String, CommandError> {
+/// Returns a TOML comment about the test login, or an error if the BMC was reached and the login failed.
+fn describe_login_test(
+    password_file: &Path,
+    login: Result<(), (DeviceError, String)>,
+) -> Result<String, CommandError> {
     let outcome = match login {
         Ok(()) => {
             "The new BMC account was tested over the network and works. The address and the GUID belong to this host's BMC."
         }
-        // Many BMCs share a port with their host, which then reaches all others but its own.
-        Err((DeviceFailure::NoAnswer { .. } | DeviceFailure::Unreachable { .. }, _)) => {
+        // Many BMCs share a network port with their host, and can then be reached from every host but that one.
+        Err((DeviceError::NoAnswer { .. } | DeviceError::Unreachable { .. }, _)) => {
             "The new BMC account was not tested, because this host cannot reach its own BMC over the network. Run `palisade check fences` on another host."
         }
-        Err((_, why)) => {
+        Err((_, reason)) => {
             return Err(CommandError::failed(format!(
-                "the new BMC account does not work over the network: {why}"
+                "the new BMC account does not work over the network: {reason}"
             )));
         }
     };
-    let file = file.display();
+    let password_file = password_file.display();
     Ok(format!(
-        "# {outcome}\n# Copy the password file to every other host: scp -p {file} root@HOST:/etc/palisade/\n"
+        "# {outcome}\n# Copy the password file to every other host: scp -p {password_file} root@HOST:/etc/palisade/\n"
     ))
 }
 
-/// The own addresses by which each peer is reached; without peers, all that other machines could reach.
-fn links(peers: &[IpAddr]) -> Result<Vec<IpAddr>, CommandError> {
-    let mut links = Vec::new();
+/// Returns the local addresses from which the `peers` are reached. Without peers, returns all local addresses that
+/// other machines could reach.
+fn link_addresses(peers: &[IpAddr]) -> Result<Vec<IpAddr>, CommandError> {
+    let mut addresses = Vec::new();
     for peer in peers {
-        let own = source_address_for(*peer);
-        links.push(own.map_err(|error| CommandError::failed(format!("{peer} cannot be reached: {error}")))?);
+        let source = source_address_for(*peer);
+        addresses.push(
+            source.map_err(|error| CommandError::failed(format!("{peer} cannot be reached: {error}")))?,
+        );
     }
     if peers.is_empty() {
-        links.extend(addresses_with_networks()?.into_iter().map(|(address, _)| IpAddr::from(address)));
+        addresses.extend(addresses_with_networks()?.into_iter().map(|(address, _)| IpAddr::from(address)));
     }
-    Ok(links)
+    Ok(addresses)
 }
 
-fn tables(
+fn format_tables(
     id: u8,
     name: &str,
-    machine: &str,
+    machine_uuid: &str,
     links: &[IpAddr],
     bmc_identity: Option<&IpmiIdentity>,
     lan: Option<&BmcLanConfig>,
 ) -> String {
-    // Several peers are reached by one address, in any order.
+    // Several peers may be reached from the same address. Remove the duplicates, and keep the order.
     let mut seen = BTreeSet::new();
     let links = links.iter().filter(|link| seen.insert(**link));
     let links: Vec<String> =
         links.map(|link| format!("\"{}\"", SocketAddr::new(*link, DEFAULT_AGENT_PORT))).collect();
-    // A string of JSON is one of TOML: the name stays text, and `palisade check config` judges it.
+    // Quoting keeps any name from breaking the TOML. `palisade check config` validates the name later.
     let mut text = format!(
         "[[host]]\nid = {id}                               # a different number for each host. Never change it\nname = {}\n\
-         machine = \"{machine}\"\nlinks = [{}]\n",
+         machine = \"{machine_uuid}\"\nlinks = [{}]\n",
         quote_toml(name),
         links.join(", ")
     );
@@ -176,9 +190,10 @@ mod tests {
 
     /// The printed tables can be copied into `cluster.toml` without a change.
     #[test]
-    fn a_hosts_tables_are_sound() {
+    fn the_printed_tables_form_a_valid_configuration() {
         let links = ["10.0.0.1", "fd00::1", "10.0.0.1"].map(|link| link.parse().unwrap());
-        let (guid, machine) = ("a123456789abcdefa123456789abcde1", "4c4c4544-0051-3510-8052-b4c04f4d3130");
+        let guid = "a123456789abcdefa123456789abcde1";
+        let machine = "4c4c4544-0051-3510-8052-b4c04f4d3130";
         let lan = |suites: &[u8]| BmcLanConfig {
             channel: 1,
             address: Ipv4Addr::new(10, 0, 0, 11),
@@ -190,9 +205,9 @@ mod tests {
             (None, Some(lan(&[3])), 3, 1),
             (None, None, 0, 0),
         ] {
-            let text = tables(2, "a", machine, &links, guid.as_ref(), lan.as_ref());
-            let whole = format!("[cluster]\nname = \"x\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n{text}");
-            let cluster = Cluster::parse(&whole, "x").unwrap_or_else(|error| panic!("{error}"));
+            let text = format_tables(2, "a", machine, &links, guid.as_ref(), lan.as_ref());
+            let config = format!("[cluster]\nname = \"x\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n{text}");
+            let cluster = Cluster::parse(&config, "x").unwrap_or_else(|error| panic!("{error}"));
             assert_eq!((cluster.hosts.len(), cluster.devices.len()), (1, devices));
             assert_eq!(cluster.hosts[0].link_addresses.len(), 2);
             if let Some(device) = cluster.devices.first() {
@@ -202,29 +217,29 @@ mod tests {
         }
     }
 
-    /// With the previous password, the other hosts could no longer fence this host.
+    /// The other hosts cannot fence this host until they have the new password.
     #[test]
-    fn a_new_password_is_to_be_copied_to_the_other_hosts() {
-        for login in [Ok(()), Err((DeviceFailure::NoAnswer { waited_ms: 1 }, String::new()))] {
-            let told = tested(Path::new("/etc/palisade/bmc-a.pass"), login).unwrap();
+    fn the_operator_is_reminded_to_copy_a_new_password() {
+        for login in [Ok(()), Err((DeviceError::NoAnswer { waited_ms: 1 }, String::new()))] {
+            let comment = describe_login_test(Path::new("/etc/palisade/bmc-a.pass"), login).unwrap();
             assert!(
-                told.ends_with("scp -p /etc/palisade/bmc-a.pass root@HOST:/etc/palisade/\n")
-                    && told.lines().all(|line| line.starts_with("# ")),
-                "{told}"
+                comment.ends_with("scp -p /etc/palisade/bmc-a.pass root@HOST:/etc/palisade/\n")
+                    && comment.lines().all(|line| line.starts_with("# ")),
+                "{comment}"
             );
         }
     }
 
     #[test]
-    fn a_name_stays_text() {
-        let text = tables(0, "a\"\nid = 9 #", "x", &[], None, None);
+    fn a_host_name_cannot_inject_toml() {
+        let text = format_tables(0, "a\"\nid = 9 #", "x", &[], None, None);
         assert!(text.contains("\nname = \"a\\\"\\nid = 9 #\"\n"), "{text}");
     }
 
     #[test]
-    fn a_peer_is_reached_by_an_address_of_this_host() {
+    fn links_are_the_addresses_that_reach_the_peers() {
         let loopback: IpAddr = "127.0.0.1".parse().unwrap();
-        assert_eq!(links(&[loopback]).unwrap(), [loopback]);
-        assert!(links(&[]).unwrap().iter().all(|link| !link.is_loopback()));
+        assert_eq!(link_addresses(&[loopback]).unwrap(), [loopback]);
+        assert!(link_addresses(&[]).unwrap().iter().all(|link| !link.is_loopback()));
     }
 }

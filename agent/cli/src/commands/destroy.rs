@@ -1,7 +1,10 @@
-//! `palisade destroy`: takes back what `palisade init` and `palisade start` have set up.
+//! `palisade destroy`: undoes `palisade init` and `palisade start`, on all hosts or only on this one.
 //!
-//! The order keeps the hosts safe if the command is interrupted. Fencing is disarmed and the workloads stop before any agent does, so
-//! nothing fails over. All agents stop before any file goes, so no agent misses a host. This host comes last, so the command can be repeated.
+//! The order of the steps keeps the hosts safe if the command is interrupted:
+//!
+//! 1. Fencing is disarmed and the workloads are stopped while all agents still run, so that nothing fails over.
+//! 2. All agents are stopped before any file is removed, so that no agent mistakes a cleaned host for a failed one.
+//! 3. This host is cleaned last, so that it still has the configuration if the command has to be repeated.
 
 mod witness;
 
@@ -23,10 +26,10 @@ use crate::hosts::{HostConnections, TargetHost, combine_errors, from_cluster, ro
 use crate::order_effect::{OrderEffect, WaitOptions};
 use crate::{agent_socket, hand_back, orders, remote_tasks, terminal, this_host};
 
-/// For the audit log.
-const REASON: &str = "the cluster is destroyed";
-/// Longer than the workloads and the agents take to stop. After an interruption, fencing is armed again by itself.
-const DISARM_MS: u64 = 30 * 60 * 1000;
+const AUDIT_REASON: &str = "the cluster is destroyed";
+/// How long fencing is disarmed. This is longer than the workloads and agents need to stop. If the command is
+/// interrupted, fencing resumes by itself after this time.
+const DISARM_DURATION_MS: u64 = 30 * 60 * 1000;
 
 /// Take the cluster apart, to start over with `palisade init`. The data of the workloads stays.
 ///
@@ -48,7 +51,8 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> CommandResult {
     let cluster = read_cluster(options.local)?;
-    let hosts = reach(cluster.as_ref().filter(|_| !options.local))?;
+    let whole_cluster = if options.local { None } else { cluster.as_ref() };
+    let hosts = connect_to_hosts(whole_cluster)?;
     let facts = gather(&hosts, [])?;
     let status = if is_agent_absent(Path::new(AGENT_SOCKET)) {
         None
@@ -56,117 +60,132 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         Some(agent_socket::status(Path::new(AGENT_SOCKET))?)
     };
     let mut witness = None;
-    if let Some(cluster) = cluster.as_ref().filter(|_| !options.local) {
-        refuse_strangers(cluster, &hosts, &facts)?;
+    if let Some(cluster) = whole_cluster {
+        check_same_cluster(cluster, &hosts, &facts)?;
         witness = WitnessHost::connect(&hosts, cluster, options.witness.as_deref())?;
     } else if let Some(status) = &status {
-        refuse_member(status)?;
+        check_no_running_peers(status)?;
     }
 
-    print(&consequences(cluster.as_ref(), &hosts, status.as_ref()));
+    print(&describe_consequences(cluster.as_ref(), &hosts, status.as_ref()));
     if !options.yes && !terminal::ask_for_yes("Type yes to continue: ")? {
         return Err(CommandError::failed("nothing was done, because you did not answer yes"));
     }
-    let unfinished = |failure: CommandError| CommandError {
+
+    let add_retry_advice = |error: CommandError| CommandError {
         message: format!(
             "{}\npalisade: the command has not finished, and workloads may be stopped. Correct the cause, then run it again",
-            failure.message
+            error.message
         ),
-        ..failure
+        ..error
     };
     if let Some(status) = status.as_ref().filter(|status| status.quorate && status.admitted) {
-        stop_workloads(status).map_err(unfinished)?;
+        stop_workloads(status).map_err(add_retry_advice)?;
     }
-    stop_agents(&hosts, &facts).map_err(unfinished)?;
+    stop_agents(&hosts, &facts).map_err(add_retry_advice)?;
     if let Some(witness) = &witness {
-        witness.forget_cluster(&hosts).map_err(unfinished)?;
+        witness.forget_cluster(&hosts).map_err(add_retry_advice)?;
     }
-    let running = clean_hosts(&hosts, cluster.as_ref()).map_err(unfinished)?;
+    let still_running = clean_hosts(&hosts, cluster.as_ref()).map_err(add_retry_advice)?;
     if let Some(cluster) = &cluster {
-        print(&services_to_start(cluster, status.as_ref(), &running));
+        print(&describe_manual_starts(cluster, status.as_ref(), &still_running));
     }
     print("To set up a new cluster, run `palisade init`\n");
     Ok(ExitCode::SUCCESS)
 }
 
-/// `None`: this host has no usable configuration, so only its own leftovers can be removed.
+/// Loads the configuration. Returns `None` if it is missing, or if it is unusable and `--local` was given. In those
+/// cases, only this host's leftovers can be removed.
 fn read_cluster(is_local: bool) -> Result<Option<Cluster>, CommandError> {
     match load_config(Path::new(CONFIG_PATH)) {
         Ok(cluster) => Ok(Some(cluster)),
         Err(_) if is_local || accepted::is_missing(Path::new(CONFIG_PATH)) => Ok(None),
-        Err(failure) => {
-            Err(failure.with_hint_if(true, "To change only this host, run `palisade destroy --local`"))
+        Err(error) => {
+            Err(error.with_hint_if(true, "To change only this host, run `palisade destroy --local`"))
         }
     }
 }
 
-/// All hosts of the cluster, or only this host. A host that was left out would later miss the others, and fence them.
-fn reach(cluster: Option<&Cluster>) -> Result<HostConnections, CommandError> {
+/// Connects to all hosts of `cluster`, with this host last, or only to this host if there is no cluster.
+///
+/// Every host must be reachable. A host that was left out would keep its configuration, and later fence the others.
+fn connect_to_hosts(cluster: Option<&Cluster>) -> Result<HostConnections, CommandError> {
     let Some(cluster) = cluster else {
         return HostConnections::connect_all(vec![TargetHost {
             name: this_host::host_name()?,
             ssh_destination: None,
         }]);
     };
-    let mut all = from_cluster(cluster)?;
-    all.sort_by_key(|host| host.ssh_destination.is_none());
-    HostConnections::connect_all(all).map_err(|failure| CommandError {
+    let mut hosts = from_cluster(cluster)?;
+    hosts.sort_by_key(|host| host.ssh_destination.is_none());
+    HostConnections::connect_all(hosts).map_err(|error| CommandError {
         message: format!(
             "{}\npalisade: nothing was done, because a host that keeps its configuration could fence the others later. If a host is gone for \
              good, first run `palisade host remove` for it. Or run `palisade destroy --local` on each host",
-            failure.message
+            error.message
         ),
-        ..failure
+        ..error
     })
 }
 
-/// Fails with each machine that is not in one cluster with this host. The file of a removed host still lists the hosts of a live cluster.
-fn refuse_strangers(
+/// Fails unless ssh has reached the configured machines, and their own configurations still include this host.
+///
+/// A host that was removed from a cluster may still have a file that lists the remaining hosts. Without this check,
+/// running the command on the removed host would destroy the live cluster.
+fn check_same_cluster(
     cluster: &Cluster,
     hosts: &HostConnections,
     facts: &[HostFacts],
 ) -> Result<(), CommandError> {
-    let own_machine = identity::find_local_host(cluster).map(|host| host.machine_id.to_string());
+    let local_machine = identity::find_local_host(cluster).map(|host| host.machine_id.to_string());
     let memberships = hosts.ask_all(&remote_tasks::cluster_machines())?;
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     for ((TargetHost { name, .. }, facts), membership) in hosts.all().iter().zip(facts).zip(memberships) {
-        let is_foreign = membership.is_some_and(|(its_cluster, machines)| {
-            its_cluster != cluster.name
-                || !machines.iter().any(|machine| Some(machine) == own_machine.as_ref())
+        let is_foreign = membership.is_some_and(|(cluster_name, machines)| {
+            cluster_name != cluster.name
+                || !machines.iter().any(|machine| Some(machine) == local_machine.as_ref())
         });
         if MachineId::parse(&facts.machine_uuid) != cluster.host_named(name).map(|host| host.machine_id) {
-            faults.push(format!("{name}: ssh reaches another machine than the one in {CONFIG_PATH}"));
+            errors.push(format!("{name}: ssh reaches another machine than the one in {CONFIG_PATH}"));
         } else if is_foreign {
-            faults.push(format!("{name} belongs to a cluster that does not have this host"));
+            errors.push(format!("{name} belongs to a cluster that does not have this host"));
         }
     }
-    if faults.is_empty() {
+    if errors.is_empty() {
         return Ok(());
     }
-    faults.push("nothing was done. To change only this host, run `palisade destroy --local`".to_owned());
-    Err(combine_errors(&faults))
+    errors.push("nothing was done. To change only this host, run `palisade destroy --local`".to_owned());
+    Err(combine_errors(&errors))
 }
 
-/// Fails if other agents run with this one. After their next boot, they would fence a host that stays silent.
-fn refuse_member(status: &Status) -> Result<(), CommandError> {
-    let others = status.hosts.iter().filter(|host| host.name != status.host && !host.is_out_of_cluster());
-    let heard: Vec<&str> = others.filter(|host| host.is_heard()).map(|host| host.name.as_str()).collect();
-    if heard.is_empty() {
+/// Fails if this host's agent hears other agents. If only this host were cleaned, they would fence it for being
+/// silent when the cluster next starts.
+fn check_no_running_peers(status: &Status) -> Result<(), CommandError> {
+    let peers = status.hosts.iter().filter(|host| host.name != status.host && !host.is_out_of_cluster());
+    let running_peers: Vec<&str> =
+        peers.filter(|host| host.is_heard()).map(|host| host.name.as_str()).collect();
+    if running_peers.is_empty() {
         return Ok(());
     }
     Err(CommandError::failed(format!(
         "nothing was done, because this host is in a running cluster with {}. On another host, run `palisade host remove` for this one, or \
          `palisade destroy` for the whole cluster",
-        join_with_and(&heard)
+        join_with_and(&running_peers)
     )))
 }
 
-/// The text before the question.
-fn consequences(cluster: Option<&Cluster>, hosts: &HostConnections, status: Option<&Status>) -> String {
-    let mut names: Vec<&str> = hosts.all().iter().map(|host| host.name.as_str()).collect();
-    names.sort_unstable();
+/// Describes what the command is about to do, so that the operator can confirm it.
+fn describe_consequences(
+    cluster: Option<&Cluster>,
+    hosts: &HostConnections,
+    status: Option<&Status>,
+) -> String {
+    let mut host_names: Vec<&str> = hosts.all().iter().map(|host| host.name.as_str()).collect();
+    host_names.sort_unstable();
     let mut text = match cluster {
-        Some(cluster) => format!("The cluster {} is removed from {}.\n", cluster.name, join_with_and(&names)),
+        Some(cluster) => {
+            format!("The cluster {} is removed from {}.\n", cluster.name, join_with_and(&host_names))
+        }
         None => "This host has no usable configuration. Any remains of a cluster are removed from it.\n"
             .to_owned(),
     };
@@ -189,73 +208,85 @@ fn consequences(cluster: Option<&Cluster>, hosts: &HostConnections, status: Opti
             workload.name
         );
     }
-    if cluster.hosts.len() > names.len() {
+    if cluster.hosts.len() > host_names.len() {
         text += "warning: another host that still has this one in its configuration may fence it. First run `palisade host remove` there, or \
                  stop its agent for good\n";
     }
     text
 }
 
-/// Stops each workload where it runs. An agent that simply stopped would hand its workloads to the next host.
+/// Disarms fencing, and stops each managed workload. Merely stopping an agent would move its workloads to another host.
 fn stop_workloads(status: &Status) -> Result<(), CommandError> {
-    let give = |verb, body: &OrderBody| {
-        agent_socket::give_order(Path::new(AGENT_SOCKET), verb, body, orders::unknown_host_error)
+    let send_order = |kind, body: &OrderBody| {
+        agent_socket::give_order(Path::new(AGENT_SOCKET), kind, body, orders::unknown_host_error)
     };
-    give(OrderKind::Disarm, &OrderBody { duration_ms: DISARM_MS, ..OrderBody::new("", REASON) })?;
-    let managed = || status.workloads.iter().filter(|workload| workload.unmanaged_remaining_ms.is_none());
-    for workload in managed().filter(|workload| workload.should_run()) {
-        give(OrderKind::Stop, &OrderBody::new(&workload.name, REASON))?;
+    send_order(
+        OrderKind::Disarm,
+        &OrderBody { duration_ms: DISARM_DURATION_MS, ..OrderBody::new("", AUDIT_REASON) },
+    )?;
+    let managed_workloads =
+        || status.workloads.iter().filter(|workload| workload.unmanaged_remaining_ms.is_none());
+    for workload in managed_workloads().filter(|workload| workload.should_run()) {
+        send_order(OrderKind::Stop, &OrderBody::new(&workload.name, AUDIT_REASON))?;
     }
-    for workload in managed() {
+    for workload in managed_workloads() {
         WaitOptions::default().wait_for(OrderEffect::Stopped(&workload.name))?;
     }
     Ok(())
 }
 
-/// Disables all agents first, so that none boots alone after an interruption. Then stops one after the other, so that the remaining ones
-/// hear each host leave.
+/// Disables and stops the agents.
+///
+/// All agents are disabled first, so that none of them can start alone after an interruption and a reboot. They are
+/// then stopped one at a time, so that the remaining agents see each host leave cleanly.
 fn stop_agents(hosts: &HostConnections, facts: &[HostFacts]) -> Result<(), CommandError> {
     for action in ["disable", "stop"] {
         for (host, _) in
             hosts.all().iter().zip(facts).filter(|(_, facts)| facts.has_agent_unit || facts.is_agent_running)
         {
-            let done = hosts.run(host, &systemctl_argv(&[action, "--quiet", "palisade"]), b"");
-            done.map_err(|why| {
-                CommandError::failed(format!("{}: cannot {action} the agent: {why}", host.name))
+            let result = hosts.run(host, &systemctl_argv(&[action, "--quiet", "palisade"]), b"");
+            result.map_err(|error| {
+                CommandError::failed(format!("{}: cannot {action} the agent: {error}", host.name))
             })?;
         }
     }
     hosts.ask_all(&remote_tasks::check_agent_has_left()).map(drop)
 }
 
-/// Removes the files of the cluster from each host. Returns the workloads that still run, such as those that the cluster never started.
+/// Removes the cluster's files from each host. Returns the workloads that are still running, such as unmanaged ones.
 fn clean_hosts(hosts: &HostConnections, cluster: Option<&Cluster>) -> Result<Vec<String>, CommandError> {
-    let logins = root_keys::revocations_for_all(hosts, cluster)?;
-    let mut running = Vec::new();
+    let key_revocations = root_keys::revocations_for_all(hosts, cluster)?;
+    let mut still_running = Vec::new();
     for host in hosts.all() {
-        let cleaned = hosts.ask(host, &remote_tasks::clean_host(&logins))?;
-        let kept: Vec<String> =
-            cleaned.set_aside_paths.iter().map(|path| path.display().to_string()).collect();
-        if kept.is_empty() {
+        let report = hosts.ask(host, &remote_tasks::clean_host(&key_revocations))?;
+        let kept_paths: Vec<String> =
+            report.set_aside_paths.iter().map(|path| path.display().to_string()).collect();
+        if kept_paths.is_empty() {
             print(&format!("{} has no cluster\n", host.name));
         } else {
-            print(&format!("{} has no cluster any more, and keeps {}\n", host.name, join_with_and(&kept)));
+            print(&format!(
+                "{} has no cluster any more, and keeps {}\n",
+                host.name,
+                join_with_and(&kept_paths)
+            ));
         }
-        running.extend(cleaned.running_workloads);
+        still_running.extend(report.running_workloads);
     }
-    Ok(running)
+    Ok(still_running)
 }
 
-/// The commands that start the stopped workloads without a cluster. `status` is from before they were stopped.
-fn services_to_start(cluster: &Cluster, status: Option<&Status>, running: &[String]) -> String {
+/// Lists the commands that start the stopped workloads without a cluster. `status` is from before they were stopped.
+fn describe_manual_starts(cluster: &Cluster, status: Option<&Status>, still_running: &[String]) -> String {
     let last_host = |workload: &Workload| {
-        let known = status?.workload_named(&workload.name)?;
-        known.running_host().or_else(|| known.replication.as_ref()?.last_primary.as_deref())
+        let workload_status = status?.workload_named(&workload.name)?;
+        workload_status
+            .running_host()
+            .or_else(|| workload_status.replication.as_ref()?.last_primary.as_deref())
     };
     let mut text = String::new();
-    for workload in cluster.workloads.iter().filter(|workload| !running.contains(&workload.name)) {
-        let place = last_host(workload).map(|host| format!(", which ran on {host}")).unwrap_or_default();
-        text += &format!("  {}{place}:\n", workload.name);
+    for workload in cluster.workloads.iter().filter(|workload| !still_running.contains(&workload.name)) {
+        let location = last_host(workload).map(|host| format!(", which ran on {host}")).unwrap_or_default();
+        text += &format!("  {}{location}:\n", workload.name);
         for part in &workload.parts {
             text += &format!("    {}\n", hand_back::start_command(&part.kind));
         }

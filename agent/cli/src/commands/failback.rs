@@ -1,3 +1,3 @@
-//! `palisade failback`, which is `palisade workload home`.
+//! `palisade failback`: an alias of `palisade workload home`.
 
 pub(crate) use crate::failback::{Options, run};

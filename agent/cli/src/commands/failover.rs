@@ -1,3 +1,3 @@
-//! `palisade failover`, which is also `palisade workload move`.
+//! `palisade failover`: an alias of `palisade workload move`.
 
 pub(crate) use crate::failover::{Options, run};

@@ -1,4 +1,7 @@
-//! `palisade health`.
+//! `palisade health`: shows the condition of a host's hardware, or accepts a known fault.
+//!
+//! Each agent discovers and checks the parts of its own host, such as power supplies, fans and drives. If a part
+//! indicates that the host is about to fail, the command also shows where the host's workloads will move.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -14,10 +17,10 @@ use crate::command::{CommandError, CommandResult, NO_REASON, format_table, print
 use crate::config_files::{CONFIG_PATH, load_config};
 use crate::{agent_socket, orders, terminal};
 
-/// Without --all, so many sound parts of a group are shown.
-const VALUES_SHOWN: usize = 6;
-/// The width of the first two columns.
-const INDENT: usize = 26;
+/// How many healthy parts of each group are shown without `--all`.
+const HEALTHY_PARTS_SHOWN: usize = 6;
+/// The width of the table's first two columns. The readings are wrapped to the rest of the terminal.
+const LABEL_COLUMNS_WIDTH: usize = 26;
 
 /// Show a host by its parts, such as power, cooling, memory and drives.
 ///
@@ -54,92 +57,94 @@ enum Command {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let (socket, status) = (Path::new(AGENT_SOCKET), agent_socket::status(Path::new(AGENT_SOCKET))?);
+    let socket = Path::new(AGENT_SOCKET);
+    let status = agent_socket::status(socket)?;
     if let Some(Command::Accept { host, part, reason }) = &options.command {
         orders::require_known_host(&status, host)?;
-        let request =
-            routes::accept_finding(&AcceptFindingRequest { id: part.clone(), reason: reason.clone() })
-                .for_host(host);
+        let finding = AcceptFindingRequest { id: part.clone(), reason: reason.clone() };
+        let request = routes::accept_finding(&finding).for_host(host);
         print(&format!("{host}: {}\n", agent_socket::execute(socket, &request)?));
         return Ok(ExitCode::SUCCESS);
     }
+
     let host = options.host.as_ref().unwrap_or(&status.host);
     orders::require_known_host(&status, host)?;
     let usage = agent_socket::send(socket, &routes::host_usage().for_host(host))?;
     if options.json {
-        let all = serde_json::json!({ "host": host, "parts": usage.parts, "probes": usage.probes });
-        print(&format!("{all}\n"));
-    } else if usage.parts.is_empty() {
+        let json = serde_json::json!({ "host": host, "parts": usage.parts, "probes": usage.probes });
+        print(&format!("{json}\n"));
+        return Ok(ExitCode::SUCCESS);
+    }
+    if usage.parts.is_empty() {
         return Err(CommandError::failed(format!(
             "{host} has not checked its parts: its agent has just started, or is older than version 0.5"
         )));
-    } else {
-        let width = terminal::size().map_or(usize::MAX, |(columns, _)| columns.max(2 * INDENT) - INDENT);
-        print(&parts(&usage, if options.all { usize::MAX } else { VALUES_SHOWN }, width));
-        if !evacuation::failing_groups(&usage.parts).is_empty() {
-            print(&moves(host)?);
-        }
+    }
+
+    let readings_width = match terminal::size() {
+        Some((columns, _)) => columns.max(2 * LABEL_COLUMNS_WIDTH) - LABEL_COLUMNS_WIDTH,
+        None => usize::MAX,
+    };
+    let max_healthy_parts = if options.all { usize::MAX } else { HEALTHY_PARTS_SHOWN };
+    print(&format_parts(&usage, max_healthy_parts, readings_width));
+    if !evacuation::failing_groups(&usage.parts).is_empty() {
+        print(&describe_evacuation(host)?);
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn parts(usage: &HostUsage, shown: usize, width: usize) -> String {
+/// Formats a table with one entry for each group of parts, followed by the host's health probes.
+fn format_parts(usage: &HostUsage, max_healthy_parts: usize, readings_width: usize) -> String {
     let mut rows = vec![["PART", "STATE", "READINGS"].map(str::to_owned).to_vec()];
-    let mut add = |name: &str, state: &str, lines: Vec<String>| {
-        let mut first = [name, state];
-        for line in lines.iter().flat_map(|line| terminal::wrap(line, width)) {
-            rows.push(std::mem::take(&mut first).map(str::to_owned).into_iter().chain([line]).collect());
+    let mut add_entry = |name: &str, state: &str, readings: Vec<String>| {
+        // Only the first row of an entry has labels. `take` leaves empty strings for the other rows.
+        let mut labels = [name, state];
+        for line in readings.iter().flat_map(|reading| terminal::wrap(reading, readings_width)) {
+            let [name, state] = std::mem::take(&mut labels);
+            rows.push(vec![name.to_owned(), state.to_owned(), line]);
         }
     };
+
     for group in summary::summarize(&usage.parts) {
-        let more = group.healthy_part_values.len().saturating_sub(shown);
-        let more = (more > 0).then(|| format!("and {more} more, which --all shows"));
-        add(
-            group.group.name(),
-            group.state_label,
-            group
-                .notes
-                .into_iter()
-                .chain(group.healthy_part_values.into_iter().take(shown))
-                .chain(more)
-                .collect(),
-        );
+        let hidden_count = group.healthy_part_values.len().saturating_sub(max_healthy_parts);
+        let mut readings = group.notes;
+        readings.extend(group.healthy_part_values.into_iter().take(max_healthy_parts));
+        if hidden_count > 0 {
+            readings.push(format!("and {hidden_count} more, which --all shows"));
+        }
+        add_entry(group.group.name(), group.state_label, readings);
     }
     for probe in usage.probes.iter().filter(|probe| summary::should_show_probe(probe)) {
         let state =
             if probe.verdict == ProbeVerdict::Healthy { "ok".to_owned() } else { probe.verdict.to_string() };
-        add(
-            "probe",
-            &state,
-            vec![[probe.name.as_str(), &probe.reason].join(if probe.reason.is_empty() { "" } else { ": " })],
-        );
+        let separator = if probe.reason.is_empty() { "" } else { ": " };
+        add_entry("probe", &state, vec![[probe.name.as_str(), &probe.reason].join(separator)]);
     }
     format_table(&rows)
 }
 
-/// What becomes of the workloads of a host that is about to fail.
-fn moves(host: &str) -> Result<String, CommandError> {
-    let (socket, cluster) = (Path::new(AGENT_SOCKET), load_config(Path::new(CONFIG_PATH))?);
+/// Describes what will happen to the workloads of `host`, which is about to fail.
+fn describe_evacuation(host: &str) -> Result<String, CommandError> {
+    let cluster = load_config(Path::new(CONFIG_PATH))?;
     if !cluster.host_checks.drains_failing_host {
         return Ok(format!(
             "\n{host} is about to fail. To move its workloads away, run `palisade host drain {host}`\n"
         ));
     }
+
+    let socket = Path::new(AGENT_SOCKET);
     let status = agent_socket::status_of_host(socket, host)?;
-    let line = |EvacuationMove { workload, targets: to }| match to {
-        Ok(hosts) => format!(
-            "{workload} is to move to {}. `journalctl -u palisade-job@evacuate` on {host} shows each failed attempt\n",
-            hosts.join(" or ")
-        ),
-        Err(why) => format!("{workload} stays on {host}, because {why}\n"),
-    };
-    let lines: String =
-        evacuation::plan_moves(&cluster, &status, &evacuation::fetch_member_parts(socket, &status))
-            .into_iter()
-            .map(line)
-            .collect();
-    Ok(format!(
-        "\n{host} is about to fail{}\n{lines}",
-        if lines.is_empty() { ", and runs no workload." } else { ":" }
-    ))
+    let member_parts = evacuation::fetch_member_parts(socket, &status);
+    let mut lines = String::new();
+    for EvacuationMove { workload, targets } in evacuation::plan_moves(&cluster, &status, &member_parts) {
+        lines += &match targets {
+            Ok(hosts) => format!(
+                "{workload} is to move to {}. `journalctl -u palisade-job@evacuate` on {host} shows each failed attempt\n",
+                hosts.join(" or ")
+            ),
+            Err(reason) => format!("{workload} stays on {host}, because {reason}\n"),
+        };
+    }
+    let heading_end = if lines.is_empty() { ", and runs no workload." } else { ":" };
+    Ok(format!("\n{host} is about to fail{heading_end}\n{lines}"))
 }
