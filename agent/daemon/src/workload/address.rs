@@ -1,8 +1,8 @@
 //! The driver for parts that are virtual IPs: addresses that move between hosts together with their workload.
 //!
 //! A start first probes the network to make sure that no other machine uses the address. It then adds the
-//! address to an interface, and `holder` announces it repeatedly, because a switch or client may miss the
-//! first packets.
+//! address to an interface, and a background task, the *holder*, announces it repeatedly, because a switch or
+//! client may miss the first packets.
 //!
 //! The agent never removes a *foreign* address, which is one that this host has but that no agent has added.
 //! Such an address may be the host's own, entered in the configuration by mistake.
@@ -55,8 +55,8 @@ pub(crate) struct SharedAddressState {
     pub(crate) problems: AddressProblems,
     pub(crate) neighbours: Neighbours,
     pub(crate) traffic: TrafficMonitor,
-    /// Whether an operator has disarmed the cluster, as is done for network maintenance. The interface of an
-    /// address may then be down for any length of time.
+    /// Whether an operator has disarmed (turned off) fencing, as is done for network maintenance. The
+    /// interface of an address may then be down for any length of time.
     is_disarmed: Arc<AtomicBool>,
 }
 
@@ -106,7 +106,7 @@ impl PartBackend for AddressDriver {
     async fn start(&self) -> Result<(), StartError> {
         let part::Address { ip, prefix_len, .. } = self.configured;
         let interface = self.find_unclaimed_interface().await.map_err(StartError::NotBegun)?;
-        if let Some(reason) = self.foreign_reason()? {
+        if let Some(reason) = self.explain_if_foreign()? {
             return Err(StartError::NotBegun(reason));
         }
         // SAFE-1: this host may have been frozen since it got the order to start, and another host may have
@@ -116,7 +116,8 @@ impl PartBackend for AddressDriver {
                 "this host lost its quorum before it added the address {ip}"
             )));
         }
-        // The marker is written first, because the agent never removes an address that has no marker.
+        // The marker file, which records that the agent has added the address, is written first, because the
+        // agent never removes an address that has no marker.
         AddressMarker::note_added(&self.shared.options.run_dir, ip)?;
         netlink::add_address(ip, prefix_len, interface.index).map_err(|error| {
             format!("cannot add the address {ip}/{prefix_len} to the interface {}: {error}", interface.name)
@@ -143,7 +144,7 @@ impl PartBackend for AddressDriver {
     /// this host from joining the cluster. Other hosts detect such an address when they probe for it, and
     /// then do not add it.
     async fn state_after_kill(&self) -> ObservedState {
-        if matches!(self.foreign_reason(), Ok(Some(_))) {
+        if matches!(self.explain_if_foreign(), Ok(Some(_))) {
             ObservedState::Stopped
         } else {
             self.status().await
@@ -151,7 +152,8 @@ impl PartBackend for AddressDriver {
     }
 
     async fn autostart(&self) -> Autostart {
-        // This method also runs on hosts that never run the workload, and those may have its address too.
+        // The local state is published here because this method runs periodically on every host. Even a host
+        // that never runs the workload may have its address.
         self.publish_local_state();
         self.shared.options.addresses.traffic.start_periodic_tests();
         // There is no way to tell here whether a network manager would add the address. The probe before a
@@ -159,8 +161,8 @@ impl PartBackend for AddressDriver {
         Autostart::Off
     }
 
-    /// Returns `No` if the interface is missing. A missing carrier gives only `Doubtful`, because it may
-    /// return at any moment.
+    /// Returns `No` if the interface is missing. Returns only `Doubtful` if it has no carrier, because the
+    /// carrier may return at any moment.
     fn can_start(&self) -> CanStart {
         if let Err(reason) = interfaces::candidate_interfaces(&self.configured) {
             return CanStart::No(reason);
@@ -174,7 +176,7 @@ impl PartBackend for AddressDriver {
 
 impl AddressDriver {
     fn read_state(&self) -> ObservedState {
-        match self.foreign_reason() {
+        match self.explain_if_foreign() {
             Ok(None) => {}
             Ok(Some(reason)) | Err(reason) => return ObservedState::Unknown { reason },
         }
@@ -234,7 +236,7 @@ impl AddressDriver {
     async fn remove(&self) -> Result<(), String> {
         // The holder is dropped first, so that it cannot add the address again.
         lock(&self.holder).take();
-        if self.foreign_reason()?.is_some() {
+        if self.explain_if_foreign()?.is_some() {
             return Ok(());
         }
         while let Some(interface) = interfaces::find_by_address(self.configured.ip)? {
@@ -252,7 +254,7 @@ impl AddressDriver {
         Ok(())
     }
 
-    fn foreign_reason(&self) -> Result<Option<String>, String> {
+    fn explain_if_foreign(&self) -> Result<Option<String>, String> {
         foreign_address_reason(&self.configured, &self.shared.options.run_dir)
     }
 
@@ -275,15 +277,15 @@ async fn probe_address(address: &part::Address, neighbours: &Neighbours) -> Resu
     let ip = address.ip;
     let interface = interfaces::choose_interface(address)?;
     let mut probed_at_ms = boottime_ms();
-    let find_holder = async {
-        let Some(socket) = open_packet_socket(&interface, ip, neighbours.macs_of_off_hosts())? else {
+    let find_other_owner = async {
+        let Some(socket) = open_packet_socket(&interface, ip, neighbours.macs_of_powered_off_hosts())? else {
             return Ok(None);
         };
-        let holder = socket.find_other_holder(PROBE_TIMEOUT).await?;
-        let is_unconfirmed_cluster_host =
-            holder.as_ref().is_some_and(|mac| neighbours.macs_of_hosts_without_ip(ip).contains(mac));
-        if !is_unconfirmed_cluster_host {
-            return Ok(holder);
+        let other_mac = socket.find_other_owner(PROBE_TIMEOUT).await?;
+        let may_be_cached_answer =
+            other_mac.as_ref().is_some_and(|mac| neighbours.macs_of_hosts_without_ip(ip).contains(mac));
+        if !may_be_cached_answer {
+            return Ok(other_mac);
         }
         // The MAC address in the answer belongs to a cluster host that has not reported having the IP
         // address, so a switch may have answered from its cache. Wait for that host's next heartbeat, and
@@ -294,9 +296,9 @@ async fn probe_address(address: &part::Address, neighbours: &Neighbours) -> Resu
         else {
             return Ok(None);
         };
-        socket.find_other_holder(PROBE_TIMEOUT).await
+        socket.find_other_owner(PROBE_TIMEOUT).await
     };
-    match find_holder.await {
+    match find_other_owner.await {
         Ok(None) => Ok(UnclaimedAddress { interface, probed_at_ms }),
         Ok(Some(mac)) => Err(format!(
             "{}, already uses the address {ip}. Remove the address from that machine",

@@ -88,8 +88,8 @@ pub(super) struct AutostartSettings {
 }
 
 impl AutostartSettings {
-    /// Forgets the workloads that are no longer configured. The others keep their settings until these are
-    /// read again.
+    /// Forgets the workloads that are no longer configured. The others keep their last known settings until
+    /// the next read.
     pub(super) fn reload(&mut self, cluster: &Cluster) {
         self.obstacles.retain(|id, _| cluster.workload(*id).is_some());
         self.reported_reasons.retain(|id, _| cluster.workload(*id).is_some());
@@ -110,9 +110,10 @@ impl AutostartSettings {
         self.postponed.insert(id);
     }
 
-    /// Whether the setting should be read now instead of at the next periodic check. That includes a workload
-    /// with autostart that `has_stopped`, because the stop may also have ended the cause, such as an active
-    /// socket unit.
+    /// Whether the setting should be read now instead of at the next periodic check. That is the case if a
+    /// read was postponed or has never completed. It is also the case if a workload with autostart
+    /// `has_stopped`, because the stop may have removed the cause of the autostart, such as an active socket
+    /// unit.
     pub(super) fn is_outdated(&self, id: WorkloadId, has_stopped: bool) -> bool {
         if self.postponed.contains(&id) {
             return true;
@@ -184,8 +185,8 @@ pub struct WorkloadReadiness {
     pub workload: String,
     /// Why the host must not start the workload: it has autostart, or that cannot be ruled out (SAFE-9).
     pub must_not_start_reason: Option<String>,
-    /// Whether one of the workload's units, programs or containers is missing, and no earlier part could
-    /// mount it.
+    /// Whether one of the workload's units, programs or containers is missing, and no earlier part of the
+    /// workload could mount a file system that contains it.
     pub is_not_installed: bool,
     /// Whether the host could start the workload. This is `Yes` if the host is not among the workload's
     /// `hosts`.

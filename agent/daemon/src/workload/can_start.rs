@@ -52,9 +52,9 @@ impl CanStart {
         }
     }
 
-    /// Derives the result for a whole workload from the result for its parts. A workload that is not allowed
-    /// on this host needs nothing here, and one with `start_after` may get what it lacks from those
-    /// workloads.
+    /// Derives the result for a whole workload from the result for its parts. The result is `Yes` if the
+    /// workload is not allowed on this host, because it then needs nothing here. `No` becomes a doubt if the
+    /// workload has `start_after`, because the workloads listed there may provide what is missing.
     pub(super) fn for_workload(self, workload: &Workload, me: HostId) -> Self {
         if !workload.hosts.contains(&me) {
             Self::Yes
@@ -109,8 +109,8 @@ pub(super) enum LocalActivity {
 pub(super) struct CanStartCache {
     run_dir: PathBuf,
     results_by_workload: BTreeMap<WorkloadId, (CanStart, StartDoubts)>,
-    /// The workloads whose files another host has just restored, by name. Each reason overrides the result of
-    /// the checks.
+    /// The workloads whose files another host has just restored from a backup. Maps each name to the reason
+    /// why this host must not start the workload, which overrides the result of the checks.
     pub(super) restored_elsewhere: BTreeMap<String, String>,
 }
 
@@ -137,9 +137,9 @@ impl CanStartCache {
             .collect()
     }
 
-    /// The workloads with a doubt. These are checked regularly so that a repair is noticed. Otherwise the
-    /// next successful start would be taken as proof that the doubt was harmless.
-    pub(super) fn doubted_workloads(&self) -> Vec<WorkloadId> {
+    /// The workloads with a doubt. They are checked regularly, so that the doubt is cleared once its cause is
+    /// fixed. If it were not cleared, the next successful start would wrongly mark the doubt as harmless.
+    pub(super) fn doubtful_workloads(&self) -> Vec<WorkloadId> {
         self.results_by_workload
             .iter()
             .filter(|(_, (can_start, _))| can_start.doubt().is_some())
@@ -147,9 +147,10 @@ impl CanStartCache {
             .collect()
     }
 
-    /// Whether a successful start would show a doubt to be harmless. With `start_after` it would not, because
-    /// an earlier workload may have provided what was in doubt.
-    pub(super) fn would_start_disprove_doubt(&self, workload: &Workload) -> bool {
+    /// Whether the checks should run again just before the workload starts. A doubt that exists at the time
+    /// of a successful start is marked as harmless, so it has to be up to date. Workloads with `start_after`
+    /// are excluded, because their start may succeed only thanks to an earlier workload.
+    pub(super) fn needs_pre_start_check(&self, workload: &Workload) -> bool {
         let doubts = self.results_by_workload.get(&workload.id).map(|(_, doubts)| doubts);
         let has_doubt = doubts.is_some_and(|doubts| doubts.before_start.is_some());
         // The ports are checked again here, because the previous check skips them if the workload's state was
@@ -177,13 +178,12 @@ impl CanStartCache {
         let (old_can_start, old_doubts) = previous.unwrap_or_else(|| (CanStart::Yes, load_doubts(&path)));
 
         let current = can_start.doubt().cloned();
-        let replaces_before_start = if current.is_some() {
+        let should_save_doubt = if current.is_some() {
             may_start_despite_doubt(workload) && activity != LocalActivity::Running
         } else {
             activity == LocalActivity::Stopped
         };
-        let before_start =
-            if replaces_before_start { current.clone() } else { old_doubts.before_start.clone() };
+        let before_start = if should_save_doubt { current.clone() } else { old_doubts.before_start.clone() };
         let doubts = StartDoubts { current, before_start };
         if doubts.before_start != old_doubts.before_start {
             let text = doubts.before_start.as_deref().unwrap_or_default();
@@ -208,7 +208,7 @@ impl CanStartCache {
 }
 
 /// Loads the doubt that an earlier agent process has saved. An unreadable file is treated as empty. At worst,
-/// the same doubt on another host is then not known to be harmless, and raises an alarm.
+/// the cluster forgets that the doubt was harmless, and raises an alarm if another host has the same doubt.
 fn load_doubts(path: &Path) -> StartDoubts {
     let before_start = std::fs::read_to_string(path).ok().filter(|text| !text.is_empty());
     StartDoubts { current: None, before_start }

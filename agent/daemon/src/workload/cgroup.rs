@@ -40,7 +40,7 @@ pub(super) fn agent_parent_dir() -> Option<PathBuf> {
 }
 
 fn parent_in(mount: &Path, agent_cgroup: &str) -> Option<PathBuf> {
-    // The path is outside the agent's cgroup namespace, so the agent cannot write there.
+    // A path with `..` lies outside the agent's cgroup namespace, where the agent cannot write.
     if agent_cgroup.split('/').any(|part| part == "..") {
         return None;
     }
@@ -71,7 +71,8 @@ impl Cgroup {
             .map_err(|error| self.with_path(error))
     }
 
-    /// Whether a process is in this cgroup or below. A cgroup that does not exist has none.
+    /// Whether this cgroup or any of its descendants contains a process. A cgroup that does not exist has
+    /// none.
     pub(super) fn is_populated(&self) -> io::Result<bool> {
         match fs::read_to_string(self.0.join("cgroup.events")) {
             Ok(events) => Ok(events.lines().any(|line| line == "populated 1")),
@@ -128,9 +129,9 @@ impl Cgroup {
         }
     }
 
-    /// Removes the cgroup if it has no processes and no cgroups below. Use it only for cgroups that the agent
-    /// has created, because systemd would wait forever for one of its own cgroups to become empty if another
-    /// program removed it.
+    /// Removes the cgroup if it has no processes and no child cgroups. Use this only for cgroups that the
+    /// agent has created. If the agent removed a cgroup that belongs to systemd, systemd would wait forever
+    /// for that cgroup to become empty.
     pub(super) fn remove(&self) {
         match remove_empty_folder(&self.0) {
             Ok(()) => {}

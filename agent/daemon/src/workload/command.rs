@@ -40,8 +40,8 @@ pub(super) use conventions::{LSB, ProgramConventions};
 const PROCESS_MARKER_VARIABLE: &str = "PALISADE_RUN";
 /// The timeout for each status or stop program that runs during a kill, which has to finish quickly.
 const TIMEOUT_DURING_KILL: Duration = Duration::from_millis(1500);
-/// The minimum for the timeout that is passed to a program in its environment. Resource agents count in whole
-/// seconds, and with less than this, `Filesystem` does not even try to unmount.
+/// The shortest timeout that is passed to a program in its environment. Resource agents count in whole
+/// seconds, and with a shorter timeout the `Filesystem` resource agent does not even try to unmount.
 const ADVERTISED_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// The output file of a running workload is truncated at the next poll once it exceeds this size.
 const OUTPUT_BYTES_MAX: u64 = 1024 * 1024;
@@ -65,11 +65,11 @@ pub(super) struct CommandDriver {
     /// Runs the status program and, on a host with systemd, the stop program during a kill.
     helper: HelperProgram,
     /// How many times in a row the status program has timed out.
-    status_timeouts: AtomicU32,
+    status_timeout_count: AtomicU32,
     containment: ProcessContainment,
     /// A stop program that continues in the background, because it did not finish during a kill. The next
     /// kill waits for this program instead of interrupting it again.
-    slow_stop: Mutex<Option<JoinHandle<()>>>,
+    background_stop: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl PartSettings for part::Command {
@@ -125,7 +125,8 @@ impl PartBackend for CommandDriver {
                 _ => require_success(&self.start_argv, &exit).map_err(StartError::Failed),
             },
             Err(error @ RunError::Spawn { .. }) => {
-                // While the output file exists, the workload counts as having been started on this host.
+                // Nothing has started, so the output file is removed. Its existence would mark the workload
+                // as having been started on this host.
                 drop(PrivateFiles.remove(&self.output_file()));
                 self.remove_started_marker();
                 Err(StartError::NotBegun(error.to_string()))
@@ -140,8 +141,8 @@ impl PartBackend for CommandDriver {
         }
         if let ProcessTracking::SystemdUnits = self.shared.process_tracking {
             self.stop_unit().await?;
-            // systemd reports the stop job as done even if the stop program has failed, but the unit is then
-            // not inactive.
+            // systemd reports the stop job as done even if the stop program has failed. In that case the unit
+            // does not become inactive, which is what `was_started_this_boot` checks.
             if self.conventions.started_variable.is_some() && self.was_started_this_boot().await {
                 let program = program_name(&self.stop_argv);
                 let unit = self.unit();
@@ -149,7 +150,7 @@ impl PartBackend for CommandDriver {
             }
         } else {
             self.run_stop(self.timeouts().stop).await?;
-            // Processes that a stopped workload leaves behind could still write.
+            // Processes that a stopped workload leaves behind could still write to its data.
             self.kill_leftovers().await?;
         }
         self.remove_started_marker();
@@ -161,12 +162,13 @@ impl PartBackend for CommandDriver {
         if let ProcessTracking::SystemdUnits = self.shared.process_tracking {
             self.cancel_start().await;
         }
-        self.await_slow_stop(TIMEOUT_DURING_KILL).await?;
+        self.await_background_stop(TIMEOUT_DURING_KILL).await?;
         let status_result = self.run_status_program(TIMEOUT_DURING_KILL).await;
         let is_dead = status_result.as_ref().is_ok_and(|status| self.conventions.reports_dead(*status));
         if is_dead && self.containment.is_start_unconfirmed() {
-            // The service may have died right after writing its pid file, or it may be running outside its
-            // cgroup with a broken status program. The stop program handles both cases.
+            // The status program reports a dead service that was never seen running. The service may have
+            // died right after writing its pid file, or it may be running outside its cgroup with a broken
+            // status program. The stop program handles both cases.
             self.run_stop(TIMEOUT_DURING_KILL).await?;
             self.containment.note_cleaned_up();
             return Ok(());
@@ -183,7 +185,7 @@ impl PartBackend for CommandDriver {
                 let started_at = Instant::now();
                 let stopped = self.run_stop(TIMEOUT_DURING_KILL).await;
                 if stopped.is_err() && started_at.elapsed() >= TIMEOUT_DURING_KILL {
-                    self.begin_slow_stop().await;
+                    self.begin_background_stop().await;
                 }
                 stopped?;
             }
@@ -262,9 +264,9 @@ impl CommandDriver {
             environment,
             conventions,
             helper,
-            status_timeouts: AtomicU32::new(0),
+            status_timeout_count: AtomicU32::new(0),
             containment,
-            slow_stop: Mutex::new(None),
+            background_stop: Mutex::new(None),
         }
     }
 
@@ -337,7 +339,7 @@ impl CommandDriver {
     }
 
     /// Runs the stop program in the background, with its full timeout.
-    async fn begin_slow_stop(&self) {
+    async fn begin_background_stop(&self) {
         let unit = format!("palisade-workload-{}-stop.service", self.tag);
         let description = format!("Stop program of Palisade workload {}", self.name);
         let program = HelperProgram::new(self.shared.clone(), unit, description, HelperKind::Script);
@@ -346,17 +348,17 @@ impl CommandDriver {
         let environment = self.environment_for(timeout);
         // The result is ignored, because the status program shows afterwards whether the part has stopped.
         let task = tokio::spawn(async move { drop(program.run(&stop, &environment, timeout).await) });
-        *self.slow_stop.lock().await = Some(task);
+        *self.background_stop.lock().await = Some(task);
     }
 
-    async fn await_slow_stop(&self, limit: Duration) -> Result<(), String> {
-        let mut slow_stop = self.slow_stop.lock().await;
-        if let Some(task) = slow_stop.as_mut()
+    async fn await_background_stop(&self, limit: Duration) -> Result<(), String> {
+        let mut background_stop = self.background_stop.lock().await;
+        if let Some(task) = background_stop.as_mut()
             && tokio::time::timeout(limit, task).await.is_err()
         {
             return Err(format!("the stop program of {} is still running", self.name));
         }
-        *slow_stop = None;
+        *background_stop = None;
         Ok(())
     }
 
@@ -402,8 +404,9 @@ impl CommandDriver {
         }
     }
 
-    /// The path of a file that exists from the start of the part until its stop, even across agent restarts.
-    /// The file is used only with conventions that have a `started_variable`.
+    /// Returns the path of the *started marker*, a file that exists from the start of the part until its
+    /// stop, even across agent restarts. The file is used only with conventions that have a
+    /// `started_variable`.
     fn started_marker(&self) -> PathBuf {
         self.shared.options.run_dir.join(format!("workload-{}.started", self.tag))
     }
@@ -450,7 +453,7 @@ impl CommandDriver {
     }
 
     async fn is_start_program_missing(&self) -> bool {
-        self.shared.is_program_missing(program_name(&self.start_argv).into()).await
+        self.shared.is_file_missing(program_name(&self.start_argv).into()).await
     }
 }
 

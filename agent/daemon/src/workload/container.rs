@@ -49,7 +49,8 @@ use inspection::Container;
 const EXIT_NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay between two polls while waiting for an engine or a container to change its state.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The timeout for each engine request during a kill. Three requests fit into `KILL_BUDGET`.
+/// The timeout for each engine request during a kill. It is short enough for three requests to fit within the
+/// time limit of a kill.
 const QUERY_TIMEOUT_DURING_KILL: Duration = Duration::from_millis(1300);
 
 /// Whether this engine is installed on this host.
@@ -88,8 +89,8 @@ struct ContainerDriver {
     start_timeout: Duration,
     /// The configured stop timeout. If `None`, each container's own timeout applies.
     stop_timeout: Option<Duration>,
-    /// Lists the services that the last start of the project created. The file survives a restart of the
-    /// agent.
+    /// The file that lists the services created by the last start of the Compose project. It survives a
+    /// restart of the agent.
     services_file: PathBuf,
     cache: Mutex<ContainerCache>,
 }
@@ -101,10 +102,11 @@ struct ContainerCache {
     containers: Option<Vec<Container>>,
     /// The cgroups that had processes when the part was last found running.
     running_cgroups: Vec<Cgroup>,
-    /// A start request has not completed, so the engine may still carry it out.
+    /// Whether a start request has not completed, so that the engine may still carry it out.
     is_start_pending: bool,
-    /// A run of Compose was interrupted or has timed out, so its processes may still exist.
+    /// Whether a run of Compose was interrupted or has timed out, so that its processes may still exist.
     compose_may_be_running: bool,
+    /// The systemd units that were last found to start these containers.
     wrapping_units: BTreeSet<String>,
 }
 
@@ -146,7 +148,8 @@ impl PartBackend for ContainerDriver {
         self.start_containers().await
     }
 
-    /// Compose may wait for minutes until a container is healthy.
+    /// The start of a project can be interrupted, because Compose may wait for minutes until a container is
+    /// healthy.
     fn can_interrupt_start(&self) -> bool {
         matches!(self.container_set, ContainerSet::Project(_))
     }
@@ -242,7 +245,7 @@ impl PartBackend for ContainerDriver {
             ContainerSet::Single(..) if containers.is_empty() => {
                 Autostart::NotInstalled { missing: self.container_set.to_string() }
             }
-            ContainerSet::Project(compose) if self.shared.is_program_missing(compose.file.clone()).await => {
+            ContainerSet::Project(compose) if self.shared.is_file_missing(compose.file.clone()).await => {
                 Autostart::NotInstalled { missing: compose.file.display().to_string() }
             }
             ContainerSet::Single(..) | ContainerSet::Project(_) => Autostart::Off,
@@ -330,7 +333,7 @@ impl ContainerDriver {
     }
 
     async fn combined_state(&self, containers: &[Container]) -> ObservedState {
-        // Without the list, every container of the project has to run.
+        // If the list of services cannot be read, every container of the project has to run.
         let services: Option<Vec<String>> = std::fs::read_to_string(&self.services_file)
             .ok()
             .map(|text| text.lines().map(str::to_owned).collect());
@@ -339,8 +342,9 @@ impl ContainerDriver {
             && containers.iter().any(|container| container.cgroup().is_some())
         {
             let set = self.container_set.clone();
-            // If the file is unreadable, assume that there were no restart policies. Otherwise a project
-            // would be restarted merely because its init container has finished.
+            // The original restart policies show which containers are meant to keep running. If they cannot
+            // be read, assume that there were none. Otherwise a project would be restarted merely because its
+            // init container has finished.
             original =
                 self.shared.system_files.run(move || OriginalSettings::read(&set)).await.unwrap_or_default();
         }
@@ -400,8 +404,8 @@ impl ContainerDriver {
         }
     }
 
-    /// Reports a restart policy that cannot be removed. The agent tries to remove the policies, whereas a CLI
-    /// command only checks whether the agent would be able to.
+    /// Returns `Autostart::On` if a container has a restart policy that cannot be removed. The agent tries to
+    /// remove the policies, whereas a CLI command only checks whether the agent would be able to.
     async fn autostart_by_policy(&self, containers: &[Container]) -> Option<Autostart> {
         let (container, policy) =
             containers.iter().find_map(|container| Some((container, container.restart_policy.as_ref()?)))?;
@@ -420,6 +424,8 @@ impl ContainerDriver {
         }
     }
 
+    /// Returns the autostart setting of a systemd unit that may start the containers without the agent, if
+    /// there is such a unit.
     async fn autostart_by_unit(&self, containers: &[Container]) -> Option<Autostart> {
         if !matches!(self.shared.process_tracking, ProcessTracking::SystemdUnits) {
             return None;

@@ -29,7 +29,7 @@ use super::{
 };
 use crate::bus::{BusError, SystemdJobResult, SystemdManager};
 
-/// The share of [`KILL_BUDGET`] within which processes must have exited after SIGKILL.
+/// How long processes may take to exit after SIGKILL. This counts towards [`KILL_BUDGET`].
 pub(super) const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a started part may take to be reported as running. Some start programs return before their
@@ -97,8 +97,9 @@ pub(super) struct SharedDriverState {
     pub(super) options: WorkloadOptions,
     pub(super) process_tracking: ProcessTracking,
     bus: Mutex<Option<SystemdManager>>,
-    /// The unanswered `virsh create` of each domain, by domain name. This is kept outside the drivers,
-    /// because a reload may replace a driver while libvirt is still working on its request.
+    /// The `virsh create` requests that libvirt has not answered yet, by the name of the domain (virtual
+    /// machine). This is kept outside the drivers, because a reload may replace a driver while libvirt is
+    /// still working on its request.
     pending_creations: std::sync::Mutex<BTreeMap<String, Arc<PendingDomainCreation>>>,
     pub(super) domain_states: SharedDomainQueries,
     pub(super) guest_keeper: GuestKeeperClient,
@@ -106,7 +107,7 @@ pub(super) struct SharedDriverState {
     pub(super) replica_keepers: ReplicaKeepers,
     /// The most recent file lookup. SAFE-12: a lookup on hung storage occupies one of the few blocking
     /// threads, so only one lookup may run at a time.
-    pub(super) program_lookup: Mutex<Option<JoinHandle<bool>>>,
+    pub(super) last_file_lookup: Mutex<Option<JoinHandle<bool>>>,
     pub(super) system_files: SystemDiskWorker,
 }
 
@@ -130,21 +131,21 @@ impl SharedDriverState {
             domain_states: SharedDomainQueries::default(),
             guest_keeper: GuestKeeperClient::default(),
             replica_keepers: ReplicaKeepers::default(),
-            program_lookup: Mutex::default(),
+            last_file_lookup: Mutex::default(),
             system_files: SystemDiskWorker::default(),
         }
     }
 
-    /// Returns the slot for the unanswered `virsh create` of `domain`, which all drivers of that domain
-    /// share.
+    /// Returns the slot that holds the pending `virsh create` request of `domain`. All drivers of that domain
+    /// share the slot.
     pub(super) fn pending_domain_creation(&self, domain: &str) -> Arc<PendingDomainCreation> {
         let mut pending_creations = lock(&self.pending_creations);
         pending_creations.entry(domain.to_owned()).or_default().clone()
     }
 
-    /// Whether this program is known not to exist.
-    pub(super) async fn is_program_missing(&self, program: PathBuf) -> bool {
-        self.check_metadata(program, |metadata| {
+    /// Whether the file at `path` is known not to exist.
+    pub(super) async fn is_file_missing(&self, path: PathBuf) -> bool {
+        self.check_metadata(path, |metadata| {
             metadata.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
         })
         .await
@@ -161,7 +162,7 @@ impl SharedDriverState {
     /// Applies `predicate` to the metadata of `path` on a blocking thread. Returns false if the lookup times
     /// out, or if an earlier lookup still hangs.
     async fn check_metadata(&self, path: PathBuf, predicate: fn(std::io::Result<Metadata>) -> bool) -> bool {
-        let mut last_lookup = self.program_lookup.lock().await;
+        let mut last_lookup = self.last_file_lookup.lock().await;
         if last_lookup.as_ref().is_some_and(|lookup| !lookup.is_finished()) {
             return false;
         }
@@ -207,7 +208,8 @@ impl SharedDriverState {
 /// common to all kinds.
 #[async_trait]
 pub(super) trait PartBackend: Any + Send + Sync {
-    /// Begins preparations that have no side effects, while the earlier parts of the workload are starting.
+    /// Begins any preparations for the start that have no side effects. This is called while the earlier
+    /// parts of the workload are starting.
     fn prepare_start(&self) {}
     async fn start(&self) -> Result<(), StartError>;
     /// Starts the part, and returns true if the backend has already seen it running. Most kinds return false,
@@ -257,11 +259,13 @@ pub(super) trait PartBackend: Any + Send + Sync {
     async fn migrate(&self, _destination: &str, _progress: ProgressCallback<'_>) -> Result<(), MigrateError> {
         Err(MigrateError::StillRunsOnSource("only a libvirt domain can be live-migrated".to_owned()))
     }
-    /// For a replica: whether it accepts writes only because a guest is about to migrate to this host.
+    /// Whether the part is a data replica that accepts writes only because a guest (a virtual machine) is
+    /// about to migrate to this host.
     fn is_writable_for_migration(&self) -> bool {
         false
     }
-    /// For a guest: the cause of the state that was read last, such as the reason for a pause.
+    /// Returns the reason for a guest's most recently read state, such as why it is paused. Returns `None`
+    /// for other kinds of parts.
     fn guest_condition(&self) -> Option<GuestCondition> {
         None
     }
@@ -474,7 +478,7 @@ impl PartDriver {
     }
 }
 
-/// Signals to a running start that a stop is waiting for it to finish.
+/// A signal that tells a start in progress that a stop has been requested.
 #[derive(Clone, Debug)]
 pub(super) struct StopSignal(watch::Receiver<bool>);
 

@@ -35,25 +35,26 @@ use super::task::{OrderPrecedence, RunningTask, TaskOutcome, TaskRequest, Worklo
 use super::{WorkloadOptions, WorkloadSpec};
 use crate::service_checks::ServiceChecks;
 
-/// The capacity of the order queue: two orders for each workload, such as a pending order and a kill, doubled
-/// for headroom.
+/// The capacity of the executor's work queue, which holds [`ExecutorMessage`]s. A workload may have two
+/// orders queued at once, such as a start and a kill, and that number is doubled for headroom.
 pub(crate) const QUEUED_WORK_MAX: usize = 4 * MAX_WORKLOADS;
 /// The capacity of the queue of reports to the main loop.
 pub(crate) const QUEUED_REPORTS_MAX: usize = 2 * MAX_WORKLOADS;
-/// The capacity of the queue of finished tasks. Each workload has at most one running task and one that was
-/// just interrupted.
-const OUTCOMES_MAX: usize = 2 * MAX_WORKLOADS;
+/// The capacity of the queue of finished tasks. A workload can have two results queued: one from its current
+/// task, and one from a task that finished just before it was interrupted.
+const FINISHED_TASKS_MAX: usize = 2 * MAX_WORKLOADS;
 /// The interval of the poll timer. Workloads are polled this often only while a change is expected.
 const FAST_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the executor checks whether the host would start workloads by itself.
 const AUTOSTART_INTERVAL: Duration = Duration::from_secs(30);
-/// For this long after agent startup, a workload that the host may start by itself is not reported as stopped
-/// while the host is still booting.
+/// The longest time after agent startup for which the executor waits for the host to finish booting. During
+/// that wait, it does not report a workload as stopped if the boot process may still start it.
 const BOOT_WAIT_MAX: Duration = Duration::from_secs(30);
-/// The limit on concurrent polls. Each poll may spawn a process, and 256 processes at once would slow down
-/// the host.
+/// The limit on concurrent polls. Each poll may spawn a process, and polling hundreds of workloads at once
+/// would slow down the host.
 const CONCURRENT_POLLS_MAX: usize = 8;
-/// The longest time by which the readiness check before a start may delay that start.
+/// The timeout of the readiness check that runs just before a start. It is short because the start has to
+/// wait for the check.
 const READINESS_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A message from the agent's main loop to the executor.
@@ -67,32 +68,32 @@ pub(crate) enum ExecutorMessage {
     Reload(Arc<Cluster>, WorkloadSet),
     /// The workloads that an operator has marked as unmanaged, and whether fencing is disarmed.
     SetUnmanaged { unmanaged: WorkloadSet, is_disarmed: bool },
-    /// The workloads whose files another host has just restored. Maps each name to the reason why this host
-    /// must not start that workload.
+    /// The workloads whose files another host has just restored from a backup. Maps each name to the reason
+    /// why this host must not start that workload.
     RestoredElsewhere(BTreeMap<String, String>),
 }
 
-/// Runs the executor until `messages` is closed. Every configured workload is polled first, because a host
+/// Runs the executor until `work_queue` is closed. Every configured workload is polled first, because a host
 /// that has just started sends no heartbeat until the engine knows the state of all workloads.
 pub(crate) async fn run(
     cluster: Arc<Cluster>,
     me: HostId,
     options: WorkloadOptions,
-    mut messages: mpsc::Receiver<ExecutorMessage>,
+    mut work_queue: mpsc::Receiver<ExecutorMessage>,
     reports: mpsc::Sender<ExecutorReport>,
 ) {
     let (mut executor, mut finished_tasks) =
         WorkloadExecutor::new(Arc::new(SharedDriverState::new(options)), cluster, me, reports.clone());
-    let mut poll_timer = interval_at(executor.last_start + FAST_POLL_INTERVAL, FAST_POLL_INTERVAL);
+    let mut poll_timer = interval_at(executor.last_start_at + FAST_POLL_INTERVAL, FAST_POLL_INTERVAL);
     let mut autostart_timer = interval(AUTOSTART_INTERVAL);
     for timer in [&mut poll_timer, &mut autostart_timer] {
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     }
-    let mut last_poll = executor.last_start;
-    let replica_stopped = executor.shared.replica_keepers.workload_ended.clone();
+    let mut last_poll_at = executor.last_start_at;
+    let replica_stopped = executor.shared.replica_keepers.replica_stopped.clone();
     let mut new_reports = Vec::new();
     loop {
-        for report in std::mem::take(&mut executor.new_guest_reports).into_iter().chain(new_reports) {
+        for report in std::mem::take(&mut executor.reports_from_reload).into_iter().chain(new_reports) {
             for report in executor.last_healthy_report(&report).into_iter().chain([report]) {
                 // The channel is closed only when the agent shuts down.
                 if reports.send(report).await.is_err() {
@@ -102,7 +103,7 @@ pub(crate) async fn run(
         }
         new_reports = tokio::select! {
             biased;
-            message = messages.recv() => match message {
+            message = work_queue.recv() => match message {
                 Some(message) => Vec::from_iter(executor.handle_message(message)),
                 None => return,
             },
@@ -118,7 +119,7 @@ pub(crate) async fn run(
                 Vec::new()
             }
             _ = poll_timer.tick() => {
-                executor.handle_poll_timer(&mut last_poll);
+                executor.handle_poll_timer(&mut last_poll_at);
                 Vec::new()
             }
             () = replica_stopped.notified() => {
@@ -166,12 +167,11 @@ struct WorkloadEntry {
     last_healthy_at: Option<palisade_proto::Time>,
     /// The index of the part that the health checks have declared unresponsive.
     hung_part_index: Option<u8>,
-    /// Whether the last poll returned any state other than stopped.
-    was_found_at_last_poll: bool,
-    /// The condition of the workload's guest, as last reported to the engine.
+    /// Whether the last poll found the workload present on this host, which means in any state but stopped.
+    was_present_at_last_poll: bool,
+    /// The condition of the workload's guest (its virtual machine), as last reported to the engine.
     guest_condition: GuestCondition,
-    /// While the workload runs, this holds the task that watches for a part to exit. Replacing the set
-    /// cancels that task.
+    /// The task that watches for a part to exit while the workload runs. Replacing the set cancels that task.
     exit_watcher: JoinSet<()>,
 }
 
@@ -188,7 +188,7 @@ impl WorkloadEntry {
             was_state_read: false,
             last_healthy_at: None,
             hung_part_index: None,
-            was_found_at_last_poll: false,
+            was_present_at_last_poll: false,
             guest_condition: GuestCondition::Ordinary,
             exit_watcher: JoinSet::new(),
         }
@@ -207,11 +207,11 @@ struct FinishedTask {
     id: WorkloadId,
     task_number: u64,
     outcome: TaskOutcome,
-    /// The result of the readiness check just before a start. If that check gave a warning (a *doubt*) and
-    /// the start succeeds anyway, the warning is known to be harmless.
-    can_start_before_task: Option<CanStart>,
-    /// Whether the host was still booting, and so might start the workload after this poll.
-    boot_may_still_autostart: bool,
+    /// The result of the readiness check, if one ran just before the start. If the check found a problem and
+    /// the start succeeds anyway, the problem is known to be harmless.
+    pre_start_readiness: Option<CanStart>,
+    /// Whether the host was still booting when this poll began, and may yet start the workload by itself.
+    may_autostart_later: bool,
 }
 
 struct WorkloadExecutor {
@@ -225,20 +225,22 @@ struct WorkloadExecutor {
     /// The health checks of the workloads that run on this host.
     service_checks: ServiceChecks,
     guest_readings: GuestReadings,
-    /// Reports that the properties of new guests (virtual machines) have not been read yet. These are sent
-    /// before the result of any poll of those guests.
-    new_guest_reports: Vec<ExecutorReport>,
+    /// The reports that a reload has produced, which [`run`] sends before any others. They announce newly
+    /// configured guests (virtual machines), and must reach the engine before the result of any poll of those
+    /// guests.
+    reports_from_reload: Vec<ExecutorReport>,
     /// The messages from `palisade keep-guests`, the process that monitors guests.
     keeper_messages: Channel<GuestKeeperMessage>,
     /// The workloads in which a part may have exited.
     part_exits: Channel<WorkloadId>,
-    packages: PackageManagerWatch,
+    package_manager: PackageManagerWatch,
     poll_permits: Arc<Semaphore>,
     /// The number of tasks begun so far, which gives each task a unique number.
     task_count: u64,
     agent_started_at: Instant,
-    /// When the agent or a workload was last started.
-    last_start: Instant,
+    /// The time of the most recent start of a workload, or of the agent. Fast polling lasts for a while after
+    /// this time.
+    last_start_at: Instant,
     finished_tasks: mpsc::Sender<FinishedTask>,
     reports: mpsc::Sender<ExecutorReport>,
 }
@@ -250,7 +252,7 @@ impl WorkloadExecutor {
         me: HostId,
         reports: mpsc::Sender<ExecutorReport>,
     ) -> (Self, mpsc::Receiver<FinishedTask>) {
-        let (finished_tasks, receiver) = mpsc::channel(OUTCOMES_MAX);
+        let (finished_tasks, receiver) = mpsc::channel(FINISHED_TASKS_MAX);
         let mut executor = Self {
             me,
             cluster: cluster.clone(),
@@ -260,14 +262,14 @@ impl WorkloadExecutor {
             autostart: AutostartSettings::default(),
             service_checks: ServiceChecks::new(),
             guest_readings: GuestReadings::default(),
-            new_guest_reports: Vec::new(),
+            reports_from_reload: Vec::new(),
             keeper_messages: Channel::new(QUEUED_REPORTS_MAX),
             part_exits: Channel::new(MAX_WORKLOADS),
-            packages: PackageManagerWatch::default(),
+            package_manager: PackageManagerWatch::default(),
             poll_permits: Arc::new(Semaphore::new(CONCURRENT_POLLS_MAX)),
             task_count: 0,
             agent_started_at: Instant::now(),
-            last_start: Instant::now(),
+            last_start_at: Instant::now(),
             finished_tasks,
             reports,
         };
@@ -294,18 +296,18 @@ impl WorkloadExecutor {
 
     /// Switches to a new configuration.
     ///
-    /// The engine rejects a configuration that removes a workload which runs on this host, and allows a
-    /// `running` workload to change only by added or removed parts. A changed workload that is not running
-    /// may be in the middle of a poll. That poll is interrupted, because it looks at the old parts and could
-    /// wrongly report the new ones as stopped (SAFE-1).
+    /// `running` holds the workloads that run on this host. The engine rejects a configuration that removes
+    /// one of them, or that changes one other than by adding or removing parts. If a changed workload is
+    /// being polled, the poll is interrupted. It covers only the old parts, so it could report the workload
+    /// as stopped while a new part is running (SAFE-1).
     fn reload(&mut self, cluster: Arc<Cluster>, running: &WorkloadSet) {
-        let mut old = std::mem::take(&mut self.entries);
+        let mut old_entries = std::mem::take(&mut self.entries);
         for workload in &cluster.workloads {
             let spec = WorkloadSpec::from(workload);
-            let mut entry = match old.remove(&workload.id) {
+            let mut entry = match old_entries.remove(&workload.id) {
                 Some(entry) if entry.spec == spec => entry,
                 Some(mut entry) => {
-                    if entry.task.as_ref().is_some_and(|running| running.task.is_read_only()) {
+                    if entry.task.as_ref().is_some_and(|current| current.task.is_read_only()) {
                         entry.interrupt();
                     }
                     let parts = if running.contains(workload.id) || entry.parts.has_removed_parts() {
@@ -323,7 +325,7 @@ impl WorkloadExecutor {
         self.shared.replica_keepers.configure(&cluster, self.me, &self.shared.options.run_dir, &self.reports);
         let guests =
             self.shared.guest_keeper.configure(&cluster, self.me, &self.shared, &self.keeper_messages.sender);
-        self.new_guest_reports.extend(self.guest_readings.reload(&cluster, guests));
+        self.reports_from_reload.extend(self.guest_readings.reload(&cluster, guests));
         self.guest_readings.mark_new_guests_pending(&self.cluster, running);
         self.service_checks.reload(&cluster);
         self.autostart.reload(&cluster);
@@ -340,7 +342,7 @@ impl WorkloadExecutor {
     }
 
     /// Handles an order from the engine. A new order replaces one that is still queued.
-    /// [`OrderPrecedence::for_order`] decides how it treats a running task.
+    /// [`OrderPrecedence::for_order`] decides whether the order interrupts a running task or waits for it.
     fn handle_order(&mut self, id: WorkloadId, action: WorkloadAction) -> Option<ExecutorReport> {
         let Some(entry) = self.entries.get_mut(&id) else {
             return Some(ExecutorReport::Workload(
@@ -355,7 +357,8 @@ impl WorkloadExecutor {
             WorkloadAction::Start | WorkloadAction::Restart { .. } if entry.failed_start_reason.is_some() => {
                 return None;
             }
-            // The engine has given up on the start, and now waits for the result of this order.
+            // The engine now expects the result of this order, so an earlier failed start is no longer
+            // reported.
             WorkloadAction::Stop | WorkloadAction::Kill => entry.failed_start_reason = None,
             WorkloadAction::Start
             | WorkloadAction::Restart { .. }
@@ -390,11 +393,13 @@ impl WorkloadExecutor {
         }
     }
 
+    /// Begins `action` now, or queues it if it has to wait for the running task.
     fn begin_or_queue(&mut self, id: WorkloadId, action: WorkloadAction) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         if !WorkloadTask::Order(action).is_read_only() {
-            // The driver reports `MigratedAway` until the guest has run here again. Resetting that condition
-            // would report it twice, and the engine would assume a second migration.
+            // The driver reports `MigratedAway` until the guest has run here again. If the stored condition
+            // were reset, the next poll would report `MigratedAway` again, and the engine would assume a
+            // second migration.
             if entry.guest_condition != GuestCondition::MigratedAway {
                 entry.guest_condition = GuestCondition::Ordinary;
             }
@@ -404,12 +409,12 @@ impl WorkloadExecutor {
         }
         // A start begins a period of fast polling. A workload that consists of a single guest does not need
         // that, because libvirt reports its exit.
-        let is_lone_guest = |workload: &Workload| workload.parts.len() == 1 && workload.has_guest();
-        if action == WorkloadAction::Start && !self.cluster.workload(id).is_some_and(is_lone_guest) {
-            self.last_start = Instant::now();
+        let is_single_guest = |workload: &Workload| workload.parts.len() == 1 && workload.has_guest();
+        if action == WorkloadAction::Start && !self.cluster.workload(id).is_some_and(is_single_guest) {
+            self.last_start_at = Instant::now();
         }
         let Some(running) = &entry.task else {
-            self.begin(id, WorkloadTask::Order(action));
+            self.begin_task(id, WorkloadTask::Order(action));
             return;
         };
         match OrderPrecedence::for_order(action, running.task) {
@@ -418,7 +423,7 @@ impl WorkloadExecutor {
                     self.autostart.note_read_interrupted(id);
                 }
                 entry.interrupt();
-                self.begin(id, WorkloadTask::Order(action));
+                self.begin_task(id, WorkloadTask::Order(action));
             }
             OrderPrecedence::Waits => {
                 if action == WorkloadAction::Stop {
@@ -430,15 +435,16 @@ impl WorkloadExecutor {
         }
     }
 
-    /// Begins one of the executor's own tasks, unless the workload is busy. A skipped task is repeated in a
-    /// later round.
+    /// Begins a task that the engine has not ordered, such as a periodic poll, unless the workload is busy. A
+    /// skipped task is retried later.
     fn begin_if_idle(&mut self, id: WorkloadId, task: WorkloadTask) {
         if self.entries.get(&id).is_some_and(|entry| entry.task.is_none()) {
-            self.begin(id, task);
+            self.begin_task(id, task);
         }
     }
 
-    fn begin(&mut self, id: WorkloadId, task: WorkloadTask) {
+    /// Spawns `task` for a workload that has no running task.
+    fn begin_task(&mut self, id: WorkloadId, task: WorkloadTask) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let is_poll = task == WorkloadTask::Order(WorkloadAction::PollState);
         // The state is unknown while removed parts may be running, so a poll tries to stop them instead.
@@ -447,11 +453,11 @@ impl WorkloadExecutor {
         self.task_count += 1;
         let number = self.task_count;
         let hung_part_index = if task.is_read_only() { None } else { entry.hung_part_index.take() };
-        let checks_readiness_first = task == WorkloadTask::Order(WorkloadAction::Start)
+        let needs_pre_start_check = task == WorkloadTask::Order(WorkloadAction::Start)
             && self
                 .cluster
                 .workload(id)
-                .is_some_and(|workload| self.can_start.would_start_disprove_doubt(workload));
+                .is_some_and(|workload| self.can_start.needs_pre_start_check(workload));
         let may_race_with_boot = is_poll
             && !entry.was_state_read
             && self.autostart.may_autostart(id)
@@ -467,28 +473,23 @@ impl WorkloadExecutor {
         let reports = self.reports.clone();
         let handle = tokio::spawn(async move {
             if let Some(interrupted) = interrupted {
-                // Otherwise an interrupted start could spawn a process after this task has killed all
-                // processes.
+                // Wait until the interrupted task has terminated. Otherwise an interrupted start could spawn
+                // a process after this task has killed all processes.
                 drop(interrupted.await);
             }
-            let mut can_start_before_task = None;
-            if checks_readiness_first {
+            let mut pre_start_readiness = None;
+            if needs_pre_start_check {
                 let readiness =
                     tokio::time::timeout(READINESS_CHECK_TIMEOUT, parts.readiness(&cluster, id)).await;
-                can_start_before_task = Some(readiness.map_or(CanStart::Yes, |(_, can_start)| can_start));
+                pre_start_readiness = Some(readiness.map_or(CanStart::Yes, |(_, can_start)| can_start));
             }
-            let boot_may_still_autostart = may_race_with_boot && may_be_booting(&shared).await;
+            let may_autostart_later = may_race_with_boot && may_be_booting(&shared).await;
             // Progress reports are only for operators, so they are dropped if the queue is full.
             let send_report = |report| drop(reports.try_send(ExecutorReport::Workload(id, report)));
             let request = TaskRequest { id, task, hung_part_index };
             let outcome = run_task(request, &parts, &cluster, &poll_permits, &send_report, stop_signal).await;
-            let finished = FinishedTask {
-                id,
-                task_number: number,
-                outcome,
-                can_start_before_task,
-                boot_may_still_autostart,
-            };
+            let finished =
+                FinishedTask { id, task_number: number, outcome, pre_start_readiness, may_autostart_later };
             // The receiver is dropped only when the agent shuts down.
             drop(finished_tasks.send(finished).await);
         });

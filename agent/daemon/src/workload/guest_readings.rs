@@ -15,15 +15,15 @@ use palisade_proto::{WorkloadId, WorkloadSet};
 
 use super::ExecutorReport;
 
-/// How long to wait for the first reading of a new guest. `palisade keep-guests` reports hung storage sooner
-/// than this.
+/// How long to wait for the first reading of a new guest. Even if the guest's storage hangs, `palisade
+/// keep-guests` sends a reading within this time.
 const FIRST_READING_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
 pub(super) struct GuestReadings {
     /// The workload of each guest, and its latest reading.
     guests_by_domain: BTreeMap<String, (WorkloadId, Option<GuestReading>)>,
-    /// The workloads that a reload has added, each with the time until which it waits for its readings.
+    /// The workloads that a reload has added, each with the deadline for its first readings.
     first_reading_deadlines: BTreeMap<WorkloadId, Instant>,
 }
 
@@ -48,13 +48,15 @@ impl GuestReadings {
     }
 
     /// Begins to wait for the readings of the guests that `old_cluster` did not have. At agent startup no
-    /// guest counts as new, because the first heartbeat must not wait for storage.
+    /// guest counts as new. Waiting for readings from slow storage would otherwise delay this host's first
+    /// heartbeat.
     pub(super) fn mark_new_guests_pending(&mut self, old_cluster: &Cluster, running: &WorkloadSet) {
         let is_new = |id: &WorkloadId| {
             !running.contains(*id) && !old_cluster.workload(*id).is_some_and(Workload::has_guest)
         };
-        let new = self.guests_by_domain.values().map(|(id, _)| *id).filter(is_new);
-        self.first_reading_deadlines.extend(new.map(|id| (id, Instant::now() + FIRST_READING_TIMEOUT)));
+        let new_workloads = self.guests_by_domain.values().map(|(id, _)| *id).filter(is_new);
+        self.first_reading_deadlines
+            .extend(new_workloads.map(|id| (id, Instant::now() + FIRST_READING_TIMEOUT)));
     }
 
     /// Whether a new guest must not be reported as stopped yet. The cluster chooses a host for the guest once
@@ -62,19 +64,20 @@ impl GuestReadings {
     /// reported too early, the guest could therefore start elsewhere even though this is its preferred host.
     pub(super) fn is_first_reading_pending(&self, id: WorkloadId) -> bool {
         self.first_reading_deadlines.get(&id).is_some_and(|deadline| Instant::now() < *deadline)
-            && !self.are_complete()
+            && !self.has_all_readings()
     }
 
-    /// Returns the workloads that were waiting, once all readings have arrived. Each is returned only once.
+    /// Returns the workloads that were waiting for their first readings, once every guest has a reading. Each
+    /// is returned only once.
     pub(super) fn take_ready_workloads(&mut self) -> Vec<WorkloadId> {
-        if self.are_complete() {
+        if self.has_all_readings() {
             std::mem::take(&mut self.first_reading_deadlines).into_keys().collect()
         } else {
             Vec::new()
         }
     }
 
-    fn are_complete(&self) -> bool {
+    fn has_all_readings(&self) -> bool {
         self.guests_by_domain.values().all(|(_, reading)| reading.is_some())
     }
 

@@ -18,7 +18,7 @@ use crate::bus::TransientUnit;
 /// systemd's exit status for a program that could not be run (`man systemd.exec`, "Process Exit Codes").
 pub(super) const EXIT_EXEC_FAILED: i32 = 203;
 
-/// A program did not return an exit status.
+/// The reason why a program did not return an exit status.
 pub(super) enum HelperError {
     /// The program is not on this host, or cannot be run.
     Missing(String),
@@ -36,7 +36,7 @@ pub(super) enum HelperKind {
     ServiceClient,
 }
 
-/// Runs one program at a time.
+/// A runner for helper programs, which runs one at a time.
 pub(super) struct HelperProgram {
     shared: Arc<SharedDriverState>,
     /// The name of the unit, with its suffix. Starting a program stops any previous one in this unit.
@@ -129,7 +129,8 @@ impl HelperProgram {
             let systemd = self.shared.systemd().await?;
             let mut name = self.unit.as_str();
             match systemd.run_oneshot(&unit).await {
-                // Processes left behind by an earlier client keep its unit alive, so the name is taken.
+                // Processes left behind by an earlier client keep its unit alive, so the usual unit name is
+                // taken and the fallback name is used.
                 Err(error) if is_client && error.is_unit_exists_error() => {
                     name = &fallback;
                     systemd.run_oneshot(&TransientUnit { name, ..unit }).await?;

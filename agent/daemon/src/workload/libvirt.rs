@@ -49,11 +49,12 @@ const DESTROY_TIMEOUT: Duration = Duration::from_millis(2500);
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the shutdown request is repeated. A guest that is still booting misses the power button event.
 const SHUTDOWN_REQUEST_INTERVAL: Duration = Duration::from_secs(10);
-/// The delay before a shutdown request is repeated that libvirt has not accepted.
+/// The delay before retrying a shutdown request that libvirt has rejected.
 const SHUTDOWN_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The timeout for saving a guest's definition, UEFI variables and TPM state.
 const GUEST_STATE_SAVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// QEMU pauses a resumed guest again within this time if its storage still fails.
+/// How long to wait after resuming a guest. If its storage still fails, QEMU pauses the guest again within
+/// this time.
 const RESUME_SETTLE_TIME: Duration = Duration::from_secs(1);
 /// How long a kill waits for a pending `virsh create` to finish. This counts towards the time budget of the
 /// kill.
@@ -71,7 +72,7 @@ pub(super) struct DomainDriver {
     settings: part::Libvirt,
     shared: Arc<SharedDriverState>,
     timeouts: PartTimeouts,
-    /// The cause of the state that was read last, such as the reason for a pause.
+    /// The reason for the most recently read state, such as why the guest is paused.
     condition: std::sync::Mutex<GuestCondition>,
     cached_state: state_cache::DomainStateCache,
     migration_state: Mutex<MigrationState>,
@@ -106,14 +107,14 @@ impl PartBackend for DomainDriver {
         self.start_and_confirm().await.map(drop)
     }
 
-    /// A single `virsh` process both starts the guest and confirms that it runs. After a host failure, every
-    /// extra process would delay the other guests that have to start.
+    /// Starts the guest and confirms that it runs, both with a single `virsh` process. After a host failure,
+    /// every extra process would delay the other guests that have to start.
     async fn start_and_confirm(&self) -> Result<bool, StartError> {
         let state = if self.has_no_process() { DomainState::Off } else { self.query_state().await? };
         match state {
             // The guest may have migrated here just before its previous host failed.
             DomainState::Active | DomainState::SuspendedToMemory => return Ok(false),
-            // A crashed guest keeps its name until it is destroyed.
+            // libvirt cannot start a crashed guest again until it has been destroyed.
             DomainState::Crashed => drop(self.virsh.run_on_domain("destroy", &[], DESTROY_TIMEOUT).await?),
             DomainState::Off
             | DomainState::ShutDownByGuest
@@ -135,8 +136,8 @@ impl PartBackend for DomainDriver {
         Ok(is_running)
     }
 
-    /// The guest gets its full timeout to shut down, even if libvirt returns errors or `virsh shutdown`
-    /// blocks on the guest agent.
+    /// Shuts the guest down. The guest gets its full timeout, even if libvirt returns errors or `virsh
+    /// shutdown` blocks on the guest agent.
     async fn stop(&self) -> Result<(), String> {
         self.stop_within(self.timeouts.stop).await
     }
@@ -189,11 +190,12 @@ impl PartBackend for DomainDriver {
             }
         };
         if result.is_err() {
-            // `PartDriver` would kill the guest anyway, but that has to happen before its state is saved.
+            // The caller would kill the guest after this error anyway. It is killed here already, because it
+            // must be off before its state is saved.
             drop(self.destroy().await);
         }
-        // The state is saved now, because the next host needs it, and the earlier parts may unmount its
-        // folder when they stop.
+        // The next host needs the guest's state. It is saved now, because stopping the workload's earlier
+        // parts may unmount the folder that holds it.
         self.save_guest_state().await;
         result
     }
@@ -266,11 +268,11 @@ impl PartBackend for DomainDriver {
         }
         if self.virsh.uri == SYSTEM_URI
             && self.cached_state.is_confirmed()
-            && state_cache::lacks_autostart(definitions, name)
+            && state_cache::is_autostart_ruled_out(definitions, name)
         {
             return Autostart::Off;
         }
-        match self.shared.domain_states.starts_at_boot(&self.virsh, STATUS_TIMEOUT).await {
+        match self.shared.domain_states.find_autostart_domain(&self.virsh, STATUS_TIMEOUT).await {
             Ok(None) => Autostart::Off,
             Ok(Some(uuid)) => {
                 let domain = DomainRef::by_plain_name(name).unwrap_or(uuid);
@@ -356,7 +358,8 @@ impl DomainDriver {
     }
 
     /// SAFE-1: whether writes of a guest that has exited may still reach its storage, where they would
-    /// corrupt the data of the guest's next host. The keeper needs a moment to rule that out.
+    /// corrupt the data of the guest's next host. Waits briefly for the keeper to confirm that no writes are
+    /// pending.
     async fn may_have_pending_writes(&self) -> bool {
         let wait_until_flushed = async {
             while pending_writes_file(self.domain()).exists() {
@@ -442,8 +445,8 @@ impl DomainDriver {
                 let domain = DomainRef::by_uuid(uuid).ok_or_else(|| format!("{uuid} is not a valid UUID"))?;
                 (domain.command_args(&["start"]).join(" "), "")
             }
-            // `virsh` continues after a failed command. If `define` fails, `start` would use an outdated
-            // definition, but `create` cannot.
+            // `virsh` continues after a failed command. If `define` failed, `start` would use an outdated
+            // definition, so `create` is used instead, which reads the XML itself.
             GuestStartMethod::DefineAndStart(xml) => {
                 ("define /dev/stdin; create /dev/stdin".to_owned(), xml.as_str())
             }
@@ -487,12 +490,13 @@ impl DomainDriver {
         )
     }
 
-    /// The setting `domain`, by which the keeper knows the guest.
+    /// The guest's name in the configuration, by which the keeper identifies it.
     fn domain(&self) -> &str {
         &self.virsh.domain
     }
 
-    /// The guest's current name in libvirt, which differs from the setting if the guest has been renamed.
+    /// The guest's current name in libvirt, which differs from the configured name if the guest has been
+    /// renamed.
     fn name(&self) -> String {
         self.virsh.name()
     }
@@ -527,7 +531,7 @@ fn memory_file(text: &str) -> std::io::Result<File> {
     Ok(file)
 }
 
-/// Sends SIGKILL to the process in the domain's pid file, provided that its command line still names the
+/// Sends SIGKILL to the process in the domain's pid file, provided that its command line still refers to the
 /// domain. Returns the pid if the signal was sent.
 fn kill_process(pid_dir: &Path, domain: &str) -> Option<i32> {
     let pid: i32 = fs::read_to_string(pid_dir.join(format!("{domain}.pid"))).ok()?.trim().parse().ok()?;

@@ -54,8 +54,9 @@ pub(crate) use report::{ExecutorReport, not_begun_report};
 /// The default timeout for reading the state of a part, after which the state counts as unknown. It is
 /// shorter than the interval at which the executor polls.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Every kill succeeds or fails within this time. SAFE-10: the setting `grace` plus this budget must stay
-/// below the watchdog's timeout, so that the kill ends before the watchdog resets the host.
+/// The time within which every kill succeeds or fails. SAFE-10: a host that has lost its quorum begins to
+/// kill its workloads within the configured `grace` period. Both times together must stay below the
+/// watchdog's timeout, so that the kill ends before the watchdog resets the host.
 pub(crate) const KILL_BUDGET: Duration = Duration::from_secs(5);
 
 /// The settings of a workload that its drivers need. If they change, the workload gets new drivers.
@@ -118,8 +119,7 @@ pub(crate) enum ObservedState {
         /// What is left, such as a file system that is still mounted.
         description: String,
     },
-    /// Only some parts run, or a part runs but does not work. The faulty part has to be stopped and started
-    /// again.
+    /// Only some parts run, or a part runs but does not work. The faulty part has to be restarted.
     PartlyRunning {
         /// The first part that does not run, or the reason why it does not work.
         description: String,

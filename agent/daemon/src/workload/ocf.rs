@@ -30,8 +30,8 @@ pub(super) const OCF: &ProgramConventions = &ProgramConventions {
     failed_code: Some(1),
     // OCF_ERR_ARGS to OCF_ERR_CONFIGURED, which resource agents return before they change anything.
     cannot_run_codes: &[2, 3, 4, 5, 6],
-    // Pacemaker passes the interval of a recurring monitor, and 0 when it only probes whether a resource
-    // exists.
+    // A non-zero interval tells the resource agent that the resource is expected to run here. Pacemaker
+    // passes 0 when it only probes whether a resource exists.
     started_variable: Some(("OCF_RESKEY_CRM_meta_interval", "10000")),
     // Some resource agents derive their internal timeouts from this variable, and others fail without it.
     timeout_variable: Some("OCF_RESKEY_CRM_meta_timeout"),
@@ -114,8 +114,8 @@ impl PartBackend for OcfDriver {
         self.command.watch_for_exit(on_exit).await;
     }
 
-    /// Reads the autostart setting, and loads the timeouts from the metadata if they are not known yet. The
-    /// agent calls this method long before the first start, so the start does not have to wait for the
+    /// Reads the autostart setting, and loads the timeouts from the metadata if they are not known yet.
+    /// Palisade calls this method long before the first start, so the start does not have to wait for the
     /// metadata.
     async fn autostart(&self) -> Autostart {
         let autostart = self.command.autostart().await;
@@ -223,8 +223,9 @@ fn environment(ocf: &part::Ocf, name: &str) -> Vec<EnvVar> {
     base_environment(ocf, name).into_iter().chain(options).collect()
 }
 
-/// Builds the environment without the resource's options. The metadata is read with this, because `exportfs`
-/// prints none if the directory in its options does not exist.
+/// Builds the environment without the resource's options. This environment is used for reading the metadata,
+/// because the `exportfs` resource agent prints no metadata if its options specify a directory that does not
+/// exist.
 fn base_environment(ocf: &part::Ocf, name: &str) -> Vec<EnvVar> {
     let fixed = [
         ("OCF_ROOT", OCF_ROOT),

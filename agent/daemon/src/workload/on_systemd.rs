@@ -52,8 +52,8 @@ fn write_unit(name: &str, unit_file: &str) {
     systemctl(&["daemon-reload"]);
 }
 
-/// Also checks that an enabled unit is reported as autostart, and that systemd's start limit does not block a
-/// start.
+/// A killed unit stays stopped despite `Restart=always`. This test also checks that an enabled unit is
+/// reported as autostart, and that systemd's start limit does not block a start.
 #[test]
 #[ignore = "needs systemd as PID 1"]
 fn on_systemd_a_unit_with_restart_always_stays_stopped_after_a_kill() {
@@ -204,7 +204,8 @@ fn is_mounted(mount_point: &str) -> bool {
     fs::read_to_string("/proc/self/mounts").unwrap().contains(&format!(" {mount_point} "))
 }
 
-/// The test runs in its own mount namespace, as the agent does under its systemd unit.
+/// The unmount must work although the agent has its own mount namespace under systemd, so the test creates
+/// such a namespace too.
 #[test]
 #[ignore = "needs systemd as PID 1"]
 fn on_systemd_a_kill_unmounts_what_a_start_command_mounted() {
@@ -507,7 +508,8 @@ status) [ "$OCF_RESKEY_CRM_meta_interval" = 10000 ] && [ -e record ] || exit 7 ;
 esac
 "#;
 
-/// Covers a successful start, stop and kill, a failing stop, a failing start, and a missing resource agent.
+/// This test covers a successful start, stop and kill, a failing stop, a failing start, and a missing
+/// resource agent.
 #[test]
 #[ignore = "needs systemd as PID 1"]
 fn on_systemd_an_ocf_resource_reports_its_state_after_each_operation() {

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 /// apt, dpkg and rpm hold an fcntl(2) lock on one of these files while they change packages.
 const LOCK_FILES: [&str; 3] = ["/var/lib/dpkg/lock-frontend", "/var/lib/dpkg/lock", "/var/lib/rpm/.rpm.lock"];
 
-/// The longest time for which a stopped unit is ignored. There has to be a limit, because a package manager
-/// can sit at a prompt for days.
+/// The longest time for which a running package manager suspends the polling of units. There has to be a
+/// limit, because a package manager can sit at a prompt for days.
 const BUSY_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -25,8 +25,8 @@ impl PackageManagerWatch {
         self.is_busy()
     }
 
-    /// Whether a package manager is running. Returns false once every [`BUSY_MAX`], so that the caller still
-    /// polls its units occasionally.
+    /// Whether a package manager is running. After each [`BUSY_MAX`] period this returns false once, even if
+    /// the package manager is still running, so that the caller still polls its units occasionally.
     pub(super) fn is_busy(&mut self) -> bool {
         let is_locked =
             LOCK_FILES.iter().flat_map(File::open).any(|file| crate::record_lock::holder(&file).is_some());

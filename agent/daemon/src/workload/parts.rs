@@ -2,7 +2,7 @@
 //!
 //! A *part* is one component of a workload, such as a mount, a service or a virtual IP. Later parts may
 //! depend on earlier ones, so parts start in order and stop in reverse. The workload runs only if all of its
-//! parts run. Error messages name the part concerned, unless the workload has only one.
+//! parts run. Error messages identify the affected part, unless the workload has only one.
 //!
 //! If a part has exited, the next start stops the parts after it, and then starts all parts from that one
 //! onwards. The parts before it keep running.
@@ -29,18 +29,18 @@ use changes::PartChanges;
 pub(super) struct WorkloadParts {
     parts: Vec<Arc<WorkloadPart>>,
     shared: Arc<SharedDriverState>,
-    /// Prevents mount checks on hung storage from piling up.
+    /// A guard that keeps mount checks on hung storage from piling up.
     mount_hang_guard: HangGuard,
     changes: Mutex<PartChanges>,
     /// Whether all parts were stopped at the last poll. If so, a start, which may be urgent, skips polling
     /// them again.
-    is_all_stopped: AtomicBool,
+    are_all_stopped: AtomicBool,
     /// The index of the first part that was down while others were running, or [`UNKNOWN_INDEX`]. With this
     /// index, the next start does not have to poll a part that may take a minute to answer.
     first_down_index: AtomicUsize,
 }
 
-/// Stands for `None` in the atomic `first_down_index`. It is larger than any valid index.
+/// The value that stands for `None` in the atomic `first_down_index`. It is larger than any valid index.
 const UNKNOWN_INDEX: usize = usize::MAX;
 
 /// A part that has failed its health checks, and that gets only a short time to stop.
@@ -76,7 +76,7 @@ impl WorkloadParts {
             shared: shared.clone(),
             mount_hang_guard: HangGuard::default(),
             changes: Mutex::default(),
-            is_all_stopped: AtomicBool::new(false),
+            are_all_stopped: AtomicBool::new(false),
             first_down_index: AtomicUsize::new(UNKNOWN_INDEX),
         }
     }
@@ -99,7 +99,7 @@ impl WorkloadParts {
         on_part_start: &(impl Fn(&str) + Sync),
         mut stop_signal: StopSignal,
     ) -> Result<ObservedState, TaskError> {
-        self.is_all_stopped.store(false, Ordering::Relaxed);
+        self.are_all_stopped.store(false, Ordering::Relaxed);
         for part in self.active_parts().iter().skip(from + 1) {
             part.driver.prepare_start();
         }
@@ -122,8 +122,8 @@ impl WorkloadParts {
                 if self.active_parts().len() == 1 || survived_kill {
                     return self.record_result(started);
                 }
-                // If the failed part may still be running, it is stopped first, because it needs the earlier
-                // parts until then.
+                // If the failed part may still be running, the rollback includes it. It is stopped first,
+                // because it depends on the earlier parts.
                 let may_run = *resulting_state(&started) != ObservedState::Stopped;
                 let started_parts =
                     self.active_parts().get(..index + usize::from(may_run)).unwrap_or_default();
@@ -154,7 +154,7 @@ impl WorkloadParts {
         let known_index = self.first_down_index.swap(UNKNOWN_INDEX, Ordering::Relaxed);
         let from = if known_index < self.active_parts().len() {
             known_index
-        } else if self.active_parts().len() == 1 || self.is_all_stopped.load(Ordering::Relaxed) {
+        } else if self.active_parts().len() == 1 || self.are_all_stopped.load(Ordering::Relaxed) {
             return Ok(0);
         } else {
             let states = self.read_states().await;
@@ -205,9 +205,9 @@ impl WorkloadParts {
         }
         let names = self.active_parts().iter().map(|part| part.name.as_str());
         let mut states = self.read_states().await;
-        // A replica that is writable only for an incoming guest does not count as running. The migration
-        // marker is set before the replica becomes writable, so checking the marker after reading the states
-        // cannot miss it.
+        // A data replica that is writable only because a guest (a virtual machine) is migrating here does not
+        // count as running. The replica is marked as such before it becomes writable. Checking the mark after
+        // reading the states therefore catches every replica that was read as running for this reason.
         if let [replica @ ObservedState::Running, ObservedState::Stopped] = states.as_mut_slice()
             && self.active_parts().first().is_some_and(|part| part.driver.is_writable_for_migration())
         {
@@ -245,7 +245,7 @@ impl WorkloadParts {
     /// Records whether all parts are stopped. If they are, pending part changes are dropped, because the next
     /// start uses the current configuration anyway.
     fn note_stopped(&self, is_stopped: bool) {
-        self.is_all_stopped.store(is_stopped, Ordering::Relaxed);
+        self.are_all_stopped.store(is_stopped, Ordering::Relaxed);
         if is_stopped {
             *self.changes() = PartChanges::default();
         }
@@ -253,8 +253,8 @@ impl WorkloadParts {
 
     /// Reads whether the host would start a part by itself, and whether all parts could start on this host.
     ///
-    /// The first part whose autostart is on or unknown determines the result. Otherwise the result names the
-    /// last part that is not installed, if there is one.
+    /// The first part whose autostart is on or unknown determines the result. Otherwise the result describes
+    /// the last part that is not installed, if there is one.
     pub(crate) async fn autostart(&self) -> (Autostart, CanStart) {
         let mut autostart = Autostart::Off;
         let mut can_start_all = CanStart::Yes;
@@ -280,7 +280,8 @@ impl WorkloadParts {
         (autostart, can_start_all)
     }
 
-    /// The condition of the workload's guests at the last poll. An unusual condition takes precedence.
+    /// The condition of the workload's guests at the last poll. Any other condition takes precedence over
+    /// `Ordinary`.
     pub(super) fn guest_condition(&self) -> Option<GuestCondition> {
         let conditions = self.active_parts().iter().filter_map(|part| part.driver.guest_condition());
         conditions.max_by_key(|condition| *condition != GuestCondition::Ordinary)
@@ -329,19 +330,19 @@ impl WorkloadPart {
         })
     }
 
-    /// Turns any result other than the `wanted` state into an error that names this part. In a workload with
-    /// only one part, the result is returned unchanged.
+    /// Turns any result other than the `expected` state into an error that includes the name of this part. In
+    /// a workload with only one part, the result is returned unchanged.
     fn add_part_name_to_result(
         &self,
         result: Result<ObservedState, TaskError>,
-        wanted: &ObservedState,
+        expected: &ObservedState,
     ) -> Result<ObservedState, TaskError> {
-        if self.name.is_empty() || result.as_ref() == Ok(wanted) {
+        if self.name.is_empty() || result.as_ref() == Ok(expected) {
             return result;
         }
         let (reason, state_after) = match result {
             Ok(state_after) => {
-                let action = if *wanted == ObservedState::Running { "start" } else { "stop" };
+                let action = if *expected == ObservedState::Running { "start" } else { "stop" };
                 (format!("after the {action}, it was {state_after}"), state_after)
             }
             Err(TaskError { reason, state_after }) => (reason, state_after),
@@ -401,7 +402,8 @@ pub(super) async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output
 }
 
 /// Stops the parts in reverse order, and gives up at the first one that cannot be stopped. SAFE-1: a part
-/// that had to be killed counts as stopped, so its error must not leave the earlier parts running.
+/// that had to be killed returns an error whose state is `Stopped`. The earlier parts are still stopped in
+/// that case, because the caller takes that state for the state of the whole workload.
 async fn stop_in_reverse(parts: &[Arc<WorkloadPart>]) -> Result<ObservedState, TaskError> {
     stop_in_reverse_with_hung(parts, None).await
 }

@@ -21,12 +21,12 @@ use palisade_os::program::{ProcessGroupGuard, reset_environment};
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 
-/// The agent keeps this much of a program's output, and drops the rest.
+/// The default limit on a program's captured output. The rest is discarded.
 const OUTPUT_BYTES_MAX: usize = 16 * 1024;
 /// The limit for output that is needed in full. It is ten times the size of the longest metadata of a
 /// resource agent.
-const DOCUMENT_BYTES_MAX: usize = 512 * 1024;
-/// How long a SIGKILLed program may take to be gone before it counts as hanging.
+const FULL_OUTPUT_BYTES_MAX: usize = 512 * 1024;
+/// How long a program may take to exit after SIGKILL before it counts as unkillable.
 const REAP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A variable of a program's environment: its name and value.
@@ -51,9 +51,9 @@ pub(crate) enum OutputTarget<'a> {
     /// Capture the first [`OUTPUT_BYTES_MAX`] of both streams. Use this only for programs that leave no
     /// process behind.
     CaptureBeginning,
-    /// Capture up to [`DOCUMENT_BYTES_MAX`] of both streams, for a list that is needed in full.
+    /// Capture up to [`FULL_OUTPUT_BYTES_MAX`] of both streams, for a list that is needed in full.
     CaptureAll,
-    /// Capture up to [`DOCUMENT_BYTES_MAX`] of standard output, and discard standard error.
+    /// Capture up to [`FULL_OUTPUT_BYTES_MAX`] of standard output, and discard standard error.
     CaptureStdoutOnly,
     /// Write both streams to a file. Programs that start a workload need this, because with a pipe the
     /// workload would get SIGPIPE when the agent exits.
@@ -244,7 +244,7 @@ fn detach_from_agent(cgroup_procs: Option<i32>) -> io::Result<()> {
         }
     }
     // SAFETY: all pointers refer to static strings, and the descriptor is closed exactly once. Errors are
-    // ignored, because an inherited score is no reason to fail the start.
+    // ignored, because failing to reset the OOM score should not prevent the start.
     unsafe {
         let fd = libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
         if fd >= 0 {
@@ -282,12 +282,12 @@ impl OutputSink {
                 Ok(sink)
             }
             OutputTarget::CaptureAll => {
-                let (sink, writer) = Self::pipe_with_limit(DOCUMENT_BYTES_MAX)?;
+                let (sink, writer) = Self::pipe_with_limit(FULL_OUTPUT_BYTES_MAX)?;
                 command.stdout(writer.try_clone()?).stderr(writer);
                 Ok(sink)
             }
             OutputTarget::CaptureStdoutOnly => {
-                let (sink, writer) = Self::pipe_with_limit(DOCUMENT_BYTES_MAX)?;
+                let (sink, writer) = Self::pipe_with_limit(FULL_OUTPUT_BYTES_MAX)?;
                 command.stdout(writer).stderr(Stdio::null());
                 Ok(sink)
             }

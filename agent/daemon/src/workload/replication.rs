@@ -37,7 +37,8 @@ use super::{Autostart, ObservedState};
 const CLI_PROGRAM_NAME: &str = "palisade";
 
 struct ReplicaDriver {
-    /// Starts the keeper, and kills it together with the database or other service that it runs.
+    /// The driver that starts the keeper process, and that kills it together with the database or other
+    /// service that it runs.
     keeper: Arc<CommandDriver>,
     link: Arc<KeeperLink>,
     timeouts: PartTimeouts,
@@ -151,7 +152,8 @@ fn socket_of(workload: &Workload, run_dir: &Path) -> Option<PathBuf> {
 /// Lists the sockets of all keepers on this host.
 fn keeper_sockets(run_dir: &Path) -> impl Iterator<Item = PathBuf> {
     let is_keeper_socket = |name: &str| name.starts_with("copy-") && name.ends_with(".sock");
-    // Errors are ignored. A keeper that is overlooked gets no orders, and is shut down at the next reload.
+    // Errors are ignored. An obsolete keeper that is missed here gets no orders, and is shut down at the next
+    // configuration reload.
     let entries = file::entries(run_dir).flatten();
     entries
         .filter(move |entry| entry.file_name().to_str().is_some_and(is_keeper_socket))
@@ -163,8 +165,8 @@ fn keeper_sockets(run_dir: &Path) -> impl Iterator<Item = PathBuf> {
 pub(super) struct ReplicaKeepers {
     links: Mutex<BTreeMap<PathBuf, Arc<KeeperLink>>>,
     drbd: OnceLock<Arc<drbd::DrbdKeeper>>,
-    /// Notified when a keeper reports that its service has stopped unexpectedly.
-    pub(super) workload_ended: Arc<Notify>,
+    /// Notified when a keeper reports that its replica has unexpectedly stopped accepting writes.
+    pub(super) replica_stopped: Arc<Notify>,
 }
 
 impl ReplicaKeepers {
@@ -172,7 +174,7 @@ impl ReplicaKeepers {
         let mut links = lock(&self.links);
         let link = links
             .entry(socket.to_owned())
-            .or_insert_with(|| Arc::new(KeeperLink::new(socket.to_owned(), self.workload_ended.clone())));
+            .or_insert_with(|| Arc::new(KeeperLink::new(socket.to_owned(), self.replica_stopped.clone())));
         link.clone()
     }
 
@@ -187,7 +189,8 @@ impl ReplicaKeepers {
     ) {
         let configured: Vec<PathBuf> =
             cluster.workloads.iter().filter_map(|workload| socket_of(workload, run_dir)).collect();
-        // The sockets are listed from disk, because an earlier agent process may have started a keeper.
+        // The sockets are read from the run directory, because an earlier agent process may have started a
+        // keeper.
         for socket in keeper_sockets(run_dir).filter(|socket| !configured.contains(socket)) {
             self.link(&socket).shut_down_keeper();
         }

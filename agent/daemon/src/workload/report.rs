@@ -1,5 +1,5 @@
-//! Defines the reports that the executor sends to the agent's main loop, and derives them from the state that
-//! was read after an operation.
+//! Defines the reports that the executor, which starts and stops workloads, sends to the agent's main loop,
+//! and derives them from the state that was read after an operation.
 
 use palisade_client::replication::ReplicaDetails;
 use palisade_core::action::{ReplicaReport, WorkloadAction, WorkloadReport, WorkloadRunState};
@@ -17,13 +17,13 @@ pub(crate) enum ExecutorReport {
     Workload(WorkloadId, WorkloadReport),
     /// A report for the engine about the replicas of a workload's data.
     Replica(WorkloadId, ReplicaReport),
-    /// Details for operators about this host's replica of a workload's data.
+    /// The details, for operators, of this host's replica of a workload's data.
     ReplicaDetails(WorkloadId, Box<ReplicaDetails>),
     /// The total memory, in bytes, that the guests of this host may use.
     GuestMemoryLimit(u64),
     /// The reasons why a start of a workload may fail on this host, for `palisade status`.
     StartDoubts(WorkloadId, StartDoubts),
-    /// Alarms about workloads that may run on this host and are not installed.
+    /// The alarms about workloads that are allowed on this host, but are not installed.
     NotInstalledAlarms(Vec<String>),
 }
 

@@ -41,7 +41,7 @@ pub(super) enum OrderPrecedence {
     Interrupts,
     /// The order begins when the other task has ended.
     Waits,
-    /// The running task already does what the order asks for, and its report answers both.
+    /// The running task already does what the order asks for, so one report serves for both.
     Joins,
 }
 
@@ -74,10 +74,10 @@ impl OrderPrecedence {
 
 /// A task that is currently running.
 pub(super) struct RunningTask {
-    /// Distinguishes the result of this task from that of an interrupted predecessor.
+    /// A unique number that distinguishes the result of this task from that of an interrupted predecessor.
     pub(super) number: u64,
     pub(super) task: WorkloadTask,
-    /// Signals to a start that a stop is waiting for it to finish.
+    /// The channel that tells a start in progress that a stop has been requested.
     pub(super) stop_sender: watch::Sender<bool>,
     pub(super) handle: JoinHandle<()>,
 }
@@ -141,8 +141,8 @@ pub(super) async fn run_task(
             let limit = limit.map(|limit| Duration::from_millis(limit.0));
             TaskOutcome::Started(parts.restart(first_part.into(), limit, on_part_start, stop_signal).await)
         }
-        // A hung guest would otherwise be down for the five minutes of a normal shutdown before it could
-        // start on another host.
+        // A hung guest (a virtual machine) gets only a short time to stop. Waiting for the normal shutdown
+        // timeout would delay its start on another host by minutes.
         WorkloadTask::Order(WorkloadAction::Stop)
             if let Some(index) = hung_part_index.map(usize::from)
                 && let Some(workload) = cluster.workload(id)

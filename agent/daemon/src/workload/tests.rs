@@ -181,12 +181,12 @@ fn several_parts_start_in_order_and_are_killed_together() {
         resource(&[("state", state_file.display().to_string())]),
         LONG_TIMEOUT,
     );
-    let after_dummy = |second: WorkloadSpec| WorkloadSpec {
+    let with_dummy_first = |second: WorkloadSpec| WorkloadSpec {
         parts: [dummy.parts.clone(), second.parts].concat(),
         ..dummy.clone()
     };
     run_async(async {
-        let workload = WorkloadParts::new(&after_dummy(fixture.spec(SERVICE)), &fixture.shared_state());
+        let workload = WorkloadParts::new(&with_dummy_first(fixture.spec(SERVICE)), &fixture.shared_state());
         assert_eq!(workload.status().await, ObservedState::Stopped);
         assert_eq!(start(&workload).await, Ok(ObservedState::Running));
         let pid = fixture.read("pid");
@@ -266,7 +266,7 @@ fn a_start_that_fails_or_hangs_leaves_nothing_running() {
     }
 }
 
-/// If the file never appears, the start returns the state that it has read last.
+/// If the pid file never appears, the start returns the state that it has read last.
 #[test]
 #[ignore = "needs root"]
 fn a_start_waits_briefly_for_the_pid_file() {
@@ -284,7 +284,7 @@ fn a_start_waits_briefly_for_the_pid_file() {
 }
 
 #[test]
-fn a_start_program_that_is_not_executable_cannot_start() {
+fn a_non_executable_start_program_makes_the_workload_unstartable() {
     use std::os::unix::fs::PermissionsExt;
     let fixture = Fixture::in_session();
     let spec = fixture.spec(SERVICE);

@@ -54,8 +54,8 @@ pub(super) struct UnitDriver {
     start_timeout: Option<Duration>,
     stop_timeout: Option<Duration>,
     last_details: Mutex<UnitDetails>,
-    /// A file that exists from when the unit is seen to have external work until that work has ended. A file
-    /// is used because the agent may restart meanwhile.
+    /// A marker file that is created when the unit is seen to have external work, and removed when that work
+    /// has ended. A file is used because the agent may restart meanwhile.
     external_work_marker: PathBuf,
 }
 
@@ -68,7 +68,7 @@ struct UnitDetails {
     /// The member services of the unit.
     members: Vec<String>,
     /// Whether the unit is active without any process or member service, as an NFS export is.
-    outlives_processes: bool,
+    is_active_without_processes: bool,
     /// Whether the unit has an `ExecStop=`.
     has_stop_command: bool,
     /// Whether the unit runs only a client of a container engine. A kill would end the client, but not the
@@ -105,16 +105,18 @@ impl PartBackend for UnitDriver {
         let work = async {
             let systemd = self.shared.systemd().await?;
             // A unit stays active when its member services exit, and starting an active unit does nothing.
+            // Such a unit is therefore stopped first.
             let members = systemd.member_services(&self.name).await?.unwrap_or_default();
             if !members.is_empty() && systemd.state(&self.name).await?.0 == ActiveState::Active {
                 systemd.stop(&self.name).await?;
             }
             if systemd.has_stop_command(&self.name).await? {
-                // The result of an earlier stop retry must not be mistaken for that of the next stop.
+                // Remove the transient unit that may have repeated the stop commands earlier. Its old result
+                // would otherwise be mistaken for the result of the next stop.
                 systemd.remove_transient(&external_work::stop_retry_unit(&self.name)).await?;
             }
-            // systemd refuses a unit that has reached its `StartLimitBurst=`. The engine limits the starts
-            // itself.
+            // systemd refuses a unit that has reached its `StartLimitBurst=`. The counter is reset, because
+            // the cluster applies its own limit on restarts.
             for unit in std::iter::once(&self.name).chain(&members) {
                 systemd.reset_failed(unit).await?;
             }
@@ -129,7 +131,8 @@ impl PartBackend for UnitDriver {
     }
 
     async fn stop(&self) -> Result<(), String> {
-        // `ExecStop=` may wait for a suspended process, and systemd sends SIGCONT only afterwards.
+        // Suspended processes are resumed first. `ExecStop=` may wait for such a process, and systemd sends
+        // SIGCONT only afterwards.
         for cgroup in &lock(&self.last_details).cgroups {
             cgroup.continue_processes();
         }
@@ -139,12 +142,12 @@ impl PartBackend for UnitDriver {
 
     async fn kill(&self) -> Result<(), String> {
         let details = lock(&self.last_details).clone();
-        let grace = if details.outlives_processes || details.has_stop_command {
+        let grace = if details.is_active_without_processes || details.has_stop_command {
             STOP_COMMAND_GRACE
         } else {
             Duration::ZERO
         };
-        // Before the first poll, assume the cgroup that a service has unless it sets another slice.
+        // The unit's cgroup is unknown before the first poll, so assume the default one in `system.slice`.
         let default_cgroup = || Some(Cgroup::new(mount_point()?.join("system.slice").join(&self.name)));
         let cgroups =
             if details.cgroups.is_empty() { default_cgroup().into_iter().collect() } else { details.cgroups };
@@ -192,7 +195,7 @@ impl PartBackend for UnitDriver {
         };
         match (kill_result, stop_result) {
             (_, Ok(())) => Ok(()),
-            (Ok(true), Err(reason)) if !cgroups.is_empty() && !details.outlives_processes => {
+            (Ok(true), Err(reason)) if !cgroups.is_empty() && !details.is_active_without_processes => {
                 tracing::warn!(
                     why = reason,
                     unit = self.name,
@@ -217,9 +220,10 @@ impl PartBackend for UnitDriver {
             let is_active = systemd.state(&self.name).await?.0 == ActiveState::Active;
             Ok(is_active && systemd.stop_timeout(&self.name).await? <= DEFAULT_STOP_TIMEOUT)
         };
-        let is_plain =
-            !details.runs_container_client && !details.outlives_processes && details.members.is_empty();
-        is_plain && self.on_bus(STATUS_TIMEOUT, work).await == Ok(true)
+        let is_ended_by_kill = !details.runs_container_client
+            && !details.is_active_without_processes
+            && details.members.is_empty();
+        is_ended_by_kill && self.on_bus(STATUS_TIMEOUT, work).await == Ok(true)
     }
 
     async fn watch_for_exit(&self, on_exit: &(dyn Fn() + Sync)) {
@@ -309,7 +313,7 @@ impl UnitDriver {
     fn has_external_work(&self) -> bool {
         let details = lock(&self.last_details);
         details.runs_container_client
-            || (details.outlives_processes && details.has_stop_command)
+            || (details.is_active_without_processes && details.has_stop_command)
             || self.external_work_marker.exists()
     }
 
@@ -327,8 +331,9 @@ impl UnitDriver {
         }
     }
 
-    /// SAFE-1: never interrupts the stop commands, because only they can end the external work. After a
-    /// timeout they keep running, and the next kill or poll collects their result.
+    /// Stops the unit and waits for its stop commands. SAFE-1: they are never interrupted, because only they
+    /// can end the external work. After a timeout they keep running, and the next kill or poll collects their
+    /// result.
     async fn stop_external_work(&self) -> Result<(), String> {
         let work = async { self.stop_all(&self.shared.systemd().await?).await };
         match tokio::time::timeout(EXTERNAL_STOP_TIMEOUT, self.on_bus(None, work)).await {
@@ -374,8 +379,9 @@ impl UnitDriver {
     }
 }
 
-/// Unmounts a file system. During a host shutdown, systemd would do that only after the agent has exited, but
-/// the agent needs the confirmation first. In that case it runs `umount` itself.
+/// Unmounts a file system. During a host shutdown, systemd would unmount it only after the agent has exited,
+/// but the agent has to confirm the unmount before it exits. In that case this function runs `umount`
+/// directly.
 async fn unmount(systemd: &SystemdManager, mount: &str) -> Result<SystemdJobResult, BusError> {
     if !systemd.has_queued_stop(mount).await? || !systemd.is_active(mount).await? {
         return systemd.stop(mount).await;

@@ -33,8 +33,8 @@ const RESTORE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for the interface to come back after a program has reconfigured it. DHCP takes a few
 /// seconds.
 const NETWORK_RETURN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many times in a row the address is restored without lasting for an [`ANNOUNCE_INTERVAL`]. The task
-/// then gives up, because the other program evidently keeps removing it.
+/// The limit on consecutive restores. If another program removes the address more often than this, each time
+/// before a full [`ANNOUNCE_INTERVAL`] has passed, the task gives up.
 const RESTORES_MAX: u32 = 10;
 
 /// A handle to the task that maintains the address. Dropping it stops the task.
@@ -43,7 +43,7 @@ pub(super) struct AddressHolder {
     ip: IpAddr,
     shared: SharedAddressState,
     /// Becomes false when the agent begins to remove the address. The task holds this lock while it adds the
-    /// address, so the two cannot overlap.
+    /// address, so it cannot add the address during or after the removal.
     is_wanted: Arc<Mutex<bool>>,
 }
 
@@ -108,7 +108,7 @@ impl HolderTask {
                     continue;
                 }
                 Ok(Some(interface)) => {
-                    self.move_behind_host_address(&interface);
+                    self.reorder_after_host_address(&interface);
                     location = LastLocation {
                         has_host_address: self.has_host_address(&interface),
                         interface: interface.clone(),
@@ -200,7 +200,7 @@ impl HolderTask {
     /// Re-adds an IPv4 virtual IP if it precedes the host's own address. That happens when a network manager
     /// removes the host's address and adds it again. The host would then use the virtual IP as the source of
     /// its own packets.
-    fn move_behind_host_address(&self, interface: &NetworkInterface) {
+    fn reorder_after_host_address(&self, interface: &NetworkInterface) {
         let ip = self.configured.ip;
         let addresses = interfaces::addresses_in_network(&self.configured, interface);
         let mut later_addresses = addresses.into_iter().skip_while(|other| *other != ip);
@@ -234,7 +234,7 @@ async fn announce(
     };
     socket.announce()?;
     AddressMarker::note_announced(&options.run_dir, ip)?;
-    let other_machine = socket.find_other_holder(PROBE_TIMEOUT).await?;
+    let other_machine = socket.find_other_owner(PROBE_TIMEOUT).await?;
     let other_machine = other_machine.map(|mac| options.addresses.neighbours.describe_mac(&mac));
     options.addresses.problems.set_conflict(ip, other_machine.as_deref());
     Ok(())

@@ -96,8 +96,7 @@ pub(super) fn addresses_in_network(address: &part::Address, interface: &NetworkI
     ips.filter(|ip| *ip == address.ip || is_other_address_in_network(*ip, address)).collect()
 }
 
-/// If the virtual IP lies outside all networks of the interface's other addresses, returns a list of those
-/// networks.
+/// Returns a comma-separated list of the interface's networks if the virtual IP lies outside all of them.
 pub(super) fn describe_network_mismatch(
     address: &part::Address,
     interface: &NetworkInterface,

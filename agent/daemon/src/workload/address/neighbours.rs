@@ -3,7 +3,7 @@
 //!
 //! A switch or access point may answer a probe on behalf of a host that is off or no longer has the address
 //! (ARP suppression, proxy ARP). An answer is therefore a real conflict only if its MAC address belongs to a
-//! machine outside the cluster, or a host that reports having the address.
+//! machine outside the cluster, or to a host that reports having the address.
 //!
 //! The drivers record this host's MAC addresses here, and the agent's main loop sends them in heartbeats. The
 //! main loop also stores what the other hosts have sent.
@@ -154,8 +154,8 @@ impl Neighbours {
         self.macs(|other| !other.stray_addresses.contains(&ip))
     }
 
-    /// The MAC addresses of the hosts that are off, and therefore cannot have any address.
-    pub(super) fn macs_of_off_hosts(&self) -> Vec<MacAddress> {
+    /// The MAC addresses of the hosts that are powered off, and therefore cannot have any address.
+    pub(super) fn macs_of_powered_off_hosts(&self) -> Vec<MacAddress> {
         self.macs(|other| other.is_off)
     }
 

@@ -18,7 +18,7 @@ use super::packet::mac_from_bytes;
 
 /// The largest datagram that the kernel sends by default.
 const DATAGRAM_BYTES_MAX: usize = 32 * 1024;
-// The sizes of the kernel's structs of the same names.
+// The sizes of the kernel's `struct nlmsghdr`, `struct rtattr` and so on.
 const NLMSGHDR_BYTES: usize = 16;
 const RTATTR_BYTES: usize = 4;
 const IFINFOMSG_BYTES: usize = 16;
@@ -82,12 +82,12 @@ pub(super) fn has_reachable_neighbour(index: usize) -> io::Result<bool> {
     }))
 }
 
-/// Adds an address to an interface. This is a single synchronous request, so a condition that the caller has
-/// just checked still holds.
+/// Adds an address to an interface. The call is synchronous, so no other task can run between a check by the
+/// caller and the change.
 pub(super) fn add_address(ip: IpAddr, prefix_len: u8, index: usize) -> io::Result<()> {
     // An IPv6 address gets a preferred lifetime of zero, so that the host does not choose it as a source
     // address. Duplicate address detection is turned off, because it takes a second or more and the caller
-    // has already probed.
+    // has already checked for duplicates.
     let (flags, lifetimes) = match ip {
         IpAddr::V4(_) => (0, None),
         IpAddr::V6(_) => (IFA_F_NODAD, Some(cacheinfo(0, INFINITY_LIFE_TIME))),

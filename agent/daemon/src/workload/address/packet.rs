@@ -144,13 +144,13 @@ pub(super) fn build_announcements(ip: IpAddr, hardware: &LinkHardware) -> Vec<Ne
 
 /// Returns the MAC address of another machine if this packet says that it has `ip`. `sender` is the
 /// link-layer source of the packet, which may be a switch that answers on behalf of that machine.
-pub(super) fn parse_other_holder(
+pub(super) fn parse_other_owner(
     ip: IpAddr,
     hardware: &LinkHardware,
     sender: MacAddress,
     bytes: &[u8],
 ) -> Option<MacAddress> {
-    let holder = match ip {
+    let owner = match ip {
         IpAddr::V4(ip) => {
             let (prefix, rest) = bytes.split_first_chunk::<6>()?;
             let (_operation, rest) = rest.split_first_chunk::<2>()?;
@@ -171,7 +171,7 @@ pub(super) fn parse_other_holder(
             parse_target_link_address(hardware, message).unwrap_or(sender)
         }
     };
-    if holder == hardware.mac { None } else { Some(holder) }
+    if owner == hardware.mac { None } else { Some(owner) }
 }
 
 /// The link-layer address in the options of a neighbour advertisement.
@@ -250,17 +250,17 @@ fn checksum(parts: &[&[u8]]) -> [u8; 2] {
 mod tests {
     use super::*;
 
-    fn ethernet(last: u8) -> LinkHardware {
+    fn ethernet(last_byte: u8) -> LinkHardware {
         LinkHardware {
             kind: ETHERNET,
-            mac: mac_from_bytes(&[2, 0, 0, 0, 0, last]),
+            mac: mac_from_bytes(&[2, 0, 0, 0, 0, last_byte]),
             broadcast: mac_from_bytes(&[0xff; 6]),
         }
     }
 
     /// The addresses that Linux shows for `ib0` in the partition 0x8001.
-    fn infiniband(last: u8) -> LinkHardware {
-        let mac = [0x80, 0, 0, 0x48, 0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 2, 0xc9, 3, 0, 0, 0, last];
+    fn infiniband(last_byte: u8) -> LinkHardware {
+        let mac = [0x80, 0, 0, 0x48, 0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 2, 0xc9, 3, 0, 0, 0, last_byte];
         let broadcast =
             [0, 0xff, 0xff, 0xff, 0xff, 0x12, 0x40, 0x1b, 0x80, 1, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff];
         LinkHardware { kind: INFINIBAND, mac: mac_from_bytes(&mac), broadcast: mac_from_bytes(&broadcast) }
@@ -336,31 +336,31 @@ mod tests {
                 for packet in build_announcements(ip, &other) {
                     // A switch may send the packet on behalf of that machine.
                     for sender in [&other.mac, &hardware.mac, &mac_from_bytes(&[2, 0, 0, 0, 0, 9])] {
-                        let holder = parse_other_holder(ip, &hardware, sender.clone(), &packet.bytes);
-                        assert_eq!(holder, Some(other.mac.clone()));
+                        let owner = parse_other_owner(ip, &hardware, sender.clone(), &packet.bytes);
+                        assert_eq!(owner, Some(other.mac.clone()));
                     }
                     assert_eq!(
-                        parse_other_holder(ip, &other, other.mac.clone(), &packet.bytes),
+                        parse_other_owner(ip, &other, other.mac.clone(), &packet.bytes),
                         None,
                         "a packet from this host is not a conflict"
                     );
                     for length in 0..packet.bytes.len() {
-                        let _ = parse_other_holder(ip, &hardware, other.mac.clone(), &packet.bytes[..length]);
+                        let _ = parse_other_owner(ip, &hardware, other.mac.clone(), &packet.bytes[..length]);
                     }
                     assert_eq!(
-                        parse_other_holder(ip, &hardware, other.mac.clone(), &packet.bytes[..17]),
+                        parse_other_owner(ip, &hardware, other.mac.clone(), &packet.bytes[..17]),
                         None
                     );
                 }
                 // A probe from another machine does not mean that it has the address.
                 assert_eq!(
-                    parse_other_holder(ip, &hardware, other.mac.clone(), &build_probe(ip, &other).bytes),
+                    parse_other_owner(ip, &hardware, other.mac.clone(), &build_probe(ip, &other).bytes),
                     None
                 );
             }
             let announcement = build_announcements("10.77.1.50".parse().unwrap(), &other).remove(0);
             for ip in ["10.77.1.51".parse().unwrap(), "fd00::51".parse().unwrap()] {
-                assert_eq!(parse_other_holder(ip, &hardware, other.mac.clone(), &announcement.bytes), None);
+                assert_eq!(parse_other_owner(ip, &hardware, other.mac.clone(), &announcement.bytes), None);
             }
         }
     }

@@ -12,7 +12,7 @@ use palisade_proto::message::{MAX_MAC_LEN, MacAddress};
 use tokio::io::unix::AsyncFd;
 
 use super::packet::{
-    LinkHardware, NeighbourPacket, build_announcements, build_probe, mac_from_bytes, parse_other_holder,
+    LinkHardware, NeighbourPacket, build_announcements, build_probe, mac_from_bytes, parse_other_owner,
 };
 
 /// The size of the receive buffer, which is larger than any ARP or neighbour discovery packet.
@@ -55,10 +55,10 @@ impl PacketSocket {
 
     /// Probes for the address, and returns the MAC address of another machine that claims it within
     /// `timeout`.
-    pub(super) async fn find_other_holder(&self, timeout: Duration) -> io::Result<Option<MacAddress>> {
+    pub(super) async fn find_other_owner(&self, timeout: Duration) -> io::Result<Option<MacAddress>> {
         for _ in 0..PROBE_COUNT {
             self.send(&build_probe(self.ip, &self.hardware))?;
-            if let Ok(result) = tokio::time::timeout(timeout / PROBE_COUNT, self.receive_other_holder()).await
+            if let Ok(result) = tokio::time::timeout(timeout / PROBE_COUNT, self.receive_other_owner()).await
             {
                 return result.map(Some);
             }
@@ -83,7 +83,7 @@ impl PacketSocket {
         if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
-    async fn receive_other_holder(&self) -> io::Result<MacAddress> {
+    async fn receive_other_owner(&self) -> io::Result<MacAddress> {
         let mut buffer = [0; PACKET_BYTES_MAX];
         loop {
             let mut ready = self.socket.readable().await?;
@@ -94,10 +94,10 @@ impl PacketSocket {
             let (length, sender) = result?;
             let sender = mac_from_bytes(&sender.and_then(|sender| sender.addr()).unwrap_or_default());
             let packet = buffer.get(..length).unwrap_or_default();
-            if let Some(holder) = parse_other_holder(self.ip, &self.hardware, sender, packet)
-                && !self.ignored_macs.contains(&holder)
+            if let Some(owner) = parse_other_owner(self.ip, &self.hardware, sender, packet)
+                && !self.ignored_macs.contains(&owner)
             {
-                return Ok(holder);
+                return Ok(owner);
             }
         }
     }

@@ -24,7 +24,7 @@ impl AddressProblems {
         self.set(ip, AlarmCode::AddressContested, message);
     }
 
-    /// Records whether the interface that has the address has a carrier.
+    /// Records a problem if `interface` has no carrier, and clears it otherwise.
     pub(super) fn set_interface(&self, ip: IpAddr, interface: &NetworkInterface) {
         let message = if interface.has_carrier {
             None

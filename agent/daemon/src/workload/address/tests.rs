@@ -110,8 +110,8 @@ fn address_status(dir: &TempDir, ip: &str) -> AddressStatus {
     status.workloads[0].addresses.remove(0)
 }
 
-/// A host may hang after being told to start a workload, and resume when another host already has the
-/// address.
+/// SAFE-1: a host may freeze after being told to start a workload, and resume when another host already has
+/// the address.
 #[test]
 #[ignore = "needs root"]
 fn safe_1_a_host_without_a_quorum_takes_no_address() {
@@ -227,11 +227,14 @@ fn an_alarm_is_raised_if_another_machine_takes_the_address_later() {
                 // Both local interfaces answer for the address, which must not count as a conflict.
                 let interface = interfaces::find_by_address(driver.configured.ip).unwrap().unwrap();
                 let neighbours = &driver.shared.options.addresses.neighbours;
-                let socket =
-                    open_packet_socket(&interface, driver.configured.ip, neighbours.macs_of_off_hosts())
-                        .unwrap()
-                        .unwrap();
-                assert_eq!(socket.find_other_holder(PROBE_TIMEOUT).await.unwrap(), None);
+                let socket = open_packet_socket(
+                    &interface,
+                    driver.configured.ip,
+                    neighbours.macs_of_powered_off_hosts(),
+                )
+                .unwrap()
+                .unwrap();
+                assert_eq!(socket.find_other_owner(PROBE_TIMEOUT).await.unwrap(), None);
                 run_ip(&format!("-n {neighbour} address add {ip}/{prefix} dev switch nodad"));
                 while problems.alarms().is_empty() {
                     tokio::time::sleep(PROBE_TIMEOUT).await;
@@ -244,7 +247,7 @@ fn an_alarm_is_raised_if_another_machine_takes_the_address_later() {
     });
 }
 
-/// A mistyped address must not take the host off its network.
+/// If the host's own address is configured by mistake, removing it would cut the host off from its network.
 #[test]
 #[ignore = "needs root"]
 fn an_address_that_the_agent_has_not_added_is_never_removed() {
@@ -314,8 +317,7 @@ fn an_address_removed_by_another_program_is_restored() {
             while !run_ip("address show dev own").contains("10.0.0.50/24 scope global secondary") {
                 tokio::task::yield_now().await;
             }
-            // systemd-networkd replaces only the host's own address like this when `KeepConfiguration=` is
-            // set.
+            // With `KeepConfiguration=`, systemd-networkd removes and re-adds only the host's own address.
             run_ip("address delete 10.0.0.1/24 dev own");
             run_ip("address add 10.0.0.1/24 dev own");
             assert!(run_ip("address show dev own").contains("10.0.0.1/24 scope global secondary"));

@@ -11,12 +11,13 @@ use crate::workload::STATUS_TIMEOUT;
 use crate::workload::driver::{ProcessTracking, SharedDriverState};
 use crate::workload::parts::may_provide_resources;
 
-/// The resource agents that need an existing device, each with the option that names it.
+/// The resource agents that need an existing device, each with the option that specifies that device.
 const DEVICE_OPTIONS: [(&str, &str); 3] =
     [("Filesystem", "device"), ("crypt", "encrypted_dev"), ("iSCSILogicalUnit", "path")];
 
-/// Returns a doubt (a warning) for each missing device. Skips the devices that an earlier part or workload
-/// could create. A logical volume, for example, appears only when a part activates it.
+/// Returns `Doubtful`, with a message for each missing device, if any device is missing. Skips the devices
+/// that an earlier part or workload could create. A logical volume, for example, appears only when a part
+/// activates it.
 pub(super) async fn check(workload: &Workload, shared: &SharedDriverState) -> CanStart {
     let mut can_start = CanStart::Yes;
     if !workload.start_after.is_empty() {
@@ -24,7 +25,7 @@ pub(super) async fn check(workload: &Workload, shared: &SharedDriverState) -> Ca
     }
     for part in &workload.parts {
         for device in devices_of(&part.kind, shared).await {
-            if shared.is_program_missing(device.clone()).await {
+            if shared.is_file_missing(device.clone()).await {
                 can_start = can_start
                     .and(CanStart::Doubtful(format!("the device {} does not exist", device.display())));
             }
@@ -72,7 +73,7 @@ fn device_path(source: &str) -> Option<PathBuf> {
     let source = source.trim();
     for (prefix, folder) in [("UUID=", "uuid"), ("-U", "uuid"), ("LABEL=", "label"), ("-L", "label")] {
         if let Some(name) = source.strip_prefix(prefix).map(str::trim) {
-            // udev escapes other characters in the name of its link.
+            // udev escapes special characters in its symlinks, so only a plain name maps directly to a path.
             let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
             if !is_plain {
                 return None;

@@ -41,8 +41,8 @@ pub(super) fn check(workload: &Workload) -> CanStart {
 
 /// The addresses on this host at which the checks expect the workload itself to listen.
 fn served_addresses(workload: &Workload) -> Vec<SocketAddr> {
-    // A standby replica listens on the same port as its primary. A workload that is only a virtual IP belongs
-    // to a service that runs on all hosts. In both cases a listener is expected.
+    // A standby replica listens on the same port as its primary. If a workload is only a virtual IP, the
+    // service behind that address runs on all hosts. In both cases a listener is expected.
     let is_only_address = workload.parts.iter().all(|part| matches!(part.kind, PartKind::Address(_)));
     if workload.is_replicated() || is_only_address {
         return Vec::new();
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn a_wildcard_listener_accepts_connections_to_all_addresses_on_its_port() {
-        for (listener, address, is_covered) in [
+        for (listener, address, is_accepted) in [
             ("0.0.0.0:80", "10.0.0.50:80", true),
             ("[::]:80", "10.0.0.50:80", true),
             ("[::ffff:10.0.0.50]:80", "10.0.0.50:80", true),
@@ -149,7 +149,7 @@ mod tests {
         ] {
             assert_eq!(
                 accepts_connections_to(listener.parse().unwrap(), address.parse().unwrap()),
-                is_covered,
+                is_accepted,
                 "{listener}"
             );
         }

@@ -7,10 +7,11 @@ use super::CanStart;
 use crate::health::PSQL;
 use crate::workload::driver::SharedDriverState;
 
+/// Returns `Doubtful` if the program of a health check is missing or not executable.
 pub(super) async fn check(workload: &Workload, shared: &SharedDriverState) -> CanStart {
     let programs: Vec<&str> = workload.checks().filter_map(|check| program_of(&check.probe.kind)).collect();
     for program in programs {
-        if shared.is_program_missing(program.into()).await {
+        if shared.is_file_missing(program.into()).await {
             return CanStart::Doubtful(format!("the program {program} of its check does not exist"));
         }
         if shared.cannot_execute(program.into()).await {

@@ -4,8 +4,9 @@
 //! too. Such a status therefore proves a stop only if the part's processes are gone as well (SAFE-1). Even
 //! that proves nothing for a part that hands its work to another program, such as a container engine.
 //!
-//! A part is called *contained* once this evidence can be trusted: either it was seen running with processes
-//! of its own, or its stop program has cleaned up after a start that was never seen running.
+//! A part is called *contained* once an empty cgroup can be trusted to mean that it has stopped: either the
+//! part was seen running with processes of its own, or its stop program has cleaned up after a start that was
+//! never seen running.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,8 +18,8 @@ pub(super) struct ProcessContainment {
     /// The file that exists while the part is contained. A file is used because the part keeps running when
     /// the agent restarts.
     path: PathBuf,
-    /// The part's start command, which is stored in the file. A reload may assign the file name to another
-    /// part, and the command tells the two apart.
+    /// The part's start command, which is stored in the file. After a configuration reload, a different part
+    /// may use the same file name, and the command shows which part wrote the file.
     start_command: String,
     had_processes: AtomicBool,
     is_start_unconfirmed: AtomicBool,
@@ -34,7 +35,7 @@ impl ProcessContainment {
         }
     }
 
-    /// Returns false if the file cannot be read, because that proves nothing.
+    /// Whether the part is contained. An unreadable file counts as not contained.
     pub(super) fn is_contained(&self) -> bool {
         std::fs::read_to_string(&self.path).is_ok_and(|content| content == self.start_command)
     }
@@ -59,7 +60,7 @@ impl ProcessContainment {
         self.store(has_processes || had_processes);
     }
 
-    /// Records that the stop program has succeeded after an unconfirmed start.
+    /// Records that the stop program has succeeded after a start in which the part was never seen running.
     pub(super) fn note_cleaned_up(&self) {
         self.is_start_unconfirmed.store(false, Ordering::Relaxed);
         self.store(true);

@@ -19,7 +19,7 @@ impl CommandDriver {
     /// account.
     pub(super) async fn poll_state(&self) -> ObservedState {
         // Reporting a stop now would allow a start, which the still running stop program could then undo.
-        if let Err(reason) = self.await_slow_stop(Duration::ZERO).await {
+        if let Err(reason) = self.await_background_stop(Duration::ZERO).await {
             return ObservedState::Unknown { reason };
         }
         let timeout = self.timeouts().status;
@@ -28,13 +28,15 @@ impl CommandDriver {
         if result.as_ref().is_ok_and(|status| self.conventions.running_codes.contains(status))
             && !self.uses_container_client()
         {
-            // If the processes cannot be read now, their absence cannot be verified later either.
+            // An error counts as no processes. The agent then does not trust a later empty process list as
+            // proof that the part has stopped.
             self.containment.note_running(self.has_processes().unwrap_or(false));
         }
 
         let has_timed_out = matches!(result, Err(HelperError::Failed(_))) && started_at.elapsed() >= timeout;
-        let count = if has_timed_out { self.status_timeouts.fetch_add(1, Ordering::Relaxed) + 1 } else { 0 };
-        self.status_timeouts.store(count, Ordering::Relaxed);
+        let count =
+            if has_timed_out { self.status_timeout_count.fetch_add(1, Ordering::Relaxed) + 1 } else { 0 };
+        self.status_timeout_count.store(count, Ordering::Relaxed);
         if count >= STATUS_TIMEOUTS_MAX && self.was_started() {
             return ObservedState::PartlyRunning {
                 description: format!(
@@ -98,10 +100,10 @@ impl CommandDriver {
         }
     }
 
-    /// SAFE-1: a broken script returns the same status as one that reports a dead service. The part therefore
-    /// counts as stopped only if its processes are known to be gone as well.
+    /// Interprets an exit status that means "the service is dead". SAFE-1: a broken script returns the same
+    /// status. The part therefore counts as stopped only if its processes are known to be gone as well.
     fn interpret_dead_status(&self, status: i32) -> ObservedState {
-        let doubt = match self.has_processes() {
+        let explanation = match self.has_processes() {
             Ok(true) => "processes of the workload still exist".to_owned(),
             Ok(false) if self.containment.is_contained() => return ObservedState::Stopped,
             Ok(false) => "the agent cannot verify that the workload's processes are gone, because it has not seen them in the workload's cgroup. If the service is dead, remove its pid file".to_owned(),
@@ -109,7 +111,7 @@ impl CommandDriver {
         };
         ObservedState::Unknown {
             reason: format!(
-                "the status program of {} ended with exit status {status}, and {doubt}",
+                "the status program of {} ended with exit status {status}, and {explanation}",
                 self.name
             ),
         }

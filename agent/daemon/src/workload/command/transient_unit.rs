@@ -55,8 +55,8 @@ impl CommandDriver {
                     self.remove_started_marker();
                     return Err(StartError::NotBegun(reason));
                 }
-                // The program may have run and returned this status itself, so it may have left processes
-                // behind.
+                // The program exists, so it may have run and returned this status itself. It may have left
+                // processes behind.
                 Err(StartError::Failed(reason))
             }
             (_, Some(code)) if self.conventions.cannot_run_codes.contains(&code) => {

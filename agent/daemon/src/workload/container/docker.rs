@@ -49,7 +49,7 @@ impl ContainerClient for DockerClient {
         with_timeout(timeout, async {
             match &self.container_set {
                 ContainerSet::Single(_, name) => {
-                    // Docker also finds a container whose id begins with this name.
+                    // Docker also matches the name against ID prefixes, so the result is filtered by name.
                     Ok(inspect(name).await?.into_iter().filter(|container| container.name == *name).collect())
                 }
                 ContainerSet::Project(compose) => {

@@ -16,9 +16,10 @@ use super::super::ObservedState;
 use super::super::cgroup::{Cgroup, mount_point};
 
 pub(super) const SERVICE_LABEL: &str = "com.docker.compose.service";
-/// `True` for the containers of `docker compose run`.
+/// The label that is `True` for the containers of `docker compose run`.
 pub(super) const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
-/// A list such as `db:service_started:false,cache:service_healthy:false`.
+/// The label that lists a service's dependencies, such as
+/// `db:service_started:false,cache:service_healthy:false`.
 pub(super) const DEPENDS_ON_LABEL: &str = "com.docker.compose.depends_on";
 pub(super) const UNIT_LABEL: &str = "PODMAN_SYSTEMD_UNIT";
 
@@ -150,8 +151,8 @@ impl Container {
 
     /// Returns the container's cgroup, provided that it was seen to contain processes.
     ///
-    /// SAFE-1: a cgroup that is invisible to the agent, such as one in another cgroup namespace, would look
-    /// empty, and killing it would have no effect.
+    /// SAFE-1: a cgroup that the agent cannot see, such as one in another cgroup namespace, must not be
+    /// returned. It would look empty although the container is running, and killing it would have no effect.
     pub(super) fn cgroup(&self) -> Option<&Cgroup> {
         match &self.process {
             ContainerProcess::InContainer { cgroup, .. } => cgroup.as_ref(),

@@ -28,7 +28,7 @@ pub struct OriginalSettings {
 /// The restart policy that a container was created with.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OriginalRestartPolicy {
-    /// The id of the container. A later container of the same name may have had no policy.
+    /// The id of the container. The saved policy does not apply to a later container of the same name.
     id: String,
     /// The value of the option `--restart`.
     pub policy: String,

@@ -5,9 +5,9 @@ use super::inspection::{Container, ContainerState};
 
 /// Combines the states of `containers` into the state of the part.
 ///
-/// `services` lists the Compose services that have to run. If it is `None`, all services have to. A container
-/// that has exited successfully is acceptable unless `is_long_running` returns true for it, which means that
-/// its original restart policy would have restarted it.
+/// `services` lists the Compose services that have to run. If it is `None`, every service has to run. A
+/// container that has exited successfully is acceptable unless `is_long_running` returns true for it, which
+/// means that its original restart policy would have restarted it.
 pub(super) fn combined_state(
     containers: &[Container],
     services: Option<&[String]>,

@@ -66,8 +66,8 @@ impl ContainerDriver {
         };
         if container.state == ContainerState::Stopping {
             let name = &container.name;
-            // SAFE-1: a container that an administrator is stopping is also in this state, but is still
-            // running.
+            // Podman leaves a container in this state if its monitor process, conmon, was killed. SAFE-1: a
+            // container that an administrator is stopping has the same state, but is still running.
             return Err(if container.observed_state() == ObservedState::Stopped {
                 StartError::NotBegun(format!(
                     "Podman cannot start container {name} again, because its conmon process was killed. Remove the container, and create it again"
@@ -88,7 +88,7 @@ impl ContainerDriver {
     /// `docker compose up` would then recreate every container.
     async fn start_project(&self, compose: &Compose, deadline: Instant) -> Result<(), String> {
         // If the file is missing, Compose would search the parent directories for another one.
-        if self.shared.is_program_missing(compose.file.clone()).await {
+        if self.shared.is_file_missing(compose.file.clone()).await {
             return Err(format!("{} does not exist on this host", compose.file.display()));
         }
 

@@ -27,7 +27,7 @@ impl ContainerDriver {
 
         let deadline = self.stop_timeout.map(|timeout| Instant::now() + timeout);
         let result = match self.read_containers(STATUS_TIMEOUT).await {
-            Ok(containers) => self.stop_by_engine(&containers, deadline).await,
+            Ok(containers) => self.stop_through_engine(&containers, deadline).await,
             Err(error) => Err(error),
         };
         match result {
@@ -40,7 +40,7 @@ impl ContainerDriver {
         }
     }
 
-    async fn stop_by_engine(
+    async fn stop_through_engine(
         &self,
         containers: &[Container],
         deadline: Option<Instant>,
@@ -100,7 +100,7 @@ impl ContainerDriver {
             return Ok(());
         }
 
-        if let Err(error) = self.kill_by_engine().await {
+        if let Err(error) = self.kill_through_engine().await {
             tracing::warn!(%error, "{} has not ended {}. Its processes are killed", self.container_set.engine(), self.container_set);
             if self.container_set.engine() == ContainerEngine::Docker {
                 // A container may have started since the engine last reported its state.
@@ -115,7 +115,7 @@ impl ContainerDriver {
 
     /// Kills any containers that the agent did not know about, and makes the engine clean up after all of
     /// them.
-    async fn kill_by_engine(&self) -> Result<(), ContainerEngineError> {
+    async fn kill_through_engine(&self) -> Result<(), ContainerEngineError> {
         let containers = self.read_containers_unless_stopped(QUERY_TIMEOUT_DURING_KILL).await?;
         let remaining = project::stop_order(&containers).concat();
         if remaining.is_empty() {

@@ -1,4 +1,5 @@
-//! Tests the container driver against a real Podman. The `containers` scenario covers Docker and Compose.
+//! Tests the container driver against a real Podman. Docker and Compose are covered by the tests in
+//! `tests/machines/containers`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -129,7 +130,8 @@ fn on_systemd_a_container_can_be_started_stopped_and_killed() {
         assert!(matches!(state, ObservedState::StoppedWithLeftovers { .. }), "{state:?}");
         assert_eq!(web.kill().await, Ok(ObservedState::Stopped));
 
-        // With conmon killed, Podman never learns that the container has exited.
+        // If conmon, the container's monitor process, is killed, Podman never learns that the container has
+        // exited.
         assert_eq!(web.start().await, Ok(ObservedState::Running));
         let conmon = podman(&["container", "inspect", "--format", "{{.State.ConmonPid}}", "web"]);
         kill(Pid::from_raw(conmon.parse().unwrap()), Signal::SIGKILL).unwrap();

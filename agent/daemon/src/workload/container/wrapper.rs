@@ -12,7 +12,7 @@ use palisade_os::file::{self, ReadError};
 
 use super::compose::has_default_name;
 
-/// This folder has the administrator's own units, and links to all enabled units.
+/// The folder that holds the administrator's own units, and the symlinks to all enabled units.
 const UNIT_FOLDER: &str = "/etc/systemd/system";
 
 /// The containers that one command of a unit starts.

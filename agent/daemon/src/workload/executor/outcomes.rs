@@ -48,8 +48,7 @@ impl WorkloadEntry {
 impl WorkloadExecutor {
     /// Processes the result of a task, and begins whatever was waiting for it to finish.
     pub(super) fn handle_finished_task(&mut self, finished: FinishedTask) -> Vec<ExecutorReport> {
-        let FinishedTask { id, task_number, outcome, can_start_before_task, boot_may_still_autostart } =
-            finished;
+        let FinishedTask { id, task_number, outcome, pre_start_readiness, may_autostart_later } = finished;
         // The workload may have been removed from the configuration.
         let Some(entry) = self.entries.get_mut(&id) else { return Vec::new() };
         // The task may have been interrupted just after it finished. Its successor then reports instead.
@@ -58,7 +57,7 @@ impl WorkloadExecutor {
         }
         let queued_action = entry.queued_action.take();
         entry.record_outcome(&outcome);
-        let has_stopped = matches!(outcome, TaskOutcome::Stopped(_) | TaskOutcome::Killed(_));
+        let was_stop_or_kill = matches!(outcome, TaskOutcome::Stopped(_) | TaskOutcome::Killed(_));
 
         let mut reports = match outcome {
             TaskOutcome::AutostartRead(autostart, can_start) => {
@@ -66,15 +65,15 @@ impl WorkloadExecutor {
             }
             // The poll is outdated, because it began before the queued order.
             TaskOutcome::Polled(_) if queued_action.is_some() => Vec::new(),
-            // SAFE-9: if the host joined the cluster now, it would report the workload as stopped just before
-            // the boot starts it.
-            TaskOutcome::Polled(ObservedState::Stopped) if boot_may_still_autostart => Vec::new(),
+            // SAFE-9: the boot process may be about to start the workload, so it is not reported as stopped
+            // yet. Until it is reported, this host does not join the cluster.
+            TaskOutcome::Polled(ObservedState::Stopped) if may_autostart_later => Vec::new(),
             TaskOutcome::Polled(state) => self
                 .guest_condition_report(id)
                 .into_iter()
                 .chain(self.handle_polled_state(id, state))
                 .collect(),
-            // The queued stop runs next, and its report answers both orders.
+            // The queued stop runs next, and the engine then expects only the result of that stop.
             TaskOutcome::Started(_) if queued_action == Some(WorkloadAction::Stop) => Vec::new(),
             TaskOutcome::Started(result) => self.handle_start_result(id, result).into_iter().collect(),
             TaskOutcome::AddedPartsFailed(reason) => {
@@ -101,7 +100,7 @@ impl WorkloadExecutor {
                 migrated.into_iter().chain([ExecutorReport::Workload(id, migration_report(result))]).collect()
             }
         };
-        if let Some(can_start) = can_start_before_task
+        if let Some(can_start) = pre_start_readiness
             && let Some(workload) = self.cluster.workload(id)
         {
             let can_start = can_start.for_workload(workload, self.me);
@@ -109,7 +108,7 @@ impl WorkloadExecutor {
         }
         if let Some(action) = queued_action {
             reports.extend(self.handle_order(id, action));
-        } else if self.autostart.is_outdated(id, has_stopped) {
+        } else if self.autostart.is_outdated(id, was_stop_or_kill) {
             self.begin_if_idle(id, WorkloadTask::ReadAutostart);
         }
         reports
@@ -140,7 +139,7 @@ impl WorkloadExecutor {
     fn activity_of<'a>(&self, ids: impl Iterator<Item = &'a WorkloadId>) -> LocalActivity {
         let entries: Vec<_> = ids.filter_map(|id| self.entries.get(id)).collect();
         let is_any_active = entries.iter().any(|entry| {
-            entry.was_found_at_last_poll
+            entry.was_present_at_last_poll
                 || !entry.exit_watcher.is_empty()
                 || entry.task.as_ref().is_some_and(|running| !running.task.is_read_only())
         });
@@ -153,8 +152,9 @@ impl WorkloadExecutor {
         }
     }
 
-    /// Reports the condition of the workload's guest if it has changed. A pause is reported at every poll,
-    /// because the engine may have dropped the previous report when it gave an order.
+    /// Returns a report of the condition of the workload's guest (its virtual machine) if that has changed. A
+    /// guest that is paused, suspended or saved is reported at every poll, because the engine may have
+    /// dropped the previous report when it gave an order.
     fn guest_condition_report(&mut self, id: WorkloadId) -> Option<ExecutorReport> {
         let entry = self.entries.get_mut(&id)?;
         let condition = entry.parts.guest_condition()?;
@@ -179,8 +179,9 @@ impl WorkloadExecutor {
     /// kill, and then looks stopped. The engine has to know the difference, or it would start the guest a
     /// second time.
     fn migrated_away_report(&mut self, id: WorkloadId) -> Option<ExecutorReport> {
-        let has_left = self.entries.get(&id)?.parts.guest_condition() == Some(GuestCondition::MigratedAway);
-        if has_left { self.guest_condition_report(id) } else { None }
+        let has_migrated_away =
+            self.entries.get(&id)?.parts.guest_condition() == Some(GuestCondition::MigratedAway);
+        if has_migrated_away { self.guest_condition_report(id) } else { None }
     }
 
     fn handle_polled_state(&mut self, id: WorkloadId, state: ObservedState) -> Option<ExecutorReport> {
@@ -200,7 +201,7 @@ impl WorkloadExecutor {
                     workload = id.0,
                     "a workload has stopped only partly. The agent now stops the rest"
                 );
-                self.kill_leftover(id, format!("the workload stopped by itself, but {description}"));
+                self.kill_leftovers(id, format!("the workload stopped by itself, but {description}"));
                 return None;
             }
             ObservedState::StatusProgramMissing { program } => {
@@ -222,7 +223,7 @@ impl WorkloadExecutor {
         if may_run_here || !matches!(run_state, WorkloadRunState::Unknown(_)) {
             let entry = self.entries.get_mut(&id)?;
             entry.was_state_read = true;
-            entry.was_found_at_last_poll = run_state != WorkloadRunState::Stopped;
+            entry.was_present_at_last_poll = run_state != WorkloadRunState::Stopped;
         }
         // This report asks the engine to order the start of the parts that a reload has added.
         if let Some(index) = self.entries.get(&id)?.parts.first_added_index_if_due()
@@ -255,7 +256,7 @@ impl WorkloadExecutor {
             | ObservedState::PartlyRunning { .. }
             | ObservedState::Unknown { .. }
             | ObservedState::StatusProgramMissing { .. } => {
-                self.kill_leftover(id, reason);
+                self.kill_leftovers(id, reason);
                 None
             }
         }
@@ -263,7 +264,7 @@ impl WorkloadExecutor {
 
     /// SAFE-1: kills what is left of the workload. The failure is reported only once nothing is running any
     /// more, because the engine may then start the workload elsewhere.
-    fn kill_leftover(&mut self, id: WorkloadId, reason: String) {
+    fn kill_leftovers(&mut self, id: WorkloadId, reason: String) {
         if let Some(entry) = self.entries.get_mut(&id) {
             entry.failed_start_reason = Some(reason);
             self.begin_or_queue(id, WorkloadAction::Kill);
@@ -297,7 +298,7 @@ impl WorkloadExecutor {
     }
 
     /// Begins the health checks and the exit watcher of a running workload. An added part that has not been
-    /// started yet is not checked, because its failing check would move the whole workload.
+    /// started yet is not checked, because its check would fail and cause a failover of the whole workload.
     fn begin_monitoring(&mut self, id: WorkloadId, running_since: RunningSince) {
         let Some(workload) = self.cluster.workload(id) else { return };
         let Some(entry) = self.entries.get(&id) else { return };
@@ -316,8 +317,8 @@ impl WorkloadExecutor {
         }
     }
 
-    /// If `report` announces a failure, returns the report to send before it, which lets the audit log show
-    /// when the workload was last healthy.
+    /// Returns a report of when the workload was last healthy, if `report` announces a failure. The caller
+    /// sends it ahead of `report`, so that the audit log can record that time with the failure.
     pub(super) fn last_healthy_report(&self, report: &ExecutorReport) -> Option<ExecutorReport> {
         let ExecutorReport::Workload(
             id,

@@ -24,11 +24,11 @@ const FAST_POLL_PERIOD: Duration = Duration::from_secs(20);
 
 impl WorkloadExecutor {
     /// Polls the workloads if that is due, and repeats the readiness checks that have found a problem.
-    pub(super) fn handle_poll_timer(&mut self, last_poll: &mut Instant) {
-        if self.expects_changes() || last_poll.elapsed() >= POLL_INTERVAL {
-            *last_poll = Instant::now();
+    pub(super) fn handle_poll_timer(&mut self, last_poll_at: &mut Instant) {
+        if self.expects_changes() || last_poll_at.elapsed() >= POLL_INTERVAL {
+            *last_poll_at = Instant::now();
             self.poll_periodically();
-            for id in self.can_start.doubted_workloads() {
+            for id in self.can_start.doubtful_workloads() {
                 self.read_autostart_of(id);
             }
         }
@@ -39,18 +39,18 @@ impl WorkloadExecutor {
 
     /// Polls a workload in which a part may have exited, unless a package upgrade may have caused that.
     pub(super) fn handle_part_exit(&mut self, id: WorkloadId) {
-        let may_be_upgrading = self.runs_unit_here(id) && self.packages.may_have_stopped_unit();
+        let may_be_upgrading = self.runs_unit_here(id) && self.package_manager.may_have_stopped_unit();
         if !may_be_upgrading {
             self.poll_after_change(id);
         }
     }
 
-    /// Polls a workload whose state may have changed. This is unnecessary during a start or stop, because
-    /// those read the state when they finish.
+    /// Polls a workload whose state may have changed. No poll is needed during a start or stop, because both
+    /// read the state when they finish.
     pub(super) fn poll_after_change(&mut self, id: WorkloadId) {
         let Some(entry) = self.entries.get(&id) else { return };
-        let is_idle_or_reading = entry.task.as_ref().is_none_or(|running| running.task.is_read_only());
-        if entry.queued_action.is_none() && is_idle_or_reading {
+        let is_idle_or_read_only = entry.task.as_ref().is_none_or(|running| running.task.is_read_only());
+        if entry.queued_action.is_none() && is_idle_or_read_only {
             self.begin_or_queue(id, WorkloadAction::PollState);
         }
     }
@@ -71,7 +71,7 @@ impl WorkloadExecutor {
 
     /// Whether the state of any workload is likely to change soon, or is not known yet.
     fn expects_changes(&self) -> bool {
-        self.last_start.elapsed() < FAST_POLL_PERIOD
+        self.last_start_at.elapsed() < FAST_POLL_PERIOD
             || self.entries.values().any(|entry| {
                 entry.failed_start_reason.is_some()
                     || entry.is_stop_unconfirmed
@@ -87,7 +87,7 @@ impl WorkloadExecutor {
 
     /// Like [`Self::poll_workloads`], but skips systemd units while a package manager is running.
     fn poll_periodically(&mut self) {
-        let is_upgrading = self.packages.is_busy();
+        let is_upgrading = self.package_manager.is_busy();
         self.poll_except(|executor, id| is_upgrading && executor.runs_unit_here(id));
     }
 
@@ -118,14 +118,14 @@ impl WorkloadExecutor {
     }
 
     /// Whether the workload could be on this host, and so needs polling. A workload that is not allowed here
-    /// is polled only until it is seen to be stopped, unless an administrator has migrated its guest here by
-    /// hand.
+    /// is polled only until it is seen to be stopped, unless an administrator has migrated its guest (its
+    /// virtual machine) here by hand.
     fn could_be_present(&self, id: WorkloadId, entry: &WorkloadEntry) -> bool {
         let workload = self.cluster.workload(id);
         workload.is_some_and(|workload| workload.hosts.contains(&self.me))
             || !entry.was_state_read
             || entry.is_stop_unconfirmed
-            || entry.was_found_at_last_poll
+            || entry.was_present_at_last_poll
             || workload.is_some_and(is_guest_migrated_here)
     }
 

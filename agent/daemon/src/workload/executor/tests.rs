@@ -239,7 +239,7 @@ fn a_failed_start_is_reported_only_after_its_leftovers_are_stopped() {
             matches!(&reports[..], [WorkloadReport::StateObserved(WorkloadRunState::Unknown(reason))] if reason.contains("has not been stopped completely")),
             "{reports:?}"
         );
-        // A later start does not begin either. The failure report of the first start will answer both orders.
+        // A later start does not begin either. The engine will get a single failure report for both starts.
         harness.order(WorkloadAction::Start);
         assert_eq!(harness.task(), None);
         fs::write(&works_file, "").unwrap();
@@ -278,8 +278,8 @@ fn safe_9_an_interrupted_autostart_read_is_repeated() {
         harness.order(WorkloadAction::Kill);
         harness.finish_one_task().await;
         assert_eq!(harness.task(), Some(WorkloadTask::ReadAutostart));
-        // `palisade push` shows the setting a few seconds after a reload, so a running poll must not delay
-        // the read until the next round.
+        // `palisade push`, which installs a new configuration, shows the setting a few seconds after a
+        // reload, so a running poll must not delay the read until the next round.
         harness.finish_all_tasks().await;
         harness.order(WorkloadAction::PollState);
         harness.executor.reload(harness.executor.cluster.clone(), &WorkloadSet::EMPTY);
@@ -288,7 +288,7 @@ fn safe_9_an_interrupted_autostart_read_is_repeated() {
     });
 }
 
-/// SAFE-1: the old poll has not seen the parts that the new configuration adds.
+/// SAFE-1: a poll that began before the reload does not cover the added parts, so its result could be wrong.
 #[test]
 #[ignore = "needs root"]
 fn a_reload_discards_a_poll_of_the_old_parts() {
@@ -320,7 +320,7 @@ fn a_reload_discards_a_poll_of_the_old_parts() {
 
 #[test]
 #[ignore = "needs root"]
-fn each_part_is_reported_when_it_begins_to_start() {
+fn a_progress_report_is_sent_for_each_starting_part() {
     let fixture = Fixture::in_cgroup();
     let [disk, db] = ["disk", "db"].map(|name| command_toml(&fixture, name, SERVICE));
     run_async(async {
@@ -466,7 +466,7 @@ fn safe_1_a_kill_ends_a_removed_part_that_is_still_stopping() {
     });
 }
 
-/// A fake guest that migrates away as soon as it has started. The flag says whether it can start.
+/// A fake guest that migrates away as soon as it has started. Its start succeeds only while the flag is true.
 struct MigratingGuest(Arc<Mutex<bool>>);
 
 #[async_trait::async_trait]

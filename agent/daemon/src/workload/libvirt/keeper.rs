@@ -36,7 +36,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 const LINE_BYTES_MAX: u64 = 2 << 20;
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// The result of a step. Only `PrepareStart` returns a start method.
+/// The result of a *step*, which is an operation that the keeper performs for a guest, such as saving its
+/// state. Only `PrepareStart` returns a start method.
 type StepOutcome = Result<Option<GuestStartMethod>, String>;
 
 /// A request for the keeper to perform one step for a guest.
@@ -173,8 +174,8 @@ async fn keep_running(
     }
 }
 
-/// Starts the keeper. Under systemd it gets its own unit, because the agent's sandbox cannot open a DRBD
-/// volume that holds a guest's state.
+/// Starts the keeper. Under systemd it gets its own unit, because a process in the agent's sandbox cannot
+/// open a DRBD volume that holds a guest's state.
 async fn start_keeper(shared: &SharedDriverState) -> Result<(UnixStream, Option<Child>), String> {
     let socket_pair = || {
         let (agent_end, keeper_end) = std::os::unix::net::UnixStream::pair()?;

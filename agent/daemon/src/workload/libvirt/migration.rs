@@ -25,7 +25,7 @@ const FIRST_POLL_DELAY: Duration = Duration::from_secs(3);
 const POLL_BACKOFF_FACTOR: u32 = 20;
 /// The delay between attempts to reach a libvirt that does not answer.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// A backup job that has not ended by itself after this time is aborted.
+/// How long to wait for a backup job to finish before aborting it.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Effectively no timeout, because a migration may take any time as long as it makes progress.
 const MIGRATE_COMMAND_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -75,7 +75,7 @@ impl DomainDriver {
         while self.virsh.run_on_domain("backup-dumpxml", &[], STATUS_TIMEOUT).await.is_ok_and(has_backup_job)
         {
             if started_at.elapsed() > BACKUP_TIMEOUT {
-                // If this fails, so does the migration, with libvirt's reason.
+                // An error is ignored, because the migration then fails and libvirt reports why.
                 let _ = self.virsh.run_on_domain("domjobabort", &[], STATUS_TIMEOUT).await;
                 return;
             }
@@ -96,7 +96,7 @@ impl DomainDriver {
             arguments.push("--persistent");
         }
         let address = lock(&self.shared.guest_keeper.replication_addresses).get(destination).copied();
-        // libvirt adds a free port.
+        // The URI has no port, so that libvirt chooses a free one.
         let migration_uri =
             address.map(|ip| if ip.is_ipv6() { format!("tcp://[{ip}]") } else { format!("tcp://{ip}") });
         if let Some(uri) = &migration_uri {
@@ -124,8 +124,8 @@ impl DomainDriver {
         Err(reason)
     }
 
-    /// Reports the progress of the migration. Returns once the remaining memory has not reached a new minimum
-    /// for `stall_timeout`.
+    /// Passes the progress of the migration to `progress`, and returns once the remaining memory has not
+    /// reached a new minimum for `stall_timeout`.
     async fn wait_until_stalled(&self, stall_timeout: Duration, progress: ProgressCallback<'_>) {
         let mut least_remaining = u64::MAX;
         let mut last_progress = Instant::now();

@@ -32,8 +32,8 @@ pub(super) struct MigrationState {
     /// Whether an administrator has saved the guest's memory to a file. The guest then still belongs to this
     /// host until it is restored or the agent stops it.
     pub(super) is_memory_saved: bool,
-    /// Whether libvirt manages that file, in which case its removal can be detected. A file from `virsh save`
-    /// may be anywhere.
+    /// Whether libvirt manages the file with the saved memory, in which case its removal can be detected. A
+    /// file from `virsh save` may be anywhere.
     is_managed_save: bool,
     /// Whether the agent has stopped or killed the guest since the last poll.
     was_stopped_by_agent: bool,
@@ -60,8 +60,8 @@ impl MigrationState {
     /// saving.
     pub(super) async fn update(&mut self, virsh: &Virsh, state: DomainState) -> GuestCondition {
         let has_process = !state.is_off();
-        // libvirt also reports `starting up` at the beginning of an incoming migration, so assume a migration
-        // for now. The real cause is known once the guest runs.
+        // A guest that appears in a transient pause may be starting or migrating in, because libvirt reports
+        // `starting up` for both. Assume a migration until the guest runs and the real cause is known.
         if self.had_process == Some(false) && state == DomainState::Paused(PauseReason::Transient) {
             self.changed_by_migration = false;
             return GuestCondition::Arrived;

@@ -16,8 +16,8 @@ const PROTOCOL_VERSION: u32 = 1;
 const STATUS_OK: u32 = 0;
 /// The size of the length field that begins each message. The length includes this field.
 const LENGTH_BYTES: u32 = 4;
-/// Every session begins and ends with these two calls. They take no arguments, and are handled by the same
-/// worker threads as `virsh list`.
+/// The procedure numbers of the calls that begin and end every session. They take no arguments, and are
+/// handled by the same worker threads as `virsh list`.
 const AUTH_LIST: u32 = 66;
 const CONNECT_CLOSE: u32 = 2;
 const TYPE_CALL: u32 = 0;
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn both_calls_need_a_reply_without_an_error() {
+    async fn a_ping_succeeds_only_if_both_calls_succeed() {
         let bytes = |words: &[u32]| words.iter().flat_map(|word| word.to_be_bytes()).collect::<Vec<_>>();
         for (status, expected) in [(0, true), (1, false)] {
             let (client, mut daemon) = UnixStream::pair().unwrap();

@@ -21,7 +21,7 @@ use palisade_os::sync::lock;
 
 /// libvirt is queried this often even if the files are unchanged, because it may hang for just one guest.
 const QUERY_INTERVAL: Duration = Duration::from_secs(120);
-/// For those periodic queries, all guests share one listing for this long.
+/// The maximum age of the `virsh list` output that the periodic queries of all guests share.
 const LIST_MAX_AGE: Duration = Duration::from_secs(30);
 
 /// What libvirt's files say about a guest.
@@ -86,7 +86,7 @@ impl DomainStateCache {
         query: impl Fn(Duration) -> F,
     ) -> Result<DomainState, String> {
         let current_files = GuestFiles::read(folder, name);
-        let is_change_recorded = |files| match files {
+        let is_change_explained = |files| match files {
             GuestFiles::Missing => has_migrated_away(),
             GuestFiles::Present { .. } => fs::read_to_string(folder.join(format!("{name}.xml")))
                 .is_ok_and(|status| is_running_in_status_xml(&status)),
@@ -94,7 +94,7 @@ impl DomainStateCache {
         let cached = *lock(&self.0);
         if let Some((confirmed_at, cached_files)) = cached
             && let Some(files) = current_files
-            && (cached_files == files || is_change_recorded(files))
+            && (cached_files == files || is_change_explained(files))
             && is_libvirt_responsive.await
         {
             if confirmed_at.elapsed() < QUERY_INTERVAL {
@@ -114,7 +114,7 @@ impl DomainStateCache {
         state
     }
 
-    /// Whether libvirt's last answer has agreed with its files.
+    /// Whether libvirt's last answer agreed with its files.
     pub(super) fn is_confirmed(&self) -> bool {
         lock(&self.0).is_some()
     }
@@ -123,7 +123,7 @@ impl DomainStateCache {
 /// SAFE-9: whether libvirt certainly does not start the guest at boot. That requires `folder`, which holds
 /// libvirt's definitions, to exist and to have no autostart link for the guest
 /// (`virDomainObjListLoadConfig`).
-pub(super) fn lacks_autostart(folder: &Path, name: &str) -> bool {
+pub(super) fn is_autostart_ruled_out(folder: &Path, name: &str) -> bool {
     let link = fs::symlink_metadata(folder.join("autostart").join(format!("{name}.xml")));
     folder.is_dir() && link.is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
@@ -142,11 +142,14 @@ mod tests {
     #[test]
     fn safe_9_autostart_is_ruled_out_only_if_the_link_is_known_to_be_missing() {
         let dir = TempDir::new();
-        assert!(!lacks_autostart(&dir.path().join("none"), "erp"), "libvirt may keep its files elsewhere");
-        assert!(lacks_autostart(dir.path(), "erp"));
+        assert!(
+            !is_autostart_ruled_out(&dir.path().join("none"), "erp"),
+            "libvirt may keep its files elsewhere"
+        );
+        assert!(is_autostart_ruled_out(dir.path(), "erp"));
         fs::create_dir(dir.path().join("autostart")).unwrap();
         std::os::unix::fs::symlink("../erp.xml", dir.path().join("autostart/erp.xml")).unwrap();
-        assert!(!lacks_autostart(dir.path(), "erp"));
+        assert!(!is_autostart_ruled_out(dir.path(), "erp"));
     }
 
     #[test]

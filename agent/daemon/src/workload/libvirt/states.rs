@@ -55,7 +55,7 @@ pub(in crate::workload) struct SharedDomainQueries {
 }
 
 impl SharedDomainQueries {
-    /// See [`ping::is_responsive`].
+    /// Whether libvirt's daemon has answered a recent ping.
     pub(super) async fn is_libvirt_responsive(&self, timeout: Duration) -> bool {
         let query = async { Ok(ping::is_responsive().await) };
         self.ping.read(query, PING_MAX_AGE, timeout, |is_responsive| *is_responsive).await == Ok(true)
@@ -101,8 +101,8 @@ impl SharedDomainQueries {
         Ok(DomainState::from_domstate(&answer).unwrap_or(DomainState::Other))
     }
 
-    /// The UUID of the domain, if libvirt starts it at boot.
-    pub(super) async fn starts_at_boot(
+    /// Returns the UUID of the domain if libvirt starts it at boot.
+    pub(super) async fn find_autostart_domain(
         &self,
         virsh: &Virsh,
         timeout: Duration,

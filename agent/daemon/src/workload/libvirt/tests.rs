@@ -180,7 +180,7 @@ fn safe_1_the_state_is_unknown_while_libvirt_may_still_start_the_domain() {
     spawn_fake_keeper(&shared, xml.clone());
     let mut short_timeout_spec = spec(xml.clone());
     short_timeout_spec.parts[0].start_timeout = Some(Duration::from_millis(500));
-    let impatient_driver = PartDriver::new(&short_timeout_spec, 0, &shared).unwrap();
+    let short_timeout_driver = PartDriver::new(&short_timeout_spec, 0, &shared).unwrap();
     run_async(async {
         // The FIFO can be opened for writing only once the worker is reading it. The worker then stays
         // blocked until the FIFO is closed.
@@ -193,13 +193,14 @@ fn safe_1_the_state_is_unknown_while_libvirt_may_still_start_the_domain() {
                 Err(_) => tokio::task::yield_now().await,
             }
         };
-        let error = impatient_driver.start().await.unwrap_err();
+        let error = short_timeout_driver.start().await.unwrap_err();
         assert!(
             matches!(&error.state_after, ObservedState::Unknown { reason } if reason.contains("may still start it")),
             "{error}"
         );
         assert!(error.reason.contains("`virsh create` of db within 500 ms"), "{error}");
-        // The driver from a reload still knows about the pending creation, and does not begin a second one.
+        // A driver that is recreated after a configuration reload still knows about the pending creation, and
+        // does not begin a second one.
         let reloaded = PartDriver::new(&spec(xml), 0, &shared).unwrap();
         assert!(matches!(reloaded.status().await, ObservedState::Unknown { .. }));
         let error = reloaded.start().await.unwrap_err();
@@ -349,7 +350,7 @@ fn safe_3_a_guest_process_is_killed_without_libvirt() {
         .unwrap();
     std::fs::write(dir.path().join("db.pid"), guest.id().to_string()).unwrap();
     run_async(async {
-        // The process has the test's command line until it calls exec.
+        // Retry, because the child has the test's own command line until it calls exec.
         while kill_process(dir.path(), "db").is_none() {
             tokio::task::yield_now().await;
         }

@@ -18,8 +18,8 @@ const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// The promotable resource agents that also provide their service without a promotion. All others stay idle
 /// until Pacemaker promotes them on one host.
 const USABLE_UNPROMOTED: [&str; 6] = ["SAPInstance", "db2", "mysql", "pgsql", "portblock", "redis"];
-/// The Debian packages of programs that resource agents call, where the package has a different name and
-/// `resource-agents` does not depend on it.
+/// Debian packages, each with the programs in it that resource agents call. A package is listed only if its
+/// name is not obvious from the program, and if `resource-agents` does not depend on it.
 const PACKAGES: [(&str, &[&str]); 17] = [
     ("bind9-dnsutils", &["dig", "nsupdate"]),
     ("bridge-utils", &["brctl"]),
@@ -70,13 +70,13 @@ pub fn check(ocf: &part::Ocf, name: &str) -> Result<(), OcfCheckError> {
     let metadata = String::from_utf8_lossy(&metadata.stdout).into_owned();
     check_against_metadata(&metadata, ocf)
         .map_err(|reason| OcfCheckError::Invalid(format!("{agent}: {reason}")))?;
-    // With replication, `validate-all` of `pgsql` would edit postgresql.conf to include a file that only its
-    // start creates.
+    // `validate-all` is skipped for `pgsql` with replication. It would edit postgresql.conf to include a file
+    // that does not exist until the resource has started.
     if ocf.agent == "pgsql" && ocf.options.get("rep_mode").is_some_and(|mode| mode != "none") {
         return Ok(());
     }
-    // OCF 1.1: below level 10, an agent checks only its options, and not whether this host can run the
-    // resource.
+    // OCF 1.1: below check level 10, a resource agent checks only its options, and not whether this host can
+    // run the resource.
     let mut validation_environment = environment(ocf, name);
     validation_environment.push(("OCF_CHECK_LEVEL".into(), "10".to_owned()));
     let validation = run("validate-all", validation_environment)?;
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_program_is_named_with_its_package() {
+    fn the_hint_for_a_missing_program_gives_its_package() {
         let printed =
             "Dec 24 08:41:12 INFO: Running\nocf-exit-reason:Setup problem: couldn't find command: fuser\n";
         let reason = failure_reason(printed).unwrap();

@@ -1,5 +1,5 @@
-//! Tests units whose work continues outside their own processes, such as containers started by Compose. In
-//! these tests, the work counts as running while the file `work` exists.
+//! Tests units with *external work*, which is work that continues outside their own processes, such as
+//! containers started by Compose. In these tests, the work counts as running while the file `work` exists.
 
 use std::os::unix::fs::PermissionsExt;
 

@@ -2,8 +2,8 @@
 //! unchanged parts at the beginning of the workload keep running.
 //!
 //! Removed parts are stopped immediately. They still count as parts of the workload until they are seen to
-//! have stopped, so that no other host starts them too early (SAFE-1). Added parts start when the engine
-//! orders it, and do not count until then.
+//! have stopped, so that no other host starts them too early (SAFE-1). Added parts start only on an order
+//! from the engine, which decides where workloads run. Until then they do not affect the workload's state.
 
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use super::{WorkloadPart, WorkloadParts, resulting_state, stop_in_reverse};
 use crate::workload::driver::{SharedDriverState, StopSignal};
 use crate::workload::{ObservedState, TaskError, WorkloadSpec};
 
-/// The time between two attempts to start added parts. Each attempt is recorded in the journal.
+/// The time between two attempts to start added parts. It is long because each attempt writes a log entry.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Default)]
@@ -53,7 +53,8 @@ impl WorkloadParts {
         let unchanged = pairs.take_while(|(old, new)| old.kind.starts_same_resource(&new.kind)).count();
         let kept = unchanged.min(self.active_parts().len());
         let mut removed = self.changes().removed.clone();
-        // Parts that an earlier reload removed come later in start order, so the new ones go in front.
+        // Parts that an earlier reload removed come later in start order, so the parts that this reload
+        // removes are inserted before them.
         removed.splice(..0, self.active_parts().iter().skip(kept).cloned());
         let parts = Self::new(new, shared);
         let added = if kept < new.parts.len() {
@@ -116,10 +117,10 @@ impl WorkloadParts {
         self.stop_removed().await.map_err(|error| retry_later(error.reason))?;
         for part in added {
             let state = part.driver.status().await;
-            // `palisade guest add --copy` adds a guest that is already running. This is safe, because libvirt
-            // never starts a guest a second time.
-            let is_adopted = state == ObservedState::Running && part.driver.guest_condition().is_some();
-            if state != ObservedState::Stopped && !is_adopted {
+            // `palisade guest add --copy` adds a guest (a virtual machine) that is already running. Accepting
+            // it is safe, because libvirt never starts a second instance of a running guest.
+            let is_running_guest = state == ObservedState::Running && part.driver.guest_condition().is_some();
+            if state != ObservedState::Stopped && !is_running_guest {
                 return Err(retry_later(format!("{}: before its start, it was {state}", part.name)));
             }
         }

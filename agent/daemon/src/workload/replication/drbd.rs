@@ -30,14 +30,15 @@ use crate::workload::{Autostart, ObservedState, STATUS_TIMEOUT};
 /// How long a kill waits for the keeper to begin the demotion.
 const DEMOTE_BEGIN_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Starts and supervises the process `palisade keep-drbd`.
+/// The supervisor of the keeper process, `palisade keep-drbd`.
 pub(super) struct DrbdKeeper {
     /// Two slots for running the keeper. The second is used while the first still holds a process that has
     /// survived SIGKILL. `drbdadm primary` is unkillable while its `fence-peer` handler waits for an answer,
     /// which only a new keeper can give.
     programs: [CommandDriver; 2],
     socket: PathBuf,
-    /// Serialises starts, because under systemd each start would stop the keeper of the previous one.
+    /// A lock that serialises keeper starts. Under systemd, a second start would stop the keeper that the
+    /// first one has just launched.
     start_lock: Mutex<()>,
     /// The last time at which the thread of any resource was known to be responsive.
     last_answer_at: std::sync::Mutex<Instant>,
@@ -95,7 +96,7 @@ impl DrbdKeeper {
 
     /// Samples whether the keeper is still making progress. Call this while the thread of a resource is
     /// silent.
-    pub(super) fn note_progress(&self, pid: i32) {
+    pub(super) fn sample_progress(&self, pid: i32) {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         lock(&self.progress).observe(&stat, Instant::now());
     }
@@ -106,10 +107,10 @@ impl DrbdKeeper {
     /// A keeper that is silent but still making progress is spared, because after a boot all threads can be
     /// busy for a long time. Killing a `drbdsetup` while it starts a kernel thread would block every later
     /// `drbdsetup` until the next boot (`drbd_thread_start`).
-    pub(super) async fn kill_if_all_hang(&self) {
+    pub(super) async fn kill_if_all_threads_hang(&self) {
         let _guard = self.start_lock.lock().await;
         if lock(&self.last_answer_at).elapsed() < KEEPALIVE_INTERVAL * 3 / 2
-            || lock(&self.progress).is_advancing(Instant::now())
+            || lock(&self.progress).is_making_progress(Instant::now())
         {
             return;
         }
@@ -183,10 +184,10 @@ impl PartBackend for DrbdDriver {
         self.replica.stop().await
     }
 
-    /// SAFE-1: no earlier order may make the resource primary after the kill. The keeper executes orders in
-    /// sequence, so a completed demotion guarantees that. If the keeper does not answer and may still have a
-    /// promotion queued, it is killed. The other resources keep working, and their orders are sent again to
-    /// the next keeper.
+    /// Demotes the resource. SAFE-1: no earlier order may make the resource primary after the kill. The
+    /// keeper executes orders in sequence, so a completed demotion guarantees that. If the keeper does not
+    /// answer and may still have a promotion queued, it is killed. The other resources keep working, and
+    /// their orders are sent again to the next keeper.
     async fn kill(&self) -> Result<(), String> {
         match self
             .replica
@@ -223,7 +224,7 @@ impl PartBackend for DrbdDriver {
         open_marker_file(&self.replica.socket).exists()
     }
 
-    /// No check is needed here, because the keeper refuses a resource that DRBD promotes by itself at boot.
+    /// Always returns `Off`, because the keeper refuses a resource that DRBD promotes by itself at boot.
     async fn autostart(&self) -> Autostart {
         Autostart::Off
     }

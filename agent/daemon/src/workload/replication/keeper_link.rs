@@ -41,7 +41,7 @@ const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(60);
 const FAILED_START_DELAY: Duration = Duration::from_secs(5);
 /// If a checkpoint takes longer than this, clients have dirtied enough pages meanwhile to justify another
 /// one.
-const QUICK_CHECKPOINT: Duration = Duration::from_secs(1);
+const QUICK_CHECKPOINT_MAX: Duration = Duration::from_secs(1);
 const CHECKPOINTS_MAX: usize = 3;
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The longest line that is accepted from the keeper.
@@ -91,8 +91,8 @@ pub(super) struct KeeperLink {
     /// Locked by the task that keeps the connection.
     command_receiver: tokio::sync::Mutex<mpsc::UnboundedReceiver<ReplicaKeeperCommand>>,
     state: Mutex<LinkState>,
-    /// Notifies the executor that a workload may have stopped.
-    workload_ended: Arc<Notify>,
+    /// Notified when the replica unexpectedly stops accepting writes, so that the agent polls its workloads.
+    replica_stopped: Arc<Notify>,
 }
 
 /// The channels through which the caller of a command learns that it has begun and finished.
@@ -127,7 +127,7 @@ impl Drop for AbandonOnDrop<'_> {
 }
 
 impl KeeperLink {
-    pub(super) fn new(socket: PathBuf, workload_ended: Arc<Notify>) -> Self {
+    pub(super) fn new(socket: PathBuf, replica_stopped: Arc<Notify>) -> Self {
         // An unbounded channel is safe here, because the engine sends only a few orders for each change and
         // then waits for the answers.
         let (commands, command_receiver) = mpsc::unbounded_channel();
@@ -141,7 +141,7 @@ impl KeeperLink {
             details: ReplicaDetails::default(),
             hangs: false,
         });
-        Self { socket, commands, command_receiver, state, workload_ended }
+        Self { socket, commands, command_receiver, state, replica_stopped }
     }
 
     fn state(&self) -> MutexGuard<'_, LinkState> {
@@ -250,7 +250,7 @@ impl KeeperLink {
             while self.primary_task_progress() == Some(before) {
                 tokio::time::sleep(CHECKPOINT_POLL_INTERVAL).await;
             }
-            if started_at.elapsed() < QUICK_CHECKPOINT {
+            if started_at.elapsed() < QUICK_CHECKPOINT_MAX {
                 return;
             }
         }
@@ -272,8 +272,8 @@ impl KeeperLink {
     /// Keeps a connection to the keeper open, and starts the keeper whenever it is not running.
     async fn run(self: Arc<Self>, id: WorkloadId, reports: mpsc::Sender<ExecutorReport>) {
         let mut commands = self.command_receiver.lock().await;
-        // Under systemd, each start stops the keeper of the previous one. The backoff therefore doubles until
-        // a keeper has had enough time to answer.
+        // Under systemd, starting a keeper stops the previous one, even if that one is still initialising.
+        // The delay between starts therefore doubles until a keeper gets enough time to open its socket.
         let mut backoff = RETRY_DELAY;
         let mut next_start = Instant::now();
         let mut last_connected = Instant::now();
@@ -284,7 +284,7 @@ impl KeeperLink {
                     if let Err(error) = result {
                         tracing::warn!(socket = %self.socket.display(), %error, "the keeper of a replica has ended");
                     }
-                    // Commands from the closed connection will never be answered.
+                    // Commands that were sent on the closed connection will never be answered.
                     self.state().orders.disconnect();
                     self.state().pending_commands.clear();
                     last_connected = Instant::now();
@@ -328,13 +328,15 @@ impl KeeperLink {
         }
     }
 
-    /// Whether the keeper's supervisor is alive. It holds a lock on a file for as long as it runs.
+    /// Whether the keeper's supervisor process is alive. The supervisor holds a lock on a file for as long as
+    /// it runs.
     fn is_supervised(&self) -> bool {
         let lock = std::fs::File::open(supervisor_lock_file(&self.socket));
         lock.is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(std::fs::TryLockError::WouldBlock)))
     }
 
-    /// Sends the settings and the open orders, and then relays messages until the connection closes.
+    /// Sends the settings and the orders that are still in force, and then relays messages until the
+    /// connection closes.
     async fn serve_connection(
         &self,
         id: WorkloadId,
@@ -350,7 +352,7 @@ impl KeeperLink {
                 .chain(state.orders.initial_commands(std::iter::from_fn(|| commands.try_recv().ok())))
         };
         for command in initial_commands {
-            self.send_if_wanted(stream, &command).await?;
+            self.send_unless_abandoned(stream, &command).await?;
         }
         let pid = stream.peer_cred()?.pid();
         let mut buffer = Vec::new();
@@ -364,7 +366,7 @@ impl KeeperLink {
                     self.check_for_hang(id, pid, &silence, reports).await;
                 }
                 command = commands.recv() => match command {
-                    Some(command) => self.send_if_wanted(stream, &command).await?,
+                    Some(command) => self.send_unless_abandoned(stream, &command).await?,
                     None => return Ok(()),
                 },
                 ready = stream.readable() => {
@@ -395,7 +397,7 @@ impl KeeperLink {
         }
     }
 
-    async fn send_if_wanted(
+    async fn send_unless_abandoned(
         &self,
         stream: &UnixStream,
         command: &ReplicaKeeperCommand,
@@ -404,8 +406,8 @@ impl KeeperLink {
         if should_send { send(stream, command).await } else { Ok(()) }
     }
 
-    /// Reports when the keeper hangs, and when it recovers. Only the shared DRBD keeper is killed, because a
-    /// dedicated keeper would take its database down with it.
+    /// Sends a report when the keeper begins to hang, and another when it recovers. Only the shared DRBD
+    /// keeper is killed, because a dedicated keeper would take its database down with it.
     async fn check_for_hang(
         &self,
         id: WorkloadId,
@@ -416,7 +418,7 @@ impl KeeperLink {
         let (hangs, details_to_report, launcher) = {
             let mut state = self.state();
             // Silence during a command is not a hang, because the command has its own time limit.
-            let hangs = silence.is_too_long() && state.pending_commands.is_empty();
+            let hangs = silence.indicates_hang() && state.pending_commands.is_empty();
             let details_to_report = if hangs == state.hangs { None } else { Some(state.details.clone()) };
             state.hangs = hangs;
             (hangs, details_to_report, state.launcher.clone())
@@ -432,9 +434,9 @@ impl KeeperLink {
         if let Some(pid) = pid
             && silence.has_missed_keepalives()
         {
-            keeper.note_progress(pid);
+            keeper.sample_progress(pid);
         }
-        if hangs { keeper.kill_if_all_hang().await } else { keeper.note_answer() }
+        if hangs { keeper.kill_if_all_threads_hang().await } else { keeper.note_answer() }
     }
 
     async fn handle_message(
@@ -474,7 +476,7 @@ impl KeeperLink {
                     }
                 });
             }
-            ReplicaKeeperMessage::StoppedUnexpectedly => self.workload_ended.notify_one(),
+            ReplicaKeeperMessage::StoppedUnexpectedly => self.replica_stopped.notify_one(),
             ReplicaKeeperMessage::Details(details) => {
                 self.state().details.clone_from(&details);
                 drop(reports.send(ExecutorReport::ReplicaDetails(id, details)).await);
@@ -507,7 +509,7 @@ mod tests {
 
     /// SAFE-1: the replica must not become writable after its workload was killed.
     #[tokio::test]
-    async fn a_reconnected_keeper_never_gets_the_promotion_of_a_failed_start() {
+    async fn an_abandoned_promotion_is_not_sent_after_a_reconnect() {
         let link = KeeperLink::new(PathBuf::new(), Arc::default());
         for command in [ReplicaKeeperCommand::Promote, ReplicaKeeperCommand::Demote] {
             assert!(matches!(

@@ -17,8 +17,9 @@ pub(super) struct KeeperOrders {
     next_number: u64,
     /// The numbers of the commands whose result a start or stop is still waiting for.
     awaited: BTreeSet<u64>,
-    /// While this is set, the keeper may still make the replica writable. It is cleared when a command with
-    /// this number or a later one succeeds.
+    /// The command number that rules out a pending promotion. The keeper may still make the replica writable
+    /// until a command with this number or a higher one has succeeded. `None` means that no promotion is
+    /// pending.
     promotion_possible_until: Option<u64>,
     /// The latest order of each kind that is still in force, as far as the agent knows.
     open_orders: Vec<ReplicaOrder>,
@@ -65,8 +66,8 @@ impl KeeperOrders {
             )
         };
         self.open_orders.retain(|open| std::mem::discriminant(open) != kind && !is_cancelled(open));
-        // `OpenForMigration` is never repeated, because a kill may have closed the replica before the keeper
-        // restarts.
+        // `OpenForMigration` makes a standby writable, and is never repeated. A kill may have made the
+        // replica read-only again before the keeper restarts, and repeating the order would undo that.
         if *order != ReplicaOrder::OpenForMigration {
             self.open_orders.push(order.clone());
         }
@@ -89,13 +90,13 @@ impl KeeperOrders {
     }
 
     /// Returns what to send first on a new connection: the open orders, followed by the commands that were
-    /// `queued` while the keeper was away.
+    /// `queued` while the keeper was disconnected.
     pub(super) fn initial_commands(
         &self,
         queued: impl IntoIterator<Item = ReplicaKeeperCommand>,
     ) -> Vec<ReplicaKeeperCommand> {
-        // SAFE-13: a queued order that a newer one has replaced is dropped. Sent after the open orders, it
-        // would revert the keeper to an outdated state.
+        // SAFE-13: a queued order is dropped if a newer order has replaced it. If it were sent after the open
+        // orders, it would revert the keeper to an outdated state.
         let is_replaced = |command: &ReplicaKeeperCommand| {
             matches!(command, ReplicaKeeperCommand::Order(order @ (ReplicaOrder::StoreSyncSet(_) | ReplicaOrder::WaitForStandbys { .. } | ReplicaOrder::FollowPrimary(_)))
                 if !self.open_orders.contains(order))
@@ -105,7 +106,7 @@ impl KeeperOrders {
     }
 
     /// Whether a queued command should still be sent. SAFE-1: a promotion is dropped once its start has been
-    /// abandoned, because a kill may have ended the start while the keeper was away.
+    /// abandoned, because a kill may have ended the start while the keeper was disconnected.
     pub(super) fn should_send(&self, command: &ReplicaKeeperCommand) -> bool {
         !matches!(command, ReplicaKeeperCommand::Promote(number) if !self.awaited.contains(number))
     }
@@ -116,8 +117,8 @@ impl KeeperOrders {
                 self.open_orders.retain(|order| stays_open(order, report))
             }
             ReplicaKeeperMessage::CommandDone(number, result) => {
-                // Only a success counts, because a demotion also fails while an earlier promotion is still
-                // running.
+                // Only a successful command rules out a promotion. A demotion may have failed precisely
+                // because an earlier promotion is still running.
                 if result.is_ok() && self.promotion_possible_until.is_some_and(|until| until <= *number) {
                     self.promotion_possible_until = None;
                 }
@@ -196,7 +197,7 @@ mod tests {
     const CONNECT_OR_SEND: u8 = 6;
     const SEND: u8 = 7;
     const RUN_KEEPER: u8 = 8;
-    const RUN_KEEPER_TOO: u8 = 9;
+    const RUN_KEEPER_ALIAS: u8 = 9;
     const RECEIVE: u8 = 10;
     const STEP_COUNT: u8 = 12;
 
@@ -282,7 +283,7 @@ mod tests {
                 }
                 CONNECT_OR_SEND if !self.is_connected => self.connect(orders),
                 CONNECT_OR_SEND | SEND if self.is_connected => self.send_next(orders),
-                RUN_KEEPER | RUN_KEEPER_TOO => self.run_keeper_step(),
+                RUN_KEEPER | RUN_KEEPER_ALIAS => self.run_keeper_step(),
                 _ => {
                     if let Some(message) = self.to_agent.pop_front() {
                         orders.handle_message(&message);

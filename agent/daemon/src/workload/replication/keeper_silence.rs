@@ -1,4 +1,4 @@
-//! Detects a hung *keeper*, which is the process that manages a replica. The engine waits for a keeper's
+//! Detects a hung *keeper*, which is the process that manages a replica. The agent waits for a keeper's
 //! reports without a time limit, so a hang would otherwise go unnoticed.
 //!
 //! A keeper sends keepalive messages at a fixed interval. [`KeeperSilence`] counts the missed ones, and
@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 /// measuring elapsed time, because the agent may have been frozen together with the keeper.
 const MISSED_KEEPALIVES_MAX: u32 = 6;
 /// A silent keeper counts as making progress for this long after one of its child processes has exited.
-const CHILD_RUN_TIME_MAX: Duration = Duration::from_secs(25);
+const PROGRESS_WINDOW: Duration = Duration::from_secs(25);
 
-/// Counts the missed keepalives on one connection.
+/// A counter of the missed keepalives on one connection.
 #[derive(Default)]
 pub(super) struct KeeperSilence {
     missed: u32,
-    /// Whether the keeper sends keepalives, which those of older releases do not. This is `None` until the
+    /// Whether the keeper sends keepalives. Keepers from older releases do not. This is `None` until the
     /// first message.
     sends_keepalives: Option<bool>,
 }
@@ -40,7 +40,7 @@ impl KeeperSilence {
         self.missed > 1
     }
 
-    pub(super) fn is_too_long(&self) -> bool {
+    pub(super) fn indicates_hang(&self) -> bool {
         self.missed >= MISSED_KEEPALIVES_MAX
     }
 }
@@ -67,8 +67,8 @@ impl KeeperProgress {
         }
     }
 
-    pub(super) fn is_advancing(&self, now: Instant) -> bool {
-        self.last_change.is_some_and(|(_, changed_at)| now.duration_since(changed_at) < CHILD_RUN_TIME_MAX)
+    pub(super) fn is_making_progress(&self, now: Instant) -> bool {
+        self.last_change.is_some_and(|(_, changed_at)| now.duration_since(changed_at) < PROGRESS_WINDOW)
     }
 }
 
@@ -80,12 +80,12 @@ mod tests {
     fn a_keeper_makes_progress_while_its_children_keep_exiting() {
         let mut progress = KeeperProgress::default();
         let start = Instant::now();
-        for (second, faults, is_advancing) in
+        for (second, faults, is_making_progress) in
             [(0, 90, true), (20, 180, true), (40, 180, true), (45, 180, false)]
         {
             let now = start + Duration::from_secs(second);
             progress.observe(&format!("7 (a) b) S 1 7 7 0 -1 4194560 {second} {faults} 0 0 3 1"), now);
-            assert_eq!(progress.is_advancing(now), is_advancing, "{second}");
+            assert_eq!(progress.is_making_progress(now), is_making_progress, "{second}");
         }
     }
 
@@ -103,9 +103,9 @@ mod tests {
             for _ in 1..MISSED_KEEPALIVES_MAX {
                 silence.note_keepalive_due();
             }
-            assert_eq!(silence.is_too_long(), messages.is_empty());
+            assert_eq!(silence.indicates_hang(), messages.is_empty());
             silence.note_keepalive_due();
-            assert_eq!(silence.is_too_long(), hangs, "{messages:?}");
+            assert_eq!(silence.indicates_hang(), hangs, "{messages:?}");
         }
     }
 }

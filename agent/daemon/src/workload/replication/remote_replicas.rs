@@ -13,9 +13,9 @@ use tokio::sync::Semaphore;
 /// seconds (SAFE-12).
 static FETCH_PERMITS: Semaphore = Semaphore::const_new(2);
 
-/// Returns the replicas of the other hosts whose heartbeats arrive. If a host cannot be asked, its entry has
-/// `has_host_answered` unset. Returns `None` if too many fetches are running, or if this host's own status is
-/// unavailable.
+/// Returns the status of the replica on each other host from which this host receives heartbeats. If a host
+/// does not answer the request, `has_host_answered` is false in its entry. Returns `None` if too many fetches
+/// are running, or if this host's own status is unavailable.
 pub(super) async fn fetch_statuses(id: WorkloadId) -> Option<Vec<ReplicaStatus>> {
     let _permit = FETCH_PERMITS.try_acquire().ok()?;
     tokio::task::spawn_blocking(move || fetch_blocking(id)).await.ok()?
@@ -31,8 +31,8 @@ fn fetch_blocking(id: WorkloadId) -> Option<Vec<ReplicaStatus>> {
             continue;
         }
         let mut replica = fetch_from_host(id, &replica.host).unwrap_or(replica);
-        // The primary must not hand over to a host that would not get the workload, for example because of
-        // `anti_affinity`.
+        // The primary must not hand over to a host on which the cluster would not place the workload, for
+        // example because of `anti_affinity`.
         if !candidates.contains(&replica.host) {
             replica.takeover_obstacle.get_or_insert_with(|| "the host is not a failover target".to_owned());
         }

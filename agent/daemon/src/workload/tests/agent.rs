@@ -41,7 +41,7 @@ fn a_workload_outlives_its_agent() {
     }
 }
 
-/// Plays the agent that the test above spawns and kills. Does nothing when run as an ordinary test.
+/// Acts as the agent that the test above spawns and kills. Does nothing when run as an ordinary test.
 #[test]
 fn an_agent_to_be_killed() {
     let Some(dir) = std::env::var_os("PALISADE_TEST_DIR").map(PathBuf::from) else { return };

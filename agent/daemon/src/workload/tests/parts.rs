@@ -219,7 +219,7 @@ fn a_failed_resource_is_stopped_before_its_restart() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_resource_whose_monitor_hangs_twice_has_failed() {
+fn two_monitor_timeouts_mark_a_resource_as_failed() {
     const HANGING_AGENT: &str = "#!/bin/sh\ncd \"$(dirname \"$0\")\"\n\
         case \"$1\" in\nstart) touch runs ;;\nstop) rm -f runs hangs ;;\n\
         monitor) [ ! -e hangs ] || sleep 1000; [ -e runs ] || exit 7 ;;\nesac\n";
@@ -327,7 +327,7 @@ fn an_unmount_kills_only_processes_that_use_the_mount() {
 /// A part in an unknown state may still be running, so it needs the earlier parts until it has stopped.
 #[test]
 #[ignore = "needs root"]
-fn earlier_parts_keep_running_until_a_part_in_an_unknown_state_has_stopped() {
+fn a_rollback_stops_a_part_in_an_unknown_state_first() {
     let fixture = Fixture::in_cgroup();
     let unknown_status = SERVICE.replace("status) ", "status) [ ! -e pid ] || exit 1; exit 3; ");
     run_async(async {

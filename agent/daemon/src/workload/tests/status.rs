@@ -120,11 +120,11 @@ fn no_new_program_lookup_starts_while_one_hangs() {
     let fixture = Fixture::in_cgroup();
     run_async(async {
         let shared = fixture.shared_state();
-        let is_missing = || shared.is_program_missing("/nonexistent/db".into());
+        let is_missing = || shared.is_file_missing("/nonexistent/db".into());
         assert!(is_missing().await);
         let (release_sender, release_receiver) = std::sync::mpsc::channel::<()>();
         let hanging_lookup = tokio::task::spawn_blocking(move || release_receiver.recv().is_ok());
-        *shared.program_lookup.lock().await = Some(hanging_lookup);
+        *shared.last_file_lookup.lock().await = Some(hanging_lookup);
         assert!(!is_missing().await, "a program is not reported as missing while a lookup hangs");
         release_sender.send(()).unwrap();
         while !is_missing().await {
@@ -143,7 +143,7 @@ fn init_script() -> String {
 
 #[test]
 #[ignore = "needs root"]
-fn a_dead_service_with_a_pid_file_has_stopped_when_its_processes_are_gone() {
+fn a_stale_pid_file_without_processes_counts_as_stopped() {
     for fixture in [Fixture::in_cgroup(), Fixture::in_session()] {
         run_async(async {
             let spec = fixture.spec(&init_script());
@@ -163,7 +163,7 @@ fn a_dead_service_with_a_pid_file_has_stopped_when_its_processes_are_gone() {
 
 #[test]
 #[ignore = "needs root"]
-fn safe_1_exit_status_1_proves_nothing_while_processes_may_exist() {
+fn safe_1_exit_status_1_means_unknown_while_processes_may_exist() {
     let fixture = Fixture::in_cgroup();
     let is_unknown = |observed: ObservedState| matches!(observed, ObservedState::Unknown { .. });
     run_async(async {

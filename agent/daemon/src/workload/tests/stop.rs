@@ -160,7 +160,7 @@ fn signalling_each_process_also_reaches_child_cgroups() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_emptied_cgroup_is_removed_and_one_that_is_gone_counts_as_empty() {
+fn a_missing_or_empty_cgroup_can_be_killed_and_removed() {
     let parent = TestCgroup::new();
     let cgroup = Cgroup::new(parent.0.join("w"));
     run_async(async {
@@ -174,8 +174,8 @@ fn an_emptied_cgroup_is_removed_and_one_that_is_gone_counts_as_empty() {
     });
 }
 
-/// The work of this service happens outside its own processes, and its stop program takes longer than a kill
-/// is allowed to.
+/// The work of this service happens outside its own processes, and its stop program exceeds the time limit of
+/// a kill.
 #[test]
 #[ignore = "needs root"]
 fn a_slow_stop_program_finishes_in_the_background_after_a_kill() {

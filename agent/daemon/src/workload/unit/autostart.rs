@@ -9,8 +9,8 @@ use super::super::Autostart;
 use crate::bus::UnitFileState;
 
 /// Determines whether systemd would start `unit` by itself. SAFE-9: the unit file state alone is not enough.
-/// A unit that is not enabled still starts with any unit that wants, requires, upholds or triggers it. Those
-/// are passed in `activating_units`.
+/// A unit that is not enabled still starts with any unit that wants, requires, upholds or triggers it. Such
+/// units are passed in `activating_units`.
 pub(crate) fn classify_autostart(
     unit: &str,
     state: &UnitFileState,
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn safe_9_a_unit_that_another_unit_starts_is_autostarted() {
+    fn safe_9_activation_by_another_unit_counts_as_autostart() {
         let activating_units = ["x.timer".to_owned(), "site.target".to_owned()];
         for state in ["disabled", "static", "indirect", "linked"] {
             let autostart = classify_autostart("x.service", &state.into(), &activating_units);

@@ -69,9 +69,10 @@ impl UnitFailure {
         self.was_interrupted || (self.is_detached && self.launcher != Launcher::Other)
     }
 
-    /// Whether the repeated stop commands must exit with status 0. After a failed start they need not,
-    /// because they often fail for the same reason, such as a missing Compose file. Requiring success would
-    /// then keep other hosts from starting the workload.
+    /// Whether the repeated stop commands must exit with status 0. That is not required of a plain container
+    /// client, whose stop commands fail if the container is already gone. Nor is it required after a failed
+    /// start, because the stop commands often fail for the same reason as the start, such as a missing
+    /// Compose file. Requiring success would then keep other hosts from starting the workload.
     fn needs_successful_stop(self) -> bool {
         let has_run = self.has_started || !self.is_detached;
         has_run && self.launcher != Launcher::ContainerClient

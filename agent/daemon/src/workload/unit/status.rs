@@ -1,5 +1,5 @@
-//! Reads the state of a systemd unit together with its *member services*, which are the services that a unit
-//! without a process of its own starts.
+//! Reads the state of a systemd unit together with its *member services*, which are the services started by a
+//! unit that has no process of its own.
 //!
 //! Another host may start the workload as soon as this host reports it as stopped. A unit therefore counts as
 //! stopped only if it has no processes, mounts or unfinished stop commands left.
@@ -15,7 +15,7 @@ use crate::workload::{ObservedState, STATUS_TIMEOUT};
 struct SystemdView {
     active_state: ActiveState,
     cgroup_path: String,
-    /// `None` if the unit is not of a type that only starts other services.
+    /// The names of the member services, or `None` if this type of unit cannot have any.
     member_names: Option<Vec<String>>,
     /// The state and cgroup path of each member service, in the order of `member_names`.
     member_states: Vec<(ActiveState, String)>,
@@ -26,7 +26,8 @@ struct SystemdView {
     runs_container_client: bool,
     /// Whether the unit has a stop command, and stays active after its start command has exited.
     is_detached: bool,
-    /// Whether the unit has failed, and its stop commands must run again to end its external work.
+    /// Whether the unit has failed, and its stop commands must run again to end work that continues without
+    /// its processes, such as a container.
     is_stop_unfinished: bool,
 }
 
@@ -47,7 +48,7 @@ impl UnitDriver {
             member_states.push(interpret_state(name, state, inspect_cgroup(cgroup_path, &mut cgroups)));
         }
 
-        let outlives_processes =
+        let is_active_without_processes =
             view.member_names.as_ref().is_some_and(Vec::is_empty) && is_active && !has_processes;
         if is_active {
             let has_detached_work = view.is_detached && !has_processes && member_states.is_empty();
@@ -56,7 +57,7 @@ impl UnitDriver {
         *lock(&self.last_details) = UnitDetails {
             cgroups,
             members: view.member_names.unwrap_or_default(),
-            outlives_processes,
+            is_active_without_processes,
             has_stop_command: view.has_stop_command,
             runs_container_client: view.runs_container_client,
         };
@@ -195,7 +196,7 @@ mod tests {
 
     /// Debian's `postgresql.service` starts `postgresql@15-main.service` and has no process of its own.
     #[test]
-    fn a_unit_that_only_starts_others_runs_as_long_as_they_do() {
+    fn a_parent_unit_takes_its_state_from_its_member_services() {
         let running = ObservedState::Running;
         let stopped = ObservedState::Stopped;
         let unknown = ObservedState::Unknown { reason: "x".to_owned() };
