@@ -8,6 +8,8 @@
 //! This module only executes *orders*, which are single commands from the agent's main loop (the run loop),
 //! and reports their results. `palisade-core` decides which commands to send, and whether their results prove
 //! that a host is off (SAFE-4).
+//!
+//! Tags such as SAFE-4 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 pub(crate) mod remote_reading;
 
@@ -55,13 +57,13 @@ pub(crate) enum FenceWork {
     Order {
         /// Identifies the order in its reply.
         id: DeviceOrderId,
-        /// The position of the device in the configuration.
+        /// The index of the device in the configuration.
         device: DeviceId,
-        /// The host that the device is expected to fence. A reload may have put another host's device at the
-        /// same position, and the order must not reach that one.
+        /// The host that the device is expected to fence. After a reload, the index may refer to another
+        /// host's device, which must not receive the order.
         host: HostId,
         command: DeviceCommand,
-        /// The deadlines for the answer, and for sending a power command.
+        /// The conditions under which the driver may execute the command, such as its deadlines.
         warrant: Warrant,
     },
     /// Have the agent of another host read a device.
@@ -96,7 +98,8 @@ pub(crate) enum FenceReply {
 pub(crate) struct LoadedDevice {
     device: Device,
     access: DeviceAccess,
-    /// A host never fences itself, so it checks its own devices but does not keep their sessions warm.
+    /// Whether this host is the device's target. A host never fences itself, so it checks the path to such a
+    /// device but does not keep the session warm.
     fences_this_host: bool,
     /// Whether the device can be reached only from another site. This host then does not check its path.
     is_at_other_site: bool,
@@ -111,7 +114,7 @@ impl LoadedDevice {
     }
 }
 
-/// Replaces the driver of a device that might switch the wrong host. Every command fails.
+/// A driver that fails every command. This is used for a device that might power off the wrong host.
 struct RefusingDriver(DeviceError);
 
 impl palisade_devices::FenceDriver for RefusingDriver {
@@ -155,7 +158,7 @@ pub fn with_driver_context<T>(
     )
 }
 
-/// The MAC address of this host's own BMC, if the BMC answers at once.
+/// Returns the MAC address of this host's own BMC, or `None` if it cannot be read within a second.
 #[must_use]
 pub fn read_local_bmc_mac() -> Option<DeviceIdentity> {
     let channel = bmc::read_lan_config()?.channel;
@@ -164,10 +167,10 @@ pub fn read_local_bmc_mac() -> Option<DeviceIdentity> {
     parse_mac_address(&device.query_lun(&mac_address_request(channel), 0).ok()?)
 }
 
-/// The last successful reading of one identity of this host's own BMC.
+/// The last GUID or MAC address that was successfully read from this host's own BMC.
 ///
-/// SAFE-4: a BMC that answers too late during a reload must not make the agent accept a device that it has
-/// recognised as its own BMC before.
+/// SAFE-4: the agent refuses a device that should fence another host but has the identity of this host's BMC.
+/// The identity is cached so that the device stays refused even if the BMC times out during a reload.
 struct LastKnownIdentity(Mutex<Option<DeviceIdentity>>);
 
 impl LastKnownIdentity {
@@ -175,7 +178,7 @@ impl LastKnownIdentity {
         Self(Mutex::new(None))
     }
 
-    /// Stores `reading` if it has succeeded, and returns the newest identity.
+    /// Stores `reading` if it is `Some`, and returns the last known identity.
     fn update(&self, reading: Option<DeviceIdentity>) -> Option<DeviceIdentity> {
         let mut identity = lock(&self.0);
         if reading.is_some() {
@@ -218,8 +221,8 @@ pub fn devices_using_local_bmc(cluster: &Cluster, me: HostId) -> Vec<String> {
         .collect()
 }
 
-/// SAFE-4: a device must never switch the wrong host. Returns an error if the configuration of the device
-/// contradicts itself, or if the device should fence another host but is this host's own BMC.
+/// Returns an error if the configuration of the device contradicts itself, or if the device should fence
+/// another host but is this host's own BMC. Such a device could power off the wrong host (SAFE-4).
 fn device_refusal_reason(
     cluster: &Cluster,
     id: DeviceId,
@@ -414,9 +417,9 @@ impl FenceDeviceRunner {
         }
     }
 
-    /// Returns the devices whose path check can succeed only after this host has unfenced itself, as it does
-    /// by registering its key on a shared SCSI disk.
-    fn paths_that_need_unfencing(&self) -> Vec<(DeviceHandle, PathCheckSchedule)> {
+    /// Returns the devices whose path check fails until this host has *unfenced* itself, that is, restored
+    /// its own access. On a shared SCSI disk, it does so by registering its reservation key.
+    fn devices_that_need_unfencing(&self) -> Vec<(DeviceHandle, PathCheckSchedule)> {
         let devices = self.devices.iter().filter(|running| running.device.kind.is_unfenced_by_own_host());
         devices
             .map(|running| {
@@ -447,8 +450,8 @@ impl FenceDeviceRunner {
             .is_some_and(|running| running.device.effect == FenceEffect::Power);
         let cuts_power = is_power && command == DeviceCommand::Off;
         let replies = self.replies.clone();
-        let paths_to_recheck =
-            if command == DeviceCommand::On { self.paths_that_need_unfencing() } else { Vec::new() };
+        let devices_to_recheck =
+            if command == DeviceCommand::On { self.devices_that_need_unfencing() } else { Vec::new() };
         let send_deadline = if cuts_power { warrant.send_deadline.clone() } else { None };
         let task = tokio::spawn(async move {
             let mut result = match handle {
@@ -466,7 +469,7 @@ impl FenceDeviceRunner {
                 result = Err(DeviceError::NotSent { reason: failure.to_string() });
             }
             if result.is_ok() {
-                for (handle, schedule) in paths_to_recheck {
+                for (handle, schedule) in devices_to_recheck {
                     handle.set_schedule(Some(schedule));
                 }
             }
@@ -482,7 +485,8 @@ async fn forward_path_checks(id: DeviceId, device: DeviceHandle, replies: mpsc::
     let mut health = device.health();
     // The device's task ends when its last handle is dropped, so this task must not keep one.
     drop(device);
-    // A result from before a reload also counts for the new configuration.
+    // A device that a reload has left unchanged may already have a result. Forward that result again, because
+    // the index of the device may have changed.
     let initial_result = health.borrow_and_update().last_result.clone();
     if let Some(last_result) = initial_result {
         drop(replies.send(FenceReply::PathChecked(id, last_result)).await);

@@ -8,6 +8,8 @@
 //! heartbeat of a configured host and newer than the last one of the same incarnation (SAFE-7). Everything
 //! else is counted and dropped. The sender is identified by the authenticated content, never by the source
 //! address.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 mod gateway;
 mod replay_filter;
@@ -37,7 +39,8 @@ const MAX_DATAGRAMS_PER_POLL: usize = 64;
 /// The number of incarnations whose keys are cached. There is room for two per host, so the key of a rebooted
 /// host does not evict a key that is still in use.
 const CACHED_INCARNATIONS: usize = 2 * MAX_HOSTS;
-/// A peer counts as silent on a link after this long. If another link still works, that raises an alarm.
+/// How long a link may carry no heartbeat from a peer before it counts as silent. A silent link raises an
+/// alarm if the peer is still heard on another link.
 const LINK_SILENCE_ALARM_DELAY: Duration = Duration::from_secs(5);
 
 /// All links of this host.
@@ -73,7 +76,7 @@ struct LinkPeer {
     last_unreadable_at: Option<Instant>,
 }
 
-/// Describes the datagram in [`HeartbeatLinks::datagram_buffer`].
+/// The link, length and source of the datagram in [`HeartbeatLinks::datagram_buffer`].
 struct ReceivedDatagram {
     link: usize,
     len: usize,
@@ -220,10 +223,10 @@ impl HeartbeatLinks {
     /// Reads one datagram from any socket. Each call starts at a different socket, so that a flooded link
     /// cannot starve the others.
     fn poll_socket(&mut self, context: &mut Context<'_>) -> Poll<ReceivedDatagram> {
-        let links = self.sockets.len();
+        let link_count = self.sockets.len();
         self.next_socket = self.next_socket.wrapping_add(1);
-        for step in 0..links {
-            let link = self.next_socket.wrapping_add(step) % links;
+        for step in 0..link_count {
+            let link = self.next_socket.wrapping_add(step) % link_count;
             let mut buffer = ReadBuf::new(&mut self.datagram_buffer[..]);
             if let Some(socket) = self.sockets.get(link)
                 && let Poll::Ready(source) = socket.poll_recv(context, &mut buffer)
@@ -277,8 +280,9 @@ impl HeartbeatLinks {
         Ok(Arc::new(heartbeat))
     }
 
-    /// Remembers that a peer seems to use another key or version, because it would otherwise look like a dead
-    /// host. The source address can be forged, so this is used only for an alarm.
+    /// Records that a packet from a peer's address had a wrong key or version. This raises an alarm, because
+    /// the peer would otherwise simply look dead. The source address can be forged, so no decision is based
+    /// on it.
     fn record_unreadable_packet(&mut self, reason: PacketDropReason, source: Option<SocketAddr>) {
         let suggests_mismatch = matches!(
             reason,
@@ -313,7 +317,8 @@ impl HeartbeatLinks {
             .filter_map(|interface| ip_address(&interface))
             .collect();
         let link_addresses = || self.sockets.iter().map(|socket| socket.address().ip());
-        // Every loopback address works, although the interface lists only one.
+        // Loopback addresses always count as connected, because all of 127.0.0.0/8 works although the
+        // interface lists only 127.0.0.1.
         if link_addresses().all(|ip| !ip.is_loopback() && !connected_addresses.contains(&ip)) {
             let addresses = link_addresses().map(|ip| ip.to_string()).collect::<Vec<_>>().join(", ");
             return Some(format!(
@@ -388,8 +393,8 @@ impl LinkPeer {
         if common_links.clone().all(is_silent) {
             return 0;
         }
-        // After the peer has come back on one link, the others get the full delay before they count as
-        // silent.
+        // When a peer returns after a complete outage, its heartbeats do not arrive on all links at the same
+        // instant. So count the silence from `returned_at` at the earliest, to avoid a false alarm.
         let silent =
             common_links.enumerate().filter(|(_, heard_at)| is_silent((*heard_at).max(self.returned_at)));
         silent.fold(0, |mask, (link, _)| mask | 1 << link)

@@ -5,6 +5,8 @@
 //! authentic, has not expired, has not been used before, and is signed by as many operators as the
 //! configuration requires. The agent then treats it like the same order from the local API. Any other message
 //! changes nothing: it is counted and, up to a rate limit, answered and written to the audit log.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
@@ -43,10 +45,10 @@ pub(crate) struct RemoteOrderReceiver {
     pub(crate) cluster: Arc<Cluster>,
     /// This host's name.
     pub(crate) host: String,
-    /// The orders that were already used. This is shared, because two receivers exist briefly during a
-    /// reload.
+    /// The orders that were already used. This is shared, because the old and the new receiver briefly
+    /// coexist during a configuration reload.
     pub(crate) used_orders: Arc<Mutex<UsedOrders>>,
-    /// The channel to the agent's run loop.
+    /// The channel to the run loop, which is the agent's main loop.
     pub(crate) requests: mpsc::Sender<ApiRequest>,
     /// The channel on which answers are sent to the broker.
     pub(crate) outbox: mpsc::WeakSender<TelemetryMessage>,
@@ -82,13 +84,13 @@ impl RemoteOrderReceiver {
             OrderVerdict::Verified(VerifiedOrder { order, action, ordered_by, signed_text }) => {
                 let marked = mark_used(self.used_orders.clone(), order.clone()).await;
                 // SAFE-7: the order may have expired while the write was waiting for the disk.
-                let accepted = marked.and_then(|()| check_not_expired(&order, SystemTime::now()));
+                let validity = marked.and_then(|()| check_not_expired(&order, SystemTime::now()));
                 let audit = AuditDetails {
                     ordered_by,
                     description: order.describe(),
                     signed_text: Some(signed_text),
                 };
-                Some(CheckedOrder { action: accepted.map(|()| action), nonce: Some(order.nonce), audit })
+                Some(CheckedOrder { action: validity.map(|()| action), nonce: Some(order.nonce), audit })
             }
             OrderVerdict::Refused { error, order, ordered_by, signed_text } => {
                 // SAFE-7: text that no operator has signed must not reach the audit log, not even as a
@@ -104,9 +106,9 @@ impl RemoteOrderReceiver {
         }
     }
 
-    /// Passes an order to the run loop or to the job scheduler, and returns the message for the operator. A
-    /// refused order, whose `action` is the reason, goes to the run loop too, which writes it to the audit
-    /// log.
+    /// Submits an order to the run loop, or to `palisade-jobs` if it concerns a job, and returns the message
+    /// for the operator. If `action` is an error, the order has already been refused, and is submitted only
+    /// so that the run loop writes the refusal to the audit log.
     async fn submit(
         &self,
         action: Result<UnresolvedOrder, String>,

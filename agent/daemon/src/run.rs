@@ -8,6 +8,8 @@
 //!
 //! An *incarnation* is one membership of this host in the cluster. It survives a restart of the agent, and
 //! ends when the host reboots or leaves the cluster.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 mod accepted_config;
 mod actions;
@@ -89,14 +91,14 @@ const EXIT_CONFIG: u8 = 2;
 const EXIT_RESTART: u8 = 75;
 /// How long a stopping agent waits for its last records to be written and its broker sessions to close.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a stopping agent waits for the running steps of plans (runbooks) to end. This has to be short,
-/// because systemd kills the agent 5 s after the last iteration of the run loop.
+/// How long a stopping agent waits for the processes of running plans (runbooks) to exit. This has to be
+/// short, because systemd kills the agent 5 s after the last iteration of the run loop.
 const PLAN_STEPS_TIMEOUT: Duration = Duration::from_secs(2);
 const LOG_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// SAFE-12: after this many heartbeats in a row, the other inputs are served first, so that a flood of
 /// heartbeats cannot starve them.
 const MAX_HEARTBEAT_STREAK: u32 = 32;
-/// The quorum deadline of a host that has no quorum. This time is always in the past.
+/// The value of [`Agent::quorum_deadline`] while this host has no quorum: a time that is always in the past.
 const NO_QUORUM_DEADLINE_US: u64 = 0;
 
 /// Runs the agent until it leaves the cluster, restarts or fails.
@@ -257,7 +259,7 @@ fn start_and_run(config_path: &Path, watchdog_fd: Option<OwnedFd>) -> Result<Exi
             has_reported_daemon_alarms: false,
             state_ages,
             state_ages_checked_us: 0,
-            announced_status: None,
+            last_notified_status: None,
             incident_timing: IncidentTimingTracker::default(),
             latched_alarms: LatchedAlarms::open(),
             last_healthy_at: BTreeMap::new(),
@@ -267,7 +269,7 @@ fn start_and_run(config_path: &Path, watchdog_fd: Option<OwnedFd>) -> Result<Exi
             start_warnings: BTreeMap::new(),
             last_forecast: None,
             replica_details: BTreeMap::new(),
-            is_replica_behind: false,
+            has_replica_lag_alarm: false,
             witness_connection,
             counters,
         };
@@ -317,10 +319,11 @@ struct Agent {
     queued_inputs: VecDeque<LoopInput>,
     /// The deadlines after which pending power commands must no longer be sent to the fence devices.
     power_orders: PowerOrderDeadlines,
-    /// Delays the announcement that this host has left until its runbook steps have been killed.
+    /// Delays the announcement that this host has left the cluster until the processes of its running plans
+    /// (runbooks) have been killed.
     plan_steps: PlanStepGate,
-    /// The time until which this host has a quorum, for use by the I/O thread. The deadline expires unless
-    /// the loop renews it.
+    /// The time at which this host's quorum expires. The I/O thread reads this deadline, and the loop keeps
+    /// extending it while the quorum lasts.
     quorum_deadline: SendDeadline,
     /// The state that the loop shares with the code that manages virtual IPs.
     addresses: SharedAddressState,
@@ -338,24 +341,25 @@ struct Agent {
     reload_reply: Option<oneshot::Sender<api::OrderResponse>>,
     /// The MQTT broker of the current session with the witness (the cluster's tie-breaker).
     witness_broker: Option<palisade_config::Broker>,
-    /// A hash of the secrets of that session, by which a reload detects a change.
+    /// A hash of the witness session's secrets. A reload compares it to detect changed secrets.
     witness_fingerprint: Option<[u8; 32]>,
     /// When the status was last sent to the telemetry broker.
     state_published_us: u64,
-    /// When the *daemon alarms* were last checked. These concern problems that the engine cannot see, such as
-    /// a socket that cannot be bound.
+    /// When the *daemon alarms* were last checked. These are alarms about problems that the engine cannot
+    /// see, such as a socket that cannot be bound.
     alarms_checked_us: u64,
     /// Whether the last report to the engine said that there are daemon alarms.
     has_reported_daemon_alarms: bool,
     /// When each current alarm or outage began.
     state_ages: StateAgesFile,
     state_ages_checked_us: u64,
-    /// The status at the time when other programs were last notified of a change.
-    announced_status: Option<palisade_client::Status>,
+    /// The last status that other programs were notified about.
+    last_notified_status: Option<palisade_client::Status>,
     incident_timing: IncidentTimingTracker,
     /// The alarms that stay active after their cause has ended, such as the one about lost writes.
     latched_alarms: LatchedAlarms,
-    /// When each failing workload was last healthy. The time is added to the record of its failure.
+    /// When each failed workload was last healthy, until that time has been added to the failure's journal
+    /// record.
     last_healthy_at: BTreeMap<WorkloadId, Time>,
     /// When each workload last had to be killed because it did not stop.
     killed_at: BTreeMap<WorkloadId, Time>,
@@ -363,13 +367,14 @@ struct Agent {
     missing_privilege_alarms: Vec<String>,
     /// An alarm message for each workload that may run on this host but is not installed.
     not_installed_alarms: Vec<String>,
-    /// For each workload, the warnings in `palisade status` that it might fail to start on this host.
+    /// For each workload, the reasons why it might fail to start on this host. `palisade status` shows them
+    /// as warnings.
     start_warnings: BTreeMap<WorkloadId, StartDoubts>,
     last_forecast: Option<forecast::LastForecast>,
-    /// The latest report about each local replica, and when it arrived.
+    /// The latest report about this host's replica of each workload's data, and when the report arrived.
     replica_details: BTreeMap<WorkloadId, (ReplicaDetails, Time)>,
     /// Whether the last status had an alarm about a replica that is too far behind.
-    is_replica_behind: bool,
+    has_replica_lag_alarm: bool,
     witness_connection: Arc<WitnessConnectionState>,
     counters: Arc<Counters>,
 }
@@ -423,7 +428,8 @@ impl Agent {
         None
     }
 
-    /// Executes the actions that [`PlanStepGate`] has held back, if they no longer need to wait.
+    /// Executes the actions that [`PlanStepGate`] held back while runbook processes were still running, once
+    /// those processes have exited.
     fn execute_released_actions(&mut self) {
         for action in self.plan_steps.take_released() {
             // The gate never holds an action that ends the loop.

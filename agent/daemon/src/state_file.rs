@@ -4,8 +4,9 @@
 //! The file consists of a magic line, the boot ID, a SHA-256 checksum and the content, which this module does
 //! not interpret.
 //!
-//! An unreadable file is never treated as a missing one. An agent that has lost its state may have made
-//! promises to other hosts that it no longer knows, so it has to reboot the host instead of starting afresh.
+//! An unreadable file is never treated as a missing one. The state records promises to other hosts, such as
+//! votes. An agent that cannot read it might break those promises, so it has to reboot the host instead of
+//! starting afresh.
 
 use std::fmt;
 use std::fs::File;
@@ -31,8 +32,8 @@ pub(crate) struct StateFile {
     boot_id: BootId,
 }
 
-/// The file exists, but cannot be used. The host may already have joined the cluster during this boot, so the
-/// agent must not treat this as a first start.
+/// The error for a file that exists but cannot be used. The host may already have joined the cluster during
+/// this boot, so the agent must not treat this as a first start.
 #[derive(Debug)]
 pub(crate) enum LoadError {
     /// Reading the file has failed.
@@ -128,8 +129,8 @@ impl StateFile {
     }
 }
 
-/// Returns the checksum of the boot ID and the content. If the ID were not included, a damaged ID would make
-/// the state look like that of an earlier boot, and so like no state at all.
+/// Returns the checksum of the boot ID and the content. If the ID were not covered, a file with a damaged ID
+/// would seem to be from an earlier boot, and would be ignored instead of reported as corrupt.
 fn checksum(boot_id: &[u8], content: &[u8]) -> digest::Digest {
     let mut context = digest::Context::new(&digest::SHA256);
     context.update(boot_id);

@@ -6,6 +6,8 @@
 //! evidence that a host is dead.
 //!
 //! The session also carries the announcements of hosts that have left the cluster (see [`leave_relay`]).
+//!
+//! Tags such as SAFE-11 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 mod leave_relay;
 
@@ -30,8 +32,8 @@ use leave_relay::{InvalidAnnouncement, LeaveRelay};
 /// The maximum number of requests that wait to be sent. With a longer queue, the answers would be too late to
 /// be useful.
 pub(crate) const MAX_QUEUED_REQUESTS: usize = 4;
-/// The capacity of the queue to the run loop. The queue must have room for the leave announcements of all
-/// hosts of a site.
+/// The capacity of the queue to the agent's main loop. When a site is cut off, all its hosts announce at once
+/// that they have left, and the queue must hold all those announcements.
 pub(crate) const MAX_QUEUED_ANSWERS: usize = 32;
 /// The number of unanswered requests that are remembered for measuring the round-trip time.
 const MAX_UNANSWERED_REQUESTS: usize = 16;
@@ -71,8 +73,8 @@ impl WitnessConnectionState {
 
     /// Returns the most serious alarm about the connection, if any.
     ///
-    /// SAFE-10: a vote of the witness is valid for `lease`, so the round-trip time must stay below half of
-    /// that for the vote to be renewed in time.
+    /// SAFE-10: the witness's vote is valid for `lease`. The vote can be renewed before it expires only if
+    /// the round-trip time stays below half of `lease`.
     pub(crate) fn alarm(&self, lease: palisade_proto::Duration) -> Option<(AlarmCode, String)> {
         if let Some(error) = self.session.failure() {
             let message = format!("no connection to the witness's broker: {error}");
@@ -108,7 +110,7 @@ impl WitnessConnectionState {
 
 /// The secrets for the connection to the witness.
 pub(crate) struct WitnessAccess {
-    /// The keys shared with the witness, never the cluster's own.
+    /// The keys shared with the witness. These differ from the keys that the hosts use among themselves.
     pub(crate) witness_keyring: Keyring,
     /// The login for the witness's broker.
     pub(crate) broker_credentials: palisade_broker::BrokerCredentials,
@@ -235,8 +237,9 @@ impl WitnessClient {
         };
         let Some((_, sent_at)) = self.pending_requests.drain(..=index).next_back() else { return };
         self.connection_state.record_round_trip(sent_at.elapsed());
-        // The request was published after the relay's test message, so a broker that forwards the test
-        // message has done so by now.
+        // On connecting, the relay publishes a test message to check that the broker forwards leave
+        // announcements. This request was published later, so if the test message has not come back by now,
+        // the broker has dropped it.
         let is_echo_missing = self.leave_relay.as_ref().is_some_and(|relay| !relay.has_received_test_echo());
         self.connection_state.drops_leave_announcements.store(is_echo_missing, Relaxed);
     }

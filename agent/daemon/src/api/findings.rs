@@ -1,5 +1,5 @@
-//! The route by which an operator accepts a *finding*: a problem that the health checks have found in a part
-//! of this host, such as a worn disk. An accepted finding raises no alarm until it gets worse.
+//! The route that lets an operator accept a *finding*: a problem that the health checks have found in a
+//! component of this host, such as a worn disk. An accepted finding raises no alarm until it gets worse.
 
 use std::time::Duration;
 

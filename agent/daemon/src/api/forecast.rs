@@ -1,4 +1,5 @@
-//! The routes for *forecasts*, which predict what would happen if a host or a site went away.
+//! The routes for *forecasts*, which predict what would happen if a host or a site failed or was taken out of
+//! service.
 //!
 //! A forecast needs the status of every member of the cluster. The *run loop*, which is the agent's main
 //! loop, must never wait for another host. So the statuses are collected here, and then passed to the run
@@ -25,15 +26,15 @@ use super::peers::{PeerClient, PeerRequest};
 use super::state::{ApiState, ask_run_loop, read_full_status, read_status};
 use super::{ApiCaller, ApiRequest, ForecastQuery};
 
-/// A member that has not answered within this time counts as unknown. The forecast may have been requested
-/// through another host, which waits 7 s for the answer, so this timeout has to be shorter.
+/// The timeout for fetching a member's status. The request for the forecast may have been forwarded by
+/// another host, which waits 7 s for the answer, so this timeout has to be shorter.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for a host that is not a member, and so is often off. Such a host is asked after the members,
-/// within the remainder of those 7 s.
+/// The timeout for fetching the status of a host that is not a member, and so is often off. That request
+/// follows those to the members, and both timeouts together must stay below 7 s.
 const NON_MEMBER_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Predicts what happens if a host or a site goes away. A client of version 0.3 does not send
-/// `requested_departure`.
+/// Predicts what happens if a host or a site fails or is taken out of service. `requested_departure` selects
+/// the scenario, such as a crash or a drain. Clients of version 0.3 do not send it.
 pub(super) async fn forecast_departure(
     host: Option<String>,
     site: Option<String>,
@@ -49,8 +50,8 @@ pub(super) async fn forecast_departure(
     let Some(forecast) = ask_run_loop(state, request, answer).await?.pop() else {
         return Err(ApiError::conflict("the agent's configuration has no such host or site".to_owned()));
     };
-    // A client of version 0.3 reads only the list of affected workloads, and would take an empty list to mean
-    // that all is well.
+    // Without a quorum, the forecast lists no affected workloads. A client of version 0.3 reads only that
+    // list and would conclude that all is well, so it gets an error instead.
     if requested_departure.is_none()
         && matches!(forecast.quorum.votes, VoteSufficiency::AskedHostNotQuorate(_))
     {
@@ -89,8 +90,8 @@ async fn with_unprotected_guests(
     forecast
 }
 
-/// Returns warnings about the unprotected guests on the host or site `name`, which an order of this kind
-/// takes out of service.
+/// Returns warnings about the unprotected guests that would be affected if the operator command `kind` took
+/// the host or site `name` out of service.
 pub(super) fn unprotected_guest_warnings(kind: OrderKind, name: &str, statuses: &[Status]) -> Vec<String> {
     let departure = if [OrderKind::Drain, OrderKind::SiteAway].contains(&kind) {
         DepartureKind::Drain
@@ -214,7 +215,7 @@ mod tests {
             (OrderKind::MaintenanceOn, "c", ""),
         ] {
             let warnings = unprotected_guest_warnings(kind, name, &statuses);
-            let hosts: String = warnings.iter().filter_map(|loss| loss.split(' ').next()).collect();
+            let hosts: String = warnings.iter().filter_map(|warning| warning.split(' ').next()).collect();
             assert_eq!(hosts, expected, "{kind:?}");
         }
     }

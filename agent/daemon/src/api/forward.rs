@@ -38,7 +38,7 @@ pub(super) async fn forward_order(
 ) -> Result<ApiResponse, ApiError> {
     tracing::info!("{caller} gives a command that {host} has to carry out: {path}");
     match state.peers.send_request(host, &PeerRequest { path, caller, body: body.to_vec() }).await {
-        Ok((status, body)) => match attribute_answer(host, &body) {
+        Ok((status, body)) => match prefix_answer_with_host(host, &body) {
             Some(answer) => Ok(json_response(status, &answer)),
             None => Err(ApiError::new(
                 StatusCode::BAD_GATEWAY,
@@ -67,7 +67,7 @@ fn unknown_outcome_message(host: &str, error: &str) -> String {
 
 /// Parses the answer of `host`, and puts the host's name in front of its message. Otherwise, the words "this
 /// host" in the message would mislead the operator.
-fn attribute_answer(host: &str, body: &[u8]) -> Option<Value> {
+fn prefix_answer_with_host(host: &str, body: &[u8]) -> Option<Value> {
     let mut answer: Value = serde_json::from_slice(body).ok()?;
     for field in ["message", "error"] {
         if let Some(Value::String(message)) = answer.get_mut(field) {

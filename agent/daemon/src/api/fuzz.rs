@@ -1,8 +1,10 @@
 //! The fuzz target for the local API. It writes arbitrary requests to the agent's socket, and also passes
-//! arbitrary responses to the parser of the command line.
+//! arbitrary responses to the command-line client's response parser.
 //!
 //! A fake *run loop* (the agent's main loop) collects the *orders*, or operators' commands, that the API lets
 //! through.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -89,8 +91,8 @@ pub fn local_api(bytes: &[u8]) {
         return;
     }
 
-    // The command line uses neither `Expect: 100-continue` nor HTTP/1.0, so its parser does not know the
-    // responses to them.
+    // The command-line client never sends `Expect: 100-continue` or HTTP/1.0, so its parser cannot handle the
+    // responses to those. Convert them to plain HTTP/1.1 responses.
     let response = response.strip_prefix(b"HTTP/1.1 100 Continue\r\n\r\n").unwrap_or(&response);
     let response =
         response.strip_prefix(b"HTTP/1.0").map_or(response.to_vec(), |rest| [b"HTTP/1.1", rest].concat());

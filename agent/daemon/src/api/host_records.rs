@@ -54,7 +54,7 @@ mod tests {
         NamedIncarnation { host: host.to_owned(), life: "0123456789abcdef".to_owned() }
     }
 
-    /// Writes a real journal that has these events.
+    /// Writes the events to a new journal of host `a`, and returns its directory.
     fn write_journal(events: &[Value]) -> TempDir {
         let dir = TempDir::new();
         let (mut journal, _durable) =
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_excerpt_for_a_partition_shows_what_happened_to_the_local_host() {
+    fn the_excerpt_about_a_lost_peer_includes_the_local_quorum_loss() {
         let to_json = |event: &Event| serde_json::to_value(event).unwrap();
         let quorum = |quorate| {
             let needed_votes_text = "2 of 2".to_owned();

@@ -1,4 +1,6 @@
 //! The request, response and error types of the local API, and helpers to build them.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::io;
 

@@ -1,9 +1,11 @@
-//! A client for `palisade-jobs`, the service on this host that runs backups, drills, plans (runbooks) and
-//! notifications.
+//! A client for `palisade-jobs`, the service on this host that runs backups, drills (rehearsed failures),
+//! plans (runbooks) and notifications.
 //!
 //! Operators give all their commands, called *orders*, to the agent. The agent checks the caller's rights and
 //! writes the audit log, and passes the orders that concern jobs on to that service. Each request is one JSON
 //! document on a Unix socket.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::io;
 use std::time::Duration;
@@ -22,17 +24,18 @@ use tokio::time::timeout;
 
 use super::{ApiCaller, ApiRequest, OrderResponse};
 
-/// Shorter than the lifetime of a connection to the local API, so that the client still receives the error.
+/// The timeout for a request to `palisade-jobs`. The local API closes its connections after 10 s, so this is
+/// shorter to let the client receive the timeout error.
 const TIMEOUT: Duration = Duration::from_secs(9);
 /// SAFE-12: the size limit for an answer.
 const MAX_ANSWER_BYTES: u64 = 1 << 20;
 
-/// Has `palisade-jobs` execute the order, and records the outcome. For a signed order, `statement` is its
-/// text.
+/// Has `palisade-jobs` execute the order, and records the outcome. If the operator has signed the order,
+/// `signed_text` is the signed message, which is kept in the audit log.
 pub(crate) async fn execute_order(
     order: UnresolvedOrder,
     ordered_by: String,
-    statement: Option<String>,
+    signed_text: Option<String>,
     requests: &mpsc::Sender<ApiRequest>,
 ) -> OrderResponse {
     let kind = order.kind;
@@ -63,7 +66,7 @@ pub(crate) async fn execute_order(
         ordered_by,
         order_description,
         outcome: outcome_text,
-        statement,
+        statement: signed_text,
         order: Some(kind),
         refusal,
         subject,
@@ -95,8 +98,9 @@ pub(super) fn running_backups() -> Result<RunningBackups, String> {
         .map_err(|error| format!("the locks of the jobs cannot be read: {error}"))
 }
 
-/// Passes on one step of `palisade push`, which distributes a new configuration. The agent's sandbox cannot
-/// write the configuration, and `palisade-jobs` decides whether another host is allowed to.
+/// Forwards one step of `palisade push`, which distributes a new configuration, to `palisade-jobs`. The agent
+/// is sandboxed and cannot write the configuration file itself. `palisade-jobs` also decides whether the
+/// sending host may change the configuration.
 pub(super) async fn handle_push(body: &[u8], caller: &ApiCaller) -> PushAnswer {
     // SAFE-6: the parser's error is not returned, because it might quote a secret.
     let Ok(request) = serde_json::from_slice::<PushRequest>(body) else {

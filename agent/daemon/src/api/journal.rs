@@ -1,7 +1,7 @@
 //! The routes that read the *journal*, which is this host's audit log on the disk.
 //!
-//! Some of them may have to scan the whole journal. Such a scan runs on a blocking thread, and a second one
-//! for the same purpose is rejected instead of queued.
+//! Some of them may have to scan the whole journal. Such a scan runs on a blocking thread. At most one scan
+//! runs for `palisade why`, and one for the web UI. Further requests are rejected instead of queued.
 
 use std::io;
 use std::path::Path;
@@ -26,8 +26,9 @@ pub(super) async fn recent_records(query: Query, state: &ApiState) -> Result<Api
     run_scan(&state.incident_scans, state, Box::new(scan)).await
 }
 
-/// Returns the positions of the records that begin or end an incident of the named hosts, sites or workloads.
-pub(super) async fn marks(query: Query, state: &ApiState) -> Result<ApiResponse, ApiError> {
+/// Returns the *marks* of the hosts, sites or workloads in `query.names`: the positions of the records that
+/// begin or end an incident.
+pub(super) async fn incident_marks(query: Query, state: &ApiState) -> Result<ApiResponse, ApiError> {
     let Query { names, before, .. } = query;
     let scan = move |dir: &Path| {
         let marks = palisade_journal::find_marks(dir, &names, before.unwrap_or(u64::MAX))?;
@@ -36,7 +37,7 @@ pub(super) async fn marks(query: Query, state: &ApiState) -> Result<ApiResponse,
     run_scan(&state.incident_scans, state, Box::new(scan)).await
 }
 
-/// Returns the next part of the history that the web UI shows.
+/// Returns one page of the web UI's event history, starting at record number `query.from`.
 pub(super) async fn history(query: Query, state: &ApiState) -> Result<ApiResponse, ApiError> {
     let from = query.from;
     let scan =
@@ -61,7 +62,8 @@ async fn run_scan(
     let dir = state.journal_dir.clone();
     let task = tokio::task::spawn_blocking(move || {
         let response = scan(&dir);
-        // The thread holds the permit, because it may go on hanging after the client has disconnected.
+        // Release the permit only when the scan has ended, because a scan of a hung disk can outlast the
+        // request.
         drop(permit);
         response
     });

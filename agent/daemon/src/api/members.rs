@@ -16,18 +16,20 @@ use tokio::time::{sleep, timeout};
 use super::forecast;
 use super::state::ApiState;
 
-/// The pause between two polls after a change, in a cluster of up to [`MEMBERS_PER_STEP`] members. The pause
-/// doubles for as long as nothing changes.
+/// The pause between polls right after the status has changed, in a cluster of up to
+/// [`MEMBERS_PER_PAUSE_INCREMENT`] members. The pause doubles after each poll that is not followed by a
+/// change.
 const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
 /// The pause grows by [`SHORTEST_PAUSE`] each time the cluster grows by this many members, because every
 /// member polls all the others.
-const MEMBERS_PER_STEP: usize = 4;
+const MEMBERS_PER_PAUSE_INCREMENT: usize = 4;
 /// The longest pause, as a multiple of the shortest.
 const MAX_BACKOFF_FACTOR: u32 = 10;
 /// The lifetime of a forecast, as a multiple of the longest pause.
 const FORECAST_LIFETIME_FACTOR: u32 = 6;
 
-/// The latest status of each other member that has something to contribute to the verdict.
+/// The latest statuses of the other members. Only those that affect the verdict are kept, such as a status
+/// that reports a problem.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MemberStatuses(Arc<Mutex<Vec<Status>>>);
 
@@ -61,7 +63,7 @@ pub(crate) fn forecast_lifetime(members: usize) -> Duration {
 }
 
 fn shortest_pause(members: usize) -> Duration {
-    SHORTEST_PAUSE * u32::try_from(members.div_ceil(MEMBERS_PER_STEP).max(1)).unwrap_or(1)
+    SHORTEST_PAUSE * u32::try_from(members.div_ceil(MEMBERS_PER_PAUSE_INCREMENT).max(1)).unwrap_or(1)
 }
 
 /// Renews the forecast regularly, and soon after `status_changed` is notified. Never returns.

@@ -141,7 +141,7 @@ pub(super) fn format_prometheus(
     write_witness_and_fence_paths(&mut text, status);
     write_alarms(&mut text, status);
     write_readiness(&mut text, status);
-    write_planned_work(&mut text, status);
+    write_maintenance_state(&mut text, status);
     write_probes(&mut text, health);
     text.0
 }
@@ -197,7 +197,8 @@ fn write_workloads(text: &mut PrometheusText, status: &Status) {
         "workload_answers",
         "Whether a workload that runs on this host answers its `check`. Workloads without a `check` are left out.",
         status.workloads.iter().filter_map(|workload| {
-            // A single failed check does not count yet. A result that is not known is left out.
+            // `Failing` means that a check has failed, but not yet often enough for the workload to count as
+            // unresponsive.
             let answers = match workload.check.as_ref()?.state {
                 CheckState::Answers | CheckState::Failing => 1,
                 CheckState::Waiting | CheckState::Hangs => 0,
@@ -265,7 +266,7 @@ fn write_readiness(text: &mut PrometheusText, status: &Status) {
     );
 }
 
-fn write_planned_work(text: &mut PrometheusText, status: &Status) {
+fn write_maintenance_state(text: &mut PrometheusText, status: &Status) {
     text.gauge(
         "disarmed_seconds",
         "Time until fencing resumes, after an operator has disarmed it.",
@@ -327,14 +328,15 @@ fn write_verdict(text: &mut PrometheusText, verdict: &ClusterVerdict, status: &S
         "The verdict on the whole cluster, as the exit status of `palisade status --check`. 0: all is well. 1: an alarm, or planned work. 2: something is down.",
         [("", verdict.condition.exit_status())],
     );
-    let members =
+    let members_with_coverage =
         status.coverage.iter().flat_map(|coverage| status.view.iter().map(move |host| (host, coverage)));
     text.gauge(
         "loss_covered",
         "Whether the workloads of a member would fail over if it crashed now, by the forecast.",
-        members.map(|(host, coverage)| (labels(&[("host", host)]), u8::from(coverage.covers(host)))),
+        members_with_coverage
+            .map(|(host, coverage)| (labels(&[("host", host)]), u8::from(coverage.covers(host)))),
     );
-    // The other hosts' own problems are not included, because each host is scraped separately.
+    // Problems that are local to another host are left out, because Prometheus scrapes them from that host.
     let problems = ClusterVerdict::for_cluster(status, |_| true).problems;
     let count = |name| problems.iter().filter(|problem| problem_kind(problem) == name).count();
     text.gauge(
@@ -380,7 +382,7 @@ fn write_last_drill(text: &mut PrometheusText, status: &Status) {
     );
 }
 
-/// Writes the metrics of data replication. Their names use `copy` for a replica.
+/// Writes the metrics of data replication. The metric names call a replica a `copy`.
 fn write_replicas(text: &mut PrometheusText, status: &Status) {
     let replicated_workloads = || {
         status
@@ -416,7 +418,7 @@ fn write_replicas(text: &mut PrometheusText, status: &Status) {
             let lag_ms = if replica.is_in_sync {
                 0
             } else {
-                // Each of these is an upper bound.
+                // Both values are upper bounds for the lag, so use the smaller one.
                 [replica.data_age_ms, replica.out_of_sync_for_ms].into_iter().flatten().min()?
             };
             Some((labels, decimal_seconds(lag_ms)))

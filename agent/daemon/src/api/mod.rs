@@ -1,12 +1,14 @@
 //! The local API, which is HTTP/1.1 over the Unix socket `/run/palisade/agent.sock`.
 //!
 //! The command line and the web UI use it to read the status and to give *orders*, which are operators'
-//! commands such as "fence host b". Any process that can open the socket may read. An order needs root, or
-//! the tokens of operators.
+//! commands such as "fence host b". Any process that can open the socket may read. An order must come from
+//! root, or carry an operator's access token.
 //!
 //! This module only checks permissions and parses requests. Each question or order then goes through a
 //! bounded channel, as an [`ApiRequest`], to the *run loop*: the agent's main loop, which owns the state of
 //! the cluster.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 mod findings;
 mod forecast;
@@ -51,7 +53,7 @@ pub(crate) use members::{MemberStatuses, forecast_lifetime, run_forecast_loop};
 pub(crate) use palisade_client::{AGENT_SOCKET, OrderResponse};
 pub(crate) use peer_checks::run_peer_checks;
 pub(crate) use power::{PowerCheck, PowerReading};
-pub(crate) use restores::follow_restores;
+pub(crate) use restores::watch_restores;
 pub(crate) use server::{bind, bind_and_serve_monitoring, serve};
 pub(crate) use state::ApiState;
 
@@ -62,7 +64,8 @@ pub(crate) const MAX_QUEUED_REQUESTS: usize = 16;
 /// The scenario for which a forecast is requested.
 #[derive(Debug)]
 pub(crate) enum ForecastQuery {
-    /// The named host, or all hosts of the named site, go away in the manner of `departure`.
+    /// The named host, or all hosts of the named site, fail or are taken out of service. `departure` says
+    /// how.
     Departure { host: Option<String>, site: Option<String>, departure: DepartureKind },
     /// Each member in turn crashes.
     EachMemberCrash,
@@ -75,7 +78,7 @@ pub(crate) enum ApiRequest {
     Status { reply: oneshot::Sender<Status> },
     /// Execute an order from the local API.
     Order(OperatorOrder),
-    /// Describe the data or the redundancy that an order would cause to be lost, without executing it.
+    /// Describe the data or redundancy that would be lost if an order were executed, without executing it.
     PreviewLosses {
         order: UnresolvedOrder,
         /// The status of each member that has answered. Empty unless the order takes hosts out of service.
@@ -86,12 +89,12 @@ pub(crate) enum ApiRequest {
     /// Find out whether another host has to execute an order.
     FindExecutingHost {
         order: UnresolvedOrder,
-        /// Receives the name of that host, or `None` if this host decides about the order.
+        /// Receives the name of that host, or `None` if this host should execute or refuse the order.
         reply: oneshot::Sender<Option<String>>,
     },
     /// Execute a signed order from the MQTT broker, or record that it has been rejected.
     RemoteOrder(ReceivedRemoteOrder),
-    /// Predict what happens if hosts go away.
+    /// Predict what happens if hosts fail or are taken out of service.
     Forecast {
         query: ForecastQuery,
         /// The status of each member that has answered.
@@ -117,13 +120,14 @@ pub(crate) struct UnverifiedStatement {
     pub(crate) signature: Option<String>,
 }
 
-/// An order from the local API, whose caller is allowed to give it.
+/// An authorised order from the local API.
 #[derive(Debug)]
 pub(crate) struct OperatorOrder {
     pub(crate) action: UnresolvedOrder,
     /// Only set for `palisade confirm`, by which an operator declares that a host is off.
     pub(crate) statement: Option<UnverifiedStatement>,
-    /// What that host's power devices have just reported. Empty for all other orders.
+    /// For `palisade confirm`, the current readings of the power devices of the host that is declared off.
+    /// Empty for all other orders.
     pub(crate) power_check: PowerCheck,
     /// The caller, whose `uid` is always 0.
     pub(crate) caller: ApiCaller,
@@ -176,7 +180,8 @@ impl ApiCaller {
 pub(crate) struct ForwardingHost {
     /// The name of the host.
     pub(crate) host: Arc<str>,
-    /// When this host answered the handshake, on `CLOCK_BOOTTIME`. The request was sent after this time.
+    /// When this host completed the connection's handshake, on `CLOCK_BOOTTIME`. The request cannot have been
+    /// sent earlier, so its age is counted from this time.
     pub(crate) accepted_at: Time,
 }
 
@@ -199,7 +204,7 @@ impl fmt::Display for ApiCaller {
     }
 }
 
-/// Returns the body of `/metrics/global`, for the example in the repository.
+/// Returns the body of `/metrics/global`, which a test compares with the example in `doc/examples`.
 #[cfg(test)]
 pub(crate) fn global_example(status: &Status) -> Vec<u8> {
     let status = MemberStatuses::default().with_verdict(status.clone());
@@ -207,7 +212,7 @@ pub(crate) fn global_example(status: &Status) -> Vec<u8> {
         .unwrap()
 }
 
-/// Returns the body of `/metrics/capacity`, for the example in the repository.
+/// Returns the body of `/metrics/capacity`, which a test compares with the example in `doc/examples`.
 #[cfg(test)]
 pub(crate) fn capacity_example(health: &crate::health::SharedHealth) -> Vec<u8> {
     serde_json::to_vec(&metrics::CapacityMetrics::from_health(health)).unwrap()

@@ -9,7 +9,7 @@ use super::metrics::{self, CapacityMetrics, GlobalMetrics};
 use super::state::{ApiState, read_status};
 
 const PATHS: [&str; 5] = ["/healthz", "/ready", "/metrics", "/metrics/capacity", "/metrics/global"];
-/// The prefix of the route by which a load balancer asks whether this host runs the named workload.
+/// The path prefix that a load balancer uses to ask whether this host runs the named workload.
 pub(super) const WORKLOAD_PREFIX: &str = "/workload/";
 
 pub(super) fn is_monitoring_path(path: &str) -> bool {

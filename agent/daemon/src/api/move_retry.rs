@@ -1,10 +1,10 @@
-//! Prepares an operator's order to move a workload to a host on which it has failed too often.
+//! Lets an operator move a workload to a host that has stopped accepting it after repeated failures.
 //!
 //! Such a host announces in its heartbeats that it refuses the workload, so the move would be rejected. The
 //! heartbeats do not give a reason. This module therefore asks the target host. If earlier failures are the
-//! only reason, it clears them, as `palisade workload start` does, and waits until the target accepts the
-//! workload. The move is then checked like any other, so a workload is never stopped for a host that still
-//! refuses it.
+//! only reason, this module resets the failure count with a start order, as `palisade workload start` does,
+//! and waits until the target accepts the workload. The move is then checked like any other, so a workload is
+//! never stopped for a host that still refuses it.
 
 use std::time::Duration;
 
@@ -51,7 +51,8 @@ pub(super) async fn clear_failures_for_move(
     let targets = own_status.view.iter().filter(|host| is_target(host));
     let search = timeout(STEP_TIMEOUT, find_host_blocked_by_failures(targets, &order.subject, state));
     let Ok(Some(target)) = search.await else { return Ok(None) };
-    // Check again, because the start order below must not undo a stop that another operator has just ordered.
+    // Check the status again. Another operator may have stopped the workload in the meantime, and the start
+    // order below must not undo that.
     if !read_status(state).await?.workload_named(&order.subject).is_some_and(is_blocked) {
         return Ok(None);
     }
@@ -78,7 +79,8 @@ pub(super) async fn clear_failures_for_move(
     while Instant::now() < deadline {
         let status = read_status(state).await?;
         let Some(workload) = status.workload_named(&order.subject) else { break };
-        // If this host is being drained, it gives the workload away as soon as another host accepts it.
+        // If this host is being drained, it stops the workload as soon as another host can take it. The move
+        // has then already begun.
         if workload.should_run()
             && matches!(workload.local_state, LocalWorkloadState::Stopping | LocalWorkloadState::Stopped)
         {

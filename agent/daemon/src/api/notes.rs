@@ -1,6 +1,6 @@
 //! The routes that list, read and store *notes*.
 //!
-//! A note is a small, versioned JSON document, such as the report of a drill, that the service
+//! A note is a small, versioned JSON document, such as the report of a failover drill, that the service
 //! `palisade-jobs` replicates to every member of the cluster. The agent only stores notes. The *head* of a
 //! note has its name, its version and a summary.
 
@@ -20,10 +20,11 @@ use super::state::{ApiState, DiskArea};
 use super::{ApiRequest, OrderResponse, jobs};
 use crate::notes::NoteStore;
 
-/// The time allowed for a disk operation. A note is synced, which is slow on a busy disk. A host that
-/// forwards the request waits longer than this.
+/// The time allowed for a disk operation. Writes are flushed with fsync, which is slow on a busy disk. This
+/// must stay below the timeout of a host that forwards the request.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
-/// The limit for the name of a note. The longest names are those of plans, with their prefix.
+/// The maximum length of a note's name. This leaves room for the longest names, which are a prefix followed
+/// by the name of a plan (runbook).
 const MAX_NAME_LENGTH: usize = 80;
 
 pub(super) async fn list(state: &ApiState) -> Result<ApiResponse, ApiError> {

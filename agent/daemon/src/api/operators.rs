@@ -2,6 +2,8 @@
 //!
 //! Such a caller presents the secret tokens of one or more operators. The role of each token must allow the
 //! order, and the configuration can require two different operators for dangerous orders.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::time::SystemTime;
 
@@ -31,7 +33,7 @@ pub(super) async fn authorize_by_tokens(
         Some(policy) if route.mode == OrderMode::Execute => {
             operators_needed(policy, route.kind, restore_point)
         }
-        // A preview changes nothing, so one operator is always enough for it.
+        // Previewing an order changes nothing, so one operator is always enough for it.
         Some(_) | None => 1,
     };
     let tokens = read_tokens(state).await?;
@@ -51,7 +53,7 @@ pub(super) async fn read_tokens(state: &ApiState) -> Result<TokenStore, ApiError
 }
 
 /// Checks that every secret belongs to a valid token that may give this kind of order, and that the tokens
-/// belong to at least `needed` different operators. Returns their names as one phrase.
+/// belong to at least `needed` different operators. Returns their names joined with "and".
 pub(super) fn check_operators(
     tokens: &TokenStore,
     secrets: &[String],

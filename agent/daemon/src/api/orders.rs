@@ -3,7 +3,10 @@
 //!
 //! An order is authorised and validated here. Depending on its kind, it is then executed by the service
 //! `palisade-jobs`, by the agent on another host, or by the *run loop*, which is this agent's main loop. A
-//! client can also ask what data or redundancy an order would cause to be lost, without executing it.
+//! client can also *preview* an order, which describes the data or redundancy that would be lost without
+//! executing it.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::time::Duration;
 
@@ -109,8 +112,9 @@ pub(super) async fn execute_order(
     }
 
     let executing_host = find_executing_host(&order, &caller, state).await?;
-    // Both the host that forwards a confirmation and the host that executes it read the power devices. Either
-    // of them may be unable to reach a device, or may run version 0.5.0, which does not have this check.
+    // A confirmation declares that a host is off, so it is checked against the power devices. Both the
+    // forwarding host and the executing host read them, because either one may be unable to reach a device,
+    // or may run version 0.5.0, which lacks this check.
     let mut power_check = PowerCheck::default();
     if kind == OrderKind::Confirm && !is_preview {
         let timeout = if executing_host.is_some() {
@@ -121,7 +125,8 @@ pub(super) async fn execute_order(
         power_check = check_power(&order.subject, &confirm_options, timeout, &caller, state).await?;
         forward_path = confirm_options.path();
     }
-    // A confirmation that has to be refused is not forwarded. The local run loop refuses and records it.
+    // If a device reports `on`, the confirmation is not forwarded. The local run loop refuses it instead, and
+    // records the refusal.
     if let Some(host) = executing_host
         && power_check.blocking_reading().is_none()
     {
@@ -224,8 +229,9 @@ fn order_response(outcome: &OrderResponse) -> ApiResponse {
     json_response(status, outcome)
 }
 
-/// Reads the power devices of the host that is being confirmed off, and of the hosts that the same command
-/// will confirm next.
+/// Reads the power devices of `host`, which the operator declares to be off. One `palisade confirm` can list
+/// several hosts, so the devices of the remaining hosts are read too, unless the operator has overridden the
+/// check.
 async fn check_power(
     host: &str,
     options: &ConfirmOptions,
@@ -245,8 +251,9 @@ async fn check_power(
     Ok(PowerCheck { readings, even_if_on: options.even_if_powered_on })
 }
 
-/// If the operator has overridden a reading of `on`, records that before the confirmation is forwarded. The
-/// executing host may not get the same reading, or may be too old to take one.
+/// Writes to the local audit log that the operator has overridden a reading of `on`, if that is the case. The
+/// host that executes the confirmation cannot be relied on to record this: it may get a different reading, or
+/// run a release that does not read the devices.
 fn record_override(
     power_check: &PowerCheck,
     host: &str,

@@ -29,13 +29,13 @@ use super::state::{ApiState, read_status};
 use super::workload_history::{PastReachability, ReachedBy, WorkloadHistoryFile, is_virtual_ip};
 use crate::workload::ExecutorReport;
 
-/// The route by which a peer asks this host to connect to a list of ports.
+/// The route that a peer uses to ask this host to connect to a list of ports.
 pub(super) const CONNECT_ROUTE: &str = "/v1/connect";
 /// The size limit for such a request, in which each port takes at most 50 bytes.
 pub(super) const MAX_REQUEST_BYTES: usize = 32 * 1024;
 /// The pause between two rounds.
 const INTERVAL: Duration = Duration::from_secs(15);
-/// The pause while a failure has not been confirmed yet.
+/// The shorter pause after a round that could not run, or that found a new failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for connecting to a port. This allows for one lost SYN, which Linux repeats after a second.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -51,8 +51,8 @@ enum Attempt {
 
 type Attempts = BTreeMap<SocketAddr, Attempt>;
 
-/// Runs a round of checks regularly, and whenever `workload_started` is notified. Also keeps the file with
-/// the workload history up to date. Never returns.
+/// Runs a round of checks regularly, and whenever `workload_started` is notified. Also saves the *workload
+/// history*, which records when each port was last reached. Never returns.
 pub(crate) async fn run_peer_checks(
     state: Arc<ApiState>,
     workload_started: Arc<Notify>,
@@ -62,8 +62,8 @@ pub(crate) async fn run_peer_checks(
     history_file.sync(&state).await;
     loop {
         let pause = match run_round(&state, &reports).await {
-            Some(Round::Settled) => INTERVAL,
-            Some(Round::Unsettled) | None => RETRY_INTERVAL,
+            Some(RoundOutcome::NoNewFailure) => INTERVAL,
+            Some(RoundOutcome::UnconfirmedFailure) | None => RETRY_INTERVAL,
         };
         history_file.sync(&state).await;
         drop(timeout(pause, workload_started.notified()).await);
@@ -71,46 +71,47 @@ pub(crate) async fn run_peer_checks(
 }
 
 /// The outcome of a round of checks.
-enum Round {
-    Settled,
+enum RoundOutcome {
+    NoNewFailure,
     /// A peer can no longer reach a workload, but there is no alarm yet. The next round follows soon, to
     /// confirm the failure.
-    Unsettled,
+    UnconfirmedFailure,
 }
 
 /// Runs one round of checks, and reports the results. Returns `None` if the agent is busy, or is still
 /// starting.
-async fn run_round(state: &ApiState, reports: &mpsc::Sender<ExecutorReport>) -> Option<Round> {
+async fn run_round(state: &ApiState, reports: &mpsc::Sender<ExecutorReport>) -> Option<RoundOutcome> {
     let cluster = state.peers.config()?.cluster.clone();
     let mut status = read_status(state).await.ok()?;
     state.workload_history.observe(&mut status, &cluster);
 
     let mut checked_workloads = Vec::new();
-    for workload in status.workloads.iter().filter(|workload| is_healthy_and_checked(workload)) {
+    for workload in status.workloads.iter().filter(|workload| needs_peer_check(workload)) {
         let settings = cluster.workload_named(&workload.name)?;
         checked_workloads.push((workload, settings.id, settings.client_ports()));
     }
     let ports: Vec<SocketAddr> = checked_workloads.iter().flat_map(|(_, _, ports)| ports.clone()).collect();
     if ports.is_empty() {
-        return Some(Round::Settled);
+        return Some(RoundOutcome::NoNewFailure);
     }
     let answers = ask_peers(&status, &cluster, &ports, &state.peers).await;
     record_peer_attempts(&ports, &answers, &status.host, state);
 
-    let mut round = Round::Settled;
+    let mut outcome = RoundOutcome::NoNewFailure;
     for (workload, id, ports) in checked_workloads {
         let results: Vec<_> =
             answers.iter().map(|(peer, attempts)| (*peer, summarise(&ports, attempts, &cluster))).collect();
         let has_alarm = workload.peer_check.as_ref().is_some_and(|check| check.state == PeerCheckState::Lost);
         if !has_alarm && results.iter().any(|(_, result)| matches!(result, PeerCheckResult::Lost { .. })) {
-            round = Round::Unsettled;
+            outcome = RoundOutcome::UnconfirmedFailure;
         }
         reports.send(ExecutorReport::Workload(id, WorkloadReport::PeerChecks(results))).await.ok()?;
     }
-    Some(round)
+    Some(outcome)
 }
 
-fn is_healthy_and_checked(workload: &WorkloadStatus) -> bool {
+/// Whether peer checks are enabled for the workload, and it passes its local health check.
+fn needs_peer_check(workload: &WorkloadStatus) -> bool {
     workload.peer_check.is_some()
         && workload.check.as_ref().is_some_and(|check| check.state == CheckState::Answers)
 }
@@ -147,8 +148,8 @@ async fn ask_peers(
     requests.join_all().await.into_iter().flatten().collect()
 }
 
-/// Remembers which ports the peers have reached. After the workload has moved to another host, this shows
-/// whether a failure is new.
+/// Records in the workload history which ports the peers have reached. If the workload later moves to another
+/// host and this host cannot reach it there, the history shows whether the port worked before the move.
 fn record_peer_attempts(
     ports: &[SocketAddr],
     answers: &BTreeMap<HostId, Attempts>,
@@ -167,8 +168,9 @@ fn record_peer_attempts(
     }
 }
 
-/// Combines one peer's attempts into a result for the workload with these ports. A port that used to be
-/// reachable and no longer is takes precedence. Otherwise, one reached port is enough.
+/// Combines one peer's attempts into a result for the workload with these ports. The result is `Lost` if the
+/// peer failed to reach any port that was reachable in the past. Otherwise it is `Reached` if the peer
+/// reached at least one port.
 fn summarise(ports: &[SocketAddr], attempts: &Attempts, cluster: &Cluster) -> PeerCheckResult {
     let mut result = PeerCheckResult::NeverReached("an address that its configuration lacks".to_owned());
     for port in ports {
@@ -246,7 +248,7 @@ async fn try_connect(port: SocketAddr) -> Result<(), String> {
     }
 }
 
-/// Whether this host would connect from an address in the network of the virtual IP.
+/// Whether this host's source address for connecting to `port` is in the same subnet as that virtual IP.
 fn is_on_link(port: SocketAddr, cluster: &Cluster) -> bool {
     let Ok(source) = source_address(port) else { return false };
     for part in cluster.workloads.iter().flat_map(|workload| &workload.parts) {

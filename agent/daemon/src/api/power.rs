@@ -17,25 +17,27 @@ use super::state::{ApiState, read_status};
 use crate::fences::remote_reading;
 use crate::order_deadline::ANSWER_TIMEOUT;
 
-/// How long the host that carries out a confirmation waits for the devices. This is the default `deadline` of
-/// a BMC.
+/// How long the host that carries out a confirmation waits for the devices. This equals the default value of
+/// a BMC's `deadline` setting.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long a host waits for the devices before it forwards a confirmation. This is shorter, because the
-/// other host reads them again while the operator's connection is still open.
+/// How long a host waits for the devices before it forwards a confirmation. This is shorter than
+/// [`READ_TIMEOUT`], because the executing host reads the devices again, and both reads must finish before
+/// the operator's connection times out.
 pub(super) const READ_TIMEOUT_BEFORE_FORWARDING: Duration = Duration::from_secs(2);
-// A silent device must not make a forwarded confirmation too old to be carried out.
+// A confirmation is refused once it is older than `ANSWER_TIMEOUT`, so the wait for an unresponsive device
+// must be shorter than that.
 const _: () = assert!(READ_TIMEOUT.as_millis() < ANSWER_TIMEOUT.as_millis());
 
-/// The longest wait before a PDU outlet is read again, even if its `min_off_time` is longer. A longer wait
-/// would not fit into the lifetime of the operator's connection.
+/// The longest wait before a PDU outlet is read again, even if its `min_off_time` is longer. With a longer
+/// wait, the operator's connection would time out.
 const MAX_OUTLET_WAIT: Duration = Duration::from_secs(5);
 const REREAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What to do when an outlet reports `off`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum OutletCheck {
-    /// Read the outlet again after its `min_off_time`. The operator may have switched it only a moment ago,
-    /// and a power supply can bridge a short interruption.
+    /// Read the outlet again after its `min_off_time`, the time for which it must stay off before the host is
+    /// sure to be down. A power supply can ride out a short interruption.
     WaitAndReread,
     ReadOnce,
 }
@@ -63,7 +65,7 @@ impl fmt::Display for PowerReading {
     }
 }
 
-/// The power readings that were taken for one confirmation. Other orders have none.
+/// The power readings for one confirmation. For any other operator command, this is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PowerCheck {
     pub(crate) readings: Vec<PowerReading>,
@@ -74,13 +76,13 @@ pub(crate) struct PowerCheck {
 impl PowerCheck {
     /// Returns the first device that reports `on`. A single such device is enough, because a host with two
     /// power supplies keeps running on either.
-    pub(crate) fn first_on(&self) -> Option<&PowerReading> {
+    pub(crate) fn first_reading_of_on(&self) -> Option<&PowerReading> {
         self.readings.iter().find(|reading| reading.power == DeviceReading::On)
     }
 
     /// Returns the reading that forces the confirmation to be refused, if any.
     pub(crate) fn blocking_reading(&self) -> Option<&PowerReading> {
-        if self.even_if_on { None } else { self.first_on() }
+        if self.even_if_on { None } else { self.first_reading_of_on() }
     }
 
     /// Lists what each power device of `host` has reported.
@@ -94,7 +96,7 @@ impl PowerCheck {
         if !self.even_if_on {
             return None;
         }
-        let reading = self.first_on()?;
+        let reading = self.first_reading_of_on()?;
         Some(format!("the operator overrode the power check ({})", self.describe(&reading.host)))
     }
 }
@@ -140,7 +142,7 @@ pub(super) async fn read_devices(
                 }
                 None => {
                     let result =
-                        remote_reading::answer_request(&cluster, &fence_work, &reading.host, &reading.device)
+                        remote_reading::read_directly(&cluster, &fence_work, &reading.host, &reading.device)
                             .await?;
                     result.ok()
                 }

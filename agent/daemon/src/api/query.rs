@@ -17,9 +17,9 @@ pub(super) struct Query {
     pub(super) site: Option<String>,
     /// A list of names, whose meaning depends on the route.
     pub(super) names: Vec<String>,
-    /// `how`: the way in which `host` or `site` goes away in a forecast.
+    /// `how`: the scenario to predict for `host` or `site`, such as a crash or a drain.
     pub(super) departure: Option<DepartureKind>,
-    /// Selects the records of the audit log whose number is less than this.
+    /// An exclusive upper bound for the numbers of the audit log records to return.
     pub(super) before: Option<u64>,
     /// The number of the first record of the audit log to return.
     pub(super) from: u64,

@@ -16,38 +16,40 @@ use tokio::sync::{mpsc, watch};
 use super::state::{ApiState, read_status};
 use crate::workload::ExecutorMessage;
 
-/// While a restored workload waits for its start, the status is polled, because its host may be drained or
-/// lost.
+/// The interval for polling the status while a restored workload has not started yet. The host with the
+/// restored files may be drained or fail in that time, which changes whether this host may start the
+/// workload.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs until the agent exits.
-pub(crate) async fn follow_restores(
+/// Keeps the executor informed of the workloads that were restored on another host. Runs until the agent
+/// exits.
+pub(crate) async fn watch_restores(
     state: Arc<ApiState>,
     mut notes: watch::Receiver<Vec<NoteHead>>,
     executor: mpsc::WeakSender<ExecutorMessage>,
 ) {
     // The reason why each workload must not start, as it was last sent to the executor.
-    let mut sent_obstacles = BTreeMap::new();
+    let mut sent_block_reasons = BTreeMap::new();
     loop {
         let needs_polling = |heads: &Vec<NoteHead>| {
-            !sent_obstacles.is_empty() || heads.iter().any(|head| workload_awaiting_start(head).is_some())
+            !sent_block_reasons.is_empty() || heads.iter().any(|head| workload_awaiting_start(head).is_some())
         };
         if notes.wait_for(needs_polling).await.is_err() {
             return;
         }
         // If the agent is too busy to answer, the next round tries again.
         if let Ok(status) = read_status(&state).await {
-            let obstacles: BTreeMap<_, _> = status
+            let block_reasons: BTreeMap<_, _> = status
                 .notes
                 .iter()
                 .filter_map(workload_awaiting_start)
                 .filter_map(|name| Some((name.to_owned(), start_obstacle(&status, name)?)))
                 .collect();
-            if obstacles != sent_obstacles
+            if block_reasons != sent_block_reasons
                 && let Some(executor) = executor.upgrade()
-                && executor.try_send(ExecutorMessage::RestoredElsewhere(obstacles.clone())).is_ok()
+                && executor.try_send(ExecutorMessage::RestoredElsewhere(block_reasons.clone())).is_ok()
             {
-                sent_obstacles = obstacles;
+                sent_block_reasons = block_reasons;
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;

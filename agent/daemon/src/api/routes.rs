@@ -4,6 +4,8 @@
 //! A request can come from a local process, from the agent on another host, or from the monitoring port. The
 //! last two may use only some of the routes. With the parameter `at=HOST`, a local process can have a request
 //! forwarded to another host. An *order* is an operator's command, and each kind of order has its own path.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::io;
 
@@ -35,7 +37,8 @@ use super::state::{ApiState, DiskArea, READ_TIMEOUT, read_full_status, read_stat
 use super::{ApiCaller, findings, forecast, forward, jobs, journal, notes, waiting_orders};
 use crate::fences::remote_reading::{self, POWER_ROUTE};
 
-/// The paths that another host may use, in addition to those of orders and of single notes.
+/// The paths that another host may use, in addition to the paths of orders and those that [`note_name`]
+/// recognises.
 const PEER_PATHS: [&str; 16] = [
     PUSH_PATH,
     STATUS_PATH,
@@ -97,8 +100,9 @@ async fn route(
     let forward_to = query.as_ref().ok().and_then(|query| forwarding_target(query, &caller, state));
 
     if let Some((kind, mode)) = parse_order_path(&path) {
-        // The caller may choose the executing host only for the orders that exempt a drill's target from the
-        // limit on fences. For all other orders, the agent chooses.
+        // `at=HOST` is honoured only for `Exempt` and `EndExempt`, which start and end a host's exemption
+        // from the rate limit on fences during a failover drill. For all other orders, the agent decides
+        // which host executes them.
         let caller_chooses_host = [OrderKind::Exempt, OrderKind::EndExempt].contains(&kind);
         let Query { even_if_on, names, .. } = query.unwrap_or_default();
         let route = OrderRoute {
@@ -119,7 +123,7 @@ async fn route(
     if path == ACCEPT_FINDING_PATH || path == PUSH_PATH || (note_name(&path).is_some() && is_post) {
         require_root(&caller)?;
         query?;
-        return route_upload(request, path, caller, forward_to, state).await;
+        return route_privileged_post(request, path, caller, forward_to, state).await;
     }
     if let Some(host) = forward_to
         && is_peer_path(&path)
@@ -182,7 +186,8 @@ fn parse_order_path(path: &str) -> Option<(OrderKind, OrderMode)> {
     Some((kind, mode))
 }
 
-/// Returns the other host that the caller wants to answer the request. A request is forwarded at most once.
+/// Returns the host to forward the request to, as given by `at=HOST`. Returns `None` if that is this host, or
+/// if the request has already been forwarded once.
 fn forwarding_target(query: &Query, caller: &ApiCaller, state: &ApiState) -> Option<String> {
     let host = query.answering_host.as_ref()?;
     if caller.forwarded_by.is_some() || state.peers.is_local_host(host) {
@@ -191,9 +196,9 @@ fn forwarding_target(query: &Query, caller: &ApiCaller, state: &ApiState) -> Opt
     Some(host.clone())
 }
 
-/// Handles a POST request from root that accepts a health finding, stores a note or pushes a configuration.
-/// If `forward_to` is set, the body is forwarded to that host unchanged.
-async fn route_upload(
+/// Handles the POST requests from root that acknowledge a problem found by the health checks, store a note,
+/// or push a configuration. If `forward_to` is set, the body is forwarded to that host unchanged.
+async fn route_privileged_post(
     request: Request<AnyBody>,
     path: String,
     caller: ApiCaller,
@@ -232,7 +237,7 @@ async fn route_read(
     }
     match path {
         RECENT_RECORDS_PATH => journal::recent_records(query?, state).await,
-        JOURNAL_MARKS_PATH => journal::marks(query?, state).await,
+        JOURNAL_MARKS_PATH => journal::incident_marks(query?, state).await,
         RECORDS_PATH => journal::tail(query?, state).await,
         HISTORY_PATH => journal::history(query?, state).await,
         LAST_RUN_PATH => read_last_job_run(query?, state).await,
@@ -287,7 +292,7 @@ async fn read_power_for_peer(
         && let Some(fence_work) = &state.fence_work
         && let Some(host) = &query.host
         && let Some(device) = query.names.first()
-        && let Some(reading) = remote_reading::answer_request(&config.cluster, fence_work, host, device).await
+        && let Some(reading) = remote_reading::read_directly(&config.cluster, fence_work, host, device).await
     {
         return Ok(json_response(StatusCode::OK, &reading));
     }

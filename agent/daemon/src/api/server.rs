@@ -2,6 +2,8 @@
 //!
 //! Each connection carries one request. Both the number of connections and their lifetime are limited, so
 //! that slow or idle clients cannot exhaust the agent's memory, or lock an operator out.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::convert::Infallible;
 use std::io::{self, Write as _};
@@ -26,8 +28,8 @@ use crate::files::with_path;
 
 /// SAFE-12: the limit for concurrent connections on the Unix socket, shared by all users.
 const MAX_CONNECTIONS: usize = 12;
-/// Additional connections that only root may use, so that an unprivileged user cannot keep an operator from
-/// fencing a host by leaving connections idle.
+/// The number of additional connections that only root may use. Without them, an unprivileged user could fill
+/// all slots with idle connections and block an operator's commands.
 const RESERVED_ROOT_CONNECTIONS: usize = 4;
 /// SAFE-12: the separate limit for concurrent connections on the monitoring port.
 const MAX_MONITORING_CONNECTIONS: usize = 8;

@@ -26,8 +26,8 @@ use crate::workload::address;
 
 /// The timeout for reading a small file. A request that waits longer occupies a connection that others need.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// The limit for concurrent scans of the audit log, for each purpose. A hung disk must not use up the
-/// blocking threads, which reloads and DNS lookups also need.
+/// The limit for concurrent scans of the audit log. `palisade why` and the web UI each have their own limit.
+/// A hung disk must not use up the blocking threads, which reloads and DNS lookups also need.
 const MAX_JOURNAL_SCANS: usize = 1;
 /// The limit for concurrent short operations on each [`DiskArea`], so that a hung disk ties up only one
 /// thread.
@@ -47,22 +47,23 @@ pub(crate) struct ApiState {
     pub(super) peers: PeerClient,
     pub(crate) member_statuses: MemberStatuses,
     pub(super) workload_history: SharedWorkloadHistory,
-    /// The orders that wait for the approval of a second operator.
+    /// The operator commands that are waiting for a second operator's approval.
     pub(super) waiting_orders: Mutex<HeldOrderStore>,
-    /// Limits the scans of the audit log for `palisade why`.
+    /// The permits for scans of the audit log by `palisade why`.
     pub(super) incident_scans: Arc<Semaphore>,
-    /// Limits the scans for the web UI's history. These are separate so that they cannot block `palisade
-    /// why`.
+    /// The permits for scans of the audit log by the web UI. These are separate, so that the web UI cannot
+    /// block `palisade why`.
     pub(super) history_scans: Arc<Semaphore>,
-    settings_disk: Arc<Semaphore>,
-    state_disk: Arc<Semaphore>,
+    settings_disk_permits: Arc<Semaphore>,
+    state_disk_permits: Arc<Semaphore>,
     /// The documents that the service `palisade-jobs` stores on this host. `None` for the monitoring port.
     pub(super) notes: Option<Arc<Mutex<NoteStore>>>,
     /// The channel to the drivers of the fence devices. `None` for the monitoring port.
     pub(super) fence_work: Option<mpsc::WeakSender<FenceWork>>,
 }
 
-/// A directory that may be on a disk of its own. If one of them hangs, the other can still be used.
+/// A directory that may be on its own disk. Each has its own permits, so that one hung disk does not block
+/// access to the other.
 #[derive(Clone, Copy)]
 pub(super) enum DiskArea {
     /// `/etc/palisade`, which has the operators' tokens.
@@ -89,8 +90,8 @@ impl ApiState {
             waiting_orders: Mutex::default(),
             incident_scans: Arc::new(Semaphore::new(MAX_JOURNAL_SCANS)),
             history_scans: Arc::new(Semaphore::new(MAX_JOURNAL_SCANS)),
-            settings_disk: Arc::new(Semaphore::new(MAX_DISK_OPERATIONS)),
-            state_disk: Arc::new(Semaphore::new(MAX_DISK_OPERATIONS)),
+            settings_disk_permits: Arc::new(Semaphore::new(MAX_DISK_OPERATIONS)),
+            state_disk_permits: Arc::new(Semaphore::new(MAX_DISK_OPERATIONS)),
             notes: None,
             fence_work: None,
         }
@@ -103,7 +104,7 @@ impl ApiState {
         Self { member_statuses: self.member_statuses.clone(), ..state }
     }
 
-    /// Loads the waiting orders that the previous agent process has saved.
+    /// Restores `waiting_orders` from the file that the previous agent process has saved.
     pub(crate) fn with_stored_waiting_orders(self) -> Self {
         Self { waiting_orders: Mutex::new(waiting_orders::load().unwrap_or_default()), ..self }
     }
@@ -125,13 +126,14 @@ impl ApiState {
     ) -> Result<T, ApiError> {
         let run = async {
             let permits = match disk {
-                DiskArea::Settings => &self.settings_disk,
-                DiskArea::State => &self.state_disk,
+                DiskArea::Settings => &self.settings_disk_permits,
+                DiskArea::State => &self.state_disk_permits,
             };
             let permit = Arc::clone(permits).acquire_owned().await.ok()?;
             let task = tokio::task::spawn_blocking(move || {
                 let result = operation();
-                // The thread holds the permit, because it may go on hanging after the request has timed out.
+                // Release the permit only when the operation has ended, because an operation on a hung disk
+                // can outlast the request.
                 drop(permit);
                 result
             });

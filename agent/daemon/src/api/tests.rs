@@ -1,5 +1,7 @@
 //! Tests of the local API, through its router or a real socket. A fake *run loop* stands in for the agent's
 //! main loop. An *order* is an operator's command, such as "fence host b".
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::io::{Read, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -62,7 +64,7 @@ fn any_user_can_read_the_status_and_root_can_give_orders() {
             received_orders.recv().await.unwrap(),
             "Fence b for 0 because disk on fire by root (process 7)"
         );
-        // Previewing the losses of an order does not execute it.
+        // `/losses` only previews what an order would put at risk, and does not execute it.
         let drain_c = r#"{"host":"c","reason":"x"}"#;
         let (code, body) = call(&state, ROOT, Method::POST, "/v1/host/drain/losses", drain_c).await;
         assert_eq!((code, body.as_str()), (StatusCode::OK, "{\"losses\":[\"db stays on c\"]}\n"));
@@ -185,7 +187,7 @@ fn a_full_request_queue_is_reported_as_busy() {
 }
 
 #[test]
-fn monitoring_gets_health_readiness_and_metrics() {
+fn the_health_readiness_and_metrics_routes_respond() {
     run_async(async {
         let (state, receiver) = api_state();
         let _received_orders = spawn_fake_run_loop(receiver);

@@ -1,9 +1,11 @@
 //! The route for *orders* (operators' commands) that need two operators, and are waiting for the second one.
 //!
-//! A waiting order is stored on the host where the first operator gave it. The second operator can approve it
-//! from any host. The host on which the approval is given also executes the order. Passing the order to the
-//! storing host would not work, because a request may be forwarded only once, and the order may have to be
-//! forwarded to a third host.
+//! A waiting order, also called a *held* order, is stored on the host where the first operator gave it. The
+//! second operator can approve it from any host, and that host then submits the order. The storing host could
+//! not submit it: the approval has already been forwarded to get there, a request may be forwarded only once,
+//! and the order may have to be executed on a third host.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::time::SystemTime;
 
@@ -72,8 +74,8 @@ pub(super) async fn handle_change(
         .filter(|request| is_valid_name(&request.id))
         .ok_or_else(|| ApiError::bad_request("the request's body is not valid".to_owned()))?;
     if let HeldOrderAction::ReportChange(change) = action {
-        // SAFE-7: this request names an operator but has no token. Only another agent, which has checked the
-        // token, may send it.
+        // SAFE-7: another agent sends this request after it has checked an operator's token. The request
+        // carries the operator's name but no token, so it is accepted only from root.
         require_root(&caller)?;
         return Ok(json_response(StatusCode::OK, &apply_change(None, &id, change, state).await?));
     }
@@ -81,8 +83,8 @@ pub(super) async fn handle_change(
     let tokens = operators::read_tokens(state).await?;
     let now = SystemTime::now();
     let token = tokens.authenticate(&secret, now).map_err(|error| ApiError::forbidden(error.to_string()))?;
-    // The role is capped, because it may be sent to a host whose earlier release does not know the higher
-    // roles. No waiting order needs a higher role.
+    // Cap the role at `Operate`, because it may be sent to a host whose older release does not know the
+    // higher roles. No waiting order needs a higher role.
     let role = token.role.min(TokenRole::Operate);
     let storing_host = storing_host.as_deref();
     let held_order = match action {
@@ -101,7 +103,8 @@ pub(super) async fn handle_change(
             let approved = apply_change(storing_host, &id, approval, state).await?;
             let outcome = execute_approved(approved, caller, state).await?;
             let is_accepted = matches!(outcome, OrderResponse::Accepted { .. });
-            // The order has already been executed, so an error from here on must not look like a refusal.
+            // Store the outcome. If that fails, report a gateway error: the order has already been executed,
+            // so the client must not mistake the error for a refusal.
             apply_change(storing_host, &id, HeldOrderChange::Answered(is_accepted, outcome.message()), state)
                 .await
                 .map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, error.message))?

@@ -26,10 +26,11 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 /// If only the timestamps have changed, the file is saved at most once in this interval, to spare flash
 /// memory.
 const SAVE_INTERVAL_MS: u64 = 3600 * 1000;
-/// A connection counts as recent for this long. This covers a move of the workload with a slow stop and a
-/// slow start.
+/// How long a connection counts as recent. This is long enough to move a workload that is slow to stop and to
+/// start.
 const RECENT_CONNECTION_MS: u64 = 10 * 60 * 1000;
-/// After this long without a connection, the port counts as closed on purpose.
+/// How long a connection is remembered. A port that has been unreachable for longer is assumed to be closed
+/// on purpose.
 const CONNECTION_RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
 
 /// The content of the file. All times are Unix timestamps in milliseconds.
@@ -41,7 +42,7 @@ pub(super) struct History {
     last_connections: BTreeMap<SocketAddr, LastConnection>,
 }
 
-/// The last time that a port was reached from outside its host.
+/// The last successful connection to a workload's port from a host other than the workload's own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct LastConnection {
     /// The host that ran the workload.
@@ -50,8 +51,8 @@ struct LastConnection {
     time_ms: u64,
     /// Whether a later attempt has failed while the workload still ran there.
     has_failed_since: bool,
-    /// False if this host has never connected itself, and has only seen other hosts connect while it ran the
-    /// workload.
+    /// Whether this host has ever connected to the port. If false, the connection was made by a peer while
+    /// the workload ran on this host.
     #[serde(rename = "has_connected")]
     has_this_host_connected: bool,
 }
@@ -107,9 +108,10 @@ impl History {
 
     /// Returns whether this host used to be able to reach `port`.
     ///
-    /// In a cluster of two hosts, a move swaps their roles, so the host that now checks the port may never
-    /// have connected to it. The peer's earlier connections then count instead, but only if this host
-    /// `is_on_link`: it has an address in the network of the virtual IP, and so needs no route.
+    /// In a two-host cluster, moving a workload swaps the host that runs it with the host that checks it, so
+    /// this host may never have connected to the port. The peer's earlier connections then count instead, but
+    /// only if `is_on_link` is true, meaning that this host is in the virtual IP's subnet. From another
+    /// subnet, a failure could simply be due to a missing route.
     pub(super) fn past_reachability(
         &self,
         port: SocketAddr,
@@ -135,7 +137,7 @@ impl History {
     }
 
     /// Whether the two histories differ in more than their timestamps.
-    fn differs_beyond_times(&self, saved: &Self) -> bool {
+    fn differs_ignoring_timestamps(&self, saved: &Self) -> bool {
         let connections_without_times = |history: &Self| -> Vec<_> {
             history
                 .last_connections
@@ -219,7 +221,7 @@ impl WorkloadHistoryFile {
     async fn save(&mut self, history: History, state: &ApiState) {
         let is_periodic_save_due =
             history != self.saved && now_ms().abs_diff(self.saved_at_ms) >= SAVE_INTERVAL_MS;
-        if !is_periodic_save_due && !history.differs_beyond_times(&self.saved) {
+        if !is_periodic_save_due && !history.differs_ignoring_timestamps(&self.saved) {
             return;
         }
         let Ok(content) = WORKLOAD_HISTORY.encode(&history) else { return };
@@ -267,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peers_connection_counts_only_if_this_host_could_reach_the_port() {
+    fn a_peers_connection_counts_if_this_host_is_on_link_or_has_connected_before() {
         let mut history = History::default();
         history.record_reached(PORT, "a", ReachedBy::Peer, 0);
         assert_eq!(history.past_reachability(PORT, true, 1), recently_reached_on_a());

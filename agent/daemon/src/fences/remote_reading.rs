@@ -2,7 +2,10 @@
 //! host there.
 //!
 //! That agent queries the device when it receives the request, so the reading is never older than the
-//! request. Power is never switched in this way. See `witness/proto/PROTOCOL.md`, "Sites", rule 12.
+//! request. Only readings are requested from another host, never power commands. See
+//! `witness/proto/PROTOCOL.md`, "Sites", rule 12.
+//!
+//! Tags such as SAFE-4 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::time::Duration;
 
@@ -36,16 +39,17 @@ pub(crate) async fn request_reading(
 
 /// Returns the path of the request for `device`.
 ///
-/// SAFE-4: a reading must never be attributed to the wrong host. The path names the fenced host as well as
-/// the device, because the other agent may have a different configuration.
+/// SAFE-4: a reading must never be attributed to the wrong host. The path includes the name of the host that
+/// the device fences as well as that of the device, because the other agent may have a different
+/// configuration.
 pub(crate) fn request_path(cluster: &Cluster, device: DeviceId) -> Option<String> {
     let device = cluster.devices.get(usize::from(device.0))?;
     Some(format!("{POWER_ROUTE}?host={}&names={}", cluster.host(device.target_host)?.name, device.name))
 }
 
-/// Reads the power device `device_name` of `host`. Returns `None` if there is no such device, or if the agent
-/// is busy.
-pub(crate) async fn answer_request(
+/// Reads the power device `device_name` of `host` with this agent's own driver. Returns `None` if there is no
+/// such device, or if the agent is busy.
+pub(crate) async fn read_directly(
     cluster: &Cluster,
     work: &mpsc::WeakSender<FenceWork>,
     host: &str,

@@ -1,5 +1,7 @@
 //! Tests of loading fence devices and of executing *orders* (single commands) on them. The BMC in these tests
 //! is a UDP socket that never answers.
+//!
+//! Tags such as SAFE-4 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::net::UdpSocket;
 
@@ -35,7 +37,7 @@ fn host(id: u8) -> HostId {
     HostId::new(id).unwrap()
 }
 
-fn sender() -> FenceSender {
+fn local_fence_sender() -> FenceSender {
     FenceSender { incarnation: Incarnation::new(host(0), [1; 8]), is_first_since_boot: true }
 }
 
@@ -57,8 +59,13 @@ fn each_order_is_answered_exactly_once_unless_cancelled() {
         let devices = load_devices(&cluster(&dir, &bmc), host(0)).unwrap();
         let (work, work_receiver) = mpsc::channel(MAX_QUEUED_WORK);
         let (reply_sender, mut replies) = mpsc::channel(MAX_QUEUED_REPLIES);
-        let runner_task =
-            tokio::spawn(super::run(sender(), devices, work_receiver, reply_sender, PeerClient::default()));
+        let runner_task = tokio::spawn(super::run(
+            local_fence_sender(),
+            devices,
+            work_receiver,
+            reply_sender,
+            PeerClient::default(),
+        ));
         work.send(read_order(1, 0, host(1))).await.unwrap();
         work.send(read_order(2, 0, host(1))).await.unwrap();
         work.send(FenceWork::Cancel(DeviceOrderId(2))).await.unwrap();
@@ -94,7 +101,13 @@ fn safe_4_a_reload_updates_whether_a_device_is_refused() {
         let cluster = cluster(&dir, &bmc);
         let (work, work_receiver) = mpsc::channel(MAX_QUEUED_WORK);
         let (reply_sender, mut replies) = mpsc::channel(MAX_QUEUED_REPLIES);
-        tokio::spawn(super::run(sender(), Vec::new(), work_receiver, reply_sender, PeerClient::default()));
+        tokio::spawn(super::run(
+            local_fence_sender(),
+            Vec::new(),
+            work_receiver,
+            reply_sender,
+            PeerClient::default(),
+        ));
 
         for (order_id, is_refused) in [(1, true), (2, false), (3, true)] {
             let mut devices = load_devices(&cluster, host(0)).unwrap();
@@ -123,8 +136,13 @@ fn an_order_is_not_sent_if_the_login_gets_no_answer() {
         let devices = load_devices(&cluster(&dir, &bmc), host(0)).unwrap();
         let (work, work_receiver) = mpsc::channel(MAX_QUEUED_WORK);
         let (reply_sender, mut replies) = mpsc::channel(MAX_QUEUED_REPLIES);
-        let runner_task =
-            tokio::spawn(super::run(sender(), devices, work_receiver, reply_sender, PeerClient::default()));
+        let runner_task = tokio::spawn(super::run(
+            local_fence_sender(),
+            devices,
+            work_receiver,
+            reply_sender,
+            PeerClient::default(),
+        ));
         let mut warrant = Warrant::from(Instant::now() + Duration::from_secs(1));
         warrant.send_deadline = Some(palisade_devices::SendDeadline::new(u64::MAX, || 0));
         let order = FenceWork::Order {
@@ -146,10 +164,10 @@ fn an_order_is_not_sent_if_the_login_gets_no_answer() {
     });
 }
 
-/// A periodic check of a device must report its failure. Only the devices of other hosts are checked often
-/// enough to keep their sessions logged in ("warm").
+/// A host that keeps its sessions logged in ("warm") checks the devices of other hosts at the short interval,
+/// and its own device at the long one.
 #[test]
-fn path_checks_are_reported_and_scheduled() {
+fn periodic_device_checks_report_failures_and_use_the_right_interval() {
     run_async(async {
         let dir = TempDir::new();
         let bmc = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -157,7 +175,7 @@ fn path_checks_are_reported_and_scheduled() {
         let (_work, work_receiver) = mpsc::channel(MAX_QUEUED_WORK);
         let (reply_sender, mut replies) = mpsc::channel(MAX_QUEUED_REPLIES);
         tokio::spawn(super::run(
-            sender(),
+            local_fence_sender(),
             load_devices(&cluster, host(0)).unwrap(),
             work_receiver,
             reply_sender,
@@ -172,7 +190,7 @@ fn path_checks_are_reported_and_scheduled() {
         }
         let devices_on_b = load_devices(&cluster, host(1)).unwrap();
         let runner = FenceDeviceRunner {
-            sender: sender(),
+            sender: local_fence_sender(),
             devices: Vec::new(),
             running_orders: BTreeMap::new(),
             keeps_sessions_warm: true,
@@ -226,7 +244,8 @@ fn safe_6_an_ssh_key_that_other_users_can_read_is_rejected() {
     }
 }
 
-/// SAFE-4: this happens if an operator copies the section of a device and forgets to change `fences`.
+/// SAFE-4: a device can point to the wrong BMC if an operator copies a `[[device]]` section and updates only
+/// some of its settings.
 #[test]
 fn the_local_bmc_is_refused_as_the_fence_device_of_another_host() {
     let dir = TempDir::new();

@@ -2,6 +2,8 @@
 //! encrypted packets with arbitrary senders, sequence numbers and content.
 //!
 //! An *incarnation* is one membership of a host, which lasts until it reboots or leaves the cluster.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -20,7 +22,7 @@ use super::*;
 
 /// The limit for the number of packets in one run.
 const MAX_PACKETS: usize = 64;
-/// The kinds of packet to choose from. Heartbeats are repeated to make them more likely.
+/// The kinds of packet to choose from. `Heartbeat` is listed three times so that it is chosen most often.
 const KINDS: [MessageKind; 4] =
     [MessageKind::Heartbeat, MessageKind::Heartbeat, MessageKind::Heartbeat, MessageKind::WitnessRequest];
 const CLUSTER_KEY: u8 = 1;
@@ -30,7 +32,7 @@ fn keyring(key: u8) -> Keyring {
     Keyring::new("t", [(1, RootKey::new([key; 32]))]).unwrap()
 }
 
-/// Returns the links of the first of three hosts, without any sockets.
+/// Returns a `HeartbeatLinks` without sockets, for host 0 in a cluster of three hosts.
 fn links_without_sockets() -> HeartbeatLinks {
     let cluster = crate::fuzz::example_cluster();
     let me = Incarnation::new(HostId::new(0).unwrap(), [7; 8]);
@@ -128,9 +130,9 @@ fn check_next_packet(
         return;
     }
     let result = links.receive(datagram);
-    let is_acceptable = key == CLUSTER_KEY && kind == MessageKind::Heartbeat;
+    let has_right_key_and_kind = key == CLUSTER_KEY && kind == MessageKind::Heartbeat;
     let Ok(heartbeat) = result else { return };
-    assert!(is_acceptable, "a packet with another key or of another kind was accepted");
+    assert!(has_right_key_and_kind, "a packet with another key or of another kind was accepted");
     assert_eq!((heartbeat.from, heartbeat.seq), (from, seq), "the sender or the sequence number has changed");
     assert_eq!(wire::decode_heartbeat(from, seq, message).as_ref(), Ok(&*heartbeat));
     assert_ne!(from, links.me, "this host's own packet was accepted");

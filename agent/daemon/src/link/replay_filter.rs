@@ -6,7 +6,8 @@
 
 use palisade_proto::{Incarnation, MAX_HOSTS, Seq};
 
-/// Enough for a host's current incarnation, its previous one, and two more whose packets an attacker replays.
+/// The number of incarnations that are tracked for each host. This is enough for the current incarnation, its
+/// previous one, and two more whose packets an attacker replays.
 const INCARNATIONS_PER_HOST: usize = 4;
 
 /// A fixed-size table of the highest sequence numbers. Each host's entries are ordered from the most to the

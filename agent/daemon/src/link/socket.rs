@@ -11,7 +11,8 @@ use tokio::net::UdpSocket;
 
 /// The delay before the first retry. The delay doubles up to [`MAX_RETRY_DELAY`].
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// This is short, so that an address is used within seconds after it appears.
+/// The longest delay between retries. This is short, so that an address is used within seconds after it
+/// appears.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// A socket that is either bound, or waiting for its next attempt to bind.
@@ -23,8 +24,8 @@ pub(super) struct LinkSocket {
 enum SocketState {
     Bound {
         receiver: UdpSocket,
-        /// A second handle to the same socket. tokio's non-blocking send would fail until the runtime has
-        /// seen the socket become writable.
+        /// A second handle to the same socket, for sending without the runtime. tokio's `try_send_to` would
+        /// fail until the runtime has seen the socket become writable.
         sender: std::net::UdpSocket,
     },
     Unbound {

@@ -1,4 +1,7 @@
-//! A fuzz target for the verification of signed orders, which is given arbitrary messages from the broker.
+//! A fuzz target that passes arbitrary MQTT messages to the verification of *orders*, which are operators'
+//! signed commands.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a fuzz test panics when a check fails")]
 
 use std::sync::OnceLock;

@@ -1,5 +1,8 @@
-//! Tests of signed orders: their text, their verification, the protection against replays, and the receiver
-//! as a whole. The tests that sign orders need `ssh-keygen`.
+//! Tests of *orders* (operators' signed commands that arrive through the MQTT broker): their text, their
+//! verification, the protection against replays, and the receiver as a whole. The tests that sign orders need
+//! `ssh-keygen`.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::path::Path;
 
@@ -46,10 +49,10 @@ impl Fixture {
     /// `two_operators` lists the kinds of orders that need two signatures, in TOML syntax.
     fn new(two_operators: &str) -> Self {
         let dir = TempDir::new();
-        let known = ["anna", "bert"].map(|name| (name, keys::generate_key(&dir, name, "ed25519")));
+        let operators = ["anna", "bert"].map(|name| (name, keys::generate_key(&dir, name, "ed25519")));
         keys::generate_key(&dir, "mallory", "ed25519");
         let mut file =
-            keys::config_with_operators(&known.each_ref().map(|(name, key)| (*name, key.as_str())));
+            keys::config_with_operators(&operators.each_ref().map(|(name, key)| (*name, key.as_str())));
         file.push_str(&format!(
             "[telemetry]\nbroker = \"mqtt://127.0.0.1:1\"\n[orders]\ntwo_operators = [{two_operators}]\n"
         ));
@@ -75,7 +78,7 @@ impl Fixture {
 }
 
 #[test]
-fn an_order_round_trips_and_any_deviation_from_its_format_is_rejected() {
+fn only_the_exact_order_format_is_parsed() {
     assert_eq!(example_order().text(), ORDER_TEXT);
     assert_eq!(SignableOrder::parse(ORDER_TEXT), Ok(example_order()));
     assert_eq!(example_order().describe(), "fence h1 (its BMC burnt)");
@@ -107,7 +110,8 @@ fn an_order_round_trips_and_any_deviation_from_its_format_is_rejected() {
     }
 }
 
-/// SAFE-7: choosing a restore point is as destructive as running the plan, so it needs the same authority.
+/// SAFE-7: a restore plan (a runbook) overwrites data once an operator has chosen the point in time to
+/// restore. The order that makes this choice must therefore need as many signatures as `plan-run`.
 #[test]
 #[ignore = "needs openssh-client"]
 fn choosing_a_restore_point_needs_as_many_signatures_as_running_the_plan() {
@@ -134,8 +138,9 @@ fn choosing_a_restore_point_needs_as_many_signatures_as_running_the_plan() {
         assert_eq!(SignableOrder::parse(&ORDER_TEXT.replace(from, to)), Err(line));
     }
 
-    let answer = ORDER_TEXT.replace("version 2", "version 3") + "question: 4.1.0\n";
-    for text in [answer.replace("at: 2026-11-01T06:30:00Z\n", ""), answer.clone()] {
+    // An order that answers a question of a running plan has the id of that question in its signed text.
+    let order_with_question = ORDER_TEXT.replace("version 2", "version 3") + "question: 4.1.0\n";
+    for text in [order_with_question.replace("at: 2026-11-01T06:30:00Z\n", ""), order_with_question.clone()] {
         let message = fixture.signed(&text, &["anna", "bert"]);
         let OrderVerdict::Verified(VerifiedOrder { action, .. }) = fixture.verify(&message, now) else {
             panic!("the order was refused")
@@ -146,7 +151,7 @@ fn choosing_a_restore_point_needs_as_many_signatures_as_running_the_plan() {
             RemoteOrderError::InvalidSignature(_)
         ));
     }
-    assert_eq!(SignableOrder::parse(&answer.replace("4.1.0", "4")), Err(12));
+    assert_eq!(SignableOrder::parse(&order_with_question.replace("4.1.0", "4")), Err(12));
 }
 
 /// SAFE-7: an order is accepted when it is authentic, has not expired, and is addressed to this host.
@@ -281,7 +286,7 @@ fn two_signatures_must_come_from_different_operators() {
     );
 }
 
-fn path(dir: &TempDir, name: &str) -> &'static Path {
+fn static_path(dir: &TempDir, name: &str) -> &'static Path {
     Box::leak(dir.path().join(name).into_boxed_path())
 }
 
@@ -299,7 +304,7 @@ fn numbered_order(nonce: u32, created_at: &str) -> SignableOrder {
 #[test]
 fn an_order_can_be_used_only_once() {
     let dir = TempDir::new();
-    let path = path(&dir, "orders");
+    let path = static_path(&dir, "orders");
     let mut used = UsedOrders::new(path);
     let now = time_of_day("07:01:00");
     used.mark_used(&numbered_order(1, "07:00:00"), now).unwrap();
@@ -312,7 +317,8 @@ fn an_order_can_be_used_only_once() {
             Err(RemoteOrderError::Replayed)
         );
     }
-    // A clock that jumps ahead does not remove a nonce that could be valid again when the clock is corrected.
+    // If the clock jumps ahead, the nonce must be kept. Otherwise the order could be replayed once the clock
+    // is corrected.
     assert_eq!(
         restarted.mark_used(&numbered_order(1, "07:00:00"), time_of_day("09:00:00")),
         Err(RemoteOrderError::Replayed)
@@ -328,15 +334,15 @@ fn an_order_can_be_used_only_once() {
 fn an_order_that_cannot_be_recorded_as_used_is_refused() {
     let dir = TempDir::new();
     let now = time_of_day("07:01:00");
-    let mut in_missing_dir = UsedOrders::new(path(&dir, "gone/orders"));
+    let mut in_missing_dir = UsedOrders::new(static_path(&dir, "gone/orders"));
     let error = in_missing_dir.mark_used(&numbered_order(1, "07:00:00"), now).unwrap_err().to_string();
     assert!(error.contains("could not be recorded as used") && error.contains("gone/orders"), "{error}");
-    let torn = path(&dir, "torn");
+    let torn = static_path(&dir, "torn");
     std::fs::write(torn, "{\"newest_ms\":1,").unwrap();
     let error = UsedOrders::new(torn).mark_used(&numbered_order(1, "07:00:00"), now).unwrap_err().to_string();
     assert!(error.contains("torn is damaged"), "{error}");
-    let many = path(&dir, "many");
-    let mut used = UsedOrders::new(many);
+    let full_file = static_path(&dir, "many");
+    let mut used = UsedOrders::new(full_file);
     for nonce in 0..256 {
         used.mark_used(&numbered_order(nonce, "07:00:00"), now).unwrap();
     }
@@ -344,7 +350,7 @@ fn an_order_that_cannot_be_recorded_as_used_is_refused() {
     assert!(full.to_string().contains("the limit of 256 commands"), "{full}");
 }
 
-/// An order as the fake run loop has received it.
+/// An order as received by the fake run loop, which stands in for the agent's main loop.
 struct SubmittedOrder {
     action: Result<UnresolvedOrder, String>,
     ordered_by: String,
@@ -366,7 +372,7 @@ fn receive(
         let receiver = RemoteOrderReceiver {
             cluster: fixture.cluster.clone(),
             host: "h0".to_owned(),
-            used_orders: Arc::new(Mutex::new(UsedOrders::new(path(&fixture.dir, "orders")))),
+            used_orders: Arc::new(Mutex::new(UsedOrders::new(static_path(&fixture.dir, "orders")))),
             requests,
             outbox: outbox.downgrade(),
             counters: counters.clone(),
@@ -411,7 +417,7 @@ fn fresh_order_text() -> String {
 
 #[test]
 #[ignore = "needs openssh-client"]
-fn an_order_is_carried_out_once_and_each_refusal_gives_its_reason() {
+fn the_receiver_refuses_replayed_expired_and_unsigned_orders_with_a_reason() {
     let fixture = Fixture::new("");
     let message = fixture.signed(&fresh_order_text(), &["anna"]);
     let expired = fixture.signed(ORDER_TEXT, &["bert"]);
@@ -468,9 +474,9 @@ fn reporting_resumes_after_a_pause_with_the_number_of_suppressed_refusals() {
     assert_eq!(refusals.try_report(start + Duration::from_secs(11)), Some(3));
 }
 
-/// SAFE-7: the expiry is checked again after the order has been recorded as used on the disk. The time of
-/// arrival must be from before that write, so that the agent's main loop can reject an order that has waited
-/// too long.
+/// SAFE-7: the expiry is checked again after the order has been recorded as used on the disk. `received_at`
+/// must be taken before that write, so that the run loop (the agent's main loop) can reject an order that has
+/// waited too long.
 #[test]
 #[ignore = "needs openssh-client"]
 fn an_order_that_expires_while_waiting_for_the_disk_is_refused() {
@@ -480,7 +486,7 @@ fn an_order_that_expires_while_waiting_for_the_disk_is_refused() {
     let message =
         fixture.signed(&SignableOrder { created_at, expires_at, ..example_order() }.text(), &["anna"]);
     // The file of used orders is a FIFO, so reading it blocks until the other thread writes.
-    let fifo = path(&fixture.dir, "orders");
+    let fifo = static_path(&fixture.dir, "orders");
     nix::unistd::mkfifo(fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
     let slow_disk = std::thread::spawn(move || {
         while SystemTime::now() <= expires_at {

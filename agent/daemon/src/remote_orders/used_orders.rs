@@ -3,9 +3,9 @@
 //! Each order has a random nonce. Before an order is carried out, its nonce is written and synced to a file
 //! in `/var/lib/palisade`, so the order cannot be used twice, even after a crash or a reboot.
 //!
-//! This host's clock may be wrong, so it does not decide when a nonce is removed. Instead, each new order
-//! serves as a signed timestamp: nonces are removed if their orders expired well before the new order was
-//! created.
+//! This host's clock may be wrong, so it is not used to decide when a nonce can be removed. Instead, each new
+//! order serves as a signed timestamp: nonces are removed if their orders expired well before the new order
+//! was created.
 
 use std::fs;
 use std::io;
@@ -102,8 +102,9 @@ impl UsedOrdersFile {
             return Err(RemoteOrderError::Replayed);
         }
         let newest_ms = self.newest_ms.max(created_ms);
-        // A removed order cannot be replayed: for it to look unexpired, the clock would have to be so far
-        // behind `newest_ms` that the first check above fails.
+        // Drop the orders that expired more than `MAX_CLOCK_SKEW` before the newest order was created. Such
+        // an order looks unexpired only if this host's clock is more than `MAX_CLOCK_SKEW` behind
+        // `newest_ms`, and in that case the `ClockWentBack` check above rejects it.
         let mut orders: Vec<UsedOrder> = self
             .orders
             .iter()

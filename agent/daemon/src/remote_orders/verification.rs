@@ -4,6 +4,8 @@
 //! This module checks the format, the signatures, the validity period and the number of signers. It does no
 //! I/O. [`super::used_orders`] rejects an order that was already used, and the engine (the agent's decision
 //! logic) decides whether the order can be carried out.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -19,7 +21,8 @@ use crate::counters::OrderRefusalKind;
 
 /// The maximum difference between the clocks of an operator and a host.
 pub(super) const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
-/// A message with more signatures is rejected without verifying any. No policy requires this many.
+/// The maximum number of signatures. A message with more is rejected before any of them is verified. No
+/// configuration requires this many.
 const MAX_SIGNATURES: usize = 4;
 /// The line number in [`RemoteOrderError::Malformed`] if the message is too long or is not UTF-8.
 const WHOLE_MESSAGE: usize = 0;
@@ -100,8 +103,8 @@ pub(crate) enum RemoteOrderError {
     },
     /// The order has already been used.
     Replayed,
-    /// This host's clock is behind the creation time of an order that was already used, so a replay could go
-    /// undetected.
+    /// This host's clock is well behind the creation time of an order that was already used. The records of
+    /// older orders may have been discarded, so a replay of one of them could go undetected.
     ClockWentBack {
         /// The creation time of the newest used order.
         newest_order_at: SystemTime,

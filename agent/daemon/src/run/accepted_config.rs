@@ -2,8 +2,8 @@
 //!
 //! If a cluster member's agent does not come back after a restart, the other hosts power that member off. A
 //! bad edit of the configuration file must not cause that, so a restarted agent falls back to the
-//! configuration that it was using. After a reboot or a clean stop, a valid file always wins. Only if the
-//! file is invalid does the agent use the last accepted configuration, which is saved on the disk.
+//! configuration that it was using. After a reboot or a clean stop, the agent uses the file if it is valid,
+//! and otherwise a copy of the last accepted configuration from the disk.
 
 use std::path::Path;
 
@@ -50,7 +50,7 @@ impl AcceptedConfig {
             },
             (Err(error), _) => error,
         };
-        let previous = active.or_else(|| last_accepted(path));
+        let previous = active.or_else(|| load_fallback_from_disk(path));
         let Some(Ok(setup)) = previous.map(|previous| AgentSetup::from_config(previous, path)) else {
             return Err(file_error);
         };
@@ -81,7 +81,8 @@ impl AcceptedConfig {
     }
 }
 
-/// Marks `text` as rejected, so that jobs and commands fall back to the same configuration as the agent.
+/// Records that the agent has rejected the configuration file with this `text`, so that `palisade-jobs` and
+/// the command line use the same fallback as the agent.
 pub(super) fn mark_rejected(text: &str) {
     if let Err(error) = accepted::mark_rejected(text) {
         tracing::warn!(%error, "cannot mark the configuration file as rejected, so jobs and commands may still use it");
@@ -100,7 +101,7 @@ fn check_transition(new: &Cluster, previous: &Cluster) -> Result<(), String> {
 /// Returns the last accepted configuration from the disk, as a fallback for the file at `path`. Returns
 /// `None` if that file is valid but does not list this machine, because the host has then been removed on
 /// purpose.
-fn last_accepted(path: &Path) -> Option<ConfigWithText> {
+fn load_fallback_from_disk(path: &Path) -> Option<ConfigWithText> {
     if config_file::load(path).is_ok_and(|cluster| identity::find_local_host(&cluster).is_none()) {
         return None;
     }

@@ -1,8 +1,10 @@
 //! Executes the actions of the *engine*, the state machine that makes the agent's decisions.
 //!
 //! Actions are executed in the order in which the engine returns them, and none of them blocks. Slow work is
-//! queued for the I/O thread. If a queue is full, the work fails at once, and the engine is informed wherever
-//! it waits for a result.
+//! queued for the I/O thread. If a queue is full, the action fails at once. If the engine is waiting for the
+//! result of that action, it is told about the failure.
+//!
+//! Tags such as SAFE-5 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -81,7 +83,7 @@ impl Agent {
         if let Some(report) = self.watchdog.feed(&self.engine) {
             self.queue_engine_input(report);
         }
-        if let Some(device) = self.watchdog.fd_for_feeder(self.engine.now()) {
+        if let Some(device) = self.watchdog.fd_if_feeder_needed(self.engine.now()) {
             // If the queue is full, a later feed repeats the request.
             drop(self.io_senders.control.try_send(ControlRequest::StartWatchdogFeeder(device)));
         }
@@ -97,8 +99,8 @@ impl Agent {
         }
     }
 
-    /// Writes an event to the log, the journal and telemetry, and applies its effects on the daemon. With a
-    /// `ticket`, the engine is notified once the record is on the disk.
+    /// Writes an event to the log, the journal (the audit log) and telemetry, and updates the state that
+    /// depends on it. If there is a `ticket`, the engine is notified once the journal record is on the disk.
     pub(super) fn record_event(&mut self, ticket: Option<JournalTicket>, mut event: Box<Event>) {
         self.add_last_healthy_time(&mut event);
         if matches!(&*event, Event::Alarm { .. } | Event::FenceFailed { .. } | Event::SelfFenced { .. }) {
@@ -111,8 +113,8 @@ impl Agent {
         let token = ticket.map(|JournalTicket(token)| token);
         if let Err(error) = self.journal.try_append_at(&*event, token, boot_us / 1000) {
             tracing::error!("{error}");
-            // SAFE-5: the engine may be waiting for this record, so housekeeping reports the error to it at
-            // the end of this iteration.
+            // SAFE-5: the engine may be waiting for this record. `run_housekeeping` reports the stored error
+            // to the engine at the end of this loop iteration.
             self.last_append_error = Some((error.to_string(), Instant::now()));
         }
         self.react_to_event(&event);
@@ -142,7 +144,7 @@ impl Agent {
 
     fn react_to_event(&mut self, event: &Event) {
         if matches!(event, Event::SelfFenced { .. }) {
-            // Explain the coming reset in the kernel log. A watchdog pretimeout could log a message too, but
+            // Explain the coming reset in the kernel log. A watchdog pretimeout is not used for this, because
             // it would halt the host early, and few drivers support it.
             let reset_warning = self.cluster.watchdog.as_ref().map(|watchdog| {
                 format!(
@@ -179,8 +181,8 @@ impl Agent {
         else {
             return;
         };
-        // A drill (a rehearsed failure) measures the recovery time itself. The exemption from the limit on
-        // fences exists only during a drill.
+        // Skip the check during a drill (a rehearsed failure), which measures the recovery time itself. Only
+        // a drill exempts a host from the limit on fences, so `budget_exemption` shows that one is running.
         let is_drill = self.engine.status(self.clock.now()).budget_exemption.is_some();
         if !is_drill && let Some(workload) = self.cluster.workload(recovery.workload) {
             self.incident_timing.check_recovery_target(workload, recovery.duration_us, now_us);
@@ -189,9 +191,8 @@ impl Agent {
 
     /// Queues an order for a fence device.
     ///
-    /// The engine has just checked the quorum (SAFE-2), and has written its intention to the audit log
-    /// (SAFE-5). The quorum check soon becomes stale, so if the queue is full, the order fails instead of
-    /// waiting.
+    /// The engine has just checked the quorum (SAFE-2), and has recorded the order in the audit log (SAFE-5).
+    /// The quorum check soon becomes stale, so if the queue is full, the order fails instead of waiting.
     fn send_device_order(&mut self, order: DeviceOrder) {
         let DeviceOrder { id, device, host, command, deadline, send_until } = order;
         let now = self.clock.now();
@@ -248,8 +249,9 @@ impl Agent {
 
     fn send_workload_action(&mut self, id: WorkloadId, action: WorkloadAction) {
         if action == WorkloadAction::Start {
-            // The engine has just verified that no other host runs the workload. If the workload has a
-            // virtual IP, its check for address conflicts needs the same up-to-date knowledge.
+            // If the workload has a virtual IP, starting it checks whether another machine already answers on
+            // that address. That check needs the engine's latest information about the other hosts' MAC
+            // addresses.
             self.update_peer_macs();
         }
         if self.io_senders.workloads.try_send(ExecutorMessage::WorkloadOrder(id, action)).is_err() {

@@ -16,9 +16,9 @@ use tokio::io::unix::AsyncFd;
 
 use crate::identity;
 
-/// The two clocks are not read at the same instant, so their difference jitters. An increase of up to this
-/// much is treated as jitter. A real suspend lasts longer, and even the shortest lease tolerates a larger
-/// clock error.
+/// The shortest increase in suspended time that counts as a suspend. `CLOCK_BOOTTIME` and `CLOCK_MONOTONIC`
+/// cannot be read at the same instant, so their difference jitters slightly. A real suspend lasts longer than
+/// this, and ignoring an error of this size is safe even with the shortest lease.
 const MIN_SLEEP_US: u64 = 2_000;
 /// The longest delay for which the timer is set. The engine normally asks to be woken much sooner.
 const MAX_TIMER_DELAY_US: u64 = 60_000_000;
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn the_timer_fires_at_its_time_and_immediately_for_a_past_time() {
+    fn the_timer_fires_for_future_and_past_deadlines() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let mut clock = EngineClock::new();

@@ -15,19 +15,20 @@ use tokio::time::timeout;
 
 use super::AgentSetup;
 
-/// The interval between reads of the file. An error has to be seen twice in a row, because an editor or
-/// `palisade push` may be in the middle of replacing the file.
+/// The interval between reads of the file. An alarm is raised only if two consecutive reads give the same
+/// error, because an editor or `palisade push` may be in the middle of replacing the file.
 const READ_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval between attempts to save the fallback, for example while the disk is full.
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The state of the agent against which the file is checked.
+/// The configuration in use and the outcome of earlier loads. The watcher compares the file with this.
 #[derive(Clone)]
 struct Baseline {
     in_use: ConfigWithText,
     /// Whether the agent was unable to start with the file, and no reload has succeeded since.
     is_fallback: bool,
-    /// The last file that was valid in itself, but was rejected by the running agent.
+    /// The last file that passed validation, but that the running agent refused because of the state of the
+    /// cluster.
     rejected: Option<RejectedFile>,
 }
 
@@ -37,7 +38,7 @@ struct RejectedFile {
     reason: String,
 }
 
-/// The handle by which the agent's main loop controls the two tasks.
+/// The main loop's handle to the task that watches the file and the task that saves the fallback.
 pub(super) struct ConfigWatch {
     baseline: watch::Sender<Baseline>,
     alarm: watch::Sender<Option<String>>,
@@ -124,8 +125,8 @@ async fn watch_file(
         };
         // If a reload has happened in the meantime, the result is outdated.
         let is_current = baseline.has_changed().is_ok_and(|has_changed| !has_changed);
-        let is_confirmed = file_check.alarm.is_none() || previous.as_ref() == Some(&file_check);
-        if is_current && is_confirmed {
+        let can_publish = file_check.alarm.is_none() || previous.as_ref() == Some(&file_check);
+        if is_current && can_publish {
             let previous_alarm = alarm.send_replace(file_check.alarm.clone());
             if let Some(message) = &file_check.alarm
                 && previous_alarm != file_check.alarm

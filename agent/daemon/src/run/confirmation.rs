@@ -33,8 +33,8 @@ enum PowerOffMethod<'a> {
 }
 
 impl Agent {
-    /// Returns the operator's verified statement, if the order has one, or the reason why the confirmation of
-    /// `host` is refused.
+    /// Checks the command `order`, which confirms that `host` is off. Returns the operator's written
+    /// statement after verifying it, if one is attached, or the reason for refusing the confirmation.
     pub(super) fn check_confirmation(
         &self,
         host: HostId,
@@ -47,13 +47,13 @@ impl Agent {
                 "{outage}. The other hosts may still be running, so you cannot confirm here that a host is off. Repair the network first. For two hosts connected by a cable without a switch, set `direct_cable = true` under [cluster]"
             ));
         }
-        // If any member still receives heartbeats from the host, the engine refuses the confirmation, and
-        // that cannot be overridden. Its message is then more useful than ours.
+        // Skip the power check if any member still receives heartbeats from the host. The engine then refuses
+        // the confirmation even with `--even-if-on`, so suggesting that option would be misleading.
         if let Some(reading) = order.power_check.blocking_reading()
             && self.engine.host_that_hears(host, now).is_none()
         {
-            // A forwarded order may come from an agent of version 0.5.0, which does not forward
-            // `--even-if-on`. So the operator is told to give the override directly on this host.
+            // If another agent has forwarded the command, tell the operator to run it with `--even-if-on` on
+            // this host. Agents of version 0.5.0 do not forward that option.
             let status = self.engine.status(now);
             let override_host = order.caller.forwarded_by.as_ref().map(|_| status.host.as_str());
             let method = self.power_off_method(reading, now);
@@ -117,8 +117,8 @@ impl Agent {
     }
 }
 
-/// Builds the message that refuses a confirmation. `override_host` names the host on which the operator would
-/// have to give the override.
+/// Builds the message that refuses a confirmation. If `override_host` is set, the message tells the operator
+/// to use `--even-if-on` on that host.
 fn refusal_message(
     host: &str,
     readings: &str,
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
     use crate::api::PowerCheck;
 
-    fn power_check(powers: &[DeviceReading], even_if_on: bool) -> PowerCheck {
+    fn power_check(power_states: &[DeviceReading], even_if_on: bool) -> PowerCheck {
         let reading = |(device, power): (&str, &DeviceReading)| PowerReading {
             host: "a".to_owned(),
             device: device.to_owned(),
@@ -158,7 +158,7 @@ mod tests {
             power: *power,
         };
         PowerCheck {
-            readings: ["bmc", "left", "right"].into_iter().zip(powers).map(reading).collect(),
+            readings: ["bmc", "left", "right"].into_iter().zip(power_states).map(reading).collect(),
             even_if_on,
         }
     }
@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn only_a_reading_of_on_blocks_the_confirmation() {
         use DeviceReading::{Off, On, Unknown};
-        for (powers, blocking_device) in [
+        for (power_states, blocking_device) in [
             (&[][..], None),
             (&[Unknown], None),
             (&[Off, Unknown, Off], None),
@@ -174,21 +174,25 @@ mod tests {
             (&[Unknown, Off, On], Some("right")),
             (&[Off, On, On], Some("left")),
         ] {
-            let without_override = power_check(powers, false);
+            let without_override = power_check(power_states, false);
             assert_eq!(
                 without_override.blocking_reading().map(|reading| reading.device.as_str()),
                 blocking_device,
-                "{powers:?}"
+                "{power_states:?}"
             );
             assert_eq!(without_override.describe_override(), None);
-            let overridden = power_check(powers, true);
+            let overridden = power_check(power_states, true);
             assert_eq!(overridden.blocking_reading(), None);
-            assert_eq!(overridden.describe_override().is_some(), blocking_device.is_some(), "{powers:?}");
+            assert_eq!(
+                overridden.describe_override().is_some(),
+                blocking_device.is_some(),
+                "{power_states:?}"
+            );
         }
     }
 
     #[test]
-    fn a_refusal_names_each_reading_and_a_command_that_works() {
+    fn a_refusal_lists_the_readings_and_explains_how_to_power_the_host_off() {
         let readings = power_check(&[DeviceReading::Off, DeviceReading::On, DeviceReading::Unknown], false)
             .describe("a");
         assert_eq!(readings, "bmc reports `off`, left reports `on`, right could not be read");

@@ -16,9 +16,9 @@ use super::reload::ReloadCause;
 use super::{Agent, clock};
 use crate::systemd::{self, StopKind};
 
-/// A host that shuts down waits for live migrations to finish. Each progress report extends systemd's stop
-/// timeout by this much, which equals the unit's `TimeoutStopSec=`, so the rest of the shutdown still gets
-/// its full time.
+/// The stop timeout that is requested from systemd after each progress report of a live migration, while this
+/// host is leaving the cluster. The value equals the unit's `TimeoutStopSec=`, so the time spent on
+/// migrations does not shorten the rest of the shutdown.
 const STOP_TIMEOUT_AFTER_MIGRATION: Duration = Duration::from_secs(420);
 
 impl Agent {
@@ -50,7 +50,8 @@ impl Agent {
         if let EngineInput::WorkloadReport(id, report) = &input {
             self.observe_workload_report(*id, report, now);
         }
-        // `systemctl stop` cannot ask the operator for confirmation, so the consequences are only logged.
+        // Stopping this host can leave workloads without failover or redundancy. `systemctl stop` cannot ask
+        // the operator to confirm that, so only log a warning.
         if let EngineInput::Leave(_) = &input {
             for loss in self.engine.protection_losses_of_stop() {
                 tracing::warn!("{loss}");

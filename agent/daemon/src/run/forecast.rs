@@ -23,29 +23,31 @@ pub(super) struct LastForecast {
 
 /// The assumptions of a forecast that can be checked against this host's own status.
 struct Assumptions {
-    /// The reachable members, whose statuses went into the forecast.
-    view: Vec<String>,
-    /// The workload and the host of each replica that was in sync.
-    in_sync: BTreeSet<(String, String)>,
+    /// The hosts whose statuses went into the forecast.
+    reachable_members: Vec<String>,
+    /// The replicas that were in sync, as pairs of workload name and host name.
+    in_sync_replicas: BTreeSet<(String, String)>,
 }
 
 impl Assumptions {
     fn from_status(status: &Status) -> Self {
-        let mut in_sync = BTreeSet::new();
+        let mut in_sync_replicas = BTreeSet::new();
         for workload in &status.workloads {
             let Some(replication) = &workload.replication else { continue };
             for replica in &replication.replicas {
                 if replica.is_in_sync {
-                    in_sync.insert((workload.name.clone(), replica.host.clone()));
+                    in_sync_replicas.insert((workload.name.clone(), replica.host.clone()));
                 }
             }
         }
-        Self { view: status.view.clone(), in_sync }
+        Self { reachable_members: status.view.clone(), in_sync_replicas }
     }
 
-    fn hold_in(&self, status: &Status) -> bool {
+    fn still_hold(&self, status: &Status) -> bool {
         let current = Self::from_status(status);
-        status.quorate && self.view == current.view && self.in_sync.is_subset(&current.in_sync)
+        status.quorate
+            && self.reachable_members == current.reachable_members
+            && self.in_sync_replicas.is_subset(&current.in_sync_replicas)
     }
 }
 
@@ -77,12 +79,13 @@ impl Agent {
         status.coverage = Some(self.current_coverage(status, now).unwrap_or_default());
     }
 
-    /// Returns the result of the cached forecast, unless it is outdated.
+    /// Returns which crashes the cluster could recover from according to the cached forecast, or `None` if
+    /// that forecast is outdated.
     fn current_coverage(&self, status: &Status, now: Time) -> Option<FailoverCoverage> {
         let forecast = self.last_forecast.as_ref()?;
         let age_ms = now.since(forecast.made_at).0;
         let is_expired = Duration::from_millis(age_ms) >= forecast_lifetime(status.view.len());
-        if is_expired || !forecast.assumptions.hold_in(status) {
+        if is_expired || !forecast.assumptions.still_hold(status) {
             return None;
         }
         Some(FailoverCoverage { age_ms: Some(age_ms), ..forecast.coverage.clone() })
@@ -108,7 +111,7 @@ mod tests {
             [(true, true, true), (true, false, false), (false, true, true)]
         {
             assert_eq!(
-                Assumptions::from_status(&status(was_in_sync)).hold_in(&status(is_in_sync)),
+                Assumptions::from_status(&status(was_in_sync)).still_hold(&status(is_in_sync)),
                 holds,
                 "{was_in_sync}, then {is_in_sync}"
             );

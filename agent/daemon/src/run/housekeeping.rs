@@ -3,6 +3,8 @@
 //! Some conditions produce no event of their own, such as a disk that has stalled or a link that has gone
 //! silent. They are polled here. Each change is queued as an input for the *engine*, the state machine that
 //! makes the agent's decisions.
+//!
+//! Tags such as SAFE-5 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::time::Duration;
 
@@ -14,13 +16,14 @@ use crate::fences::FenceWork;
 use crate::journal::JournalHealth;
 use crate::systemd;
 
-/// How often the status is published, and the daemon's alarms are checked, while nothing else happens.
+/// The interval for publishing the status to the telemetry broker, and for checking the alarms that are
+/// raised outside the engine.
 const REPORT_INTERVAL_US: u64 = 10_000_000;
 /// How often the status is checked for alarms and outages that have begun or ended. This is the precision of
 /// their ages in `palisade status`.
 const STATE_AGES_INTERVAL_US: u64 = 1_000_000;
-/// How long the journal counts as failing after it has rejected a record. This limits the engine to one retry
-/// per second, instead of one per iteration of the loop.
+/// How long the journal (the audit log) is reported as failing after an append has failed. The engine retries
+/// once the error clears, so this limits it to one retry per second.
 const APPEND_ERROR_LIFETIME: Duration = Duration::from_secs(1);
 
 impl Agent {
@@ -49,7 +52,7 @@ impl Agent {
         }
         if now_us / STATE_AGES_INTERVAL_US != self.state_ages_checked_us / STATE_AGES_INTERVAL_US {
             self.state_ages_checked_us = now_us;
-            // Building the status also updates the ages of its states.
+            // As a side effect, building the status records which alarms and outages have begun or ended.
             let status = self.status(now);
             self.incident_timing.forget_resolved(&status);
         }
@@ -60,8 +63,9 @@ impl Agent {
         }
     }
 
-    /// SAFE-5: the engine waits for a journal record before it powers a host off, so it has to learn when the
-    /// journal fails. A hung disk returns no error, so it is detected by a write that takes too long.
+    /// Tells the engine when the journal starts or stops failing. A hung disk returns no error, so a write
+    /// that takes too long also counts as a failure. The engine needs to know, because it waits for a journal
+    /// record before it powers a host off (SAFE-5).
     fn report_journal_health(&mut self) {
         self.last_append_error.take_if(|(_, failed_at)| failed_at.elapsed() >= APPEND_ERROR_LIFETIME);
         let journal_error = match self.journal.health() {
@@ -90,7 +94,7 @@ impl Agent {
     /// Reports to the engine whether the daemon has any alarm, so that the heartbeats can show the other
     /// hosts that this one needs attention.
     fn report_daemon_alarms(&mut self, now: Time) {
-        let has_alarms = self.is_replica_behind
+        let has_alarms = self.has_replica_lag_alarm
             || self.latched_alarms.has_active(now)
             || !self.io_receivers.part_alarms.borrow().is_empty()
             || !self.daemon_alarms().is_empty();

@@ -1,9 +1,9 @@
 //! Measures how long failovers take, for the metrics and for the alarm about a missed recovery target.
 //!
-//! The times are derived from the events that the agent records anyway, and no decision depends on them. Both
-//! start at the last heartbeat of the failed host. *Detection* ends when that host is no longer counted as
-//! reachable. *Recovery* ends when one of its workloads runs on this host, and passes its health check if it
-//! has one.
+//! The times are derived from the events that the agent records anyway, and no decision depends on them. Two
+//! durations are measured, both starting at the last heartbeat of the failed host. *Detection* ends when that
+//! host is no longer counted as reachable. *Recovery* ends when one of its workloads runs on this host, and
+//! passes its health check if it has one.
 //!
 //! A start does not count as a recovery if the workload has run elsewhere in the meantime, if an operator has
 //! stopped it, or if the host was proven dead more than [`MAX_RECOVERY_DELAY_US`] earlier.
@@ -18,7 +18,8 @@ use palisade_proto::WorkloadId;
 
 use crate::counters::Counters;
 
-/// A workload that starts this long after its host was proven dead has been started for another reason.
+/// The longest delay between the proof that a host is dead and a workload start that still counts as a
+/// recovery.
 const MAX_RECOVERY_DELAY_US: u64 = 600_000_000;
 /// How long the alarm about a missed recovery target stays active.
 const MISSED_TARGET_ALARM_US: u64 = 3_600_000_000;
@@ -29,8 +30,8 @@ const MISSED_TARGET_ALARM_US: u64 = 3_600_000_000;
 pub(super) struct IncidentTimingTracker {
     /// The hosts that have become unreachable, but are not yet proven dead, by name.
     silent_hosts: BTreeMap<String, SilentHost>,
-    /// The workloads whose host is proven dead or has been isolated, by name.
-    lost_workloads: BTreeMap<String, Loss>,
+    /// The workloads whose host is proven dead, or has been cut off from its network and storage, by name.
+    lost_workloads: BTreeMap<String, HostLoss>,
     /// The lost workloads that are starting on this host, each with the time of its former host's last
     /// heartbeat.
     starting_workloads: BTreeMap<WorkloadId, u64>,
@@ -46,7 +47,7 @@ struct SilentHost {
 
 /// The loss of the host that was running a workload.
 #[derive(Debug)]
-struct Loss {
+struct HostLoss {
     host: String,
     last_heard_us: u64,
     proven_dead_us: u64,
@@ -66,7 +67,7 @@ pub(super) struct Recovery {
 }
 
 impl IncidentTimingTracker {
-    /// Forgets the lost workloads that have recovered on another host, or that are no longer wanted.
+    /// Forgets the lost workloads that have recovered on another host, or that should no longer run.
     pub(super) fn forget_resolved(&mut self, status: &Status) {
         self.lost_workloads.retain(|name, loss| {
             let awaits_recovery = |workload: &WorkloadStatus| {
@@ -133,7 +134,7 @@ impl IncidentTimingTracker {
             }
             Event::Dead(record::Dead { victim, .. }) | Event::Isolated(record::Isolated { victim, .. }) => {
                 let SilentHost { last_heard_us, workloads } = self.silent_hosts.remove(&victim.host)?;
-                let loss = || Loss { host: victim.host.clone(), last_heard_us, proven_dead_us: now_us };
+                let loss = || HostLoss { host: victim.host.clone(), last_heard_us, proven_dead_us: now_us };
                 self.lost_workloads.extend(workloads.into_iter().map(|name| (name, loss())));
             }
             Event::Desired(record::Desired { stopped, .. }) => {
@@ -325,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_restart_of_a_lost_workload_is_a_recovery() {
+    fn a_start_is_a_recovery_only_if_the_workload_last_ran_on_the_lost_host() {
         for (last_ran, runs_on, recovers) in
             [("db", None, true), ("db", Some("b"), true), ("db", Some("c"), false), ("web", None, false)]
         {

@@ -3,6 +3,8 @@
 //! Inputs are served by priority: first those that the loop has queued for itself, then a timer that is due,
 //! then heartbeats, and then all others. The *engine* is the state machine that makes the agent's decisions.
 //! Most inputs are passed straight to it.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::io;
 
@@ -31,7 +33,8 @@ pub(super) enum LoopInput {
     NotInstalledAlarms(Vec<String>),
     /// The warnings that a workload might fail to start on this host.
     StartWarnings(WorkloadId, StartDoubts),
-    /// The time at which a workload was last healthy. This arrives just before the report of its failure.
+    /// The time at which a workload was last healthy. This input arrives just before the report that the
+    /// workload has failed.
     LastHealthyAt(WorkloadId, Time),
     /// Details about the local replica of a workload's data, mainly for the status.
     ReplicaDetails(WorkloadId, Box<ReplicaDetails>),
@@ -137,7 +140,7 @@ impl Agent {
 
     /// Waits for the next input. All branches of the `select!` are cancel safe, so no input is lost.
     ///
-    /// SAFE-12: each source is a bounded queue, so inputs cannot pile up while others have priority.
+    /// SAFE-12: each source is a bounded queue, so low-priority inputs cannot pile up without limit.
     pub(super) async fn next_input(&mut self) -> LoopInput {
         if let Some(input) = self.queued_inputs.pop_front() {
             return input;
@@ -163,8 +166,8 @@ impl Agent {
                 _ = self.timer.wait() => continue,
                 Some(durable) = self.durable_records.recv() => EngineInput::RecordDurable(JournalTicket(durable.token)).into(),
                 Some(reply) = self.io_receivers.devices.recv() => reply.into(),
-                // Some actions were held back until the running runbook steps had ended. The loop executes
-                // them after any input, so a tick is enough.
+                // Wake the loop when the running runbook steps have exited, so that it executes the actions
+                // that were waiting for that. The loop does so after any input, so a tick is enough.
                 () = self.plan_steps.wait_for_steps_to_end() => EngineInput::Tick.into(),
                 Some(answer) = self.io_receivers.witness_answers.recv() => answer.into(),
                 Some(report) = self.io_receivers.workloads.recv() => report.into(),

@@ -40,7 +40,7 @@ use crate::workload::{self, WorkloadOptions};
 /// D-Bus and IPMI), and is kept small because the agent's memory is locked. An unoptimised build needs more,
 /// because it makes several copies of each future.
 const STACK_BYTES: usize = if cfg!(unoptimised) { 2048 * 1024 } else { 512 * 1024 };
-/// The capacity of the control channels. The largest burst is the four requests of a reload.
+/// The capacity of the control channels. The largest burst comes from a reload, which sends four requests.
 const MAX_QUEUED_CONTROL: usize = 8;
 /// How long the MQTT sessions get to disconnect when the agent exits.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -57,10 +57,11 @@ pub(crate) struct IoSenders {
     pub(crate) telemetry: Option<mpsc::Sender<TelemetryMessage>>,
     /// The state of the connection to the telemetry broker.
     pub(crate) telemetry_session: Arc<SessionStatus>,
-    /// The spool, which stores events until the telemetry broker has acknowledged them.
+    /// The channel to the *spool*, which stores events on the disk until the telemetry broker has
+    /// acknowledged them.
     pub(crate) spool: SpoolSender,
     pub(crate) control: mpsc::Sender<ControlRequest>,
-    /// Notified when the status has changed, so that the failover forecast is renewed.
+    /// Notified when the status has changed, to wake the task that predicts the outcome of failovers.
     pub(crate) status_changed: Arc<Notify>,
     /// Notified when a workload on this host has started, or has become healthy.
     pub(crate) workload_started: Arc<Notify>,
@@ -73,7 +74,7 @@ pub(crate) struct IoReceivers {
     /// The results of the health probes.
     pub(crate) probe_results: mpsc::Receiver<EngineInput>,
     pub(crate) job_statuses: watch::Receiver<health::JobStatuses>,
-    /// The alarms about the parts of this host, such as its disks.
+    /// The alarms about this host's components, such as its disks.
     pub(crate) part_alarms: watch::Receiver<Vec<palisade_client::health::PartAlarm>>,
     /// The summaries of the *notes*: small documents, such as reports, that the service `palisade-jobs` has
     /// stored on this host.
@@ -81,7 +82,8 @@ pub(crate) struct IoReceivers {
     pub(crate) witness_answers: mpsc::Receiver<EngineInput>,
     pub(crate) requests: mpsc::Receiver<ApiRequest>,
     pub(crate) control: mpsc::Receiver<ControlReply>,
-    /// The I/O thread keeps this channel full, which shows the run loop that the thread is not stuck.
+    /// The I/O thread refills this channel whenever the run loop takes a message, which shows that the I/O
+    /// thread is not stuck.
     pub(crate) signs_of_life: mpsc::Receiver<()>,
 }
 
@@ -105,14 +107,16 @@ pub(crate) enum ControlRequest {
     FlushDisks(Time),
 }
 
-/// What a session with the telemetry broker needs in addition to its outbox.
+/// The arguments that are specific to a session with the telemetry broker.
 pub(crate) struct TelemetryAccess {
     pub(crate) credentials: palisade_broker::BrokerCredentials,
-    /// Lets the spool send messages to the outbox, without keeping the session alive.
+    /// A sender for the session's queue of outgoing messages. The sender is weak, so that it does not keep
+    /// the session alive.
     pub(crate) outbox_sender: mpsc::WeakSender<TelemetryMessage>,
 }
 
-/// The arguments for a new MQTT session. A session ends when the sender of its outbox is dropped.
+/// The arguments for a new MQTT session. `access` holds its credentials, and `outbox` is the queue of
+/// messages to publish. The session ends when the sender of that queue is dropped.
 pub(crate) struct BrokerSessionArgs<A, T> {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) access: A,
@@ -262,7 +266,7 @@ pub(crate) fn spawn(
         tokio::spawn(api::serve(listener, Arc::clone(&api_state)));
         tokio::spawn(api::run_forecast_loop(Arc::clone(&api_state), status_changed));
         tokio::spawn(api::run_peer_checks(Arc::clone(&api_state), workload_started, report_tx));
-        tokio::spawn(api::follow_restores(Arc::clone(&api_state), note_heads, weak_workload_tx));
+        tokio::spawn(api::watch_restores(Arc::clone(&api_state), note_heads, weak_workload_tx));
         tokio::spawn(async move { while sign_of_life_tx.send(()).await.is_ok() {} });
 
         let controller = Controller {
@@ -341,7 +345,8 @@ impl MonitoringListener {
     }
 }
 
-/// Starts the spool's thread when telemetry is first configured. The thread then runs until the agent exits.
+/// The thread that stores unsent telemetry events on the disk. The thread starts when telemetry is first
+/// configured, and runs until the agent exits.
 struct LazySpool {
     dir: &'static Path,
     /// `Some` until the first attempt to start the thread.
@@ -350,7 +355,8 @@ struct LazySpool {
 }
 
 impl LazySpool {
-    /// Returns `None` if the thread could not be started.
+    /// Returns a handle to the thread, and starts the thread on the first call. Returns `None` if that start
+    /// failed.
     fn get_or_start(&mut self, max_disk_bytes: u64) -> Option<telemetry::SpoolSessionHandle> {
         if let Some(receiver) = self.receiver.take() {
             match receiver.spawn(self.dir, max_disk_bytes) {

@@ -14,10 +14,11 @@ use palisade_proto::Time;
 
 use crate::state_file::StateFile;
 
-/// The latched alarms, each with the file that it is saved in.
+/// The code of each latched alarm, and the file in which alarms with that code are saved.
 const ALARM_FILES: [(AlarmCode, &str); 2] =
     [(AlarmCode::DataLost, "/run/palisade/losses"), (AlarmCode::SplitBrain, "/run/palisade/split-brains")];
-/// Long enough that an incident during the night is still shown on the next working day.
+/// How long an unacknowledged alarm stays active. This is long enough that an incident during the night is
+/// still shown on the next working day.
 const ALARM_LIFETIME: palisade_proto::Duration = palisade_proto::Duration::secs(24 * 3600);
 const ACKNOWLEDGE_HINT: &str = ". To end this alarm, run `palisade notify ack` on ";
 
@@ -120,7 +121,7 @@ impl Damage {
         {
             // The record has only relative times, because it is created by the decision engine, which has no
             // wall clock.
-            let message = loss.describe(&format_time_ago);
+            let message = loss.describe(&format_past_timestamp);
             return Some(Self { code: AlarmCode::DataLost, workload: loss.workload.name.clone(), message });
         }
         if let Event::Alarm(alarm) = event
@@ -133,8 +134,8 @@ impl Damage {
     }
 }
 
-/// Formats the wall-clock time of `ago_ms` milliseconds ago.
-fn format_time_ago(ago_ms: u64) -> String {
+/// Formats the wall-clock time `ago_ms` milliseconds before now as an RFC 3339 timestamp.
+fn format_past_timestamp(ago_ms: u64) -> String {
     let time = SystemTime::now().checked_sub(Duration::from_millis(ago_ms)).unwrap_or(SystemTime::UNIX_EPOCH);
     // `humantime` cannot format a time before 1970.
     humantime::format_rfc3339_millis(time.max(SystemTime::UNIX_EPOCH)).to_string()

@@ -2,12 +2,16 @@
 //!
 //! A *plan* is a runbook that the cluster executes. Its steps run as processes of a separate service,
 //! `palisade-jobs`. If the host that runs a step is known to be out of the cluster, another host takes the
-//! plan over. Usually the first host has been powered off by then. But a host can also drop out while it
-//! keeps running: by announcing that it has left, or by sending heartbeats as a new member.
+//! plan over. Usually the original host has been powered off by then. But the other hosts also take over if
+//! it announces that it has left, or if its heartbeats show that it is rejoining as a new member. In both
+//! cases its steps could still be running.
 //!
-//! So these messages are held back, and the hardware watchdog stays armed, until a scan has found no process
-//! of any plan. If a process cannot be killed, this host stays silent, and the other hosts power it off. The
-//! scan runs on its own thread and does not need `palisade-jobs`, so the agent's main loop never waits.
+//! This module therefore holds back heartbeats and the leave announcement, and keeps the hardware watchdog
+//! armed, until a scan of `/proc` finds no process of any plan. If a process cannot be killed, this host
+//! stays silent, and the other hosts power it off. The scan runs on its own thread, so that it never blocks
+//! the main loop, and it works even if `palisade-jobs` is down.
+//!
+//! Tags such as SAFE-1 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -21,8 +25,8 @@ use palisade_core::action::EngineAction;
 use palisade_os::wait;
 use tokio::sync::oneshot;
 
-/// SAFE-12: the limit for held actions, which is more than a host sends when it leaves. Further messages are
-/// dropped, which is as harmless as a lost packet.
+/// SAFE-12: the maximum number of held actions. A host sends fewer messages than this when it leaves. Any
+/// further messages are dropped, which is as harmless as a lost packet.
 const MAX_HELD_ACTIONS: usize = 32;
 /// The processes are not our children, so their exit can only be detected by polling.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -57,7 +61,8 @@ impl HostMembershipPhase {
     }
 }
 
-/// Starts the killing of plan steps, and holds back the actions that have to wait for it.
+/// Kills the plan steps when this host stops being a working member, and holds back the engine's actions that
+/// must wait until the steps have exited.
 #[derive(Default)]
 pub(super) struct PlanStepGate {
     phase: HostMembershipPhase,
@@ -84,7 +89,8 @@ impl PlanStepGate {
         }
     }
 
-    /// Whether the other hosts must not hear from this host yet.
+    /// Whether actions are being held back, because this host is outside the cluster but steps may still be
+    /// running.
     pub(super) fn is_holding_actions(&self) -> bool {
         self.phase == HostMembershipPhase::Outside && self.steps_ended.is_some()
     }
@@ -144,7 +150,7 @@ fn kill_steps_until_gone(done: oneshot::Sender<()>) {
     let mut was_last_scan_clean = false;
     let mut has_warned = false;
     while !done.is_closed() {
-        // A failed scan counts as if it had found a step.
+        // A failed scan is treated as if a step were still running.
         let survivor = kill_steps().unwrap_or_else(|error| Some(error.to_string()));
         // One scan of /proc can miss a process that is just being started, so two consecutive scans must find
         // nothing.
@@ -179,8 +185,8 @@ fn kill_steps() -> io::Result<Option<String>> {
             if let Some(pid) = pids.first() {
                 survivor = Some(format!("process {pid} of the job {job}"));
             } else if JobFiles(&job).is_running() {
-                // A plan that was started by hand is only known by its lock file. Such a plan exits by itself
-                // once its host has left the cluster.
+                // A plan that was started by hand can be detected only through its lock file, so it is not
+                // killed here. Such a plan exits by itself once its host has left the cluster.
                 survivor = Some(format!("the job {job}"));
             }
         }
@@ -194,8 +200,8 @@ mod tests {
 
     use super::*;
 
-    /// A scan from before the host left must release neither the announcement nor the disarming of the
-    /// watchdog.
+    /// A process scan that finished before the host left the cluster is outdated. The leave announcement and
+    /// the disarming of the watchdog must wait for a new scan.
     #[tokio::test]
     async fn safe_1_leaving_waits_for_a_new_scan() {
         let mut gate = PlanStepGate::default();

@@ -4,6 +4,8 @@
 //! the driver may need seconds to reach the device, and may retransmit. So each order carries a
 //! [`SendDeadline`], which the driver checks before every transmission. The agent's main loop renews the
 //! deadline for as long as the quorum lasts. If that loop hangs, the deadline simply expires.
+//!
+//! Tags such as SAFE-2 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::collections::BTreeMap;
 
@@ -36,8 +38,8 @@ impl PowerOrderDeadlines {
         send_deadline
     }
 
-    /// Renews each deadline to the time that `valid_until` returns for its order. If that is `None`, the
-    /// order has ended for good, even if the quorum returns later.
+    /// Renews each deadline to the time that `valid_until` returns for its order. If it returns `None`, the
+    /// order is revoked permanently, even if the quorum returns later.
     pub(super) fn update_deadlines(&mut self, valid_until: impl Fn(DeviceOrderId) -> Option<Time>) {
         self.in_progress.retain(|id, order| match valid_until(*id) {
             Some(send_until) => {
@@ -59,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_2_renewal_ends_at_the_timeout_or_with_the_quorum() {
+    fn safe_2_a_deadline_is_not_renewed_after_a_timeout_or_quorum_loss() {
         let now = now_upper_bound_us() / 1000;
         let past = Time(now - 1);
         let soon = Time(now + 60_000);

@@ -26,8 +26,9 @@ use crate::workload;
 pub(super) enum ReloadCause {
     /// An operator has requested the reload.
     OperatorRequest,
-    /// Another host uses a different configuration. The local file is applied only if it matches that host's
-    /// configuration, and differs from the active one only in `[watchdog]`.
+    /// Another host uses a different configuration, so the agent rereads its file without being asked. This
+    /// lets a change to `[watchdog]` spread to all hosts. The file is applied only if it matches the other
+    /// host's configuration, and if `[watchdog]` is the only section that has changed.
     PeerConfigDiffers,
     /// An operator has requested a reload while one for `PeerConfigDiffers` was in progress, as happens
     /// during `palisade push`. The running reload may have read the file before the operator changed it, so
@@ -61,10 +62,10 @@ impl Agent {
 
     /// Applies the configuration that the I/O thread has read, and reports the outcome.
     pub(super) fn finish_reload(&mut self, setup: Result<Box<AgentSetup>, String>, now: Time) {
-        let peer_has_this_watchdog_change =
+        let is_watchdog_change_used_by_peer =
             setup.as_ref().is_ok_and(|setup| self.engine.is_watchdog_change_under_way(&setup.cluster));
         let setup = match self.reload_cause.take() {
-            Some(ReloadCause::PeerConfigDiffers) if !peer_has_this_watchdog_change => {
+            Some(ReloadCause::PeerConfigDiffers) if !is_watchdog_change_used_by_peer => {
                 systemd::notify_ready("configuration read");
                 return;
             }
@@ -111,8 +112,8 @@ impl Agent {
             self.record_rejection(reason.lines().next().unwrap_or_default());
             return Err(reason);
         }
-        // Reserve space in all queues first, so that the configuration cannot be applied to only some of
-        // them.
+        // Reserve space in all queues first, so that a full queue cannot leave some components with the old
+        // configuration.
         let senders = &self.io_senders;
         let (Ok(devices), Ok(workloads), Ok(health)) = (
             senders.devices.try_reserve(),

@@ -1,9 +1,11 @@
-//! Adds details about replicated data to the status, and describes the data that an operator is about to give
-//! up.
+//! Adds details about the replicas of workloads' data to the status, and warns an operator which writes would
+//! be lost by starting a workload from an outdated replica.
 //!
 //! Each local replica is managed by a separate process, its *keeper*, which reports to the agent regularly.
 //! Most of a report is only for display. The *engine*, which makes the agent's decisions, learns only about
 //! the replica's problems, and whether a standby can serve read-only clients.
+//!
+//! Test prefixes such as `safe_13` refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::time::{Duration, SystemTime};
 
@@ -22,8 +24,8 @@ use super::Agent;
 /// A keeper with a running database server reports every second, so it counts as hung after this much
 /// silence.
 const KEEPER_SILENCE_LIMIT_MS: u64 = 5000;
-/// A standby measures the age of its data once a second, and an idle primary writes about as often. So even a
-/// replica that keeps up can report an age of this much.
+/// The measurement error in the age of a replica's data. A standby measures that age once a second, and an
+/// idle primary writes about once a second, so even an up-to-date replica can report an age of two seconds.
 const AGE_PRECISION_MS: u64 = 2000;
 
 impl Agent {
@@ -42,7 +44,8 @@ impl Agent {
         let previous = self.replica_details.insert(id, (details, now));
         let previous_problem = previous.and_then(|(details, _)| details.problem);
         if problem != previous_problem {
-            // This input is queued, because the actions from the one above have to be executed first.
+            // Queue this input instead of passing it directly. The engine may have received an input above,
+            // and the resulting actions must be executed before it gets another.
             self.queue_engine_input(EngineInput::ReplicaReport(id, ReplicaReport::Problem(problem)));
         }
     }
@@ -55,11 +58,11 @@ impl Agent {
             };
             let host_name = |host| self.cluster.host(host).map(|host| host.name.as_str());
             for replica in &mut replication.replicas {
-                let behind = details
+                let host_lag = details
                     .bytes_behind_by_host
                     .iter()
                     .find(|(host, _)| host_name(**host) == Some(&*replica.host));
-                replica.behind_bytes = behind.map(|(_, bytes)| *bytes);
+                replica.behind_bytes = host_lag.map(|(_, bytes)| *bytes);
                 if replica.host == status.host {
                     apply_keeper_report(replica, details, now.since(*received_at).0);
                 }
@@ -100,7 +103,7 @@ impl Agent {
                 }
             }
         }
-        self.is_replica_behind = !alarms.is_empty();
+        self.has_replica_lag_alarm = !alarms.is_empty();
         for (subject, message) in alarms {
             status.add_alarm_about(AlarmCode::ReplicaBehind, subject, message);
         }
@@ -137,8 +140,8 @@ fn apply_keeper_report(replica: &mut ReplicaStatus, details: &ReplicaDetails, re
     }
 }
 
-/// Whether a replica may be missing more than `target_ms` worth of writes. `out_of_sync_for_ms` is `None` if
-/// it is unknown when the replica fell behind.
+/// Whether a replica may lag the primary by more than `target_ms`. `out_of_sync_for_ms` is `None` if it is
+/// unknown when the replica fell behind.
 fn is_further_behind_than(replica: &ReplicaStatus, out_of_sync_for_ms: Option<u64>, target_ms: u64) -> bool {
     let age_ms = replica.data_age_ms.map(|ms| ms.saturating_sub(AGE_PRECISION_MS));
     // Both values are upper bounds, so the smaller one is the better estimate.
@@ -149,9 +152,9 @@ fn is_further_behind_than(replica: &ReplicaStatus, out_of_sync_for_ms: Option<u6
         && lag_ms.is_none_or(|ms| ms > target_ms)
 }
 
-/// Returns a random id for a new *generation* of a workload's data. A generation begins when an operator
-/// accepts the loss of writes, and distinguishes the surviving data from replicas that still have those
-/// writes.
+/// Returns a random id for a new *generation* of a workload's data. A new generation begins when an operator
+/// accepts the loss of writes. The id distinguishes the data that stays in use from replicas that still
+/// contain the discarded writes.
 pub(super) fn new_generation_nonce() -> Result<u64, String> {
     let mut bytes = [0; 8];
     match SystemRandom::new().fill(&mut bytes) {
@@ -219,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_is_behind_only_if_it_may_lack_writes_older_than_the_target() {
+    fn a_replica_is_behind_only_if_its_lag_may_exceed_the_target() {
         let unknown_age = ReplicaStatus::default();
         let with_age = |ms| ReplicaStatus { data_age_ms: Some(ms), ..ReplicaStatus::default() };
         for (replica, out_of_sync_for_ms, is_behind) in [

@@ -60,8 +60,9 @@ impl Agent {
             Ok(request) => request,
             Err(response) => return response,
         };
-        // Accepting a loss of writes gives the surviving data a new random id. The engine has no source of
-        // randomness, so the id is generated here.
+        // When an operator accepts the loss of writes, the remaining data gets a random id that distinguishes
+        // it from the discarded replicas. The engine has no source of randomness, so the id is generated
+        // here.
         if let OrderRequest::AcceptLoss { generation_nonce, .. } = &mut request {
             match replicas::new_generation_nonce() {
                 Ok(nonce) => *generation_nonce = nonce,
@@ -102,7 +103,8 @@ impl Agent {
         }
     }
 
-    /// Starts a reload. If it can start, the reply is sent when it has finished.
+    /// Starts a configuration reload. `reply` receives the result when the reload has finished, or an error
+    /// at once if it cannot start.
     fn handle_reload_request(&mut self, reason: Option<String>, reply: oneshot::Sender<OrderResponse>) {
         if let Err(message) = self.begin_reload(ReloadCause::OperatorRequest) {
             drop(reply.send(OrderResponse::refused(message)));
@@ -116,7 +118,8 @@ impl Agent {
 
     /// Describes the data or the redundancy that would be lost if `order` were executed.
     fn preview_losses(&mut self, order: UnresolvedOrder, statuses: &[Status], now: Time) -> Vec<String> {
-        // An unknown host or workload is reported when the operator gives the actual order.
+        // An unknown host or workload is not an error in a preview. The operator gets that error on giving
+        // the order itself.
         let Ok(request) = order.into_request(&self.cluster, String::new()) else { return Vec::new() };
         if let OrderRequest::AcceptLoss { workload, .. } = request {
             return replicas::describe_lost_writes(&self.status(now), workload, SystemTime::now());
@@ -124,15 +127,16 @@ impl Agent {
         self.engine.protection_losses(&request, Some(statuses), now)
     }
 
-    /// Returns the other host that has to execute `order`, or `None` if this host decides about it.
+    /// Returns the other host that has to execute `order`, or `None` if this host should execute or refuse
+    /// it.
     fn executing_host_name(&self, order: UnresolvedOrder, now: Time) -> Option<String> {
         let request = order.into_request(&self.cluster, String::new()).ok()?;
         let host = self.engine.executing_host(&request, now)?;
         Some(self.cluster.host(host)?.name.clone())
     }
 
-    /// Predicts what happens if a host, or all hosts of a site, go away. Returns `None` if no configured host
-    /// matches.
+    /// Predicts what happens if a host, or all hosts of a site, fail or leave the cluster. Returns `None` if
+    /// no configured host matches.
     fn forecast_departure(
         &self,
         host_name: Option<String>,

@@ -37,8 +37,8 @@ pub fn check_has_left() -> Result<(), String> {
 /// Discards everything that the agent has learned about its cluster during this boot. Must only be called
 /// while no agent is running.
 ///
-/// The counter of incarnations (memberships of this host) is kept. Other hosts may remember the earlier
-/// incarnations as dead, so their numbers must not be reused.
+/// The incarnation number, which counts how often this host has joined a cluster during this boot, is kept.
+/// Other hosts may have recorded the earlier numbers as dead, so those must not be reused.
 ///
 /// # Errors
 /// Fails if a file cannot be read, written or removed.

@@ -1,8 +1,8 @@
 //! Decides when to feed systemd's service watchdog (`WatchdogSec=`), which restarts an agent that hangs.
 //!
 //! The main thread's run loop does the feeding, because it has real-time priority. The I/O thread can be
-//! delayed for seconds by a busy CPU or a slow disk, and a restart would not help with that. So a stall of
-//! the I/O thread stops the feeding only if it lasts for [`MAX_IO_THREAD_STALL`].
+//! delayed for seconds by a busy CPU or a slow disk, and a restart would not help with that. So the loop
+//! keeps feeding the watchdog unless the I/O thread has been stuck for [`MAX_IO_THREAD_STALL`].
 
 use palisade_os::time::duration_ms;
 use palisade_proto::{Duration, Time};

@@ -1,6 +1,6 @@
 //! Loads the configuration together with all secrets that it refers to.
 //!
-//! This happens at the start and at each reload. If any part cannot be loaded, the whole configuration is
+//! This happens at startup and on each reload. If any part cannot be loaded, the whole configuration is
 //! rejected, so the agent never runs with a partly loaded configuration.
 
 use std::path::Path;
@@ -18,7 +18,7 @@ use crate::{identity, witness};
 
 /// A configuration with its secrets.
 pub(crate) struct AgentSetup {
-    /// The checked configuration, as this host uses it.
+    /// The validated configuration, with the site-specific settings resolved for this host's site.
     pub(crate) cluster: Arc<Cluster>,
     /// The configuration with the text of its file, which is stored for restarts and for `palisade replay`.
     pub(crate) config: ConfigWithText,
@@ -30,11 +30,11 @@ pub(crate) struct AgentSetup {
     pub(crate) keyring: Keyring,
     /// The keys and credentials for the witness (the cluster's tie-breaker), if one is configured.
     pub(crate) witness: Option<witness::WitnessAccess>,
-    /// A hash of the secrets in `witness`, by which a reload detects that they have changed.
+    /// A hash of the secrets in `witness`. A reload compares it to detect changed secrets.
     pub(crate) witness_fingerprint: Option<[u8; 32]>,
     /// The credentials for the telemetry broker.
     pub(crate) telemetry_credentials: BrokerCredentials,
-    /// The fence devices, such as BMCs, by which hosts are powered off.
+    /// The fence devices, such as BMCs, that are used to power hosts off.
     pub(crate) devices: Vec<LoadedDevice>,
 }
 

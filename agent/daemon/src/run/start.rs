@@ -31,17 +31,18 @@ use crate::systemd::PassedFds;
 /// The directory for files that last until the next boot. systemd keeps it across restarts of the service
 /// (`RuntimeDirectoryPreserve=yes`).
 pub const RUN_DIR: &str = "/run/palisade";
-/// The file with the engine's [`PersistedState`].
+/// The file that holds the [`PersistedState`], from which a restarted agent resumes.
 pub(super) const STATE_FILE: &str = "/run/palisade/standing";
 pub(super) const JOURNAL_DIR: &str = "/var/lib/palisade/journal";
 /// The directory in which events wait until the telemetry broker has acknowledged them.
 pub(super) const SPOOL_DIR: &str = "/var/lib/palisade/spool";
 /// The directory for the documents that `palisade-jobs` stores on every host.
 pub(super) const NOTES_DIR: &str = "/var/lib/palisade/notes";
-/// The list of signed orders that have been executed, which protects against replays.
+/// The file that lists the signed operator commands that were already executed, so that they cannot be
+/// replayed.
 pub(super) const USED_ORDERS_FILE: &str = "/var/lib/palisade/orders";
-/// The number of incarnations per boot that can be recognised in the journal. Only leaving the cluster starts
-/// a new incarnation within a boot, so this is ample.
+/// How many incarnation numbers [`is_incarnation_of_boot`] tries. Within one boot, the number increases only
+/// when the host leaves the cluster, so this is ample.
 const MAX_INCARNATIONS_PER_BOOT: u64 = 1024;
 
 /// The decision about how this process starts, and the facts on which it is based.
@@ -114,7 +115,8 @@ fn restore_from_journal(state: &mut PersistedState, cluster: &Cluster, now: Time
     let journal_dir = Path::new(JOURNAL_DIR);
     (state.desired_version, state.stopped_by_operator) = last_stopped_workloads(journal_dir)?;
     state.admin_state = last_admin_state(journal_dir, cluster, now)?;
-    // At worst a fenced host stays off, so this error does not prevent the start.
+    // This error does not prevent the agent from starting. At worst, a host that was powered off by a fence
+    // is not powered on again automatically.
     let hosts = hosts_awaiting_power_on(journal_dir, cluster).unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot read the last fences from the audit log");
         BTreeSet::new()
@@ -145,7 +147,7 @@ fn was_admitted(dir: &Path, boot: [u8; 16]) -> Result<bool, String> {
 
 /// Returns the workloads that operators have stopped, and the version number of that list.
 fn last_stopped_workloads(dir: &Path) -> Result<(u64, Vec<WorkloadId>), String> {
-    match last_order_event(dir, "desired")? {
+    match last_operator_event(dir, "desired")? {
         Some(Event::Desired(record::Desired { version, stopped, .. })) => {
             Ok((version, stopped.into_iter().map(|workload| workload.id).collect()))
         }
@@ -155,7 +157,7 @@ fn last_stopped_workloads(dir: &Path) -> Result<(u64, Vec<WorkloadId>), String> 
 
 /// Returns the operators' orders that outlast a reboot, such as draining a host.
 fn last_admin_state(dir: &Path, cluster: &Cluster, now: Time) -> Result<AdminState, String> {
-    let event = last_order_event(dir, "wished")?;
+    let event = last_operator_event(dir, "wished")?;
     Ok(event.and_then(|event| AdminState::from_record(&event, cluster, now)).unwrap_or_default())
 }
 
@@ -163,24 +165,25 @@ fn last_admin_state(dir: &Path, cluster: &Cluster, now: Time) -> Result<AdminSta
 /// again according to the journal.
 fn hosts_awaiting_power_on(dir: &Path, cluster: &Cluster) -> io::Result<BTreeSet<HostId>> {
     // Maps a host to the number of the journal record with its latest power-off order.
-    let mut order_records = BTreeMap::new();
+    let mut power_off_records = BTreeMap::new();
     palisade_journal::last_matching(dir, "\"owes_power\":true", |line| {
-        order_records.insert(line.event.pointer("/victim/host").map(ToString::to_string), line.number);
+        power_off_records.insert(line.event.pointer("/victim/host").map(ToString::to_string), line.number);
         true
     })?;
     let mut hosts = BTreeSet::new();
-    let (Some(&first_order), Some(&last_order)) =
-        (order_records.values().min(), order_records.values().max())
+    let (Some(&first_power_off), Some(&last_power_off)) =
+        (power_off_records.values().min(), power_off_records.values().max())
     else {
         return Ok(hosts);
     };
-    // Replay the journal from the first of these orders, until no host is waiting to be powered on any more.
-    palisade_journal::scan_raw(dir, first_order, |bytes, _, record_number| {
+    // Replay the journal from the earliest of these orders. Stop once the latest one has been passed and no
+    // host is still waiting to be powered on.
+    palisade_journal::scan_raw(dir, first_power_off, |bytes, _, record_number| {
         let line = serde_json::from_slice::<JournalLine>(bytes);
         if let Ok(event) = line.and_then(|line| serde_json::from_value(line.event)) {
             owed_power_on::apply_record(&mut hosts, &event, cluster);
         }
-        if record_number >= last_order && hosts.is_empty() {
+        if record_number >= last_power_off && hosts.is_empty() {
             ControlFlow::Break(())
         } else {
             ControlFlow::Continue(())
@@ -189,8 +192,9 @@ fn hosts_awaiting_power_on(dir: &Path, cluster: &Cluster) -> io::Result<BTreeSet
     Ok(hosts)
 }
 
-/// Returns the newest event of the given `kind`, which must be a kind that records operators' orders.
-fn last_order_event(dir: &Path, kind: &str) -> Result<Option<Event>, String> {
+/// Returns the newest journal event of the given `kind`. The error message assumes that such events record
+/// operators' commands.
+fn last_operator_event(dir: &Path, kind: &str) -> Result<Option<Event>, String> {
     let line = last_line_of_kind(dir, kind).map_err(|error| {
         format!(
             "{}: {error}. The agent cannot start, because it reads the operators' earlier commands from this audit log. Correct the error, then run `systemctl restart palisade`",
@@ -221,7 +225,7 @@ mod tests {
     use crate::testing::TempDir;
 
     #[test]
-    fn boot_id_bytes_are_in_the_order_of_the_text() {
+    fn boot_id_bytes_match_the_hex_digits_of_the_id() {
         assert_eq!(boot_id_bytes(&BootId::for_test('a')), None, "the ID is not a UUID");
         let boot = identity::boot_id().unwrap();
         let text = hex::encode(boot_id_bytes(&boot).unwrap());

@@ -33,8 +33,9 @@ impl StateAgesFile {
         self.ages.out_of_sync_for_ms(workload, host, now)
     }
 
-    /// Adds the ages to `status`, and saves the times if a state has begun or ended.
-    pub(super) fn add_times(&mut self, status: &mut Status, now: Time) {
+    /// Adds the age of each alarm and outage to `status`, and saves the start times if one has begun or
+    /// ended.
+    pub(super) fn update_ages(&mut self, status: &mut Status, now: Time) {
         if self.ages.update_status(status, now)
             && let (Some(file), Ok(content)) = (&self.file, serde_json::to_vec(&self.ages))
             && let Err(error) = file.save(&content)

@@ -1,8 +1,8 @@
 //! Builds the status that `palisade status` and monitoring show, and publishes it.
 //!
 //! Most of the status comes from the *engine*, the state machine that makes the agent's decisions. The engine
-//! does no I/O, so this module adds what only the daemon knows, such as alarms about sockets, files and
-//! hardware.
+//! does no I/O, so this module adds the information that requires I/O, such as alarms about sockets, files
+//! and hardware.
 
 use std::fs::File;
 
@@ -23,7 +23,7 @@ impl Agent {
         for (code, message) in self.daemon_alarms() {
             status.add_alarm(code, message);
         }
-        self.add_host_part_alarms(&mut status);
+        self.add_component_alarms(&mut status);
         for workload in &mut status.workloads {
             let killed_at = self.killed_at.get(&WorkloadId(workload.id));
             workload.killed_ago_ms = killed_at.map(|killed_at| now.since(*killed_at).0);
@@ -34,15 +34,16 @@ impl Agent {
         self.add_replica_lag_alarms(&mut status, now);
         self.latched_alarms.add_alarms(&mut status, now);
         self.add_forecast(&mut status, now);
-        self.state_ages.add_times(&mut status, now);
-        // This is done for every status, not only the periodic ones. Otherwise a client could see a
-        // short-lived state and never be notified of its end.
-        self.announce_if_changed(&status);
+        self.state_ages.update_ages(&mut status, now);
+        // Check for changes whenever a status is built, including on request. Otherwise a client could see a
+        // state that begins and ends between two periodic checks, and would never be notified that it has
+        // ended.
+        self.notify_if_changed(&status);
         status
     }
 
-    /// Adds the alarms about the parts of this host, such as a failing disk.
-    fn add_host_part_alarms(&self, status: &mut Status) {
+    /// Adds the alarms about this host's components, such as a failing disk.
+    fn add_component_alarms(&self, status: &mut Status) {
         for alarm in self.io_receivers.part_alarms.borrow().iter() {
             let subject = AlarmSubject {
                 host: Some(status.host.clone()),
@@ -53,11 +54,12 @@ impl Agent {
         }
     }
 
-    /// Wakes the forecast task, and touches the file that other programs watch for changes.
-    fn announce_if_changed(&mut self, status: &Status) {
-        if self.announced_status.as_ref().is_none_or(|previous| status.has_changed_since(previous)) {
+    /// If the status has changed, wakes the task that predicts the outcome of failovers, and touches the file
+    /// that other programs watch.
+    fn notify_if_changed(&mut self, status: &Status) {
+        if self.last_notified_status.as_ref().is_none_or(|previous| status.has_changed_since(previous)) {
             self.io_senders.status_changed.notify_one();
-            self.announced_status = match File::create(TRIGGER_FILE) {
+            self.last_notified_status = match File::create(TRIGGER_FILE) {
                 Ok(_) => Some(status.clone()),
                 // The next status will count as changed, so the notification is retried.
                 Err(_) => None,

@@ -4,12 +4,14 @@
 //! host has a quorum. Each host advertises a *reset bound*: a time of silence after which its watchdog must
 //! have fired. The other hosts then treat it as dead and start its workloads, so a late reset could make a
 //! workload run twice. The other hosts are therefore never allowed to rely on a device that has failed its
-//! *reset test* (`palisade check watchdog`), which the types call a trial.
+//! *reset test* (`palisade check watchdog`). [`WatchdogTrial`] is the stored result of that test.
 //!
 //! A device is armed with the configured, long timeout. If it has passed its test with a shorter one, it is
 //! switched to that as soon as the *feeder* runs. The feeder is a helper process that keeps feeding until a
 //! deadline set by the agent, so that a restart of the agent does not reset the host. The device then keeps
 //! the short timeout until it is disarmed, because the other hosts rely on the shorter bound.
+//!
+//! Tags such as SAFE-4 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -31,8 +33,8 @@ use crate::watchdog::{
 
 /// How long to wait for the feeder before its start is requested again.
 const FEEDER_RETRY_INTERVAL: Duration = Duration::secs(10);
-/// The interval between attempts to stop a device that has refused to stop. Each attempt also feeds the
-/// device, so this is a quarter of the shortest possible timeout.
+/// The interval between attempts to stop the device after a failure. Until the device stops, these attempts
+/// are what feeds it, so the interval is a quarter of the shortest possible timeout.
 const DISARM_RETRY_INTERVAL: Duration = Duration::ms(250);
 
 /// SAFE-4: suspending the host would pause the watchdog. A hook (`systemd/palisade.sleep`) makes systemd
@@ -53,8 +55,8 @@ pub(super) struct WatchdogHandle {
     /// The settings with which the device runs. A new configuration is applied only while it is stopped.
     settings: Option<WatchdogSettings>,
     /// The last reset test of this host. A test cannot run while the agent does, so this is loaded once.
-    trial: Option<WatchdogTrial>,
-    /// The result of that test for the settings with which the device was armed.
+    reset_test: Option<WatchdogTrial>,
+    /// The result of the reset test for the settings with which the device was armed.
     verdict: TrialVerdict,
     /// `Some` while this process has the device open.
     device: Option<OpenWatchdog>,
@@ -65,7 +67,7 @@ pub(super) struct WatchdogHandle {
     /// The device's short timeout, or `None` while it has the long one.
     short_timeout: Option<Duration>,
     /// Whether an attempt to set the short timeout has failed.
-    has_refused_short_timeout: bool,
+    has_short_timeout_failed: bool,
     /// When the start of the feeder was last requested, unless it has been seen running since.
     feeder_requested_at: Option<Time>,
     /// Whether the feeder has failed to start in time, so that the request had to be repeated.
@@ -80,8 +82,8 @@ impl WatchdogHandle {
     /// Takes over the watchdog of the previous agent process, if it is running.
     ///
     /// `stored_fd` is the open device that systemd has kept. It was set up according to `previous_cluster`.
-    /// If `cluster` has other settings, this is noted in `state`, so that the engine has the device set up
-    /// again.
+    /// If `cluster` has different watchdog settings, this sets `state.watchdog_outdated`, which makes the
+    /// engine rearm the device with the new settings.
     pub(super) fn new(
         previous_cluster: &Cluster,
         cluster: &Cluster,
@@ -92,19 +94,20 @@ impl WatchdogHandle {
         let short_timeout = deadline_file.read().map_err(deadline_file_error)?.short_timeout;
         let stored_fd =
             stored_fd.or_else(|| feeder::duplicate_feeder_device(deadline_file.feeder_pid()?).ok());
-        // If the previous process ended in the middle of a change, the device's settings are unknown.
+        // If the previous process exited while it was changing the watchdog settings, the device's settings
+        // are unknown.
         let settings = if state.watchdog_outdated { None } else { previous_cluster.watchdog.clone() };
         let runs_with_unknown_settings = settings.is_none() && stored_fd.is_some();
         state.watchdog_outdated |= settings != cluster.watchdog || runs_with_unknown_settings;
         let mut handle = Self {
             settings,
-            trial: WatchdogTrial::load_last(),
+            reset_test: WatchdogTrial::load_last(),
             verdict: TrialVerdict::NotTested,
             device: None,
             adoption_result: None,
             deadline_file,
             short_timeout,
-            has_refused_short_timeout: false,
+            has_short_timeout_failed: false,
             feeder_requested_at: None,
             is_feeder_overdue: false,
             disarm_error: None,
@@ -117,9 +120,8 @@ impl WatchdogHandle {
 
     /// Takes over `stored_fd`, and returns the result to report to the engine, if any.
     ///
-    /// If the takeover fails, the error is the engine's first input. Otherwise this host would keep
-    /// advertising a reset bound that the device might not meet. The next [`Self::arm`] sets the device up
-    /// again.
+    /// A failure must be reported as the engine's first input, or this host would keep advertising a reset
+    /// bound that the device might not meet. The next [`Self::arm`] sets the device up again.
     fn adopt(&mut self, stored_fd: Option<OwnedFd>, was_armed: bool) -> Option<Result<(), String>> {
         let Some(settings) = self.settings.clone() else {
             // The device runs with unknown settings. Keep it open until the engine allows it to be stopped.
@@ -130,15 +132,16 @@ impl WatchdogHandle {
         };
         let reliability = self.check_reliability(&settings);
         let Some(stored_fd) = stored_fd else {
-            // The device may still be running. Opening it would feed it, so that is left to the first feed,
-            // which follows a check of the quorum.
+            // The device may still be running. Opening it would also feed it, which is allowed only with a
+            // quorum. So the device is not opened until the engine first orders a feed.
             return if was_armed && reliability.is_err() { Some(reliability) } else { None };
         };
         let timeout = to_std(self.short_timeout.unwrap_or(settings.timeout));
         let (device, settings_check) = OpenWatchdog::adopt(stored_fd, &settings.device, timeout);
         self.device = Some(device);
-        let sleep_forbidden = forbid_sleep();
-        let result = settings_check.map_err(|error| error.to_string()).and(reliability).and(sleep_forbidden);
+        let forbid_suspend_result = forbid_suspend();
+        let result =
+            settings_check.map_err(|error| error.to_string()).and(reliability).and(forbid_suspend_result);
         if was_armed || result.is_err() { Some(result) } else { None }
     }
 
@@ -153,7 +156,8 @@ impl WatchdogHandle {
         }
         watchdog::check_runs_while_frozen(&settings.device, settings.hosts_never_paused)
             .map_err(|error| error.to_string())?;
-        self.verdict = self.trial.as_ref().map_or(TrialVerdict::NotTested, |trial| trial.verdict(settings));
+        self.verdict =
+            self.reset_test.as_ref().map_or(TrialVerdict::NotTested, |test| test.verdict(settings));
         let device = settings.device.display();
         if self.disarm_error.is_some() || Path::new(HALF_STOPPED_MARKER).try_exists().unwrap_or(true) {
             return Err(format!(
@@ -178,7 +182,7 @@ impl WatchdogHandle {
 
     /// Returns the short timeout with which the device has passed its test, if it is still to be set.
     fn pending_short_timeout(&self) -> Option<Duration> {
-        if self.short_timeout.is_some() || self.has_refused_short_timeout {
+        if self.short_timeout.is_some() || self.has_short_timeout_failed {
             return None;
         }
         match self.verdict {
@@ -211,19 +215,21 @@ impl WatchdogHandle {
             self.settings.clone_from(&engine.cluster().watchdog);
             self.verdict = TrialVerdict::NotTested;
             self.short_timeout = None;
-            self.has_refused_short_timeout = false;
+            self.has_short_timeout_failed = false;
         }
         self.arm_with_current_settings(engine)
     }
 
     fn arm_with_current_settings(&mut self, engine: &Engine) -> Option<EngineInput> {
         let settings = self.settings.clone()?;
-        if let Err(error) = self.check_reliability(&settings).and_then(|()| forbid_sleep()) {
-            // If the previous process has left the device running, it would now go unfed and reset the host.
+        if let Err(error) = self.check_reliability(&settings).and_then(|()| forbid_suspend()) {
+            // Stop the device in case the previous process has left it running. Otherwise nothing would feed
+            // it, and it would reset the host.
             self.disarm();
             return Some(EngineInput::WatchdogArmed(Err(error)));
         }
-        // SAFE-4: this ends the attempts to disarm, which feed the device without a check of the quorum.
+        // SAFE-4: stop retrying a failed disarm. Each retry feeds the device without checking the quorum,
+        // which is unsafe once the other hosts rely on the watchdog again.
         self.disarm_error = None;
         if let TrialVerdict::PassedOnlyShortTimeout(short_timeout) = self.verdict {
             self.short_timeout = Some(short_timeout);
@@ -236,7 +242,7 @@ impl WatchdogHandle {
             (None, None) => self.arm_with_long_timeout(path, long_timeout).map_err(|error| error.to_string()),
         };
         if self.device.is_none() {
-            allow_sleep();
+            allow_suspend();
         }
         Some(EngineInput::WatchdogArmed(result))
     }
@@ -258,8 +264,9 @@ impl WatchdogHandle {
     }
 
     /// Arms the device with its short timeout. Opening the device and setting its timeout both feed it, so
-    /// each step is allowed only before the feed deadline. The final write is still needed, because it
-    /// cancels an earlier "magic close" (`V`), with which closing the device would stop it.
+    /// each step is allowed only before the feed deadline. The device is then fed explicitly, because only a
+    /// write cancels an earlier "magic close" character (`V`). If that character stayed in effect, closing
+    /// the device would stop the watchdog.
     fn arm_with_short_timeout(
         &mut self,
         path: &Path,
@@ -314,7 +321,8 @@ impl WatchdogHandle {
             return Ok(());
         };
         let has_feeder = self.deadline_file.feeder_pid().is_some();
-        // Without a feeder, this only renews the deadline, so that a starting feeder finds a valid one.
+        // If the feeder is not running yet, only renew the feed deadline, so that the feeder finds a valid
+        // deadline when it starts.
         let was_set = self.feed_before_deadline(engine, || {
             if has_feeder {
                 device.set_timeout(to_std(short_timeout))?;
@@ -331,7 +339,7 @@ impl WatchdogHandle {
             Ok(Some(false) | None) => Ok(()),
             Err(error) => {
                 // The engine will arm the device again, and it then keeps the long timeout.
-                self.has_refused_short_timeout = true;
+                self.has_short_timeout_failed = true;
                 Err(error)
             }
         }
@@ -352,7 +360,7 @@ impl WatchdogHandle {
     }
 
     /// Renews the deadline, and runs `operation`, which may feed the device once. Returns `Ok(None)` without
-    /// running it if the deadline has already passed, or if the feeder is holding the lock.
+    /// running it if the deadline has already passed, or if the feeder holds the lock on the deadline file.
     fn feed_before_deadline<T>(
         &self,
         engine: &Engine,
@@ -366,7 +374,7 @@ impl WatchdogHandle {
     }
 
     /// Returns a duplicate of the device's descriptor if a feeder should be started now.
-    pub(super) fn fd_for_feeder(&mut self, now: Time) -> Option<OwnedFd> {
+    pub(super) fn fd_if_feeder_needed(&mut self, now: Time) -> Option<OwnedFd> {
         let device = self.device.as_ref()?;
         // The long timeout needs no feeder.
         self.current_or_pending_short_timeout()?;
@@ -428,7 +436,7 @@ impl WatchdogHandle {
     /// fencing, or when the settings have changed.
     pub(super) fn disarm(&mut self) {
         let Some(device) = self.device.take() else {
-            allow_sleep();
+            allow_suspend();
             return;
         };
         // The device is stopped by writing `V` and closing it, and any later feed would cancel the `V`. So
@@ -450,7 +458,7 @@ impl WatchdogHandle {
         self.disarm_error = None;
         // If the marker cannot be removed, the next attempt to arm fails and raises an alarm.
         drop(PrivateFiles.remove(Path::new(HALF_STOPPED_MARKER)));
-        allow_sleep();
+        allow_suspend();
         if let Err(error) = systemd::remove_stored_fd(STORED_FD_NAME) {
             tracing::warn!(%error, "cannot tell systemd that the watchdog was stopped");
         }
@@ -475,11 +483,11 @@ impl WatchdogHandle {
     }
 }
 
-fn forbid_sleep() -> Result<(), String> {
+fn forbid_suspend() -> Result<(), String> {
     std::fs::File::create(ARMED_MARKER).map(drop).map_err(|error| format!("{ARMED_MARKER}: {error}"))
 }
 
-fn allow_sleep() {
+fn allow_suspend() {
     if let Err(error) = PrivateFiles.remove(Path::new(ARMED_MARKER)) {
         tracing::warn!(%error, "cannot remove {ARMED_MARKER}, so this host cannot be suspended");
     }

@@ -36,7 +36,8 @@ pub fn state_file(bytes: &[u8]) {
     let boot = crate::identity::BootId::for_fuzz();
     let file = StateFile::new(Path::new("/run/palisade/standing"), &boot);
     let mut bytes = FuzzInput::new(bytes);
-    // This byte selects whether to go on after the first check, and which bits to flip if so.
+    // If this byte is a multiple of four, only the raw input is checked. Otherwise the byte is also the mask
+    // with which one byte of a valid file is corrupted.
     let mode = bytes.read_u8();
     match file.decode(bytes.rest()) {
         Ok(Some(content)) => assert_eq!(
@@ -65,7 +66,7 @@ pub fn state_file(bytes: &[u8]) {
     }
 }
 
-/// Starts an engine from this state, as an agent would.
+/// Starts an engine from the saved state, as a restarted agent would, and runs it for [`TICKS`] ticks.
 fn run_engine_from(saved: &PersistedState) {
     let cluster = crate::fuzz::example_cluster();
     let host = HostId::new(0).unwrap();

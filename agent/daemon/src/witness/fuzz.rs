@@ -1,4 +1,7 @@
-//! A fuzz target for the messages that arrive on the topic of the witness's answers.
+//! A fuzz target for the MQTT messages that a host receives as answers from the *witness*, the cluster's
+//! tie-breaker. Valid answers are queued for the *engine*, the agent's decision logic.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -13,7 +16,7 @@ use palisade_proto::{HostId, IncarnationId};
 
 use super::*;
 
-/// The maximum number of messages in one run, which is enough to overflow the queue to the run loop.
+/// The maximum number of messages in one run, which is enough to overflow the queue to the engine.
 const MAX_MESSAGES: usize = 2 * MAX_QUEUED_ANSWERS;
 const TOPIC: &str = "palisade/t/witness/answer/1";
 /// The key shared with the witness consists of this byte, repeated.
@@ -88,7 +91,7 @@ pub fn witness_answer(bytes: &[u8]) {
 fn deliver_message(client: &mut WitnessClient, input: &mut FuzzInput<'_>, expected: &mut Vec<WitnessAnswer>) {
     // Bit 4 selects the content of the message, and the low four bits select how it is encrypted.
     let selector = input.read_u8();
-    let start_id = IncarnationId([input.read_u8() % 4; 8]);
+    let witness_start_id = IncarnationId([input.read_u8() % 4; 8]);
     let seq = u64::from(input.read_u8());
     let is_well_formed = selector & 0x10 == 0;
     let message = if is_well_formed {
@@ -108,7 +111,7 @@ fn deliver_message(client: &mut WitnessClient, input: &mut FuzzInput<'_>, expect
         _ => (MessageKind::WitnessAnswer, MessageSender::Witness, WITNESS_KEY),
     };
     let mut sealed = [0; MAX_DATAGRAM];
-    let mut sealer = Sealer::new(&keyring(key), kind, sender, start_id).unwrap();
+    let mut sealer = Sealer::new(&keyring(key), kind, sender, witness_start_id).unwrap();
     let Ok(len) = sealer.seal(seq, &message, &mut sealed) else { return };
     let mut sealed = sealed[..len].to_vec();
     // This byte flips a bit in one of eight messages, and sets the retain flag in one of sixteen.
@@ -122,7 +125,7 @@ fn deliver_message(client: &mut WitnessClient, input: &mut FuzzInput<'_>, expect
     let is_valid = (kind, sender, key) == (MessageKind::WitnessAnswer, MessageSender::Witness, WITNESS_KEY)
         && !is_corrupted
         && !publish.retain;
-    if is_valid && let Ok(answer) = wire::decode_answer(start_id.0, seq, &message) {
+    if is_valid && let Ok(answer) = wire::decode_answer(witness_start_id.0, seq, &message) {
         expected.push(answer);
     }
     client.on_message(publish);

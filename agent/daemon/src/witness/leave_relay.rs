@@ -1,13 +1,16 @@
-//! Relays the announcement that a host has left the cluster through the witness's MQTT broker.
+//! Relays the announcement that a host has left the cluster through the MQTT broker of the *witness*, the
+//! cluster's tie-breaker.
 //!
-//! When the link between two sites breaks, the hosts of the losing site stop their workloads and leave the
-//! cluster. If the other site learns of that through the broker, it can take over without waiting for their
-//! watchdogs to expire. An announcement refers to one *incarnation*, that is, one membership of a host, which
-//! never resumes once it has ended. It is authenticated with the cluster's key, so neither the broker nor the
-//! witness can forge it.
+//! When the link between two sites breaks, the hosts of the site that loses the quorum stop their workloads
+//! and leave the cluster. If the other site learns of that through the broker, it can take over without
+//! waiting for their watchdogs to expire. An announcement refers to one *incarnation*, that is, one
+//! membership of a host, which never resumes once it has ended. The announcement is authenticated with the
+//! cluster's key, so neither the broker nor the witness can forge it.
 //!
 //! A broker may silently drop messages on topics that its access list does not allow. To detect that, each
 //! host publishes an empty test message when it connects, and checks that the message is echoed back.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use palisade_proto::seal::{Keyring, KeyringError, MessageKind, MessageSender, Opener, Sealer};
 use palisade_proto::wire::{HEADER_LEN, TAG_LEN};
@@ -18,9 +21,9 @@ use rumqttc::{AsyncClient, Publish, QoS};
 /// cheap.
 const CACHED_KEYS: usize = 2;
 
-/// After this many consecutive connections without an echo, one connection skips the relay's topics. Some
-/// brokers disconnect a client that uses a forbidden topic, which would otherwise cut this host off from the
-/// witness.
+/// The number of consecutive connections without an echo after which the next connection does not use the
+/// announcement topics. Some brokers disconnect a client that uses a forbidden topic. If every connection ran
+/// the test, such a broker would cut this host off from the witness permanently.
 const MAX_FAILED_TESTS: u8 = 3;
 
 /// Sends this host's announcement, and authenticates those of other hosts.
@@ -31,10 +34,10 @@ pub(super) struct LeaveRelay {
     sealer: Sealer,
     opener: Opener<CACHED_KEYS>,
     /// Whether the broker has echoed this host's test message on the current connection.
-    has_echoed: bool,
+    has_received_echo: bool,
     /// The number of test messages, one per connection, that have been sent since the last echo. This is
     /// reset to zero when a connection skips the test.
-    test_count: u8,
+    tests_since_echo: u8,
 }
 
 impl LeaveRelay {
@@ -44,16 +47,17 @@ impl LeaveRelay {
             me,
             sealer: Sealer::new(&keyring, MessageKind::LeaveNotice, MessageSender::Host(me.host), me.id)?,
             opener: Opener::new(keyring, MessageKind::LeaveNotice),
-            has_echoed: false,
-            test_count: 0,
+            has_received_echo: false,
+            tests_since_echo: 0,
         })
     }
 
     /// Subscribes to the announcements and publishes the test message, unless too many tests have failed.
     pub(super) fn on_connected(&mut self, client: &AsyncClient) {
-        let failed_tests = if std::mem::take(&mut self.has_echoed) { 0 } else { self.test_count };
-        self.test_count = if failed_tests < MAX_FAILED_TESTS { failed_tests + 1 } else { 0 };
-        if self.test_count == 0 {
+        let failed_tests =
+            if std::mem::take(&mut self.has_received_echo) { 0 } else { self.tests_since_echo };
+        self.tests_since_echo = if failed_tests < MAX_FAILED_TESTS { failed_tests + 1 } else { 0 };
+        if self.tests_since_echo == 0 {
             return;
         }
         // Errors can be ignored here, because they result in a missing echo.
@@ -62,7 +66,7 @@ impl LeaveRelay {
     }
 
     pub(super) fn has_received_test_echo(&self) -> bool {
-        self.has_echoed
+        self.has_received_echo
     }
 
     /// Announces that this host has left. Returns whether the message was queued for sending.
@@ -89,7 +93,7 @@ impl LeaveRelay {
         if publish.payload.is_empty() {
             let is_own_test =
                 publish.topic.strip_prefix(&self.topic_prefix) == Some(&self.me.host.to_string());
-            self.has_echoed |= is_own_test;
+            self.has_received_echo |= is_own_test;
             return Ok(None);
         }
         let mut tag = [0; TAG_LEN];

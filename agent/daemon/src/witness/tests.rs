@@ -1,4 +1,7 @@
-//! Tests of the connection to the witness, with a real mosquitto broker and a fake witness.
+//! Tests of the connection to the witness (the cluster's tie-breaker), with a real mosquitto broker and a
+//! fake witness.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use palisade_proto::message::WitnessRequestKind;
 use palisade_proto::seal::RootKey;
@@ -34,6 +37,7 @@ fn me() -> Incarnation {
     Incarnation::new(HostId::new(1).unwrap(), [1; 8])
 }
 
+/// Returns a beacon, the request with which a host tells the witness that the cluster is running.
 fn beacon_request(seq: Seq) -> WitnessOutgoing {
     let lease = palisade_proto::Duration::ms(1000);
     let drift = ClockDrift { ppm: 10_000 };
@@ -54,9 +58,10 @@ async fn run_fake_witness(port: u16) {
     options.set_keep_alive(Duration::from_secs(5)).set_max_packet_size(1 << 20, 1 << 20);
     let (client, mut events) = AsyncClient::new(options, 8);
     let mut opener: Opener<2> = Opener::new(keyring(), MessageKind::WitnessRequest);
-    let start_id = palisade_proto::IncarnationId([8; 8]);
+    let witness_start_id = palisade_proto::IncarnationId([8; 8]);
     let mut sealer =
-        Sealer::new(&keyring(), MessageKind::WitnessAnswer, MessageSender::Witness, start_id).unwrap();
+        Sealer::new(&keyring(), MessageKind::WitnessAnswer, MessageSender::Witness, witness_start_id)
+            .unwrap();
     loop {
         let publish = match events.poll().await {
             Ok(Event::Incoming(Packet::ConnAck(_))) => {
@@ -79,7 +84,7 @@ async fn run_fake_witness(port: u16) {
             (MessageSender::Host(me().host), "palisade/t/witness/ask/1")
         );
         let answer = WitnessAnswer {
-            witness_start_id: start_id.0,
+            witness_start_id: witness_start_id.0,
             seq: opened.seq,
             requester: me(),
             request_seq: opened.seq,
@@ -122,7 +127,7 @@ fn requests_are_answered_again_after_the_broker_restarts() {
         let scenario = async {
             let mut seq = 0;
             // The first requests may be sent before the witness has subscribed, so they are repeated until
-            // one is answered, as the engine does.
+            // one is answered, as in a real agent.
             let mut request_until_answered = async |engine_inputs: &mut mpsc::Receiver<EngineInput>| {
                 let mut retry = tokio::time::interval(Duration::from_millis(50));
                 loop {
@@ -165,8 +170,10 @@ fn requests_are_answered_again_after_the_broker_restarts() {
     });
 }
 
+/// The witness's vote is valid for one lease, here 1000 ms. To renew it in time, a round trip must take less
+/// than half of that.
 #[test]
-fn safe_10_a_round_trip_of_half_a_lease_is_an_alarm() {
+fn safe_10_a_slow_round_trip_raises_an_alarm() {
     let state = WitnessConnectionState::default();
     state.session.begin_session().set_failure(None);
     state.record_round_trip(Duration::from_millis(499));

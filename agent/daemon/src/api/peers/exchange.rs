@@ -4,6 +4,8 @@
 //! the cluster's key, both derive a one-time key for each message. So only a host of this cluster can take
 //! part, and a recorded request cannot be replayed (SAFE-7). The request and the answer are each sent as a
 //! 32-bit length, followed by the ciphertext.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::io;
 
@@ -12,8 +14,8 @@ use palisade_proto::seal::{ExchangeHello, HELLO_LEN, Keyring, OneTimeKey, RANDOM
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// SAFE-12: the size limit for a request. This allows for the largest document that hosts replicate, and 8
-/// KiB for the request's path and caller.
+/// SAFE-12: the size limit for a request. This allows for the largest document that `palisade-jobs`
+/// replicates between hosts, plus 8 KiB for the request's path and caller.
 pub(super) const MAX_REQUEST_BYTES: usize = palisade_client::notes::NOTE_BYTES_MAX + (8 << 10);
 /// SAFE-12: the size limit for an answer. This allows for 500 records of the audit log.
 pub(super) const MAX_ANSWER_BYTES: usize = 1 << 20;

@@ -1,5 +1,7 @@
 //! The fuzz target for requests between hosts. It sends arbitrary bytes to the server, either raw or
 //! correctly encrypted, and also to the client as the reply to its handshake.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a fuzz test panics when a check fails")]
 
 use std::sync::Mutex;
@@ -55,11 +57,12 @@ pub fn host_request(bytes: &[u8]) {
             let _ = remote_stream.write_all(&content).await;
             remote_stream.shutdown().await
         };
-        // The caller's uid is part of the request, so `check_order` verifies it below.
+        // The fuzzer chooses the caller's uid, so it is not known here. `check_order` below verifies that
+        // only root's commands were accepted.
         let (server_result, _, ()) = tokio::join!(server, client, fake_run_loop(receiver, 0, &orders));
         assert!(is_encrypted || server_result.is_err(), "a request without the key was answered");
 
-        // Now the bytes play the part of a server that does not have the key.
+        // Now send the bytes to a client, as the handshake reply of a server that does not have the key.
         let (stream, mut remote_stream) = tokio::io::duplex(BUFFER_BYTES);
         let _ = remote_stream.write_all(&content).await;
         drop(remote_stream.shutdown().await);

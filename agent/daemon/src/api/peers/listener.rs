@@ -3,6 +3,8 @@
 //!
 //! There is one TCP listener for each *link*, which is a network on which the hosts exchange heartbeats. It
 //! uses the same address and port as the heartbeats do.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -54,8 +56,8 @@ impl PeerListeners {
     /// Applies a new configuration. A link whose address is unchanged keeps its socket.
     pub(crate) fn reload(&mut self, config: Arc<PeerConfig>) {
         let PeerConfig { cluster, me, .. } = &*config;
-        // Earlier releases used the link addresses only for UDP, so an existing configuration may serve
-        // monitoring on the same TCP port. In that case, no listener is started for the link.
+        // Skip a link whose TCP port is taken by the monitoring endpoint. Earlier releases used the link
+        // addresses only for UDP, so an existing configuration may have this overlap.
         let is_used_for_monitoring = |link: &SocketAddr| {
             cluster.metrics_address.is_some_and(|address| {
                 address.port() == link.port() && (address.ip() == link.ip() || address.ip().is_unspecified())
@@ -101,8 +103,8 @@ async fn serve(link: SocketAddr, state: Arc<ApiState>, permits: Arc<Semaphore>) 
     loop {
         match listener.accept().await {
             Ok((stream, source)) => {
-                // SAFE-12: a connection beyond the limit is closed at once. The peer then tells its operator
-                // on which host to run the command.
+                // SAFE-12: a connection beyond the limit is closed at once. The peer then asks its operator
+                // to run the command on this host directly.
                 let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
                     state.counters.peer_requests_refused.increment();
                     continue;
@@ -136,8 +138,8 @@ pub(super) async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin>(
 ) -> io::Result<()> {
     let config = state.peers.config().ok_or(io::ErrorKind::NotConnected)?;
     let PeerConfig { cluster, me, keyring } = &*config;
-    // The age of a command is counted from the handshake, so that a delay in the network counts too. `accept`
-    // sets this before it succeeds.
+    // A command is refused if it is too old. Its age is counted from the handshake, so that network delays
+    // are included. `accept` overwrites this placeholder before it succeeds.
     let mut accepted_at = Time(0);
     let accept = exchange::accept(stream, keyring, *me, || accepted_at = Time(boottime_ms()));
     let exchange = timeout(REQUEST_TIMEOUT, accept).await??;

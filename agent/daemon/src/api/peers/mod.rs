@@ -39,8 +39,9 @@ const LINK_TIMEOUT: Duration = Duration::from_millis(500);
 /// The corresponding timeout for a peer at another site. This allows for two round trips of 200 ms and one
 /// lost packet.
 const CROSS_SITE_LINK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for the answer, counted from the handshake. The peer discards a command that is older than
-/// [`crate::order_deadline::ANSWER_TIMEOUT`], so a command cannot be executed after this timeout.
+/// The timeout for the answer, counted from the handshake. This is longer than
+/// [`crate::order_deadline::ANSWER_TIMEOUT`], the age at which the peer discards a command. So the peer
+/// cannot execute a command after this host has stopped waiting for it.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(7);
 const _: () = assert!(ANSWER_TIMEOUT.as_millis() > crate::order_deadline::ANSWER_TIMEOUT.as_millis());
 

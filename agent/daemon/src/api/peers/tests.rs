@@ -1,5 +1,7 @@
 //! Tests of requests between two hosts, h0 and h1, over real sockets on the loopback interface. An *order* is
 //! an operator's command, and a *link* is one of a host's cluster addresses.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -104,7 +106,7 @@ fn a_forwarded_order_is_executed_with_the_original_caller_and_host() {
             received_orders.recv().await.unwrap(),
             "Drain b for 0 because a new board by root (process 7) on h0"
         );
-        // A preview of an order's losses is forwarded too.
+        // A preview, which asks what data or redundancy an order would put at risk, is forwarded too.
         let (status, body) =
             ask(&h0, "/v1/host/drain/losses", r#"{"host":"c","reason":"a new board"}"#).await;
         assert_eq!((status, body.as_str()), (200, "{\"losses\":[\"db stays on c\"]}\n"));
@@ -124,7 +126,7 @@ fn a_forwarded_order_is_executed_with_the_original_caller_and_host() {
                 StatusCode::FORBIDDEN
             );
         }
-        // A reload of the configuration leaves a link open.
+        // h1 keeps listening after a configuration reload.
         h1.reload(peer_config(&cluster, 1, 1));
         assert_eq!(ask(&h0, "/v1/status?at=h1", "").await.0, 200);
         assert_eq!((counters.peer_requests.value() >= 7, counters.peer_requests_refused.value()), (true, 0));
@@ -141,8 +143,8 @@ fn the_error_says_which_host_is_unreachable_and_why() {
         assert_eq!(refused.0, 409);
         let expected = "h1 has to carry out this command, and this host cannot pass it on (TCP 127.0.0.1:";
         assert!(refused.1.contains(expected) && refused.1.contains("\"run_on\":\"h1\""), "{}", refused.1);
-        // Only the executing host knows the losses of an order, so a preview must fail instead of reporting
-        // none.
+        // Only h1 knows what the order would put at risk, so a preview must fail instead of returning an
+        // empty list.
         let preview = ask(&h0, "/v1/workload/move/losses", r#"{"host":"db","reason":"x"}"#).await;
         assert!(preview.0 == 502 && preview.1.contains("h1 cannot be asked"), "{preview:?}");
         // SAFE-7: if h1 has a different key, h0 notices that in the handshake, before it sends the order.
@@ -161,7 +163,7 @@ fn the_error_says_which_host_is_unreachable_and_why() {
     });
 }
 
-/// An order whose answer is lost is not given again on the second link.
+/// h1 receives the order on its first link and closes the connection. h0 must not retry on the second link.
 #[test]
 fn safe_7_an_order_whose_answer_is_lost_is_not_sent_again() {
     run_async(async {
@@ -223,7 +225,7 @@ fn host(id: u8) -> HostId {
 }
 
 /// Sends an order from h0 to h1 through a proxy, and returns the bytes that h0 has sent.
-async fn record_order(cluster: &Arc<Cluster>, state: &ApiState) -> Vec<u8> {
+async fn capture_order_bytes(cluster: &Arc<Cluster>, state: &ApiState) -> Vec<u8> {
     let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let h0_config = peer_config(cluster, 0, 1);
     let send_order = async {
@@ -271,7 +273,7 @@ fn safe_7_a_recorded_order_cannot_be_repeated() {
         let mut received_orders = spawn_fake_run_loop(receiver);
         let state = api_state(requests);
         state.peers.set_config(peer_config(&cluster, 1, 1));
-        let sent = record_order(&cluster, &state).await;
+        let sent = capture_order_bytes(&cluster, &state).await;
         assert!(received_orders.recv().await.unwrap().starts_with("Drain b"));
         assert!(!sent.windows(5).any(|part| part == b"board"), "the order is not encrypted");
         let mut runner = proptest::test_runner::TestRunner::deterministic();
@@ -280,7 +282,7 @@ fn safe_7_a_recorded_order_cannot_be_repeated() {
             let (index, mask) = change.new_tree(&mut runner).unwrap().current();
             let mut replay = sent.clone();
             let index = index.index(replay.len());
-            // The first repetition is unchanged.
+            // The first replay is unmodified.
             replay[index] ^= if round == 0 { 0 } else { mask };
             let (server_stream, mut to_server) = tokio::io::duplex(8192);
             to_server.write_all(&replay).await.unwrap();

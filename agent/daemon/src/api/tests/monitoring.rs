@@ -74,8 +74,8 @@ fn the_rules_and_the_dashboard_use_only_existing_metrics() {
             }
         }
         for target in panel["targets"].as_array().unwrap() {
-            // A tile needs an instant query. With a range query, it would keep showing the last value of a
-            // cluster that has died.
+            // A panel that shows a single value needs an instant query. With a range query, it would keep
+            // showing the last value after the cluster has gone down.
             assert!(panel["type"] == "timeseries" || target["instant"] == true, "{}", panel["title"]);
             let used_names = metric_names_in(target["expr"].as_str().unwrap());
             let unknown: Vec<_> = used_names.difference(&series).collect();
@@ -111,7 +111,8 @@ fn the_alert_rules_pass_their_promtool_tests() {
     }
 }
 
-/// Telegraf is not available here, so its configuration is compared with the example messages.
+/// Telegraf is not installed for the tests, so the field paths in its configuration are looked up in the
+/// example telemetry messages in `doc/examples`.
 #[test]
 fn telegraf_reads_fields_that_exist() {
     let mut topic = "";
