@@ -1,4 +1,5 @@
-//! Programs of the other crates, built here to be run beside or in a guest, without what only a debugger reads.
+//! Builds test executables and examples of other crates, so that they can run in or next to a guest. The
+//! executables are stripped, because a guest holds its files in memory.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,81 +10,86 @@ use super::Rack;
 use crate::lab::error::{Context, LabError, Result};
 use crate::lab::shell;
 
-/// Building them from nothing, beside others.
-const LIMIT: Duration = Duration::from_secs(1200);
+/// Long enough for a clean build on a busy machine.
+const BUILD_TIMEOUT: Duration = Duration::from_secs(1200);
 
-/// What tests/all.sh builds first, so that nothing is left to be built; beside it the example `reservations`.
-const TESTS: &[&str] = &["test", "--no-run", "--tests"];
+/// The same build that `tests/all.sh` runs first, so cargo usually has nothing left to compile.
+const BUILD_TESTS_ARGUMENTS: &[&str] = &["test", "--no-run", "--tests"];
 
-/// Names a file with what cargo said when it built them: asked again, it would wait for another build to end.
-const BUILT: &str = "PALISADE_TESTS_BUILT";
+/// This environment variable names a file with cargo's JSON output from an earlier build. Reading the file
+/// avoids running cargo again, which would wait for the lock of any other build.
+const BUILD_LOG_VARIABLE: &str = "PALISADE_TESTS_BUILT";
 
-/// The unit tests of a package, or an integration test, by its name as a target.
+/// Builds a package's unit tests or an integration test, and returns the path of the executable.
 ///
 /// # Errors
-/// The workspace's tests do not build, or there is none of this name.
+/// The workspace's tests do not build, or no target has this name.
 pub fn build_tests(rack: &Rack, target: &str) -> Result<PathBuf> {
     let program = rack.dir().join("program");
     build_tests_at(&program, target)?;
     Ok(program)
 }
 
-/// Lays the test program of this target at `program`.
+/// Builds the test executable of `target`, and writes it to `program`.
 ///
 /// # Errors
 /// As [`build_tests`].
 pub fn build_tests_at(program: &Path, target: &str) -> Result<()> {
-    cargo(program, TESTS, target)
+    build_and_strip(program, BUILD_TESTS_ARGUMENTS, target)
 }
 
-/// An example, with the settings of the tests. (`cargo test` makes a program of tests of an example that it is given by name.)
+/// Builds an example without optimisation, and returns its path. This uses `cargo build`, because `cargo test
+/// --example` would build the example's tests instead.
 ///
 /// # Errors
-/// It does not build.
+/// The example does not build.
 pub fn build_example(rack: &Rack, name: &str) -> Result<PathBuf> {
     let program = rack.dir().join("program");
-    cargo(&program, &["build", "--example", name], name)?;
+    build_and_strip(&program, &["build", "--example", name], name)?;
     Ok(program)
 }
 
-/// An example of a package, optimised.
+/// Builds an example in release mode, and returns its path.
 ///
 /// # Errors
-/// It does not build.
+/// The example does not build.
 pub fn build_release_example(rack: &Rack, package: &str, name: &str) -> Result<PathBuf> {
     let program = rack.dir().join("program");
-    let what = ["build", "--release", &format!("--package={package}"), &format!("--example={name}")];
-    cargo(&program, &what, name)?;
+    let arguments = ["build", "--release", &format!("--package={package}"), &format!("--example={name}")];
+    build_and_strip(&program, &arguments, name)?;
     Ok(program)
 }
 
-fn cargo(program: &Path, what: &[&str], target: &str) -> Result<()> {
+fn build_and_strip(program: &Path, arguments: &[&str], target: &str) -> Result<()> {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../Cargo.toml").display().to_string();
-    let always = ["--locked", "--message-format=json", "--manifest-path", &manifest];
-    let said = match std::env::var(BUILT).ok().filter(|_| !what.contains(&"--release")) {
+    let common_arguments = ["--locked", "--message-format=json", "--manifest-path", &manifest];
+    let build_log = match std::env::var(BUILD_LOG_VARIABLE).ok().filter(|_| !arguments.contains(&"--release"))
+    {
         Some(file) => shell::read(Path::new(&file))?,
         None => {
-            let built = shell::try_run_within(LIMIT, &cargo, &[what, &always].concat())?;
+            let built =
+                shell::try_run_within(BUILD_TIMEOUT, &cargo, &[arguments, &common_arguments].concat())?;
             if built.exit_code != Some(0) {
-                return Err(LabError::new(format!("cargo {}: {}", what.join(" "), built.text.trim())));
+                return Err(LabError::new(format!("cargo {}: {}", arguments.join(" "), built.text.trim())));
             }
             built.text
         }
     };
-    let words = said.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let executable = words
-        .filter(|word| is_wanted(word, target))
-        .find_map(|word| word.get("executable").and_then(Value::as_str).map(str::to_owned));
-    let executable = executable.context(format!("a program {target} of `cargo {}`", what.join(" ")))?;
+    let messages = build_log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let executable = messages
+        .filter(|message| describes_target(message, target))
+        .find_map(|message| message.get("executable").and_then(Value::as_str).map(str::to_owned));
+    let executable = executable.context(format!("a program {target} of `cargo {}`", arguments.join(" ")))?;
     shell::run("strip", &["-o", &program.display().to_string(), &executable])
         .context("strip (package binutils)")
         .map(drop)
 }
 
-/// Whether cargo speaks of this target; of a program and its library of one name, the library's tests are meant.
-fn is_wanted(word: &Value, target: &str) -> bool {
-    let of = |key: &str| word.pointer(key);
-    let is_program = of("/target/kind/0").and_then(Value::as_str) == Some("bin");
-    of("/target/name").and_then(Value::as_str) == Some(target) && !is_program
+/// Whether a message from cargo is about `target`. Binaries are skipped, so a library is chosen over a binary
+/// with the same name.
+fn describes_target(message: &Value, target: &str) -> bool {
+    let field = |key: &str| message.pointer(key);
+    let is_program = field("/target/kind/0").and_then(Value::as_str) == Some("bin");
+    field("/target/name").and_then(Value::as_str) == Some(target) && !is_program
 }

@@ -1,4 +1,5 @@
-//! A whole cluster of guests: hosts with agents of their own, at the disks of one array, with a BMC each.
+//! A test cluster of three guests. Each guest runs an agent and has a BMC, and all share one disk of a
+//! storage array.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -9,96 +10,97 @@ use crate::lab::Binaries;
 use crate::lab::cluster::{LabKeys, NAME};
 use crate::lab::error::{Context, LabError, Result};
 
-/// The disk that they share.
+/// The disk that the hosts share.
 const LUN: Lun = Lun { serial: "f0000000000000000000000000000006" };
 /// The hosts, in the order of their ids.
 const HOSTS: [&str; 3] = ["a", "b", "c"];
-/// UDP, on the wire between them.
+/// The UDP port for heartbeats between the hosts.
 const PEER_PORT: u16 = 7703;
-/// Where a guest finds what is on the loopback of its rack.
-const RACK: &str = "10.0.2.2";
-/// Three emulated machines that start an agent each, on two processors.
-const SETTLE_LIMIT: Duration = Duration::from_secs(120);
+/// The address at which a guest reaches the rack's loopback interface.
+const RACK_ADDRESS: &str = "10.0.2.2";
+/// Long enough for three emulated machines to start their agents on two cores.
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A shell condition: see [`GuestCluster::await_ready`].
-const SETTLED: &str = "palisade status >/tmp/status && grep -q 'connected hosts: a, b, c ' /tmp/status && ! grep -v 'have never run\\|has never run' /tmp/status | grep -q 'NOT \\| never'";
+const IS_READY_COMMAND: &str = "palisade status >/tmp/status && grep -q 'connected hosts: a, b, c ' /tmp/status && ! grep -v 'have never run\\|has never run' /tmp/status | grep -q 'NOT \\| never'";
 
-/// What [`GuestCluster::start`] is made of, beside three hosts and a disk.
+/// The optional features of a [`GuestCluster`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct GuestClusterOptions {
-    /// The storage's cut does not wait for the power to fail.
+    /// Storage fencing starts at once, without waiting for power fencing to fail.
     pub races_storage_and_power: bool,
     /// Each host reboots itself once it has a file `/run/bad`.
     pub has_self_fencing: bool,
-    /// Each host has a watchdog that proves it off. A bite ends its machine.
+    /// Each host has a watchdog for self-fencing. QEMU exits when the watchdog expires.
     pub has_watchdog: bool,
 }
 
-/// A running cluster: three hosts by themselves, and two workloads. `db` writes its host's name to the shared disk, over and over;
-/// `log` runs, and has nothing to do with the disk.
+/// A running cluster with three hosts, no witness and two workloads. `db` repeatedly writes its host's name
+/// to the shared disk. `log` does not use the disk.
 #[derive(Debug)]
 pub struct GuestCluster<'a> {
     rack: &'a Rack,
     array: LioArray,
-    plan: GuestClusterOptions,
+    options: GuestClusterOptions,
     keys: LabKeys,
     bmcs: Vec<GuestBmc>,
     guests: Vec<Option<QemuGuest>>,
-    /// How many guests were started: each needs a name of its own in the rack.
-    started: usize,
+    /// The number of boots so far, which gives each guest a unique name in the rack.
+    boot_count: usize,
 }
 
 impl<'a> GuestCluster<'a> {
-    /// Starts all of it, and waits until the hosts stand together and may act.
+    /// Starts the array, the BMCs and the hosts, and waits until the cluster is ready.
     ///
     /// # Errors
     /// A part does not come up.
-    pub fn start(rack: &'a Rack, plan: GuestClusterOptions) -> Result<Self> {
+    pub fn start(rack: &'a Rack, options: GuestClusterOptions) -> Result<Self> {
         let array = LioArray::start(rack, "array", &[LUN])?;
         let bmcs = HOSTS.iter().enumerate();
         let bmcs = bmcs.map(|(id, name)| GuestBmc::start_unwired(rack, &format!("bmc-{name}"), &guid(id)));
         let bmcs = bmcs.collect::<Result<Vec<_>>>()?;
         let guests = HOSTS.iter().map(|_| None).collect();
-        let mut cluster = Self { rack, array, plan, keys: LabKeys::generate()?, bmcs, guests, started: 0 };
+        let mut cluster =
+            Self { rack, array, options, keys: LabKeys::generate()?, bmcs, guests, boot_count: 0 };
         for name in HOSTS {
             cluster.switch_on(name)?;
             // The first host forms the cluster alone, so the workloads start there.
-            cluster.wait_for("a", SETTLE_LIMIT, "workload db status && workload log status")?;
+            cluster.wait_for("a", READY_TIMEOUT, "workload db status && workload log status")?;
         }
         cluster.await_ready()?;
         Ok(cluster)
     }
 
-    /// Waits until all three stand together and each has proven how it fences the others.
+    /// Waits until all three hosts are connected and have verified their fence devices.
     ///
     /// # Errors
-    /// A host is not taken in, or a device does not answer.
+    /// A host does not join, or a device does not answer.
     pub fn await_ready(&mut self) -> Result<()> {
-        HOSTS.iter().try_for_each(|name| self.wait_for(name, SETTLE_LIMIT, SETTLED))
+        HOSTS.iter().try_for_each(|name| self.wait_for(name, READY_TIMEOUT, IS_READY_COMMAND))
     }
 
-    /// Pulls a host's plug, without a word to the other hosts.
+    /// Cuts the power of a host without warning.
     ///
     /// # Errors
-    /// There is none of this name.
+    /// No host has this name.
     pub fn switch_off(&mut self, name: &str) -> Result<()> {
-        let id = id(name)?;
+        let id = host_index(name)?;
         self.guests.get_mut(id).map(Option::take).map(drop).context(format!("the machine of {name}"))?;
         self.bmc(name)?.set_powered(false)
     }
 
-    /// Gives a host power: a machine that boots, with nothing left of its last life.
+    /// Boots a host. No state remains from its previous boot.
     ///
     /// # Errors
-    /// It does not come up.
+    /// The host does not boot.
     pub fn switch_on(&mut self, name: &str) -> Result<()> {
-        let id = id(name)?;
+        let id = host_index(name)?;
         let mut hardware = GuestHardware::default();
-        hardware.add_device(["-uuid", &machine(id)]).add_lan(id).add_rack_network();
-        if self.plan.has_watchdog {
+        hardware.add_device(["-uuid", &machine_uuid(id)]).add_lan(id).add_rack_network();
+        if self.options.has_watchdog {
             hardware.add_device(["-device", "i6300esb", "-action", "watchdog=poweroff"]);
         }
-        // The first one has two paths: both have to be cut.
+        // The first host has two paths, to check that fencing cuts both.
         let paths = if id == 0 { 2 } else { 1 };
         for _ in 0..paths {
             hardware.add_scsi_path(&self.array, 0, &format!("iqn.2026-11.lab:{name}"));
@@ -109,24 +111,24 @@ impl<'a> GuestCluster<'a> {
             .add_program(&programs.palisade, "/opt/palisade")?
             .add_program(&programs.agent(), "/opt/palisade-agent")?
             .add_program(Path::new("/bin/dd"), "/opt/dd")?;
-        for (file, text) in [
-            ("cluster.toml", self.file()?),
+        for (file_name, text) in [
+            ("cluster.toml", self.cluster_config()?),
             ("cluster.key", format!("{}\n", self.keys.cluster_key)),
             ("bmc.pass", format!("{}\n", bmc::PASSWORD)),
         ] {
-            hardware.files.add_content(&format!("/etc/palisade/{file}"), text.as_bytes(), 0o600)?;
+            hardware.files.add_content(&format!("/etc/palisade/{file_name}"), text.as_bytes(), 0o600)?;
         }
         hardware.files.add_file(&super::scripts_dir().join("workload"), "/opt/workload")?;
-        self.started += 1;
+        self.boot_count += 1;
         self.bmc(name)?.set_powered(true)?;
-        let mut guest = QemuGuest::start(self.rack, &format!("{name}-{}", self.started), hardware)?;
+        let mut guest = QemuGuest::start(self.rack, &format!("{name}-{}", self.boot_count), hardware)?;
         guest.load_disks(paths)?;
         guest.configure_network(name, &address(id))?;
         guest.run(
             "mkdir -p /var/lib/palisade /srv && mount -t cgroup2 cgroup /sys/fs/cgroup && \
              ip addr add 10.0.2.15/24 dev eth1 && ip link set eth1 up",
         )?;
-        if self.plan.has_watchdog {
+        if self.options.has_watchdog {
             guest.run("modprobe i6300esb && test -c /dev/watchdog0")?;
         }
         guest.run("setsid palisade agent >/tmp/agent.log 2>&1 &")?;
@@ -135,44 +137,47 @@ impl<'a> GuestCluster<'a> {
         Ok(())
     }
 
-    /// A host's machine.
+    /// Returns the virtual machine of a host.
     ///
     /// # Errors
-    /// It has no power, or there is none of this name.
+    /// The host is off, or no host has this name.
     pub fn guest(&mut self, name: &str) -> Result<&mut QemuGuest> {
-        let id = id(name)?;
+        let id = host_index(name)?;
         self.guests.get_mut(id).and_then(Option::as_mut).context(format!("the machine of {name}"))
     }
 
-    /// A host's BMC.
+    /// Returns the BMC of a host.
     ///
     /// # Errors
-    /// There is none of this name.
+    /// No host has this name.
     pub fn bmc(&self, name: &str) -> Result<&GuestBmc> {
-        let id = id(name)?;
+        let id = host_index(name)?;
         self.bmcs.get(id).context(format!("the BMC of {name}"))
     }
 
-    /// The array.
+    /// Returns the storage array.
     pub fn array(&mut self) -> &mut LioArray {
         &mut self.array
     }
 
-    /// Waits until a shell condition holds on a host; what does not come is told with what its agent said last.
+    /// Waits until a shell condition holds on a host.
     ///
     /// # Errors
-    /// It does not within `limit`.
+    /// The condition does not hold within `limit`. The error includes the agent's status and recent log.
     pub fn wait_for(&mut self, name: &str, limit: Duration, condition: &str) -> Result<()> {
         let guest = self.guest(name)?;
-        guest.wait_for(limit, condition).map_err(|trouble| {
-            let words = guest.try_run(
+        guest.wait_for(limit, condition).map_err(|error| {
+            let diagnostics = guest.try_run(
                 "palisade status; tail -n 5 /tmp/agent.log; tail -n 12 /var/lib/palisade/journal/*.jsonl",
             );
-            LabError::new(format!("{trouble}\n{}", words.map(|words| words.text).unwrap_or_default()))
+            LabError::new(format!(
+                "{error}\n{}",
+                diagnostics.map(|diagnostics| diagnostics.text).unwrap_or_default()
+            ))
         })
     }
 
-    fn file(&self) -> Result<String> {
+    fn cluster_config(&self) -> Result<String> {
         let mut file = format!(
             "[cluster]\nname = \"{NAME}\"\nkeys = [ {{ id = 1, file = \"/etc/palisade/cluster.key\" }} ]\n\n\
              [[storage]]\nname = \"images\"\npath = \"/srv\"\nluns = [\"{}\"]\n\n",
@@ -183,23 +188,23 @@ impl<'a> GuestCluster<'a> {
             let _ = write!(
                 file,
                 "[[host]]\nid = {id}\nname = \"{name}\"\nmachine = \"{}\"\nlinks = [\"{}:{PEER_PORT}\"]\n\n\
-                 [[device]]\nname = \"bmc-{name}\"\nkind = \"ipmi\"\nfences = \"{name}\"\naddress = \"{RACK}:{port}\"\n\
+                 [[device]]\nname = \"bmc-{name}\"\nkind = \"ipmi\"\nfences = \"{name}\"\naddress = \"{RACK_ADDRESS}:{port}\"\n\
                  user = \"{}\"\npassword = {{ file = \"/etc/palisade/bmc.pass\" }}\ncipher_suite = 3\nguid = \"{}\"\n\n\
                  [[device]]\nname = \"keys-{name}\"\nkind = \"scsi\"\nfences = \"{name}\"\nlevel = 2\nstorage = [\"images\"]\n\
                  race = {}\n\n",
-                machine(id),
+                machine_uuid(id),
                 address(id),
                 bmc::USER,
                 guid(id),
-                self.plan.races_storage_and_power
+                self.options.races_storage_and_power
             );
         }
-        if self.plan.has_watchdog {
+        if self.options.has_watchdog {
             file.push_str(
                 "[watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\nnever_paused = true\n\n",
             );
         }
-        if self.plan.has_self_fencing {
+        if self.options.has_self_fencing {
             file.push_str(
                 "[[probe]]\nname = \"memory\"\nkind = \"command\"\ncommand = [\"/bin/sh\", \"-c\", \"test ! -e /run/bad || exit 2\"]\n\
                  every = \"1s\"\non_failure = \"fence\"\n\n",
@@ -210,8 +215,8 @@ impl<'a> GuestCluster<'a> {
                 file,
                 "[[workload]]\nid = {id}\nname = \"{name}\"\nhosts = [\"a\", \"b\", \"c\"]\n{settings}[workload.command]\n"
             );
-            for order in ["start", "stop", "status"] {
-                let _ = writeln!(file, "{order} = [\"/opt/workload\", \"{name}\", \"{order}\"]");
+            for action in ["start", "stop", "status"] {
+                let _ = writeln!(file, "{action} = [\"/opt/workload\", \"{name}\", \"{action}\"]");
             }
             file.push('\n');
         }
@@ -219,16 +224,16 @@ impl<'a> GuestCluster<'a> {
     }
 }
 
-fn id(name: &str) -> Result<usize> {
+fn host_index(name: &str) -> Result<usize> {
     HOSTS.iter().position(|known| *known == name).context(format!("a host {name}"))
 }
 
-/// The address of a host on the wire between them.
+/// Returns the address of a host on the cluster's LAN.
 pub(crate) fn address(id: usize) -> String {
     format!("10.77.1.{}", id + 1)
 }
 
-fn machine(id: usize) -> String {
+fn machine_uuid(id: usize) -> String {
     format!("a1b2c3d4-0000-4000-8000-00000000000{}", id + 1)
 }
 

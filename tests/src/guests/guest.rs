@@ -1,4 +1,6 @@
-//! One guest: a QEMU process in a cgroup of its own, a serial port that takes commands, and QEMU's monitor.
+//! Configures and runs one virtual machine. QEMU runs in its own cgroup, so that it can be frozen and killed.
+//! Tests run shell commands in the guest through a serial port, and control the hardware through QEMU's
+//! monitor.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -18,42 +20,44 @@ use crate::lab::error::{Context, LabError, Result};
 use crate::lab::shell::{self, CommandOutput};
 use crate::lab::wait;
 
-/// A guest is up after 3 s, after 10 s where others compute as well.
-const BOOT_LIMIT: Duration = Duration::from_secs(60);
-/// Commands in a guest take as long unless more is said.
-const COMMAND_LIMIT: Duration = Duration::from_secs(30);
-/// The pause between two looks at a condition grows by a step each time, up to a limit. A look may keep an emulated processor busy for a second.
+/// A guest boots in 3 s, or in 10 s on a busy machine.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The default timeout for a command in a guest.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause between two polls of a condition grows by this step, up to a maximum. One poll can keep an
+/// emulated processor busy for a second.
 const PAUSE_STEP_US: u32 = 100_000;
 const PAUSE_MAX_US: u32 = 1_000_000;
 /// QEMU connects its sockets before anything else.
-const CONNECT_LIMIT: Duration = Duration::from_secs(20);
-/// QEMU ends at once when it refuses its arguments.
-const END_LIMIT: Duration = Duration::from_secs(2);
-/// A disk is there a fraction of a second after its driver.
-const DISKS_LIMIT: Duration = Duration::from_secs(20);
-/// What an error shows of the console.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// QEMU exits at once if it rejects its arguments.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A disk normally appears within a second of loading its driver.
+const DISK_TIMEOUT: Duration = Duration::from_secs(20);
+/// The number of console lines that an error includes.
 const CONSOLE_LINES: usize = 15;
-/// Further wires have the ports below it, because the rack gives away those above.
-const FIRST_WIRE_PORT: u16 = 9999;
-/// The numbers of the two wires between hosts and their storage.
+/// The multicast port of the first LAN. Further LANs count downwards, because the rack allocates the ports
+/// above.
+const FIRST_LAN_PORT: u16 = 9999;
+/// The numbers of the two networks between hosts and their storage.
 pub const STORAGE_NETWORKS: [u8; 2] = [1, 2];
 
-/// What a guest is made of.
+/// The configuration of a virtual machine.
 #[derive(Debug)]
 pub struct GuestHardware {
-    /// What it boots.
+    /// The kernel to boot.
     pub kernel: GuestKernel,
     /// Memory in MiB.
     pub memory_mib: u32,
-    /// More words for the kernel's command line.
+    /// Additional arguments for the kernel's command line.
     pub kernel_arguments: String,
-    /// More arguments for QEMU: devices, and what is behind them.
+    /// Additional arguments for QEMU, which define devices and their backends.
     pub devices: Vec<String>,
-    /// Files beside the image's.
+    /// Files to add to the base image.
     pub files: InitramfsFiles,
-    /// A TCP port of the guest that gets one at the rack's 127.0.0.1.
+    /// A TCP port of the guest to make reachable on the rack's loopback interface.
     pub forwarded_port: Option<u16>,
-    paths: usize,
+    scsi_path_count: usize,
 }
 
 impl Default for GuestHardware {
@@ -65,7 +69,7 @@ impl Default for GuestHardware {
             devices: Vec::new(),
             files: InitramfsFiles::default(),
             forwarded_port: None,
-            paths: 0,
+            scsi_path_count: 0,
         }
     }
 }
@@ -77,14 +81,14 @@ impl GuestHardware {
         self
     }
 
-    /// Adds a path to a logical unit of a target: a SCSI disk whose commands QEMU passes on, under this initiator's name. Two
-    /// paths are two I_T nexuses, also with one name: each session has an ISID of its own, and a new one after a restart.
+    /// Adds a pass-through SCSI disk that connects to a LUN of `target` as `initiator`. Each path is a
+    /// separate I_T nexus even if the initiator name is the same, because each session gets a new ISID.
     pub fn add_scsi_path(&mut self, target: &LioArray, lun: usize, initiator: &str) -> &mut Self {
-        if self.paths == 0 {
+        if self.scsi_path_count == 0 {
             self.add_device(["-device", "virtio-scsi-pci,id=scsi"]);
         }
-        let node = format!("path{}", self.paths);
-        self.paths += 1;
+        let node = format!("path{}", self.scsi_path_count);
+        self.scsi_path_count += 1;
         let disk = format!(
             "driver=iscsi,node-name={node},transport=tcp,portal={},target={},lun={lun},initiator-name={initiator},cache.direct=on",
             target.portal(),
@@ -94,49 +98,54 @@ impl GuestHardware {
         self.add_device(["-blockdev", &disk, "-device", &device])
     }
 
-    /// A card on the wire that all guests of a rack have in common, which is Ethernet in UDP packets to a group of the loopback.
-    /// Its address ends with `number`.
+    /// Adds a network card on the LAN that all guests of a rack share. QEMU carries the LAN over UDP
+    /// multicast on the loopback interface. The MAC address ends with `number`.
     pub fn add_lan(&mut self, number: usize) -> &mut Self {
-        self.card(0, number)
+        self.add_network_card(0, number)
     }
 
     /// As [`GuestHardware::add_lan`], with a card on each of the [`STORAGE_NETWORKS`].
     pub fn add_storage_lans(&mut self, number: usize) -> &mut Self {
-        STORAGE_NETWORKS.into_iter().fold(self, |hardware, wire| hardware.card(wire, number))
+        STORAGE_NETWORKS
+            .into_iter()
+            .fold(self, |hardware, network| hardware.add_network_card(network, number))
     }
 
-    fn card(&mut self, wire: u8, number: usize) -> &mut Self {
-        let port = FIRST_WIRE_PORT - u16::from(wire);
+    fn add_network_card(&mut self, network: u8, number: usize) -> &mut Self {
+        let port = FIRST_LAN_PORT - u16::from(network);
         self.add_device([
             "-netdev",
-            &format!("socket,id=wire{wire},mcast=230.0.0.1:{port},localaddr=127.0.0.1"),
+            &format!("socket,id=wire{network},mcast=230.0.0.1:{port},localaddr=127.0.0.1"),
         ]);
         self.add_device([
             "-device",
-            &format!("virtio-net-pci,netdev=wire{wire},romfile=,mac=52:54:00:00:{wire:02x}:{number:02x}"),
+            &format!(
+                "virtio-net-pci,netdev=wire{network},romfile=,mac=52:54:00:00:{network:02x}:{number:02x}"
+            ),
         ])
     }
 
-    /// A disk with what is in this file. What the guest writes there outlives its resets, and ends with QEMU.
-    /// [`QemuGuest::mount_disk`] mounts it.
+    /// Adds a disk backed by `image`. Writes survive a reset of the guest, but are discarded when QEMU exits.
+    /// Use [`QemuGuest::mount_disk`] to mount the disk.
     pub fn add_disk(&mut self, image: &Path) -> &mut Self {
         self.add_device(["-drive", &format!("file={},format=raw,if=virtio,snapshot=on", image.display())])
     }
 
-    /// A card by which the guest reaches what is on its rack's loopback, at 10.0.2.2.
+    /// Adds a network card through which the guest reaches the rack's loopback interface at 10.0.2.2.
     pub fn add_rack_network(&mut self) -> &mut Self {
         self.add_device(["-netdev", "user,id=rack", "-device", "virtio-net-pci,netdev=rack,romfile="])
     }
 
-    /// Connects the board to its BMC; with the modules `ipmi_si` and `ipmi_devintf` the guest has `/dev/ipmi0`.
+    /// Attaches a BMC, which appears as `/dev/ipmi0` once the guest loads `ipmi_si` and `ipmi_devintf`.
     ///
     /// # Errors
-    /// QEMU cannot be asked what it calls the option.
+    /// `qemu-system-x86_64 -help` fails.
     pub fn attach_bmc(&mut self, bmc: &GuestBmc) -> Result<&mut Self> {
-        // QEMU 7.2 crashes when it need not connect again; 9.2 has another name for it.
-        let known = shell::run("qemu-system-x86_64", &["-help"])?;
-        let again = if known.contains("reconnect-ms") { "reconnect-ms=500" } else { "reconnect=1" };
-        let socket = format!("socket,id=bmc,host=127.0.0.1,port={},{again}", bmc.system_port());
+        // QEMU 7.2 crashes without the reconnect option, and QEMU 9.2 has renamed it.
+        let qemu_help = shell::run("qemu-system-x86_64", &["-help"])?;
+        let reconnect_option =
+            if qemu_help.contains("reconnect-ms") { "reconnect-ms=500" } else { "reconnect=1" };
+        let socket = format!("socket,id=bmc,host=127.0.0.1,port={},{reconnect_option}", bmc.system_port());
         let device = "ipmi-bmc-extern,id=board,chardev=bmc";
         Ok(self.add_device(["-chardev", &socket, "-device", device, "-device", "isa-ipmi-kcs,bmc=board"]))
     }
@@ -150,7 +159,8 @@ pub struct QemuGuest {
     process: RackProcess,
     qmp: QmpClient,
     commands: LineSocket,
-    /// A command that has not answered: the next answer would be its.
+    /// The command whose answer is still outstanding. No other command may be sent, because it would receive
+    /// that answer.
     unanswered: Option<String>,
     port: Option<u16>,
 }
@@ -171,8 +181,9 @@ impl QemuGuest {
         fs::copy(image.join("initrd"), &initrd).context("copying the image")?;
         let mut appended = File::options().append(true).open(&initrd).context(initrd.display())?;
         appended.write_all(&hardware.files.finish()?).context(initrd.display())?;
-        // A third of a boot is what the kernel says on a serial port, and tests of its ciphers.
-        let words = format!(
+        // Without `quiet` and `cryptomgr.notests`, console output and cipher self-tests take a third of the
+        // boot time.
+        let kernel_command_line = format!(
             "console=ttyS0 quiet cryptomgr.notests rdinit=/init panic=-1 mitigations=off nokaslr tsc_early_khz=2000000 lpj=4000000 no_timer_check watchdog.stop_on_reboot=0 {}",
             hardware.kernel_arguments
         );
@@ -191,7 +202,7 @@ impl QemuGuest {
             ("-m", &hardware.memory_mib.to_string()),
             ("-kernel", &image.join("vmlinux").display().to_string()),
             ("-initrd", &initrd.display().to_string()),
-            ("-append", &words),
+            ("-append", &kernel_command_line),
         ]
         .map(|(name, value)| [name.to_owned(), value.to_owned()]);
         let mut arguments: Vec<String> = arguments.into_iter().flatten().collect();
@@ -216,18 +227,18 @@ impl QemuGuest {
         };
         let (commands, monitor) = (listen("commands")?, listen("monitor")?);
         let port = forward.map(|_| rack.allocate_port());
-        if let (Some(inside), Some(port)) = (forward, port) {
-            let network = format!("user,id=network,restrict=on,hostfwd=tcp:127.0.0.1:{port}-:{inside}");
+        if let (Some(guest_port), Some(port)) = (forward, port) {
+            let network = format!("user,id=network,restrict=on,hostfwd=tcp:127.0.0.1:{port}-:{guest_port}");
             let card = "virtio-net-pci,netdev=network,romfile=";
             arguments.extend(["-netdev", &network, "-device", card].map(str::to_owned));
         }
         let mut process = RackProcess::start(rack, name, dir, "qemu-system-x86_64", &arguments)?;
         let commands = LineSocket::new(accept(&commands, &mut process)?);
         let monitor = accept(&monitor, &mut process)?;
-        let qmp = QmpClient::handshake(monitor).map_err(|trouble| {
-            // What it says when it ends comes after its sockets are closed.
-            wait::poll_quickly(Instant::now() + END_LIMIT, || process.has_ended());
-            process.error_with_output(trouble)
+        let qmp = QmpClient::handshake(monitor).map_err(|error| {
+            // QEMU closes its sockets before it prints its error, so wait for it to exit.
+            wait::poll_quickly(Instant::now() + EXIT_TIMEOUT, || process.has_ended());
+            process.error_with_output(error)
         })?;
         let (name, dir) = (name.to_owned(), dir.to_owned());
         let mut guest = Self { name, dir, process, qmp, commands, unanswered: None, port };
@@ -235,28 +246,28 @@ impl QemuGuest {
         Ok(guest)
     }
 
-    /// Waits until the guest takes commands: at its start, and again after a reset.
+    /// Waits until the guest accepts commands, after its start or a reset.
     ///
     /// # Errors
-    /// It does not come up.
+    /// The guest does not boot.
     pub fn await_boot(&mut self) -> Result<()> {
-        match self.commands.read_line(wait::deadline(BOOT_LIMIT)) {
-            Ok(Some(word)) if word == "ready" => {
+        match self.commands.read_line(wait::deadline(BOOT_TIMEOUT)) {
+            Ok(Some(line)) if line == "ready" => {
                 self.unanswered = None;
                 Ok(())
             }
-            Ok(Some(word)) => Err(self.with_console(format!("its init said: {word}"))),
+            Ok(Some(line)) => Err(self.with_console(format!("its init said: {line}"))),
             Ok(None) => {
-                Err(self.with_console(format!("not up after {} s", wait::timeout(BOOT_LIMIT).as_secs())))
+                Err(self.with_console(format!("not up after {} s", wait::timeout(BOOT_TIMEOUT).as_secs())))
             }
-            Err(trouble) => Err(self.with_console(trouble)),
+            Err(error) => Err(self.with_console(error)),
         }
     }
 
-    /// Names the guest, and gives it an address on the wire of [`GuestHardware::add_lan`].
+    /// Sets the guest's host name, and its address on the LAN of [`GuestHardware::add_lan`].
     ///
     /// # Errors
-    /// It has no card there.
+    /// The guest has no card on that LAN.
     pub fn configure_network(&mut self, name: &str, address: &str) -> Result<()> {
         let up = format!("ip addr add {address}/24 dev eth0 && ip link set eth0 up");
         self.run(&format!("hostname {name} && modprobe virtio_pci && modprobe virtio_net && {up}")).map(drop)
@@ -266,33 +277,34 @@ impl QemuGuest {
     ///
     /// # Errors
     /// The guest has no card there.
-    pub fn set_plugged(&mut self, wire: u8, is_plugged: bool) -> Result<()> {
-        self.qmp.execute("set_link", &json!({ "name": format!("wire{wire}"), "up": is_plugged })).map(drop)
+    pub fn set_plugged(&mut self, network: u8, is_plugged: bool) -> Result<()> {
+        self.qmp.execute("set_link", &json!({ "name": format!("wire{network}"), "up": is_plugged })).map(drop)
     }
 
-    /// Cuts the guest off from the wire of [`GuestHardware::add_lan`], and waits until its watchdog bites. Gives when it was cut off, and how long it lived on.
+    /// Disconnects the guest from the LAN, and waits until its watchdog expires. Returns the time of the
+    /// disconnection, and the duration until the expiry.
     ///
     /// # Errors
-    /// Its watchdog does not bite within `limit`.
+    /// The watchdog does not expire within `limit`.
     pub fn cut_off_until_reset(&mut self, limit: Duration) -> Result<(Instant, Duration)> {
-        let cut = Instant::now();
+        let disconnected_at = Instant::now();
         self.send_without_waiting("ip link set eth0 down")?;
-        let bite = self.qmp.await_event("WATCHDOG", limit)?;
-        let bitten = cut.elapsed();
-        bite.context(format!("{} lives on, cut off: the event WATCHDOG", self.name))?;
-        Ok((cut, bitten))
+        let expiry = self.qmp.await_event("WATCHDOG", limit)?;
+        let time_to_reset = disconnected_at.elapsed();
+        expiry.context(format!("{} lives on, cut off: the event WATCHDOG", self.name))?;
+        Ok((disconnected_at, time_to_reset))
     }
 
-    /// Runs one line of shell in the guest and gives its exit code and words. Nothing else runs meanwhile; end it with `&` to
-    /// let it go on (and give it files for its words).
+    /// Runs a one-line shell command in the guest, and returns its exit code and output. Commands run one at
+    /// a time. To leave one running, redirect its output and end it with `&`.
     ///
     /// # Errors
     /// The guest does not answer.
     pub fn try_run(&mut self, command: &str) -> Result<CommandOutput> {
-        self.try_run_within(COMMAND_LIMIT, command)
+        self.try_run_within(COMMAND_TIMEOUT, command)
     }
 
-    /// As [`QemuGuest::try_run`], for what takes longer.
+    /// Like [`QemuGuest::try_run`], with a custom timeout.
     ///
     /// # Errors
     /// The guest does not answer within `limit`.
@@ -301,35 +313,33 @@ impl QemuGuest {
             return Err(LabError::new(format!("guest {}: a command is one line: {command}", self.name)));
         }
         if let Some(before) = &self.unanswered {
-            return Err(self.trouble(format!("it has not answered yet to: {before}")));
+            return Err(self.guest_error(format!("it has not answered yet to: {before}")));
         }
         self.unanswered = Some(command.to_owned());
-        let answer = self.commands.send(command).and_then(|()| self.answer(wait::deadline(limit)));
+        let answer = self.commands.send(command).and_then(|()| self.read_answer(wait::deadline(limit)));
         match answer {
-            Ok(Some(done)) => {
+            Ok(Some(output)) => {
                 self.unanswered = None;
-                Ok(done)
+                Ok(output)
             }
-            Ok(None) => {
-                Err(self
-                    .trouble(format!("no answer after {} s to: {command}", wait::timeout(limit).as_secs())))
-            }
-            Err(trouble) => Err(self.trouble(format!("{command}: {trouble}"))),
+            Ok(None) => Err(self
+                .guest_error(format!("no answer after {} s to: {command}", wait::timeout(limit).as_secs()))),
+            Err(error) => Err(self.guest_error(format!("{command}: {error}"))),
         }
     }
 
-    /// Runs one line of shell that has to succeed, and gives its words.
+    /// Runs a one-line shell command that must succeed, and returns its output.
     ///
     /// # Errors
     /// The guest does not answer, or the exit code is not 0.
     pub fn run(&mut self, command: &str) -> Result<String> {
-        let done = self.try_run(command)?;
-        match done.exit_code {
-            Some(0) => Ok(done.text),
+        let output = self.try_run(command)?;
+        match output.exit_code {
+            Some(0) => Ok(output.text),
             code => Err(LabError::new(format!(
                 "guest {}: {command}: exit {code:?}: {}",
                 self.name,
-                done.text.trim()
+                output.text.trim()
             ))),
         }
     }
@@ -337,7 +347,7 @@ impl QemuGuest {
     /// Waits until a shell condition holds in the guest.
     ///
     /// # Errors
-    /// It does not within `limit`, or the guest does not answer.
+    /// The condition does not hold within `limit`, or the guest does not answer.
     pub fn wait_for(&mut self, limit: Duration, condition: &str) -> Result<()> {
         let limit = wait::timeout(limit);
         let seconds = limit.as_secs();
@@ -345,23 +355,28 @@ impl QemuGuest {
             "now() {{ cut -d. -f1 /proc/uptime; }}; end=$(($(now) + {seconds})) pause=0; until {condition}; do [ $(now) -lt $end ] || exit 1; \
              [ $pause -ge {PAUSE_MAX_US} ] || pause=$((pause + {PAUSE_STEP_US})); usleep $pause; done"
         );
-        let done = self.try_run_within(limit + COMMAND_LIMIT, &command)?;
-        if done.exit_code == Some(0) {
+        let output = self.try_run_within(limit + COMMAND_TIMEOUT, &command)?;
+        if output.exit_code == Some(0) {
             return Ok(());
         }
-        Err(self.trouble(format!("not so within {} s: {condition} {}", limit.as_secs(), done.text.trim())))
+        Err(self.guest_error(format!(
+            "not so within {} s: {condition} {}",
+            limit.as_secs(),
+            output.text.trim()
+        )))
     }
 
-    /// Loads the drivers of [`GuestHardware::add_scsi_path`]'s disks and waits for as many of them: `/dev/sda`, `/dev/sdb`, ...
+    /// Loads the SCSI drivers, and waits until `count` disks from [`GuestHardware::add_scsi_path`] have
+    /// appeared as `/dev/sda`, `/dev/sdb` and so on.
     ///
     /// # Errors
-    /// There are not so many.
+    /// The expected number of disks does not appear.
     pub fn load_disks(&mut self, count: usize) -> Result<()> {
         self.run("for driver in virtio_pci virtio_scsi sd_mod sg; do modprobe $driver || exit 1; done")?;
-        self.wait_for(DISKS_LIMIT, &format!("[ $(ls /dev/sd[a-z] 2>/dev/null | wc -l) -eq {count} ]"))
+        self.wait_for(DISK_TIMEOUT, &format!("[ $(ls /dev/sd[a-z] 2>/dev/null | wc -l) -eq {count} ]"))
     }
 
-    /// Mounts [`GuestHardware::add_disk`] at this folder, which need not be there.
+    /// Mounts the disk from [`GuestHardware::add_disk`] at `folder`, which is created if necessary.
     ///
     /// # Errors
     /// There is no such disk, or no file system on it.
@@ -369,27 +384,28 @@ impl QemuGuest {
         self.run(
             "for driver in virtio_pci virtio_blk crc32c_generic ext4; do modprobe $driver || exit 1; done",
         )?;
-        self.wait_for(DISKS_LIMIT, "test -b /dev/vda")?;
+        self.wait_for(DISK_TIMEOUT, "test -b /dev/vda")?;
         self.run(&format!("mkdir -p {folder} && mount /dev/vda {folder}")).map(drop)
     }
 
-    /// Stops QEMU where it is, as a host stands still that hangs: nothing of it moves, its connections stay.
+    /// Freezes QEMU to simulate a hung host. The guest's connections stay open.
     ///
     /// # Errors
-    /// It does not freeze.
+    /// The process cannot be frozen.
     pub fn freeze(&self) -> Result<()> {
         self.process.set_frozen(true)
     }
 
-    /// Lets it go on.
+    /// Resumes a frozen guest.
     ///
     /// # Errors
-    /// It does not thaw.
+    /// The process cannot be thawed.
     pub fn thaw(&self) -> Result<()> {
         self.process.set_frozen(false)
     }
 
-    /// Sends a line of shell and does not wait for its answer: the guest is not expected to live on. No other may follow.
+    /// Sends a shell command that the guest is not expected to survive. No further command may be sent until
+    /// the guest has rebooted.
     ///
     /// # Errors
     /// The guest is gone already.
@@ -403,13 +419,13 @@ impl QemuGuest {
         &mut self.qmp
     }
 
-    /// The port at the rack's 127.0.0.1 that leads to [`GuestHardware::forwarded_port`].
+    /// The port on the rack's loopback interface that leads to [`GuestHardware::forwarded_port`].
     #[must_use]
     pub fn forwarded_port(&self) -> Option<u16> {
         self.port
     }
 
-    /// Waits until QEMU has ended by itself; says whether it has.
+    /// Waits up to `limit` for QEMU to exit, and returns whether it has.
     pub fn await_exit(&mut self, limit: Duration) -> bool {
         let process = &mut self.process;
         wait::poll_quickly(Instant::now() + limit, || process.has_ended())
@@ -422,33 +438,33 @@ impl QemuGuest {
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    fn answer(&mut self, deadline: Instant) -> Result<Option<CommandOutput>> {
-        let Some(head) = self.commands.read_line(deadline)? else { return Ok(None) };
-        let (code, length) = head.split_once(' ').context(format!("an answer's head in {head:?}"))?;
-        let length = length.trim().parse().context(format!("a length in {head:?}"))?;
-        let code = code.parse().context(format!("an exit code in {head:?}"))?;
-        let words = self.commands.read_bytes(length, deadline)?;
-        Ok(words.map(|words| CommandOutput {
+    fn read_answer(&mut self, deadline: Instant) -> Result<Option<CommandOutput>> {
+        let Some(header) = self.commands.read_line(deadline)? else { return Ok(None) };
+        let (code, length) = header.split_once(' ').context(format!("an answer's head in {header:?}"))?;
+        let length = length.trim().parse().context(format!("a length in {header:?}"))?;
+        let code = code.parse().context(format!("an exit code in {header:?}"))?;
+        let output_bytes = self.commands.read_bytes(length, deadline)?;
+        Ok(output_bytes.map(|output_bytes| CommandOutput {
             exit_code: Some(code),
-            text: String::from_utf8_lossy(&words).into_owned(),
+            text: String::from_utf8_lossy(&output_bytes).into_owned(),
         }))
     }
 
-    fn trouble(&self, what: impl std::fmt::Display) -> LabError {
-        self.with_console(format!("guest {}: {what}", self.name))
+    fn guest_error(&self, message: impl std::fmt::Display) -> LabError {
+        self.with_console(format!("guest {}: {message}", self.name))
     }
 
-    fn with_console(&self, what: impl std::fmt::Display) -> LabError {
+    fn with_console(&self, message: impl std::fmt::Display) -> LabError {
         let console = self.console_output();
         let lines: Vec<&str> = console.lines().collect();
         let last = lines.get(lines.len().saturating_sub(CONSOLE_LINES)..).unwrap_or_default().join("\n");
-        self.process.error_with_output(format!("{what}\n{last}"))
+        self.process.error_with_output(format!("{message}\n{last}"))
     }
 }
 
 fn accept(listener: &UnixListener, process: &mut RackProcess) -> Result<UnixStream> {
     let mut connected = None;
-    wait::poll_quickly(wait::deadline(CONNECT_LIMIT), || {
+    wait::poll_quickly(wait::deadline(CONNECT_TIMEOUT), || {
         connected = listener.accept().ok();
         connected.is_some() || process.has_ended()
     });

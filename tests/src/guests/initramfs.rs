@@ -1,4 +1,5 @@
-//! Files that a guest finds at its start: an archive (cpio, "newc") that its kernel unpacks after the image.
+//! Builds a cpio archive in the "newc" format with extra files for a guest. The archive is appended to the
+//! base initramfs, and the kernel unpacks both at boot.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,65 +9,66 @@ use std::path::{Path, PathBuf};
 use crate::lab::error::{Context, LabError, Result};
 use crate::lab::shell;
 
-const DIRECTORY: u32 = 0o040_755;
-const REGULAR: u32 = 0o100_000;
+const DIRECTORY_MODE: u32 = 0o040_755;
+const REGULAR_FILE_MODE: u32 = 0o100_000;
 
-/// What a guest gets beside the image.
+/// The files that a guest gets in addition to the base image.
 #[derive(Debug, Default)]
 pub struct InitramfsFiles {
     archive: Vec<u8>,
-    there: BTreeSet<PathBuf>,
-    count: u32,
+    added_paths: BTreeSet<PathBuf>,
+    entry_count: u32,
 }
 
 impl InitramfsFiles {
-    /// A program of this machine at `path` in the guest, with the libraries that it is linked with.
+    /// Adds a local program at `path`, together with its shared libraries.
     ///
     /// # Errors
-    /// It, or one of its libraries, cannot be read.
+    /// The program or one of its libraries cannot be read.
     pub fn add_program(&mut self, program: &Path, path: &str) -> Result<&mut Self> {
         self.add_file(program, path)?.add_libraries_of(program)
     }
 
-    /// The libraries that a program of this machine is linked with.
+    /// Adds the shared libraries of a local program.
     ///
     /// # Errors
-    /// One of them cannot be read.
+    /// A library is missing or cannot be read.
     pub fn add_libraries_of(&mut self, program: &Path) -> Result<&mut Self> {
         let linked = shell::try_run("ldd", &[&program.display().to_string()])?;
         if linked.text.contains("not a dynamic executable") || linked.text.contains("statically linked") {
             return Ok(self);
         }
-        for library in libraries(&linked.text).context(program.display())? {
+        for library in parse_ldd_output(&linked.text).context(program.display())? {
             self.add_file(Path::new(&library), &library)?;
         }
         Ok(self)
     }
 
-    /// A file of this machine at `path` in the guest.
+    /// Adds a local file at `path`.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// The file cannot be read.
     pub fn add_file(&mut self, file: &Path, path: &str) -> Result<&mut Self> {
         let content = fs::read(file).context(file.display())?;
         let mode = fs::metadata(file).context(file.display())?.permissions().mode();
         self.add_content(path, &content, mode & 0o777)
     }
 
-    /// A folder of this machine at the same place in the guest, but for these below it; shared objects with their libraries.
+    /// Adds a local folder recursively at the same path, skipping entries whose names are in `excluded`.
+    /// Shared objects are added with their libraries.
     ///
     /// # Errors
-    /// It cannot be read.
-    pub fn add_tree(&mut self, folder: &Path, but: &[&str]) -> Result<&mut Self> {
+    /// The folder or one of its files cannot be read.
+    pub fn add_tree(&mut self, folder: &Path, excluded: &[&str]) -> Result<&mut Self> {
         for entry in fs::read_dir(folder).context(folder.display())? {
             let entry = entry.context(folder.display())?;
             let path = entry.path();
             let text = path.display().to_string();
-            if but.iter().any(|but| entry.file_name().to_str() == Some(but)) {
+            if excluded.iter().any(|name| entry.file_name().to_str() == Some(name)) {
                 continue;
             }
             if path.is_dir() {
-                self.add_tree(&path, but)?;
+                self.add_tree(&path, excluded)?;
             } else if path.extension().is_some_and(|extension| extension == "so") {
                 self.add_program(&path, &text)?;
             } else {
@@ -76,40 +78,41 @@ impl InitramfsFiles {
         Ok(self)
     }
 
-    /// A file with this content at `path` in the guest; the first one of several at one path stays.
+    /// Adds a file with this content at `path`, unless that path has already been added.
     ///
     /// # Errors
-    /// It is too big for the archive.
+    /// The content is too large for the archive format.
     pub fn add_content(&mut self, path: &str, content: &[u8], mode: u32) -> Result<&mut Self> {
         let path = Path::new(path.trim_start_matches('/'));
-        let mut above: Vec<&Path> =
+        let mut parents: Vec<&Path> =
             path.ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty()).collect();
-        above.reverse();
-        for directory in above {
-            if self.there.insert(directory.to_owned()) {
-                self.entry(directory, DIRECTORY, &[])?;
+        parents.reverse();
+        for directory in parents {
+            if self.added_paths.insert(directory.to_owned()) {
+                self.append_entry(directory, DIRECTORY_MODE, &[])?;
             }
         }
-        if self.there.insert(path.to_owned()) {
-            self.entry(path, REGULAR | mode, content)?;
+        if self.added_paths.insert(path.to_owned()) {
+            self.append_entry(path, REGULAR_FILE_MODE | mode, content)?;
         }
         Ok(self)
     }
 
-    /// The whole archive.
+    /// Appends the trailer, and returns the archive.
     pub(super) fn finish(mut self) -> Result<Vec<u8>> {
-        self.entry(Path::new("TRAILER!!!"), 0, &[])?;
+        self.append_entry(Path::new("TRAILER!!!"), 0, &[])?;
         Ok(self.archive)
     }
 
-    fn entry(&mut self, path: &Path, mode: u32, content: &[u8]) -> Result<()> {
+    fn append_entry(&mut self, path: &Path, mode: u32, content: &[u8]) -> Result<()> {
         let name = path.to_str().context(format!("{}: a name in UTF-8", path.display()))?;
         let size = u32::try_from(content.len()).context(format!("{name}: its size"))?;
-        self.count += 1;
-        // inode, mode, uid, gid, links, time, size, device, node, length of the name with its zero, checksum (none).
+        self.entry_count += 1;
+        // The fields are inode, mode, uid, gid, link count, mtime, size, four device numbers, name length
+        // including the NUL, and an unused checksum.
         let header = format!(
             "070701{:08x}{mode:08x}{:08x}{:08x}{:08x}{:08x}{size:08x}{:08x}{:08x}{:08x}{:08x}{:08x}{:08x}",
-            self.count,
+            self.entry_count,
             0,
             0,
             1,
@@ -135,8 +138,9 @@ impl InitramfsFiles {
     }
 }
 
-/// The files that `ldd` names: `libc.so.6 => /lib/.../libc.so.6 (0x...)`, or the loader alone.
-fn libraries(text: &str) -> Result<Vec<String>> {
+/// Returns the paths in the output of `ldd`. A line is either `libc.so.6 => /lib/.../libc.so.6 (0x...)` or
+/// just the path of the loader.
+fn parse_ldd_output(text: &str) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for line in text.lines().map(str::trim) {
         if line.contains("not found") {
@@ -166,10 +170,10 @@ mod tests {
         let archive = files.finish().unwrap();
         assert_eq!(archive.len() % 4, 0);
         let text = String::from_utf8(archive).unwrap();
-        let places: Vec<usize> = ["opt\0", "opt/a\0", "opt/a/one\0", "opt/a/two\0", "TRAILER!!!\0"]
+        let offsets: Vec<usize> = ["opt\0", "opt/a\0", "opt/a/one\0", "opt/a/two\0", "TRAILER!!!\0"]
             .map(|name| text.find(name).unwrap())
             .into();
-        assert!(places.is_sorted(), "{places:?}");
+        assert!(offsets.is_sorted(), "{offsets:?}");
         assert_eq!(text.matches("070701").count(), 5);
     }
 
@@ -178,10 +182,10 @@ mod tests {
         let text = "\tlinux-vdso.so.1 (0x00007ffd)\n\tlibc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x00007f)\n\
                     \t/lib64/ld-linux-x86-64.so.2 (0x00007f)\n";
         assert_eq!(
-            libraries(text).unwrap(),
+            parse_ldd_output(text).unwrap(),
             ["/lib/x86_64-linux-gnu/libc.so.6", "/lib64/ld-linux-x86-64.so.2"]
         );
-        let missing = libraries("\tlibsgutils2.so => not found\n").unwrap_err();
+        let missing = parse_ldd_output("\tlibsgutils2.so => not found\n").unwrap_err();
         assert!(missing.to_string().contains("libsgutils2.so"));
     }
 }

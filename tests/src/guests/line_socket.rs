@@ -1,4 +1,4 @@
-//! A stream socket that is read by lines and by length, always with a deadline.
+//! Reads lines or fixed numbers of bytes from a Unix stream socket, always with a deadline.
 
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -6,55 +6,56 @@ use std::time::{Duration, Instant};
 
 use crate::lab::error::{Context, LabError, Result};
 
-/// The other side's socket, and what of its words is not taken yet.
+/// A socket, with the bytes that have been received but not yet consumed.
 #[derive(Debug)]
 pub(super) struct LineSocket {
     stream: UnixStream,
-    taken: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl LineSocket {
     pub(super) fn new(stream: UnixStream) -> Self {
-        Self { stream, taken: Vec::new() }
+        Self { stream, buffer: Vec::new() }
     }
 
-    /// One line, without its end; `None` at the deadline, and what came of it until then is kept.
+    /// Returns the next line without trailing whitespace, or `None` at the deadline. A partial line stays
+    /// buffered.
     pub(super) fn read_line(&mut self, deadline: Instant) -> Result<Option<String>> {
         loop {
-            if let Some(end) = self.taken.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.taken.drain(..=end).collect();
+            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=end).collect();
                 return Ok(Some(String::from_utf8_lossy(&line).trim_end().to_owned()));
             }
-            if !self.more(deadline)? {
+            if !self.fill_buffer(deadline)? {
                 return Ok(None);
             }
         }
     }
 
-    /// So many bytes; `None` at the deadline.
+    /// Returns exactly `length` bytes, or `None` at the deadline.
     pub(super) fn read_bytes(&mut self, length: usize, deadline: Instant) -> Result<Option<Vec<u8>>> {
-        while self.taken.len() < length {
-            if !self.more(deadline)? {
+        while self.buffer.len() < length {
+            if !self.fill_buffer(deadline)? {
                 return Ok(None);
             }
         }
-        Ok(Some(self.taken.drain(..length).collect()))
+        Ok(Some(self.buffer.drain(..length).collect()))
     }
 
     pub(super) fn send(&mut self, line: &str) -> Result<()> {
         self.stream.write_all(format!("{line}\n").as_bytes()).context("sending")
     }
 
-    /// Takes what comes next; `false` at the deadline.
-    fn more(&mut self, deadline: Instant) -> Result<bool> {
-        let left = deadline.saturating_duration_since(Instant::now());
-        // No time-out at all is what a zero would mean.
-        self.stream.set_read_timeout(Some(left.max(Duration::from_millis(1)))).context("a time-out")?;
+    /// Reads more bytes into the buffer. Returns `false` at the deadline.
+    fn fill_buffer(&mut self, deadline: Instant) -> Result<bool> {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        // `set_read_timeout` rejects a timeout of zero.
+        self.stream.set_read_timeout(Some(remaining.max(Duration::from_millis(1)))).context("a time-out")?;
         let mut block = [0; 4096];
         match self.stream.read(&mut block) {
             Ok(0) => Err(LabError::new("the other side has hung up")),
             Ok(length) => {
-                self.taken.extend(block.iter().take(length));
+                self.buffer.extend(block.iter().take(length));
                 Ok(true)
             }
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => Ok(false),
@@ -69,17 +70,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_and_lengths_come_whole_and_a_deadline_keeps_what_came() {
+    fn a_partial_line_is_kept_across_a_timeout() {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
-        let mut wire = LineSocket::new(ours);
+        let mut socket = LineSocket::new(ours);
         theirs.write_all(b"0 5\nab\ncdhalf").unwrap();
-        let far = Instant::now() + Duration::from_secs(5);
-        assert_eq!(wire.read_line(far).unwrap().as_deref(), Some("0 5"));
-        assert_eq!(wire.read_bytes(5, far).unwrap().as_deref(), Some(b"ab\ncd".as_slice()));
-        assert_eq!(wire.read_line(Instant::now()).unwrap(), None);
+        let deadline = Instant::now() + Duration::from_secs(5);
+        assert_eq!(socket.read_line(deadline).unwrap().as_deref(), Some("0 5"));
+        assert_eq!(socket.read_bytes(5, deadline).unwrap().as_deref(), Some(b"ab\ncd".as_slice()));
+        assert_eq!(socket.read_line(Instant::now()).unwrap(), None);
         theirs.write_all(b" and half\n").unwrap();
-        assert_eq!(wire.read_line(far).unwrap().as_deref(), Some("half and half"));
+        assert_eq!(socket.read_line(deadline).unwrap().as_deref(), Some("half and half"));
         drop(theirs);
-        assert!(wire.read_line(far).is_err());
+        assert!(socket.read_line(deadline).is_err());
     }
 }

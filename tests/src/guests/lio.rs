@@ -1,24 +1,25 @@
-//! A storage array: a guest whose kernel (LIO) serves disks in its memory by iSCSI, with real persistent reservations.
+//! Emulates an iSCSI storage array with real persistent reservations. A guest serves RAM disks through LIO,
+//! the Linux kernel's SCSI target.
 
 use super::{GuestHardware, QemuGuest, Rack};
 use crate::lab::error::{Context, LabError, Result};
 
-/// Where initiators find the target in the guest.
+/// The port on which the target listens inside the guest.
 const ISCSI_PORT: u16 = 3260;
 /// The target's name.
 const IQN: &str = "iqn.2026-11.lab:array";
-/// Hexadecimal digits of a serial number that LIO makes the name of.
+/// The number of leading digits of the serial number that LIO puts into the WWID.
 const SERIAL_DIGITS: usize = 25;
 
 /// A logical unit, known by its unit serial number.
 #[derive(Clone, Copy, Debug)]
 pub struct Lun {
-    /// 25 to 32 hexadecimal digits; the first 25 are in its name.
+    /// The serial number: 25 to 32 hexadecimal digits, of which the first 25 appear in the WWID.
     pub serial: &'static str,
 }
 
 impl Lun {
-    /// Its name as sysfs and `/dev/disk/by-id` tell it (VPD page 0x83, NAA 6, LIO's company id 001405).
+    /// Returns the WWID as sysfs shows it (VPD page 0x83, NAA 6, LIO's company id 001405).
     #[must_use]
     pub fn wwid(&self) -> String {
         format!("naa.6001405{}", self.serial.chars().take(SERIAL_DIGITS).collect::<String>())
@@ -41,17 +42,17 @@ impl LioArray {
         Self::start_with(rack, name, luns, GuestHardware::default())
     }
 
-    /// As [`LioArray::start`], on a machine that has more.
+    /// Like [`LioArray::start`], with additional hardware or files.
     ///
     /// # Errors
     /// The guest does not come up, or its kernel refuses the disks.
     pub fn start_with(rack: &Rack, name: &str, luns: &[Lun], mut hardware: GuestHardware) -> Result<Self> {
         for lun in luns {
             let digits = lun.serial.len();
-            let hexadecimal = lun.serial.chars().all(|digit| matches!(digit, '0'..='9' | 'a'..='f'));
-            if !(SERIAL_DIGITS..=32).contains(&digits) || !hexadecimal {
-                let what = format!("serial {}: want 25 to 32 lower-case hexadecimal digits", lun.serial);
-                return Err(LabError::new(what));
+            let is_hexadecimal = lun.serial.chars().all(|digit| matches!(digit, '0'..='9' | 'a'..='f'));
+            if !(SERIAL_DIGITS..=32).contains(&digits) || !is_hexadecimal {
+                let message = format!("serial {}: want 25 to 32 lower-case hexadecimal digits", lun.serial);
+                return Err(LabError::new(message));
             }
         }
         hardware.forwarded_port = Some(ISCSI_PORT);
@@ -65,7 +66,7 @@ impl LioArray {
         Ok(Self { guest, port })
     }
 
-    /// Where initiators on this machine log in: `127.0.0.1:PORT`.
+    /// The address at which initiators in the rack log in: `127.0.0.1:PORT`.
     #[must_use]
     pub fn portal(&self) -> String {
         format!("127.0.0.1:{}", self.port)
@@ -77,13 +78,13 @@ impl LioArray {
         IQN
     }
 
-    /// A logical unit as libiscsi's tools want it.
+    /// Returns the URL of a logical unit for libiscsi's tools.
     #[must_use]
     pub fn url(&self, lun: usize) -> String {
         format!("iscsi://{}/{IQN}/{lun}", self.portal())
     }
 
-    /// What the array itself says of a unit's registrations and its reservation.
+    /// Returns the array's own listing of a logical unit's registrations and reservation.
     ///
     /// # Errors
     /// The guest does not answer.
@@ -93,7 +94,7 @@ impl LioArray {
             .run(&format!("cd {folder} && cat res_holder res_type res_pr_registered_i_pts res_pr_generation"))
     }
 
-    /// The guest that it is.
+    /// The guest that runs the target.
     pub fn guest(&mut self) -> &mut QemuGuest {
         &mut self.guest
     }

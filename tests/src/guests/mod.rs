@@ -1,8 +1,10 @@
-//! Guests: virtual machines with kernels of their own, for what no namespace has: watchdogs that bite, SCSI and NVMe targets that
-//! keep reservations, disks that several hosts write to. QEMU emulates their processors, so they run anywhere, some ten times slower.
+//! Runs tests in virtual machines (*guests*), for features that need their own kernel: watchdogs, SCSI and
+//! NVMe targets with reservations, and shared disks. QEMU emulates the processors, so guests need no hardware
+//! virtualisation, but run about ten times slower.
 //!
-//! A rack has a network namespace with nothing in it but loopback: all that is in the rack meets there, and nothing leaves it. A
-//! guest's time is its own: it stands still while QEMU is stopped, and a watchdog of a guest with it.
+//! The guests of one test and their supporting processes form a [`Rack`]. They communicate over the loopback
+//! interface of the rack's network namespace, which has no outside connection. A guest's clock and watchdog
+//! stand still while QEMU is stopped.
 
 pub mod binaries;
 pub mod bmc;
@@ -34,12 +36,12 @@ pub use self::nvmet::{NvmetArray, NvmetNamespace};
 pub use self::redfish::RedfishEmulator;
 pub use self::sshd::Sshd;
 
-/// Building an image downloads some 70 MB when it is done for the first time.
-const BUILD_LIMIT: Duration = Duration::from_secs(1800);
-/// The first port of a rack's loopback that is given away.
+/// The first build of an image downloads about 70 MB.
+const BUILD_TIMEOUT: Duration = Duration::from_secs(1800);
+/// The first port that [`Rack::allocate_port`] returns.
 const FIRST_PORT: u16 = 10_000;
-/// Where guests on one wire meet ([`GuestHardware::add_lan`]).
-const WIRES: &str = "230.0.0.0/8";
+/// The multicast addresses that carry the LANs between guests (see [`GuestHardware::add_lan`]).
+const LAN_MULTICAST_RANGE: &str = "230.0.0.0/8";
 
 /// The folder with the scripts that the image is made of.
 pub(crate) fn scripts_dir() -> PathBuf {
@@ -49,10 +51,10 @@ pub(crate) fn scripts_dir() -> PathBuf {
 /// Which of Debian's kernels a guest boots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum GuestKernel {
-    /// That of Debian 12, as hosts have it.
+    /// The kernel of Debian 12.
     #[default]
     Stable,
-    /// The newest one in Debian 13's backports, for what the other one has not.
+    /// The newest kernel in Debian 13's backports, for features that the stable kernel lacks.
     Backport,
 }
 
@@ -65,7 +67,8 @@ impl GuestKernel {
     }
 }
 
-/// Where guests run: whatever is started in it ends with it, also when this process is interrupted.
+/// An isolated environment for guests. Everything in it is killed when the rack is dropped or this process is
+/// interrupted.
 #[derive(Debug)]
 pub struct Rack {
     id: String,
@@ -73,7 +76,7 @@ pub struct Rack {
 }
 
 impl Rack {
-    /// An empty rack.
+    /// Creates an empty rack.
     ///
     /// # Errors
     /// A program that guests need is missing, or there is no cgroup2.
@@ -81,26 +84,30 @@ impl Rack {
         for (program, package) in
             [("qemu-system-x86_64", "qemu-system-x86"), ("xz", "xz-utils"), ("zstd", "zstd")]
         {
-            shell::try_run(program, &["--version"]).ok().filter(|done| done.exit_code == Some(0)).context(
-                format!("{program} (package {package}; `sh tests/setup.sh` installs what is missing)"),
-            )?;
+            shell::try_run(program, &["--version"])
+                .ok()
+                .filter(|output| output.exit_code == Some(0))
+                .context(format!(
+                    "{program} (package {package}; `sh tests/setup.sh` installs what is missing)"
+                ))?;
         }
         let id = cleanup::allocate_id()?;
         let rack = Self { id, next_port: AtomicU16::new(FIRST_PORT) };
         shell::make_dir(&rack.dir())?;
         shell::run_with_input("ip", &["-batch", "-"], &format!("netns add {}\n", rack.netns()))?;
-        let up = format!("link set lo up\nlink set lo multicast on\nroute add {WIRES} dev lo\n");
-        shell::run_with_input("ip", &["-n", &rack.netns(), "-batch", "-"], &up)?;
+        let link_commands =
+            format!("link set lo up\nlink set lo multicast on\nroute add {LAN_MULTICAST_RANGE} dev lo\n");
+        shell::run_with_input("ip", &["-n", &rack.netns(), "-batch", "-"], &link_commands)?;
         Ok(rack)
     }
 
-    /// Its directory: a folder per guest, removed with the rack.
+    /// The rack's temporary directory, which has a folder for each guest.
     #[must_use]
     pub fn dir(&self) -> PathBuf {
         cleanup::directory(&self.id)
     }
 
-    /// Runs a program that reaches what is in the rack, and gives its exit code and words, whatever the code.
+    /// Runs a program in the rack's network namespace, and returns its exit code and output even if it fails.
     ///
     /// # Errors
     /// The program could not be started.
@@ -113,23 +120,24 @@ impl Rack {
         shell::try_run_within(limit, "nsenter", &[&[&self.nsenter_argument(), program], arguments].concat())
     }
 
-    /// Runs a program that reaches what is in the rack and has to succeed, and gives its words.
+    /// Runs a program that must succeed in the rack's network namespace, and returns its output.
     ///
     /// # Errors
-    /// It could not be started, or its exit code was not 0.
+    /// The program could not be started, or its exit code was not 0.
     pub fn run(&self, program: &str, arguments: &[&str]) -> Result<String> {
         shell::run("nsenter", &[&[self.nsenter_argument().as_str(), program], arguments].concat())
     }
 
-    /// Where a kernel and its initramfs are. Builds them if they are not there or their scripts changed.
+    /// Returns the folder with a kernel and its initramfs. Builds the image if it is missing or its scripts
+    /// have changed.
     ///
     /// # Errors
-    /// They cannot be built.
+    /// The image cannot be built.
     fn ensure_image(kernel: GuestKernel) -> Result<PathBuf> {
         let dir = crate::persistent_dir().join("guests");
         let script = scripts_dir().join("build.sh").display().to_string();
         let arguments = [script.as_str(), &dir.display().to_string(), kernel.name()];
-        let built = shell::try_run_within(BUILD_LIMIT, "sh", &arguments)?;
+        let built = shell::try_run_within(BUILD_TIMEOUT, "sh", &arguments)?;
         if built.exit_code != Some(0) {
             return Err(LabError::new(format!("{script}: {}", built.text.trim())));
         }
@@ -140,12 +148,12 @@ impl Rack {
         format!("{}-rack", self.id)
     }
 
-    /// What tells `nsenter` to go in.
+    /// The argument with which `nsenter` enters the rack's network namespace.
     fn nsenter_argument(&self) -> String {
         format!("--net=/run/netns/{}", self.netns())
     }
 
-    /// A port of its loopback that nobody has yet.
+    /// Returns an unused port on the rack's loopback interface.
     fn allocate_port(&self) -> u16 {
         self.next_port.fetch_add(1, Ordering::Relaxed)
     }

@@ -1,23 +1,25 @@
-//! A storage array: a guest whose kernel (nvmet) serves disks in its memory by NVMe over TCP, with real reservations.
+//! Emulates an NVMe over TCP storage array with real reservations. A guest serves RAM disks through `nvmet`,
+//! the Linux kernel's NVMe target.
 
 use std::time::Duration;
 
 use super::{GuestHardware, GuestKernel, QemuGuest, Rack};
 use crate::lab::error::{Context, Result};
 
-/// Where hosts find the target in the guest.
+/// The port on which the target listens inside the guest.
 const NVME_PORT: u16 = 4420;
-/// Where a guest finds what is on the loopback of its rack.
-const RACK: &str = "10.0.2.2";
-/// A namespace is there a fraction of a second after its controller.
-const FOUND_LIMIT: Duration = Duration::from_secs(20);
+/// The address at which a guest reaches the rack's loopback interface.
+const RACK_ADDRESS: &str = "10.0.2.2";
+/// A namespace normally appears within a second of its controller.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A namespace.
+/// An NVMe namespace that the array serves.
 #[derive(Clone, Copy, Debug)]
 pub struct NvmetNamespace {
-    /// As sysfs tells it, in lower case: `uuid.` and a UUID, or `eui.` and the 32 digits of an NGUID.
+    /// The WWID as sysfs shows it, in lower case: `uuid.` and a UUID, or `eui.` and the 32 digits of an
+    /// NGUID.
     pub wwid: &'static str,
-    /// Whether it keeps reservations.
+    /// Whether the namespace supports reservations.
     pub has_reservations: bool,
 }
 
@@ -31,59 +33,64 @@ pub struct NvmetArray {
 }
 
 impl NvmetArray {
-    /// Starts an array with these namespaces of 16 MiB each, numbered from 1. Every host may connect, write and reserve. Linux 6.13
-    /// is the first whose target keeps reservations.
+    /// Starts an array with these namespaces of 16 MiB each, numbered from 1. Every host may connect, write
+    /// and reserve. Reservations need Linux 6.13 or later.
     ///
     /// # Errors
     /// The guest does not come up, or its kernel refuses the disks.
-    pub fn start(rack: &Rack, name: &str, boots: GuestKernel, spaces: &[NvmetNamespace]) -> Result<Self> {
-        let first = *spaces.first().context("a namespace")?;
+    pub fn start(
+        rack: &Rack,
+        name: &str,
+        kernel: GuestKernel,
+        namespaces: &[NvmetNamespace],
+    ) -> Result<Self> {
+        let first = *namespaces.first().context("a namespace")?;
         let mut hardware = GuestHardware::default();
-        hardware.kernel = boots;
+        hardware.kernel = kernel;
         hardware.forwarded_port = Some(NVME_PORT);
         let mut guest = QemuGuest::start(rack, name, hardware)?;
         let nqn = format!("nqn.2026-11.lab:{name}");
-        let name = |space: &NvmetNamespace| {
-            format!("{}{}", if space.has_reservations { "" } else { "-" }, space.wwid)
+        let name = |namespace: &NvmetNamespace| {
+            format!("{}{}", if namespace.has_reservations { "" } else { "-" }, namespace.wwid)
         };
-        let names: Vec<String> = spaces.iter().map(name).collect();
+        let names: Vec<String> = namespaces.iter().map(name).collect();
         guest.run(&format!("sh /lib/guest/nvmet {nqn} 16 {}", names.join(" ")))?;
         let port = guest.forwarded_port().context("the array's port")?;
         Ok(Self { guest, nqn, port, first })
     }
 
-    /// Connects a host that reaches the rack ([`GuestHardware::add_rack_network`]) by its kernel's driver, `nvme-tcp`: so many controllers,
-    /// under one Host Identifier.
+    /// Connects a host through `nvme-tcp`, with `controllers` controllers that share one Host Identifier. The
+    /// host needs [`GuestHardware::add_rack_network`].
     ///
     /// # Errors
-    /// The host is not let in, or does not find the namespaces.
+    /// The target refuses the host, or the namespaces do not appear.
     pub fn connect(&self, host: &mut QemuGuest, identifier: &str, controllers: usize) -> Result<()> {
         for _ in 0..controllers {
-            // As `nvme connect` does it, which does not connect twice.
+            // Write to the fabrics device directly, because `nvme connect` refuses a duplicate connection.
             host.run(&format!(
-                "exec 5<>/dev/nvme-fabrics && echo nqn={},transport=tcp,traddr={RACK},trsvcid={},duplicate_connect,\
+                "exec 5<>/dev/nvme-fabrics && echo nqn={},transport=tcp,traddr={RACK_ADDRESS},trsvcid={},duplicate_connect,\
                  hostnqn=nqn.2026-11.lab:{identifier},hostid={identifier} >&5 && grep instance <&5",
                 self.nqn, self.port
             ))?;
         }
-        host.wait_for(FOUND_LIMIT, &self.found())
+        host.wait_for(DISCOVERY_TIMEOUT, &self.has_namespace_command())
     }
 
-    /// Ends all of a host's connections.
+    /// Closes all connections from a host to this array.
     ///
     /// # Errors
-    /// It has none.
+    /// The host has no connection.
     pub fn disconnect(&self, host: &mut QemuGuest) -> Result<()> {
         host.run(&format!("nvme disconnect --nqn={}", self.nqn))?;
-        host.wait_for(FOUND_LIMIT, &format!("! {}", self.found()))
+        host.wait_for(DISCOVERY_TIMEOUT, &format!("! {}", self.has_namespace_command()))
     }
 
-    /// A shell condition.
-    fn found(&self) -> String {
+    /// Returns a command that succeeds if a host sees the array's first namespace.
+    fn has_namespace_command(&self) -> String {
         format!("grep -qs {} /sys/block/nvme*/wwid", self.first.wwid)
     }
 
-    /// The guest that it is.
+    /// The guest that runs the target.
     pub fn guest(&mut self) -> &mut QemuGuest {
         &mut self.guest
     }

@@ -1,4 +1,5 @@
-//! A guest's sshd, as this machine has it, at a card of its own: root's shell and the programs that scripts expect on any host.
+//! Copies this machine's sshd into a guest, together with a shell and the basic programs that scripts expect.
+//! The server gets its own network card, and lets root log in with a generated key.
 
 use std::path::{Path, PathBuf};
 
@@ -6,14 +7,14 @@ use super::{GuestHardware, QemuGuest, Rack};
 use crate::lab::error::{Context, Result};
 use crate::lab::shell;
 
-/// Programs of a host beside busybox's, which are found first.
+/// Programs that are copied from this machine, and take precedence over those of busybox.
 const PROGRAMS: [&str; 7] = ["cat", "find", "ln", "mkdir", "readlink", "rm", "rmdir"];
-/// With an account of its own for what the network says, and one key for root.
+/// The server configuration, which lets root log in with a key.
 const CONFIG: &str = "HostKey /etc/ssh/host_key\nAuthorizedKeysFile /etc/ssh/authorized_keys\nStrictModes no\nUsePAM no\nUseDNS no\n\
                       KexAlgorithms curve25519-sha256\nPidFile none\nPermitRootLogin prohibit-password\nPrintMotd no\n";
 const ACCOUNTS: &str = "root:*:0:0::/:/usr/bin/sh\nsshd:*:101:101::/run/sshd:/bin/false\n";
 
-/// Where and how to log in to a guest.
+/// The address and the keys for logging in to a guest.
 #[derive(Debug)]
 pub struct Sshd {
     port: u16,
@@ -21,7 +22,7 @@ pub struct Sshd {
 }
 
 impl Sshd {
-    /// Puts it on a machine that is to be started. One of a rack.
+    /// Adds sshd to a guest that has not been started yet. Only one guest in a rack can have it.
     ///
     /// # Errors
     /// A program is missing, or no key can be made.
@@ -37,14 +38,14 @@ impl Sshd {
         shell::write(&folder.join("known_hosts"), &format!("[127.0.0.1]:{port} {host_key}"), 0o600)?;
 
         let files = &mut hardware.files;
-        let way_out = "`sh tests/setup.sh` installs what is missing";
-        files.add_program(Path::new("/usr/sbin/sshd"), "/usr/sbin/sshd").context(way_out)?;
-        // Not busybox's, which would take its own programs for all others.
-        files.add_program(Path::new("/bin/sh"), "/usr/bin/sh").context(way_out)?;
+        let hint = "`sh tests/setup.sh` installs what is missing";
+        files.add_program(Path::new("/usr/sbin/sshd"), "/usr/sbin/sshd").context(hint)?;
+        // Busybox's shell would run its built-in applets instead of the programs below.
+        files.add_program(Path::new("/bin/sh"), "/usr/bin/sh").context(hint)?;
         for program in PROGRAMS {
             files
                 .add_program(&Path::new("/usr/bin").join(program), &format!("/usr/bin/{program}"))
-                .context(way_out)?;
+                .context(hint)?;
         }
         files.add_file(&folder.join("host_key"), "/etc/ssh/host_key")?;
         files.add_file(&folder.join("id.pub"), "/etc/ssh/authorized_keys")?;
@@ -52,7 +53,8 @@ impl Sshd {
         files.add_content("/etc/passwd", ACCOUNTS.as_bytes(), 0o644)?;
         files.add_content("/etc/group", b"root:x:0:\n", 0o644)?;
         let network = format!("user,id=login,restrict=on,net=10.0.3.0/24,hostfwd=tcp:127.0.0.1:{port}-:22");
-        // Cards are numbered by their place: this one comes after all that have none of their own.
+        // Interfaces are numbered by PCI address. A high address puts this card after those with automatic
+        // addresses.
         hardware.add_device([
             "-netdev",
             &network,
@@ -62,10 +64,10 @@ impl Sshd {
         Ok(Self { port, folder })
     }
 
-    /// Starts it in that guest, where `card` is the one that was added.
+    /// Starts sshd in the guest. `card` is the interface that [`Sshd::install`] added.
     ///
     /// # Errors
-    /// It does not start.
+    /// sshd does not start.
     pub fn start(&self, guest: &mut QemuGuest, card: &str) -> Result<()> {
         guest.run(&format!(
             "mkdir -p /run/sshd && ip link set {card} up && ip addr add 10.0.3.15/24 dev {card} && /usr/sbin/sshd -r"
@@ -73,7 +75,7 @@ impl Sshd {
         Ok(())
     }
 
-    /// Where it answers in the rack.
+    /// The address of the server in the rack.
     #[must_use]
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)

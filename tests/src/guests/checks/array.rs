@@ -1,4 +1,5 @@
-//! The array, as other software sees it: libiscsi's conformance tests of persistent reservations, and its names.
+//! Validates the emulated storage array that other checks rely on. The array must report the configured
+//! serial numbers, and pass libiscsi's conformance tests for persistent reservations.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use crate::lab::error::{Context, Result};
 
 const LUNS: [Lun; 2] =
     [Lun { serial: "a0000000000000000000000000000001" }, Lun { serial: "b0000000000000000000000000000002" }];
-/// Suites of `iscsi-test-cu`, and how many tests they have.
+/// The suites of `iscsi-test-cu`, each with its number of tests.
 const SUITES: [(&str, &str); 7] = [
     ("PrinReadKeys", "2"),
     ("PrinServiceactionRange", "1"),
@@ -18,7 +19,7 @@ const SUITES: [(&str, &str); 7] = [
     ("ProutClear", "1"),
     ("ProutPreempt", "1"),
 ];
-const SUITE_LIMIT: Duration = Duration::from_secs(60);
+const SUITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn check(rack: &Rack) -> Result<()> {
     let mut array = LioArray::start(rack, "array", &LUNS)?;
@@ -28,19 +29,21 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
             .context("iscsi-inq (package libiscsi-bin)")?;
         ensure(page.contains(lun.serial), || format!("LUN {number} has another serial number: {page}"))?;
     }
-    for (suite, tests) in SUITES {
-        // --dataloss: to write to the disk is allowed; nobody's data is on it.
+    for (suite, test_count) in SUITES {
+        // `--dataloss` allows the tests to write to the disk.
         let arguments = ["--dataloss", "--test", &format!("SCSI.{suite}"), &array.url(0)];
-        let done = rack.try_run_within(SUITE_LIMIT, "iscsi-test-cu", &arguments)?;
-        let row = done.text.lines().find(|line| line.trim().starts_with("tests")).unwrap_or_default();
-        let words: Vec<&str> = row.split_whitespace().collect();
-        // Total, run, passed, failed.
-        let all_passed = words.get(1..5) == Some(&[tests, tests, tests, "0"]);
-        let skipped = done.text.contains("Skipping");
-        ensure(done.exit_code == Some(0) && all_passed && !skipped, || {
-            format!("{suite}: {}", done.text.trim())
+        let output = rack.try_run_within(SUITE_TIMEOUT, "iscsi-test-cu", &arguments)?;
+        let summary = output.text.lines().find(|line| line.trim().starts_with("tests")).unwrap_or_default();
+        let columns: Vec<&str> = summary.split_whitespace().collect();
+        // The columns count the tests: total, run, passed and failed.
+        let all_passed = columns.get(1..5) == Some(&[test_count, test_count, test_count, "0"]);
+        let skipped = output.text.contains("Skipping");
+        ensure(output.exit_code == Some(0) && all_passed && !skipped, || {
+            format!("{suite}: {}", output.text.trim())
         })?;
     }
-    let left = array.reservations(0)?;
-    ensure(left.contains("No SPC-3 Reservation holder"), || format!("the tests left a reservation: {left}"))
+    let reservations = array.reservations(0)?;
+    ensure(reservations.contains("No SPC-3 Reservation holder"), || {
+        format!("the tests left a reservation: {reservations}")
+    })
 }

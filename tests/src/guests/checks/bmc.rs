@@ -1,5 +1,5 @@
-//! One BMC, from its own host by `/dev/ipmi0` and from others by the network; an off from there is the end of the machine. And what an
-//! administrator does with it at the first set-up.
+//! Checks an emulated BMC and the commands that set up fencing with it. The host (through `/dev/ipmi0`) and
+//! remote clients must reach the same BMC, and a remote power-off must terminate the guest.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,26 +12,25 @@ use crate::lab::error::{Context, Result};
 use crate::lab::{Binaries, shell};
 
 const GUID: &str = "a123456789abcdefa123456789abcde1";
-/// The machine's own UUID, and another one.
-const MACHINE: &str = "a1b2c3d4-0000-4000-8000-000000000001";
-const OTHER_MACHINE: &str = "a1b2c3d4-0000-4000-8000-000000000002";
-/// The BMC has 63 users at most; the second one is the administrator's.
-const USERS: std::ops::RangeInclusive<u8> = 3..=63;
-/// `palisade init` waits for a silent BMC, on an emulated processor.
-const INIT_LIMIT: Duration = Duration::from_secs(60);
-/// An off reaches QEMU within milliseconds.
-const OFF_LIMIT: Duration = Duration::from_secs(10);
+const MACHINE_UUID: &str = "a1b2c3d4-0000-4000-8000-000000000001";
+const OTHER_MACHINE_UUID: &str = "a1b2c3d4-0000-4000-8000-000000000002";
+/// The BMC has 63 user slots. Slot 1 is anonymous, and slot 2 is the administrator.
+const FREE_USER_IDS: std::ops::RangeInclusive<u8> = 3..=63;
+/// `palisade init` has to wait for an unresponsive BMC, and runs on an emulated processor.
+const INIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// A power-off normally reaches QEMU within milliseconds.
+const POWER_OFF_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn check(rack: &Rack) -> Result<()> {
     let controller = GuestBmc::start_with_own_address(rack, "bmc", GUID)?;
-    let mut service = RedfishEmulator::start(rack, &controller, MACHINE)?;
+    let mut service = RedfishEmulator::start(rack, &controller, MACHINE_UUID)?;
     let address = controller.address().ip().to_string();
-    let remote = |words: &[&str]| {
+    let remote_ipmitool = |arguments: &[&str]| {
         let login = ["-I", "lanplus", "-C", "3", "-H", &address, "-U", bmc::USER, "-P", bmc::PASSWORD];
-        rack.run("ipmitool", &[login.as_slice(), words].concat())
+        rack.run("ipmitool", &[login.as_slice(), arguments].concat())
     };
     let mut hardware = GuestHardware::default();
-    hardware.attach_bmc(&controller)?.add_rack_network().add_device(["-uuid", MACHINE]);
+    hardware.attach_bmc(&controller)?.add_rack_network().add_device(["-uuid", MACHINE_UUID]);
     let ipmitool = Path::new("/usr/bin/ipmitool");
     hardware
         .files
@@ -43,13 +42,14 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
     hardware.files.add_content("/etc/passwd", b"root:*:0:0::/root:/usr/bin/sh\n", 0o644)?;
     let mut guest = QemuGuest::start(rack, "guest", hardware)?;
     guest.run("modprobe ipmi_si && modprobe ipmi_devintf && test -c /dev/ipmi0")?;
-    let told = remote(&["raw", "0x06", "0x37"])?;
-    let told: String = told.chars().filter(char::is_ascii_hexdigit).collect();
-    ensure(told == GUID, || format!("its GUID is {told}, want {GUID}"))?;
-    // An entry that its own host writes into the log is read over the network: they speak with one and the same.
+    let reported_guid = remote_ipmitool(&["raw", "0x06", "0x37"])?;
+    let reported_guid: String = reported_guid.chars().filter(char::is_ascii_hexdigit).collect();
+    ensure(reported_guid == GUID, || format!("its GUID is {reported_guid}, want {GUID}"))?;
+    // The host writes an event log entry, and we read it over the network. This shows that both paths lead to
+    // the same BMC.
     let entry = "0 0 2 0 0 0 0 0x20 0 4 1 1 0x6f 0x5a 0xa5 0xff";
     guest.run(&format!("ipmitool -I open raw 0x0a 0x44 {entry}"))?;
-    let log = remote(&["raw", "0x0a", "0x43", "0", "0", "0xff", "0xff", "0", "0xff"])?;
+    let log = remote_ipmitool(&["raw", "0x0a", "0x43", "0", "0", "0xff", "0xff", "0", "0xff"])?;
     let bytes: Vec<&str> = log.split_whitespace().collect();
     ensure(bytes.ends_with(&["6f", "5a", "a5", "ff"]), || {
         format!("the host's entry is not the last one in its log: {log}")
@@ -58,43 +58,46 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
         "hostname host && modprobe virtio_pci && modprobe virtio_net && ip link set eth0 up && ip addr add 10.0.2.15/24 dev eth0 && \
          ip route add default via 10.0.2.2",
     )?;
-    makes_a_login(rack, &palisade.display().to_string(), &controller, &mut guest, &remote)?;
+    check_make_login(rack, &palisade.display().to_string(), &controller, &mut guest, &remote_ipmitool)?;
     service.await_ready()?;
-    sets_up_redfish(&mut guest, &address)?;
-    let on = remote(&["chassis", "power", "status"])?;
-    ensure(on.contains("Power is on"), || format!("while the machine runs: {on}"))?;
-    remote(&["chassis", "power", "off"])?;
-    ensure(guest.await_exit(OFF_LIMIT), || "the BMC was told off, and the machine runs on".into())?;
-    let power = remote(&["chassis", "power", "status"])?;
-    ensure(power.contains("Power is off"), || format!("read back: {power}"))
+    check_redfish_setup(&mut guest, &address)?;
+    let power_before = remote_ipmitool(&["chassis", "power", "status"])?;
+    ensure(power_before.contains("Power is on"), || format!("while the machine runs: {power_before}"))?;
+    remote_ipmitool(&["chassis", "power", "off"])?;
+    ensure(guest.await_exit(POWER_OFF_TIMEOUT), || "the BMC was told off, and the machine runs on".into())?;
+    let power_after = remote_ipmitool(&["chassis", "power", "status"])?;
+    ensure(power_after.contains("Power is off"), || format!("read back: {power_after}"))
 }
 
-/// `palisade describe --make-login` on the host. The tables that it prints then serve on another machine.
-fn makes_a_login(
+/// Runs `palisade describe --make-login` on the host, and checks that another machine can reach the BMC with
+/// the configuration that the command prints.
+fn check_make_login(
     rack: &Rack,
     palisade: &str,
     controller: &GuestBmc,
     guest: &mut QemuGuest,
-    remote: &dyn Fn(&[&str]) -> Result<String>,
+    remote_ipmitool: &dyn Fn(&[&str]) -> Result<String>,
 ) -> Result<()> {
     const DESCRIBE: &str = "palisade describe --make-login";
     const PASSWORD: &str = "/etc/palisade/bmc-host.pass";
-    // The second time the account exists, and gets another password.
+    // The second run finds the existing account, and changes its password.
     guest.run(DESCRIBE)?;
-    let first = guest.run(&format!("cat {PASSWORD}"))?;
+    let first_password = guest.run(&format!("cat {PASSWORD}"))?;
     let tables = guest.run(DESCRIBE)?;
     let password = guest.run(&format!("cat {PASSWORD}"))?;
     ensure(tables.contains("# The new BMC account was tested over the network and works"), || {
         tables.clone()
     })?;
-    ensure(first != password, || "the account keeps its password".into())?;
+    ensure(first_password != password, || "the account keeps its password".into())?;
 
-    // As if IPMI over LAN were switched off in the BMC. The account keeps its password.
+    // Simulate a BMC in which IPMI over LAN is disabled. The failed command must not change the password.
     let ip = controller.address().ip().to_owned();
     guest.run(&format!("ip route add unreachable {ip}"))?;
-    let silent = guest.try_run_within(INIT_LIMIT, "palisade init lab host")?;
-    let way_out = format!("use Redfish: run the same command again with --bmc host=USER@https://{ip}");
-    ensure(silent.exit_code == Some(1) && silent.text.contains(&way_out), || silent.text.clone())?;
+    let init_output = guest.try_run_within(INIT_TIMEOUT, "palisade init lab host")?;
+    let hint = format!("use Redfish: run the same command again with --bmc host=USER@https://{ip}");
+    ensure(init_output.exit_code == Some(1) && init_output.text.contains(&hint), || {
+        init_output.text.clone()
+    })?;
     guest.run(&format!("ip route del unreachable {ip}"))?;
 
     let [file, secret] = ["cluster.toml", "bmc.pass"].map(|name| rack.dir().join(name));
@@ -102,44 +105,56 @@ fn makes_a_login(
     let tables = tables.replace(PASSWORD, &secret.display().to_string());
     let cluster = format!("[cluster]\nname = \"lab\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n{tables}");
     shell::write(&file, &cluster, 0o644)?;
-    let proven = rack.run(palisade, &["check", "fences", &file.display().to_string()])?;
-    ensure(proven.contains(&format!("works: login and privilege are correct. Identity: {GUID}")), || {
-        proven.clone()
-    })?;
+    let fence_report = rack.run(palisade, &["check", "fences", &file.display().to_string()])?;
+    ensure(
+        fence_report.contains(&format!("works: login and privilege are correct. Identity: {GUID}")),
+        || fence_report.clone(),
+    )?;
 
-    let users = remote(&["user", "list", "1"])?;
-    let ours: Vec<&str> = users.lines().filter(|line| line.contains("palisade")).collect();
-    ensure(ours.len() == 1 && ours.iter().all(|line| line.ends_with("OPERATOR")), || users.clone())?;
+    let users = remote_ipmitool(&["user", "list", "1"])?;
+    let palisade_users: Vec<&str> = users.lines().filter(|line| line.contains("palisade")).collect();
+    ensure(
+        palisade_users.len() == 1 && palisade_users.iter().all(|line| line.ends_with("OPERATOR")),
+        || users.clone(),
+    )?;
 
-    let names: String = USERS.map(|id| format!("user set name {id} user{id}\n")).collect();
+    let user_commands: String = FREE_USER_IDS.map(|id| format!("user set name {id} user{id}\n")).collect();
     let commands = rack.dir().join("names");
-    shell::write(&commands, &names, 0o644)?;
-    remote(&["exec", &commands.display().to_string()])?;
-    let full = guest.try_run(DESCRIBE)?;
-    let said = "palisade: the BMC has no free user account. Its users are 2 (admin), 3 (user3), ";
-    ensure(full.exit_code == Some(1) && full.text.starts_with(said), || full.text.clone())?;
+    shell::write(&commands, &user_commands, 0o644)?;
+    remote_ipmitool(&["exec", &commands.display().to_string()])?;
+    let without_free_user = guest.try_run(DESCRIBE)?;
+    let expected = "palisade: the BMC has no free user account. Its users are 2 (admin), 3 (user3), ";
+    ensure(without_free_user.exit_code == Some(1) && without_free_user.text.starts_with(expected), || {
+        without_free_user.text.clone()
+    })?;
     ensure(guest.run(&format!("cat {PASSWORD}"))? == password, || "the password is lost".into())
 }
 
-/// `palisade init` with the BMC's Redfish service, whose certificate nobody has signed.
-fn sets_up_redfish(guest: &mut QemuGuest, address: &str) -> Result<()> {
+/// Runs `palisade init` against the BMC's Redfish service, which has a self-signed certificate. The command
+/// must refuse a BMC that reports the UUID of another machine.
+fn check_redfish_setup(guest: &mut QemuGuest, address: &str) -> Result<()> {
     let login = format!("--bmc host={}@https://{address}", redfish::USER);
     let init = format!("echo {} | palisade init lab host {login}", redfish::PASSWORD);
     let uuid = "/sys/class/dmi/id/product_uuid";
-    guest.run(&format!("echo {OTHER_MACHINE} >/tmp/uuid && mount -o bind /tmp/uuid {uuid}"))?;
-    let other = guest.try_run_within(INIT_LIMIT, &init)?;
-    let said = format!("the BMC reports the system UUID {MACHINE}, but the UUID of host is {OTHER_MACHINE}");
-    ensure(other.exit_code == Some(1) && other.text.contains(&said), || other.text.clone())?;
+    guest.run(&format!("echo {OTHER_MACHINE_UUID} >/tmp/uuid && mount -o bind /tmp/uuid {uuid}"))?;
+    let mismatch = guest.try_run_within(INIT_TIMEOUT, &init)?;
+    let expected = format!(
+        "the BMC reports the system UUID {MACHINE_UUID}, but the UUID of host is {OTHER_MACHINE_UUID}"
+    );
+    ensure(mismatch.exit_code == Some(1) && mismatch.text.contains(&expected), || mismatch.text.clone())?;
     guest.run(&format!("umount {uuid} && ! test -e /etc/palisade/cluster.toml"))?;
-    let done = guest.try_run_within(INIT_LIMIT, &init)?;
-    ensure(done.exit_code == Some(0) && done.text.contains("SHA-256 fingerprint"), || done.text.clone())?;
-    let proven = guest.run("palisade check fences")?;
-    let identity = MACHINE.replace('-', "");
+    let output = guest.try_run_within(INIT_TIMEOUT, &init)?;
+    ensure(output.exit_code == Some(0) && output.text.contains("SHA-256 fingerprint"), || {
+        output.text.clone()
+    })?;
+    let fence_report = guest.run("palisade check fences")?;
+    let identity = MACHINE_UUID.replace('-', "");
     ensure(
-        proven.contains(&format!("works: login and privilege are correct. Identity: {identity}")),
-        || proven.clone(),
+        fence_report.contains(&format!("works: login and privilege are correct. Identity: {identity}")),
+        || fence_report.clone(),
     )?;
-    let checked = guest.run("palisade check config")?;
-    let said = "this host is `host`, and `bmc-host` can fence it\nlink 10.0.2.15:7411 uses interface eth0\n";
-    ensure(checked.contains(said), || checked.clone())
+    let config_report = guest.run("palisade check config")?;
+    let expected =
+        "this host is `host`, and `bmc-host` can fence it\nlink 10.0.2.15:7411 uses interface eth0\n";
+    ensure(config_report.contains(expected), || config_report.clone())
 }

@@ -1,4 +1,8 @@
-//! Two hosts and a witness: a disk that DRBD keeps on both hosts, and a workload that writes to it.
+//! Injects faults into two hosts and a witness while a workload writes numbered records to a DRBD resource.
+//! After each fault, writes must resume and every acknowledged record must still exist.
+//!
+//! The *keeper* is the Palisade process that manages the DRBD resources of a host. Hosts have the indexes 0
+//! and 1, so `1 - host` is the other host.
 
 pub(super) mod disks;
 pub(super) mod guest;
@@ -20,10 +24,10 @@ use super::host_pair::{HOSTS, HostPair, PairWorkload};
 use crate::guests::Rack;
 use crate::lab::error::{Context, Result};
 
-const SCRUB: &str = "PATH=/opt:/sbin:/bin palisade backup verify shop --live";
+const SCRUB_COMMAND: &str = "PATH=/opt:/sbin:/bin palisade backup verify shop --live";
 const KEEPER_PID: &str = "$(ps -o pid,args | awk '/[k]eep-drbd/ { print $1 }')";
 
-/// What happens to the cluster.
+/// A fault that is injected into the cluster.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     PrimaryDies,
@@ -57,39 +61,43 @@ pub(super) fn check_once(rack: &Rack) -> Result<()> {
     let mut pair = HostPair::start(rack, PairWorkload::RecordScript)?;
     [Fault::PrimaryDies, Fault::PrimaryDiskFails]
         .into_iter()
-        .try_for_each(|fault| round(&mut pair, fault).map(drop))
+        .try_for_each(|fault| run_round(&mut pair, fault).map(drop))
 }
 
-/// Each fault twice, in two orders.
+/// Injects each fault twice: first in reverse order, then in the listed order.
 pub(super) fn check_repeatedly(rack: &Rack) -> Result<()> {
     let mut pair = HostPair::start(rack, PairWorkload::RecordScript)?;
     for (number, fault) in (1..).zip(FAULTS.iter().rev().chain(&FAULTS)) {
-        let result = round(&mut pair, *fault).context(format!("round {number}, {fault:?}"))?;
+        let result = run_round(&mut pair, *fault).context(format!("round {number}, {fault:?}"))?;
         println!("round {number}: {fault:?}, {result}");
     }
     pair.repair()?;
     pair.check_all_records().map(drop)
 }
 
-/// A difference between the disks is found, and is gone after the remedy that the alarm names.
+/// Checks that a scrub finds a block that differs between the disks, and that rebuilding the standby repairs
+/// it.
 pub(super) fn check_scrub(rack: &Rack) -> Result<()> {
     let mut pair = HostPair::start(rack, PairWorkload::RecordScript)?;
     pair.repair()?;
-    pair.guest(0)?.run(SCRUB)?;
-    // For seconds, the requests of this scrub wait for the standby, and nothing is written.
+    pair.guest(0)?.run(SCRUB_COMMAND)?;
+    // Throttle the standby and pause the writer. The next scrub must succeed although it waits for the
+    // standby for seconds without any writes.
     pair.limit_disk(1, 1 << 20, 0)?;
     pair.guest(0)?.run(&format!(
-        "kill -STOP $(cat /run/records.pid) && {SCRUB} && kill -CONT $(cat /run/records.pid)"
+        "kill -STOP $(cat /run/records.pid) && {SCRUB_COMMAND} && kill -CONT $(cat /run/records.pid)"
     ))?;
     pair.guest(1)?.run("dd if=/dev/urandom of=/dev/vda bs=4k seek=512 count=1 conv=notrunc,fsync")?;
-    let found = pair.guest(0)?.try_run(&format!("{SCRUB} 2>&1"))?.text;
-    ensure(found.contains("they differ in 4"), || format!("the scrub has not found the block: {found}"))?;
+    let scrub_output = pair.guest(0)?.try_run(&format!("{SCRUB_COMMAND} 2>&1"))?.text;
+    ensure(scrub_output.contains("they differ in 4"), || {
+        format!("the scrub has not found the block: {scrub_output}")
+    })?;
     pair.guest(0)?.run("palisade copy rebuild shop b --reason corrupt --yes")?;
-    pair.wait_for(0, SCRUB)
+    pair.wait_for(0, SCRUB_COMMAND)
 }
 
-/// Returns the result in words.
-fn round(pair: &mut HostPair<'_>, fault: Fault) -> Result<String> {
+/// Injects one fault, checks the recovery, and returns a summary for the log.
+fn run_round(pair: &mut HostPair<'_>, fault: Fault) -> Result<String> {
     let primary = pair.repair()?;
     let begun = Instant::now();
     inject(pair, fault, primary, 1 - primary)?;
@@ -108,8 +116,8 @@ fn inject(pair: &mut HostPair<'_>, fault: Fault, primary: usize, standby: usize)
         Fault::PrimaryHangs => hang(pair, primary),
         Fault::StandbyHangs => hang(pair, standby),
         Fault::HostsPart => pair.guest(primary)?.run("ip link set eth0 down").map(drop),
-        Fault::BothDieAndStandbyReturns => return_in_turn(pair, standby, primary),
-        Fault::BothDieAndPrimaryReturns => return_in_turn(pair, primary, standby),
+        Fault::BothDieAndStandbyReturns => power_cycle_both_in_order(pair, standby, primary),
+        Fault::BothDieAndPrimaryReturns => power_cycle_both_in_order(pair, primary, standby),
         Fault::AgentIsKilled => pair.restart_agent(primary),
         Fault::KeeperIsKilled => pair.guest(primary)?.run(&format!("kill -KILL {KEEPER_PID}")).map(drop),
         Fault::PrimaryDiskFails => disks::fail_under_primary(pair, primary),
@@ -122,19 +130,21 @@ fn inject(pair: &mut HostPair<'_>, fault: Fault, primary: usize, standby: usize)
     }
 }
 
-/// The processor stands still, and the BMC works.
+/// Pauses the host's processor. The BMC keeps working.
 fn hang(pair: &mut HostPair<'_>, host: usize) -> Result<()> {
     pair.guest(host)?.qmp().execute("stop", &json!({})).map(drop)
 }
 
-/// Both hosts lose their power. The first to return cannot know whether the other one has gone on alone, and says so.
-fn return_in_turn(pair: &mut HostPair<'_>, first: usize, second: usize) -> Result<()> {
-    // Neither has the time to go on without the other one.
+/// Powers both hosts off, then on one after the other. The first host cannot know whether the second has
+/// newer data, so it must wait and report the reason.
+fn power_cycle_both_in_order(pair: &mut HostPair<'_>, first: usize, second: usize) -> Result<()> {
+    // Freeze the first host, so that it cannot continue alone between the two power-offs.
     pair.guest(first)?.freeze()?;
     pair.switch_off(second)?;
     pair.switch_off(first)?;
     pair.bring_back(first)?;
-    // Until then it could start nothing anyway, and its cold start may still order the other host off.
+    // Wait for the first host to become a member. Before that it cannot start anything, and its cold start
+    // may still fence the other host.
     pair.wait_for(first, "palisade status | grep -q '^quorate, member'")?;
     let name = HOSTS.get(second).context("a name")?;
     pair.wait_for(first, &format!("palisade status | grep -q 'shop waits for {name},'"))?;

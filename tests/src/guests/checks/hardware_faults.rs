@@ -1,4 +1,5 @@
-//! A server on Debian's kernel, with an emulated BMC and an NVMe drive, whose parts fail and are repaired. Its configuration names none of them.
+//! Checks that the agent detects hardware faults and their repair, although its configuration lists none of
+//! the parts. The server runs Debian's kernel, and has an emulated BMC and an NVMe drive.
 
 use std::fs::File;
 use std::path::Path;
@@ -12,11 +13,12 @@ use crate::lab::cluster::LabKeys;
 use crate::lab::error::{Context, LabError, Result};
 use crate::lab::{Binaries, wait};
 
-const MACHINE: &str = "a1b2c3d4-0000-4000-8000-000000000001";
-/// Twenty rounds, after which SMART is read again, on an emulated processor.
-const LIMIT: Duration = Duration::from_secs(90);
+const MACHINE_UUID: &str = "a1b2c3d4-0000-4000-8000-000000000001";
+/// Long enough for twenty rounds of health readings on an emulated processor. SMART data is read only that
+/// often.
+const TIMEOUT: Duration = Duration::from_secs(90);
 
-const CLUSTER: &str = r#"
+const CLUSTER_CONFIG: &str = r#"
 [cluster]
 name = "lab"
 keys = [ { id = 1, file = "/etc/palisade/cluster.key" } ]
@@ -46,16 +48,19 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
     let bmc = GuestBmc::start(rack, "bmc", "a123456789abcdefa123456789abcde1")?;
     let mut guest = QemuGuest::start(rack, "guest", hardware(rack, &bmc)?)?;
     guest
-        .try_run_within(LIMIT, "ailing make")
-        .and_then(|made| ensure(made.exit_code == Some(0), || made.text))?;
+        .try_run_within(TIMEOUT, "ailing make")
+        .and_then(|output| ensure(output.exit_code == Some(0), || output.text))?;
     guest.run("setsid palisade agent >/tmp/agent.log 2>&1 &")?;
-    let sound =
+    let part_names =
         ["PS2", "CPU-Temp", "Drive1", "DIMM1", "md0", "bond0", "br0", "paths", "pool", "/data", "NVME1"];
-    until(&mut guest, "all parts to be sound", |parts| sound.iter().all(|name| state(parts, name) == "ok"))?;
-    let shown = guest.run("palisade health")?;
-    ensure(shown.contains("CPU Temp: 40 °C") && shown.contains("bond0: bond, 2 of 2 links"), || {
-        shown.clone()
+    await_health(&mut guest, "all parts to be sound", |parts| {
+        part_names.iter().all(|name| confirmed_state(parts, name) == "ok")
     })?;
+    let health_report = guest.run("palisade health")?;
+    ensure(
+        health_report.contains("CPU Temp: 40 °C") && health_report.contains("bond0: bond, 2 of 2 links"),
+        || health_report.clone(),
+    )?;
 
     for (sensor, bits) in [("PS2", 0x03), ("Drive1", 0x03), ("DIMM1", 0x42)] {
         bmc.set_sensor_states(sensor, bits)?;
@@ -80,11 +85,11 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
         ("/var", "warning"),
         ("NVME1", "fault"),
     ];
-    until(&mut guest, "each fault", |parts| {
-        faults.iter().all(|(name, expected)| state(parts, name) == *expected)
+    await_health(&mut guest, "each fault", |parts| {
+        faults.iter().all(|(name, expected)| confirmed_state(parts, name) == *expected)
     })?;
     let status = guest.try_run("palisade status")?.text;
-    for words in [
+    for expected_text in [
         "supply 2 (PS2) has failed. The host has no spare",
         "RAID md0 lacks 1",
         "no link on leg1",
@@ -92,22 +97,22 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
         "(97.5 °C)",
         "worn out",
     ] {
-        ensure(status.split_whitespace().collect::<Vec<_>>().join(" ").contains(words), || {
-            format!("no `{words}` in {status}")
+        ensure(status.split_whitespace().collect::<Vec<_>>().join(" ").contains(expected_text), || {
+            format!("no `{expected_text}` in {status}")
         })?;
     }
-    guest.wait_for(LIMIT, "palisade status | grep -q 'probe sensors: failed'")?;
+    guest.wait_for(TIMEOUT, "palisade status | grep -q 'probe sensors: failed'")?;
 
     // `dmsetup` hangs from now on, and the BMC is silent.
     guest.run("ailing hang && ailing repair")?;
     bmc.set_silent(true)?;
-    until(&mut guest, "the repairs", |parts| {
-        ["md0", "bond0", "br0"].iter().all(|name| state(parts, name) == "ok")
+    await_health(&mut guest, "the repairs", |parts| {
+        ["md0", "bond0", "br0"].iter().all(|name| confirmed_state(parts, name) == "ok")
     })?;
-    // The first process has a `sleep` too.
-    guest.wait_for(LIMIT, "grep -q recovery /proc/mdstat && [ $(pidof sleep | wc -w) = 2 ]")?;
-    until(&mut guest, "the silent BMC, with its earlier findings", |parts| {
-        state(parts, "BMC") == "fault" && state(parts, "PS2") == "fault"
+    // One `sleep` is the hung `dmsetup`, and the other belongs to the guest's init.
+    guest.wait_for(TIMEOUT, "grep -q recovery /proc/mdstat && [ $(pidof sleep | wc -w) = 2 ]")?;
+    await_health(&mut guest, "the silent BMC, with its earlier findings", |parts| {
+        confirmed_state(parts, "BMC") == "fault" && confirmed_state(parts, "PS2") == "fault"
     })?;
     bmc.set_silent(false)
 }
@@ -119,7 +124,7 @@ fn hardware(rack: &Rack, bmc: &GuestBmc) -> Result<GuestHardware> {
     let drive = format!("file={},format=raw,if=none,id=drive", image.display());
     hardware.attach_bmc(bmc)?.add_device([
         "-uuid",
-        MACHINE,
+        MACHINE_UUID,
         "-drive",
         &drive,
         "-device",
@@ -150,7 +155,7 @@ fn hardware(rack: &Rack, bmc: &GuestBmc) -> Result<GuestHardware> {
         .add_program(&programs.palisade, "/opt/palisade")?
         .add_program(&programs.agent(), "/opt/palisade-agent")?;
     files.add_file(&scripts_dir().join("ailing"), "/opt/ailing")?;
-    files.add_content("/etc/palisade/cluster.toml", CLUSTER.as_bytes(), 0o600)?;
+    files.add_content("/etc/palisade/cluster.toml", CLUSTER_CONFIG.as_bytes(), 0o600)?;
     files.add_content(
         "/etc/palisade/cluster.key",
         format!("{}\n", LabKeys::generate()?.cluster_key).as_bytes(),
@@ -159,27 +164,28 @@ fn hardware(rack: &Rack, bmc: &GuestBmc) -> Result<GuestHardware> {
     Ok(hardware)
 }
 
-/// The state of the part with this id or name, once it is confirmed.
-fn state<'a>(parts: &'a [Value], name: &str) -> &'a str {
-    let is = |part: &Value, field: &str, value: Value| part.get(field) == Some(&value);
+/// Returns the state of the part with this id or name, or an empty string if the part is missing or its state
+/// is unconfirmed.
+fn confirmed_state<'a>(parts: &'a [Value], name: &str) -> &'a str {
+    let has_field = |part: &Value, field: &str, value: Value| part.get(field) == Some(&value);
     let part = parts
         .iter()
-        .find(|part| is(part, "id", name.into()))
-        .or_else(|| parts.iter().find(|part| is(part, "name", name.into())));
-    part.filter(|part| is(part, "is_confirmed", true.into()))
+        .find(|part| has_field(part, "id", name.into()))
+        .or_else(|| parts.iter().find(|part| has_field(part, "name", name.into())));
+    part.filter(|part| has_field(part, "is_confirmed", true.into()))
         .and_then(|part| part.get("state")?.as_str())
         .unwrap_or_default()
 }
 
-fn until(guest: &mut QemuGuest, what: &str, holds: impl Fn(&[Value]) -> bool) -> Result<()> {
-    let is_so = wait::poll_quickly(wait::deadline(LIMIT), || {
+fn await_health(guest: &mut QemuGuest, what: &str, holds: impl Fn(&[Value]) -> bool) -> Result<()> {
+    let is_reached = wait::poll_quickly(wait::deadline(TIMEOUT), || {
         let health = guest
             .run("usleep 500000; palisade health --json")
             .ok()
             .and_then(|text| serde_json::from_str::<Value>(&text).ok());
         health.as_ref().and_then(|health| health.get("parts")?.as_array()).is_some_and(|parts| holds(parts))
     });
-    if is_so {
+    if is_reached {
         return Ok(());
     }
     Err(LabError::new(format!(

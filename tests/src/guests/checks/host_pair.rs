@@ -1,4 +1,7 @@
-//! Two virtual machines with their BMCs and a witness, and the writes that were acknowledged on them.
+//! A test cluster of two virtual machines, each with a BMC, and a witness.
+//!
+//! The workload writes numbered records, and acknowledges each on its host's console. [`HostPair`] collects
+//! these acknowledgements, so that a check can detect lost writes and split brain after a fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -16,21 +19,24 @@ use crate::lab::services::WitnessCluster;
 use crate::lab::{shell, wait};
 
 pub(super) const HOSTS: [&str; 2] = ["a", "b"];
-/// Two emulated machines that start an agent each, on two processors.
+/// Long enough for two emulated machines to start their agents on two cores.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
-/// The setting `storage_timeout`. It is shorter than the default, and longer than a change of paths.
+/// The setting `storage_timeout`. The value is below the default, but longer than a switch between storage
+/// paths takes.
 pub(super) const STORAGE_TIMEOUT: Duration = Duration::from_secs(40);
-/// So many writes show that the workload goes on. One or two may have been under way at a fault.
-const GOES_ON: usize = 5;
+/// The number of new writes that shows progress. One or two writes may already have been in flight at the
+/// time of a fault.
+const PROGRESS_WRITES: usize = 5;
 
-/// What writes the records.
+/// The kind of workload that writes the records.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum PairWorkload {
     /// A script, on a DRBD resource that is set up by hand.
     RecordScript,
     /// A guest of libvirt. The pair begins without a resource and without a workload.
     SingleGuest,
-    /// As `QemuGuest`, with room for more on the emulated processor: guests write slowly, and no profile of AppArmor is compiled.
+    /// Like `SingleGuest`, but tuned so that several guests fit on the emulated processor: they write slowly,
+    /// and AppArmor is disabled.
     ManyGuests,
     /// A guest of libvirt on shared storage, which this script of `tests/guests/shared` attaches. The pair begins without a workload.
     SharedGuest(&'static str),
@@ -42,45 +48,46 @@ pub(super) struct HostPair<'a> {
     keys: LabKeys,
     bmcs: Vec<GuestBmc>,
     guests: [Option<QemuGuest>; 2],
-    started: usize,
-    /// The next host that is switched on has no configuration.
-    is_bare: bool,
+    boot_count: usize,
+    /// Whether hosts that are switched on now start without a configuration.
+    boots_unconfigured: bool,
     /// How many resources there are with [`PairWorkload::RecordScript`].
     pub(super) resource_count: usize,
-    /// What the writers were told, on all hosts and in all of their lives, each with its host.
+    /// Every record that was ever acknowledged, with the host that acknowledged it.
     acknowledged: BTreeMap<String, usize>,
-    /// A guest that runs on both hosts after a migration writes the same records there.
+    /// A record that both hosts have acknowledged. This happens if a guest continues on both hosts after a
+    /// migration.
     acknowledged_twice: Option<String>,
     _services: [RackProcess; 2],
 }
 
 impl<'a> HostPair<'a> {
-    pub(super) fn start(rack: &'a Rack, load: PairWorkload) -> Result<Self> {
+    pub(super) fn start(rack: &'a Rack, workload: PairWorkload) -> Result<Self> {
         let keys = LabKeys::generate()?;
         // The tools of DRBD come with the image.
         Rack::ensure_image(GuestKernel::Stable)?;
         let bmcs = HOSTS.iter().enumerate();
         let bmcs = bmcs.map(|(id, name)| GuestBmc::start(rack, &format!("bmc-{name}"), &guid(id)));
         let bmcs = bmcs.collect::<Result<Vec<_>>>()?;
-        let services = [broker(rack)?, witness(rack, &keys)?];
+        let services = [start_broker(rack)?, start_witness(rack, &keys)?];
         let (guests, acknowledged, acknowledged_twice) = ([None, None], BTreeMap::new(), None);
         let mut pair = Self {
             rack,
-            workload: load,
+            workload,
             keys,
             bmcs,
             guests,
-            started: 0,
-            is_bare: false,
+            boot_count: 0,
+            boots_unconfigured: false,
             resource_count: 1,
             acknowledged,
             acknowledged_twice,
             _services: services,
         };
-        if load == PairWorkload::RecordScript {
+        if workload == PairWorkload::RecordScript {
             return pair.create_resource().map(|()| pair);
         }
-        hypervisor::prepare(rack, &HOSTS, load)?;
+        hypervisor::prepare(rack, &HOSTS, workload)?;
         pair.bring_both_back().map(|()| pair)
     }
 
@@ -103,44 +110,47 @@ impl<'a> HostPair<'a> {
     }
 
     pub(super) fn wait_for(&mut self, id: usize, condition: &str) -> Result<()> {
-        self.guest(id)?.wait_for(TIMEOUT, condition).map_err(|trouble| self.with_diagnostics(&trouble))
+        self.guest(id)?.wait_for(TIMEOUT, condition).map_err(|error| self.with_diagnostics(&error))
     }
 
-    /// Adds what the hosts say, for the person who reads about a failure.
-    pub(super) fn with_diagnostics(&mut self, trouble: &LabError) -> LabError {
-        let ask = "palisade status; cat /proc/drbd; cat /var/lib/palisade/copies/*/*; tail -n 30 /tmp/agent.log; \
+    /// Appends the status and the logs of both hosts to an error.
+    pub(super) fn with_diagnostics(&mut self, error: &LabError) -> LabError {
+        let command = "palisade status; cat /proc/drbd; cat /var/lib/palisade/copies/*/*; tail -n 30 /tmp/agent.log; \
             journalctl -q -n 60 -u 'palisade*'; \
             for file in /run/palisade/*; do test -f $file && tail -n 5 $file; done; dmesg | grep -i drbd | tail -n 30";
-        let mut story = trouble.to_string();
+        let mut report = error.to_string();
         for (id, name) in HOSTS.iter().enumerate() {
-            let told = self.guest(id).and_then(|guest| guest.try_run(ask));
-            let _ =
-                write!(story, "\n--- {name}\n{}", told.map_or_else(|why| why.to_string(), |told| told.text));
+            let output = self.guest(id).and_then(|guest| guest.try_run(command));
+            let _ = write!(
+                report,
+                "\n--- {name}\n{}",
+                output.map_or_else(|error| error.to_string(), |output| output.text)
+            );
         }
-        LabError::new(story)
+        LabError::new(report)
     }
 
-    /// Ends a host in the midst of its writes.
+    /// Cuts the power of a host without letting it finish its writes.
     pub(super) fn switch_off(&mut self, id: usize) -> Result<()> {
         let frozen = self.guest(id)?.freeze();
         self.read_consoles();
         let mut guest = self.guests.get_mut(id).and_then(Option::take).context(format!("host {id}"))?;
-        // A host that was fenced does not freeze.
+        // Freezing fails if the host has already been fenced, which is not an error.
         if guest.await_exit(Duration::ZERO) { Ok(()) } else { frozen }
     }
 
-    /// Hosts that are off come back with empty disks, as Debian and the package have just been installed.
+    /// Boots hosts that are off with fresh disks, as if Debian and the package had just been installed.
     pub(super) fn reinstall(&mut self, hosts: &[usize]) -> Result<()> {
-        self.is_bare = true;
+        self.boots_unconfigured = true;
         for id in hosts {
             hypervisor::make_disks(self.rack, HOSTS.get(*id).context("a name")?, self.workload)?;
             self.switch_on(*id)?;
         }
-        self.is_bare = false;
+        self.boots_unconfigured = false;
         hosts.iter().try_for_each(|id| hypervisor::await_systemd(self.guest(*id)?))
     }
 
-    /// Connects a host again, or switches it on with its agent if it has no power.
+    /// Reconnects a host to the network, or boots it and starts its agent if it is off.
     pub(super) fn bring_back(&mut self, id: usize) -> Result<()> {
         if let Ok(guest) = self.guest(id) {
             if !guest.await_exit(Duration::ZERO) {
@@ -152,7 +162,7 @@ impl<'a> HostPair<'a> {
         self.start_agent(id)
     }
 
-    /// Both are off, and boot side by side.
+    /// Boots both hosts in parallel. Both must be off.
     pub(super) fn bring_both_back(&mut self) -> Result<()> {
         (0..HOSTS.len()).try_for_each(|id| self.switch_on(id))?;
         if self.workload != PairWorkload::RecordScript {
@@ -163,21 +173,21 @@ impl<'a> HostPair<'a> {
 
     /// Waits until new writes are acknowledged, on whichever host.
     pub(super) fn await_new_writes(&mut self) -> Result<()> {
-        self.await_writes(GOES_ON, |_| true)
+        self.await_writes(PROGRESS_WRITES, |_| true)
     }
 
-    /// Waits until so many more writes are acknowledged on this host.
+    /// Waits until host `id` has acknowledged `count` more writes.
     pub(super) fn await_writes_on(&mut self, id: usize, count: usize) -> Result<()> {
         self.await_writes(count, |host| host == id)
     }
 
     fn await_writes(&mut self, count: usize, is_counted: impl Fn(usize) -> bool) -> Result<()> {
-        let mut so_far = || {
+        let mut count_acknowledged = || {
             self.read_consoles();
             self.acknowledged.values().filter(|host| is_counted(**host)).count()
         };
-        let enough = so_far() + count;
-        match wait::poll_slowly(wait::deadline(TIMEOUT), || so_far() >= enough) {
+        let target_count = count_acknowledged() + count;
+        match wait::poll_slowly(wait::deadline(TIMEOUT), || count_acknowledged() >= target_count) {
             true => Ok(()),
             false => Err(self.with_diagnostics(&LabError::new("no write is acknowledged"))),
         }
@@ -214,7 +224,7 @@ impl<'a> HostPair<'a> {
         let name = HOSTS.get(id).context("a name")?;
         let bmc = self.bmcs.get(id).context("a BMC")?;
         let mut hardware = GuestHardware::default();
-        hardware.add_device(["-uuid", &machine(id)]).add_lan(id).add_rack_network().attach_bmc(bmc)?;
+        hardware.add_device(["-uuid", &machine_uuid(id)]).add_lan(id).add_rack_network().attach_bmc(bmc)?;
         add_disks(self.rack, &mut hardware, name);
         match self.workload {
             PairWorkload::RecordScript => resource::add_to_hardware(&mut hardware)?,
@@ -222,19 +232,19 @@ impl<'a> HostPair<'a> {
                 hypervisor::add_to_hardware(self.rack, &mut hardware, id, self.workload)?
             }
         }
-        for (file, text) in [
-            ("cluster.toml", self.file()?),
+        for (file_name, text) in [
+            ("cluster.toml", self.cluster_config()?),
             ("cluster.key", format!("{}\n", self.keys.cluster_key)),
             ("witness.key", format!("{}\n", self.keys.witness_key)),
             ("bmc.pass", format!("{}\n", bmc::PASSWORD)),
         ] {
-            hardware.files.add_content(&format!("/etc/palisade/{file}"), text.as_bytes(), 0o600)?;
+            hardware.files.add_content(&format!("/etc/palisade/{file_name}"), text.as_bytes(), 0o600)?;
         }
-        if self.is_bare {
+        if self.boots_unconfigured {
             hardware.files.add_content("/opt/bare", b"", 0o644)?;
         }
-        self.started += 1;
-        let mut guest = QemuGuest::start(self.rack, &format!("{name}-{}", self.started), hardware)?;
+        self.boot_count += 1;
+        let mut guest = QemuGuest::start(self.rack, &format!("{name}-{}", self.boot_count), hardware)?;
         guest.configure_network(name, &address(id))?;
         guest.run(
             "for driver in virtio_blk crc32c_generic ext4; do modprobe $driver || exit 1; done; \
@@ -247,13 +257,13 @@ impl<'a> HostPair<'a> {
             )?),
             PairWorkload::SingleGuest | PairWorkload::ManyGuests | PairWorkload::SharedGuest(_) => hypervisor::boot(&mut guest)?,
         }
-        if let Some(place) = self.guests.get_mut(id) {
-            *place = Some(guest);
+        if let Some(slot) = self.guests.get_mut(id) {
+            *slot = Some(guest);
         }
         if self.resource_count > 1 { self.configure(id) } else { Ok(()) }
     }
 
-    fn file(&self) -> Result<String> {
+    fn cluster_config(&self) -> Result<String> {
         let storage_timeout = match self.workload {
             PairWorkload::SharedGuest(_) => format!("storage_timeout = \"{}s\"\n", STORAGE_TIMEOUT.as_secs()),
             PairWorkload::RecordScript | PairWorkload::SingleGuest | PairWorkload::ManyGuests => {
@@ -271,7 +281,7 @@ impl<'a> HostPair<'a> {
                 "[[host]]\nid = {id}\nname = \"{name}\"\nmachine = \"{}\"\nlinks = [\"{}:7703\"]\n\n\
                  [[device]]\nname = \"bmc-{name}\"\nkind = \"ipmi\"\nfences = \"{name}\"\naddress = \"10.0.2.2:{}\"\n\
                  user = \"{}\"\npassword = {{ file = \"/etc/palisade/bmc.pass\" }}\ncipher_suite = 3\nguid = \"{}\"\n\n",
-                machine(id),
+                machine_uuid(id),
                 address(id),
                 bmc.port(),
                 bmc::USER,
@@ -287,7 +297,7 @@ impl<'a> HostPair<'a> {
     }
 }
 
-/// The machine's disks `data` and `own`, which outlive it.
+/// Attaches the machine's data disk and system disk (`own`). Both persist across power cycles.
 pub(super) fn add_disks(rack: &Rack, hardware: &mut GuestHardware, machine: &str) {
     for id in ["data", "own"] {
         let disk = rack.dir().join(format!("{id}-{machine}"));
@@ -302,7 +312,7 @@ pub(super) fn check_all_present(acknowledged: &[String], records: &str) -> Resul
     ensure(lost.is_empty(), || format!("acknowledged, and lost: {lost:?}"))
 }
 
-fn broker(rack: &Rack) -> Result<RackProcess> {
+fn start_broker(rack: &Rack) -> Result<RackProcess> {
     let dir = rack.dir().join("broker");
     shell::make_dir(&dir)?;
     shell::write(
@@ -313,7 +323,7 @@ fn broker(rack: &Rack) -> Result<RackProcess> {
     RackProcess::start(rack, "broker", &dir, "mosquitto", &["-c", "mosquitto.conf"].map(str::to_owned))
 }
 
-fn witness(rack: &Rack, keys: &LabKeys) -> Result<RackProcess> {
+fn start_witness(rack: &Rack, keys: &LabKeys) -> Result<RackProcess> {
     let dir = rack.dir().join("witness");
     shell::make_dir(&dir)?;
     let key = dir.join("witness.key");
@@ -322,15 +332,15 @@ fn witness(rack: &Rack, keys: &LabKeys) -> Result<RackProcess> {
     let config = cluster.config(&key).replace(BROKER_ADDRESS, "127.0.0.1");
     shell::write(&dir.join("witness.toml"), &config, 0o644)?;
     let program = Binaries::find()?.witness.display().to_string();
-    let words = [&program, "--config", "witness.toml"].map(str::to_owned);
-    RackProcess::start(rack, "witness", &dir, "env", &words)
+    let arguments = [&program, "--config", "witness.toml"].map(str::to_owned);
+    RackProcess::start(rack, "witness", &dir, "env", &arguments)
 }
 
 pub(super) fn address(id: usize) -> String {
     format!("10.77.1.{}", id + 1)
 }
 
-fn machine(id: usize) -> String {
+fn machine_uuid(id: usize) -> String {
     format!("a1b2c3d4-0000-4000-8000-00000000000{}", id + 1)
 }
 

@@ -1,4 +1,5 @@
-//! The driver of kind `lun` at a LIO with sessions that write, over ssh: `fencing/devices/tests/peers/lio.rs`.
+//! Runs the tests of the `lun` fence driver (`fencing/devices/tests/peers/lio.rs`) against a real LIO target.
+//! The driver logs in over SSH, and cuts off initiators while they write.
 
 use std::time::Duration;
 
@@ -8,20 +9,22 @@ use crate::lab::error::Result;
 
 const LUNS: [Lun; 2] =
     [Lun { serial: "f0000000000000000000000000000006" }, Lun { serial: "f1000000000000000000000000000007" }];
-/// Some sixty logins at an emulated processor.
-const LIMIT: Duration = Duration::from_secs(600);
+/// The tests log in about sixty times to an emulated machine.
+const TEST_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) fn check(rack: &Rack) -> Result<()> {
     let tests = binaries::build_tests(rack, "peers")?;
     let mut hardware = GuestHardware::default();
     let sshd = Sshd::install(rack, &mut hardware)?;
     let mut array = LioArray::start_with(rack, "array", &LUNS, hardware)?;
-    // The first card is the one that the target is served at.
+    // `eth0` already serves the iSCSI target.
     sshd.start(array.guest(), "eth1")?;
     let (portal, iqn, folder) = (array.portal(), array.iqn(), sshd.folder().display());
     let target = format!("PALISADE_LIO={portal},{iqn},{},{folder}", sshd.address());
-    // One after another: each begins with ACLs of its own.
+    // The tests run serially, because each one sets up its own ACLs.
     let arguments = [&target, &tests.display().to_string(), "lio::", "--ignored", "--test-threads=1"];
-    let done = rack.try_run_within(LIMIT, "env", &arguments)?;
-    ensure(done.exit_code == Some(0) && done.text.contains("ok. 5 passed"), || done.text.trim().to_owned())
+    let output = rack.try_run_within(TEST_TIMEOUT, "env", &arguments)?;
+    ensure(output.exit_code == Some(0) && output.text.contains("ok. 5 passed"), || {
+        output.text.trim().to_owned()
+    })
 }

@@ -1,4 +1,4 @@
-//! What is shown with guests: `cargo lab guests NAME`.
+//! Lists and runs the checks that need virtual machines. Run one with `cargo lab guests NAME`.
 
 mod array;
 mod bmc;
@@ -28,9 +28,10 @@ use crate::suite::label::TestWeight::{self, Alone, Heavy};
 
 struct Check {
     name: &'static str,
-    /// A whole cluster runs alone: beside another test, its three emulated machines would miss their heartbeats.
+    /// A check with a whole cluster has the weight `Alone`. If another test ran at the same time, the
+    /// emulated machines would miss their heartbeats.
     label: (TestTier, &'static [ProductArea], TestWeight),
-    shows: &'static str,
+    description: &'static str,
     run: fn(&Rack) -> Result<()>,
 }
 
@@ -38,218 +39,218 @@ const CHECKS: &[Check] = &[
     Check {
         name: "storage-race",
         label: (System, &[Fencing], Alone),
-        shows: "the disk's cut releases before a silent BMC answers; hosts that come back open their paths and clear their old keys",
+        description: "the disk's cut releases before a silent BMC answers; hosts that come back open their paths and clear their old keys",
         run: storage::check_fence_race,
     },
     Check {
         name: "lun",
         label: (System, &[Fencing], Heavy),
-        shows: "an initiator that writes is cut off at its target over ssh, and nothing less than its end there is taken for one",
+        description: "an initiator that writes is cut off at its target over ssh, and nothing less than its end there is taken for one",
         run: lun::check,
     },
     Check {
         name: "drbd",
         label: (System, &[Drbd], Heavy),
-        shows: "the primary of a DRBD resource loses its power, or its disk, and the other host goes on with every acknowledged write",
+        description: "the primary of a DRBD resource loses its power, or its disk, and the other host goes on with every acknowledged write",
         run: drbd::check_once,
     },
     Check {
         name: "nvme",
         label: (System, &[Fencing], Heavy),
-        shows: "the driver cuts a host from a namespace of an NVMe target, on every path of it, and takes two hosts with one identifier for no cut",
+        description: "the driver cuts a host from a namespace of an NVMe target, on every path of it, and takes two hosts with one identifier for no cut",
         run: nvme::check,
     },
     Check {
         name: "watchdog-bites",
         label: (System, &[Fencing], Heavy),
-        shows: "an armed watchdog ends its host when the agent is killed or hangs, and when the kernel hangs",
+        description: "an armed watchdog ends its host when the agent is killed or hangs, and when the kernel hangs",
         run: watchdog::check_expiry,
     },
     Check {
         name: "power",
         label: (System, &[Fencing], Alone),
-        shows: "a host and its BMC are silent: its watchdog resets it, and its workload runs elsewhere once that is sure",
+        description: "a host and its BMC are silent: its watchdog resets it, and its workload runs elsewhere once that is sure",
         run: power::check,
     },
     Check {
         name: "watchdog",
         label: (System, &[Fencing], Heavy),
-        shows: "the agent opens, feeds, hands over and stops the kernel's watchdogs, and refuses those that it could not stop",
+        description: "the agent opens, feeds, hands over and stops the kernel's watchdogs, and refuses those that it could not stop",
         run: watchdog::check_control,
     },
     Check {
         name: "feeder",
         label: (System, &[Fencing], Heavy),
-        shows: "a watchdog with a short time-out bears the loss of its feeder, and that of its agent for 7.5 s, and bites before the bound",
+        description: "a watchdog with a short time-out bears the loss of its feeder, and that of its agent for 7.5 s, and bites before the bound",
         run: feeder::check_once,
     },
     Check {
         name: "initiators",
         label: (System, &[Fencing], Heavy),
-        shows: "a host that is preempted while it is frozen writes nothing any more once it goes on",
+        description: "a host that is preempted while it is frozen writes nothing any more once it goes on",
         run: initiators::check,
     },
     Check {
         name: "files",
         label: (System, &[Workloads], Heavy),
-        shows: "resource agents serve files by NFS from a volume group, which need a kernel of their own",
+        description: "resource agents serve files by NFS from a volume group, which need a kernel of their own",
         run: nfs_server::check,
     },
     Check {
         name: "bmc",
         label: (System, &[Fencing], Heavy),
-        shows: "a BMC is one and the same from its host and from the network, and its off ends the whole machine",
+        description: "a BMC is one and the same from its host and from the network, and its off ends the whole machine",
         run: bmc::check,
     },
     Check {
         name: "ailing-host",
         label: (System, &[Health], Heavy),
-        shows: "without a setting, a host finds the faults of its BMC's sensors, an array, a bond, a bridge, paths, a pool, file systems and a drive",
+        description: "without a setting, a host finds the faults of its BMC's sensors, an array, a bond, a bridge, paths, a pool, file systems and a drive",
         run: hardware_faults::check,
     },
     Check {
         name: "scsi",
         label: (System, &[Fencing], Heavy),
-        shows: "the driver cuts a host on every path of every disk, and takes nothing less for a proof",
+        description: "the driver cuts a host on every path of every disk, and takes nothing less for a proof",
         run: scsi::check,
     },
     Check {
         name: "clock",
         label: (System, &[Health], Heavy),
-        shows: "the agent tells a clock that something disciplines from one that nothing does, or that may be far off",
+        description: "the agent tells a clock that something disciplines from one that nothing does, or that may be far off",
         run: clock::check,
     },
     Check {
         name: "array",
         label: (System, &[Fencing], Heavy),
-        shows: "the array keeps persistent reservations as the standard says, and has the names that we expect",
+        description: "the array keeps persistent reservations as the standard says, and has the names that we expect",
         run: array::check,
     },
     Check {
         name: "feeder-rounds",
         label: (Release, &[Fencing], Alone),
-        shows: "after an upgrade under the armed watchdog, the agent, the feeder and the kernel are killed or hang at random moments, and the host is reset before the bound, 30 times",
+        description: "after an upgrade under the armed watchdog, the agent, the feeder and the kernel are killed or hang at random moments, and the host is reset before the bound, 30 times",
         run: feeder::check_repeatedly,
     },
     Check {
         name: "feeder-rounds-itco",
         label: (Release, &[Fencing], Alone),
-        shows: "an Intel chipset with the driver iTCO_wdt bears an upgrade, and resets its host before the bound, 30 times",
+        description: "an Intel chipset with the driver iTCO_wdt bears an upgrade, and resets its host before the bound, 30 times",
         run: feeder::check_repeatedly_with_itco,
     },
     Check {
         name: "storage-frozen",
         label: (Release, &[Fencing], Alone),
-        shows: "no BMC answers: a hung host is cut from its disk, only what lives there moves, and it writes nothing any more",
+        description: "no BMC answers: a hung host is cut from its disk, only what lives there moves, and it writes nothing any more",
         run: storage::check_frozen_host,
     },
     Check {
         name: "fences-itself",
         label: (Release, &[Fencing, Health], Alone),
-        shows: "a host whose probe says that it must not go on reboots at once, says why on its console, and its workload runs elsewhere",
+        description: "a host whose probe says that it must not go on reboots at once, says why on its console, and its workload runs elsewhere",
         run: self_fence::check,
     },
     Check {
         name: "drbd-rounds",
         label: (Release, &[Drbd], Heavy),
-        shows: "the hosts of a DRBD resource die, hang, part and return, 22 times, and no acknowledged write is lost",
+        description: "the hosts of a DRBD resource die, hang, part and return, 22 times, and no acknowledged write is lost",
         run: drbd::check_repeatedly,
     },
     Check {
         name: "drbd-disks",
         label: (Release, &[Drbd], Heavy),
-        shows: "the disks of a DRBD resource fail or are replaced, also just before a power failure, and no acknowledged write is lost silently",
+        description: "the disks of a DRBD resource fail or are replaced, also just before a power failure, and no acknowledged write is lost silently",
         run: drbd::disks::check,
     },
     Check {
         name: "drbd-keeper",
         label: (Release, &[Drbd], Heavy),
-        shows: "a host that has allowed two primaries is lost and connects again, a refused standby tries again, and a keeper that hangs is killed",
+        description: "a host that has allowed two primaries is lost and connects again, a refused standby tries again, and a keeper that hangs is killed",
         run: drbd::keeper_cleanup::check,
     },
     Check {
         name: "drbd-scrub",
         label: (Release, &[Drbd], Heavy),
-        shows: "a scrub finds a block in which the disks of a DRBD resource differ, and a rebuild of the standby corrects it",
+        description: "a scrub finds a block in which the disks of a DRBD resource differ, and a rebuild of the standby corrects it",
         run: drbd::check_scrub,
     },
     Check {
         name: "drbd-guest",
         label: (Release, &[Drbd, Guests], Heavy),
-        shows: "a guest on local disks is protected by one command, migrates live, loses its host, is backed up and restored, and no acknowledged write is lost",
+        description: "a guest on local disks is protected by one command, migrates live, loses its host, is backed up and restored, and no acknowledged write is lost",
         run: drbd::guest::check,
     },
     Check {
         name: "drbd-guest-disks",
         label: (Release, &[Drbd, Guests], Heavy),
-        shows: "a copied guest's disk grows, it gets another one, and it is handed back with every acknowledged write",
+        description: "a copied guest's disk grows, it gets another one, and it is handed back with every acknowledged write",
         run: drbd::guest::check_with_other_disks,
     },
     Check {
         name: "drbd-second-day",
         label: (Release, &[Drbd, Guests, Backups], Heavy),
-        shows: "on hosts as Debian installs them, a copied guest is backed up, gets a new second host, loses the first one, and is restored in place",
+        description: "on hosts as Debian installs them, a copied guest is backed up, gets a new second host, loses the first one, and is restored in place",
         run: drbd::host_replacement::check,
     },
     Check {
         name: "drbd-rebuilt",
         label: (Release, &[Drbd, Guests, Backups], Heavy),
-        shows: "both hosts of a copied guest are lost, and one command restores the guest on two new ones",
+        description: "both hosts of a copied guest are lost, and one command restores the guest on two new ones",
         run: drbd::host_replacement::check_on_rebuilt_cluster,
     },
-    migrations::<1>("drbd-migrations.1"),
-    migrations::<2>("drbd-migrations.2"),
-    migrations::<3>("drbd-migrations.3"),
-    migrations::<4>("drbd-migrations.4"),
+    migration_check::<1>("drbd-migrations.1"),
+    migration_check::<2>("drbd-migrations.2"),
+    migration_check::<3>("drbd-migrations.3"),
+    migration_check::<4>("drbd-migrations.4"),
     Check {
         name: "drbd-adding",
         label: (Release, &[Drbd, Guests], Heavy),
-        shows: "`guest add --copy` names what stands against it and goes on after a kill at each step, and a host without the module says so",
+        description: "`guest add --copy` names what stands against it and goes on after a kill at each step, and a host without the module says so",
         run: drbd::guest_add::check,
     },
     Check {
         name: "drbd-how-to",
         label: (Release, &[Drbd], Alone),
-        shows: "the commands of the how-to pages replicate a guest and a file system, and print what the pages show",
+        description: "the commands of the how-to pages replicate a guest and a file system, and print what the pages show",
         run: drbd::how_to::check,
     },
     Check {
         name: "drbd-three",
         label: (Release, &[Drbd, Guests], Alone),
-        shows: "three guests on DRBD lose their host together, and go on with their acknowledged writes",
+        description: "three guests on DRBD lose their host together, and go on with their acknowledged writes",
         run: drbd::three_guests::check,
     },
     Check {
         name: "nfs-guest",
         label: (Release, &[Guests], Alone),
-        shows: "a guest on NFS 4 outlives a path and a restart of the server, and runs elsewhere with every acknowledged write when its host crashes or loses the storage",
+        description: "a guest on NFS 4 outlives a path and a restart of the server, and runs elsewhere with every acknowledged write when its host crashes or loses the storage",
         run: shared::check_nfs,
     },
     Check {
         name: "iscsi-guest",
         label: (Release, &[Guests], Alone),
-        shows: "a guest on an iSCSI LUN outlives a path and a restart of the target, and runs elsewhere with every acknowledged write when its host crashes or loses the storage",
+        description: "a guest on an iSCSI LUN outlives a path and a restart of the target, and runs elsewhere with every acknowledged write when its host crashes or loses the storage",
         run: shared::check_iscsi,
     },
     Check {
         name: "drbd-many",
         label: (Release, &[Drbd], Alone),
-        shows: "benchmark: memory and takeovers with 64 DRBD resources, against one",
+        description: "benchmark: memory and takeovers with 64 DRBD resources, against one",
         run: drbd::many_resources::measure,
     },
     Check {
         name: "drbd-speed",
         label: (Release, &[Drbd], Alone),
-        shows: "benchmark: writes and the pause of a live migration, against DRBD and `virsh migrate` by hand",
+        description: "benchmark: writes and the pause of a live migration, against DRBD and `virsh migrate` by hand",
         run: drbd::speed::measure,
     },
 ];
 
-const fn migrations<const SEED: u64>(name: &'static str) -> Check {
+const fn migration_check<const SEED: u64>(name: &'static str) -> Check {
     Check {
         name,
         label: (Release, &[Drbd, Guests], Heavy),
-        shows: "a host, an agent or the link fails at a random moment of a migration on DRBD, ten times: the guest runs at the end, and no acknowledged write is lost",
+        description: "a host, an agent or the link fails at a random moment of a migration on DRBD, ten times: the guest runs at the end, and no acknowledged write is lost",
         run: drbd::guest::check_with_faults::<SEED>,
     }
 }
@@ -268,7 +269,7 @@ pub fn labels() -> impl Iterator<Item = (&'static str, TestLabel)> {
 /// Runs these checks one after the other, each in a rack of its own.
 ///
 /// # Errors
-/// There is no check of one of these names, or a check does not hold.
+/// A name is unknown, or a check fails.
 pub fn run(names: &[String]) -> Result<()> {
     for name in names {
         let Some(check) = CHECKS.iter().find(|check| check.name == name) else {
@@ -276,7 +277,7 @@ pub fn run(names: &[String]) -> Result<()> {
             return Err(LabError::new(format!("no check {name}; there are: {}", known.join(", "))));
         };
         (check.run)(&Rack::new()?).context(name)?;
-        println!("PASS {name}: {}", check.shows);
+        println!("PASS {name}: {}", check.description);
     }
     Ok(())
 }
@@ -292,7 +293,7 @@ pub fn prepare() -> Result<()> {
     crate::machines::ensure_guest_disk(&nfs_server::PACKAGES).map(drop)
 }
 
-/// What a check says when it does not hold.
-fn ensure(holds: bool, otherwise: impl FnOnce() -> String) -> Result<()> {
-    if holds { Ok(()) } else { Err(LabError::new(otherwise())) }
+/// Fails with `message` unless `condition` is true.
+fn ensure(condition: bool, message: impl FnOnce() -> String) -> Result<()> {
+    if condition { Ok(()) } else { Err(LabError::new(message())) }
 }

@@ -1,4 +1,5 @@
-//! Files that are served by NFS from a volume group: resource agents that need what only a kernel of their own gives them.
+//! Checks a workload of OCF resource agents that exports an LVM volume over NFS. LVM and the NFS server need
+//! their own kernel, so this check runs in a guest.
 
 use std::fs::File;
 use std::time::Duration;
@@ -12,16 +13,16 @@ use crate::machines;
 
 pub(super) const PACKAGES: [&str; 8] =
     ["resource-agents", "lvm2", "nfs-kernel-server", "iproute2", "udev", "kmod", "procps", "psmisc"];
-/// Of the disk with the volume group.
-const BYTES: u64 = 64 << 20;
-/// Five agents, which are shell scripts, on an emulated processor.
-const LIMIT: Duration = Duration::from_secs(120);
+/// The size of the disk that holds the volume group.
+const DATA_DISK_BYTES: u64 = 64 << 20;
+/// The resource agents are shell scripts, which are slow on an emulated processor.
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// The address is the last part that starts, and the volume group the last one that stops.
-const SERVED: &str = "ip address | grep -q 10.77.1.50/24";
-const ENDED: &str = "! ls /dev/mapper/files-data 2>/dev/null && ! ip address | grep 10.77.1.50";
-const MOUNT: &str = "in-debian mount -t nfs4 -o vers=4.2,soft 10.77.1.50:/srv/files /mnt";
+const IS_SERVING_COMMAND: &str = "ip address | grep -q 10.77.1.50/24";
+const IS_STOPPED_COMMAND: &str = "! ls /dev/mapper/files-data 2>/dev/null && ! ip address | grep 10.77.1.50";
+const MOUNT_COMMAND: &str = "in-debian mount -t nfs4 -o vers=4.2,soft 10.77.1.50:/srv/files /mnt";
 
-const CLUSTER: &str = r#"
+const CLUSTER_CONFIG: &str = r#"
 [cluster]
 name = "lab"
 keys = [ { id = 1, file = "/etc/palisade/cluster.key" } ]
@@ -45,23 +46,23 @@ parts = [
 "#;
 
 pub(super) fn check(rack: &Rack) -> Result<()> {
-    let mut guest = host(rack)?;
-    let checked = guest.try_run_within(LIMIT, "in-debian palisade check config")?;
+    let mut guest = start_host(rack)?;
+    let checked = guest.try_run_within(TIMEOUT, "in-debian palisade check config")?;
     ensure(checked.exit_code == Some(0), || checked.text)?;
     guest.run("setsid in-debian palisade agent >/tmp/agent.log 2>&1 &")?;
-    wait(&mut guest, SERVED)?;
-    guest.run(&format!("{MOUNT} && echo kept >/os/mnt/file && umount /os/mnt"))?;
+    await_condition(&mut guest, IS_SERVING_COMMAND)?;
+    guest.run(&format!("{MOUNT_COMMAND} && echo kept >/os/mnt/file && umount /os/mnt"))?;
     guest.run("grep kept /os/srv/files/file")?;
     let stopped =
-        guest.try_run_within(LIMIT, "in-debian palisade workload stop files --reason 'an upgrade'")?;
+        guest.try_run_within(TIMEOUT, "in-debian palisade workload stop files --reason 'an upgrade'")?;
     ensure(stopped.exit_code == Some(0), || stopped.text)?;
-    wait(&mut guest, ENDED)
+    await_condition(&mut guest, IS_STOPPED_COMMAND)
 }
 
-/// The only host of its cluster, with a disk for the files.
-fn host(rack: &Rack) -> Result<QemuGuest> {
+/// Starts the only host of the cluster, with a disk for the exported files.
+fn start_host(rack: &Rack) -> Result<QemuGuest> {
     let data = rack.dir().join("data");
-    File::create(&data).and_then(|file| file.set_len(BYTES)).context(data.display())?;
+    File::create(&data).and_then(|file| file.set_len(DATA_DISK_BYTES)).context(data.display())?;
     let mut hardware = GuestHardware::default();
     hardware.add_device(["-uuid", "a1b2c3d4-0000-4000-8000-000000000001"]);
     hardware.add_lan(0).add_disk(&machines::ensure_guest_disk(&PACKAGES)?).add_disk(&data);
@@ -71,20 +72,23 @@ fn host(rack: &Rack) -> Result<QemuGuest> {
     let programs = Binaries::find()?;
     hardware.files.add_file(&programs.palisade, "/opt/palisade")?;
     hardware.files.add_file(&programs.agent(), "/opt/palisade-agent")?;
-    hardware.files.add_content("/etc/palisade/cluster.toml", CLUSTER.as_bytes(), 0o600)?;
+    hardware.files.add_content("/etc/palisade/cluster.toml", CLUSTER_CONFIG.as_bytes(), 0o600)?;
     let key = format!("{}\n", LabKeys::generate()?.cluster_key);
     hardware.files.add_content("/etc/palisade/cluster.key", key.as_bytes(), 0o600)?;
     let mut guest = QemuGuest::start(rack, "a", hardware)?;
     guest.configure_network("a", "10.77.1.1")?;
     guest.mount_disk("/os")?;
-    let prepared = guest.try_run_within(LIMIT, "files-service")?;
+    let prepared = guest.try_run_within(TIMEOUT, "files-service")?;
     ensure(prepared.exit_code == Some(0), || prepared.text)?;
     Ok(guest)
 }
 
-fn wait(guest: &mut QemuGuest, condition: &str) -> Result<()> {
-    guest.wait_for(LIMIT, condition).map_err(|trouble| {
-        let words = guest.try_run("in-debian palisade status; tail -n 20 /tmp/agent.log");
-        LabError::new(format!("{trouble}\n{}", words.map(|words| words.text).unwrap_or_default()))
+fn await_condition(guest: &mut QemuGuest, condition: &str) -> Result<()> {
+    guest.wait_for(TIMEOUT, condition).map_err(|error| {
+        let diagnostics = guest.try_run("in-debian palisade status; tail -n 20 /tmp/agent.log");
+        LabError::new(format!(
+            "{error}\n{}",
+            diagnostics.map(|diagnostics| diagnostics.text).unwrap_or_default()
+        ))
     })
 }

@@ -1,4 +1,5 @@
-//! A host that fences itself, where its kernel obeys.
+//! Checks that a host reboots itself when a probe with `on_failure = "fence"` fails. The reboot needs a real
+//! kernel, so this check runs in guests.
 
 use super::ensure;
 use super::storage::{DB_RUNS_COMMAND, STEP_TIMEOUT};
@@ -6,22 +7,23 @@ use crate::guests::Rack;
 use crate::guests::cluster::{GuestCluster, GuestClusterOptions};
 use crate::lab::error::{LabError, Result};
 
-/// What it finds must not go on: the whole machine reboots at once, which ends QEMU here, and its workload runs elsewhere.
+/// Makes the probe fail on host `a`. The host must reboot at once, which terminates QEMU, and its workload
+/// must move to host `b`.
 pub(super) fn check(rack: &Rack) -> Result<()> {
     let mut cluster = GuestCluster::start(
         rack,
         GuestClusterOptions { has_self_fencing: true, ..GuestClusterOptions::default() },
     )?;
     cluster.wait_for("a", STEP_TIMEOUT, DB_RUNS_COMMAND)?;
-    let a = cluster.guest("a")?;
-    a.run("touch /run/bad")?;
-    if !a.await_exit(STEP_TIMEOUT) {
-        let words = a.try_run("palisade status; tail -n 8 /var/lib/palisade/journal/*.jsonl")?;
-        return Err(LabError::new(format!("a has not rebooted itself: {}", words.text)));
+    let host_a = cluster.guest("a")?;
+    host_a.run("touch /run/bad")?;
+    if !host_a.await_exit(STEP_TIMEOUT) {
+        let diagnostics = host_a.try_run("palisade status; tail -n 8 /var/lib/palisade/journal/*.jsonl")?;
+        return Err(LabError::new(format!("a has not rebooted itself: {}", diagnostics.text)));
     }
-    let console = a.console_output();
-    for words in ["reboots this host: memory has failed", "sysrq: Resetting"] {
-        ensure(console.contains(words), || format!("the last words of a lack {words:?}: {console}"))?;
+    let console = host_a.console_output();
+    for expected in ["reboots this host: memory has failed", "sysrq: Resetting"] {
+        ensure(console.contains(expected), || format!("the last words of a lack {expected:?}: {console}"))?;
     }
     cluster.switch_off("a")?;
     cluster.wait_for("b", STEP_TIMEOUT, DB_RUNS_COMMAND)

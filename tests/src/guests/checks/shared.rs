@@ -1,4 +1,6 @@
-//! A real guest on shared storage, while paths, the server and its host fail. The records are read on the server, past the hosts' caches.
+//! Checks a libvirt guest on shared NFS or iSCSI storage while storage paths, the server and the guest's host
+//! fail. The guest writes numbered records. They are verified on the server, so that the hosts' caches cannot
+//! hide a lost write.
 
 use std::time::{Duration, Instant};
 
@@ -13,11 +15,11 @@ use crate::lab::error::{Context, Result};
 use crate::suite::run::print_measurement;
 
 const SERVER: &str = "server";
-/// The guest writes at most two records in a second. So many take longer than Palisade needs to give up a host's storage.
-const OUTLIVES: usize = 120;
+/// The guest writes at most two records per second, so this many take longer than Palisade's storage timeout.
+const WRITES_TO_OUTLAST_TIMEOUT: usize = 120;
 /// What a failover may take beyond the storage's own time-outs and the start of the guest.
-const ADDED_MAX: Duration = Duration::from_secs(30);
-const IS_LOST: &str = "palisade status --json | grep -q guest_storage_lost";
+const MAX_FAILOVER_OVERHEAD: Duration = Duration::from_secs(30);
+const STORAGE_LOST_COMMAND: &str = "palisade status --json | grep -q guest_storage_lost";
 
 pub(super) fn check_nfs(rack: &Rack) -> Result<()> {
     check(rack, "nfs")
@@ -28,30 +30,30 @@ pub(super) fn check_iscsi(rack: &Rack) -> Result<()> {
 }
 
 fn check(rack: &Rack, script: &'static str) -> Result<()> {
-    let mut site = Site::start(rack, script)?;
-    site.protect().context("the guest is protected")?;
-    site.lose_each_path(0).context("its host loses one path")?;
-    site.restart_server(0).context("the server restarts")?;
-    site.lose_storage(0).context("its host loses the storage")?;
-    site.crash(1).context("its host crashes")?;
-    (0..HOSTS.len()).try_for_each(|id| run(&mut site.pair, id, NO_DENIALS_COMMAND).map(drop))
+    let mut cluster = SharedStorageCluster::start(rack, script)?;
+    cluster.protect().context("the guest is protected")?;
+    cluster.lose_each_path(0).context("its host loses one path")?;
+    cluster.restart_server(0).context("the server restarts")?;
+    cluster.lose_storage(0).context("its host loses the storage")?;
+    cluster.crash(1).context("its host crashes")?;
+    (0..HOSTS.len()).try_for_each(|id| run(&mut cluster.pair, id, NO_DENIALS_COMMAND).map(drop))
 }
 
 /// Two hypervisors and their storage server.
-struct Site<'a> {
+struct SharedStorageCluster<'a> {
     pair: HostPair<'a>,
     server: Option<QemuGuest>,
     script: &'static str,
-    /// From `virsh start` to the first write. Most of it is due to the emulation.
+    /// The time from `virsh start` to the first write, most of which is due to the emulation.
     start_by_hand: Duration,
 }
 
-impl<'a> Site<'a> {
+impl<'a> SharedStorageCluster<'a> {
     fn start(rack: &'a Rack, script: &'static str) -> Result<Self> {
-        let load = PairWorkload::SharedGuest(script);
-        hypervisor::make_disks(rack, SERVER, load)?;
+        let workload = PairWorkload::SharedGuest(script);
+        hypervisor::make_disks(rack, SERVER, workload)?;
         let server = Some(start_server(rack, SERVER, script)?);
-        Ok(Self { pair: HostPair::start(rack, load)?, server, script, start_by_hand: Duration::ZERO })
+        Ok(Self { pair: HostPair::start(rack, workload)?, server, script, start_by_hand: Duration::ZERO })
     }
 
     fn protect(&mut self) -> Result<()> {
@@ -71,22 +73,22 @@ impl<'a> Site<'a> {
 
     fn lose_each_path(&mut self, host: usize) -> Result<()> {
         let before = run(&mut self.pair, host, GUEST_PID_COMMAND)?;
-        for wire in STORAGE_NETWORKS {
-            self.pair.guest(host)?.set_plugged(wire, false)?;
+        for network in STORAGE_NETWORKS {
+            self.pair.guest(host)?.set_plugged(network, false)?;
             self.pair.wait_for(host, "storage has-paths 1")?;
-            self.pair.await_writes_on(host, OUTLIVES)?;
-            self.pair.guest(host)?.set_plugged(wire, true)?;
+            self.pair.await_writes_on(host, WRITES_TO_OUTLAST_TIMEOUT)?;
+            self.pair.guest(host)?.set_plugged(network, true)?;
             self.pair.wait_for(host, "storage has-paths 2")?;
         }
-        self.is_undisturbed(host, &before)
+        self.check_not_restarted(host, &before)
     }
 
-    /// The server loses its power, and returns when Palisade has noticed it.
+    /// Powers the server off, and boots it again once Palisade has noticed the outage.
     fn restart_server(&mut self, host: usize) -> Result<()> {
         let before = run(&mut self.pair, host, GUEST_PID_COMMAND)?;
         let begun = Instant::now();
         self.server = None;
-        self.pair.wait_for(host, IS_LOST)?;
+        self.pair.wait_for(host, STORAGE_LOST_COMMAND)?;
         let noticed = begun.elapsed();
         self.server = Some(start_server(self.pair.rack, "restarted-server", self.script)?);
         let back = begun.elapsed();
@@ -95,18 +97,21 @@ impl<'a> Site<'a> {
             "the server restarts: the alarm comes after {noticed:.0?}, the server is back after {back:.0?}, and the guest writes after {:.0?}",
             begun.elapsed()
         );
-        self.pair.await_writes_on(host, OUTLIVES)?;
-        self.is_undisturbed(host, &before)
+        self.pair.await_writes_on(host, WRITES_TO_OUTLAST_TIMEOUT)?;
+        self.check_not_restarted(host, &before)
     }
 
-    /// The cables return when the guest writes on the other host. A late write of the first host would replace one of those records.
+    /// Disconnects a host from the storage until the guest writes on the other host. A delayed write from the
+    /// first host would then overwrite one of the new records, and fail the check.
     fn lose_storage(&mut self, host: usize) -> Result<()> {
         let plug = |pair: &mut HostPair<'_>, is_plugged| {
-            STORAGE_NETWORKS.into_iter().try_for_each(|wire| pair.guest(host)?.set_plugged(wire, is_plugged))
+            STORAGE_NETWORKS
+                .into_iter()
+                .try_for_each(|network| pair.guest(host)?.set_plugged(network, is_plugged))
         };
-        let of_paths = seconds(&run(&mut self.pair, host, "storage path-timeout")?)?;
+        let path_timeout = parse_seconds(&run(&mut self.pair, host, "storage path-timeout")?)?;
         plug(&mut self.pair, false)?;
-        self.fails_over(1 - host, "a host loses the storage", of_paths.max(STORAGE_TIMEOUT))?;
+        self.expect_failover(1 - host, "a host loses the storage", path_timeout.max(STORAGE_TIMEOUT))?;
         if self.pair.guest(host)?.await_exit(Duration::ZERO) {
             println!("that host was fenced");
             self.pair.bring_back(host)?;
@@ -120,29 +125,34 @@ impl<'a> Site<'a> {
 
     fn crash(&mut self, host: usize) -> Result<()> {
         self.pair.switch_off(host)?;
-        self.fails_over(1 - host, "a host crashes", Duration::ZERO)?;
+        self.expect_failover(1 - host, "a host crashes", Duration::ZERO)?;
         self.pair.bring_back(host)?;
         self.settle(1 - host)
     }
 
-    /// The guest writes on this host in time. `patience`: how long the other host waits for its storage.
-    fn fails_over(&mut self, to: usize, fault: &str, patience: Duration) -> Result<()> {
+    /// Checks that the guest resumes writing on host `to` in time. `storage_wait` is how long the failed host
+    /// waits for its storage before it gives up.
+    fn expect_failover(&mut self, to: usize, fault: &str, storage_wait: Duration) -> Result<()> {
         let begun = Instant::now();
         self.pair.await_writes_on(to, 1)?;
         let (took, start) = (begun.elapsed(), self.start_by_hand);
-        let own = patience + seconds(&self.ask_server("storage lease")?)?;
-        let added = took.saturating_sub(own + start);
-        let parts =
-            format!("time-outs {} s, a start by hand {start:.0?}, Palisade {added:.0?}", own.as_secs());
+        let storage_timeouts = storage_wait + parse_seconds(&self.ask_server("storage lease")?)?;
+        let overhead = took.saturating_sub(storage_timeouts + start);
+        let parts = format!(
+            "time-outs {} s, a start by hand {start:.0?}, Palisade {overhead:.0?}",
+            storage_timeouts.as_secs()
+        );
         print_measurement(fault, format!("{took:.0?} ({parts})"));
-        self.has_all()?;
-        ensure(added <= ADDED_MAX, || format!("Palisade has added more than {ADDED_MAX:?}"))
-            .map_err(|trouble| self.pair.with_diagnostics(&trouble))
+        self.check_all_records()?;
+        ensure(overhead <= MAX_FAILOVER_OVERHEAD, || {
+            format!("Palisade has added more than {MAX_FAILOVER_OVERHEAD:?}")
+        })
+        .map_err(|error| self.pair.with_diagnostics(&error))
     }
 
-    fn is_undisturbed(&mut self, host: usize, process: &str) -> Result<()> {
+    fn check_not_restarted(&mut self, host: usize, pid_before: &str) -> Result<()> {
         self.settle(host)?;
-        ensure(run(&mut self.pair, host, GUEST_PID_COMMAND)? == process, || {
+        ensure(run(&mut self.pair, host, GUEST_PID_COMMAND)? == pid_before, || {
             "the guest was restarted".to_owned()
         })
     }
@@ -152,15 +162,17 @@ impl<'a> Site<'a> {
         let name = HOSTS.get(host).context("a name")?;
         self.pair.wait_for(
             host,
-            &format!("{GUEST_RUNS_COMMAND} && ! {IS_LOST} && palisade status --before-reboot {name}"),
+            &format!(
+                "{GUEST_RUNS_COMMAND} && ! {STORAGE_LOST_COMMAND} && palisade status --before-reboot {name}"
+            ),
         )?;
         self.pair.await_writes_on(host, 1)?;
-        println!("the guest runs on {name}, with all {} records", self.has_all()?);
+        println!("the guest runs on {name}, with all {} records", self.check_all_records()?);
         Ok(())
     }
 
-    /// Returns the number of records.
-    fn has_all(&mut self) -> Result<usize> {
+    /// Checks that the server has every acknowledged record, and returns their number.
+    fn check_all_records(&mut self) -> Result<usize> {
         self.pair.check_no_split_brain()?;
         let acknowledged = self.pair.acknowledged_writes();
         check_all_present(&acknowledged, &self.ask_server("storage read")?).map(|()| acknowledged.len())
@@ -171,11 +183,11 @@ impl<'a> Site<'a> {
     }
 }
 
-fn seconds(printed: &str) -> Result<Duration> {
+fn parse_seconds(printed: &str) -> Result<Duration> {
     printed.trim().parse().map(Duration::from_secs).context(printed)
 }
 
-/// `name` is that of this boot.
+/// Boots the storage server. `name` must be different for each boot.
 fn start_server(rack: &Rack, name: &str, script: &str) -> Result<QemuGuest> {
     let (mut hardware, number) = (GuestHardware::default(), HOSTS.len());
     add_disks(rack, hardware.add_lan(number).add_storage_lans(number), SERVER);

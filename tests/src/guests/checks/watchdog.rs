@@ -1,4 +1,5 @@
-//! The agent's own watchdog code at the kernel's devices: `agent/daemon/src/watchdog.rs`, its tests `in_a_guest`.
+//! Runs the agent's watchdog tests (`in_a_guest` in `agent/daemon/src/watchdog.rs`) against real kernel
+//! drivers, and checks that a watchdog resets its host when it is no longer fed.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -9,18 +10,19 @@ use super::ensure;
 use crate::guests::{GuestHardware, QemuGuest, Rack, binaries};
 use crate::lab::error::{Context, Result};
 
-/// Where the tests are in their executable.
-const TESTS: &str = "watchdog::tests::in_a_guest";
-/// As those tests arm it.
-const TIMEOUT: Duration = Duration::from_secs(4);
-/// A bite may come so much later than armed, on a machine that is busy.
-const SLACK: Duration = Duration::from_secs(4);
-/// It counts from the last feed, 0.2 s ago, or longer on a machine that is busy.
-const EARLY: Duration = Duration::from_secs(1);
-/// The longest one passes several time-outs.
-const TEST_LIMIT: Duration = Duration::from_secs(90);
+/// The module path of the tests in their executable.
+const TEST_MODULE: &str = "watchdog::tests::in_a_guest";
+/// The timeout that those tests set.
+const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(4);
+/// How much later than its timeout a watchdog may expire on a busy machine.
+const LATE_TOLERANCE: Duration = Duration::from_secs(4);
+/// How much earlier a watchdog may seem to expire. The timeout counts from the last feed, which is up to 0.2
+/// s before the fault, or more on a busy machine.
+const EARLY_TOLERANCE: Duration = Duration::from_secs(1);
+/// The longest test waits for several watchdog timeouts.
+const TEST_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A device in its hardware, and one that is a timer of the kernel.
+/// An emulated hardware watchdog, and the kernel's software watchdog.
 const DRIVERS: [&str; 2] = ["i6300esb", "softdog"];
 
 pub(super) fn check_control(rack: &Rack) -> Result<()> {
@@ -33,45 +35,55 @@ pub(super) fn check_control(rack: &Rack) -> Result<()> {
             "the_pretimeout_of_the_kernel_is_switched_off",
             "nowayout_is_refused_before_it_is_opened",
         ] {
-            let done =
-                guest.try_run_within(TEST_LIMIT, &format!("/opt/unit --ignored --exact {TESTS}::{test}"))?;
-            let passed = done.exit_code == Some(0) && done.text.contains("1 passed");
-            ensure(passed, || format!("{driver}: {test}: {}", done.text.trim()))?;
+            let output = guest.try_run_within(
+                TEST_TIMEOUT,
+                &format!("/opt/unit --ignored --exact {TEST_MODULE}::{test}"),
+            )?;
+            let passed = output.exit_code == Some(0) && output.text.contains("1 passed");
+            ensure(passed, || format!("{driver}: {test}: {}", output.text.trim()))?;
         }
     }
     let mut guest = boot(rack, "nowayout", "softdog nowayout=1", &tests)?;
-    let test = format!("{TESTS}::nowayout_is_refused_before_it_is_opened");
-    let done = guest.try_run_within(TEST_LIMIT, &format!("/opt/unit --ignored --exact {test}"))?;
-    ensure(done.exit_code == Some(0), || format!("softdog loaded with nowayout: {}", done.text.trim()))
+    let test = format!("{TEST_MODULE}::nowayout_is_refused_before_it_is_opened");
+    let output = guest.try_run_within(TEST_TIMEOUT, &format!("/opt/unit --ignored --exact {test}"))?;
+    ensure(output.exit_code == Some(0), || format!("softdog loaded with nowayout: {}", output.text.trim()))
 }
 
 pub(super) fn check_expiry(rack: &Rack) -> Result<()> {
     let tests = binaries::build_tests(rack, "palisade_agent")?;
-    // A process that dies says no farewell; one that hangs feeds no more; a kernel that hangs runs nobody who could.
-    for (name, driver, end) in [
+    // Each fault stops the feeding without disarming the device.
+    for (name, driver, fault_command) in [
         ("killed", "i6300esb", "kill -KILL $(cat /tmp/armed)"),
         ("stopped", "i6300esb", "kill -STOP $(cat /tmp/armed)"),
         ("hung", "i6300esb", "echo 0 >/proc/sys/kernel/panic; echo c >/proc/sysrq-trigger"),
         ("softdog-killed", "softdog", "kill -KILL $(cat /tmp/armed)"),
     ] {
         let mut guest = boot(rack, name, driver, &tests)?;
-        guest.run(&format!("/opt/unit --ignored --exact {TESTS}::fed_until_killed >/tmp/words 2>&1 &"))?;
-        guest.wait_for(TIMEOUT, "test -s /tmp/armed")?;
-        // Fed, it lets its machine live past the time-out.
-        guest.try_run(&format!("sleep {}", TIMEOUT.as_secs() + 2))?;
+        guest.run(&format!(
+            "/opt/unit --ignored --exact {TEST_MODULE}::fed_until_killed >/tmp/words 2>&1 &"
+        ))?;
+        guest.wait_for(WATCHDOG_TIMEOUT, "test -s /tmp/armed")?;
+        // While the watchdog is fed, the machine must survive longer than the timeout.
+        guest.try_run(&format!("sleep {}", WATCHDOG_TIMEOUT.as_secs() + 2))?;
         let start = Instant::now();
-        guest.send_without_waiting(end)?;
-        // The board's own tells QEMU; the kernel's own resets the machine, which is not started again.
+        guest.send_without_waiting(fault_command)?;
+        // The hardware watchdog raises a QEMU event. The software watchdog reboots the guest, which makes
+        // QEMU exit.
         let event = if driver == "softdog" { "SHUTDOWN" } else { "WATCHDOG" };
-        let bite =
-            guest.qmp().await_event(event, TIMEOUT + SLACK)?.context(format!("{name}: the event {event}"))?;
+        let event_data = guest
+            .qmp()
+            .await_event(event, WATCHDOG_TIMEOUT + LATE_TOLERANCE)?
+            .context(format!("{name}: the event {event}"))?;
         let after = start.elapsed();
-        println!("     {name}: {driver} set to {TIMEOUT:?} bit {:.2} s later", after.as_secs_f64());
-        ensure(after + EARLY >= TIMEOUT, || format!("{name}: bit after {after:?}, armed with {TIMEOUT:?}"))?;
-        let what = bite.get(if driver == "softdog" { "reason" } else { "action" }).and_then(Value::as_str);
-        let want = if driver == "softdog" { "guest-reset" } else { "poweroff" };
-        ensure(what == Some(want), || format!("{name}: {bite}"))?;
-        ensure(guest.await_exit(SLACK), || format!("{name}: still there after the bite"))?;
+        println!("     {name}: {driver} set to {WATCHDOG_TIMEOUT:?} bit {:.2} s later", after.as_secs_f64());
+        ensure(after + EARLY_TOLERANCE >= WATCHDOG_TIMEOUT, || {
+            format!("{name}: bit after {after:?}, armed with {WATCHDOG_TIMEOUT:?}")
+        })?;
+        let outcome =
+            event_data.get(if driver == "softdog" { "reason" } else { "action" }).and_then(Value::as_str);
+        let expected = if driver == "softdog" { "guest-reset" } else { "poweroff" };
+        ensure(outcome == Some(expected), || format!("{name}: {event_data}"))?;
+        ensure(guest.await_exit(LATE_TOLERANCE), || format!("{name}: still there after the bite"))?;
     }
     Ok(())
 }

@@ -1,4 +1,6 @@
-//! The disks below a DRBD resource fail.
+//! Checks that no acknowledged write is silently lost when the backing disks of a DRBD resource fail.
+//!
+//! The *keeper* is the Palisade process that manages the DRBD resources of a host.
 
 use super::KEEPER_PID;
 use super::resource::IS_PRIMARY_COMMAND;
@@ -7,22 +9,24 @@ use crate::guests::checks::ensure;
 use crate::guests::checks::host_pair::{HOSTS, HostPair, PairWorkload};
 use crate::lab::error::{Context, Result};
 
-/// DRBD logs this for each request that it answers with an error.
-const NO_ERROR: &str = "! dmesg | grep 'neither local nor remote'";
-/// DRBD has refused the standby, and the keeper has not discarded its data. Of the causes of `copy_failed`, this one names a rebuild.
-const AWAITS_REBUILD: &str = "palisade status --json >/tmp/status && grep -qw copy_failed /tmp/status && \
+/// Succeeds unless DRBD has failed an I/O request, which it would log with these words.
+const NO_IO_ERRORS_COMMAND: &str = "! dmesg | grep 'neither local nor remote'";
+/// Succeeds if DRBD has refused to connect the standby and the keeper has kept the standby's data. The alarm
+/// `copy_failed` has several causes, and only this one suggests a rebuild.
+const AWAITS_REBUILD_COMMAND: &str = "palisade status --json >/tmp/status && grep -qw copy_failed /tmp/status && \
     grep -q 'palisade replica rebuild' /tmp/status && grep -q cs:StandAlone /proc/drbd";
 
-pub(super) fn status_contains_command(words: &str) -> String {
-    format!("palisade status | tr -s '\\n ' ' ' | grep -qF '{words}'")
+pub(super) fn status_contains_command(text: &str) -> String {
+    format!("palisade status | tr -s '\\n ' ' ' | grep -qF '{text}'")
 }
 
-/// The workload moves without a failed write. The host is then switched off, and returns with its old disk.
+/// Fails the primary's disk, and checks that the workload moves without a failed write. Then powers the old
+/// primary off, so that its disk works again after the next boot.
 pub(super) fn fail_under_primary(pair: &mut HostPair<'_>, primary: usize) -> Result<()> {
     pair.fail_disk(primary)?;
     pair.wait_for(1 - primary, IS_PRIMARY_COMMAND)?;
     pair.wait_for(primary, &status_contains_command("the disk /dev/vda cannot be used"))?;
-    pair.guest(primary)?.run(NO_ERROR)?;
+    pair.guest(primary)?.run(NO_IO_ERRORS_COMMAND)?;
     pair.switch_off(primary)
 }
 
@@ -31,7 +35,7 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     replace_standby(&mut pair).context("the standby's disk is replaced")?;
     lose_primary_in_resynchronisation(&mut pair).context("the primary is lost in a resynchronisation")?;
     stay_without_disk(&mut pair).context("the primary stays without its disk")?;
-    lose_power_at_once(&mut pair).context("the power fails just after the disk")
+    lose_power_after_disk_failure(&mut pair).context("the power fails just after the disk")
 }
 
 fn replace_standby(pair: &mut HostPair<'_>) -> Result<()> {
@@ -41,7 +45,7 @@ fn replace_standby(pair: &mut HostPair<'_>) -> Result<()> {
     pair.await_new_writes()?;
     pair.switch_off(standby)?;
     pair.replace_disk(standby)?;
-    // Otherwise its fence would switch it off again.
+    // Wait for the fence to finish, or it would power the host off again.
     let name = HOSTS.get(standby).context("a name")?;
     pair.wait_for(1 - standby, &format!("palisade why {name} | grep -q 'confirmed off'"))?;
     pair.bring_back(standby)?;
@@ -51,7 +55,8 @@ fn replace_standby(pair: &mut HostPair<'_>) -> Result<()> {
     pair.check_all_records().map(drop)
 }
 
-/// The only complete copy is away, so the workload waits for it.
+/// Powers the primary off while the standby resynchronises. The workload must wait, because the primary has
+/// the only complete replica.
 fn lose_primary_in_resynchronisation(pair: &mut HostPair<'_>) -> Result<()> {
     let primary = pair.repair()?;
     let [name, standby] = [primary, 1 - primary].map(|id| HOSTS.get(id).copied().unwrap_or_default());
@@ -74,30 +79,34 @@ fn lose_primary_in_resynchronisation(pair: &mut HostPair<'_>) -> Result<()> {
     pair.check_all_records().map(drop)
 }
 
-/// The other host is drained, so the workload stays. Then both hosts lose their power, and the failed disk works again.
+/// Fails the primary's disk while the other host is drained, so the workload cannot move. Then power-cycles
+/// both hosts, after which the failed disk works again.
 fn stay_without_disk(pair: &mut HostPair<'_>) -> Result<()> {
     let primary = pair.repair()?;
     let standby = HOSTS.get(1 - primary).context("a name")?;
     pair.guest(primary)?.run(&format!("palisade host drain {standby} --reason test"))?;
     pair.fail_disk(primary)?;
     pair.wait_for(primary, &status_contains_command("the disk /dev/vda has failed"))?;
-    // A new process cannot ask the disk for its name.
+    // Restart the keeper. The new process has to cope with a failed disk whose name it cannot query.
     pair.guest(primary)?.run(&format!("kill -KILL {KEEPER_PID}"))?;
     pair.wait_for(
         primary,
         &format!("[ -n \"{KEEPER_PID}\" ] && palisade copy list | grep -q 'writes the disk of {standby}'"),
     )?;
     pair.await_new_writes()?;
-    pair.guest(primary)?
-        .run(&format!("{IS_PRIMARY_COMMAND} && {NO_ERROR} && ! palisade status --before-reboot {standby}"))?;
+    pair.guest(primary)?.run(&format!(
+        "{IS_PRIMARY_COMMAND} && {NO_IO_ERRORS_COMMAND} && ! palisade status --before-reboot {standby}"
+    ))?;
     lose_power(pair, primary)?;
     pair.guest(primary)?.try_run(&format!("palisade host undrain {standby} --reason test"))?;
     pair.repair()?;
     pair.check_all_records().map(drop)
 }
 
-/// No host has noticed the failure. The old primary starts with its old data, and the other disk keeps the writes that only it has.
-fn lose_power_at_once(pair: &mut HostPair<'_>) -> Result<()> {
+/// Power-cycles both hosts before Palisade notices that the primary's disk has failed. The old primary
+/// restarts with stale data. The standby has the only copy of the later writes, and must keep them until an
+/// operator orders a rebuild.
+fn lose_power_after_disk_failure(pair: &mut HostPair<'_>) -> Result<()> {
     let primary = pair.repair()?;
     let standby = HOSTS.get(1 - primary).context("a name")?;
     pair.guest(primary)?.run(&format!("kill -STOP {KEEPER_PID}"))?;
@@ -105,12 +114,12 @@ fn lose_power_at_once(pair: &mut HostPair<'_>) -> Result<()> {
     pair.wait_for(primary, "grep -q ds:Diskless/ /proc/drbd")?;
     pair.await_new_writes()?;
     lose_power(pair, primary)?;
-    pair.wait_for(1 - primary, AWAITS_REBUILD)?;
+    pair.wait_for(1 - primary, AWAITS_REBUILD_COMMAND)?;
     pair.guest(primary)?.run(&format!("palisade copy rebuild shop {standby} --reason saved --yes"))?;
     pair.repair().map(drop)
 }
 
-/// Both hosts at once, and both return.
+/// Powers both hosts off at the same moment, and boots them again.
 pub(super) fn lose_power(pair: &mut HostPair<'_>, primary: usize) -> Result<()> {
     pair.guest(1 - primary)?.freeze()?;
     pair.switch_off(primary)?;

@@ -1,4 +1,8 @@
-//! A real guest on local disks is protected with `palisade guest add --copy`, and then lives on DRBD.
+//! Checks a libvirt guest whose local disks are moved to DRBD by `palisade guest add --copy`: live migration,
+//! failover, backup, disk changes and removal. The guest is called `shop`. It writes numbered records, and no
+//! acknowledged record may be lost.
+//!
+//! The *keeper* is the Palisade process that manages the DRBD resources of a host.
 
 use std::time::{Duration, Instant};
 
@@ -14,11 +18,11 @@ use crate::lab::error::{Context, Result};
 use crate::lab::random::Random;
 use crate::lab::wait;
 
-const BACKUP: &str = r#"[[backup]]\nname = "shop"\nworkload = "shop"\nrestic = { repository = "sftp:a:/srv/backups", password = { file = "/etc/palisade/shop.pass" } }"#;
-/// Of one piece of the check, which then needs about 20 minutes.
+const BACKUP_CONFIG: &str = r#"[[backup]]\nname = "shop"\nworkload = "shop"\nrestic = { repository = "sftp:a:/srv/backups", password = { file = "/etc/palisade/shop.pass" } }"#;
+/// The number of rounds for each seed. Ten rounds take about 20 minutes.
 const ROUNDS: usize = 10;
 
-/// What happens during a live migration.
+/// A fault that is injected during a live migration.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     SenderDies,
@@ -42,30 +46,33 @@ pub(in crate::guests::checks) fn check_with_other_disks(rack: &Rack) -> Result<(
     let mut pair = HostPair::start(rack, PairWorkload::SingleGuest)?;
     protect(&mut pair).context("the guest is protected")?;
     change_disks(&mut pair).context("its disks change")?;
-    hand_back(&mut pair).context("the guest is handed back")?;
+    remove_from_cluster(&mut pair).context("the guest is handed back")?;
     (0..HOSTS.len()).try_for_each(|id| run(&mut pair, id, NO_DENIALS_COMMAND).map(drop))
 }
 
-/// Each fault comes at random moments between the order and the end of a migration.
+/// Injects each fault at a random moment between the start and the end of a migration.
 pub(in crate::guests::checks) fn check_with_faults<const SEED: u64>(rack: &Rack) -> Result<()> {
     use Fault::{HostsPart, ReceiverDies, ReceiversAgentIsKilled, SenderDies, SendersAgentIsKilled};
     let mut pair = HostPair::start(rack, PairWorkload::SingleGuest)?;
     protect(&mut pair).context("the guest is protected")?;
     run(&mut pair, 0, ALLOW_SLOW_STARTS_COMMAND)?;
-    leave_process_behind(&mut pair).context("the keeper leaves a process that cannot be killed")?;
-    let (takes, mut random) = (migrate(&mut pair, 1).context("the guest migrates")?, Random::new(SEED));
+    leave_unkillable_process(&mut pair).context("the keeper leaves a process that cannot be killed")?;
+    let (migration_time, mut random) =
+        (migrate(&mut pair, 1).context("the guest migrates")?, Random::new(SEED));
     let faults = [SendersAgentIsKilled, ReceiversAgentIsKilled, SenderDies, ReceiverDies, HostsPart];
     for (number, fault) in (1..=ROUNDS).zip(faults.into_iter().cycle()) {
         let percent = random.below(100) as u32;
         let round = format!("round {number}: {fault:?} at {percent} % of a migration");
         println!("{round}");
-        interrupt(&mut pair, fault, takes * percent / 100).context(round)?;
+        interrupt_migration(&mut pair, fault, migration_time * percent / 100).context(round)?;
     }
     await_failover_ready(&mut pair).map(drop)
 }
 
-/// A read of a suspended volume stands for a `drbdadm primary` that waits for its handler. systemd cannot start the keeper's unit meanwhile.
-fn leave_process_behind(pair: &mut HostPair<'_>) -> Result<()> {
+/// Leaves an unkillable process in the keeper's systemd unit, and checks that the guest can still migrate. A
+/// read from a suspended volume simulates a `drbdadm primary` that waits for its handler. systemd cannot
+/// restart the unit while that process exists.
+fn leave_unkillable_process(pair: &mut HostPair<'_>) -> Result<()> {
     let unit = "/sys/fs/cgroup/system.slice/palisade-workload-drbd.service";
     let hang = format!(
         "in-debian /bin/sh -ec 'lvcreate --quiet --size 4M --name hangs data; dmsetup suspend data-hangs; \
@@ -103,7 +110,7 @@ pub(super) fn protect(pair: &mut HostPair<'_>) -> Result<()> {
     ensure(run(pair, 0, GUEST_PID_COMMAND)? == before, || "the guest was restarted".to_owned())
 }
 
-/// Returns how long the last one took.
+/// Migrates the guest `times` times without a reboot, and returns the duration of the last migration.
 fn migrate(pair: &mut HostPair<'_>, times: usize) -> Result<Duration> {
     let mut took = Duration::ZERO;
     for _ in 0..times {
@@ -117,35 +124,36 @@ fn migrate(pair: &mut HostPair<'_>, times: usize) -> Result<Duration> {
     for id in 0..HOSTS.len() {
         pair.wait_for(id, "! in-debian drbdsetup show shop | grep -q allow-two-primaries")?;
     }
-    let boots = boots(pair)?;
+    let boots = count_boots(pair)?;
     ensure(boots == "1", || format!("the guest has booted {boots} times")).map(|()| took)
 }
 
 fn drain(pair: &mut HostPair<'_>) -> Result<()> {
-    let (sender, before) = (await_failover_ready(pair)?, boots(pair)?);
+    let (sender, before) = (await_failover_ready(pair)?, count_boots(pair)?);
     let name = HOSTS.get(sender).context("a name")?;
     run(pair, sender, &format!("palisade host drain {name} --reason test"))?;
     pair.wait_for(1 - sender, GUEST_RUNS_COMMAND)?;
     run(pair, sender, &format!("palisade host undrain {name} --reason test"))?;
     await_failover_ready(pair)?;
-    ensure(boots(pair)? == before, || "the guest was restarted".to_owned())
+    ensure(count_boots(pair)? == before, || "the guest was restarted".to_owned())
 }
 
-/// How often the guest has booted, by its records.
-fn boots(pair: &mut HostPair<'_>) -> Result<String> {
+/// Returns how often the guest has booted, according to its records.
+fn count_boots(pair: &mut HostPair<'_>) -> Result<String> {
     Ok(pair.run_on_primary("records read | cut -d' ' -f2 | sort -u | wc -l")?.trim().to_owned())
 }
 
-/// Returns the host of the guest.
+/// Adds a backup to the configuration, and returns the host of the guest.
 fn configure_backup(pair: &mut HostPair<'_>) -> Result<usize> {
     let primary = await_failover_ready(pair)?;
     let configure = format!(
-        "cd /os/etc/palisade && umask 077 && echo secret >shop.pass && printf '\\n{BACKUP}\\n' >>cluster.toml && palisade push"
+        "cd /os/etc/palisade && umask 077 && echo secret >shop.pass && printf '\\n{BACKUP_CONFIG}\\n' >>cluster.toml && palisade push"
     );
     run(pair, primary, &configure).map(|_| primary)
 }
 
-/// The restored disk has all that was acknowledged before the backup, and the second guest goes on writing to it.
+/// Restores a backup as a second guest. The restored disk must contain every record that was acknowledged
+/// before the backup, and the second guest must be able to write to it.
 fn back_up_and_restore(pair: &mut HostPair<'_>) -> Result<()> {
     let primary = configure_backup(pair)?;
     let before = pair.acknowledged_writes();
@@ -155,10 +163,10 @@ fn back_up_and_restore(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, primary, restore)?;
     let restored = run(pair, primary, read)?;
     check_all_present(&before, &restored)?;
-    let second = "$(virsh list --all --name | grep restored)";
-    run(pair, primary, &format!("virsh start {second}"))?;
+    let restored_guest = "$(virsh list --all --name | grep restored)";
+    run(pair, primary, &format!("virsh start {restored_guest}"))?;
     pair.wait_for(primary, &format!("[ $({read} | wc -l) -gt {} ]", restored.lines().count()))?;
-    run(pair, primary, &format!("virsh destroy {second}")).map(drop)
+    run(pair, primary, &format!("virsh destroy {restored_guest}")).map(drop)
 }
 
 fn lose_host(pair: &mut HostPair<'_>) -> Result<()> {
@@ -180,7 +188,7 @@ fn change_disks(pair: &mut HostPair<'_>) -> Result<()> {
     ensure(sizes.contains("16777216") && sizes.contains("4194304"), || format!("the guest sees {sizes}"))
 }
 
-fn hand_back(pair: &mut HostPair<'_>) -> Result<()> {
+fn remove_from_cluster(pair: &mut HostPair<'_>) -> Result<()> {
     let primary = configure_backup(pair)?;
     let remove = "palisade guest remove shop --to /var/lib/libvirt/images/back --yes";
     run(pair, primary, "mkdir -p /os/var/lib/libvirt/images/back")?;
@@ -199,14 +207,14 @@ fn hand_back(pair: &mut HostPair<'_>) -> Result<()> {
     check_all_present(&pair.acknowledged_writes(), &records)
 }
 
-fn interrupt(pair: &mut HostPair<'_>, fault: Fault, after: Duration) -> Result<()> {
+fn interrupt_migration(pair: &mut HostPair<'_>, fault: Fault, delay: Duration) -> Result<()> {
     let sender = await_failover_ready(pair)?;
     let receiver = 1 - sender;
     pair.guest(sender)?.run(&format!(
         "rm -f /tmp/moved; (({}; touch /tmp/moved) >/tmp/move.log 2>&1 &)",
         move_command(receiver)?
     ))?;
-    wait::pause(after);
+    wait::pause(delay);
     match fault {
         Fault::SenderDies => pair.switch_off(sender)?,
         Fault::ReceiverDies => pair.switch_off(receiver)?,
@@ -217,7 +225,7 @@ fn interrupt(pair: &mut HostPair<'_>, fault: Fault, after: Duration) -> Result<(
     pair.await_new_writes()
 }
 
-/// systemd starts it again. Returns when the migration is over.
+/// Kills the agent of `host`, which systemd then restarts, and waits until the migration is over.
 fn kill_agent(pair: &mut HostPair<'_>, host: usize, sender: usize) -> Result<()> {
     pair.guest(host)?.run("kill -KILL $(pidof palisade-agent)")?;
     // A host whose agent returns late is fenced, so the wait may fail.

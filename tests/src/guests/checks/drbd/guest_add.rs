@@ -1,4 +1,5 @@
-//! What can go wrong with `palisade guest add --copy`, and with a host of such a guest.
+//! Checks how `palisade guest add --copy`, which moves a guest's disks to DRBD, handles refusals and
+//! interruptions. Then checks how the hosts of that guest handle local faults.
 
 use super::KEEPER_PID;
 use super::disks::status_contains_command;
@@ -9,11 +10,11 @@ use crate::guests::checks::host_pair::{HostPair, PairWorkload};
 use crate::guests::checks::hypervisor::{GUEST_PID_COMMAND, GUEST_RUNS_COMMAND, TIMEOUT, run};
 use crate::lab::error::{Context, Result};
 
-const CAN_FAIL_OVER: &str =
+const CAN_FAIL_OVER_COMMAND: &str =
     r#"palisade guest list --json | grep -qF '"shop","state":"running","runs_on":"a","can_run_on":["b"]'"#;
-const ADD: &str = "palisade guest add shop --copy --with b --volume-group data --yes";
-/// How the end of each step shows on the host of the guest.
-const STEPS: [&str; 7] = [
+const ADD_COMMAND: &str = "palisade guest add shop --copy --with b --volume-group data --yes";
+/// For each step of the command, a condition that holds on the guest's host once the step is complete.
+const STEP_DONE_COMMANDS: [&str; 7] = [
     "test -e /os/etc/drbd.d/shop.res",
     "test -e /dev/mapper/data-shop--vda",
     "grep -q 'drbd = ' /os/etc/palisade/cluster.toml",
@@ -23,12 +24,12 @@ const STEPS: [&str; 7] = [
     "grep -q 'domain = ' /os/etc/palisade/cluster.toml",
 ];
 const SHARED_DISK: &str = r#"<disk type="file"><driver type="raw"/><source file="/srv/shared"/><target dev="vdb" bus="virtio"/><shareable/></disk>"#;
-const MODULE: &str = "/os/usr/lib/modules/*/kernel/drivers/block/drbd/drbd.ko";
+const DRBD_MODULE_PATH: &str = "/os/usr/lib/modules/*/kernel/drivers/block/drbd/drbd.ko";
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     let mut pair = HostPair::start(rack, PairWorkload::SingleGuest)?;
-    refuse(&mut pair).context("the guest is not added")?;
-    interrupt(&mut pair).context("the command is killed")?;
+    check_refusals(&mut pair).context("the guest is not added")?;
+    kill_after_each_step(&mut pair).context("the command is killed")?;
     lose_module(&mut pair).context("the standby boots without the module")?;
     take_port(&mut pair).context("another program takes the port")?;
     hold_device(&mut pair).context("another program has the device open")?;
@@ -37,41 +38,41 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     fail_disk(&mut pair).context("the disk below the guest fails")
 }
 
-fn is_refused(pair: &mut HostPair<'_>, words: &str) -> Result<()> {
-    let said = run(pair, 0, &format!("! {ADD} && ! ls /os/etc/drbd.d/shop.res"))?;
-    ensure(said.contains(words), || format!("`{words}` is missing in: {said}"))
+fn expect_refusal(pair: &mut HostPair<'_>, reason: &str) -> Result<()> {
+    let output = run(pair, 0, &format!("! {ADD_COMMAND} && ! ls /os/etc/drbd.d/shop.res"))?;
+    ensure(output.contains(reason), || format!("`{reason}` is missing in: {output}"))
 }
 
-fn refuse(pair: &mut HostPair<'_>) -> Result<()> {
-    // Until it is stopped, it does not write to the console.
+fn check_refusals(pair: &mut HostPair<'_>) -> Result<()> {
+    // This first guest is temporary, so its records must not reach the console and count as acknowledged.
     run(pair, 0, &format!("truncate -s 1M /os/srv/shared && CONSOLE=null define '{SHARED_DISK}'"))?;
-    is_refused(pair, "its disk vdb is shared with other guests")?;
+    expect_refusal(pair, "its disk vdb is shared with other guests")?;
     run(pair, 0, "virsh -q 'destroy shop; undefine shop' && define")?;
     run(pair, 1, "in-debian lvcreate --quiet --extents 100%FREE --name filler data")?;
-    is_refused(pair, "b needs 36.0 MiB in its volume group data, which has only")?;
+    expect_refusal(pair, "b needs 36.0 MiB in its volume group data, which has only")?;
     run(pair, 1, "in-debian lvrename --quiet data filler shop-vda")?;
-    is_refused(pair, "b already has a logical volume data/shop-vda")?;
+    expect_refusal(pair, "b already has a logical volume data/shop-vda")?;
     run(pair, 1, "in-debian lvremove --quiet --yes data/shop-vda").map(drop)
 }
 
-fn interrupt(pair: &mut HostPair<'_>) -> Result<()> {
+fn kill_after_each_step(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, 1, "(nc -ll -p 7800 -e true >/dev/null 2>&1 &)")?;
     let before = run(pair, 0, GUEST_PID_COMMAND)?;
-    for step in STEPS {
-        pair.guest(0)?.run(&format!("{ADD} >/tmp/add.log 2>&1 & echo $! >/tmp/add.pid"))?;
+    for step in STEP_DONE_COMMANDS {
+        pair.guest(0)?.run(&format!("{ADD_COMMAND} >/tmp/add.log 2>&1 & echo $! >/tmp/add.pid"))?;
         pair.guest(0)?.wait_for(TIMEOUT, &format!("{step} || ! kill -0 $(cat /tmp/add.pid)"))?;
         run(pair, 0, "kill -KILL $(cat /tmp/add.pid) || ! cat /tmp/add.log").context(step)?;
         println!("killed after: {step}");
     }
-    run(pair, 0, &format!("{ADD} && grep -q :7801 /os/etc/drbd.d/shop.res"))?;
-    pair.wait_for(1, CAN_FAIL_OVER)?;
+    run(pair, 0, &format!("{ADD_COMMAND} && grep -q :7801 /os/etc/drbd.d/shop.res"))?;
+    pair.wait_for(1, CAN_FAIL_OVER_COMMAND)?;
     await_failover_ready(pair)?;
     ensure(run(pair, 0, GUEST_PID_COMMAND)? == before, || "the guest was restarted".to_owned())
 }
 
-/// As after an upgrade of the kernel.
+/// Boots the standby without the DRBD module, as may happen after a kernel upgrade.
 fn lose_module(pair: &mut HostPair<'_>) -> Result<()> {
-    run(pair, 1, &format!("mv {MODULE} /os/root && sync"))?;
+    run(pair, 1, &format!("mv {DRBD_MODULE_PATH} /os/root && sync"))?;
     pair.switch_off(1)?;
     pair.wait_for(0, "palisade why b | grep -q 'confirmed off'")?;
     pair.bring_back(1)?;
@@ -81,7 +82,7 @@ fn lose_module(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, 0, "! palisade guest grow shop vda 16M --yes").map(drop)
 }
 
-/// The module is back, and DRBD cannot listen.
+/// Loads the DRBD module again while another program occupies DRBD's port.
 fn take_port(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, 1, "nc -ll -p 7801 -e true >/dev/null 2>&1 & echo $! >/tmp/nc.pid")?;
     run(pair, 1, "modprobe drbd")?;
@@ -91,7 +92,8 @@ fn take_port(pair: &mut HostPair<'_>) -> Result<()> {
     await_failover_ready(pair).map(drop)
 }
 
-/// As multipathd or LVM may do it. The guest migrates, and its old host stays primary until the program has closed the device.
+/// Keeps the DRBD device open during a migration, as multipathd or LVM may do. The old host stays primary
+/// until the device is closed.
 fn hold_device(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, 0, "tail -f /dev/null 3</dev/drbd101 >/dev/null 2>&1 & echo $! >/tmp/holder.pid")?;
     pair.guest(0)?.run(&format!("({} >/tmp/move.log 2>&1 &)", move_command(1)?))?;
@@ -105,21 +107,22 @@ fn hold_device(pair: &mut HostPair<'_>) -> Result<()> {
     ensure(run(pair, 1, GUEST_PID_COMMAND)? == before, || "the guest was restarted".to_owned())
 }
 
-/// As at a boot, where LVM activates one volume after the other.
+/// Makes the metadata volume appear late, as during a boot in which LVM activates the volumes one by one.
 fn delay_volume(pair: &mut HostPair<'_>) -> Result<()> {
     let standby = 1 - await_failover_ready(pair)?;
     let activate = |yes_or_no| format!("in-debian lvchange --activate {yes_or_no} data/shop-vda-meta");
-    let away = format!(
+    let deactivate_volume = format!(
         "kill -STOP {KEEPER_PID} && drbdadm down shop && {} && kill -CONT {KEEPER_PID}",
         activate("n")
     );
-    run(pair, standby, &away)?;
+    run(pair, standby, &deactivate_volume)?;
     pair.wait_for(standby, &status_contains_command("open(/dev/data/shop-vda-meta) failed"))?;
     run(pair, standby, &activate("y"))?;
     await_failover_ready(pair).map(drop)
 }
 
-/// An administrator makes the guest's volume a thin one. A full pool holds writes for a minute, and then fails them.
+/// Converts the guest's volume to a thin volume in a full pool. A full pool queues writes for a minute, and
+/// then fails them.
 fn fill_thin_pool(pair: &mut HostPair<'_>) -> Result<()> {
     let primary = await_failover_ready(pair)?;
     let lvm = "--quiet --yes --config 'global/thin_check_executable=\"\" activation/monitoring=0'";
@@ -131,7 +134,7 @@ fn fill_thin_pool(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, primary, &fill)?;
     pair.guest(1 - primary)?
         .wait_for(TIMEOUT, GUEST_RUNS_COMMAND)
-        .map_err(|trouble| pair.with_diagnostics(&trouble))?;
+        .map_err(|error| pair.with_diagnostics(&error))?;
     pair.await_new_writes()?;
     pair.check_all_records()?;
     run(pair, primary, "journalctl -q -u palisade | grep 'ALARM.*/dev/data/shop-vda.* has failed'")?;

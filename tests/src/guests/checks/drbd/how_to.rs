@@ -1,4 +1,4 @@
-//! A reader follows the how-to pages about DRBD.
+//! Runs the commands from the manual's how-to pages about DRBD, and compares their output with the pages.
 
 use crate::guests::Rack;
 use crate::guests::checks::host_pair::{HOSTS, HostPair, PairWorkload};
@@ -6,14 +6,15 @@ use crate::guests::checks::hypervisor::{TIMEOUT, run};
 use crate::how_to;
 use crate::lab::error::{Context, Result};
 
-/// The empty disk, the service and its files that the pages name. The image has all packages.
-const PREPARE: &str = "in-debian /bin/sh -ec 'vgremove --quiet data; pvremove --quiet /dev/vda; ln -s vda /dev/sdb; : >/etc/apt/sources.list; \
+/// Creates the empty disk, the service and the files that the pages assume. Package sources are cleared,
+/// because the image already has all packages.
+const PREPARE_COMMAND: &str = "in-debian /bin/sh -ec 'vgremove --quiet data; pvremove --quiet /dev/vda; ln -s vda /dev/sdb; : >/etc/apt/sources.list; \
     printf \"[Service]\\nExecStart=sleep infinity\\n\" >/etc/systemd/system/shop.service; mkdir /srv/shop; hostname >/srv/shop/origin'";
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     let pair = &mut HostPair::start(rack, PairWorkload::ManyGuests)?;
     for host in 0..HOSTS.len() {
-        run(pair, host, PREPARE)?;
+        run(pair, host, PREPARE_COMMAND)?;
         follow(pair, host, "replicate-a-vm", "Prepare both hosts")?;
     }
     run(pair, 0, "NAME=erp define")?;
@@ -40,5 +41,5 @@ fn follow(pair: &mut HostPair<'_>, host: usize, page: &str, heading: &str) -> Re
         pair.guest(host)?.try_run_within(TIMEOUT, &format!("in-debian {line}"))
     })
     .context(format!("{page}, \"{heading}\""))
-    .map_err(|trouble| pair.with_diagnostics(&trouble))
+    .map_err(|error| pair.with_diagnostics(&error))
 }

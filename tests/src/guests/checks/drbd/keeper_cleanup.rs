@@ -1,4 +1,5 @@
-//! What the program that keeps the resources must not leave behind.
+//! Checks that Palisade recovers from stale DRBD settings, refused connections and a hung keeper. The
+//! *keeper* is the Palisade process that manages the DRBD resources of a host.
 
 use super::KEEPER_PID;
 use super::guest::move_command;
@@ -7,12 +8,13 @@ use crate::guests::Rack;
 use crate::guests::checks::host_pair::{HOSTS, HostPair, PairWorkload};
 use crate::lab::error::{Context, Result};
 
-/// The first `drbdadm primary` stops the keeper, and takes effect only much later.
-const HANGS: &str = r#"#!/bin/sh\n[ $1 = primary ] && mkdir /tmp/hung && kill -STOP $PPID && sleep 600\nexec /sbin/real "$@"\n"#;
-/// Each step that attaches the disk takes so long that the keeper is silent for 45 s.
-const IS_SLOW: &str =
+/// A wrapper for `drbdadm`. The first `drbdadm primary` stops the keeper, and is delayed for ten minutes.
+const HANGING_DRBDADM: &str = r#"#!/bin/sh\n[ $1 = primary ] && mkdir /tmp/hung && kill -STOP $PPID && sleep 600\nexec /sbin/real "$@"\n"#;
+/// A wrapper for `drbdadm` that delays each of the three steps of attaching a disk, which blocks the keeper
+/// for 45 s.
+const SLOW_DRBDADM: &str =
     r#"#!/bin/sh\ncase $1 in new-resource | new-minor | attach) sleep 15; esac\nexec /sbin/real "$@"\n"#;
-const IS_REFUSED: &str = "palisade status | grep -q 'DRBD does not synchronise this disk'";
+const IS_REFUSED_COMMAND: &str = "palisade status | grep -q 'DRBD does not synchronise this disk'";
 
 pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     let mut pair = HostPair::start(rack, PairWorkload::RecordScript)?;
@@ -24,19 +26,20 @@ pub(in crate::guests::checks) fn check(rack: &Rack) -> Result<()> {
     hang_in_promotion(&mut pair).context("the keeper hangs in a promotion")
 }
 
-/// The standby follows again without a person, once the cause is gone.
+/// Makes DRBD refuse the connection. The standby must reconnect automatically once the cause is removed.
 fn refuse_for_a_while(pair: &mut HostPair<'_>) -> Result<()> {
     let standby = 1 - pair.repair()?;
     pair.guest(standby)?.run(
         "sed -i 's/verify-alg/data-integrity-alg crc32c; &/' /etc/drbd.conf && PATH=/sbin:$PATH drbdadm disconnect shop",
     )?;
-    pair.wait_for(standby, &format!("{IS_REFUSED} && grep -q cs:StandAlone /proc/drbd"))?;
+    pair.wait_for(standby, &format!("{IS_REFUSED_COMMAND} && grep -q cs:StandAlone /proc/drbd"))?;
     pair.guest(standby)?.run("sed -i 's/data-integrity-alg crc32c; //' /etc/drbd.conf")?;
     pair.repair()?;
     pair.check_all_records().map(drop)
 }
 
-/// No attempt replaces data that has nothing to do with that of the primary. The commands in the alarm do.
+/// Gives the standby data that is unrelated to the primary's. Automatic retries must not overwrite that data,
+/// but the commands that the alarm suggests must.
 fn keep_unrelated_data(pair: &mut HostPair<'_>) -> Result<()> {
     let standby = 1 - pair.repair()?;
     let while_down = |command: &str| {
@@ -46,7 +49,7 @@ fn keep_unrelated_data(pair: &mut HostPair<'_>) -> Result<()> {
     };
     pair.guest(standby)?
         .run(&while_down("drbdmeta --force 0 v08 /dev/vda internal set-gi 1111111111111110:0:0:0"))?;
-    pair.wait_for(standby, &format!("{IS_REFUSED} && grep -q cs:StandAlone /proc/drbd"))?;
+    pair.wait_for(standby, &format!("{IS_REFUSED_COMMAND} && grep -q cs:StandAlone /proc/drbd"))?;
     let refusals = "$(dmesg | grep -c 'Unrelated data')";
     let before = pair.guest(standby)?.run(&format!("echo {refusals}"))?;
     pair.wait_for(standby, &format!("[ {refusals} -gt {} ]", before.trim()))?;
@@ -56,19 +59,20 @@ fn keep_unrelated_data(pair: &mut HostPair<'_>) -> Result<()> {
     pair.check_all_records().map(drop)
 }
 
-/// A keeper whose tools make progress is not killed.
+/// Checks that a slow keeper is not killed while its DRBD commands make progress.
 fn attach_slowly(pair: &mut HostPair<'_>) -> Result<()> {
     let standby = 1 - pair.repair()?;
-    let keeper = pair.guest(standby)?.run(&format!(
+    let keeper_pid = pair.guest(standby)?.run(&format!(
         "export PATH=/sbin:$PATH; kill -STOP {KEEPER_PID} && drbdadm down shop && mv /sbin/drbdadm /sbin/real \
-         && printf '{IS_SLOW}' >/sbin/drbdadm && chmod 755 /sbin/drbdadm && kill -CONT {KEEPER_PID} && echo {KEEPER_PID}"
+         && printf '{SLOW_DRBDADM}' >/sbin/drbdadm && chmod 755 /sbin/drbdadm && kill -CONT {KEEPER_PID} && echo {KEEPER_PID}"
     ))?;
-    let is_kept = format!("grep -qs keep-drbd /proc/{}/cmdline", keeper.trim());
-    pair.wait_for(standby, &format!("! {is_kept} || grep -q cs:Connected /proc/drbd"))?;
-    pair.guest(standby)?.run(&format!("mv /sbin/real /sbin/drbdadm && {is_kept}")).map(drop)
+    let keeper_is_alive = format!("grep -qs keep-drbd /proc/{}/cmdline", keeper_pid.trim());
+    pair.wait_for(standby, &format!("! {keeper_is_alive} || grep -q cs:Connected /proc/drbd"))?;
+    pair.guest(standby)?.run(&format!("mv /sbin/real /sbin/drbdadm && {keeper_is_alive}")).map(drop)
 }
 
-/// The engine waits for a report of the keeper before it starts the workload.
+/// Stops the standby's keeper, and moves the workload there. The agent needs a report from the keeper before
+/// it starts the workload, so it has to replace the hung keeper.
 fn hang_before_takeover(pair: &mut HostPair<'_>) -> Result<()> {
     let standby = 1 - pair.repair()?;
     let stop_and_move = format!("kill -STOP {KEEPER_PID} && {} --no-wait", move_command(standby)?);
@@ -82,7 +86,8 @@ fn hang_before_takeover(pair: &mut HostPair<'_>) -> Result<()> {
     pair.check_all_records().map(drop)
 }
 
-/// As in a migration whose sender has killed the guest: that host is not the primary when it loses the other one.
+/// Powers a host off while two primaries are allowed and the surviving host is secondary. This happens in a
+/// migration whose sender has killed the guest. The hosts must reconnect afterwards.
 fn lose_receiver(pair: &mut HostPair<'_>) -> Result<()> {
     let sender = pair.repair()?;
     let receiver = HOSTS.get(1 - sender).context("a name")?;
@@ -101,14 +106,16 @@ fn lose_receiver(pair: &mut HostPair<'_>) -> Result<()> {
     pair.check_all_records().map(drop)
 }
 
-/// SAFE-1: the keeper must not live to carry out the order of a start that has failed.
+/// SAFE-1: a keeper that hangs in a promotion must be killed with its children. Otherwise it could promote
+/// the resource after the start has been reported as failed.
 fn hang_in_promotion(pair: &mut HostPair<'_>) -> Result<()> {
     let standby = 1 - pair.repair()?;
-    let hang =
-        format!("mv /sbin/drbdadm /sbin/real && printf '{HANGS}' >/sbin/drbdadm && chmod 755 /sbin/drbdadm");
-    let keeper = pair.guest(standby)?.run(&format!("{hang} && echo {KEEPER_PID}"))?;
+    let hang = format!(
+        "mv /sbin/drbdadm /sbin/real && printf '{HANGING_DRBDADM}' >/sbin/drbdadm && chmod 755 /sbin/drbdadm"
+    );
+    let keeper_pid = pair.guest(standby)?.run(&format!("{hang} && echo {KEEPER_PID}"))?;
     pair.guest(standby)?.run(&format!("({} >/tmp/move.log 2>&1 &)", move_command(standby)?))?;
-    pair.wait_for(standby, &format!("! grep -qs keep-drbd /proc/{}/cmdline", keeper.trim()))?;
+    pair.wait_for(standby, &format!("! grep -qs keep-drbd /proc/{}/cmdline", keeper_pid.trim()))?;
     pair.wait_for(standby, "test -e /tmp/hung && ! ps -o args | grep -q '^sleep 600'")?;
     pair.repair()?;
     pair.check_all_records().map(drop)

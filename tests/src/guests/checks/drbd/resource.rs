@@ -1,4 +1,5 @@
-//! The DRBD resource of a pair: its disks, its primary, and the records on it.
+//! Sets up the DRBD resource of a [`HostPair`], injects disk faults, finds the primary, and verifies the
+//! records that the workload has written.
 
 use std::fs::File;
 
@@ -10,9 +11,9 @@ use crate::guests::{GuestHardware, scripts_dir};
 use crate::lab::error::{Context, LabError, Result};
 use crate::lab::{Binaries, shell, wait};
 
-/// Of the disk that DRBD keeps, with DRBD's own data.
-const BYTES: u64 = 4 << 20;
-const RESOURCE: &str = "resource shop {
+/// The size of the backing disk, including DRBD's metadata.
+const DISK_BYTES: u64 = 4 << 20;
+const RESOURCE_CONFIG: &str = "resource shop {
     disk { fencing resource-and-stonith; c-min-rate 30M; }
     handlers { fence-peer \"/opt/palisade drbd-fence-peer\"; }
     net { verify-alg crc32c; }
@@ -23,10 +24,11 @@ const RESOURCE: &str = "resource shop {
     on b { address 10.77.1.2:7789; }
 }
 ";
-/// The register beside this host's copy names both hosts: one life wrote it, and two are complete.
-const BOTH_COMPLETE: &str =
+/// Succeeds if this host's replica state file lists both replicas as complete. The key `life` then occurs
+/// three times: once for the file's author, and once for each complete replica.
+const BOTH_COMPLETE_COMMAND: &str =
     "[ $(cat /var/lib/palisade/copies/drbd-shop-*/palisade-copy.json | grep -o '\"life\"' | wc -l) -eq 3 ]";
-/// Of the backup, only `scrub` is used.
+/// The backup section exists only to enable `scrub`.
 pub(in crate::guests::checks) const WORKLOAD_CONFIG: &str = r#"
 [[workload]]
 id = 1
@@ -44,8 +46,9 @@ command = { repository = "/mnt", paths = ["/srv"], save = ["/bin/false"], list =
 scrub = { every = "7d" }
 "#;
 pub(super) const IS_PRIMARY_COMMAND: &str = "grep -qE '^ *(0|101): .* ro:Primary/' /proc/drbd";
-/// The standby itself has to know it, or it could not take over.
-const KNOWS_BOTH_COMPLETE: &str =
+/// Succeeds if this host knows that both replicas are complete. A standby cannot take over until it knows
+/// that.
+const LISTS_BOTH_COMPLETE_COMMAND: &str =
     "[ $(palisade copy list shop --json | grep -o '\"complete\":true' | wc -l) -eq 2 ]";
 
 impl HostPair<'_> {
@@ -53,28 +56,28 @@ impl HostPair<'_> {
     pub(in crate::guests::checks) fn create_resource(&mut self) -> Result<()> {
         for (id, name) in HOSTS.iter().enumerate() {
             self.replace_disk(id)?;
-            let own = self.rack.dir().join(format!("own-{name}"));
-            shell::run("mkfs.ext4", &["-q", &own.display().to_string(), "64M"])?;
+            let system_disk = self.rack.dir().join(format!("own-{name}"));
+            shell::run("mkfs.ext4", &["-q", &system_disk.display().to_string(), "64M"])?;
             self.switch_on(id)?;
         }
-        // As the manual says.
+        // These are the commands from the manual.
         for id in 0..HOSTS.len() {
             self.guest(id)?
                 .run("export PATH=/sbin:$PATH; drbdadm create-md --force shop && drbdadm up shop")?;
         }
         self.wait_for(0, "grep -q cs:Connected /proc/drbd")?;
         (0..HOSTS.len()).try_for_each(|id| self.start_agent(id))?;
-        // Refused until both hosts tell that they have no copy.
+        // The command is refused until both hosts have reported that they have no replica yet.
         self.wait_for(0, "PATH=/sbin:$PATH palisade copy origin shop")
     }
 
-    /// Each request to the disk below DRBD fails, until the host is switched on again.
+    /// Makes every request to the backing disk fail until the host is power-cycled.
     pub(super) fn fail_disk(&mut self, id: usize) -> Result<()> {
-        let order = json!({ "command-line": "drive_del data" });
-        self.guest(id)?.qmp().execute("human-monitor-command", &order).map(drop)
+        let arguments = json!({ "command-line": "drive_del data" });
+        self.guest(id)?.qmp().execute("human-monitor-command", &arguments).map(drop)
     }
 
-    /// The disk below DRBD reads and writes only so many bytes in a second. 0: any number.
+    /// Limits the backing disk to `reads` and `writes` bytes per second. As in QEMU, 0 means unlimited.
     pub(super) fn limit_disk(&mut self, id: usize, reads: u64, writes: u64) -> Result<()> {
         let limits = json!({ "device": "data", "bps": 0, "bps_rd": reads, "bps_wr": writes, "iops": 0, "iops_rd": 0, "iops_wr": 0 });
         self.guest(id)?.qmp().execute("block_set_io_throttle", &limits).map(drop)
@@ -83,36 +86,39 @@ impl HostPair<'_> {
     /// Gives a host that is off an empty disk.
     pub(super) fn replace_disk(&self, id: usize) -> Result<()> {
         let disk = self.rack.dir().join(format!("data-{}", HOSTS.get(id).context("a name")?));
-        File::create(&disk).and_then(|file| file.set_len(BYTES)).context(disk.display())
+        File::create(&disk).and_then(|file| file.set_len(DISK_BYTES)).context(disk.display())
     }
 
-    /// Brings both hosts back until both copies have every write. Returns the primary.
+    /// Brings both hosts back, and waits until both replicas are complete. Returns the primary.
     pub(super) fn repair(&mut self) -> Result<usize> {
         let primary = self.on_primary(true, |pair, primary| {
-            pair.guest(primary)?.wait_for(TIMEOUT / 12, BOTH_COMPLETE)?;
-            pair.guest(1 - primary)?.run(KNOWS_BOTH_COMPLETE).map(|_| primary)
+            pair.guest(primary)?.wait_for(TIMEOUT / 12, BOTH_COMPLETE_COMMAND)?;
+            pair.guest(1 - primary)?.run(LISTS_BOTH_COMPLETE_COMMAND).map(|_| primary)
         })?;
         self.await_new_writes().map(|()| primary)
     }
 
-    /// Waits until there is a primary and `ask` succeeds with it. A host may still be fenced for the last fault, so it may go away meanwhile.
+    /// Retries until there is exactly one primary and `query` succeeds on it. Retries are needed because a
+    /// host may still be fenced for the previous fault. With `brings_back`, each attempt first reconnects or
+    /// boots both hosts.
     fn on_primary<T>(
         &mut self,
         brings_back: bool,
-        mut ask: impl FnMut(&mut Self, usize) -> Result<T>,
+        mut query: impl FnMut(&mut Self, usize) -> Result<T>,
     ) -> Result<T> {
         let mut answer = Err(LabError::new("nobody was asked"));
         wait::poll_slowly(wait::deadline(TIMEOUT * 2), || {
-            let back = (0..HOSTS.len()).filter(|_| brings_back).try_for_each(|id| self.bring_back(id));
+            let revived = (0..HOSTS.len()).filter(|_| brings_back).try_for_each(|id| self.bring_back(id));
             let primaries = self.primaries();
-            answer = back.and_then(|()| match primaries.as_slice() {
-                [primary] => ask(self, *primary),
+            answer = revived.and_then(|()| match primaries.as_slice() {
+                [primary] => query(self, *primary),
                 _ => Err(LabError::new(format!("{} hosts are primary", primaries.len()))),
             });
-            // Only a guest may have two, while it migrates.
+            // Two primaries are allowed only while a guest migrates. With the script, they are an immediate
+            // failure.
             answer.is_ok() || (primaries.len() > 1 && self.workload == PairWorkload::RecordScript)
         });
-        answer.map_err(|trouble| self.with_diagnostics(&trouble))
+        answer.map_err(|error| self.with_diagnostics(&error))
     }
 
     /// The hosts on which the resource is primary.
@@ -127,7 +133,8 @@ impl HostPair<'_> {
         self.on_primary(false, |pair, primary| pair.guest(primary)?.run(command))
     }
 
-    /// Two primaries would write different records with one number, so one of them would be missing. Returns the number of records.
+    /// Checks that every acknowledged record is on the disk, and returns their number. This also detects two
+    /// primaries: they would write different records with the same number, and one record would be lost.
     pub(super) fn check_all_records(&mut self) -> Result<usize> {
         self.check_no_split_brain()?;
         let records = self.run_on_primary(&format!("records read && {IS_PRIMARY_COMMAND}"))?;
@@ -144,7 +151,7 @@ impl HostPair<'_> {
     }
 }
 
-/// The programs and the resource for [`PairWorkload::RecordScript`].
+/// Adds the programs and the DRBD configuration for [`PairWorkload::RecordScript`].
 pub(in crate::guests::checks) fn add_to_hardware(hardware: &mut GuestHardware) -> Result<()> {
     let programs = Binaries::find()?;
     let files = &mut hardware.files;
@@ -163,7 +170,7 @@ pub(in crate::guests::checks) fn add_to_hardware(hardware: &mut GuestHardware) -
     }
     files.add_content(
         "/etc/drbd.conf",
-        format!("global {{ usage-count no; }}\n{RESOURCE}").as_bytes(),
+        format!("global {{ usage-count no; }}\n{RESOURCE_CONFIG}").as_bytes(),
         0o644,
     )?;
     Ok(())

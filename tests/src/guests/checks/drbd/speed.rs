@@ -1,4 +1,5 @@
-//! A guest that Palisade protects, beside one on a DRBD resource that is set up and migrated by hand. The two take turns.
+//! Compares write speed and migration downtime of a guest that Palisade manages with those of a guest whose
+//! DRBD resource is set up and migrated by hand. The measurements alternate between the two.
 
 use std::time::Duration;
 
@@ -10,11 +11,13 @@ use crate::guests::checks::hypervisor::run;
 use crate::lab::error::{Context, Result};
 use crate::measure::bench::format_geometric_mean;
 
-/// With as many volumes as the guest's resource, because DRBD flushes all of them together.
-const BY_HAND: &str = "resource hand { net { protocol C; allow-two-primaries yes; } \
+/// The resource has as many volumes as the managed guest's, because DRBD flushes all volumes of a resource
+/// together.
+const MANUAL_RESOURCE_CONFIG: &str = "resource hand { net { protocol C; allow-two-primaries yes; } \
     volume 0 { device minor 1; disk /dev/data/hand0; meta-disk internal; } volume 1 { device minor 2; disk /dev/data/hand1; meta-disk internal; } \
     volume 2 { device minor 3; disk /dev/data/hand2; meta-disk internal; } on a { address 10.77.1.1:7789; } on b { address 10.77.1.2:7789; } }";
-/// Short turns, because the speed of an emulated machine changes within seconds. Each has two pairs, in both orders.
+/// Turns are short, because the speed of an emulated machine changes within seconds. Each turn compares the
+/// two resources twice, once in each order.
 const WRITE_TURNS: usize = 150;
 const MIGRATION_TURNS: usize = 16;
 
@@ -24,20 +27,20 @@ pub(in crate::guests::checks) fn measure(rack: &Rack) -> Result<()> {
     set_up_by_hand(&mut pair).context("DRBD is set up by hand")?;
     // The guest does not write to its second disk.
     run(&mut pair, 0, "palisade guest add-disk shop 16M --yes && virsh -q suspend shop")?;
-    writes(&mut pair, "bs=4k count=20")?;
-    writes(&mut pair, "bs=1M count=1")?;
-    migrations(&mut pair)
+    compare_writes(&mut pair, "bs=4k count=20")?;
+    compare_writes(&mut pair, "bs=1M count=1")?;
+    compare_migrations(&mut pair)
 }
 
 fn set_up_by_hand(pair: &mut HostPair<'_>) -> Result<()> {
-    let make =
+    let create_volumes =
         "for name in hand0 hand1 hand2; do in-debian lvcreate --quiet --size 20M --name $name data; done";
     for id in 0..HOSTS.len() {
         run(
             pair,
             id,
             &format!(
-                "echo '{BY_HAND}' >/os/etc/drbd.d/hand.res && {make} && drbdadm create-md hand && drbdadm up hand"
+                "echo '{MANUAL_RESOURCE_CONFIG}' >/os/etc/drbd.d/hand.res && {create_volumes} && drbdadm create-md hand && drbdadm up hand"
             ),
         )?;
     }
@@ -55,20 +58,20 @@ fn set_up_by_hand(pair: &mut HostPair<'_>) -> Result<()> {
     .map(drop)
 }
 
-fn writes(pair: &mut HostPair<'_>, blocks: &str) -> Result<()> {
-    let turns = format!(
+fn compare_writes(pair: &mut HostPair<'_>, blocks: &str) -> Result<()> {
+    let write_command = format!(
         "in-debian /bin/sh -ec 'for turn in $(seq {WRITE_TURNS}); do for minor in 102 3 3 102; do dd if=/dev/zero of=/dev/drbd$minor {blocks} oflag=direct,dsync; done; done'"
     );
-    let said = run(pair, 0, &turns)?;
+    let output = run(pair, 0, &write_command)?;
     let seconds = |line: &str| line.split_once("copied, ")?.1.split_once(" s")?.0.parse().ok();
-    let times: Vec<f64> = said.lines().filter_map(seconds).collect();
-    ensure(times.len() == 4 * WRITE_TURNS, || format!("`dd` has not told the time of each run: {said}"))?;
+    let times: Vec<f64> = output.lines().filter_map(seconds).collect();
+    ensure(times.len() == 4 * WRITE_TURNS, || format!("`dd` has not told the time of each run: {output}"))?;
     let ratios: Vec<f64> = times.as_chunks().0.iter().flat_map(|[a, b, c, d]| [a / b, d / c]).collect();
     println!("time of writes with {blocks}, against DRBD by hand: {}", format_geometric_mean(&ratios));
     Ok(())
 }
 
-fn migrations(pair: &mut HostPair<'_>) -> Result<()> {
+fn compare_migrations(pair: &mut HostPair<'_>) -> Result<()> {
     run(pair, 0, "virsh -q 'resume shop; start hand'")?;
     pair.wait_for(0, "! palisade guest list | grep -q paused")?;
     let (mut ours, mut by_hand) = (Vec::new(), Vec::new());
@@ -76,16 +79,19 @@ fn migrations(pair: &mut HostPair<'_>) -> Result<()> {
         run(pair, from, &move_command(to)?)?;
         ours.push(downtime(pair, to, "shop")?);
         run(pair, to, "drbdadm primary hand")?;
-        let place = format!("qemu+ssh://{}/system", HOSTS.get(to).context("a name")?);
+        let destination_uri = format!("qemu+ssh://{}/system", HOSTS.get(to).context("a name")?);
         run(
             pair,
             from,
-            &format!("virsh -q migrate --live --p2p --persistent hand {place} && drbdadm secondary hand"),
+            &format!(
+                "virsh -q migrate --live --p2p --persistent hand {destination_uri} && drbdadm secondary hand"
+            ),
         )?;
         by_hand.push(downtime(pair, to, "hand")?);
     }
     println!("pauses: {ours:?}, and by hand {by_hand:?}");
-    // libvirt reads the clocks of both hosts. Their difference cancels out on the way back.
+    // libvirt computes the downtime from the clocks of both hosts. Adding a migration to the one in the
+    // opposite direction cancels the offset between the clocks.
     let there_and_back = |pauses: &[Duration]| pauses.iter().sum::<Duration>();
     let pairs = ours.chunks(2).map(there_and_back).zip(by_hand.chunks(2).map(there_and_back));
     let ratios: Vec<f64> = pairs.map(|(ours, by_hand)| ours.div_duration_f64(by_hand)).collect();
@@ -93,7 +99,7 @@ fn migrations(pair: &mut HostPair<'_>) -> Result<()> {
     Ok(())
 }
 
-/// From the stop of the guest on one host to its start on this one, as libvirt has measured it.
+/// Returns the downtime that libvirt measured for the guest's last migration to `host`.
 fn downtime(pair: &mut HostPair<'_>, host: usize, guest: &str) -> Result<Duration> {
     let job = run(pair, host, &format!("virsh -q domjobinfo {guest} --completed --rawstats"))?;
     let ms = job.lines().find_map(|line| line.strip_prefix("downtime:")?.trim().parse().ok());
