@@ -1,4 +1,7 @@
-//! Backups with real restic and pgBackRest: restores and proofs that are broken off at random moments, and their speed beside the tools alone.
+//! Tests and benchmarks backups with real restic and pgBackRest. One run interrupts restores and restore
+//! tests at random moments. The other compares Palisade's speed with that of the tools alone.
+//!
+//! The operations are subcommands of the script `tests/backups/host`, in which `prove` means a restore test.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -12,34 +15,37 @@ use crate::lab::random::Random;
 use crate::lab::{Lab, postgres, shell, wait};
 use crate::scenario::check;
 
-/// The words for the script `host` that begin a run.
-const RUNS: [&str; 4] = ["prove-files", "replace-files", "prove-db", "restore-db"];
-/// The signals that end a run. Without one, the host loses its power.
-const ENDS: [Option<&str>; 5] = [Some("TERM"), Some("INT"), Some("KILL"), Some("KILL"), None];
-/// The words for the script `host` whose speed is measured.
+/// The operations that are interrupted.
+const INTERRUPTED_OPERATIONS: [&str; 4] = ["prove-files", "replace-files", "prove-db", "restore-db"];
+/// The signals that interrupt an operation. `None` cuts the host's power instead.
+const INTERRUPTIONS: [Option<&str>; 5] = [Some("TERM"), Some("INT"), Some("KILL"), Some("KILL"), None];
+/// The operations whose speed is measured.
 pub const MEASURED_OPERATIONS: [&str; 4] = ["save-db", "fetch-db", "fetch-files", "save-files"];
-const SCHEDULER: &str = "palisade-jobs >>/run/jobs.log 2>&1 &";
+const START_SCHEDULER_COMMAND: &str = "palisade-jobs >>/run/jobs.log 2>&1 &";
 
-/// Breaks off so many restores and proofs.
+/// Interrupts `count` restores and restore tests.
 ///
 /// # Errors
 /// The live data or a repository has changed, or something was left behind.
 pub fn run_interrupted(count: usize, seed: u64) -> Result<()> {
     let lab = start_lab("8 1")?;
-    let mut lengths = Vec::new();
-    // The first proof marks its backup. After these runs, the scheduler has no proof to make, and no run has a reason to write a mark.
-    for run in RUNS {
-        does(&lab, &format!("note {run}"))?;
-        lengths.push(Cell::new(time_operation(&lab, run)?));
-        does(&lab, &format!("is-unchanged {run}"))?;
+    let mut durations = Vec::new();
+    // Time each operation once. The first restore test also marks its backup as tested, so neither the
+    // scheduler nor a later run has a reason to change the repository.
+    for run in INTERRUPTED_OPERATIONS {
+        run_host_script(&lab, &format!("note {run}"))?;
+        durations.push(Cell::new(time_operation(&lab, run)?));
+        run_host_script(&lab, &format!("is-unchanged {run}"))?;
     }
-    lab.run_shell("a", SCHEDULER)?;
-    let (mut random, mut done) = (Random::new(seed), 0);
-    // A run that has ended before its moment does not count.
-    for (run, length) in RUNS.iter().zip(&lengths).cycle().take((count + RUNS.len()) * 4) {
-        does(&lab, "note")?;
-        let moment = length.get().mul_f64(random.below(1000) as f64 / 1000.0);
-        let end = ENDS.get(random.below(ENDS.len() as u64) as usize).copied().flatten();
+    lab.run_shell("a", START_SCHEDULER_COMMAND)?;
+    let (mut random, mut interrupted_count) = (Random::new(seed), 0);
+    // An operation that finishes before it is interrupted does not count, so allow extra attempts.
+    for (run, duration) in
+        INTERRUPTED_OPERATIONS.iter().zip(&durations).cycle().take((count + INTERRUPTED_OPERATIONS.len()) * 4)
+    {
+        run_host_script(&lab, "note")?;
+        let moment = duration.get().mul_f64(random.below(1000) as f64 / 1000.0);
+        let signal = INTERRUPTIONS.get(random.below(INTERRUPTIONS.len() as u64) as usize).copied().flatten();
         lab.run_shell(
             "a",
             &format!(
@@ -48,69 +54,85 @@ pub fn run_interrupted(count: usize, seed: u64) -> Result<()> {
         )?;
         wait::pause(moment);
         let was_running =
-            lab.run_shell("a", &format!("kill -{} $(cat /run/broken)", end.unwrap_or("0"))).is_ok();
+            lab.run_shell("a", &format!("kill -{} $(cat /run/broken)", signal.unwrap_or("0"))).is_ok();
         if !was_running {
-            // The measured run has written a mark, or the machine was busier.
-            length.set(moment);
-        } else if end.is_none() {
+            // The operation is faster than when it was timed, so interrupt it earlier next time.
+            duration.set(moment);
+        } else if signal.is_none() {
             lab.machine("a")?.switch_off()?;
             lab.machine("a")?.switch_on()?;
             lab.wait_until(RECOVERY_TIMEOUT, "the boot", |lab| lab.run_shell("a", "palisade status"))?;
-            lab.run_shell("a", SCHEDULER)?;
+            lab.run_shell("a", START_SCHEDULER_COMMAND)?;
         }
-        let held = lab
-            .wait_until(RECOVERY_TIMEOUT, "the clean-up", |lab| does(lab, "is-clean"))
-            .and_then(|()| run_workloads(&lab));
-        let what = format!("{run}, {} after {} ms", end.unwrap_or("power off"), moment.as_millis());
-        held.and_then(|()| does(&lab, "is-unchanged"))
-            .map_err(|trouble| LabError::new(format!("{what}: {trouble}\n{}", lab.dump())))?;
-        done += usize::from(was_running);
-        println!("{done}: {what}{}", if was_running { "" } else { ", when it had ended" });
-        if done == count {
+        let recovered = lab
+            .wait_until(RECOVERY_TIMEOUT, "the clean-up", |lab| run_host_script(lab, "is-clean"))
+            .and_then(|()| await_workloads(&lab));
+        let description = format!("{run}, {} after {} ms", signal.unwrap_or("power off"), moment.as_millis());
+        recovered
+            .and_then(|()| run_host_script(&lab, "is-unchanged"))
+            .map_err(|error| LabError::new(format!("{description}: {error}\n{}", lab.dump())))?;
+        interrupted_count += usize::from(was_running);
+        println!(
+            "{interrupted_count}: {description}{}",
+            if was_running { "" } else { ", when it had ended" }
+        );
+        if interrupted_count == count {
             check::check_invariants(&lab)?;
             println!("{count} passed, 0 failed");
             return Ok(());
         }
     }
-    Err(LabError::new(format!("only {done} runs were broken off, because the others had ended before")))
+    Err(LabError::new(format!(
+        "only {interrupted_count} runs were broken off, because the others had ended before"
+    )))
 }
 
-/// Measures backups and restores, and the same work of the tool alone, in so many turns. The files have `mib` MiB, and the database about half
-/// as much. `only` names the one work that is measured.
+/// Compares the speed of backups and restores with that of the tool alone, `turns` times each. The files take
+/// `mib` MiB, and the database about half as much. `only` selects a single operation.
 ///
 /// # Errors
-/// One of them has failed, or a host was missed by the other one meanwhile.
+/// An operation failed, or the hosts lost contact during the measurement.
 pub fn measure_speed(turns: usize, mib: u64, only: Option<&str>) -> Result<()> {
-    let wanted = |work: &str| only.is_none_or(|only| only == work);
-    let scale = if wanted("save-db") || wanted("fetch-db") { mib.div_ceil(30) } else { 1 };
+    let is_selected = |operation: &str| only.is_none_or(|only| only == operation);
+    let scale = if is_selected("save-db") || is_selected("fetch-db") { mib.div_ceil(30) } else { 1 };
     let new_files = format!("new-files {}", mib.div_ceil(2));
-    let in_first_backup = if wanted("fetch-files") { mib.div_ceil(2) } else { 1 };
+    let in_first_backup = if is_selected("fetch-files") { mib.div_ceil(2) } else { 1 };
     let lab = start_lab(&format!("{in_first_backup} {scale}"))?;
-    let views = || Ok::<_, LabError>(lab.journals()?.iter().filter(|line| line.kind == "view").count());
-    let before = views()?;
+    let count_view_changes =
+        || Ok::<_, LabError>(lab.journals()?.iter().filter(|line| line.kind == "view").count());
+    let before = count_view_changes()?;
     println!("{:<12} {:>12} {:>14} {:>8}", "", "Palisade, s", "tool alone, s", "speed");
-    let row = |name: &str, (ours, alone): (f64, f64)| {
+    let print_row = |name: &str, (ours, alone): (f64, f64)| {
         println!("{name:<12} {ours:>12.2} {alone:>14.2} {:>6.0} %", alone / ours * 100.0);
     };
-    let prepared = ["no-backup", "no-copy", "no-copy", &new_files];
-    for (work, prepare) in MEASURED_OPERATIONS.into_iter().zip(prepared).filter(|(work, _)| wanted(work)) {
-        let took = |words: &str| {
-            does(&lab, prepare).and_then(|()| time_operation(&lab, words)).map(|time| time.as_secs_f64())
+    let preparations = ["no-backup", "no-copy", "no-copy", &new_files];
+    for (operation, prepare) in
+        MEASURED_OPERATIONS.into_iter().zip(preparations).filter(|(operation, _)| is_selected(operation))
+    {
+        let measure_seconds = |arguments: &str| {
+            run_host_script(&lab, prepare)
+                .and_then(|()| time_operation(&lab, arguments))
+                .map(|time| time.as_secs_f64())
         };
         let mut pairs = Vec::new();
         for turn in 0..turns {
-            let pair = in_alternating_order(turn, || took(work), || took(&format!("{work}-alone")))?;
-            row(&format!("  turn {}", turn + 1), pair);
+            let pair = in_alternating_order(
+                turn,
+                || measure_seconds(operation),
+                || measure_seconds(&format!("{operation}-alone")),
+            )?;
+            print_row(&format!("  turn {}", turn + 1), pair);
             pairs.push(pair);
         }
-        // The slowest turn last, so that of two middle ones the worse counts.
+        // Sort the slowest turn last, so that the median of an even number of turns is the worse middle
+        // value.
         pairs.sort_by(|one, other| (one.0 / one.1).total_cmp(&(other.0 / other.1)));
-        row(work, median(&pairs).context("a turn")?);
+        print_row(operation, median(&pairs).context("a turn")?);
     }
-    if views()? != before {
+    if count_view_changes()? != before {
         return Err(LabError::new(format!("a host was unreachable meanwhile\n{}", lab.dump())));
     }
-    lab.run_shell("b", &format!("{SCHEDULER} echo $! >/run/scheduler"))?;
+    lab.run_shell("b", &format!("{START_SCHEDULER_COMMAND} echo $! >/run/scheduler"))?;
     lab.wait_until(RECOVERY_TIMEOUT, "the scheduler", |lab| {
         lab.run_shell("b", "test -e /var/lib/palisade/jobs/clean-up.json")
     })?;
@@ -121,7 +143,8 @@ pub fn measure_speed(turns: usize, mib: u64, only: Option<&str>) -> Result<()> {
     Ok(())
 }
 
-/// Two hosts with the first backups. `sizes` is for the script `host`.
+/// Starts two hosts, and makes the first backups. `sizes` holds the size of the files and the `pgbench`
+/// scale.
 pub(super) fn start_lab(sizes: &str) -> Result<Lab> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("backups");
     let lab = Lab::build(&LabHardware::read(&folder.join("hardware.toml"))?)?;
@@ -139,22 +162,22 @@ pub(super) fn start_lab(sizes: &str) -> Result<Lab> {
         lab.wait_until(RECOVERY_TIMEOUT, "the reload", |lab| lab.run_shell(host, "palisade reload"))?;
     }
     lab.wait_until(RECOVERY_TIMEOUT, "the first copy", |lab| lab.run_shell("a", "palisade copy origin db"))?;
-    run_workloads(&lab)?;
-    does(&lab, &format!("begin {sizes}"))?;
+    await_workloads(&lab)?;
+    run_host_script(&lab, &format!("begin {sizes}"))?;
     Ok(lab)
 }
 
-fn run_workloads(lab: &Lab) -> Result<()> {
+fn await_workloads(lab: &Lab) -> Result<()> {
     lab.wait_until(RECOVERY_TIMEOUT, "both workloads", |lab| {
         lab.run_shell("a", "palisade workload start files --reason test && runuser -u postgres -- psql -c 'create temporary table writes ()'")
     })
 }
 
-fn does(lab: &Lab, words: &str) -> Result<()> {
-    lab.run_shell("a", &format!("/etc/palisade/host {words}"))
+fn run_host_script(lab: &Lab, arguments: &str) -> Result<()> {
+    lab.run_shell("a", &format!("/etc/palisade/host {arguments}"))
 }
 
-pub(super) fn time_operation(lab: &Lab, words: &str) -> Result<Duration> {
+pub(super) fn time_operation(lab: &Lab, arguments: &str) -> Result<Duration> {
     let begun = Instant::now();
-    does(lab, words).map(|()| begun.elapsed())
+    run_host_script(lab, arguments).map(|()| begun.elapsed())
 }

@@ -1,4 +1,5 @@
-//! The benchmark: silent death to running workload, medians, against the budgets of ARCHITECTURE.md.
+//! Benchmarks failover time and resource use against the budgets in `agent/ARCHITECTURE.md`. Also provides
+//! the statistics and the table output that the other measurements share.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,7 +12,7 @@ use crate::lab::wait;
 use crate::scenario::budget::{self, AGENT_CPU_PERCENT, AGENT_RSS_KIB, ProcessUsage};
 use crate::suite::run::print_measurement;
 
-/// One row: how many hosts, with the witness or not, which profile, and the budget for the median.
+/// A cluster configuration, with the budget for its median failover time.
 pub(super) struct BenchmarkCase {
     pub(super) host_count: usize,
     pub(super) has_witness: bool,
@@ -19,63 +20,65 @@ pub(super) struct BenchmarkCase {
     pub(super) budget_ms: u64,
 }
 
-/// Long enough for many rounds of every timer.
-const QUIET: Duration = Duration::from_secs(60);
-/// An agent looks at its workloads more often in the first 20 s after it has started one.
-const SETTLES: Duration = Duration::from_secs(22);
-/// Not a part of any heartbeat interval.
-const PHASE: Duration = Duration::from_millis(37);
+/// The length of an idle measurement, which covers many periods of every timer.
+const IDLE_PERIOD: Duration = Duration::from_secs(60);
+/// An agent polls its workloads more often in the first 20 s after it has started one.
+const SETTLING_TIME: Duration = Duration::from_secs(22);
+/// The delay before a crash grows by this step. The value does not divide any heartbeat interval.
+const PHASE_STEP: Duration = Duration::from_millis(37);
 
-const ROWS: [BenchmarkCase; 4] = [
+const FAILOVER_CASES: [BenchmarkCase; 4] = [
     BenchmarkCase { host_count: 3, has_witness: false, profile: "default", budget_ms: 1500 },
     BenchmarkCase { host_count: 2, has_witness: true, profile: "default", budget_ms: 1800 },
     BenchmarkCase { host_count: 3, has_witness: false, profile: "fast", budget_ms: 500 },
     BenchmarkCase { host_count: 2, has_witness: true, profile: "fast", budget_ms: 700 },
 ];
 
-/// Measures `deaths` of each row, then the BMC orders; prints a table and says whether every median is within its budget.
+/// Measures `deaths` failovers for each cluster configuration, and prints a table. Returns whether every
+/// median is within its budget.
 ///
 /// # Errors
 /// A cluster did not come up or did not recover.
 pub fn run(deaths: usize) -> Result<bool> {
     println!("silent death -> workload running on a survivor, off read back; {deaths} deaths each, ms");
-    measure_cases(&ROWS, deaths, |hardware, phase| {
+    measure_cases(&FAILOVER_CASES, deaths, |hardware, phase| {
         let lab = start_ready_lab(hardware)?;
         wait::pause(phase);
         Ok(kill_and_wait(&lab, "a")?.total_ms())
     })
 }
 
-/// Measures each row as often, and prints it. Whether all medians are within their budgets.
+/// Calls `measure` `deaths` times for each case, and prints the results. Returns whether all medians are
+/// within their budgets.
 pub(super) fn measure_cases(
-    rows: &[BenchmarkCase],
+    cases: &[BenchmarkCase],
     deaths: usize,
     mut measure: impl FnMut(&LabHardware, Duration) -> Result<u64>,
 ) -> Result<bool> {
-    let mut within = true;
+    let mut is_within_budget = true;
     println!("{:<28} {:>8} {:>8} {:>8} {:>8}", "", "median", "best", "worst", "budget");
-    for row in rows {
+    for case in cases {
         let mut totals = Vec::new();
         for death in 0..deaths {
-            // Each death meets the heartbeats in another phase.
-            let phase = PHASE * u32::try_from(death).unwrap_or(0);
+            // Each crash happens at a different point in the heartbeat interval.
+            let phase = PHASE_STEP * u32::try_from(death).unwrap_or(0);
             totals.push(measure(
-                &LabHardware::with_defaults(row.host_count, row.has_witness, row.profile),
+                &LabHardware::with_defaults(case.host_count, case.has_witness, case.profile),
                 phase,
             )?);
         }
         let hosts = format!(
             "{} hosts{}, {}",
-            row.host_count,
-            if row.has_witness { " + witness" } else { "" },
-            row.profile
+            case.host_count,
+            if case.has_witness { " + witness" } else { "" },
+            case.profile
         );
-        within &= self::report_case(&hosts, totals, Some(row.budget_ms));
+        is_within_budget &= self::report_case(&hosts, totals, Some(case.budget_ms));
     }
-    Ok(within)
+    Ok(is_within_budget)
 }
 
-/// Prints one row. Whether its median is within the budget, if it has one.
+/// Prints one row of a table. Returns `false` if the median exceeds the budget.
 pub(super) fn report_case(name: &str, mut totals: Vec<u64>, budget_ms: Option<u64>) -> bool {
     totals.sort_unstable();
     let median = median(&totals).unwrap_or(0);
@@ -86,27 +89,29 @@ pub(super) fn report_case(name: &str, mut totals: Vec<u64>, budget_ms: Option<u6
     budget_ms.is_none_or(|budget_ms| median <= budget_ms)
 }
 
-/// Measures what each agent of eight takes of a core and holds the median against the budget; the machine should be idle.
+/// Measures the CPU use of the agents in a cluster of eight hosts, and returns whether the median is within
+/// the budget. Run this on an idle machine.
 ///
 /// # Errors
 /// The cluster did not come up.
 pub fn measure_eight_hosts() -> Result<bool> {
     let lab = start_ready_lab(&LabHardware::with_defaults(8, true, "default"))?;
-    println!("\neight hosts and the witness, left alone for {} s", QUIET.as_secs());
+    println!("\neight hosts and the witness, left alone for {} s", IDLE_PERIOD.as_secs());
     println!("{:<12} {:>12} {:>10}", "", "resident KiB", "% of core");
-    let mut shares = Vec::new();
-    for usage in budget::measure(&lab, QUIET)? {
+    let mut cpu_percentages = Vec::new();
+    for usage in budget::measure(&lab, IDLE_PERIOD)? {
         println!("{:<12} {:>12} {:>10.2}", usage.name, usage.rss_kib, usage.cpu_percent);
-        shares.extend(usage.loop_turns_per_second.map(|_| usage.cpu_percent));
+        cpu_percentages.extend(usage.loop_turns_per_second.map(|_| usage.cpu_percent));
     }
-    shares.sort_by(f64::total_cmp);
-    let median = median(&shares).unwrap_or(f64::INFINITY);
+    cpu_percentages.sort_by(f64::total_cmp);
+    let median = median(&cpu_percentages).unwrap_or(f64::INFINITY);
     println!("median of the agents: {median:.2} % of a core, at most {AGENT_CPU_PERCENT}");
     print_measurement("an agent of eight", format_args!("{median:.2} %"));
     Ok(median <= AGENT_CPU_PERCENT)
 }
 
-/// Measures an agent with ten workloads of five parts each, beside the programs that it runs for them.
+/// Measures an agent that runs ten workloads of five parts each, and returns whether it is within the
+/// budgets. The CPU use of its child processes is printed separately.
 ///
 /// # Errors
 /// The cluster did not come up.
@@ -116,19 +121,19 @@ pub fn measure_many_parts() -> Result<bool> {
     hardware.workload =
         (0..10).zip(first.iter().cycle()).map(|(number, db)| with_five_parts(db, number)).collect();
     let lab = start_ready_lab(&hardware)?;
-    wait::pause(SETTLES);
-    println!("\nten workloads of five parts on the host a, left alone for {} s", QUIET.as_secs());
+    wait::pause(SETTLING_TIME);
+    println!("\nten workloads of five parts on the host a, left alone for {} s", IDLE_PERIOD.as_secs());
     println!("{:<12} {:>12} {:>10} {:>14}", "", "resident KiB", "% of core", "its programs");
-    let mut within = true;
-    for usage in budget::measure(&lab, QUIET)? {
+    let mut is_within_budget = true;
+    for usage in budget::measure(&lab, IDLE_PERIOD)? {
         let ProcessUsage { name, rss_kib, cpu_percent, children_cpu_percent: children_percent, .. } = usage;
         println!("{name:<12} {rss_kib:>12} {cpu_percent:>10.2} {children_percent:>14.2}");
-        within &= cpu_percent <= AGENT_CPU_PERCENT && rss_kib <= AGENT_RSS_KIB;
+        is_within_budget &= cpu_percent <= AGENT_CPU_PERCENT && rss_kib <= AGENT_RSS_KIB;
     }
-    Ok(within)
+    Ok(is_within_budget)
 }
 
-/// Three resource agents, a program and an address.
+/// Returns a copy of the workload with three resource agents, a program and an address.
 fn with_five_parts(db: &LabWorkload, number: usize) -> LabWorkload {
     let mut workload = db.clone();
     if number > 0 {
@@ -145,20 +150,21 @@ fn with_five_parts(db: &LabWorkload, number: usize) -> LabWorkload {
     workload
 }
 
-/// Runs the comparison of BMC orders (ours, ipmitool, fence_ipmilan on the same BMCs); it prints its own table.
+/// Runs the benchmarks of the fence drivers, which compare them with tools such as `ipmitool` and
+/// `fence_ipmilan`. Returns whether all succeeded.
 ///
 /// # Errors
 /// cargo cannot be run.
 pub fn measure_devices() -> Result<bool> {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let setup = Command::new("sh").args(["tests/setup.sh", "tests"]).current_dir(&top).status();
+    let repository_root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let setup = Command::new("sh").args(["tests/setup.sh", "tests"]).current_dir(&repository_root).status();
     if !setup.context("tests/setup.sh")?.success() {
         return Ok(false);
     }
-    let mut all_well = true;
+    let mut all_succeeded = true;
     for example in ["ipmi_bench", "redfish_bench", "enforce_bench", "network_bench"] {
         let mut compare = Command::new("cargo");
-        compare.current_dir(&top).args([
+        compare.current_dir(&repository_root).args([
             "run",
             "--quiet",
             "--release",
@@ -167,28 +173,30 @@ pub fn measure_devices() -> Result<bool> {
             "--example",
             example,
         ]);
-        all_well &= compare.status().context("cargo")?.success();
+        all_succeeded &= compare.status().context("cargo")?.success();
     }
-    Ok(all_well)
+    Ok(all_succeeded)
 }
 
-/// Measures the witness that ships, as one static file, with 1,000 clusters; it prints its own table.
+/// Benchmarks the static release build of the witness with 1,000 clusters. Returns whether the benchmark
+/// succeeded.
 ///
 /// # Errors
 /// sh or cargo cannot be run.
 pub fn measure_witness() -> Result<bool> {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let machine = std::env::consts::ARCH;
+    let repository_root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let architecture = std::env::consts::ARCH;
     let mut build = Command::new("sh");
-    build.current_dir(&top).args(["cross/build.sh", "--only", "witness", machine]);
+    build.current_dir(&repository_root).args(["cross/build.sh", "--only", "witness", architecture]);
     if !build.status().context("cross/build.sh")?.success() {
         return Ok(false);
     }
-    let built = std::env::var_os("CARGO_TARGET_DIR").map_or(top.join("target"), PathBuf::from);
-    let program = built.join(format!("{machine}-unknown-linux-musl/board/palisade-witness"));
+    let target_dir =
+        std::env::var_os("CARGO_TARGET_DIR").map_or(repository_root.join("target"), PathBuf::from);
+    let program = target_dir.join(format!("{architecture}-unknown-linux-musl/board/palisade-witness"));
     let mut measure = Command::new("cargo");
     measure
-        .current_dir(&top)
+        .current_dir(&repository_root)
         .args([
             "run",
             "--quiet",
@@ -204,7 +212,8 @@ pub fn measure_witness() -> Result<bool> {
     Ok(measure.status().context("cargo")?.success())
 }
 
-/// Measures two things one after the other. They take turns in going first, because the second one finds the machine as the first has left it.
+/// Runs two measurements, and swaps their order on odd turns. This cancels out the effect that the first
+/// measurement has on the second.
 pub(super) fn in_alternating_order<T>(
     turn: usize,
     one: impl FnOnce() -> Result<T>,
@@ -217,7 +226,8 @@ pub(super) fn in_alternating_order<T>(
     Ok((one()?, other))
 }
 
-/// The middle of sorted values; of two middle ones the later, so that a budget is never met by rounding.
+/// Returns the median of sorted values. With an even count this is the larger middle value, so that rounding
+/// never helps to meet a budget.
 pub(super) fn median<T: Copy>(sorted: &[T]) -> Option<T> {
     sorted.get(sorted.len() / 2).copied()
 }
@@ -227,13 +237,13 @@ pub(super) fn mean(values: impl ExactSizeIterator<Item = f64>) -> f64 {
     values.sum::<f64>() / count
 }
 
-/// The geometric mean of the ratios of pairs, with its confidence interval.
+/// Formats the geometric mean of `ratios` with its 95 % confidence interval.
 pub(crate) fn format_geometric_mean(ratios: &[f64]) -> String {
-    let middle = mean(ratios.iter().map(|ratio| ratio.ln()));
-    let variance = mean(ratios.iter().map(|ratio| (ratio.ln() - middle).powi(2)));
-    let doubt = 1.96 * (variance / ratios.len() as f64).sqrt();
-    let [ratio, least, most] = [middle, middle - doubt, middle + doubt].map(f64::exp);
-    format!("{ratio:.3}, with 95 % confidence {least:.3} to {most:.3}")
+    let log_mean = mean(ratios.iter().map(|ratio| ratio.ln()));
+    let variance = mean(ratios.iter().map(|ratio| (ratio.ln() - log_mean).powi(2)));
+    let margin = 1.96 * (variance / ratios.len() as f64).sqrt();
+    let [ratio, lower, upper] = [log_mean, log_mean - margin, log_mean + margin].map(f64::exp);
+    format!("{ratio:.3}, with 95 % confidence {lower:.3} to {upper:.3}")
 }
 
 #[cfg(test)]

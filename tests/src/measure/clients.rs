@@ -1,4 +1,5 @@
-//! How soon clients reach a service again that they know only by its address, beside other software that moves addresses.
+//! Measures how soon clients can reach a service's floating IP address again after a crash or a planned move.
+//! Compares Palisade with keepalived and Pacemaker.
 
 use std::time::Duration;
 
@@ -11,40 +12,40 @@ use crate::lab::{Lab, bmc, clock_ms, wait};
 
 const ADDRESS: &str = "10.77.1.50/24";
 pub(super) const SERVICE_NAME: &str = "db";
-/// Far beyond what any of them takes.
+/// Much longer than any of the compared systems needs.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
-/// How often a client tries.
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-const DEATHS: [BenchmarkCase; 2] = [
+const CRASH_CASES: [BenchmarkCase; 2] = [
     BenchmarkCase { host_count: 3, has_witness: false, profile: "default", budget_ms: 1400 },
     BenchmarkCase { host_count: 2, has_witness: true, profile: "default", budget_ms: 1800 },
 ];
-/// More than the service's own parts take to stop and to start.
-const MOVE: BenchmarkCase =
+/// The budget covers only the time beyond what the service's parts take to stop and start.
+const MOVE_CASE: BenchmarkCase =
     BenchmarkCase { host_count: 3, has_witness: false, profile: "default", budget_ms: 500 };
 
-/// Other software that moves an address, as its own documentation sets it up, on Debian's packages.
-struct Other {
+/// Another system that can move an address. It is installed from Debian's packages, and set up as its
+/// documentation describes.
+struct Alternative {
     name: &'static str,
     packages: &'static [&'static str],
-    /// What each host runs, by its number.
-    set_up: fn(usize) -> String,
-    /// What one host runs then.
-    serve: fn() -> String,
-    /// What the host that serves runs to give the service away.
-    give_away: &'static str,
+    /// Returns the setup script for the host with this index.
+    setup_script: fn(usize) -> String,
+    /// Returns the script that one host runs after the setup to start the service.
+    start_script: fn() -> String,
+    /// The command with which the active host hands the service over.
+    move_command: &'static str,
 }
 
-const OTHERS: [Other; 2] = [
-    Other {
+const ALTERNATIVES: [Alternative; 2] = [
+    Alternative {
         name: "keepalived",
         packages: &["keepalived", "iproute2"],
-        set_up: keepalived,
-        serve: String::new,
-        give_away: "systemctl stop keepalived",
+        setup_script: keepalived_script,
+        start_script: String::new,
+        move_command: "systemctl stop keepalived",
     },
-    Other {
+    Alternative {
         name: "Pacemaker, IPaddr2",
         packages: &[
             "pacemaker",
@@ -57,56 +58,58 @@ const OTHERS: [Other; 2] = [
             "kmod",
             "iproute2",
         ],
-        set_up: corosync,
-        serve: || pacemaker_config(&format!("systemd:{SERVICE_NAME}")),
-        give_away: "crm resource move service b force",
+        setup_script: corosync_script,
+        start_script: || pacemaker_config(&format!("systemd:{SERVICE_NAME}")),
+        move_command: "crm resource move service b force",
     },
 ];
 
-/// Measures `times` of each: a silent death of the host that serves, and a planned move. Whether Palisade is within its budgets.
+/// Measures `times` crashes of the active host, and as many planned moves. Returns whether Palisade is within
+/// its budgets.
 ///
 /// # Errors
 /// A cluster did not come up, or its clients never got an answer again.
 pub fn run(times: usize) -> Result<bool> {
     println!("\nsilent death -> first answer to a client that knows only the service's address, ms");
-    let died = bench::measure_cases(&DEATHS, times, |hardware, phase| {
+    let crashes_within_budget = bench::measure_cases(&CRASH_CASES, times, |hardware, phase| {
         let lab = start_ready_lab(&with_parts(hardware).with_fence_delay())?;
         client::query_until_answered(&lab, SERVICE_NAME, TIMEOUT)?;
         wait::pause(phase);
         measure_host_crash(&lab, "a")
     })?;
-    let others = OTHERS.iter().map(|other| Ok((other, beside(other, times)?)));
-    let others = others.collect::<Result<Vec<_>>>()?;
-    for (other, (deaths, _)) in &others {
-        bench::report_case(other.name, deaths.clone(), None);
+    let results =
+        ALTERNATIVES.iter().map(|alternative| Ok((alternative, measure_alternative(alternative, times)?)));
+    let results = results.collect::<Result<Vec<_>>>()?;
+    for (alternative, (deaths, _)) in &results {
+        bench::report_case(alternative.name, deaths.clone(), None);
     }
     println!(
         "\nplanned move -> first answer, beyond what the parts themselves take to stop and to start, ms"
     );
-    let mut all = Vec::new();
-    let moved = bench::measure_cases(&[MOVE], times, |hardware, phase| {
+    let mut gaps = Vec::new();
+    let moves_within_budget = bench::measure_cases(&[MOVE_CASE], times, |hardware, phase| {
         let lab = start_ready_lab(&with_parts(hardware))?;
         client::query_until_answered(&lab, SERVICE_NAME, TIMEOUT)?;
         wait::pause(phase);
         let since = clock_ms();
-        let gap = silence(&lab, || {
-            let order = ["workload", "move", SERVICE_NAME, "--to", "b", "--reason", "a measurement"];
-            lab.run_cli("a", &order).map(drop)
+        let gap = longest_outage_ms(&lab, || {
+            let move_request = ["workload", "move", SERVICE_NAME, "--to", "b", "--reason", "a measurement"];
+            lab.run_cli("a", &move_request).map(drop)
         })?;
-        let own =
-            spent(&lab, "a", since, "stopping", "stopped")? + spent(&lab, "b", since, "starting", "running")?;
-        all.push(gap);
-        Ok(gap.saturating_sub(own))
+        let stop_and_start_ms = time_between_states(&lab, "a", since, "stopping", "stopped")?
+            + time_between_states(&lab, "b", since, "starting", "running")?;
+        gaps.push(gap);
+        Ok(gap.saturating_sub(stop_and_start_ms))
     })?;
     println!("\nplanned move: how long no client got an answer, ms");
-    bench::report_case("Palisade", all, None);
-    for (other, (_, moves)) in others {
-        bench::report_case(other.name, moves, None);
+    bench::report_case("Palisade", gaps, None);
+    for (alternative, (_, moves)) in results {
+        bench::report_case(alternative.name, moves, None);
     }
-    Ok(died && moved)
+    Ok(crashes_within_budget && moves_within_budget)
 }
 
-/// A file system, a program and an address.
+/// Returns the configuration with a file system and a floating address added to each workload.
 pub(super) fn with_parts(hardware: &LabHardware) -> LabHardware {
     let mut hardware = hardware.clone();
     for workload in &mut hardware.workload {
@@ -125,55 +128,57 @@ pub(super) fn measure_host_crash(lab: &Lab, host: &str) -> Result<u64> {
     Ok(client::query_until_answered(lab, SERVICE_NAME, TIMEOUT)?.at_ms.saturating_sub(killed_ms))
 }
 
-/// The longest time without an answer, from an order until another host answers.
-fn silence(lab: &Lab, order: impl FnOnce() -> Result<()> + Send) -> Result<u64> {
+/// Runs `move_request` while querying the service until another host answers. Returns the longest time
+/// without an answer.
+fn longest_outage_ms(lab: &Lab, move_request: impl FnOnce() -> Result<()> + Send) -> Result<u64> {
     let first = client::query_until_answered(lab, SERVICE_NAME, TIMEOUT)?;
     std::thread::scope(|scope| {
-        let ordered = scope.spawn(order);
+        let move_thread = scope.spawn(move_request);
         let (mut last_ms, mut longest) = (first.at_ms, 0);
         loop {
             let WorkloadResponse { host, at_ms } = client::query_until_answered(lab, SERVICE_NAME, TIMEOUT)?;
             longest = longest.max(at_ms.saturating_sub(last_ms));
             if host != first.host {
-                ordered.join().ok().context("the order to move the service")??;
+                move_thread.join().ok().context("the order to move the service")??;
                 return Ok(longest);
             }
             last_ms = at_ms;
-            wait::pause(PAUSE);
+            wait::pause(RETRY_INTERVAL);
         }
     })
 }
 
-/// How long a workload was in one state, until it was in the next, by the journal of a host.
-fn spent(lab: &Lab, host: &str, since: u64, from: &str, to: &str) -> Result<u64> {
+/// Returns the milliseconds between the workload's states `from` and `to`, according to the host's journal.
+fn time_between_states(lab: &Lab, host: &str, since: u64, from: &str, to: &str) -> Result<u64> {
     let lines = lab.journal(host)?;
-    let at = |state: &str| {
+    let entered_at = |state: &str| {
         let mut lines = lines.iter().filter(|line| line.boot_ms >= since && line.kind == "workload");
         let line = lines.find(|line| line.event.get("state").is_some_and(|found| found == state));
         line.map(|line| line.boot_ms).context(format!("{host}: a record that {SERVICE_NAME} is {state}"))
     };
-    Ok(at(to)?.saturating_sub(at(from)?))
+    Ok(entered_at(to)?.saturating_sub(entered_at(from)?))
 }
 
-/// The deaths and the planned moves of another cluster of three hosts with the same service.
-fn beside(other: &Other, times: usize) -> Result<(Vec<u64>, Vec<u64>)> {
+/// Measures the same service under another system. Returns the outages for crashes and for planned moves, in
+/// milliseconds.
+fn measure_alternative(alternative: &Alternative, times: usize) -> Result<(Vec<u64>, Vec<u64>)> {
     let (mut deaths, mut moves) = (Vec::new(), Vec::new());
     for _ in 0..times {
-        let lab = cluster(other, &[])?;
-        lab.run_shell("a", &(other.serve)())?;
+        let lab = start_alternative_cluster(alternative, &[])?;
+        lab.run_shell("a", &(alternative.start_script)())?;
         while client::query_until_answered(&lab, SERVICE_NAME, TIMEOUT)?.host != "a" {
-            wait::pause(PAUSE);
+            wait::pause(RETRY_INTERVAL);
         }
-        moves.push(silence(&lab, || lab.run_shell("a", other.give_away))?);
+        moves.push(longest_outage_ms(&lab, || lab.run_shell("a", alternative.move_command))?);
         deaths.push(measure_host_crash(&lab, "b")?);
     }
     Ok((deaths, moves))
 }
 
-/// Three hosts with the other software and these further packages, which serve nothing yet.
-fn cluster(other: &Other, packages: &[&str]) -> Result<Lab> {
+/// Starts three hosts with the other system and the additional `packages`. The service is not started yet.
+fn start_alternative_cluster(alternative: &Alternative, packages: &[&str]) -> Result<Lab> {
     let mut hardware = LabHardware::with_defaults(3, false, "default");
-    let packages = other.packages.iter().chain(packages).map(|&name| name.to_owned()).collect();
+    let packages = alternative.packages.iter().chain(packages).map(|&name| name.to_owned()).collect();
     // The manual names the versions of Pacemaker and keepalived that Debian 12 has.
     let default_suite = Some(crate::machines::DEBIAN_12.to_owned());
     hardware.systemd = Some(SystemdSpec {
@@ -187,18 +192,19 @@ fn cluster(other: &Other, packages: &[&str]) -> Result<Lab> {
     }
     let lab = Lab::build(&hardware)?;
     for (id, host) in hardware.hosts.iter().enumerate() {
-        lab.run_shell(host, &(other.set_up)(id))?;
+        lab.run_shell(host, &(alternative.setup_script)(id))?;
     }
     Ok(lab)
 }
 
 pub(super) fn start_pacemaker_cluster(packages: &[&str]) -> Result<Lab> {
-    let [_, pacemaker] = &OTHERS;
-    cluster(pacemaker, packages)
+    let [_, pacemaker] = &ALTERNATIVES;
+    start_alternative_cluster(pacemaker, packages)
 }
 
-/// VRRP with its defaults; the service runs on all hosts, since keepalived moves the address alone.
-fn keepalived(id: usize) -> String {
+/// Returns the setup script for VRRP with default settings. The service runs on all hosts, because keepalived
+/// moves only the address.
+fn keepalived_script(id: usize) -> String {
     let priority = 100 - id;
     format!(
         "cat >/etc/keepalived/keepalived.conf <<END
@@ -216,7 +222,7 @@ systemctl start {SERVICE_NAME} keepalived"
     )
 }
 
-fn corosync(_: usize) -> String {
+fn corosync_script(_: usize) -> String {
     let nodes: String = ["a", "b", "c"]
         .iter()
         .enumerate()
@@ -244,7 +250,7 @@ systemctl start --no-block corosync pacemaker"
     )
 }
 
-/// One group, and a fence device for each host.
+/// Returns a script that configures one resource group, and a fence device for each host.
 pub(super) fn pacemaker_config(program: &str) -> String {
     let bmcs: String = ["a", "b", "c"]
         .iter()

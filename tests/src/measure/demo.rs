@@ -1,4 +1,5 @@
-//! The demonstration: three hosts with a BMC each. A pulled cable harms nothing. Then a host hangs with its power on, is fenced, and comes back.
+//! A narrated demonstration on three hosts with a BMC each. First, a briefly pulled cable does no harm. Then
+//! a host hangs, is fenced, and rejoins the cluster.
 
 pub mod console;
 pub mod playground;
@@ -15,20 +16,21 @@ use crate::scenario::check::{self, LabMark};
 use crate::scenario::play_text;
 use crate::scenario::step::Condition;
 
-/// The host that hangs. It coordinates, and runs the workload.
+/// The host that hangs. At that point it is the coordinator, and runs the workload.
 const VICTIM: &str = "a";
-/// The host that coordinates after it, and is asked what happened.
-const ASKED: &str = "b";
+/// The host that becomes the next coordinator, and on which the commands are shown.
+const OBSERVER: &str = "b";
 const WORKLOAD: &str = "db";
-/// For so many seconds the cable is out.
-const PULL_S: u64 = 5;
-/// The alarms of a boot or a failover end sooner.
-const WELL_LIMIT: Duration = Duration::from_secs(30);
+/// How long the cable stays unplugged, in seconds.
+const CABLE_PULL_S: u64 = 5;
+/// Alarms that are caused by a boot or a failover clear within this time.
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(30);
 const BOOT_MESSAGE: &str =
     "Three hosts (a, b, c) boot. Each is a set of namespaces on this machine, with an emulated BMC.
 They share its kernel, so they raise no alarm about its clock, its load or its out-of-memory killer.";
 
-/// Plays it and tells it. With `records`, it prints the whole answer of `palisade why`.
+/// Runs the demonstration. With `records`, prints the full output of `palisade why` instead of its first
+/// line.
 ///
 /// # Errors
 /// Something did not happen as it should.
@@ -38,7 +40,7 @@ pub fn run(records: bool) -> Result<()> {
     let mut lab = start_ready_lab(&hardware)?;
     client::query_until_answered(&lab, WORKLOAD, READY_TIMEOUT)?;
     println!("\nThese lines of /etc/palisade/cluster.toml describe host {VICTIM}, its BMC and a workload:\n");
-    indent(&excerpt(&shell::read(&lab.config_path(ASKED)?.join("cluster.toml"))?));
+    print_indented(&config_excerpt(&shell::read(&lab.config_path(OBSERVER)?.join("cluster.toml"))?));
     show_status(&lab)?;
 
     pull_cable(&mut lab)?;
@@ -49,25 +51,25 @@ pub fn run(records: bool) -> Result<()> {
     let mark = LabMark::now(&lab)?;
     let hung_ms = clock_ms();
     lab.machine(VICTIM)?.set_frozen(true)?;
-    let after = client::query_until_answered(&lab, WORKLOAD, RECOVERY_TIMEOUT)?;
+    let response = client::query_until_answered(&lab, WORKLOAD, RECOVERY_TIMEOUT)?;
     wait_for(&lab, &mark, RECOVERY_TIMEOUT, &Condition::Fenced(VICTIM.into()))?;
     println!(
         "After {} ms, {WORKLOAD} answers a client again, on {}. Before that, the BMC of {VICTIM} has confirmed that its power is off.",
-        after.at_ms.saturating_sub(hung_ms),
-        after.host
+        response.at_ms.saturating_sub(hung_ms),
+        response.host
     );
 
     let hosts = hardware.hosts.clone();
-    let back = [
+    let rejoin_conditions = [
         Condition::PoweredOn(vec![VICTIM.into()]),
         Condition::Quorate(hosts.clone()),
         Condition::Armed(hosts),
     ];
-    back.iter().try_for_each(|wanted| wait_for(&lab, &mark, READY_TIMEOUT, wanted))?;
+    rejoin_conditions.iter().try_for_each(|condition| wait_for(&lab, &mark, READY_TIMEOUT, condition))?;
     check::check_invariants(&lab)?;
-    println!("{VICTIM} is powered on again, and rejoins the cluster. {WORKLOAD} stays on {}.", after.host);
+    println!("{VICTIM} is powered on again, and rejoins the cluster. {WORKLOAD} stays on {}.", response.host);
     show_status(&lab)?;
-    show(&lab, &["why", VICTIM], if records { usize::MAX } else { 1 })?;
+    show_command(&lab, &["why", VICTIM], if records { usize::MAX } else { 1 })?;
 
     println!("\nWhat to do next:");
     println!(
@@ -82,13 +84,13 @@ pub fn run(records: bool) -> Result<()> {
 }
 
 fn pull_cable(lab: &mut Lab) -> Result<()> {
-    println!("\nThe network cable of {VICTIM} is pulled for {PULL_S} s.");
+    println!("\nThe network cable of {VICTIM} is pulled for {CABLE_PULL_S} s.");
     let hosts = lab.hardware.hosts.join(" ");
     let steps = format!(
         "unplug {VICTIM}
-        pass {PULL_S}s
+        pass {CABLE_PULL_S}s
         heal
-        wait view {hosts} on {ASKED} within 5s
+        wait view {hosts} on {OBSERVER} within 5s
         wait quorate {hosts} within 5s
         expect {hosts} not fenced
         expect {WORKLOAD} untouched"
@@ -98,44 +100,48 @@ fn pull_cable(lab: &mut Lab) -> Result<()> {
     Ok(())
 }
 
-/// A file of the demonstration.
+/// Returns the path of a file in `tests/demo`.
 fn file_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("demo").join(name)
 }
 
-/// Shows the status as soon as all is well. An alarm that stays, such as about a drive of this machine, does not end the demonstration.
+/// Shows the status once the cluster is healthy, or after a timeout. A lasting alarm, such as one about a
+/// drive of this machine, must not stop the demonstration.
 fn show_status(lab: &Lab) -> Result<()> {
-    let deadline = Instant::now() + WELL_LIMIT;
+    let deadline = Instant::now() + HEALTHY_TIMEOUT;
     lab.wait_until(READY_TIMEOUT, "the status", |lab| {
-        if Instant::now() > deadline { Ok(()) } else { is_well(lab) }
+        if Instant::now() > deadline { Ok(()) } else { check_healthy(lab) }
     })?;
-    show(lab, &["status"], usize::MAX)
+    show_command(lab, &["status"], usize::MAX)
 }
 
-/// The health of a host follows its probes, which may be some seconds older than the verdict.
-fn is_well(lab: &Lab) -> Result<()> {
-    let status = api::status(lab.machine(ASKED)?)?;
+/// Checks both `status --check` and the health of each host, because a host's health can lag behind the
+/// overall verdict by a few seconds.
+fn check_healthy(lab: &Lab) -> Result<()> {
+    let status = api::status(lab.machine(OBSERVER)?)?;
     let mut hosts = status.get("hosts").and_then(|hosts| hosts.as_array()).into_iter().flatten();
     if hosts.any(|host| host.get("health") != Some(&"healthy".into())) {
         return Err(LabError::new("a host is not healthy"));
     }
-    let verdict = lab.run_cli(ASKED, &["status", "--check"])?;
+    let verdict = lab.run_cli(OBSERVER, &["status", "--check"])?;
     if verdict.exit_code == Some(0) { Ok(()) } else { Err(LabError::new(verdict.text)) }
 }
 
 /// Prints a command as an operator types it, and the first lines of its output.
-fn show(lab: &Lab, arguments: &[&str], lines: usize) -> Result<()> {
-    println!("\nroot@{ASKED}:~# palisade {}", arguments.join(" "));
-    indent(&lab.run_cli(ASKED, arguments)?.text.lines().take(lines).collect::<Vec<_>>().join("\n"));
+fn show_command(lab: &Lab, arguments: &[&str], lines: usize) -> Result<()> {
+    println!("\nroot@{OBSERVER}:~# palisade {}", arguments.join(" "));
+    print_indented(
+        &lab.run_cli(OBSERVER, arguments)?.text.lines().take(lines).collect::<Vec<_>>().join("\n"),
+    );
     Ok(())
 }
 
-fn indent(text: &str) {
+fn print_indented(text: &str) {
     text.trim_end().lines().for_each(|line| println!("{}", format!("    {line}").trim_end()));
 }
 
-/// The first host, the first fence device and the first workload of a configuration.
-fn excerpt(configuration: &str) -> String {
+/// Returns the sections for the first host, fence device and workload of a configuration.
+fn config_excerpt(configuration: &str) -> String {
     let first = |table: &str| configuration.split("\n\n").find(|block| block.trim_start().starts_with(table));
     ["[[host]]", "[[device]]", "[[workload]]"].into_iter().filter_map(first).collect::<Vec<_>>().join("\n\n")
 }

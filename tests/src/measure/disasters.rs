@@ -1,4 +1,5 @@
-//! The table of disasters. Each one hits a PostgreSQL database with two copies while a client writes, except for the restores.
+//! Produces a Markdown table of disasters with their detection time, recovery time and data loss. Except for
+//! the restores, each disaster hits a PostgreSQL database with two replicas while a client writes.
 
 use std::fs;
 use std::path::Path;
@@ -15,22 +16,26 @@ use crate::lab::writers::DatabaseWriters;
 use crate::lab::{Lab, clock_ms, power, shell, wait};
 use crate::scenario::check;
 
-/// The client is watched for so long after each fault, because the outage of some begins late.
-const WATCHED: Duration = Duration::from_secs(8);
-const DATA: &str = "/var/lib/postgresql/${PG}/main";
-/// The second workload, for "active-active".
-const OTHER: &str = "web";
+/// How long the client is observed after each fault, because some outages begin late.
+const OBSERVATION_TIME: Duration = Duration::from_secs(8);
+const DATA_DIR: &str = "/var/lib/postgresql/${PG}/main";
+/// The second workload, for the "active-active" disaster.
+const SECOND_WORKLOAD: &str = "web";
 
-/// Does the harm. It gets the host of the primary, and the other one.
-type Harm = fn(&mut Lab, &str, &str) -> Result<()>;
+/// Injects a fault. The arguments are the hosts of the primary and the standby.
+type InjectFault = fn(&mut Lab, &str, &str) -> Result<()>;
 
-/// The disaster, what is done, the kinds of records that count as its detection, and the faults one after another.
-type Disaster = (&'static str, &'static str, &'static [&'static str], &'static [Harm]);
+/// A disaster's name, its description, the kinds of journal records that count as detection, and its faults
+/// in order.
+type Disaster = (&'static str, &'static str, &'static [&'static str], &'static [InjectFault]);
 
-const LOST: &[&str] = &["view"];
-const DIES: Harm = |lab, primary, other| inject(lab, DatabaseFault::PrimaryDies, primary, other);
-const PARTS: Harm = |lab, primary, other| inject(lab, DatabaseFault::HostsPartitioned, primary, other);
-const KILLED: Harm = |lab, primary, other| inject(lab, DatabaseFault::PostmasterIsKilled, primary, other);
+const VIEW_CHANGE: &[&str] = &["view"];
+const CRASH_PRIMARY: InjectFault =
+    |lab, primary, standby| inject(lab, DatabaseFault::PrimaryDies, primary, standby);
+const PARTITION_HOSTS: InjectFault =
+    |lab, primary, standby| inject(lab, DatabaseFault::HostsPartitioned, primary, standby);
+const KILL_POSTMASTER: InjectFault =
+    |lab, primary, standby| inject(lab, DatabaseFault::PostmasterIsKilled, primary, standby);
 
 const DISASTERS: [Disaster; 17] = [
     (
@@ -42,16 +47,16 @@ const DISASTERS: [Disaster; 17] = [
             lab.run_shell(primary, &format!("runuser -u postgres -- psql -c \"{all}\""))
         }],
     ),
-    ("database: killed while writing", "SIGKILL for the postmaster", &["workload"], &[KILLED]),
+    ("database: killed while writing", "SIGKILL for the postmaster", &["workload"], &[KILL_POSTMASTER]),
     (
         "database: corrupted",
         "the primary's `pg_control` is overwritten, and it crashes",
         &["workload"],
         &[|lab, primary, _| {
-            lab.run_shell(primary, &format!("pkill -STOP -x postgres; head -c 8192 /dev/urandom >{DATA}/global/pg_control; pkill -KILL -x postgres"))
+            lab.run_shell(primary, &format!("pkill -STOP -x postgres; head -c 8192 /dev/urandom >{DATA_DIR}/global/pg_control; pkill -KILL -x postgres"))
         }],
     ),
-    ("database: primary lost", "its host loses power", LOST, &[DIES]),
+    ("database: primary lost", "its host loses power", VIEW_CHANGE, &[CRASH_PRIMARY]),
     (
         "program: killed",
         "SIGKILL for the primary's agent",
@@ -79,7 +84,7 @@ const DISASTERS: [Disaster; 17] = [
     (
         "program: stopped uncleanly",
         "the primary's agent is killed, and not started again",
-        LOST,
+        VIEW_CHANGE,
         &[|lab, primary, _| {
             shell::write(&lab.machine(primary)?.dir.join("want"), "stop", 0o644)?;
             lab.signal_agent(primary, "KILL")
@@ -100,18 +105,24 @@ const DISASTERS: [Disaster; 17] = [
     (
         "network: partition",
         "after a write of 15 MB, the primary's host reaches neither the other host nor the witness",
-        LOST,
-        &[|lab, primary, other| {
-            // Late in a segment of the log, the returning copy looks most like one that follows.
+        VIEW_CHANGE,
+        &[|lab, primary, standby| {
+            // Fill most of a WAL segment first. Late in a segment, a diverged replica is hardest to tell from
+            // one that is merely behind.
             let fill = "-c 'select pg_switch_wal()' -c \"select pg_logical_emit_message(true, '', repeat('x', 15000000))\"";
             lab.run_shell(primary, &format!("runuser -u postgres -- psql {fill}"))?;
             lab.network.partition(
                 &[primary.to_owned()],
-                &[other.to_owned(), "broker".to_owned(), format!("bmc-{other}")],
+                &[standby.to_owned(), "broker".to_owned(), format!("bmc-{standby}")],
             )
         }],
     ),
-    ("network: split brain", "the hosts lose each other, and both reach the witness", LOST, &[PARTS]),
+    (
+        "network: split brain",
+        "the hosts lose each other, and both reach the witness",
+        VIEW_CHANGE,
+        &[PARTITION_HOSTS],
+    ),
     (
         "data: corrupted state",
         "the saved state of the primary's agent is overwritten, and the agent is killed",
@@ -134,74 +145,75 @@ const DISASTERS: [Disaster; 17] = [
     (
         "takeover: active-passive",
         "the primary's host hangs",
-        LOST,
-        &[|lab, primary, other| inject(lab, DatabaseFault::PrimaryHangs, primary, other)],
+        VIEW_CHANGE,
+        &[|lab, primary, standby| inject(lab, DatabaseFault::PrimaryHangs, primary, standby)],
     ),
     (
         "takeover: active-active",
         "each host runs a workload, and the standby's host loses power",
-        LOST,
-        &[|lab, _, other| lab.machine(other)?.switch_off()],
+        VIEW_CHANGE,
+        &[|lab, _, standby| lab.machine(standby)?.switch_off()],
     ),
     (
         "takeover: several, one after another",
         "the primary's host loses power, then a split, then SIGKILL for the postmaster. The worst of each column",
         &["view", "workload"],
-        &[DIES, PARTS, KILLED],
+        &[CRASH_PRIMARY, PARTITION_HOSTS, KILL_POSTMASTER],
     ),
 ];
 
-/// Prints the table in Markdown, or those of its rows whose name contains a text of `only`.
+/// Prints the table. Unless `only` is empty, a row is included only if its name contains one of those
+/// strings.
 ///
 /// # Errors
 /// Something that was acknowledged is lost, or the cluster did not recover.
 pub fn run(only: &[String]) -> Result<()> {
-    let is_wanted = |name: &str| only.is_empty() || only.iter().any(|part| name.contains(part));
+    let is_selected = |name: &str| only.is_empty() || only.iter().any(|part| name.contains(part));
     println!("| disaster | what is done | detection | recovery | loss |\n|---|---|---|---|---|");
-    let wanted: Vec<&Disaster> = DISASTERS.iter().filter(|(name, ..)| is_wanted(name)).collect();
-    if !wanted.is_empty() {
+    let selected: Vec<&Disaster> = DISASTERS.iter().filter(|(name, ..)| is_selected(name)).collect();
+    if !selected.is_empty() {
         let mut hardware = LabHardware::read(&databases::folder().join("hardware.toml"))?;
         let db = hardware.workload.first().cloned().context("the database")?;
         hardware.workload.push(LabWorkload {
-            name: OTHER.to_owned(),
+            name: SECOND_WORKLOAD.to_owned(),
             parts_before: Vec::new(),
             address: None,
             ..db
         });
         let (mut lab, writers) = databases::start_lab_on(hardware, Some(MAX_FENCE_BUDGET))?;
-        for (name, done, kinds, harms) in wanted {
+        for (name, description, record_kinds, faults) in selected {
             let measured: Result<Vec<_>> =
-                harms.iter().map(|harm| measure(&mut lab, &writers, *harm, kinds)).collect();
-            let measured = measured.map_err(|trouble| {
-                LabError::new(format!("{name}: {trouble}\n{}", databases::diagnostics(&lab)))
+                faults.iter().map(|fault| measure(&mut lab, &writers, *fault, record_kinds)).collect();
+            let measured = measured.map_err(|error| {
+                LabError::new(format!("{name}: {error}\n{}", databases::diagnostics(&lab)))
             })?;
             let detection = measured
                 .iter()
                 .filter_map(|(ms, _)| *ms)
                 .max()
-                .map_or_else(|| "by PostgreSQL".to_owned(), seconds);
+                .map_or_else(|| "by PostgreSQL".to_owned(), format_seconds);
             let recovery_ms = measured.iter().map(|(_, ms)| *ms).max().unwrap_or(0);
             println!(
-                "| {name} | {done} | {detection} | {} | 0 of {} rows |",
-                seconds(recovery_ms),
+                "| {name} | {description} | {detection} | {} | 0 of {} rows |",
+                format_seconds(recovery_ms),
                 writers.check_no_rows_lost()?
             );
         }
     }
-    restores(is_wanted)?;
-    at_sites(is_wanted)
+    measure_restores(is_selected)?;
+    measure_site_disasters(is_selected)
 }
 
-fn at_sites(is_wanted: impl Fn(&str) -> bool) -> Result<()> {
-    let wanted: Vec<_> = sites::DISASTERS.iter().filter(|disaster| is_wanted(disaster.name)).collect();
-    if wanted.is_empty() {
+fn measure_site_disasters(is_selected: impl Fn(&str) -> bool) -> Result<()> {
+    let selected: Vec<_> = sites::DISASTERS.iter().filter(|disaster| is_selected(disaster.name)).collect();
+    if selected.is_empty() {
         return Ok(());
     }
     let mut sites = TwoSiteLab::start(false)?;
-    for disaster in wanted {
+    for disaster in selected {
         let (detection_ms, gaps) = sites.inject(disaster)?;
         let (detection, recovery) =
-            (seconds(detection_ms), seconds(gaps.database_ms.max(gaps.dns_client_ms)));
+            (format_seconds(detection_ms), format_seconds(gaps.database_ms.max(gaps.dns_client_ms)));
         sites.bring_back()?;
         println!(
             "| {} | {} | {detection} | {recovery} | 0 of {} rows |",
@@ -213,45 +225,49 @@ fn at_sites(is_wanted: impl Fn(&str) -> bool) -> Result<()> {
     Ok(())
 }
 
-/// The time until the first record of one of these kinds, and the longest time for which a workload did no work.
+/// Injects one fault, and repairs the cluster afterwards. Returns the milliseconds until the first journal
+/// record of one of `record_kinds` (`None` if there are no kinds), and the longest outage of either workload.
 fn measure(
     lab: &mut Lab,
     writers: &DatabaseWriters,
-    harm: Harm,
-    kinds: &[&str],
+    inject_fault: InjectFault,
+    record_kinds: &[&str],
 ) -> Result<(Option<u64>, u64)> {
-    let (primary, other) = primary_and_standby(lab)?;
+    let (primary, standby) = primary_and_standby(lab)?;
     lab.wait_until(RECOVERY_TIMEOUT, "a workload on each host", |lab| {
-        drop(lab.run_cli(&primary, &["workload", "move", OTHER, "--to", &other, "--reason", "a test"]));
-        (lab.hosts_running(OTHER) == [other.clone()]).then_some(()).context(OTHER)
+        drop(lab.run_cli(
+            &primary,
+            &["workload", "move", SECOND_WORKLOAD, "--to", &standby, "--reason", "a test"],
+        ));
+        (lab.hosts_running(SECOND_WORKLOAD) == [standby.clone()]).then_some(()).context(SECOND_WORKLOAD)
     })?;
     let begun_ms = clock_ms();
-    harm(lab, &primary, &other)?;
-    wait::pause(WATCHED);
+    inject_fault(lab, &primary, &standby)?;
+    wait::pause(OBSERVATION_TIME);
     lab.wait_until(RECOVERY_TIMEOUT, "both workloads", |lab| {
         writers
             .first_acknowledged_after(clock_ms().saturating_sub(500))
-            .and(lab.hosts_running(OTHER).pop())
+            .and(lab.hosts_running(SECOND_WORKLOAD).pop())
             .map(drop)
             .context("work")
     })?;
-    let runs = lab.workload_runs(OTHER);
+    let runs = lab.workload_runs(SECOND_WORKLOAD);
     let gaps = runs.iter().zip(runs.iter().skip(1)).filter(|(_, later)| later.first_line_at_ms > begun_ms);
     let recovery_ms = gaps
         .map(|(earlier, later)| later.first_line_at_ms - earlier.last_line_at_ms)
         .fold(writers.longest_gap_ms(begun_ms), u64::max);
-    let noticed = lab
+    let detection_record = lab
         .journals()?
         .into_iter()
-        .find(|line| line.boot_ms >= begun_ms && kinds.contains(&line.kind.as_str()));
-    let detection_ms = (!kinds.is_empty())
-        .then(|| noticed.map(|line| line.boot_ms - begun_ms).context("a record of the fault"))
+        .find(|line| line.boot_ms >= begun_ms && record_kinds.contains(&line.kind.as_str()));
+    let detection_ms = (!record_kinds.is_empty())
+        .then(|| detection_record.map(|line| line.boot_ms - begun_ms).context("a record of the fault"))
         .transpose()?;
 
     lab.load_full_config()?;
-    // An operator replaces a damaged copy.
+    // Rebuild a damaged replica, as an operator would.
     let damaged = format!(
-        "/usr/lib/postgresql/${{PG}}/bin/pg_controldata {DATA} 2>&1 | grep -q 'CRC checksum does not match'"
+        "/usr/lib/postgresql/${{PG}}/bin/pg_controldata {DATA_DIR} 2>&1 | grep -q 'CRC checksum does not match'"
     );
     if lab.run_shell(&primary, &damaged).is_ok() {
         lab.run_shell(&primary, &format!("palisade copy rebuild db {primary} --reason damaged --yes"))?;
@@ -264,51 +280,52 @@ fn measure(
     writers.check_no_rows_lost().map(|_| (detection_ms, recovery_ms))
 }
 
-/// New sessions get 100 MB, and one of them asks for more. The hosts of the lab are cgroups of version 2, whose memory controller this
-/// machine must therefore have mounted as version 1.
+/// Limits PostgreSQL to 100 MB, and runs a query that needs more. The lab's hosts already occupy the cgroup
+/// v2 hierarchy, so this machine must have the memory controller mounted as cgroup v1.
 fn exhaust_memory(lab: &mut Lab, primary: &str, _: &str) -> Result<()> {
-    let own = shell::read(Path::new("/proc/self/cgroup"))?;
-    let own = own
+    let own_cgroup = shell::read(Path::new("/proc/self/cgroup"))?;
+    let own_cgroup = own_cgroup
         .lines()
         .find_map(|line| line.split_once(":memory:"))
         .context("a memory controller of cgroup version 1")?
         .1;
-    let outer = Path::new("/sys/fs/cgroup/memory").join(own.trim_start_matches('/'));
-    let inner = outer.join(&lab.id);
+    let parent_cgroup = Path::new("/sys/fs/cgroup/memory").join(own_cgroup.trim_start_matches('/'));
+    let limited_cgroup = parent_cgroup.join(&lab.id);
     let write = |file: &Path, value: &str| fs::write(file, value).context(file.display());
     let move_to = |cgroup: &Path, pids: Vec<i32>| {
         pids.iter().for_each(|pid| drop(write(&cgroup.join("cgroup.procs"), &pid.to_string())))
     };
     let is_postgres =
         |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "postgres\n");
-    let mut all: Vec<i32> = power::child_cgroups(&lab.machine(primary)?.cgroup)
+    let mut postgres_pids: Vec<i32> = power::child_cgroups(&lab.machine(primary)?.cgroup)
         .iter()
         .flat_map(|leaf| power::pids(leaf))
         .collect();
-    all.retain(is_postgres);
-    shell::make_dir(&inner)?;
-    let kills = write(&inner.join("memory.limit_in_bytes"), "100M").and_then(|()| {
-        write(&inner.join("memory.swappiness"), "0")?;
-        move_to(&inner, all);
+    postgres_pids.retain(is_postgres);
+    shell::make_dir(&limited_cgroup)?;
+    let oom_report = write(&limited_cgroup.join("memory.limit_in_bytes"), "100M").and_then(|()| {
+        write(&limited_cgroup.join("memory.swappiness"), "0")?;
+        move_to(&limited_cgroup, postgres_pids);
         lab.shell_output(
             primary,
             "runuser -u postgres -- psql -c \"select length(repeat('x', 500000000))\"",
         )?;
-        shell::read(&inner.join("memory.oom_control"))
+        shell::read(&limited_cgroup.join("memory.oom_control"))
     });
     lab.wait_until(RECOVERY_TIMEOUT, "the removal of the cgroup", |_| {
-        move_to(&outer, power::pids(&inner));
-        fs::remove_dir(&inner).context(inner.display())
+        move_to(&parent_cgroup, power::pids(&limited_cgroup));
+        fs::remove_dir(&limited_cgroup).context(limited_cgroup.display())
     })?;
-    if kills?.contains("oom_kill 0") {
+    if oom_report?.contains("oom_kill 0") {
         Err(LabError::new("the kernel has killed no process"))
     } else {
         Ok(())
     }
 }
 
-/// All files of a workload are deleted, and restored: from the first backup, and from a later one that has added to it.
-fn restores(is_wanted: impl Fn(&str) -> bool) -> Result<()> {
+/// Deletes all files of a workload and restores them, once from a full backup and once from an incremental
+/// one.
+fn measure_restores(is_selected: impl Fn(&str) -> bool) -> Result<()> {
     let rows = [
         (
             "data: restore in full",
@@ -321,12 +338,12 @@ fn restores(is_wanted: impl Fn(&str) -> bool) -> Result<()> {
             "/etc/palisade/host note && palisade backup run files",
         ),
     ];
-    let wanted: Vec<_> = rows.into_iter().filter(|(name, ..)| is_wanted(name)).collect();
-    if wanted.is_empty() {
+    let selected: Vec<_> = rows.into_iter().filter(|(name, ..)| is_selected(name)).collect();
+    if selected.is_empty() {
         return Ok(());
     }
     let lab = backups::start_lab("8 1")?;
-    for (name, done, prepare) in wanted {
+    for (name, description, prepare) in selected {
         lab.run_shell(
             "a",
             &format!("{prepare} && cd /opt && sha256sum one/* two/* >/srv/sums && rm one/* two/*"),
@@ -335,11 +352,14 @@ fn restores(is_wanted: impl Fn(&str) -> bool) -> Result<()> {
             u64::try_from(backups::time_operation(&lab, "replace-files")?.as_millis()).unwrap_or(u64::MAX);
         lab.run_shell("a", "cd /opt && sha256sum --check --quiet /srv/sums")?;
         let files = shell::read(&lab.dir.join("shared/sums"))?.lines().count();
-        println!("| {name} | {done} | by an operator | {} | 0 of {files} files |", seconds(took_ms));
+        println!(
+            "| {name} | {description} | by an operator | {} | 0 of {files} files |",
+            format_seconds(took_ms)
+        );
     }
     Ok(())
 }
 
-fn seconds(ms: u64) -> String {
+fn format_seconds(ms: u64) -> String {
     format!("{}.{:02} s", ms / 1000, ms % 1000 / 10)
 }

@@ -1,4 +1,6 @@
-//! Drills whose programs are killed at random moments, and real losses during a drill.
+//! Tests drills, which are deliberate faults with a measured recovery. One run kills the processes of a drill
+//! at random moments. The other measures real failovers that happen during a drill. The *leader* is the host
+//! that directs a drill.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,32 +15,37 @@ use crate::lab::random::Random;
 use crate::lab::{Lab, api, clock_ms, shell, wait};
 use crate::scenario::check;
 
-/// A drill without an interruption is over sooner, apart from the return of its host.
+/// The latest moment for a kill. An uninterrupted drill finishes sooner, apart from the reboot of its target.
 const LATEST_KILL_MS: u64 = 5000;
-const KINDS: [&str; 4] = ["host", "host", "link", "workload"];
+const DRILL_KINDS: [&str; 4] = ["host", "host", "link", "workload"];
 
-const IN_DRILL: &str = "during a drill";
-const IN_LOSS: &str = "during another real loss";
-const BESIDE: [&str; 3] = ["alone", IN_DRILL, IN_LOSS];
+const DURING_DRILL: &str = "during a drill";
+const DURING_LOSS: &str = "during another real loss";
+const SITUATIONS: [&str; 3] = ["alone", DURING_DRILL, DURING_LOSS];
 
 /// What is killed, in addition to the command that has begun the drill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kill {
+enum KillTarget {
     Leader,
     LeaderAndScheduler,
     LeaderWithItsHost,
     LeaderAndFault,
 }
 
-const KILLS: [Kill; 4] =
-    [Kill::Leader, Kill::LeaderAndScheduler, Kill::LeaderWithItsHost, Kill::LeaderAndFault];
+const KILL_TARGETS: [KillTarget; 4] = [
+    KillTarget::Leader,
+    KillTarget::LeaderAndScheduler,
+    KillTarget::LeaderWithItsHost,
+    KillTarget::LeaderAndFault,
+];
 
-/// Five hosts with the default fence budget, which two counted fences would spend.
+/// Starts five hosts with the default fence budget, which two fences would exhaust if drills counted against
+/// it.
 pub(super) fn start_lab() -> Result<Lab> {
     start_ready_lab(&LabHardware::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("drills/hardware.toml"))?)
 }
 
-/// Powers all hosts on, and waits until nothing speaks against a drill.
+/// Powers all hosts on, and waits until the cluster would accept a drill.
 pub(super) fn power_on_all(lab: &Lab) -> Result<()> {
     lab.machines.values().try_for_each(|machine| machine.switch_on())?;
     lab.wait_until(RECOVERY_TIMEOUT, "a cluster without problems", |lab| {
@@ -48,7 +55,7 @@ pub(super) fn power_on_all(lab: &Lab) -> Result<()> {
     })
 }
 
-/// Plays so many drills in a row.
+/// Runs and interrupts `count` drills in a row.
 ///
 /// # Errors
 /// A fault has outlived its drill, another host was fenced, or a report is missing or wrong.
@@ -56,10 +63,10 @@ pub fn run_interrupted(count: usize, seed: u64) -> Result<()> {
     let (lab, mut random) = (start_lab()?, Random::new(seed));
     for number in 1..=count {
         let played = power_on_all(&lab).and_then(|()| play(&lab, number, &mut random));
-        let told = check::check_invariants(&lab).and(played);
+        let summary = check::check_invariants(&lab).and(played);
         println!(
             "{}",
-            told.map_err(|trouble| LabError::new(format!("drill {number}: {trouble}\n{}", lab.dump())))?
+            summary.map_err(|error| LabError::new(format!("drill {number}: {error}\n{}", lab.dump())))?
         );
     }
     power_on_all(&lab)?;
@@ -69,59 +76,66 @@ pub fn run_interrupted(count: usize, seed: u64) -> Result<()> {
 
 fn play(lab: &Lab, number: usize, random: &mut Random) -> Result<String> {
     let hosts = &lab.hardware.hosts;
-    let (kind, kill, from) = (*random.choose(&KINDS)?, *random.choose(&KILLS)?, random.choose(hosts)?);
+    let (kind, kill, ordering_host) =
+        (*random.choose(&DRILL_KINDS)?, *random.choose(&KILL_TARGETS)?, random.choose(hosts)?);
     // Half of the drills hit the workload.
     let target = lab.hosts_running("db").pop().filter(|_| kind == "workload" || random.below(2) == 0);
     let target = &target.unwrap_or(random.choose(hosts)?.clone());
-    let about = if kind == "workload" { "db" } else { target };
+    let subject = if kind == "workload" { "db" } else { target };
     let (boots, name, begun_ms) = (boot_ids(lab)?, format!("drill-{number}"), clock_ms());
 
-    lab.run_shell(from, &format!("palisade drill {kind} {about} --reason test --yes >/srv/begun 2>&1 &"))?;
-    let said = || shell::read(&lab.dir.join("shared/begun")).unwrap_or_default();
-    let leader = &string_at(&await_note(lab, from, &name, |_| true).context(said())?, "led_by");
+    lab.run_shell(
+        ordering_host,
+        &format!("palisade drill {kind} {subject} --reason test --yes >/srv/begun 2>&1 &"),
+    )?;
+    let command_output = || shell::read(&lab.dir.join("shared/begun")).unwrap_or_default();
+    let leader =
+        &string_at(&await_note(lab, ordering_host, &name, |_| true).context(command_output())?, "led_by");
     let moment_ms = random.below(LATEST_KILL_MS);
     wait::pause(Duration::from_millis(moment_ms));
     // The host of the fault may be off already.
     let kill_on =
         |host: &str, pattern: &str| drop(lab.run_shell(host, &format!("pkill -KILL -f '{pattern}'")));
-    kill_on(from, "^palisade drill");
+    kill_on(ordering_host, "^palisade drill");
     match kill {
-        Kill::Leader => kill_on(leader, "drill-lea[d]"),
-        Kill::LeaderAndScheduler => kill_on(leader, "^[^ ]*/palisade-jobs"),
-        Kill::LeaderWithItsHost => lab.machine(leader)?.switch_off()?,
-        Kill::LeaderAndFault => {
+        KillTarget::Leader => kill_on(leader, "drill-lea[d]"),
+        KillTarget::LeaderAndScheduler => kill_on(leader, "^[^ ]*/palisade-jobs"),
+        KillTarget::LeaderWithItsHost => lab.machine(leader)?.switch_off()?,
+        KillTarget::LeaderAndFault => {
             kill_on(leader, "drill-lea[d]");
             kill_on(target, "drill-faul[t]");
         }
     }
 
-    let spared = hosts.iter().find(|host| ![leader, target].contains(host)).context("a third host")?;
-    let drill = await_note(lab, spared, &name, |drill| string_at(drill, "stage") == "ended")?;
-    let report = lab.run_cli(spared, &["drill", "report", &number.to_string()])?.text;
-    let wrong = |what: String| {
-        Err(LabError::new(format!("{kind} {about}, {kill:?} after {moment_ms} ms: {what}\n{report}")))
+    let bystander = hosts.iter().find(|host| ![leader, target].contains(host)).context("a third host")?;
+    let drill = await_note(lab, bystander, &name, |drill| string_at(drill, "stage") == "ended")?;
+    let report = lab.run_cli(bystander, &["drill", "report", &number.to_string()])?.text;
+    let fail = |problem: String| {
+        Err(LabError::new(format!("{kind} {subject}, {kill:?} after {moment_ms} ms: {problem}\n{report}")))
     };
     for ((host, before), after) in hosts.iter().zip(boots).zip(boot_ids(lab)?) {
-        if kill == Kill::LeaderWithItsHost && host == leader {
+        if kill == KillTarget::LeaderWithItsHost && host == leader {
             continue;
         }
-        // So the report says that a host was fenced if and only if it was.
-        let is_told =
+        // The report must say that a host was fenced if and only if the host has rebooted.
+        let is_reported_fenced =
             kind == "host" && host == target && report.contains(&format!("{host} is a member again"));
-        // If its fault is killed, it can hear of its fence, and leave before the order is sent.
-        let may_have_left = is_told && kill == Kill::LeaderAndFault;
-        if ((before != after) != is_told && !may_have_left) || !lab.machine(host)?.is_on() {
-            return wrong(format!("the report does not tell what has become of {host}"));
+        // If the process that isolates the target is killed, the target can learn of the fence and leave the
+        // cluster before it is powered off. It then does not reboot.
+        let may_have_left = is_reported_fenced && kill == KillTarget::LeaderAndFault;
+        if ((before != after) != is_reported_fenced && !may_have_left) || !lab.machine(host)?.is_on() {
+            return fail(format!("the report does not tell what has become of {host}"));
         }
         if lab.shell_output(host, "nft list table inet palisade_drill")?.text.contains("expires") {
-            return wrong(format!("the fault on {host} has outlived the drill"));
+            return fail(format!("the fault on {host} has outlived the drill"));
         }
     }
-    let (verdict, why) = (string_at(&drill, "verdict"), string_at(&drill, "aborted"));
-    let names_the_kill =
-        ["was interrupted", "which led the drill, was lost"].iter().any(|words| why.contains(words));
-    if verdict != "passed" && !names_the_kill {
-        return wrong("the drill has neither passed nor names its interruption".to_owned());
+    let (verdict, abort_reason) = (string_at(&drill, "verdict"), string_at(&drill, "aborted"));
+    let reports_interruption = ["was interrupted", "which led the drill, was lost"]
+        .iter()
+        .any(|phrase| abort_reason.contains(phrase));
+    if verdict != "passed" && !reports_interruption {
+        return fail("the drill has neither passed nor names its interruption".to_owned());
     }
     Ok(format!(
         "{kill:?} after {moment_ms} ms, over after {} ms: {}",
@@ -130,16 +144,16 @@ fn play(lab: &Lab, number: usize, random: &mut Random) -> Result<String> {
     ))
 }
 
-/// Measures the recovery from the death of the workload's host so many times, in turn alone, while another host is silent in a drill, and
-/// while that host is really lost.
+/// Measures the failover after a crash of the workload's host, `times` times in each of three situations:
+/// with no other fault, while a drill isolates another host, and while that other host has really crashed.
 ///
 /// # Errors
 /// The workload did not come back, or a drill did not end.
 pub fn measure_real_losses(times: usize) -> Result<()> {
-    let (lab, mut took) = (start_lab()?, [Vec::new(), Vec::new(), Vec::new()]);
+    let (lab, mut samples_by_situation) = (start_lab()?, [Vec::new(), Vec::new(), Vec::new()]);
     for number in 1..=times {
-        for (beside, all) in BESIDE.into_iter().zip(&mut took) {
-            let is_drill = beside == IN_DRILL;
+        for (situation, samples) in SITUATIONS.into_iter().zip(&mut samples_by_situation) {
+            let is_drill = situation == DURING_DRILL;
             power_on_all(&lab)?;
             lab.run_shell("a", "palisade workload move db --to d --reason test")?;
             power_on_all(&lab)?;
@@ -150,18 +164,18 @@ pub fn measure_real_losses(times: usize) -> Result<()> {
                     lab.run_shell("e", "nft list table inet palisade_drill")
                 })?;
             }
-            if beside == IN_LOSS {
+            if situation == DURING_LOSS {
                 lab.machine("e")?.switch_off()?;
             }
-            all.push(kill_and_wait(&lab, "d")?.total_ms());
+            samples.push(kill_and_wait(&lab, "d")?.total_ms());
             if is_drill {
                 await_note(&lab, "a", &name, |drill| string_at(drill, "stage") == "ended")?;
             }
         }
     }
     println!("{:<28} {:>8} {:>8} {:>8}", "ms until the workload runs", "median", "best", "worst");
-    for (name, all) in BESIDE.into_iter().zip(took) {
-        bench::report_case(name, all, None);
+    for (name, samples) in SITUATIONS.into_iter().zip(samples_by_situation) {
+        bench::report_case(name, samples, None);
     }
     Ok(())
 }
@@ -170,7 +184,8 @@ fn boot_ids(lab: &Lab) -> Result<Vec<String>> {
     lab.hardware.hosts.iter().map(|host| shell::read(&lab.machine(host)?.dir.join("boot_id"))).collect()
 }
 
-/// A host's note, once it is as wanted.
+/// Waits until the job note `name` on `host` satisfies `is_wanted`, and returns it. A note is a JSON document
+/// in which a job shares its state with the cluster.
 pub(super) fn await_note(
     lab: &Lab,
     host: &str,
@@ -185,7 +200,7 @@ pub(super) fn await_note(
     Ok(note)
 }
 
-/// The text at this path, or an empty one.
+/// Returns the string at this path in a note, or an empty string if there is none.
 pub(super) fn string_at(note: &Value, path: &str) -> String {
     note.pointer(&format!("/{path}")).and_then(Value::as_str).unwrap_or_default().to_owned()
 }

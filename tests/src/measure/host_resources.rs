@@ -1,4 +1,5 @@
-//! What all of Palisade's processes use together on an idle host with a database, a guest, jobs and the web UI.
+//! Measures the total memory and CPU use of Palisade's processes on an idle host with a database, a guest,
+//! jobs and the web UI.
 
 use std::fs;
 use std::path::Path;
@@ -12,16 +13,17 @@ use crate::scenario::budget::{TICKS_PER_S, read_cpu_ticks};
 use crate::scenario::play_text;
 use crate::suite::run::print_measurement;
 
-/// The proportional set size of all processes.
-const MEMORY_KIB: u64 = 32 * 1024;
-/// Of one core, with the programs that they run.
-const CPU_PERCENT: f64 = 2.0;
-/// The agent, the feeder, the keeper of the database with its supervisor, that of the guests, the jobs and the web UI.
-const PROCESSES: usize = 7;
-/// The slowest regular work comes so often.
-const TURN: Duration = Duration::from_secs(30);
+/// The budget for the total proportional set size.
+const MEMORY_BUDGET_KIB: u64 = 32 * 1024;
+/// The budget as a percentage of one core, including child processes.
+const CPU_BUDGET_PERCENT: f64 = 2.0;
+/// The agent, the watchdog feeder, the database keeper and its supervisor, the guest keeper, the job
+/// scheduler and the web UI.
+const EXPECTED_PROCESSES: usize = 7;
+/// The period of the least frequent background task.
+const SAMPLE_PERIOD: Duration = Duration::from_secs(30);
 
-/// Measures so many turns. Whether the host is within its budgets.
+/// Samples `turns` periods, and returns whether the host is within its budgets.
 ///
 /// # Errors
 /// The cluster did not come up, or a process has ended.
@@ -34,29 +36,35 @@ pub fn run(turns: usize) -> Result<bool> {
     )?;
     test_watchdog(&mut lab, "a")?;
     play_text(&mut lab, &fs::read_to_string(folder.join("steps")).context("the steps")?)?;
-    wait::pause(TURN);
-    let processes = resident(lab.machine("a")?.init_pid()?)?;
-    if processes.len() != PROCESSES {
-        return Err(LabError::new(format!("expected {PROCESSES} processes, and found {processes:?}")));
+    wait::pause(SAMPLE_PERIOD);
+    let processes = resident_processes(lab.machine("a")?.init_pid()?)?;
+    if processes.len() != EXPECTED_PROCESSES {
+        return Err(LabError::new(format!(
+            "expected {EXPECTED_PROCESSES} processes, and found {processes:?}"
+        )));
     }
-    println!("\nan idle host, {turns} times {} s", TURN.as_secs());
-    let read = || processes.iter().map(|(_, pid)| read_cpu_ticks(*pid)).collect::<Result<Vec<_>>>();
-    let percent =
-        |ticks: u64, turns: usize| 100.0 * ticks as f64 / TICKS_PER_S / TURN.as_secs_f64() / turns as f64;
-    let total =
-        || read().map(|all| all.iter().map(|one| one.process_ticks + one.children_ticks).sum::<u64>());
-    let (first, mut shares) = (read()?, Vec::new());
+    println!("\nan idle host, {turns} times {} s", SAMPLE_PERIOD.as_secs());
+    let read_ticks = || processes.iter().map(|(_, pid)| read_cpu_ticks(*pid)).collect::<Result<Vec<_>>>();
+    let percent = |ticks: u64, turns: usize| {
+        100.0 * ticks as f64 / TICKS_PER_S / SAMPLE_PERIOD.as_secs_f64() / turns as f64
+    };
+    let total_ticks = || {
+        read_ticks()
+            .map(|all| all.iter().map(|ticks| ticks.process_ticks + ticks.children_ticks).sum::<u64>())
+    };
+    let (first, mut cpu_percentages) = (read_ticks()?, Vec::new());
     for _ in 0..turns {
-        let before = total()?;
-        wait::pause(TURN);
-        shares.push(percent(total()? - before, 1));
+        let before = total_ticks()?;
+        wait::pause(SAMPLE_PERIOD);
+        cpu_percentages.push(percent(total_ticks()? - before, 1));
     }
-    let last = read()?;
-    // The hosts of a lab share the pages of their programs, and real hosts do not.
-    let others = resident(lab.machine("b")?.init_pid()?)?;
+    let last = read_ticks()?;
+    // Power the other host off before reading memory use. Lab hosts share the pages of their executables,
+    // which real hosts do not.
+    let other_host_processes = resident_processes(lab.machine("b")?.init_pid()?)?;
     lab.machine("b")?.switch_off()?;
-    lab.wait_until(TURN, "the end of the other host", |_| {
-        others
+    lab.wait_until(SAMPLE_PERIOD, "the end of the other host", |_| {
+        other_host_processes
             .iter()
             .all(|(_, pid)| !Path::new(&format!("/proc/{pid}")).exists())
             .then_some(())
@@ -69,36 +77,37 @@ pub fn run(turns: usize) -> Result<bool> {
             percent(last.process_ticks - first.process_ticks, turns),
             percent(last.children_ticks - first.children_ticks, turns),
         );
-        let (kib, of_files) = (kib_of(*pid, "Pss:")?, kib_of(*pid, "Pss_File:")?);
+        let (kib, file_kib) = (read_memory_kib(*pid, "Pss:")?, read_memory_kib(*pid, "Pss_File:")?);
         memory_kib += kib;
-        println!("{name:<32} {kib:>8} {of_files:>8} {own:>10.2} {children:>14.2}");
+        println!("{name:<32} {kib:>8} {file_kib:>8} {own:>10.2} {children:>14.2}");
     }
-    shares.sort_by(f64::total_cmp);
-    let median = super::bench::median(&shares).context("a turn")?;
+    cpu_percentages.sort_by(f64::total_cmp);
+    let median = super::bench::median(&cpu_percentages).context("a turn")?;
     println!(
-        "together {memory_kib} KiB, at most {MEMORY_KIB}; {median:.2} % of a core, at most {CPU_PERCENT}; each turn: {shares:.2?}"
+        "together {memory_kib} KiB, at most {MEMORY_BUDGET_KIB}; {median:.2} % of a core, at most {CPU_BUDGET_PERCENT}; each turn: {cpu_percentages:.2?}"
     );
     print_measurement("an idle host", format_args!("{memory_kib} KiB, {median:.2} %"));
-    Ok(memory_kib <= MEMORY_KIB && median <= CPU_PERCENT)
+    Ok(memory_kib <= MEMORY_BUDGET_KIB && median <= CPU_BUDGET_PERCENT)
 }
 
-/// The first words and the number of each process of Palisade that stays, on the host of this process.
-fn resident(init: i32) -> Result<Vec<(String, i32)>> {
-    let host_of = |pid: i32| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
-    let named = |pid: i32| {
+/// Returns the name and the process id of each long-running Palisade process on the host whose init process
+/// is `init`.
+fn resident_processes(init: i32) -> Result<Vec<(String, i32)>> {
+    let pid_namespace = |pid: i32| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
+    let describe = |pid: i32| {
         let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
-        let mut words = line.split('\0');
-        let (program, verb) = (words.next()?.rsplit('/').next()?, words.next().unwrap_or_default());
-        let passes = ["run", "read-health"].contains(&verb) || words.next() == Some("status");
-        (program.starts_with("palisade") && !passes).then(|| (format!("{program} {verb}"), pid))
+        let mut arguments = line.split('\0');
+        let (program, verb) = (arguments.next()?.rsplit('/').next()?, arguments.next().unwrap_or_default());
+        let is_short_lived = ["run", "read-health"].contains(&verb) || arguments.next() == Some("status");
+        (program.starts_with("palisade") && !is_short_lived).then(|| (format!("{program} {verb}"), pid))
     };
     let all = fs::read_dir("/proc").context("/proc")?.flatten();
     let all = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    Ok(all.filter(|pid| host_of(*pid) == host_of(init)).filter_map(named).collect())
+    Ok(all.filter(|pid| pid_namespace(*pid) == pid_namespace(init)).filter_map(describe).collect())
 }
 
-fn kib_of(pid: i32, field: &str) -> Result<u64> {
-    let sums = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).context(format!("process {pid}"))?;
-    let line = sums.lines().find_map(|line| line.strip_prefix(field)).context(field)?;
+fn read_memory_kib(pid: i32, field: &str) -> Result<u64> {
+    let rollup = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).context(format!("process {pid}"))?;
+    let line = rollup.lines().find_map(|line| line.strip_prefix(field)).context(field)?;
     line.trim().trim_end_matches(" kB").parse().context(field)
 }

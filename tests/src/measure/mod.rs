@@ -1,4 +1,5 @@
-//! What a person looks at rather than passes or fails: the demonstration, the benchmarks, the quiet run.
+//! Benchmarks, long randomised runs and the demonstration, which mostly produce output for a person to read.
+//! This module has the helpers that they share.
 
 pub mod backups;
 pub mod bench;
@@ -28,32 +29,34 @@ use crate::lab::{Lab, clock_ms};
 use crate::scenario::check::{self, LabMark};
 use crate::scenario::step::Condition;
 
-/// A cluster of hosts that were switched on together is ready sooner, also on a busy machine.
+/// Long enough for a newly booted cluster to become ready, even on a busy machine.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Far beyond every budget: what takes longer has failed.
+/// Much longer than any budget. A recovery that takes longer has failed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A lab whose hosts are all quorate, with every fence path proven and `db` running on the first host.
+/// Starts a lab, and waits until all hosts have quorum, all fence devices are verified, and the workload `db`
+/// runs on the first host.
 ///
 /// # Errors
-/// It did not come that far in time; the error carries the journals.
+/// The cluster was not ready in time. The error includes the journals.
 pub fn start_ready_lab(hardware: &LabHardware) -> Result<Lab> {
     let lab = Lab::build(hardware)?;
     let mark = LabMark::default();
     let hosts = hardware.hosts.clone();
     let first = hosts.first().cloned().into_iter().collect();
-    for wanted in
+    for condition in
         [Condition::Quorate(hosts.clone()), Condition::Armed(hosts), Condition::RunsOn("db".into(), first)]
     {
-        wait_for(&lab, &mark, READY_TIMEOUT, &wanted)?;
+        wait_for(&lab, &mark, READY_TIMEOUT, &condition)?;
     }
     Ok(lab)
 }
 
-/// Lets `palisade check watchdog` reset a host, and waits until the host is back with its feeder.
+/// Lets `palisade check watchdog` reset a host, and waits until the host has rejoined and uses the short
+/// watchdog timeout that a passed test allows.
 ///
 /// # Errors
-/// It was not reset, or has not returned.
+/// The host was not reset, or did not return.
 pub fn test_watchdog(lab: &mut Lab, host: &str) -> Result<()> {
     let steps = format!(
         "agent {host} stop
@@ -67,46 +70,46 @@ pub fn test_watchdog(lab: &mut Lab, host: &str) -> Result<()> {
         lab.hardware.hosts.join(" ")
     );
     crate::scenario::play_text(lab, &steps)
-        .map_err(|trouble| crate::lab::error::LabError::new(format!("{trouble}\n{}", lab.dump())))?;
-    let is_short = format!(
+        .map_err(|error| crate::lab::error::LabError::new(format!("{error}\n{}", lab.dump())))?;
+    let has_short_bound = format!(
         "palisade status --json | jq -e '.hosts[] | select(.name == \"{host}\") | (.watchdog_bound_ms // 1e9) < 16000'"
     );
-    lab.wait_until(READY_TIMEOUT, "the short bound", |lab| lab.run_shell(host, &is_short))
+    lab.wait_until(READY_TIMEOUT, "the short bound", |lab| lab.run_shell(host, &has_short_bound))
 }
 
-/// Waits for a condition; a failure carries the journals.
+/// Waits until a condition holds.
 ///
 /// # Errors
-/// It did not become so in time.
-pub fn wait_for(lab: &Lab, mark: &LabMark, limit: Duration, wanted: &Condition) -> Result<()> {
-    let what = format!("{wanted:?}");
-    lab.wait_until(limit, &what, |lab| check::check(lab, mark, wanted))
-        .map_err(|trouble| crate::lab::error::LabError::new(format!("{trouble}\n{}", lab.dump())))
+/// The condition did not hold within `limit`. The error includes the journals.
+pub fn wait_for(lab: &Lab, mark: &LabMark, limit: Duration, condition: &Condition) -> Result<()> {
+    let what = format!("{condition:?}");
+    lab.wait_until(limit, &what, |lab| check::check(lab, mark, condition))
+        .map_err(|error| crate::lab::error::LabError::new(format!("{error}\n{}", lab.dump())))
 }
 
-/// One silent death, measured.
+/// The timing of a failover after a host crash.
 #[derive(Clone, Debug)]
 pub struct Death {
-    /// When the wires were cut, [`clock_ms`].
+    /// When the host was powered off, according to [`clock_ms`].
     pub killed_ms: u64,
-    /// When the workload's first line on a survivor was written.
+    /// When the workload wrote its first log line on a surviving host.
     pub running_ms: u64,
-    /// That survivor.
+    /// The host that took over.
     pub survivor: String,
 }
 
 impl Death {
-    /// From the death to the workload's first line elsewhere.
+    /// The failover time in milliseconds.
     #[must_use]
     pub fn total_ms(&self) -> u64 {
         self.running_ms.saturating_sub(self.killed_ms)
     }
 }
 
-/// Kills the host that runs `db` and waits until a survivor runs it, off having been read.
+/// Powers off `victim`, which must be running `db`, and waits until another host runs that workload.
 ///
 /// # Errors
-/// Nobody runs it in time, or somebody does without a proof.
+/// No host took over in time, or a host did so before the victim was confirmed to be off.
 pub fn kill_and_wait(lab: &Lab, victim: &str) -> Result<Death> {
     let mark = LabMark::now(lab)?;
     let killed_ms = clock_ms();

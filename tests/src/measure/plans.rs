@@ -1,4 +1,6 @@
-//! A plan of ten steps, whose host dies in one of them.
+//! Checks that a plan of ten steps completes although the host that runs it crashes during one of the steps.
+//! The plan is defined in `tests/drills/hardware.toml`. A step may have a `done` command, which tells the
+//! next host whether the step has already taken effect.
 
 use std::fs;
 
@@ -10,14 +12,15 @@ use crate::lab::error::{Context, LabError, Result};
 use crate::lab::{Lab, shell};
 use crate::scenario::check;
 
-const NOTE: &str = "plan-ten";
-/// The program of the steps in `drills/hardware.toml`.
-const PROGRAM: &str =
+const PLAN_NOTE: &str = "plan-ten";
+/// The script that some steps run. It logs the step's number, and blocks while the step's hold file exists.
+const STEP_SCRIPT: &str =
     "echo $1 >>/srv/steps; while [ -e /srv/hold-$1 ]; do sleep 0.02; done; touch /srv/done-$1";
-const WITH_PROGRAM: [usize; 5] = [1, 3, 6, 9, 10];
-const WITHOUT_DONE: [usize; 3] = [1, 6, 10];
-/// Its `done` succeeds only after the end of its program, so it is the only one that runs again.
-const REPEATED: usize = 3;
+const STEPS_WITH_SCRIPT: [usize; 5] = [1, 3, 6, 9, 10];
+const STEPS_WITHOUT_DONE: [usize; 3] = [1, 6, 10];
+/// The only step that runs again after a crash, because its `done` command succeeds only once its script has
+/// finished.
+const REPEATED_STEP: usize = 3;
 
 /// Runs the plan once for each of these steps, and switches its host off in that step.
 ///
@@ -25,13 +28,13 @@ const REPEATED: usize = 3;
 /// The plan did not come to its end, or a program ran too often or too seldom.
 pub fn run_interrupted(steps: &[usize]) -> Result<()> {
     let lab = start_lab()?;
-    shell::write(&lab.dir.join("shared/step"), PROGRAM, 0o644)?;
+    shell::write(&lab.dir.join("shared/step"), STEP_SCRIPT, 0o644)?;
     for (number, step) in (1..).zip(steps) {
         let played = power_on_all(&lab).and_then(|()| play(&lab, number, *step));
-        let told = check::check_invariants(&lab).and(played);
+        let summary = check::check_invariants(&lab).and(played);
         println!(
             "step {step}: {}",
-            told.map_err(|trouble| LabError::new(format!("step {step}: {trouble}\n{}", lab.dump())))?
+            summary.map_err(|error| LabError::new(format!("step {step}: {error}\n{}", lab.dump())))?
         );
     }
     println!("{} passed, 0 failed", steps.len());
@@ -39,14 +42,14 @@ pub fn run_interrupted(steps: &[usize]) -> Result<()> {
 }
 
 fn play(lab: &Lab, number: u64, step: usize) -> Result<String> {
-    let (shared, state) = (lab.dir.join("shared"), format!("steps/{}/state", step - 1));
+    let (shared, state_path) = (lab.dir.join("shared"), format!("steps/{}/state", step - 1));
     let (hold, log) = (shared.join(format!("hold-{step}")), shared.join("steps"));
     lab.run_shell("a", &format!("rm -f /srv/done-* && : >/srv/steps && touch /srv/hold-{step} && palisade workload move db --to b --reason test"))?;
     power_on_all(lab)?;
-    // Of two operators at the same time, one is refused.
+    // Two operators start the plan at the same time. Exactly one must be refused.
     let run = |host| {
         lab.run_cli(host, &["plan", "run", "ten", "--reason", "test", "--yes", "--no-wait"])
-            .map(|told| told.exit_code)
+            .map(|output| output.exit_code)
     };
     let (one, other) = std::thread::scope(|scope| {
         let other = scope.spawn(|| run("a"));
@@ -58,12 +61,14 @@ fn play(lab: &Lab, number: u64, step: usize) -> Result<String> {
         return Err(LabError::new(format!("two orders at once have ended with {codes:?}")));
     }
 
-    let is_this = |plan: &Value| plan.get("number") == Some(&number.into());
+    let is_current_run = |plan: &Value| plan.get("number") == Some(&number.into());
     let host = string_at(
-        &await_note(lab, "e", NOTE, |plan| is_this(plan) && string_at(plan, &state) == "begun")?,
+        &await_note(lab, "e", PLAN_NOTE, |plan| {
+            is_current_run(plan) && string_at(plan, &state_path) == "begun"
+        })?,
         "host",
     );
-    if WITH_PROGRAM.contains(&step) {
+    if STEPS_WITH_SCRIPT.contains(&step) {
         lab.wait_until(RECOVERY_TIMEOUT, "the program", |lab| {
             lab.run_shell("e", &format!("grep -qx {step} /srv/steps"))
         })?;
@@ -71,14 +76,17 @@ fn play(lab: &Lab, number: u64, step: usize) -> Result<String> {
     lab.machine(&host)?.switch_off()?;
     fs::remove_file(&hold).context(hold.display())?;
 
-    let mut plan = await_note(lab, "e", NOTE, |plan| string_at(plan, "state/is") != "running")?;
+    let mut plan = await_note(lab, "e", PLAN_NOTE, |plan| string_at(plan, "state/is") != "running")?;
     let result = string_at(&plan, &format!("steps/{}/result", step - 1));
-    if WITHOUT_DONE.contains(&step) && result.contains("may or may not be done") {
+    if STEPS_WITHOUT_DONE.contains(&step) && result.contains("may or may not be done") {
         lab.run_shell("e", "palisade plan answer ten skip")?;
-        plan = await_note(lab, "e", NOTE, |plan| string_at(plan, "state/is") != "running")?;
+        plan = await_note(lab, "e", PLAN_NOTE, |plan| string_at(plan, "state/is") != "running")?;
     }
-    let twice = |each: &usize| vec![each.to_string(); if *each == step && step == REPEATED { 2 } else { 1 }];
-    let (ran, expected) = (shell::read(&log)?, WITH_PROGRAM.iter().flat_map(twice).collect::<Vec<_>>());
+    let expected_runs = |script_step: &usize| {
+        vec![script_step.to_string(); if *script_step == step && step == REPEATED_STEP { 2 } else { 1 }]
+    };
+    let (ran, expected) =
+        (shell::read(&log)?, STEPS_WITH_SCRIPT.iter().flat_map(expected_runs).collect::<Vec<_>>());
     if string_at(&plan, "state/is") != "done" || !ran.lines().eq(&expected) {
         return Err(LabError::new(format!("the programs {ran:?} have run, and the plan is {plan}")));
     }

@@ -1,5 +1,6 @@
-//! Disasters at the main one of two sites, and `palisade site back` after each. A PostgreSQL database has a copy at each site, and its
-//! clients follow its address. The clients of a second workload follow its name in the DNS.
+//! Injects disasters at the main site of a two-site cluster, and fails back with `palisade site back` after
+//! each. A PostgreSQL database has a replica at each site, and its clients use a floating address. The
+//! clients of a second workload find it through DNS.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -13,35 +14,35 @@ use crate::lab::{Lab, clock_ms, disk};
 use crate::scenario::check;
 
 /// The hosts of the main site. The first one runs the database.
-const NORTH: [&str; 2] = ["a", "b"];
-/// The addresses of the second workload.
-const AT_NORTH: Ipv4Addr = Ipv4Addr::new(10, 77, 11, 60);
-const AT_SOUTH: Ipv4Addr = Ipv4Addr::new(10, 77, 12, 60);
-/// For an asynchronous copy.
+const NORTH_HOSTS: [&str; 2] = ["a", "b"];
+/// The addresses of the second workload at the two sites.
+const NORTH_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 11, 60);
+const SOUTH_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 12, 60);
+/// The setting `max_loss` for asynchronous replication.
 const MAX_LOSS: Duration = Duration::from_secs(60);
 
-/// What happens to the main site.
+/// A disaster at the main site.
 pub(super) struct Disaster {
     pub(super) name: &'static str,
     pub(super) description: &'static str,
     /// The kinds of records that count as its detection.
-    noticed: &'static [&'static str],
-    harm: fn(&mut Lab) -> Result<()>,
+    detection_records: &'static [&'static str],
+    apply: fn(&mut Lab) -> Result<()>,
     /// The host that runs the database afterwards, and the address of the second workload.
-    afterwards: (&'static str, Ipv4Addr),
+    expected_placement: (&'static str, Ipv4Addr),
 }
 
 const SITE_LOST: Disaster = Disaster {
     name: "takeover: a whole site lost",
     description: "both hosts of the main site lose power, with their BMCs",
-    noticed: &["view"],
-    harm: |lab| {
-        for host in NORTH {
+    detection_records: &["view"],
+    apply: |lab| {
+        for host in NORTH_HOSTS {
             lab.bmc(host)?.unplug();
         }
-        NORTH.iter().try_for_each(|host| lab.machine(host)?.switch_off())
+        NORTH_HOSTS.iter().try_for_each(|host| lab.machine(host)?.switch_off())
     },
-    afterwards: ("c", AT_SOUTH),
+    expected_placement: ("c", SOUTH_ADDRESS),
 };
 
 pub(super) const DISASTERS: [Disaster; 4] = [
@@ -49,23 +50,23 @@ pub(super) const DISASTERS: [Disaster; 4] = [
     Disaster {
         name: "takeover: the main site's database lost",
         description: "the primary's host loses power",
-        noticed: &["view"],
-        harm: |lab| inject(lab, DatabaseFault::PrimaryDies, "a", "c"),
-        afterwards: ("c", AT_NORTH),
+        detection_records: &["view"],
+        apply: |lab| inject(lab, DatabaseFault::PrimaryDies, "a", "c"),
+        expected_placement: ("c", NORTH_ADDRESS),
     },
     Disaster {
         name: "takeover: the main site's storage lost",
         description: "the disk of the primary's host hangs",
-        noticed: &["workload", "view"],
-        harm: |lab| inject(lab, DatabaseFault::DiskHangs, "a", "c"),
-        afterwards: ("c", AT_NORTH),
+        detection_records: &["workload", "view"],
+        apply: |lab| inject(lab, DatabaseFault::DiskHangs, "a", "c"),
+        expected_placement: ("c", NORTH_ADDRESS),
     },
     Disaster {
         name: "takeover: a cut between two sites",
         description: "the link breaks, and both sites reach the witness",
-        noticed: &["view"],
-        harm: |lab| lab.network.partition(&["north".to_owned()], &["south".to_owned()]),
-        afterwards: ("a", AT_NORTH),
+        detection_records: &["view"],
+        apply: |lab| lab.network.partition(&["north".to_owned()], &["south".to_owned()]),
+        expected_placement: ("a", NORTH_ADDRESS),
     },
 ];
 
@@ -76,14 +77,14 @@ pub(super) struct Gaps {
     pub(super) dns_client_ms: u64,
 }
 
-/// The lab and its clients.
+/// A two-site lab with its database and DNS clients.
 pub(super) struct TwoSiteLab {
     lab: Lab,
     pub(super) writers: DatabaseWriters,
-    visitor: DnsClient,
+    dns_client: DnsClient,
 }
 
-/// Loses the main site and brings it back, so many times.
+/// Powers the main site off and fails back to it, `times` times.
 ///
 /// # Errors
 /// The workloads did not follow, or more was lost than the configuration accepts.
@@ -127,84 +128,86 @@ impl TwoSiteLab {
             database.settings.insert("max_loss".to_owned(), format!("{}s", MAX_LOSS.as_secs()).into());
         }
         let (lab, writers) = databases::start_lab_on(hardware, Some(MAX_FENCE_BUDGET))?;
-        let sites = Self { visitor: DnsClient::start(&lab, "web")?, lab, writers };
-        sites.is_ready()?;
+        let sites = Self { dns_client: DnsClient::start(&lab, "web")?, lab, writers };
+        sites.await_ready()?;
         Ok(sites)
     }
 
-    /// The time until the first record of the disaster, and what the clients have noticed.
+    /// Injects a disaster, and waits for the recovery. Returns the milliseconds until its detection, and the
+    /// outages that the clients saw.
     pub(super) fn inject(&mut self, disaster: &Disaster) -> Result<(u64, Gaps)> {
         let begun_ms = clock_ms();
-        (disaster.harm)(&mut self.lab)?;
+        (disaster.apply)(&mut self.lab)?;
         let mut noticed_ms = 0;
         self.wait("a record of the disaster", |lab| {
-            let is_it = |line: &&crate::lab::journal::ObservedJournalLine| {
-                line.boot_ms >= begun_ms && disaster.noticed.contains(&line.kind.as_str())
+            let is_detection = |line: &&crate::lab::journal::ObservedJournalLine| {
+                line.boot_ms >= begun_ms && disaster.detection_records.contains(&line.kind.as_str())
             };
-            noticed_ms = lab.journals()?.iter().find(is_it).context("a record")?.boot_ms;
+            noticed_ms = lab.journals()?.iter().find(is_detection).context("a record")?.boot_ms;
             Ok(())
         })?;
-        self.answer_at(disaster.afterwards, noticed_ms)?;
+        self.await_answers(disaster.expected_placement, noticed_ms)?;
         Ok((noticed_ms - begun_ms, self.gaps(begun_ms)))
     }
 
     /// Repairs everything, and runs `palisade site back north`.
     pub(super) fn bring_back(&mut self) -> Result<Gaps> {
         self.lab.network.heal(None)?;
-        for host in NORTH {
+        for host in NORTH_HOSTS {
             self.lab.bmc(host)?.unplug();
             self.lab.bmc(host)?.start()?;
             disk::resume(&self.lab.machine(host)?.dir);
             self.lab.machine(host)?.switch_on()?;
         }
         self.wait("all hosts", |lab| lab.run_shell("d", "test $(palisade site status | grep -c '2 of 2') = 2 && palisade site check south --json | jq -e 'any(.findings[]; .about == \"quorum\" and .holds)'"))?;
-        // The old primary's copy is rewound only after the new one's first checkpoint, which PostgreSQL spreads over a minute.
+        // Force a checkpoint. The old primary can be rewound only after the new primary's first checkpoint,
+        // which PostgreSQL would spread over a minute.
         self.lab.run_shell("c", "runuser -u postgres -- psql -c checkpoint")?;
         let begun_ms = clock_ms();
-        self.lab.run_shell("d", "palisade site back north").map_err(|trouble| self.with_story(&trouble))?;
-        self.answer_at(("a", AT_NORTH), clock_ms())?;
+        self.lab.run_shell("d", "palisade site back north").map_err(|error| self.with_diagnostics(&error))?;
+        self.await_answers(("a", NORTH_ADDRESS), clock_ms())?;
         let gaps = self.gaps(begun_ms);
-        self.is_ready()?;
+        self.await_ready()?;
         self.writers
             .check_no_rows_lost()
             .and_then(|_| check::check_invariants(&self.lab))
-            .map_err(|trouble| self.with_story(&trouble))?;
+            .map_err(|error| self.with_diagnostics(&error))?;
         Ok(gaps)
     }
 
-    /// Everything runs at home, and the other site could take over.
-    fn is_ready(&self) -> Result<()> {
-        self.answer_at(("a", AT_NORTH), clock_ms())?;
+    /// Waits until both workloads run at the main site, and the other site could take over.
+    fn await_ready(&self) -> Result<()> {
+        self.await_answers(("a", NORTH_ADDRESS), clock_ms())?;
         self.wait("a site that can take over", |lab| lab.run_shell("c", "palisade site check north"))
     }
 
-    fn answer_at(&self, (database, by_name): (&str, Ipv4Addr), since_ms: u64) -> Result<()> {
+    fn await_answers(&self, (database, dns_address): (&str, Ipv4Addr), since_ms: u64) -> Result<()> {
         self.wait("answers for both clients", |lab| {
             (lab.hosts_running("db") == [database])
                 .then_some(())
                 .context(format!("the database on {database}"))?;
             let started_ms = lab.workload_runs("db").last().map_or(0, |run| run.first_line_at_ms);
             self.writers.first_acknowledged_after(since_ms.max(started_ms)).context("an acknowledged row")?;
-            self.visitor
+            self.dns_client
                 .reached_address()
-                .filter(|ip| *ip == by_name)
+                .filter(|ip| *ip == dns_address)
                 .map(drop)
-                .context(format!("an answer from {by_name}"))
+                .context(format!("an answer from {dns_address}"))
         })
     }
 
     fn gaps(&self, since_ms: u64) -> Gaps {
         Gaps {
             database_ms: self.writers.longest_gap_ms(since_ms),
-            dns_client_ms: self.visitor.longest_gap_ms(since_ms),
+            dns_client_ms: self.dns_client.longest_gap_ms(since_ms),
         }
     }
 
-    fn wait(&self, what: &str, there: impl FnMut(&Lab) -> Result<()>) -> Result<()> {
-        self.lab.wait_until(RECOVERY_TIMEOUT, what, there).map_err(|trouble| self.with_story(&trouble))
+    fn wait(&self, what: &str, condition: impl FnMut(&Lab) -> Result<()>) -> Result<()> {
+        self.lab.wait_until(RECOVERY_TIMEOUT, what, condition).map_err(|error| self.with_diagnostics(&error))
     }
 
-    fn with_story(&self, trouble: &LabError) -> LabError {
-        LabError::new(format!("{trouble}\n{}", databases::diagnostics(&self.lab)))
+    fn with_diagnostics(&self, error: &LabError) -> LabError {
+        LabError::new(format!("{error}\n{}", databases::diagnostics(&self.lab)))
     }
 }

@@ -1,6 +1,8 @@
-//! One cluster that grows old, so that each event meets what the earlier ones have left behind. `tests/year/README.md` describes it.
+//! Simulates a year of maintenance and faults on one cluster, so that each event meets the state that earlier
+//! events have left behind. *Judges* check the cluster after each event. See `tests/year/README.md`.
 //!
-//! This module only chooses. All that happens to the cluster is a step of a scenario, so `lab play` repeats a year that has failed.
+//! This module only chooses the events. Every action on the cluster is a scenario step, so `lab play` can
+//! replay a failed year.
 
 mod events;
 mod judges;
@@ -17,7 +19,7 @@ use crate::lab::random::Random;
 use crate::machines;
 
 const HOSTS: [&str; 2] = ["a", "b"];
-/// After one in so many events, a host is crashed as soon as "All is well" has returned.
+/// After one event in this many, a host is crashed as soon as the status reports "All is well" again.
 const CRASH_ONE_IN: u64 = 8;
 
 fn folder() -> PathBuf {
@@ -27,28 +29,28 @@ fn folder() -> PathBuf {
 /// Builds the image of the machines.
 ///
 /// # Errors
-/// It cannot be built.
+/// The image cannot be built.
 pub fn prepare() -> Result<()> {
     let systemd = LabHardware::read(&folder().join("hardware.toml"))?.systemd;
     machines::ensure_image(&systemd.context("[systemd]")?, machines::WITNESS_MACHINE).map(drop)
 }
 
-/// Plays so many events.
+/// Plays `count` random events.
 ///
 /// # Errors
 /// A judge has objected, or a step has failed.
 pub fn run(count: usize, seed: u64) -> Result<()> {
     let (table, mut random) = (EventTable::read()?, Random::new(seed));
     let (begun, events) = (Instant::now(), table.draw_shuffled(count, &mut random)?);
-    let mut story = YearRun::start(seed)?;
+    let mut year = YearRun::start(seed)?;
     for (number, (name, event)) in (1..).zip(events) {
         let crashes = random.below(CRASH_ONE_IN) == 0;
-        let played = play(&mut story, &format!("{number}. {name}"), event, crashes, &mut random);
-        played.map_err(|failure| story.to_error(&failure))?;
+        let played = play(&mut year, &format!("{number}. {name}"), event, crashes, &mut random);
+        played.map_err(|failure| year.to_error(&failure))?;
     }
-    story.add_heading("the end of the year");
-    judges::check_all_backups(&mut story).map_err(|failure| story.to_error(&failure))?;
-    story.finish()?;
+    year.add_heading("the end of the year");
+    judges::check_all_backups(&mut year).map_err(|failure| year.to_error(&failure))?;
+    year.finish()?;
     println!("figure: {count} events in {} s", begun.elapsed().as_secs());
     println!("{count} passed, 0 failed");
     Ok(())
@@ -60,35 +62,36 @@ pub fn run(count: usize, seed: u64) -> Result<()> {
 /// The judge of that rule has not objected.
 pub fn run_sabotage(seed: u64) -> Result<()> {
     let (table, mut random) = (EventTable::read()?, Random::new(seed));
-    let (mut story, mut count) = (YearRun::start(seed)?, 0);
+    let (mut year, mut count) = (YearRun::start(seed)?, 0);
     for (name, event, judge) in table.sabotage_events() {
-        match play(&mut story, name, event, false, &mut random) {
+        match play(&mut year, name, event, false, &mut random) {
             Err(failure) if failure.judge == Some(judge) => println!("    noticed: {}", failure.headline()),
-            Err(failure) => return Err(story.to_error(&failure)),
+            Err(failure) => return Err(year.to_error(&failure)),
             Ok(()) => return Err(LabError::new(format!("{name}: the judge {judge} has not objected"))),
         }
-        recover(&mut story, event).map_err(|failure| story.to_error(&failure))?;
+        recover(&mut year, event).map_err(|failure| year.to_error(&failure))?;
         count += 1;
     }
-    story.finish()?;
+    year.finish()?;
     println!("{count} passed, 0 failed");
     Ok(())
 }
 
-/// Plays the events that the standard input names. The table is read anew for each, so that an event can be written beside a running cluster.
+/// Plays the events whose names are read from standard input. The table is reloaded for each event, so that a
+/// developer can edit events while the cluster runs.
 ///
 /// # Errors
-/// One of them has failed.
+/// An event failed.
 pub fn run_interactive(seed: u64) -> Result<()> {
-    let (mut story, mut random, mut failed) = (YearRun::start(seed)?, Random::new(seed), Vec::new());
+    let (mut year, mut random, mut failed) = (YearRun::start(seed)?, Random::new(seed), Vec::new());
     for name in std::io::stdin().lines() {
         let name = name.context("the standard input")?;
         let event = EventTable::read().and_then(|table| table.find(name.trim()));
         let played = event.map_err(StepFailure::from).and_then(|event| {
-            play(&mut story, &name, &event, false, &mut random).or_else(|failure| {
+            play(&mut year, &name, &event, false, &mut random).or_else(|failure| {
                 println!("FAILED {failure}");
                 failed.push(name.clone());
-                recover(&mut story, &event)
+                recover(&mut year, &event)
             })
         });
         if let Err(failure) = played {
@@ -97,47 +100,48 @@ pub fn run_interactive(seed: u64) -> Result<()> {
         }
     }
     if failed.is_empty() {
-        story.finish()
+        year.finish()
     } else {
         Err(LabError::new(format!("failed: {}", failed.join(", "))))
     }
 }
 
 fn play(
-    story: &mut YearRun,
+    year: &mut YearRun,
     title: &str,
     event: &YearEvent,
     crashes: bool,
     random: &mut Random,
 ) -> StepResult {
-    // Each event has numbers of its own, so that what the cluster does in one cannot change the choices in the next.
+    // Each event gets its own generator, so that the cluster's behaviour in one event cannot change the
+    // random choices of the next.
     let mut random = Random::new(random.below(u64::MAX));
-    let names = event.choose_placeholders(&mut random, |workload| story.host_of(workload))?;
-    story.add_heading(&format!("{title}: {names}"));
-    story.placeholders = names;
+    let placeholders = event.choose_placeholders(&mut random, |workload| year.host_of(workload))?;
+    year.add_heading(&format!("{title}: {placeholders}"));
+    year.placeholders = placeholders;
     if event.must_be_harmless {
-        judges::record_baseline(story)?;
+        judges::record_baseline(year)?;
     }
-    story.play(&event.steps)?;
+    year.play(&event.steps)?;
     if event.is_silent_damage {
-        judges::check_promise_despite_damage(story, &mut random)?;
+        judges::check_promise_despite_damage(year, &mut random)?;
     }
-    story.play(&event.repair)?;
+    year.play(&event.repair)?;
     if event.must_be_harmless {
-        judges::check_no_harm(story)?;
+        judges::check_no_harm(year)?;
     }
     if crashes {
-        judges::check_failover_promise(story, &mut random)?;
+        judges::check_failover_promise(year, &mut random)?;
     }
-    judges::check_calm(story)?;
-    judges::check_data(story)
+    judges::check_calm(year)?;
+    judges::check_data(year)
 }
 
-/// Goes on after an event that has failed, perhaps in the middle of its steps or its repair.
-fn recover(story: &mut YearRun, event: &YearEvent) -> StepResult {
+/// Restores a healthy cluster after an event has failed, possibly in the middle of its steps or its repair.
+fn recover(year: &mut YearRun, event: &YearEvent) -> StepResult {
     for step in event.repair.lines().chain(event.undo.lines()).chain(["thaw a", "thaw b", "boot a b"]) {
-        story.try_play(step);
+        year.try_play(step);
     }
-    judges::check_calm(story)?;
-    judges::check_data(story)
+    judges::check_calm(year)?;
+    judges::check_data(year)
 }

@@ -1,4 +1,5 @@
-//! Measurements of daily work: a large load over a slow link, and a minor upgrade under `pgbench`.
+//! Measures two routine database tasks: a bulk load over a slow link, and a minor upgrade while `pgbench`
+//! runs.
 
 use std::time::{Duration, Instant};
 
@@ -12,51 +13,54 @@ use crate::lab::writers::DatabaseWriters;
 use crate::lab::{Lab, clock_ms, wait};
 
 /// The heartbeats and the clients share this link with the WAL.
-const SLOW_LINK: &str = "tc qdisc add dev eth1 root tbf rate 100mbit burst 256k latency 20ms";
-/// Three times what a MiB needs on this link.
+const THROTTLE_LINK_COMMAND: &str = "tc qdisc add dev eth1 root tbf rate 100mbit burst 256k latency 20ms";
+/// Three times as long as one MiB takes on the throttled link.
 const TIME_PER_MIB: Duration = Duration::from_millis(250);
-/// Under load, a commit can take almost so long by itself.
-const GAP_MS: u64 = 500;
-/// The one gap of a switchover.
+/// A pause in commits counts as a gap only above this length. Under load, a normal commit can take almost as
+/// long.
+const GAP_THRESHOLD_MS: u64 = 500;
+/// The limit for the single gap that a switchover may cause.
 const LONGEST_GAP_MS: u64 = 2000;
 
-/// Loads so many MiB in one transaction over a link of 100 Mbit/s. Then the primary's host dies.
+/// Loads `mib` MiB in one transaction over a 100 Mbit/s link, and then crashes the primary's host.
 ///
 /// # Errors
-/// The standby did not count at some moment, or did not take over as promised.
+/// The standby was not ready to take over throughout the load, or took longer to do so than announced.
 pub fn measure_bulk_load(mib: u64) -> Result<()> {
     let (lab, writers) = start_lab_with_large_disks(None)?;
-    load_on(&lab, &writers, mib).map_err(|trouble| LabError::new(format!("{trouble}\n{}", diagnostics(&lab))))
+    run_bulk_load(&lab, &writers, mib)
+        .map_err(|error| LabError::new(format!("{error}\n{}", diagnostics(&lab))))
 }
 
-fn load_on(lab: &Lab, writers: &DatabaseWriters, mib: u64) -> Result<()> {
+fn run_bulk_load(lab: &Lab, writers: &DatabaseWriters, mib: u64) -> Result<()> {
     let (primary, standby) = primary_and_standby(lab)?;
-    lab.run_shell(&primary, SLOW_LINK)?;
+    lab.run_shell(&primary, THROTTLE_LINK_COMMAND)?;
     let begun = clock_ms();
     let rows = administrator::rows_query(mib.saturating_mul(ROWS_PER_MIB));
     let load = format!("runuser -u postgres -- psql -Xc 'create table loaded as {rows}' >/srv/load 2>&1");
     lab.run_shell(&primary, &format!("({load}; touch /srv/loaded) {BACKGROUND_SUFFIX}"))?;
-    let end = Instant::now()
+    let deadline = Instant::now()
         + RECOVERY_TIMEOUT
         + TIME_PER_MIB * u32::try_from(mib).context("the size of the load")?;
-    let (mut looks, mut promised) = (0, Ok(None));
-    let has_ended = wait::poll_slowly(end, || {
+    let (mut poll_count, mut promised) = (0, Ok(None));
+    let has_ended = wait::poll_slowly(deadline, || {
         let is_loaded = lab.dir.join("shared/loaded").exists();
-        (looks, promised) = (looks + 1, takeover_promise::promised_takeover_time(lab, &standby, &standby));
+        (poll_count, promised) =
+            (poll_count + 1, takeover_promise::promised_takeover_time(lab, &standby, &standby));
         is_loaded || !matches!(promised, Ok(Some(_)))
     });
     let took = clock_ms() - begun;
     let promised = promised?.context(format!("a `yes` for the standby after {took} ms of the load"))?;
     has_ended.then_some(()).context(format!("the end of the load after {took} ms"))?;
     lab.run_shell(&primary, "cat /srv/load && grep -q '^SELECT' /srv/load")?;
-    // Between two looks, too.
+    // The journal shows whether the standby was dropped between two polls.
     let journal = lab.journal(&primary)?;
     if let Some(line) = journal.iter().find(|line| line.boot_ms > begun && line.text().contains("left_out")) {
         return Err(LabError::new(format!("the standby was left out: {}", line.text())));
     }
     let gap = writers.longest_gap_ms(begun);
     println!(
-        "{mib} MiB in {took} ms. The standby counted at all {looks} looks. Other clients waited up to {gap} ms"
+        "{mib} MiB in {took} ms. The standby counted at all {poll_count} looks. Other clients waited up to {gap} ms"
     );
     let takeover = takeover_promise::measure_takeover(lab, writers, &primary, promised)?;
     println!(
@@ -67,32 +71,36 @@ fn load_on(lab: &Lab, writers: &DatabaseWriters, mib: u64) -> Result<()> {
     lab.run_shell(&standby, &format!("test \"$({count})\" = {}", mib * ROWS_PER_MIB))
 }
 
-/// Replaces the program on both hosts and runs `palisade copy restart` so many times, while `pgbench` runs.
+/// Replaces the PostgreSQL executable on both hosts and runs `palisade copy restart`, `times` times, while
+/// `pgbench` runs.
 ///
 /// # Errors
-/// Clients met more than one gap or a long one, a server runs the previous program, or an acknowledged row is missing.
+/// Clients saw more than one gap or a long one, a server still runs the old executable, or an acknowledged
+/// row is missing.
 pub fn measure_restarts(times: usize) -> Result<()> {
     let (mut lab, writers) = start_lab(None)?;
-    let restarted = restarts_on(&mut lab, &writers, times);
-    let missed = restarted.map_err(|trouble| LabError::new(format!("{trouble}\n{}", diagnostics(&lab))))?;
-    if missed > 0 {
+    let restarted = run_restarts(&mut lab, &writers, times);
+    let slow_restarts =
+        restarted.map_err(|error| LabError::new(format!("{error}\n{}", diagnostics(&lab))))?;
+    if slow_restarts > 0 {
         return Err(LabError::new(format!(
-            "{missed} of {times} restarts had more than one gap, or one of more than {LONGEST_GAP_MS} ms"
+            "{slow_restarts} of {times} restarts had more than one gap, or one of more than {LONGEST_GAP_MS} ms"
         )));
     }
     Ok(())
 }
 
 /// Returns how many restarts have kept the clients waiting too long.
-fn restarts_on(lab: &mut Lab, writers: &DatabaseWriters, times: usize) -> Result<usize> {
+fn run_restarts(lab: &mut Lab, writers: &DatabaseWriters, times: usize) -> Result<usize> {
     let pgbench = format!("pgbench --host {ADDRESS} --username client");
     lab.run_shell("a", &format!("{pgbench} --initialize --quiet --scale 4 postgres"))?;
-    // It ends when it loses its connections. If it awaits an answer when the address moves, only a keepalive tells it so.
+    // `pgbench` exits when it loses its connections, so run it in a loop. It needs keepalives to notice the
+    // loss if the address moves while it waits for a reply.
     let database = "'dbname=postgres connect_timeout=2 keepalives_idle=1 keepalives_interval=1'";
-    let again =
+    let pgbench_loop =
         format!("while :; do {pgbench} --no-vacuum --client 4 --time 3600 {database}; sleep 0.1; done");
-    lab.run_shell("a", &format!("{again} {BACKGROUND_SUFFIX}"))?;
-    let mut missed = 0;
+    lab.run_shell("a", &format!("{pgbench_loop} {BACKGROUND_SUFFIX}"))?;
+    let mut slow_restarts = 0;
     for _ in 0..times {
         let (primary, _) = repair_all(lab, writers)?;
         await_pgbench(lab, &primary)?;
@@ -100,14 +108,14 @@ fn restarts_on(lab: &mut Lab, writers: &DatabaseWriters, times: usize) -> Result
         administrator::upgrade(lab, &primary)?;
         let took = clock_ms() - begun;
         repair_all(lab, writers)?;
-        let (gaps, longest) = (writers.gaps_ms(begun, GAP_MS), writers.longest_gap_ms(begun));
+        let (gaps, longest) = (writers.gaps_ms(begun, GAP_THRESHOLD_MS), writers.longest_gap_ms(begun));
         let rows = writers.check_no_rows_lost()?;
         println!(
-            "restart in {took} ms: longest gap {longest} ms, gaps above {GAP_MS} ms: {gaps:?}, {rows} rows"
+            "restart in {took} ms: longest gap {longest} ms, gaps above {GAP_THRESHOLD_MS} ms: {gaps:?}, {rows} rows"
         );
-        missed += usize::from(gaps.len() > 1 || longest > LONGEST_GAP_MS);
+        slow_restarts += usize::from(gaps.len() > 1 || longest > LONGEST_GAP_MS);
     }
-    Ok(missed)
+    Ok(slow_restarts)
 }
 
 /// Waits until `pgbench` has written enough for a checkpoint to have work.

@@ -1,4 +1,5 @@
-//! What a database administrator does in any month. None of it is a fault.
+//! Simulates a database administrator with randomly chosen tasks, such as changing settings, loading data,
+//! upgrading and restoring snapshots. The cluster must tolerate all of them.
 
 use crate::lab::Lab;
 use crate::lab::error::{Context, Result};
@@ -6,17 +7,18 @@ use crate::lab::random::Random;
 use crate::lab::writers::DatabaseWriters;
 
 const PSQL: &str = "runuser -u postgres -- psql -XAtq -v ON_ERROR_STOP=1";
-const CONFIG: &str = "/etc/postgresql/${PG}/main";
-const PROGRAMS: &str = "/usr/lib/postgresql/${PG}/bin";
-/// The end of a command for which the administrator does not wait.
+const CONFIG_DIR: &str = "/etc/postgresql/${PG}/main";
+const BIN_DIR: &str = "/usr/lib/postgresql/${PG}/bin";
+/// Appended to a command to run it in the background.
 pub(super) const BACKGROUND_SUFFIX: &str = ">/dev/null 2>&1 </dev/null &";
 /// A load writes about 1 KiB of WAL for each row.
 pub(super) const ROWS_PER_MIB: u64 = 1024;
-/// More than a standby may be behind while nothing happens, and little enough for a short round.
+/// Larger than the lag that an idle standby may have, but small enough to keep a round short.
 const LOAD_MIB: u64 = 32;
 
-/// Changes of Palisade's own files, in the folder of the configuration.
-const OWN_FILES: [&str; 10] = [
+/// Commands that damage files or settings that Palisade manages. They run in PostgreSQL's configuration
+/// folder.
+const FILE_DAMAGE_COMMANDS: [&str; 10] = [
     "sed -i '/^synchronous_standby_names/d' conf.d/palisade.conf",
     "echo synchronous_commit = off >>conf.d/palisade.conf",
     "rm -f conf.d/palisade.conf",
@@ -39,13 +41,13 @@ const SETTINGS: [(&str, &[&str]); 6] = [
     ("work_mem", &["4MB", "16MB"]),
 ];
 
-/// One piece of work.
+/// A task of the administrator.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum AdminTask {
     /// Adds a setting to `postgresql.conf`, and reloads.
     Edits(&'static str, &'static str),
     AltersSystem(&'static str, &'static str),
-    /// Runs one of [`OWN_FILES`], and reloads.
+    /// Runs one of [`FILE_DAMAGE_COMMANDS`], and reloads.
     SpoilsOwnFile {
         command: &'static str,
         on_standby: bool,
@@ -64,7 +66,7 @@ pub(super) enum AdminTask {
     Upgrades,
 }
 
-/// Makes the tables for the work.
+/// Creates the tables that the tasks use.
 pub(super) fn prepare(lab: &Lab, primary: &str) -> Result<()> {
     lab.run_shell(
         primary,
@@ -78,11 +80,13 @@ impl AdminTask {
         let value = *random.choose(values)?;
         let (edits, alters) = (Self::Edits(name, value), Self::AltersSystem(name, value));
         let restarts = *random.choose(&[Self::Restarts, Self::Upgrades])?;
-        let spoils =
-            Self::SpoilsOwnFile { command: random.choose(&OWN_FILES)?, on_standby: random.below(2) == 0 };
+        let spoils = Self::SpoilsOwnFile {
+            command: random.choose(&FILE_DAMAGE_COMMANDS)?,
+            on_standby: random.below(2) == 0,
+        };
         let rolls_back =
             Self::RollsBack { standby: random.below(2) == 0, reboots_both: random.below(2) == 0 };
-        let all = [
+        let weighted_tasks = [
             edits,
             edits,
             alters,
@@ -96,7 +100,7 @@ impl AdminTask {
             spoils,
             rolls_back,
         ];
-        random.choose(&all).copied()
+        random.choose(&weighted_tasks).copied()
     }
 
     /// Whether the workload may run on the other host afterwards.
@@ -113,7 +117,7 @@ impl AdminTask {
     ) -> Result<()> {
         let reload = format!("{PSQL} -c 'select pg_reload_conf()'");
         // A standby may be restarting for a changed setting.
-        let ask = |lab: &mut Lab, host: &str, command: &str| {
+        let run_with_retries = |lab: &mut Lab, host: &str, command: &str| {
             lab.wait_until(super::RECOVERY_TIMEOUT, "an answer of PostgreSQL", |lab| {
                 lab.run_shell(host, command)
             })
@@ -121,7 +125,7 @@ impl AdminTask {
         match self {
             Self::Edits(name, value) => lab.run_shell(
                 primary,
-                &format!("echo \"{name} = '{value}'\" >>{CONFIG}/postgresql.conf && {reload}"),
+                &format!("echo \"{name} = '{value}'\" >>{CONFIG_DIR}/postgresql.conf && {reload}"),
             ),
             Self::AltersSystem(name, value) => lab.run_shell(
                 primary,
@@ -129,8 +133,8 @@ impl AdminTask {
             ),
             Self::SpoilsOwnFile { command, on_standby } => {
                 let host = if on_standby { standby } else { primary };
-                lab.run_shell(host, &format!("cd {CONFIG} && {command}"))?;
-                ask(lab, host, &reload)
+                lab.run_shell(host, &format!("cd {CONFIG_DIR} && {command}"))?;
+                run_with_retries(lab, host, &reload)
             }
             Self::RollsBack { standby: true, reboots_both } => {
                 roll_back(lab, writers, standby, primary, reboots_both)
@@ -145,15 +149,17 @@ impl AdminTask {
                     &format!("{PSQL} -c 'truncate loaded; insert into loaded {rows}' {BACKGROUND_SUFFIX}"),
                 )
             }
-            Self::RunsBlockingReport => report(lab, primary, standby),
-            Self::PausesReplay => ask(lab, standby, &format!("{PSQL} -c 'select pg_wal_replay_pause()'")),
+            Self::RunsBlockingReport => start_blocking_report(lab, primary, standby),
+            Self::PausesReplay => {
+                run_with_retries(lab, standby, &format!("{PSQL} -c 'select pg_wal_replay_pause()'"))
+            }
             Self::Restarts => restart(lab, primary),
             Self::Upgrades => upgrade(lab, primary),
         }
     }
 }
 
-/// A query with so many rows for a load.
+/// Returns a query that generates `count` rows of about 1 KiB.
 pub(super) fn rows_query(count: u64) -> String {
     format!("select n, repeat($$x$$, 980) from generate_series(1, {count}) n")
 }
@@ -166,11 +172,11 @@ fn roll_back(
     reboots_both: bool,
 ) -> Result<()> {
     let snapshot = super::folder().join("snapshot").display().to_string();
-    let order = |verb| format!("palisade workload {verb} {} --reason 'a test'", super::WORKLOAD);
+    let workload_command = |verb| format!("palisade workload {verb} {} --reason 'a test'", super::WORKLOAD);
     super::repair_all(lab, writers)?;
     lab.run_shell(host, &format!("{snapshot} take"))?;
     super::repair_all(lab, writers)?;
-    lab.run_shell(other, &order("stop --yes"))?;
+    lab.run_shell(other, &workload_command("stop --yes"))?;
     lab.run_shell(host, &format!("{snapshot} restore"))?;
     lab.machine(host)?.switch_off()?;
     if reboots_both {
@@ -182,47 +188,50 @@ fn roll_back(
         {
             machine.switch_on()?;
         }
-        lab.run_shell(host, &order("start --no-wait"))
+        lab.run_shell(host, &workload_command("start --no-wait"))
     })
 }
 
-fn report(lab: &Lab, primary: &str, standby: &str) -> Result<()> {
+fn start_blocking_report(lab: &Lab, primary: &str, standby: &str) -> Result<()> {
     let query = "select pg_sleep(600), (select count(*) from reported)";
     lab.run_shell(standby, &format!("PGAPPNAME=report {PSQL} -c '{query}' {BACKGROUND_SUFFIX}"))?;
-    let runs = format!(
+    let is_running = format!(
         "{PSQL} -c \"select 1 from pg_stat_activity where application_name = 'report' and wait_event is not null\" | grep -q ''"
     );
-    lab.wait_until(super::RECOVERY_TIMEOUT, "the report", |lab| lab.run_shell(standby, &runs))?;
+    lab.wait_until(super::RECOVERY_TIMEOUT, "the report", |lab| lab.run_shell(standby, &is_running))?;
     lab.run_shell(primary, &format!("{PSQL} -c 'truncate reported' {BACKGROUND_SUFFIX}"))
 }
 
-/// Ends the reports, and resumes the replay. A host that is off, or whose server does not run, has nothing to end.
+/// Terminates the report queries, and resumes WAL replay. Errors are ignored, because a host that is off or
+/// whose server is down has nothing to clean up.
 pub(super) fn clean_up(lab: &Lab) {
-    let ends = "select pg_terminate_backend(pid) from pg_stat_activity where application_name = 'report'";
-    let resumes = "select pg_wal_replay_resume() where pg_is_in_recovery()";
+    let end_reports =
+        "select pg_terminate_backend(pid) from pg_stat_activity where application_name = 'report'";
+    let resume_replay = "select pg_wal_replay_resume() where pg_is_in_recovery()";
     for host in &lab.hardware.hosts {
-        drop(lab.run_shell(host, &format!("timeout 5 {PSQL} -c \"{ends}\" -c '{resumes}'")));
+        drop(lab.run_shell(host, &format!("timeout 5 {PSQL} -c \"{end_reports}\" -c '{resume_replay}'")));
     }
 }
 
-/// Afterwards, the primary has the `max_connections` of its files.
+/// Restarts both servers, and checks that the primary has applied the configured `max_connections`.
 fn restart(lab: &Lab, host: &str) -> Result<()> {
     lab.run_shell(host, &format!("palisade copy restart {} --reason 'a test' --yes", super::WORKLOAD))?;
     let mut primary = None;
     lab.wait_until(super::RECOVERY_TIMEOUT, "a primary", |lab| {
-        super::primary_and_standby(lab).map(|(now, _)| primary = Some(now))
+        super::primary_and_standby(lab).map(|(current, _)| primary = Some(current))
     })?;
-    let wanted = format!("runuser -u postgres -- {PROGRAMS}/postgres -D {CONFIG} -C max_connections");
-    let is_in_effect = format!("test \"$({PSQL} -c 'show max_connections')\" = \"$({wanted})\"");
+    let configured_value =
+        format!("runuser -u postgres -- {BIN_DIR}/postgres -D {CONFIG_DIR} -C max_connections");
+    let is_in_effect = format!("test \"$({PSQL} -c 'show max_connections')\" = \"$({configured_value})\"");
     lab.run_shell(&primary.context("the primary")?, &is_in_effect)
 }
 
-/// Replaces the server's file as dpkg does. Afterwards, both servers run the new file.
+/// Replaces the server's executable as dpkg does, restarts, and checks that both servers run the new file.
 pub(super) fn upgrade(lab: &Lab, host: &str) -> Result<()> {
-    let replace = format!("cd {PROGRAMS} && cp -p postgres postgres.new && mv postgres.new postgres");
+    let replace = format!("cd {BIN_DIR} && cp -p postgres postgres.new && mv postgres.new postgres");
     lab.hardware.hosts.iter().try_for_each(|host| lab.run_shell(host, &replace))?;
     restart(lab, host)?;
     let server = "$(head -n 1 /var/lib/postgresql/${PG}/main/postmaster.pid)";
-    let is_new = format!("test \"$(readlink /proc/{server}/exe)\" = {PROGRAMS}/postgres");
+    let is_new = format!("test \"$(readlink /proc/{server}/exe)\" = {BIN_DIR}/postgres");
     lab.hardware.hosts.iter().try_for_each(|host| lab.run_shell(host, &is_new))
 }

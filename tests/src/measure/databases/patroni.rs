@@ -1,4 +1,5 @@
-//! Compares Palisade with Debian's Patroni and etcd: the same hosts, the same clients, and `pgbench` at 100 transactions a second.
+//! Compares the write outages of Palisade with those of Debian's Patroni and etcd. Both systems get the same
+//! hosts and clients, and `pgbench` at 100 transactions per second.
 
 use std::time::{Duration, Instant};
 
@@ -16,12 +17,12 @@ use crate::measure::bench;
 const SERVERS: &str = "10.77.1.1,10.77.1.2";
 const PACKAGES: [&str; 3] =
     ["patroni=patroni", "etcd=etcd-server", "/usr/lib/python3/dist-packages/etcd=python3-etcd"];
-const HAS_STANDBY: &str =
+const HAS_SYNC_STANDBY_COMMAND: &str =
     "runuser -u postgres -- psql -XAtc 'select sync_state from pg_stat_replication' | grep -x sync";
-/// `pgbench` runs so long before each incident, which gives the checkpoint of a stop its work.
+/// How long `pgbench` runs before each incident, so that a shutdown checkpoint has pages to write.
 const LOAD_TIME: Duration = Duration::from_secs(5);
-/// Each row gets a page of its own.
-const DIRTY_GIB: &str = "runuser -u postgres -- psql -q -c 'drop table if exists stock' -c checkpoint \
+/// Dirties 1 GiB of shared buffers. The fill factor gives each row its own page.
+const DIRTY_ONE_GIB_COMMAND: &str = "runuser -u postgres -- psql -q -c 'drop table if exists stock' -c checkpoint \
     -c 'create table stock (line char(450)) with (fillfactor = 10)' -c 'insert into stock select 0 from generate_series(1, 131072)'";
 
 #[derive(Clone, Copy, Debug)]
@@ -34,13 +35,14 @@ enum System {
 enum Incident {
     PrimaryDies,
     StandbyDies,
-    /// No fence can prove that it is off.
+    /// The standby's BMC fails too, so the host cannot be confirmed to be off.
     StandbyAndBmcDie,
     Switchover,
     DirtySwitchover,
 }
 
-/// The incidents of one cluster, with its `shared_buffers`. Larger buffers than the default slow each stop and start.
+/// The `shared_buffers` of a cluster, and the incidents to measure on it. Large buffers get a separate
+/// cluster, because they slow down every stop and start.
 type Round = (&'static str, &'static [(&'static str, Incident)]);
 const ROUNDS: [Round; 2] = [
     (
@@ -55,7 +57,7 @@ const ROUNDS: [Round; 2] = [
     ("1280MB", &[("1 GiB dirty", Incident::DirtySwitchover)]),
 ];
 
-/// Measures each incident so many times with each system.
+/// Measures each incident `times` times with each system.
 ///
 /// # Errors
 /// A database did not come back, or an acknowledged row is missing.
@@ -71,7 +73,7 @@ pub fn run(times: usize) -> Result<()> {
         let mut lab = Lab::build(&LabHardware::read(&folder().join("three-hosts.toml"))?.with_fence_delay())?;
         system
             .measure(&mut lab, round, times)
-            .map_err(|trouble| LabError::new(format!("{trouble}\n{}", diagnostics(&lab))))?;
+            .map_err(|error| LabError::new(format!("{error}\n{}", diagnostics(&lab))))?;
     }
     Ok(())
 }
@@ -113,15 +115,16 @@ impl System {
         }
     }
 
-    /// The longest time without a write, until the database has its standby again.
+    /// Causes an incident, and returns the longest time without a write until the database has a standby
+    /// again.
     fn gap_ms(self, lab: &mut Lab, writers: &DatabaseWriters, incident: Incident) -> Result<u64> {
         let (primary, standby) = self.await_roles(lab)?;
         if let Incident::DirtySwitchover = incident {
-            lab.run_shell(primary, DIRTY_GIB)?;
+            lab.run_shell(primary, DIRTY_ONE_GIB_COMMAND)?;
         }
         wait::pause(LOAD_TIME);
         let begun = clock_ms();
-        let lost = match incident {
+        let crashed_host = match incident {
             Incident::PrimaryDies => Some(primary),
             Incident::StandbyDies => Some(standby),
             Incident::StandbyAndBmcDie => {
@@ -130,7 +133,7 @@ impl System {
             }
             Incident::Switchover | Incident::DirtySwitchover => None,
         };
-        match (lost, self) {
+        match (crashed_host, self) {
             (Some(host), _) => lab.machine(host)?.switch_off(),
             (None, Self::Palisade) => {
                 lab.run_shell("c", &format!("palisade workload move {WORKLOAD} --to {standby} --reason test"))
@@ -142,20 +145,24 @@ impl System {
                 ),
             ),
         }?;
-        if lost.is_none() {
-            // `patronictl` may return before the switchover has begun. Each question takes a processor from the server that starts.
+        if crashed_host.is_none() {
+            // `patronictl` may return before the switchover has begun. Pause before polling, because each
+            // poll takes CPU time from the starting server.
             wait::pause(LOAD_TIME);
-            lab.wait_until(RECOVERY_TIMEOUT, "the switchover", |lab| lab.run_shell(standby, HAS_STANDBY))?;
+            lab.wait_until(RECOVERY_TIMEOUT, "the switchover", |lab| {
+                lab.run_shell(standby, HAS_SYNC_STANDBY_COMMAND)
+            })?;
         }
-        // A write that was under way may still be acknowledged.
-        let struck = clock_ms() + 100;
+        // A write that was in flight during the fault may still be acknowledged, and must not count as
+        // recovery.
+        let after_fault_ms = clock_ms() + 100;
         lab.wait_until(RECOVERY_TIMEOUT, "a write", |_| {
-            writers.first_acknowledged_after(struck).map(drop).context("an acknowledged row")
+            writers.first_acknowledged_after(after_fault_ms).map(drop).context("an acknowledged row")
         })?;
         if let Incident::StandbyAndBmcDie = incident {
             lab.bmc(standby)?.start()?;
         }
-        if let Some(host) = lost {
+        if let Some(host) = crashed_host {
             if !lab.machine(host)?.is_on() {
                 lab.machine(host)?.switch_on()?;
             }
@@ -167,9 +174,9 @@ impl System {
         Ok(writers.longest_gap_ms(begun))
     }
 
-    /// The primary and its synchronous standby.
+    /// Waits for a primary with a synchronous standby, and returns their hosts.
     fn await_roles(self, lab: &Lab) -> Result<(&'static str, &'static str)> {
-        let counts = |primary: &str, standby: &str| match self {
+        let can_take_over = |primary: &str, standby: &str| match self {
             Self::Palisade => takeover_promise::promised_takeover_time(lab, primary, standby)
                 .is_ok_and(|time| time.is_some()),
             Self::Patroni => lab
@@ -182,7 +189,7 @@ impl System {
         let mut roles = None;
         wait::poll_slowly(Instant::now() + RECOVERY_TIMEOUT, || {
             roles = [("a", "b"), ("b", "a")].into_iter().find(|(primary, standby)| {
-                lab.run_shell(primary, HAS_STANDBY).is_ok() && counts(primary, standby)
+                lab.run_shell(primary, HAS_SYNC_STANDBY_COMMAND).is_ok() && can_take_over(primary, standby)
             });
             roles.is_some()
         });

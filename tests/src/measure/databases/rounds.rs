@@ -1,4 +1,6 @@
-//! Rounds in which an administrator works, faults happen, and the promise of `palisade copy list` is tried.
+//! Plays random rounds of administrator tasks and faults against a replicated database. Most rounds end with
+//! a crash of the primary's host, which checks that the standby takes over as fast as `palisade copy list`
+//! promised.
 
 use std::time::Duration;
 
@@ -13,17 +15,19 @@ use crate::lab::writers::DatabaseWriters;
 use crate::lab::{Lab, clock_ms, wait};
 use crate::scenario::check;
 
-/// Each takeover leaves 16 MiB of WAL behind, which each later rewind copies. So a new cluster begins after so many rounds.
+/// The number of rounds before a fresh cluster is started. Each takeover leaves 16 MiB of WAL behind, which
+/// slows down every later rewind.
 const ROUNDS_PER_CLUSTER: usize = 10;
-/// One of so many rounds has faults. Such a round takes three times as long as another one.
-const FAULTY: u64 = 3;
+/// One round in this many has faults. Such a round takes three times as long as the others.
+const FAULTS_ONE_IN: u64 = 3;
 /// The longest time from the administrator's work to the takeover or the faults.
-const AFTER_WORK_MS: u64 = 1500;
+const MAX_PAUSE_AFTER_TASKS_MS: u64 = 1500;
 /// The longest time after a fault, until the next one or the repair.
-const AFTER_FAULT_MS: u64 = 6000;
+const MAX_PAUSE_AFTER_FAULT_MS: u64 = 6000;
 
-/// PostgreSQL writes changed settings to its log, which more people can read than its configuration.
-const LOGS_NO_PASSWORD: &str = "cut -d : -f 5 /etc/postgresql/${PG}/main/palisade.pass >/run/password && test -s /run/password && ! grep -qFf /run/password /var/log/postgresql/*";
+/// Succeeds if the replication password is not in PostgreSQL's log. The server logs changed settings, and
+/// more people can read its log than its configuration.
+const NO_PASSWORD_IN_LOGS_COMMAND: &str = "cut -d : -f 5 /etc/postgresql/${PG}/main/palisade.pass >/run/password && test -s /run/password && ! grep -qFf /run/password /var/log/postgresql/*";
 
 const FAULTS: [DatabaseFault; 19] = [
     DatabaseFault::PrimaryServerFreezes,
@@ -47,18 +51,20 @@ const FAULTS: [DatabaseFault; 19] = [
     DatabaseFault::RebuildOnFullDisk,
 ];
 
-/// Everything that the seed decides about a round. It is chosen beforehand, so that a seed gives the same rounds whatever happens in them.
+/// All random choices of a round. They are made in advance, so that a seed yields the same rounds regardless
+/// of how the cluster behaves.
 struct Round {
     work: Vec<AdminTask>,
     pause: Duration,
     faults: Vec<(DatabaseFault, Duration)>,
-    /// Whether the promise is tried. After faults, that is as soon as both copies count again.
+    /// Whether the primary's host is crashed to test the promised takeover time. After faults, this happens
+    /// as soon as both replicas are complete again.
     takes_over: bool,
-    /// Whether the promise is read on the standby's host, or on the primary's.
+    /// Whether `palisade copy list` runs on the standby's host instead of the primary's.
     asks_standby: bool,
 }
 
-/// Plays so many rounds. A takeover may take `slack` longer than promised.
+/// Plays `count` rounds. A takeover may take `slack` longer than promised.
 ///
 /// # Errors
 /// An acknowledged row is missing, a takeover was late, the database ran twice, or it did not come back.
@@ -75,7 +81,7 @@ pub fn run(count: usize, seed: u64, budget: Option<u8>, slack: Duration, only_fa
             let checked = played.and_then(|takeover| Ok((takeover, writers.check_no_rows_lost()?)));
             let (takeover, rows) = check::check_invariants(&lab)
                 .and(checked)
-                .map_err(|trouble| LabError::new(format!("{name}: {trouble}\n{}", diagnostics(&lab))))?;
+                .map_err(|error| LabError::new(format!("{name}: {error}\n{}", diagnostics(&lab))))?;
             takeovers.extend(takeover);
             let takeover = takeover.map(|(ms, promised)| format!(", takeover in {ms} ms of {promised:?}"));
             let (took, gap) = (clock_ms() - begun, writers.longest_gap_ms(begun));
@@ -85,7 +91,7 @@ pub fn run(count: usize, seed: u64, budget: Option<u8>, slack: Duration, only_fa
             );
         }
         for host in &lab.hardware.hosts {
-            lab.run_shell(host, LOGS_NO_PASSWORD)?;
+            lab.run_shell(host, NO_PASSWORD_IN_LOGS_COMMAND)?;
         }
     }
     if let Some(longest) = takeovers.iter().map(|(ms, _)| ms).max() {
@@ -99,35 +105,36 @@ impl Round {
     fn choose(random: &mut Random, only_faults: bool) -> Result<Self> {
         let mut work =
             (0..=random.below(3)).map(|_| AdminTask::choose(random)).collect::<Result<Vec<_>>>()?;
-        // An administrator restarts nothing while the replay is held up.
+        // Run the tasks that block WAL replay last, because an administrator would not restart a server in
+        // that state.
         let holds_replay =
             |work: &AdminTask| matches!(work, AdminTask::RunsBlockingReport | AdminTask::PausesReplay);
         work.sort_by_key(holds_replay);
         let mut faults: Vec<(DatabaseFault, Duration)> = Vec::new();
-        let count = if random.below(FAULTY) == 0 || only_faults { 1 + random.below(3) } else { 0 };
+        let count = if random.below(FAULTS_ONE_IN) == 0 || only_faults { 1 + random.below(3) } else { 0 };
         for _ in 0..count {
             let fault = *random.choose(&FAULTS)?;
-            // The lab would wait for ever for its own command.
-            let writes = matches!(
+            // Injecting one of these faults on a hung disk would block the test forever.
+            let writes_to_disk = matches!(
                 fault,
                 DatabaseFault::DiskFills
                     | DatabaseFault::RebuildOnFullDisk
                     | DatabaseFault::StandbyIsPromoted
             );
-            if !writes || !faults.iter().any(|(fault, _)| matches!(fault, DatabaseFault::DiskHangs)) {
-                faults.push((fault, Duration::from_millis(random.below(AFTER_FAULT_MS))));
+            if !writes_to_disk || !faults.iter().any(|(fault, _)| matches!(fault, DatabaseFault::DiskHangs)) {
+                faults.push((fault, Duration::from_millis(random.below(MAX_PAUSE_AFTER_FAULT_MS))));
             }
         }
         Ok(Self {
             work: if only_faults { Vec::new() } else { work },
-            pause: Duration::from_millis(random.below(AFTER_WORK_MS)),
+            pause: Duration::from_millis(random.below(MAX_PAUSE_AFTER_TASKS_MS)),
             takes_over: faults.is_empty() || (random.below(2) == 0 && !only_faults),
             asks_standby: random.below(2) == 0,
             faults,
         })
     }
 
-    /// Returns the milliseconds of the takeover and the promised time, if there was one.
+    /// Plays the round. If it had a takeover, returns the actual time in milliseconds and the promised time.
     fn play(
         &self,
         lab: &mut Lab,
@@ -143,12 +150,12 @@ impl Round {
         }
         wait::pause(self.pause);
         if !self.faults.is_empty() {
-            self.strike(lab)?;
+            self.inject_faults(lab)?;
             (primary, standby) = repair_all(lab, writers)?;
         }
-        let asked = if self.asks_standby { &standby } else { &primary };
+        let queried_host = if self.asks_standby { &standby } else { &primary };
         let promised = if self.takes_over {
-            takeover_promise::promised_takeover_time(lab, asked, &standby)?
+            takeover_promise::promised_takeover_time(lab, queried_host, &standby)?
         } else {
             None
         };
@@ -159,15 +166,15 @@ impl Round {
         Ok(took.zip(promised))
     }
 
-    fn strike(&self, lab: &mut Lab) -> Result<()> {
-        for (at, (fault, pause)) in self.faults.iter().enumerate() {
-            // In the midst of a takeover, no host is the primary.
+    fn inject_faults(&self, lab: &mut Lab) -> Result<()> {
+        for (index, (fault, pause)) in self.faults.iter().enumerate() {
+            // During a takeover there is no primary, so assume a fixed order.
             let (primary, other) =
                 primary_and_standby(lab).unwrap_or_else(|_| ("a".to_owned(), "b".to_owned()));
-            // A fault of a host that is off already is none.
+            // Injection fails on a host that is already off, which is harmless.
             drop(inject(lab, *fault, &primary, &other));
-            if let (0, DatabaseFault::BothDie) = (at, fault) {
-                says_whom_it_waits_for(lab, &other, &primary)?;
+            if let (0, DatabaseFault::BothDie) = (index, fault) {
+                await_waiting_status(lab, &other, &primary)?;
             }
             wait::pause(*pause);
         }
@@ -175,8 +182,9 @@ impl Round {
     }
 }
 
-/// Both copies were complete, so the host that is back alone cannot know whether the other one has gone on.
-fn says_whom_it_waits_for(lab: &Lab, host: &str, other: &str) -> Result<()> {
-    let says = format!("palisade status | grep -q '{WORKLOAD} waits for {other},'");
-    lab.wait_until(RECOVERY_TIMEOUT, "the reason why nobody starts", |lab| lab.run_shell(host, &says))
+/// Waits until `host` reports that it is waiting for `other`. After both hosts have crashed, the first to
+/// return cannot know whether the other has newer data.
+fn await_waiting_status(lab: &Lab, host: &str, other: &str) -> Result<()> {
+    let command = format!("palisade status | grep -q '{WORKLOAD} waits for {other},'");
+    lab.wait_until(RECOVERY_TIMEOUT, "the reason why nobody starts", |lab| lab.run_shell(host, &command))
 }

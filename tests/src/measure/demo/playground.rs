@@ -1,4 +1,5 @@
-//! The cluster to play with: nginx, a replicated PostgreSQL and the web UI, until the visitor leaves the shell.
+//! Starts a cluster for a user to experiment with. It runs nginx, a replicated PostgreSQL database and the
+//! web UI until the user leaves the shell.
 
 use super::{BOOT_MESSAGE, console, file_path, relay, show_status};
 use crate::lab::error::{LabError, Result};
@@ -8,7 +9,7 @@ use crate::scenario::play_text;
 
 /// The port of the web UI on each host.
 const WEB_PORT: u16 = 9754;
-const SET_UP: &str = r#"
+const SETUP_STEPS: &str = r#"
     wait quorate a b c within 60s
     wait armed a b c within 60s
     # It starts on the host that is ready first.
@@ -27,7 +28,7 @@ const SET_UP: &str = r#"
 pub fn run() -> Result<()> {
     println!("{BOOT_MESSAGE}\nThey start nginx as `web`, and PostgreSQL with two replicas as `shop`.");
     let mut lab = Lab::build(&hardware()?)?;
-    play_text(&mut lab, SET_UP).map_err(|trouble| LabError::new(format!("{}\n{trouble}", lab.dump())))?;
+    play_text(&mut lab, SETUP_STEPS).map_err(|error| LabError::new(format!("{}\n{error}", lab.dump())))?;
     show_status(&lab)?;
     let links = login_links(&lab)?;
     console::run(&mut lab, &links)?;
@@ -46,7 +47,8 @@ fn hardware() -> Result<LabHardware> {
     Ok(hardware)
 }
 
-/// A line for each host. The first one is of the host that gets the workloads last, which a visitor is the least likely to break.
+/// Returns a login link for each host. The last host is listed first, because it is the last to receive
+/// workloads and so the least likely to be broken by the user.
 fn login_links(lab: &Lab) -> Result<String> {
     let mut lines = Vec::new();
     for (host, wanted_port) in lab.hardware.hosts.iter().rev().zip(WEB_PORT..) {

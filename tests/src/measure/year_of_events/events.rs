@@ -1,4 +1,5 @@
-//! The table of events, which is read from the files in `tests/year/events`.
+//! Reads the events of a simulated year from `tests/year/events`, and chooses among them. An event is a list
+//! of scenario steps with placeholders such as `{host}`.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -15,7 +16,7 @@ use crate::lab::shell;
 /// All events by name.
 pub(super) struct EventTable(BTreeMap<String, YearEvent>);
 
-/// `tests/year/README.md` describes the keys.
+/// One event. `tests/year/README.md` describes the keys.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct YearEvent {
@@ -32,38 +33,39 @@ pub(super) struct YearEvent {
     pub(super) undo: String,
 }
 
-/// What the names in braces stand for, in the steps of one event.
+/// The values of the placeholders in the steps of one event.
 #[derive(Default)]
 pub(super) struct Placeholders(BTreeMap<String, String>);
 
 impl EventTable {
     pub(super) fn read() -> Result<Self> {
-        let (folder, mut all) = (folder().join("events"), BTreeMap::new());
+        let (folder, mut table) = (folder().join("events"), BTreeMap::new());
         for file in fs::read_dir(&folder).context(folder.display())? {
             let path = file.context(folder.display())?.path();
             let events: BTreeMap<String, YearEvent> =
                 toml::from_str(&shell::read(&path)?).context(path.display())?;
             for (name, event) in events {
-                if all.insert(name.clone(), event).is_some() {
+                if table.insert(name.clone(), event).is_some() {
                     return Err(LabError::new(format!("two events have the name {name}. Rename one")));
                 }
             }
         }
-        Ok(Self(all))
+        Ok(Self(table))
     }
 
     pub(super) fn find(&self, name: &str) -> Result<YearEvent> {
         self.0.get(name).cloned().context(format!("the event {name}"))
     }
 
-    /// Deals as from a shuffled deck of cards, so that a long year has every event.
+    /// Draws `count` events as from a shuffled deck of cards, so that a long year includes every event.
+    /// Sabotage events and those that wait for a bug fix are left out.
     pub(super) fn draw_shuffled(
         &self,
         count: usize,
         random: &mut Random,
     ) -> Result<Vec<(&String, &YearEvent)>> {
-        let usual = self.0.iter().filter(|(_, event)| event.fails.is_none() && event.waits_for.is_none());
-        let deck: Vec<_> = usual.flat_map(|card| vec![card; card.1.times.unwrap_or(1)]).collect();
+        let eligible = self.0.iter().filter(|(_, event)| event.fails.is_none() && event.waits_for.is_none());
+        let deck: Vec<_> = eligible.flat_map(|card| vec![card; card.1.times.unwrap_or(1)]).collect();
         deck.first().context("an event")?;
         let mut dealt = Vec::new();
         while dealt.len() < count {
@@ -82,23 +84,25 @@ impl EventTable {
 }
 
 impl YearEvent {
-    /// `host` is the host of the chosen `workload`, or any host if the event names no workload.
+    /// Chooses the values of the event's placeholders. `host` is the host of the chosen `workload`, or a
+    /// random host if the event has no workload.
     pub(super) fn choose_placeholders(
         &self,
         random: &mut Random,
         host_of: impl Fn(&str) -> Result<&'static str>,
     ) -> Result<Placeholders> {
-        let mut names = BTreeMap::new();
+        let mut placeholders = BTreeMap::new();
         for (name, values) in &self.choose {
-            names.insert(name.clone(), random.choose(values)?.clone());
+            placeholders.insert(name.clone(), random.choose(values)?.clone());
         }
-        let host = match names.get("workload") {
+        let host = match placeholders.get("workload") {
             Some(workload) => host_of(workload)?,
             None => random.choose(&HOSTS)?,
         };
         let other = HOSTS.into_iter().find(|other| *other != host).context("another host")?;
-        names.extend([("host", host), ("other", other)].map(|(name, host)| (name.into(), host.into())));
-        Ok(Placeholders(names))
+        placeholders
+            .extend([("host", host), ("other", other)].map(|(name, host)| (name.into(), host.into())));
+        Ok(Placeholders(placeholders))
     }
 }
 
@@ -112,9 +116,9 @@ impl Placeholders {
 
 impl Display for Placeholders {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let told =
+        let entries =
             self.0.iter().filter(|(name, _)| *name != "other").map(|(name, value)| format!("{name} {value}"));
-        out.write_str(&told.collect::<Vec<_>>().join(", "))
+        out.write_str(&entries.collect::<Vec<_>>().join(", "))
     }
 }
 
@@ -125,13 +129,14 @@ mod tests {
     use super::*;
     use crate::scenario::parse::parse;
 
-    /// Otherwise a misspelt step shows only in the seed that deals it, after half an hour.
+    /// Without this test, a misspelt step would be found only when a seed draws its event, after half an
+    /// hour.
     #[test]
-    fn each_event_is_in_the_language_of_scenarios() {
+    fn every_event_parses_as_scenario_steps() {
         for (name, event) in EventTable::read().unwrap().0 {
             for seed in 0..20 {
-                let names = event.choose_placeholders(&mut Random::new(seed), |_| Ok("a")).unwrap();
-                let steps = names.substitute(&[&*event.steps, &event.repair, &event.undo].join("\n"));
+                let placeholders = event.choose_placeholders(&mut Random::new(seed), |_| Ok("a")).unwrap();
+                let steps = placeholders.substitute(&[&*event.steps, &event.repair, &event.undo].join("\n"));
                 assert!(!parse(&steps).context(&name).unwrap().is_empty(), "{name}");
                 assert!(!steps.replace("${", "").contains('{'), "{name} has an unknown name: {steps}");
             }
@@ -139,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_year_has_each_usual_event_and_no_other() {
+    fn a_long_year_draws_exactly_the_eligible_events() {
         let table = EventTable::read().unwrap();
         let dealt = table.draw_shuffled(2 * table.0.len(), &mut Random::new(1)).unwrap();
         let dealt: BTreeSet<&String> = dealt.into_iter().map(|(name, _)| name).collect();
@@ -149,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rule_of_each_judge_is_broken_on_purpose() {
+    fn every_judge_has_a_sabotage_event() {
         let table = EventTable::read().unwrap();
         for judge in Judge::ALL {
             assert!(table.sabotage_events().any(|(_, _, fails)| fails == judge), "{judge}");

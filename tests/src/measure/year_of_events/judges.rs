@@ -1,4 +1,6 @@
-//! When each judge is asked. What a judge looks at is in `tests/year/judge.py`, which runs on the machines.
+//! Runs the *judges*, which each check one rule after the events of a simulated year. This module decides
+//! when and where they run. The checks themselves are in `tests/year/judge.py`, and `tests/year/README.md`
+//! lists the rules.
 
 use std::fmt::{self, Display};
 
@@ -8,7 +10,8 @@ use super::HOSTS;
 use super::year_run::{StepResult, YearRun};
 use crate::lab::random::Random;
 
-/// A step belongs to the judge that the comment at its end names.
+/// A rule that the cluster must keep. A scenario step names its judge in a trailing comment, such as `#
+/// Calm`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub(super) enum Judge {
     Promise,
@@ -39,30 +42,33 @@ impl Display for Judge {
     }
 }
 
-/// Crashes a host at the first moment at which some host says "All is well". A verdict that comes too early is wrong only briefly.
-pub(super) fn check_failover_promise(story: &mut YearRun, random: &mut Random) -> StepResult {
-    let asked = random.choose(&HOSTS)?;
+/// Crashes a host as soon as the status reports "All is well", and checks the failover. Waiting any longer
+/// would hide a status that turns healthy too early.
+pub(super) fn check_failover_promise(year: &mut YearRun, random: &mut Random) -> StepResult {
+    let queried_host = random.choose(&HOSTS)?;
     let (victim, survivor) = *random.choose(&[("{host}", "{other}"), ("{other}", "{host}")])?;
-    story.play(&format!("wait {asked} succeeds \"judge becomes-well\" within 45s # Calm"))?;
-    crash(story, victim, survivor, random)
+    year.play(&format!("wait {queried_host} succeeds \"judge becomes-well\" within 45s # Calm"))?;
+    crash(year, victim, survivor, random)
 }
 
-/// After damage to the spare host, either the verdict changes, or the spare host takes over.
-pub(super) fn check_promise_despite_damage(story: &mut YearRun, random: &mut Random) -> StepResult {
-    if story.try_play("expect {host} succeeds \"judge stays-well\"") {
-        return crash(story, "{host}", "{other}", random);
+/// Checks that, after the spare host has been damaged, either the status stops reporting "All is well" or the
+/// spare host can still take over.
+pub(super) fn check_promise_despite_damage(year: &mut YearRun, random: &mut Random) -> StepResult {
+    if year.try_play("expect {host} succeeds \"judge stays-well\"") {
+        return crash(year, "{host}", "{other}", random);
     }
     println!("    the verdict has changed");
     Ok(())
 }
 
-/// A fenced host boots again. It must not be the one that answers, because a real one may be broken for good.
-fn crash(story: &mut YearRun, victim: &str, survivor: &str, random: &mut Random) -> StepResult {
-    let how = random.choose(&["kill", "freeze"])?;
-    println!("    all is well: {how} {}", story.placeholders.substitute(victim));
-    story.play(&format!(
+/// Crashes `victim`, and checks that `survivor` runs all workloads. The victim boots again after its fence,
+/// but must not be needed, because a real host might be permanently broken.
+fn crash(year: &mut YearRun, victim: &str, survivor: &str, random: &mut Random) -> StepResult {
+    let fault = random.choose(&["kill", "freeze"])?;
+    println!("    all is well: {fault} {}", year.placeholders.substitute(victim));
+    year.play(&format!(
         "mark
-        {how} {victim}
+        {fault} {victim}
         wait witness succeeds \"judge answers web shop erp wiki\" within 30s # Promise
         expect {survivor} succeeds \"runs web && runs shop && runs erp && runs wiki\" # Promise
         wait {victim} fenced within 30s # Promise
@@ -70,36 +76,37 @@ fn crash(story: &mut YearRun, victim: &str, survivor: &str, random: &mut Random)
     ))
 }
 
-pub(super) fn record_baseline(story: &mut YearRun) -> StepResult {
-    story.play("mark")?;
-    on_each_host(story, "on HOST run \"judge remember\"")
+pub(super) fn record_baseline(year: &mut YearRun) -> StepResult {
+    year.play("mark")?;
+    on_each_host(year, "on HOST run \"judge remember\"")
 }
 
-/// Waits for the verdict first, because a fence may only have been put off.
-pub(super) fn check_no_harm(story: &mut YearRun) -> StepResult {
-    on_each_host(story, "wait HOST succeeds \"judge calm\" within 45s # Calm")?;
-    story.play("expect a b not fenced # No harm")?;
-    on_each_host(story, "expect HOST succeeds \"judge unharmed\" # No harm")
+/// Checks that no host was fenced and no workload was restarted. Waits for a healthy status first, because a
+/// fence may only have been delayed.
+pub(super) fn check_no_harm(year: &mut YearRun) -> StepResult {
+    on_each_host(year, "wait HOST succeeds \"judge calm\" within 45s # Calm")?;
+    year.play("expect a b not fenced # No harm")?;
+    on_each_host(year, "expect HOST succeeds \"judge unharmed\" # No harm")
 }
 
-pub(super) fn check_calm(story: &mut YearRun) -> StepResult {
-    on_each_host(story, "wait HOST succeeds \"judge calm\" within 45s # Calm")?;
-    story.play("wait witness succeeds \"judge answers web shop erp wiki\" within 5s # Calm")?;
-    on_each_host(story, "expect HOST succeeds \"judge no-piles\" # Calm")
+pub(super) fn check_calm(year: &mut YearRun) -> StepResult {
+    on_each_host(year, "wait HOST succeeds \"judge calm\" within 45s # Calm")?;
+    year.play("wait witness succeeds \"judge answers web shop erp wiki\" within 5s # Calm")?;
+    on_each_host(year, "expect HOST succeeds \"judge no-piles\" # Calm")
 }
 
-pub(super) fn check_data(story: &mut YearRun) -> StepResult {
-    story.play("expect witness succeeds \"judge data\" # Data")
+pub(super) fn check_data(year: &mut YearRun) -> StepResult {
+    year.play("expect witness succeeds \"judge data\" # Data")
 }
 
 /// Restores every backup that is still listed.
-pub(super) fn check_all_backups(story: &mut YearRun) -> StepResult {
+pub(super) fn check_all_backups(year: &mut YearRun) -> StepResult {
     ["web", "shop", "erp"].into_iter().try_for_each(|name| {
-        let host = story.host_of(name)?;
-        story.play(&format!("expect {host} succeeds \"judge all-backups {name}\" # Data"))
+        let host = year.host_of(name)?;
+        year.play(&format!("expect {host} succeeds \"judge all-backups {name}\" # Data"))
     })
 }
 
-fn on_each_host(story: &mut YearRun, step: &str) -> StepResult {
-    HOSTS.iter().try_for_each(|host| story.play(&step.replace("HOST", host)))
+fn on_each_host(year: &mut YearRun, step: &str) -> StepResult {
+    HOSTS.iter().try_for_each(|host| year.play(&step.replace("HOST", host)))
 }

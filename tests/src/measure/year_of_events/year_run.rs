@@ -1,4 +1,5 @@
-//! The cluster of a year, and the steps that it has been through. They are kept as a scenario in `.lab`, until the year has passed.
+//! Runs the cluster of a simulated year, and records every step as a scenario in `.lab`. The scenario is kept
+//! for replay if the year fails, and removed if it passes.
 
 use std::fmt::{self, Display};
 use std::fs;
@@ -14,8 +15,9 @@ use crate::lab::{Lab, shell};
 use crate::scenario::check::{self, LabMark};
 use crate::scenario::{parse, play_step};
 
-/// Copies the files that the steps lay on the machines, and assembles the guest. Its arguments are `tests/year` and the scenario's folder.
-const GATHER: &str = "cd \"$2\" && cp \"$1\"/*.py \"$1\"/hardware.toml \"$1\"/prepare \"$1\"/admin \"$1\"/runs . \
+/// Copies the files that the steps install on the machines, and assembles the guest's boot sector. The
+/// arguments are `tests/year` and the scenario's folder.
+const PREPARE_SCENARIO_SCRIPT: &str = "cd \"$2\" && cp \"$1\"/*.py \"$1\"/hardware.toml \"$1\"/prepare \"$1\"/admin \"$1\"/runs . \
     && cp \"$1\"/../machines/guide/prepare prepare-as-guide \
     && as --32 -o counter.o \"$1\"/counter.s && ld -m elf_i386 -Ttext 0x7c00 -e 0x7c00 --oformat binary -o counter counter.o";
 
@@ -23,13 +25,14 @@ pub(super) type StepResult = std::result::Result<(), StepFailure>;
 
 /// A step that has failed.
 pub(super) struct StepFailure {
-    /// `None`: the step does not belong to a judge. An example is a command of the administrator that was refused.
+    /// The judge whose check failed, or `None` for any other step, such as an administrator's command that
+    /// was refused.
     pub(super) judge: Option<Judge>,
-    trouble: LabError,
+    error: LabError,
 }
 
 pub(super) struct YearRun {
-    /// Those of the present event.
+    /// The placeholders of the current event.
     pub(super) placeholders: Placeholders,
     lab: Lab,
     mark: LabMark,
@@ -46,23 +49,29 @@ impl YearRun {
         shell::make_dir(&scenario)?;
         shell::run(
             "sh",
-            &["-c", GATHER, "sh", &folder().display().to_string(), &scenario.display().to_string()],
+            &[
+                "-c",
+                PREPARE_SCENARIO_SCRIPT,
+                "sh",
+                &folder().display().to_string(),
+                &scenario.display().to_string(),
+            ],
         )?;
         let begun = Instant::now();
         let lab = Lab::build(&LabHardware::read(&scenario.join("hardware.toml"))?)?;
         println!("seed {seed}, in {}", lab.dir.display());
-        let (names, mark, steps) = Default::default();
-        let mut story = Self { placeholders: names, lab, mark, seed, begun, scenario, steps };
-        story.add_heading("the first day");
-        let played = story
+        let (placeholders, mark, steps) = Default::default();
+        let mut year = Self { placeholders, lab, mark, seed, begun, scenario, steps };
+        year.add_heading("the first day");
+        let played = year
             .play(&shell::read(&folder().join("first-day"))?)
-            .and_then(|()| judges::check_calm(&mut story));
-        played.map_err(|failure| story.to_error(&failure))?;
-        Ok(story)
+            .and_then(|()| judges::check_calm(&mut year));
+        played.map_err(|failure| year.to_error(&failure))?;
+        Ok(year)
     }
 
     pub(super) fn add_heading(&mut self, title: &str) {
-        // What a judge has done in the administrator's place.
+        // Print the judges' remarks about actions that they took on the administrator's behalf.
         let remarks = self.lab.dir.join("shared/ledger/remarks");
         if let Ok(text) = fs::read_to_string(&remarks) {
             text.lines().for_each(|line| println!("    {line}"));
@@ -77,21 +86,22 @@ impl YearRun {
             self.steps.push_str(&format!("{}\n", step.text));
             shell::write(&self.scenario.join("steps"), &self.steps, 0o644)?;
             let played = play_step(&mut self.lab, &self.scenario, &mut self.mark, &step).context(&step.text);
-            played.map_err(|trouble| StepFailure { judge: Judge::from_step(&step.text), trouble })?;
+            played.map_err(|error| StepFailure { judge: Judge::from_step(&step.text), error })?;
         }
         Ok(())
     }
 
-    /// Plays a step that may fail. It then becomes a comment in the scenario.
+    /// Plays a step that may fail, and returns whether it succeeded. A failed step is commented out in the
+    /// recorded scenario.
     pub(super) fn try_play(&mut self, step: &str) -> bool {
-        let begin = self.steps.len();
-        self.play(step).inspect_err(|_| self.steps.insert_str(begin, "# Not so: ")).is_ok()
+        let step_offset = self.steps.len();
+        self.play(step).inspect_err(|_| self.steps.insert_str(step_offset, "# Not so: ")).is_ok()
     }
 
-    /// By the processes of the hosts, and not by what Palisade says.
+    /// Returns the host that runs a workload, judging by the hosts' processes instead of Palisade's status.
     pub(super) fn host_of(&self, workload: &str) -> Result<&'static str> {
-        let runs = |host: &&str| self.lab.run_shell(host, &format!("runs {workload}")).is_ok();
-        HOSTS.into_iter().find(runs).context(format!("a host that runs {workload}"))
+        let runs_workload = |host: &&str| self.lab.run_shell(host, &format!("runs {workload}")).is_ok();
+        HOSTS.into_iter().find(runs_workload).context(format!("a host that runs {workload}"))
     }
 
     pub(super) fn to_error(&self, failure: &StepFailure) -> LabError {
@@ -99,11 +109,11 @@ impl YearRun {
         for host in
             HOSTS.into_iter().filter(|host| self.lab.machine(host).is_ok_and(|host| !host.is_frozen()))
         {
-            let told = self.lab.shell_output(
+            let output = self.lab.shell_output(
                 host,
                 "palisade status; journalctl --quiet --no-pager --lines 40 --unit 'palisade*'",
             );
-            let text = told.map_or_else(|trouble| trouble.to_string(), |told| told.text);
+            let text = output.map_or_else(|error| error.to_string(), |output| output.text);
             states.push_str(&format!("--- {host}: status and log\n{text}\n"));
         }
         LabError::new(format!(
@@ -115,9 +125,9 @@ impl YearRun {
         ))
     }
 
-    /// Checks what holds in every scenario, and removes the scenario.
+    /// Checks the invariants that apply to every scenario, and removes the recorded scenario.
     pub(super) fn finish(self) -> Result<()> {
-        check::check_invariants(&self.lab).map_err(|trouble| self.to_error(&trouble.into()))?;
+        check::check_invariants(&self.lab).map_err(|error| self.to_error(&error.into()))?;
         fs::remove_dir_all(&self.scenario).context(self.scenario.display())
     }
 }
@@ -129,16 +139,16 @@ impl StepFailure {
 }
 
 impl From<LabError> for StepFailure {
-    fn from(trouble: LabError) -> Self {
-        Self { judge: None, trouble }
+    fn from(error: LabError) -> Self {
+        Self { judge: None, error }
     }
 }
 
 impl Display for StepFailure {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.judge {
-            Some(judge) => write!(out, "the judge {judge} objects: {}", self.trouble),
-            None => write!(out, "a step has failed: {}", self.trouble),
+            Some(judge) => write!(out, "the judge {judge} objects: {}", self.error),
+            None => write!(out, "a step has failed: {}", self.error),
         }
     }
 }
