@@ -13,7 +13,7 @@ use crate::lab::shell;
 /// Long enough for a clean build on a busy machine.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(1200);
 
-/// The same build that `tests/all.sh` runs first, so cargo usually has nothing left to compile.
+/// `tests/all.sh` runs this build first, so cargo usually has nothing left to compile.
 const BUILD_TESTS_ARGUMENTS: &[&str] = &["test", "--no-run", "--tests"];
 
 /// This environment variable names a file with cargo's JSON output from an earlier build. Reading the file
