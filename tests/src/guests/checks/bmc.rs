@@ -90,15 +90,16 @@ fn check_make_login(
     })?;
     ensure(first_password != password, || "the account keeps its password".into())?;
 
-    // Simulate a BMC in which IPMI over LAN is disabled. The failed command must not change the password.
+    // A host that shares a network port with its BMC cannot reach it. `init` must succeed all the same, and
+    // must not change the password.
     let ip = controller.address().ip().to_owned();
     guest.run(&format!("ip route add unreachable {ip}"))?;
     let init_output = guest.try_run_within(INIT_TIMEOUT, "palisade init lab host")?;
-    let hint = format!("use Redfish: run the same command again with --bmc host=USER@https://{ip}");
-    ensure(init_output.exit_code == Some(1) && init_output.text.contains(&hint), || {
-        init_output.text.clone()
-    })?;
+    let note = "this host cannot reach its own BMC over the network";
+    ensure(init_output.exit_code == Some(0) && init_output.text.contains(note), || init_output.text.clone())?;
     guest.run(&format!("ip route del unreachable {ip}"))?;
+    // A later step runs `init` again.
+    guest.run(&format!("find /etc/palisade -type f ! -path {PASSWORD} -exec rm {{}} +"))?;
 
     let [file, secret] = ["cluster.toml", "bmc.pass"].map(|name| rack.dir().join(name));
     shell::write(&secret, &password, 0o600)?;
