@@ -1,7 +1,9 @@
-//! Shows the list of tests to nextest, one test for each entry. `tests/all.sh` chooses among them, and prepares what they need.
+//! A custom test harness that exposes each entry of [`suite::list`] to nextest as one test. `tests/all.sh`
+//! selects the tests and prepares what they need.
 //!
-//! nextest calls it with `--list`, and then with `--exact NAME --ignored` for each test. `libtest-mimic` would parse that, but it switches on
-//! features of clap that the programs under test would then have too.
+//! nextest calls this program with `--list`, and then with `--exact NAME --ignored` for each test. We do not
+//! parse these with `libtest-mimic`, because it enables clap features that Cargo would then also enable for
+//! the programs under test.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -10,24 +12,26 @@ use palisade_tests::lab::error::{LabError, Result};
 use palisade_tests::suite;
 
 fn main() -> ExitCode {
-    match answer(&std::env::args().skip(1).collect::<Vec<_>>()) {
+    match list_or_run(&std::env::args().skip(1).collect::<Vec<_>>()) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(trouble) => {
-            println!("{trouble}");
+        Err(error) => {
+            println!("{error}");
             ExitCode::FAILURE
         }
     }
 }
 
-fn answer(arguments: &[String]) -> Result<()> {
-    let has = |word: &str| arguments.iter().any(|argument| argument == word);
+fn list_or_run(arguments: &[String]) -> Result<()> {
+    let has_argument = |expected: &str| arguments.iter().any(|argument| argument == expected);
     let tests = suite::list()?;
-    if has("--list") {
+    if has_argument("--list") {
         tests.iter().for_each(|test| println!("{}: test", test.name_with_weight()));
-    } else if let Some(test) = tests.iter().find(|test| has("--exact") && has(&test.name_with_weight())) {
+    } else if let Some(test) =
+        tests.iter().find(|test| has_argument("--exact") && has_argument(&test.name_with_weight()))
+    {
         suite::run::run(test, Path::new(env!("CARGO_BIN_EXE_lab")))?;
     } else if std::env::var_os("NEXTEST").is_some() {
-        // nextest would count any other end as a test that has passed.
+        // Without an error, nextest would report the unknown test as passed.
         return Err(LabError::new(format!("the list has no such test: {}", arguments.join(" "))));
     } else {
         println!(

@@ -1,8 +1,10 @@
-//! The lab ([`lab`]): real agents on hosts made of network namespaces and cgroups, with real BMCs, a real broker and the real witness.
+//! System tests for Palisade. The [`lab`] runs real agents, a real broker and the real witness on one
+//! machine, with hosts made of network namespaces and cgroups, and with simulated BMCs.
 //!
-//! Guests ([`guests`]): virtual machines, where a kernel of its own is needed.
+//! Tests that need a separate kernel run in virtual machines instead: see [`guests`].
 //!
-//! Nothing here decides anything for the cluster: the lab gives power, links and knobs, and reads what the hosts wrote down.
+//! This crate treats the cluster as a black box. It controls power, links and faults, and reads what the
+//! hosts report.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +18,8 @@ mod packages;
 pub mod scenario;
 pub mod suite;
 
-/// What is kept between runs: the logs, and links to the images and earlier releases in the user's cache (`tests/cache.sh`).
+/// Returns the directory that is kept between runs. It holds the logs, and links to the images and earlier
+/// releases in the user's cache (`tests/cache.sh`).
 fn persistent_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(".lab")
 }

@@ -1,8 +1,9 @@
-//! Machines: hosts that boot a real systemd, with the Debian packages installed, for what happens between it, the packages and the
-//! agent: `[systemd]` in a scenario's `hardware.toml`.
+//! Lab hosts that boot a real systemd and install the Debian packages, to test how systemd, the packages and
+//! the agent interact. A scenario enables them with `[systemd]` in its `hardware.toml`.
 //!
-//! Each is a host of the lab as any other, with a power switch, a BMC and wires; its first process runs in a container of its own
-//! (`systemd-nspawn`), on a disk of its own over an image that all share. All of them share this machine's kernel.
+//! Such a *machine* has a power switch, a BMC and network links like any other lab host. It runs in a
+//! `systemd-nspawn` container, with a private overlay on a shared root image, and uses the real machine's
+//! kernel.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -16,26 +17,27 @@ use crate::lab::host_init::SHARED_DIR;
 use crate::lab::services::WitnessCluster;
 use crate::lab::{Lab, earlier_release_binary, shell};
 
-/// Building the image downloads some 60 MB when it is done for the first time.
-const BUILD_LIMIT: Duration = Duration::from_secs(1800);
-/// Up within a second, alone.
-const BOOT_LIMIT: Duration = Duration::from_secs(60);
-/// The release before the default one.
+/// The first build of an image downloads about 60 MB.
+const BUILD_TIMEOUT: Duration = Duration::from_secs(1800);
+/// Generous: on an idle system, a machine boots within a second.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The Debian release before the default one.
 pub(crate) const DEBIAN_12: &str = "bookworm";
-/// The board that the witness runs on.
+/// The name of the machine that runs the witness.
 pub const WITNESS_MACHINE: &str = "witness";
-/// The witness's folder on it.
+/// The witness's configuration directory on that machine.
 const WITNESS_ETC: &str = "/etc/palisade-witness";
-/// Where `boot` puts the lab's program on each machine. Its own place may be below /tmp, which the agent's unit does not see.
+/// Where the `boot` script installs the lab's executable on each machine. The original may be under `/tmp`,
+/// which the agent's unit cannot see.
 pub(crate) const LAB_PROGRAM_PATH: &str = "/usr/local/bin/lab";
 
-/// The folder with the image's script and the scenarios.
+/// Returns the directory with the scripts and scenarios for machines.
 #[must_use]
 pub fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("machines")
 }
 
-/// What boots a machine.
+/// Returns the path of the script that boots a machine.
 pub(crate) fn boot_script() -> PathBuf {
     folder().join("boot")
 }
@@ -57,7 +59,8 @@ pub fn prepare(names: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Where the image is that has this host's release and packages. Builds it if it is not there or its script changed.
+/// Returns the path of the image with the Debian release and packages for `host`. Builds the image if it is
+/// missing or the build script has changed.
 pub(crate) fn ensure_image(systemd: &SystemdSpec, host: &str) -> Result<PathBuf> {
     let dir = crate::persistent_dir().join("machines");
     let script = folder().join("build.sh").display().to_string();
@@ -66,8 +69,8 @@ pub(crate) fn ensure_image(systemd: &SystemdSpec, host: &str) -> Result<PathBuf>
     let suite = suite.into_iter().flat_map(|suite| ["--suite", suite.as_str()]);
     let packages = systemd.packages.iter().map(String::as_str);
     let arguments = [script.as_str(), &dir].into_iter().chain(suite).chain(packages);
-    let built = shell::try_run_within(BUILD_LIMIT, "sh", &arguments.collect::<Vec<_>>())?;
-    // The last thing that it says is where.
+    let built = shell::try_run_within(BUILD_TIMEOUT, "sh", &arguments.collect::<Vec<_>>())?;
+    // The script prints the image's path last.
     let image = built.text.trim().lines().last().map(PathBuf::from);
     match (built.exit_code, image) {
         (Some(0), Some(image)) => Ok(image),
@@ -75,7 +78,8 @@ pub(crate) fn ensure_image(systemd: &SystemdSpec, host: &str) -> Result<PathBuf>
     }
 }
 
-/// A disk with these packages for a guest, of Debian 12 like the guest's kernel. It is kept beside the folder that it is made from.
+/// Returns an ext4 disk image with `packages` for a virtual machine, creating it if necessary. The image uses
+/// Debian 12 to match the virtual machine's kernel.
 pub(crate) fn ensure_guest_disk(packages: &[&str]) -> Result<PathBuf> {
     let packages = packages.iter().map(|&name| name.to_owned()).collect();
     let root = ensure_image(
@@ -84,16 +88,17 @@ pub(crate) fn ensure_guest_disk(packages: &[&str]) -> Result<PathBuf> {
     )?;
     let disk = root.with_extension("ext4");
     if !disk.exists() {
-        // Another lab may make the same one now.
-        let new = root.with_extension(format!("{}.new", std::process::id()));
-        let [from, to] = [&root, &new].map(|path| path.display().to_string());
+        // Use a unique temporary name, because another lab may be creating the same disk.
+        let temporary = root.with_extension(format!("{}.new", std::process::id()));
+        let [from, to] = [&root, &temporary].map(|path| path.display().to_string());
         shell::run("mkfs.ext4", &["-q", "-F", "-d", &from, &to, "2G"])?;
-        fs::rename(&new, &disk).context(disk.display())?;
+        fs::rename(&temporary, &disk).context(disk.display())?;
     }
     Ok(disk)
 }
 
-/// Lays out a host's disk before it has power: its folders, where the lab finds those of any host, and its units.
+/// Prepares a host's disk before its first boot. Creates the workloads' units, and links `etc` and `var` into
+/// `dir`, where the lab expects them for every host.
 pub(crate) fn lay_out_host_disk(
     dir: &Path,
     host: &str,
@@ -101,18 +106,18 @@ pub(crate) fn lay_out_host_disk(
     systemd: &SystemdSpec,
 ) -> Result<()> {
     let disk = dir.join("disk");
-    for (name, place) in [("etc", "etc/palisade"), ("var", "var/lib/palisade")] {
-        shell::make_dir(&disk.join(place))?;
-        // The script `boot` binds a disk of the host's own there.
+    for (name, path_on_disk) in [("etc", "etc/palisade"), ("var", "var/lib/palisade")] {
+        shell::make_dir(&disk.join(path_on_disk))?;
+        // If the host has a separate disk for `var`, the `boot` script mounts that instead.
         if name != "var" || !hardware.disk.contains_key(host) {
-            symlink(disk.join(place), dir.join(name)).context(dir.join(name).display())?;
+            symlink(disk.join(path_on_disk), dir.join(name)).context(dir.join(name).display())?;
         }
     }
     let units = disk.join("etc/systemd/system");
     shell::make_dir(&units)?;
     for workload in hardware.workload.iter().filter(|workload| workload.is_systemd_unit) {
         let name = &workload.name;
-        // With a socket and a mount of its own, as many services have them.
+        // Like many real services, the workload depends on a socket unit and a mount unit.
         let program = format!("{LAB_PROGRAM_PATH} workload {name} run");
         for (kind, unit) in [
             (
@@ -135,7 +140,7 @@ pub(crate) fn lay_out_host_disk(
     Ok(())
 }
 
-/// Lays out the disk of the witness's board.
+/// Writes the witness's configuration and key to the disk of its machine.
 pub(crate) fn lay_out_witness_disk(dir: &Path, cluster: &WitnessCluster<'_>) -> Result<()> {
     let etc = dir.join("disk").join(WITNESS_ETC.trim_start_matches('/'));
     shell::make_dir(&etc)?;
@@ -145,7 +150,8 @@ pub(crate) fn lay_out_witness_disk(dir: &Path, cluster: &WitnessCluster<'_>) -> 
     shell::write(&etc.join("witness.toml"), &config, 0o644)
 }
 
-/// Lays the packages where every machine finds them, waits until the machines are up, and installs them as a person does.
+/// Copies the packages to the shared directory, waits for the machines to boot, and installs the packages as
+/// an operator would.
 pub(crate) fn install_packages(lab: &Lab, systemd: &SystemdSpec) -> Result<()> {
     let packages = lab.dir.join("shared/packages");
     shell::make_dir(&packages)?;
@@ -153,14 +159,14 @@ pub(crate) fn install_packages(lab: &Lab, systemd: &SystemdSpec) -> Result<()> {
         fs::copy(newest_package(name)?, packages.join(format!("{name}.deb")))
             .context(format!("copying {name}"))?;
     }
-    // Only one scenario needs these: the others run without them.
+    // Only one scenario needs these formats, so they are optional.
     let version = env!("CARGO_PKG_VERSION");
     for (built, name) in [
         (format!("rpm/palisade-{version}-1.x86_64.rpm"), "palisade.rpm"),
         (format!("rpm/palisade-witness-{version}-1.x86_64.rpm"), "palisade-witness.rpm"),
         (format!("tar/palisade-{version}-x86_64.tar.gz"), "palisade.tar.gz"),
     ] {
-        let built = target()?.join(built);
+        let built = target_dir()?.join(built);
         if built.exists() {
             fs::copy(built, packages.join(name)).context(format!("copying {name}"))?;
         }
@@ -170,23 +176,25 @@ pub(crate) fn install_packages(lab: &Lab, systemd: &SystemdSpec) -> Result<()> {
         let installing: Vec<_> = machines
             .map(|(host, _)| {
                 let name = if host == WITNESS_MACHINE { "palisade-witness" } else { "palisade" };
-                let wanted = !systemd.bare_hosts.contains(host);
+                let should_install = !systemd.bare_hosts.contains(host);
                 scope.spawn(move || {
-                    is_up(lab, host)?;
-                    if wanted { install_on(lab, host, name) } else { Ok(()) }
+                    wait_for_boot(lab, host)?;
+                    if should_install { install_on(lab, host, name) } else { Ok(()) }
                 })
             })
             .collect();
-        installing.into_iter().try_for_each(|one| one.join().unwrap_or(Ok(())))
+        installing.into_iter().try_for_each(|thread| thread.join().unwrap_or(Ok(())))
     })
 }
 
-fn is_up(lab: &Lab, host: &str) -> Result<()> {
-    let ask = "systemctl is-system-running --wait | grep -qx 'running\\|degraded'";
-    lab.wait_until(BOOT_LIMIT, "systemd is not up", |lab| lab.run_shell(host, ask)).map_err(|trouble| {
-        let console = lab.machine(host).and_then(|machine| shell::read(&machine.dir.join("console.log")));
-        LabError::new(format!("{trouble}\n{}", console.unwrap_or_default()))
-    })
+fn wait_for_boot(lab: &Lab, host: &str) -> Result<()> {
+    let is_booted_command = "systemctl is-system-running --wait | grep -qx 'running\\|degraded'";
+    lab.wait_until(BOOT_TIMEOUT, "systemd is not up", |lab| lab.run_shell(host, is_booted_command)).map_err(
+        |error| {
+            let console = lab.machine(host).and_then(|machine| shell::read(&machine.dir.join("console.log")));
+            LabError::new(format!("{error}\n{}", console.unwrap_or_default()))
+        },
+    )
 }
 
 fn install_on(lab: &Lab, host: &str, name: &str) -> Result<()> {
@@ -200,34 +208,34 @@ fn install_on(lab: &Lab, host: &str, name: &str) -> Result<()> {
                 .context(format!("copying {file}; build it: sh tests/previous-packages.sh {release}"))?;
         }
     }
-    // The configuration is there already, as a tool that lays out hosts has it.
+    // The configuration is already in place, as if a provisioning tool had written it.
     lab.run_shell(host, &format!("dpkg --install {SHARED_DIR}/{folder}/{name}.deb"))?;
     lab.run_shell(host, &format!("systemctl enable --now {name}"))
 }
 
-/// What agent and witness said on a machine, and systemd of them, also when it has no power.
+/// Returns the systemd journal entries for the agent and the witness. Works even while the machine is off.
 pub(crate) fn read_log(dir: &Path) -> String {
     let journal = dir.join("disk/var/log/journal").display().to_string();
-    let lines = ["-q", "-D", &journal, "-u", "palisade", "-u", "palisade-witness", "-o", "short-precise"];
-    shell::try_run("journalctl", &lines).map(|said| said.text).unwrap_or_default()
+    let arguments = ["-q", "-D", &journal, "-u", "palisade", "-u", "palisade-witness", "-o", "short-precise"];
+    shell::try_run("journalctl", &arguments).map(|output| output.text).unwrap_or_default()
 }
 
-/// Where cargo and the scripts in `cross/` put what they build.
-fn target() -> Result<PathBuf> {
+/// Returns the directory in which Cargo and the scripts in `cross/` put their output.
+fn target_dir() -> Result<PathBuf> {
     let lab = shell::own_program()?;
     lab.parent().and_then(Path::parent).map(PathBuf::from).context("the target directory")
 }
 
-/// The newest package of this name.
+/// Returns the path of the most recently built Debian package with this name.
 pub(crate) fn newest_package(name: &str) -> Result<PathBuf> {
-    let dir = target()?.join("debian");
+    let dir = target_dir()?.join("debian");
     let entries = fs::read_dir(&dir).map(|entries| entries.flatten().map(|entry| entry.path()).collect());
     let files: Vec<PathBuf> = entries.unwrap_or_default();
-    let ours = files.into_iter().filter(|path| {
+    let matching = files.into_iter().filter(|path| {
         let file = path.file_name().and_then(|file| file.to_str()).unwrap_or_default();
         file.starts_with(&format!("{name}_")) && file.ends_with("_amd64.deb")
     });
-    let newest = ours.max_by_key(|path| path.metadata().and_then(|data| data.modified()).ok());
+    let newest = matching.max_by_key(|path| path.metadata().and_then(|data| data.modified()).ok());
     newest.context(format!("{}/{name}_*_amd64.deb; build it: sh cross/deb.sh x86_64", dir.display()))
 }
 
@@ -238,9 +246,10 @@ mod tests {
 
     use super::*;
 
-    /// Machines run on the images meanwhile. Programs in place of the real ones make an image of one file.
+    /// Running machines may still be using the older images. The test replaces `debootstrap` and `chroot`
+    /// with stubs, which produce an image with a single file.
     #[test]
-    fn an_image_stays_when_another_one_is_built() {
+    fn building_an_image_keeps_the_existing_images() {
         let dir = std::env::temp_dir().join(format!("palisade-images-{}", std::process::id()));
         let programs = dir.join("bin");
         fs::create_dir_all(&programs).unwrap();
@@ -249,28 +258,29 @@ mod tests {
         for (name, text) in [("debootstrap", debootstrap), ("chroot", "#!/bin/sh\n")] {
             shell::write(&programs.join(name), text, 0o755).unwrap();
         }
-        let later = dir.join("build.sh");
+        let changed_script = dir.join("build.sh");
         let script = folder().join("build.sh");
-        fs::write(&later, format!("{}\n# Changed.\n", fs::read_to_string(&script).unwrap())).unwrap();
-        let build = |script: &Path, wanted: &[&str]| {
+        fs::write(&changed_script, format!("{}\n# Changed.\n", fs::read_to_string(&script).unwrap()))
+            .unwrap();
+        let build = |script: &Path, arguments: &[&str]| {
             let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
             let mut run = Command::new("sh");
-            let ended =
-                run.arg(script).arg(dir.join("images")).args(wanted).env("PATH", path).output().unwrap();
-            let said = String::from_utf8(ended.stdout).unwrap();
-            assert!(ended.status.success(), "{said}{}", String::from_utf8_lossy(&ended.stderr));
-            PathBuf::from(said.lines().last().unwrap())
+            let output =
+                run.arg(script).arg(dir.join("images")).args(arguments).env("PATH", path).output().unwrap();
+            let stdout = String::from_utf8(output.stdout).unwrap();
+            assert!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
+            PathBuf::from(stdout.lines().last().unwrap())
         };
         let mut images = BTreeSet::new();
-        for (script, wanted) in [
+        for (script, arguments) in [
             (&script, &["rpm"][..]),
             (&script, &["--suite", "bookworm"]),
             (&script, &["--suite", "bookworm", "rpm"]),
             (&script, &[]),
-            (&later, &["rpm"]),
+            (&changed_script, &["rpm"]),
         ] {
-            images.insert(build(script, wanted));
-            assert!(images.iter().all(|image| image.join("suite").exists()), "{wanted:?}: {images:?}");
+            images.insert(build(script, arguments));
+            assert!(images.iter().all(|image| image.join("suite").exists()), "{arguments:?}: {images:?}");
         }
         assert_eq!(images.len(), 5);
         assert_eq!(build(&script, &["rpm"]), build(&script, &["rpm"]));

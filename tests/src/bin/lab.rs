@@ -1,4 +1,7 @@
-//! The lab's command: `lab --help`.
+//! The `lab` command line: runs scenarios, benchmarks and the demonstration. See `lab --help`.
+//!
+//! The lab also starts this program with hidden subcommands to simulate parts of a cluster, such as a host's
+//! init process or a BMC's chassis.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -330,8 +333,8 @@ fn main() -> ExitCode {
         .and_then(|()| run(command))
     {
         Ok(code) => code,
-        Err(trouble) => {
-            eprintln!("lab: {trouble}");
+        Err(error) => {
+            eprintln!("lab: {error}");
             ExitCode::FAILURE
         }
     }
@@ -369,18 +372,20 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Year { by_hand: true, seed, .. } => year_of_events::run_interactive(seed)?,
         Command::Year { events, seed, .. } => year_of_events::run(events, seed)?,
         Command::Disasters { only } => disasters::run(&only)?,
-        Command::Bench { recovery: true, deaths, .. } => return bench::run(deaths).map(code),
-        Command::Bench { clients: true, deaths, .. } => return clients::run(deaths).map(code),
-        Command::Bench { hangs: true, deaths, .. } => return hangs::run(deaths).map(code),
-        Command::Bench { failures: Some(only), deaths, .. } => return failures::run(deaths, &only).map(code),
-        Command::Bench { agent: true, .. } => {
-            return Ok(code(bench::measure_eight_hosts()? & bench::measure_many_parts()?));
+        Command::Bench { recovery: true, deaths, .. } => return bench::run(deaths).map(exit_code_for),
+        Command::Bench { clients: true, deaths, .. } => return clients::run(deaths).map(exit_code_for),
+        Command::Bench { hangs: true, deaths, .. } => return hangs::run(deaths).map(exit_code_for),
+        Command::Bench { failures: Some(only), deaths, .. } => {
+            return failures::run(deaths, &only).map(exit_code_for);
         }
-        Command::Bench { host: true, deaths, .. } => return host_resources::run(deaths).map(code),
+        Command::Bench { agent: true, .. } => {
+            return Ok(exit_code_for(bench::measure_eight_hosts()? & bench::measure_many_parts()?));
+        }
+        Command::Bench { host: true, deaths, .. } => return host_resources::run(deaths).map(exit_code_for),
         Command::Bench { pacemaker: true, deaths, .. } => pacemaker::run(deaths)?,
-        Command::Bench { witness: true, .. } => return bench::measure_witness().map(code),
+        Command::Bench { witness: true, .. } => return bench::measure_witness().map(exit_code_for),
         Command::Bench { deaths, devices, .. } => {
-            let clusters = devices
+            let cluster_benchmarks_passed = devices
                 || (bench::run(deaths)?
                     & clients::run(deaths)?
                     & hangs::run(deaths)?
@@ -389,12 +394,12 @@ fn run(command: Command) -> Result<ExitCode> {
                     & bench::measure_many_parts()?
                     & host_resources::run(deaths)?
                     & bench::measure_witness()?);
-            let within = clusters & bench::measure_devices()?;
+            let is_within_budget = cluster_benchmarks_passed & bench::measure_devices()?;
             scsi::run()?;
-            return Ok(code(within));
+            return Ok(exit_code_for(is_within_budget));
         }
         Command::Quiet { time, profile } => {
-            return quiet_run::run(&profile, time).map(code);
+            return quiet_run::run(&profile, time).map(exit_code_for);
         }
         Command::List { choice, for_nextest } => list(&choice, for_nextest)?,
         Command::Prepare(choice) => suite::run::prepare(&suite::selected_tests(&choice)?)?,
@@ -429,21 +434,21 @@ fn run(command: Command) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn code(well: bool) -> ExitCode {
-    if well { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+fn exit_code_for(succeeded: bool) -> ExitCode {
+    if succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn list(choice: &TestSelection, for_nextest: bool) -> Result<()> {
-    let record = TestResults::read(&TestResults::path())?;
-    let mut out = std::io::stdout().lock();
-    for test in suite::selected_tests(choice)? {
+fn list(selection: &TestSelection, for_nextest: bool) -> Result<()> {
+    let results = TestResults::read(&TestResults::path())?;
+    let mut stdout = std::io::stdout().lock();
+    for test in suite::selected_tests(selection)? {
         let TestLabel { tier, areas, weight, .. } = &test.label;
         let areas = areas.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
-        let last = record.0.get(&test.name).map(ToString::to_string).unwrap_or_default();
-        let line = format!("{:<40} {tier:<8} {weight:<7} {areas:<30} {last}", test.name);
+        let last_result = results.0.get(&test.name).map(ToString::to_string).unwrap_or_default();
+        let line = format!("{:<40} {tier:<8} {weight:<7} {areas:<30} {last_result}", test.name);
         let line = if for_nextest { test.name_with_weight() } else { line };
-        // The reader, such as `head`, has enough.
-        if writeln!(out, "{}", line.trim_end()).is_err() {
+        // The reader, such as `head`, has closed the pipe.
+        if writeln!(stdout, "{}", line.trim_end()).is_err() {
             break;
         }
     }

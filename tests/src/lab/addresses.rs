@@ -1,8 +1,9 @@
-//! Watches the network of the hosts, from the first moment to the last, for the one thing that must never happen to the address of a
-//! workload: that two machines have it at the same time. Clients would reach either of them.
+//! Checks throughout a lab's lifetime that no two machines hold a workload's IP address at the same time.
+//! Clients could otherwise reach either machine.
 //!
-//! The lab asks for each address from a port of its own on the bridge, as a client does, so that a machine that announces nothing shows
-//! too. What does not reach this port, because a port of the switch is closed, reaches no client either.
+//! The lab sends ARP or neighbour discovery queries from its own port on the bridge, as a client would, so it
+//! also detects a machine that never announces the address. A machine behind a closed switch port goes
+//! unnoticed, but clients cannot reach that machine either.
 
 mod holders;
 mod prober;
@@ -27,28 +28,28 @@ use super::lock;
 use super::network::{self, LabNetwork};
 use super::workload::WorkloadRun;
 
-/// Between two questions. A machine that takes an address tells everybody, and then the lab asks at once.
-const ASK_EVERY: Duration = Duration::from_millis(100);
-/// A workload that has run for so long has had its address meanwhile.
-const HEARD_WITHIN_MS: u64 = 5000;
+/// The regular interval between queries. An announcement triggers an additional query immediately.
+const QUERY_INTERVAL: Duration = Duration::from_millis(100);
+/// If a workload has run for this long, some machine must have answered for its address.
+const ANSWER_EXPECTED_WITHIN_MS: u64 = 5000;
 
-/// A running watch. Its thread ends soon after it is dropped.
+/// Watches the addresses in a background thread, which exits soon after this value is dropped.
 #[derive(Debug)]
 pub struct AddressWatcher {
-    heard: Arc<Mutex<Heard>>,
-    ends: Arc<AtomicBool>,
+    observations: Arc<Mutex<Observations>>,
+    should_stop: Arc<AtomicBool>,
 }
 
-/// What the network has said.
+/// What the background thread has observed so far.
 #[derive(Debug, Default)]
-struct Heard {
+struct Observations {
     holders: BTreeMap<IpAddr, AddressHolders>,
-    /// Why nothing is heard any more.
+    /// The error that stopped the thread, if any.
     failure: Option<LabError>,
 }
 
 impl AddressWatcher {
-    /// Watches the addresses of all workloads.
+    /// Starts watching the addresses of all workloads.
     ///
     /// # Errors
     /// There is no network namespace for clients, or the thread cannot be started.
@@ -56,138 +57,157 @@ impl AddressWatcher {
         let addresses: Vec<IpAddr> = hardware.all_addresses().collect();
         let path = format!("/run/netns/{}", network.netns(network::CLIENT_MACHINE));
         let netns = File::open(&path).context(&path)?;
-        let (heard, ends) = (Arc::<Mutex<Heard>>::default(), Arc::new(AtomicBool::new(false)));
-        let work = {
-            let (heard, ends) = (Arc::clone(&heard), Arc::clone(&ends));
+        let (observations, should_stop) =
+            (Arc::<Mutex<Observations>>::default(), Arc::new(AtomicBool::new(false)));
+        let watch = {
+            let (observations, should_stop) = (Arc::clone(&observations), Arc::clone(&should_stop));
             move || {
-                // This thread alone moves there.
-                let moved = setns(netns, CloneFlags::CLONE_NEWNET).context(&path);
-                let ended = moved.and_then(|()| listen(&addresses, &heard, &ends));
-                lock(&heard).failure = ended.err();
+                // `setns` affects only this thread.
+                let entered_netns = setns(netns, CloneFlags::CLONE_NEWNET).context(&path);
+                let result = entered_netns.and_then(|()| listen(&addresses, &observations, &should_stop));
+                lock(&observations).failure = result.err();
             }
         };
-        std::thread::Builder::new().name("addresses".into()).spawn(work).context("a thread")?;
-        Ok(Self { heard, ends })
+        std::thread::Builder::new().name("addresses".into()).spawn(watch).context("a thread")?;
+        Ok(Self { observations, should_stop })
     }
 
-    /// That at most one machine had each address at any time.
+    /// Checks that at most one machine held each address at any time.
     ///
     /// # Errors
-    /// Two machines had it, or nothing was heard.
+    /// Two machines held an address at once, the watcher failed, or an address in `hardware.addresses` was
+    /// never held.
     pub fn check_all(&self, hardware: &LabHardware) -> Result<()> {
-        let heard = lock(&self.heard);
-        if let Some(failure) = &heard.failure {
+        let observations = lock(&self.observations);
+        if let Some(failure) = &observations.failure {
             return Err(LabError::new(format!("nothing was heard of the addresses: {failure}")));
         }
-        let mut held =
-            heard.holders.iter().filter_map(|(ip, holders)| Some((ip, holders.simultaneous_holders()?)));
-        if let Some((ip, (one, other))) = held.next() {
-            let (one, other) = (told(hardware, &one), told(hardware, &other));
+        let mut conflicts = observations
+            .holders
+            .iter()
+            .filter_map(|(ip, holders)| Some((ip, holders.simultaneous_holders()?)));
+        if let Some((ip, (first, second))) = conflicts.next() {
+            let (first, second) = (describe_sender(hardware, &first), describe_sender(hardware, &second));
             return Err(LabError::new(format!(
-                "two machines had the address {ip} at the same time: {one} and {other}"
+                "two machines had the address {ip} at the same time: {first} and {second}"
             )));
         }
-        let was_held =
-            |ip: &&IpAddr| heard.holders.get(*ip).is_some_and(|holders| !holders.holder_changes().is_empty());
+        let was_held = |ip: &&IpAddr| {
+            observations.holders.get(*ip).is_some_and(|holders| !holders.holder_changes().is_empty())
+        };
         match hardware.addresses.iter().find(|ip| !was_held(ip)) {
             Some(ip) => Err(LabError::new(format!("no machine ever answered for the address {ip}"))),
             None => Ok(()),
         }
     }
 
-    /// That the machines that had the address of a workload are those that ran it. `runs` are its runs.
+    /// Checks that a host regained the address of `workload` only by starting the workload again. `runs`
+    /// lists the workload's runs on all hosts.
     ///
     /// # Errors
-    /// They are not, or no machine had it.
+    /// A host regained the address without a new start, or nobody held the address although the workload ran.
     pub fn check(&self, hardware: &LabHardware, workload: &LabWorkload, runs: &[WorkloadRun]) -> Result<()> {
         let Some(ip) = workload.ip() else { return Ok(()) };
-        let holders = lock(&self.heard).holders.get(&ip).cloned().unwrap_or_default();
-        let name = |word: AddressAnnouncement| told(hardware, &word);
-        let of = format!("the address {ip} of workload {}", workload.name);
-        if let Some((other, again)) = holders.stale_holder(|mac| network::host_with_mac(hardware, mac), runs)
+        let holders = lock(&self.observations).holders.get(&ip).cloned().unwrap_or_default();
+        let describe = |announcement: AddressAnnouncement| describe_sender(hardware, &announcement);
+        let subject = format!("the address {ip} of workload {}", workload.name);
+        if let Some((successor, returned)) =
+            holders.stale_holder(|mac| network::host_with_mac(hardware, mac), runs)
         {
-            let (other, again) = (name(other), name(again));
+            let (successor, returned) = (describe(successor), describe(returned));
             return Err(LabError::new(format!(
-                "{again} has {of} again without a new start of the workload, after {other} had taken it over"
+                "{returned} has {subject} again without a new start of the workload, after {successor} had taken it over"
             )));
         }
-        // Otherwise, this check could pass because the lab is deaf.
-        let ran_long = runs.iter().any(|run| run.last_line_at_ms - run.first_line_at_ms > HEARD_WITHIN_MS);
+        // Without this, the check would pass if the lab received no packets at all.
+        let ran_long =
+            runs.iter().any(|run| run.last_line_at_ms - run.first_line_at_ms > ANSWER_EXPECTED_WITHIN_MS);
         if ran_long && holders.holder_changes().is_empty() {
             return Err(LabError::new(format!(
-                "no machine ever answered for {of}, although the workload ran"
+                "no machine ever answered for {subject}, although the workload ran"
             )));
         }
         Ok(())
     }
 
-    /// That clients of a workload reach it on this host, if it has an address.
+    /// Checks that `host` holds the address of `workload`, if the workload has one.
     ///
     /// # Errors
-    /// No machine has answered for the address yet, or another one was the last to do so.
+    /// No machine has answered for the address yet, or the latest answer came from another machine.
     pub fn check_leads_to(&self, hardware: &LabHardware, workload: &LabWorkload, host: &str) -> Result<()> {
         let Some(ip) = workload.ip() else { return Ok(()) };
-        let last =
-            lock(&self.heard).holders.get(&ip).and_then(|holders| holders.holder_changes().last().copied());
-        let has_it = last.and_then(|word| network::host_with_mac(hardware, word.sender)) == Some(host);
-        let other = || last.map_or_else(|| "no machine".to_owned(), |word| told(hardware, &word));
-        has_it
+        let last = lock(&self.observations)
+            .holders
+            .get(&ip)
+            .and_then(|holders| holders.holder_changes().last().copied());
+        let is_held_by_host =
+            last.and_then(|announcement| network::host_with_mac(hardware, announcement.sender)) == Some(host);
+        let describe_holder = || {
+            last.map_or_else(
+                || "no machine".to_owned(),
+                |announcement| describe_sender(hardware, &announcement),
+            )
+        };
+        is_held_by_host
             .then_some(())
-            .ok_or_else(|| LabError::new(format!("{host} does not have {ip}, but {}", other())))
+            .ok_or_else(|| LabError::new(format!("{host} does not have {ip}, but {}", describe_holder())))
     }
 
-    /// Which machines had each address, one after another, for the person who reads about a failure.
+    /// Lists the successive holders of each address, for a failure report.
     #[must_use]
     pub fn describe_holders(&self, hardware: &LabHardware) -> String {
-        let heard = lock(&self.heard);
-        let of = |(ip, holders): (&IpAddr, &AddressHolders)| {
-            let had: String =
-                holders.holder_changes().iter().map(|word| told(hardware, word) + "\n").collect();
-            format!("--- {ip}: which machine had it\n{had}")
+        let observations = lock(&self.observations);
+        let describe_address = |(ip, holders): (&IpAddr, &AddressHolders)| {
+            let history: String = holders
+                .holder_changes()
+                .iter()
+                .map(|announcement| describe_sender(hardware, announcement) + "\n")
+                .collect();
+            format!("--- {ip}: which machine had it\n{history}")
         };
-        heard.holders.iter().map(of).collect()
+        observations.holders.iter().map(describe_address).collect()
     }
 }
 
-/// A machine, by its name if it is a host.
-fn told(hardware: &LabHardware, word: &AddressAnnouncement) -> String {
-    let host = network::host_with_mac(hardware, word.sender).unwrap_or("another machine");
-    format!("{host} (MAC address {}, heard at {} ms)", word.sender, word.at_ms)
+/// Describes who sent `announcement` and when, using the host name if the sender is a host.
+fn describe_sender(hardware: &LabHardware, announcement: &AddressAnnouncement) -> String {
+    let host = network::host_with_mac(hardware, announcement.sender).unwrap_or("another machine");
+    format!("{host} (MAC address {}, heard at {} ms)", announcement.sender, announcement.at_ms)
 }
 
 impl Drop for AddressWatcher {
     fn drop(&mut self) {
-        self.ends.store(true, Ordering::Relaxed);
+        self.should_stop.store(true, Ordering::Relaxed);
     }
 }
 
-fn listen(addresses: &[IpAddr], heard: &Mutex<Heard>, ends: &AtomicBool) -> Result<()> {
+fn listen(addresses: &[IpAddr], observations: &Mutex<Observations>, should_stop: &AtomicBool) -> Result<()> {
     let open =
         |ip: &IpAddr| Ok((*ip, AddressProber::open(network::CLIENT_INTERFACE, network::CLIENT_MAC, *ip)?));
-    let inquiries = addresses.iter().map(open).collect::<Result<Vec<_>>>()?;
-    let mut next = Instant::now();
-    while !ends.load(Ordering::Relaxed) {
-        let is_time = Instant::now() >= next;
-        if is_time {
-            next = Instant::now() + ASK_EVERY;
+    let probers = addresses.iter().map(open).collect::<Result<Vec<_>>>()?;
+    let mut next_query_at = Instant::now();
+    while !should_stop.load(Ordering::Relaxed) {
+        let is_query_due = Instant::now() >= next_query_at;
+        if is_query_due {
+            next_query_at = Instant::now() + QUERY_INTERVAL;
         }
-        for (ip, inquiry) in &inquiries {
-            let mut heard = lock(heard);
-            let holders = heard.holders.entry(*ip).or_default();
-            let mut is_taken = false;
-            while let Some(word) = inquiry.receive() {
-                is_taken |= !word.is_reply;
-                holders.handle_announcement(word);
+        for (ip, prober) in &probers {
+            let mut observations = lock(observations);
+            let holders = observations.holders.entry(*ip).or_default();
+            let mut was_announced = false;
+            while let Some(announcement) = prober.receive() {
+                was_announced |= !announcement.is_reply;
+                holders.handle_announcement(announcement);
             }
-            if is_time || is_taken {
+            if is_query_due || was_announced {
                 holders.handle_query();
-                inquiry.send_query()?;
+                prober.send_query()?;
             }
         }
         let mut sockets: Vec<_> =
-            inquiries.iter().map(|(_, inquiry)| PollFd::new(inquiry.as_fd(), PollFlags::POLLIN)).collect();
-        let left = next.saturating_duration_since(Instant::now());
-        let _ = poll(&mut sockets, PollTimeout::try_from(left).unwrap_or(PollTimeout::ZERO));
+            probers.iter().map(|(_, prober)| PollFd::new(prober.as_fd(), PollFlags::POLLIN)).collect();
+        let time_left = next_query_at.saturating_duration_since(Instant::now());
+        let _ = poll(&mut sockets, PollTimeout::try_from(time_left).unwrap_or(PollTimeout::ZERO));
     }
     Ok(())
 }

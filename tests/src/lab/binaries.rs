@@ -1,4 +1,4 @@
-//! The programs under test.
+//! Locates the binaries under test and those of earlier releases, and installs them on a lab host.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,17 +9,17 @@ use super::shell;
 /// The binaries under test.
 #[derive(Clone, Debug)]
 pub struct Binaries {
-    /// The command line. The agent lies beside it.
+    /// The CLI. The agent's binary is in the same directory.
     pub palisade: PathBuf,
     /// The witness. Only a lab with a witness needs it.
     pub witness: PathBuf,
 }
 
 impl Binaries {
-    /// Those beside the lab's own binary.
+    /// Finds the binaries in the directory of the lab's own executable.
     ///
     /// # Errors
-    /// They have not been built.
+    /// The CLI or the agent has not been built.
     pub fn find() -> Result<Self> {
         let lab = shell::own_program()?;
         let dir = lab.parent().context("the lab's directory")?;
@@ -35,38 +35,40 @@ impl Binaries {
         Ok(found)
     }
 
-    /// The program of the agent.
+    /// Returns the path of the agent's binary.
     #[must_use]
     pub fn agent(&self) -> PathBuf {
         self.palisade.with_file_name("palisade-agent")
     }
 }
 
-/// Puts the programs of an agent into a directory, as a package manager does: a new file takes the name, and a running process keeps the old
-/// one.
+/// Installs the CLI at `palisade` and its sibling binaries into `dir`. As with a package manager, files are
+/// replaced by renaming, so a running process keeps its old binary.
 ///
 /// # Errors
 /// A file cannot be written.
 pub fn install(palisade: &Path, dir: &Path) -> Result<()> {
     for name in ["palisade-agent", "palisade-jobs", "palisade-web", "palisade"] {
         let (from, to) = (palisade.with_file_name(name), dir.join(name));
-        // A link saves a copy of 70 MB for each host. So nothing may write into these files.
+        // A hard link saves copying 70 MB per host, but means that these files must never be modified in
+        // place.
         if from.exists() && fs::hard_link(&from, &to).is_err() {
-            let fresh = to.with_extension("new");
-            fs::copy(&from, &fresh).context(fresh.display())?;
-            fs::rename(&fresh, &to).context(to.display())?;
+            let temporary = to.with_extension("new");
+            fs::copy(&from, &temporary).context(temporary.display())?;
+            fs::rename(&temporary, &to).context(to.display())?;
         }
     }
     Ok(())
 }
 
-/// The command line of an earlier release, as `tests/previous.sh` builds it. Its other programs lie beside it. `release` is a commit, or
-/// `previous` for the one that `tests/previous` names.
+/// Returns the path of an earlier release's CLI, as built by `tests/previous.sh`. The release's other
+/// binaries are in the same directory. `release` is a commit, or `previous` for the commit in
+/// `tests/previous`.
 ///
 /// # Errors
-/// It has not been built.
+/// The release has not been built.
 pub fn earlier_release_binary(release: &str) -> Result<PathBuf> {
-    let commit = if release == "previous" { previous().0 } else { release };
+    let commit = if release == "previous" { previous_release().0 } else { release };
     let palisade = crate::persistent_dir().join("previous").join(commit).join("palisade");
     if palisade.exists() {
         return Ok(palisade);
@@ -77,20 +79,21 @@ pub fn earlier_release_binary(release: &str) -> Result<PathBuf> {
     )))
 }
 
-/// The commit and the version of the previous release.
-fn previous() -> (&'static str, &'static str) {
+/// Returns the commit and the version of the previous release.
+fn previous_release() -> (&'static str, &'static str) {
     let mut lines = include_str!("../../previous").lines().filter(|line| !line.starts_with('#'));
     (lines.next().unwrap_or_default(), lines.next().unwrap_or_default())
 }
 
 #[cfg(test)]
 mod tests {
-    /// With an equal version, apt sees no upgrade, and hosts take each other for the same release.
+    /// If the versions were equal, apt would see no upgrade, and old and new agents would appear to be the
+    /// same release.
     #[test]
     fn the_version_is_higher_than_that_of_the_previous_release() {
         let numbers =
             |version: &str| version.split('.').map(|number| number.parse().unwrap()).collect::<Vec<u32>>();
-        let (now, previous) = (env!("CARGO_PKG_VERSION"), super::previous().1);
-        assert!(numbers(now) > numbers(previous), "raise the version in Cargo.toml above {previous}");
+        let (current, previous) = (env!("CARGO_PKG_VERSION"), super::previous_release().1);
+        assert!(numbers(current) > numbers(previous), "raise the version in Cargo.toml above {previous}");
     }
 }

@@ -1,4 +1,4 @@
-//! Builds a lab: its directory, wires, hosts, BMCs, broker and witness.
+//! Builds a lab from its hardware description: the directory, network, hosts, BMCs and auxiliary services.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,15 +17,16 @@ use super::{
 use crate::machines;
 
 impl Lab {
-    /// Builds everything and gives power to every host that is not to stay dark.
+    /// Builds the lab and powers on every host, except those that start off or are added later.
     ///
     /// # Errors
-    /// Not root, a part is not installed, or something did not come up; what was built is removed.
+    /// The caller is not root, a required program is missing, or something failed to start. The partly built
+    /// lab is removed.
     pub fn build(hardware: &LabHardware) -> Result<Self> {
         if !nix::unistd::geteuid().is_root() {
             return Err(LabError::new("the lab makes namespaces and cgroups: it has to run as root"));
         }
-        let lab = Self::lay_out(hardware)?;
+        let lab = Self::create_powered_off(hardware)?;
         for host in &hardware.hosts {
             if !hardware.initially_off.contains(host) && !hardware.added_later.contains(host) {
                 lab.machine(host)?.switch_on()?;
@@ -37,19 +38,19 @@ impl Lab {
         Ok(lab)
     }
 
-    fn lay_out(hardware: &LabHardware) -> Result<Self> {
+    fn create_powered_off(hardware: &LabHardware) -> Result<Self> {
         let binaries = Binaries::find()?;
         let id = cleanup::allocate_id()?;
         let dir = cleanup::directory(&id);
         let cgroup = cleanup::cgroup(&id)?;
-        for part in [dir.join("hosts"), dir.join("shared"), cgroup.join("infra")] {
-            shell::make_dir(&part)?;
+        for path in [dir.join("hosts"), dir.join("shared"), cgroup.join("infra")] {
+            shell::make_dir(&path)?;
         }
         if hardware.backup_share {
             disk::mount_backup_share(&dir)?;
         }
         let network = LabNetwork::build(&id, hardware)?;
-        let generations = vec![0; hardware.hosts.len()];
+        let machine_swaps = vec![0; hardware.hosts.len()];
         let mut keys = LabKeys::generate()?.with_operators(&hardware.operators, &dir)?;
         if hardware.sites.is_some() {
             keys.third_site_files = third_site::create_secrets(&dir.join("broker"))?;
@@ -72,14 +73,14 @@ impl Lab {
             workload_logs: Default::default(),
             keys,
             binaries,
-            machine_swaps: generations,
+            machine_swaps,
         };
         if hardware.has_addresses() {
             lab.address_watcher = Some(AddressWatcher::start(&lab.network, hardware)?);
         }
-        let known = lab.initial_hosts();
+        let configured_hosts = lab.initial_hosts();
         for host in &hardware.hosts {
-            lab.install(host, &known, &cgroup)?;
+            lab.install_host(host, &configured_hosts, &cgroup)?;
         }
         if hardware.witness || hardware.telemetry {
             lab.install_broker(&cgroup)?;
@@ -100,20 +101,22 @@ impl Lab {
         Ok(lab)
     }
 
-    /// The hosts that the first cluster file names.
+    /// Lists the hosts in the initial cluster configuration.
     pub(super) fn initial_hosts(&self) -> Vec<String> {
         self.hardware.hosts.iter().filter(|host| !self.hardware.added_later.contains(host)).cloned().collect()
     }
 
-    fn install(&mut self, host: &str, known: &[String], cgroup: &Path) -> Result<()> {
+    /// Creates the files of `host` and starts its BMC. `configured_hosts` are the hosts in its cluster
+    /// configuration.
+    fn install_host(&mut self, host: &str, configured_hosts: &[String], cgroup: &Path) -> Result<()> {
         let host_id = self.hardware.host_id(host)?;
         let dir = self.dir.join("hosts").join(host);
         let image = self.hardware.systemd.as_ref().map(|systemd| {
             machines::lay_out_host_disk(&dir, host, &self.hardware, systemd)?;
             machines::ensure_image(systemd, host)
         });
-        for part in [dir.join("etc"), dir.join("var"), cgroup.join(host)] {
-            shell::make_dir(&part)?;
+        for path in [dir.join("etc"), dir.join("var"), cgroup.join(host)] {
+            shell::make_dir(&path)?;
         }
         if let Some(kind) = self.hardware.disk.get(host) {
             disk::mount(&dir, *kind)?;
@@ -128,8 +131,8 @@ impl Lab {
             None => self.binaries.palisade.clone(),
         };
         install(&agent, &dir)?;
-        let file = cluster::render(&self.hardware, known, &self.machine_swaps, &self.keys)?;
-        cluster::install(&dir.join("etc"), &file, &self.hardware, &self.keys)?;
+        let config = cluster::render(&self.hardware, configured_hosts, &self.machine_swaps, &self.keys)?;
+        cluster::install(&dir.join("etc"), &config, &self.hardware, &self.keys)?;
         if self.hardware.switch.is_some() {
             let script = switch_ports::fence_agent_script(self.hardware.links)?;
             shell::write(&dir.join("etc/fence_port"), &script, 0o700)?;
@@ -152,11 +155,11 @@ impl Lab {
         };
         machine.save()?;
         let settings = self.hardware.bmc.get(host).cloned().unwrap_or_default();
-        let guid_of = self.hardware.host_id(settings.guid_of.as_deref().unwrap_or(host))?;
+        let guid_host_id = self.hardware.host_id(settings.guid_of.as_deref().unwrap_or(host))?;
         let mut bmc = LabBmc::install(
             &machine,
             host_id,
-            guid_of,
+            guid_host_id,
             settings.sensors,
             &self.network.netns("bmc"),
             &cgroup.join("infra"),
@@ -175,34 +178,35 @@ impl Lab {
 
     fn install_broker(&mut self, cgroup: &Path) -> Result<()> {
         let infra = cgroup.join("infra");
-        let (dir, mut more) = (self.dir.join("broker"), String::new());
+        let (dir, mut extra_config) = (self.dir.join("broker"), String::new());
         if self.hardware.telemetry {
-            // Killed, it knows afterwards who had subscribed a second before. It answers no client while it waits for the disk.
-            more +=
+            // Persistence lets the broker keep subscriptions when it is killed. It saves only once a second,
+            // because it serves no clients while it waits for the disk.
+            extra_config +=
                 &format!("persistence true\npersistence_location {}/\nautosave_interval 1\n", dir.display());
         }
         if self.hardware.sites.is_some() {
-            more += third_site::LISTENER_CONFIG;
+            extra_config += third_site::LISTENER_CONFIG;
         }
-        let mut broker = LabService::broker(self.network.netns("broker"), &infra, &dir, &more)?;
+        let mut broker = LabService::broker(self.network.netns("broker"), &infra, &dir, &extra_config)?;
         broker.start()?;
         broker.await_listening()?;
         self.broker = Some(broker);
         if self.hardware.telemetry {
             let netns = self.network.netns("witness");
-            let mut central = LabService::monitoring(netns, &infra, &self.dir.join("central"))?;
-            central.start()?;
-            central.await_subscribed()?;
-            self.monitoring = Some(central);
+            let mut monitoring = LabService::monitoring(netns, &infra, &self.dir.join("central"))?;
+            monitoring.start()?;
+            monitoring.await_subscribed()?;
+            self.monitoring = Some(monitoring);
         }
         Ok(())
     }
 
     fn install_witness(&mut self, cgroup: &Path) -> Result<()> {
         let infra = cgroup.join("infra");
-        let timing = |key: &str, otherwise: &str| {
-            let set = self.hardware.timing.get(key).and_then(|value| value.as_str());
-            set.unwrap_or(otherwise).to_owned()
+        let timing = |key: &str, default: &str| {
+            let configured = self.hardware.timing.get(key).and_then(|value| value.as_str());
+            configured.unwrap_or(default).to_owned()
         };
         let lease = match self.hardware.profile.as_str() {
             "fast" => timing("lease", "250ms"),
@@ -210,7 +214,7 @@ impl Lab {
             _ => timing("lease", "1s"),
         };
         let drift = timing("drift", "1%");
-        let served =
+        let witness_cluster =
             WitnessCluster { name: cluster::NAME, key: &self.keys.witness_key, lease: &lease, drift: &drift };
         let netns = self.network.netns("witness");
         if let Some(systemd) = &self.hardware.systemd {
@@ -230,14 +234,19 @@ impl Lab {
                 watchdog: false,
                 image: Some(machines::ensure_image(systemd, machines::WITNESS_MACHINE)?),
             };
-            machines::lay_out_witness_disk(&machine.dir, &served)?;
+            machines::lay_out_witness_disk(&machine.dir, &witness_cluster)?;
             shell::make_dir(&machine.cgroup)?;
             machine.switch_on()?;
             self.machines.insert(machines::WITNESS_MACHINE.into(), machine);
             return Ok(());
         }
-        let mut witness =
-            LabService::witness(netns, &infra, &self.dir.join("witness"), &self.binaries.witness, &served)?;
+        let mut witness = LabService::witness(
+            netns,
+            &infra,
+            &self.dir.join("witness"),
+            &self.binaries.witness,
+            &witness_cluster,
+        )?;
         witness.start()?;
         self.witness = Some(witness);
         Ok(())
@@ -245,7 +254,8 @@ impl Lab {
 
     fn install_snmpd(&mut self, cgroup: &Path) -> Result<()> {
         let netns = self.network.netns("switch");
-        // Who stands beside it, to name its ports, reaches its own address by the loopback.
+        // `snmp::name_ports` runs in this namespace, and needs the loopback interface to reach the switch's
+        // own address.
         let batch = format!("link set lo up\naddress add {}/24 dev br1\n", snmp::SWITCH_ADDRESS);
         shell::run_with_input("ip", &["-n", &netns, "-batch", "-"], &batch)?;
         let mut snmpd = LabService::snmpd(netns, &cgroup.join("infra"), &self.dir.join("snmpd"))?;

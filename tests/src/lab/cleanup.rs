@@ -1,5 +1,8 @@
-//! What a lab leaves behind: nothing, however its process ends. Everything carries the lab's id, and a process beside it, its janitor,
-//! waits for the end of the lab's process and removes what carries that id.
+//! Removes a lab, however its process ends.
+//!
+//! The names of a lab's directory, cgroup and network namespaces all contain the lab's id. A separate
+//! *janitor* process waits until the lab's process exits or drops the lab, and then removes everything with
+//! that id.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,33 +23,37 @@ use super::power;
 use super::shell;
 use super::wait;
 
-/// With this variable set, a lab prints the processor time of its hosts when it ends.
+/// If this environment variable is set, a lab prints the CPU time of its hosts when it is removed.
 pub(crate) const REPORT_CPU_TIME_VAR: &str = "PALISADE_TELL_TIME";
-/// Begins that line.
+/// The prefix of the output line with that CPU time.
 pub(crate) const CPU_TIME_PREFIX: &str = "processor time of the hosts in ms: ";
-/// Prefix of the cgroup and of the directory in the temporary directory; namespaces use the id alone.
-const PREFIX: &str = "palisade-";
-/// A program that a lab had just started when its process was killed (`ip`, say) is done within this time.
-const AFTERMATH: Duration = Duration::from_millis(500);
-/// What the janitor reads when the lab's process waits for it: nothing of the lab is under way.
-const IN_ORDER: &[u8] = b".";
-/// A killed lab is gone within milliseconds.
-const KILL_LIMIT: Duration = Duration::from_secs(30);
+/// The prefix for the names of a lab's cgroup and temporary directory. Network namespaces have no such
+/// prefix.
+const NAME_PREFIX: &str = "palisade-";
+/// How long a child of a killed lab process, such as `ip`, may continue to create resources.
+const STRAGGLER_TIME: Duration = Duration::from_millis(500);
+/// Sent to the janitor on an orderly shutdown, when no child is still creating resources.
+const ORDERLY_SHUTDOWN: &[u8] = b".";
+/// Generous: killed processes normally exit within milliseconds.
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
-static COUNT: AtomicU32 = AtomicU32::new(0);
-/// The janitors of this process's labs. Each reads a pipe that ends with this process.
+static NEXT_LAB_NUMBER: AtomicU32 = AtomicU32::new(0);
+/// The janitors of this process's labs, by lab id. Each reads from a pipe that closes when this process
+/// exits.
 static JANITORS: Mutex<BTreeMap<String, Child>> = Mutex::new(BTreeMap::new());
 
-/// A fresh id, `lab-PID-N`, and a janitor for it. Also removes labs whose process and janitor were both killed.
+/// Returns a new id of the form `lab-PID-N`, and starts a janitor for it. Also removes old labs whose process
+/// and janitor were both killed.
 ///
 /// # Errors
-/// There is no cgroup2, or the janitor cannot be started.
+/// cgroup2 is not mounted, or the janitor cannot be started.
 pub fn allocate_id() -> Result<String> {
-    sweep()?;
-    let id = format!("lab-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+    remove_abandoned_labs()?;
+    let id = format!("lab-{}-{}", std::process::id(), NEXT_LAB_NUMBER.fetch_add(1, Ordering::Relaxed));
     let lab = shell::own_program()?;
     let mut janitor = Command::new(lab);
-    // A group of its own: an interrupt at the terminal ends the lab, and not its janitor. It keeps no output open.
+    // In its own process group, the janitor survives a Ctrl-C that ends the lab. It must not inherit our
+    // output pipes, or their readers would wait for it.
     janitor.args(["janitor", &id]).current_dir("/").process_group(0);
     janitor.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     let janitor = janitor.spawn().context("starting the lab's janitor")?;
@@ -57,7 +64,7 @@ pub fn allocate_id() -> Result<String> {
     Ok(id)
 }
 
-/// Has the janitor remove a lab now, and waits until it has.
+/// Tells the janitor to remove a lab now, and waits until it has finished.
 pub fn remove_lab(id: &str) {
     if std::env::var_os(REPORT_CPU_TIME_VAR).is_some()
         && let Ok(used) = cgroup(id).and_then(|cgroup| processor_time(&cgroup))
@@ -66,12 +73,12 @@ pub fn remove_lab(id: &str) {
     }
     let janitor = JANITORS.lock().ok().and_then(|mut janitors| janitors.remove(id));
     if let Some(mut janitor) = janitor {
-        let _ = janitor.stdin.take().map(|mut pipe| pipe.write_all(IN_ORDER));
+        let _ = janitor.stdin.take().map(|mut pipe| pipe.write_all(ORDERLY_SHUTDOWN));
         let _ = janitor.wait();
     }
 }
 
-/// The processor time of all processes that have been in a cgroup.
+/// Returns the total CPU time of all processes that have run in a cgroup.
 ///
 /// # Errors
 /// The cgroup does not exist.
@@ -81,48 +88,50 @@ pub fn processor_time(cgroup: &Path) -> Result<Duration> {
     used_us.map(Duration::from_micros).context("usage_usec in cpu.stat")
 }
 
-/// The janitor's whole life: waits until the other end of its standard input is closed, then removes the lab.
+/// Runs the janitor: waits until standard input is closed, and then removes the lab.
 ///
 /// # Errors
-/// Its standard input cannot be read.
+/// The signals cannot be blocked, or standard input cannot be read.
 pub fn run_janitor(id: &str) -> Result<()> {
-    // A test run that is ended ends all its processes. This one still has to remove the lab then.
-    let mut survived = SigSet::empty();
-    [Signal::SIGTERM, Signal::SIGHUP, Signal::SIGINT].into_iter().for_each(|signal| survived.add(signal));
-    survived.thread_block().context("the signals of the lab's janitor")?;
-    let mut said = Vec::new();
-    let read = std::io::stdin().read_to_end(&mut said);
+    // Aborting a test run signals all of its processes. The janitor has to survive that to remove the lab.
+    let mut blocked_signals = SigSet::empty();
+    [Signal::SIGTERM, Signal::SIGHUP, Signal::SIGINT]
+        .into_iter()
+        .for_each(|signal| blocked_signals.add(signal));
+    blocked_signals.thread_block().context("the signals of the lab's janitor")?;
+    let mut message = Vec::new();
+    let read_result = std::io::stdin().read_to_end(&mut message);
     remove(id);
-    let is_there = || directory(id).exists() || !network::namespaces(id).is_empty();
-    while said != IN_ORDER && wait::poll_quickly(Instant::now() + AFTERMATH, is_there) {
+    let has_leftovers = || directory(id).exists() || !network::namespaces(id).is_empty();
+    while message != ORDERLY_SHUTDOWN && wait::poll_quickly(Instant::now() + STRAGGLER_TIME, has_leftovers) {
         remove(id);
     }
-    read.map(drop).context("standard input")
+    read_result.map(drop).context("standard input")
 }
 
-/// A lab's directory.
+/// Returns the path of a lab's directory.
 #[must_use]
 pub fn directory(id: &str) -> PathBuf {
-    std::env::temp_dir().join(format!("{PREFIX}{id}"))
+    std::env::temp_dir().join(format!("{NAME_PREFIX}{id}"))
 }
 
-/// A lab's cgroup; hosts and services are below it.
+/// Returns the path of a lab's cgroup, which contains the cgroups of its hosts and services.
 ///
 /// # Errors
-/// There is no cgroup2.
+/// cgroup2 is not mounted.
 pub fn cgroup(id: &str) -> Result<PathBuf> {
-    Ok(power::cgroup2_mount()?.join(format!("{PREFIX}{id}")))
+    Ok(power::cgroup2_mount()?.join(format!("{NAME_PREFIX}{id}")))
 }
 
-/// Removes a lab: kills what runs in it, then its namespaces, mounts, cgroups and files.
+/// Kills a lab's processes, and then removes its cgroups, namespaces, mounts and files.
 fn remove(id: &str) {
     let hosts = power::child_cgroups(&directory(id).join("hosts"));
-    // What waits for a disk that hangs cannot even be killed.
+    // A process that is blocked on a frozen file system cannot be killed, so thaw the disks first.
     hosts.iter().for_each(|host| disk::resume(host));
     if let Ok(cgroup) = cgroup(id) {
         let _ = fs::write(cgroup.join("cgroup.kill"), "1");
-        wait::poll_quickly(Instant::now() + KILL_LIMIT, || {
-            // Gone, if an earlier try got that far.
+        wait::poll_quickly(Instant::now() + KILL_TIMEOUT, || {
+            // The file is missing if an earlier attempt has already removed the cgroup.
             fs::read_to_string(cgroup.join("cgroup.events"))
                 .map_or(true, |events| events.contains("populated 0"))
         });
@@ -134,19 +143,19 @@ fn remove(id: &str) {
     let _ = fs::remove_dir_all(directory(id));
 }
 
-/// Removes a cgroup in which nothing runs, with all below it.
+/// Removes a cgroup and its descendants, which must have no processes left.
 pub(super) fn remove_cgroup(cgroup: &Path) {
-    for below in power::child_cgroups(cgroup) {
-        remove_cgroup(&below);
+    for child in power::child_cgroups(cgroup) {
+        remove_cgroup(&child);
     }
     let _ = fs::remove_dir(cgroup);
 }
 
-/// Removes labs whose process is gone.
-fn sweep() -> Result<()> {
-    for left in power::child_cgroups(&power::cgroup2_mount()?) {
-        let name = left.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let Some(id) = name.strip_prefix(PREFIX).filter(|id| id.starts_with("lab-")) else { continue };
+/// Removes the labs whose process no longer exists.
+fn remove_abandoned_labs() -> Result<()> {
+    for cgroup_path in power::child_cgroups(&power::cgroup2_mount()?) {
+        let name = cgroup_path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let Some(id) = name.strip_prefix(NAME_PREFIX).filter(|id| id.starts_with("lab-")) else { continue };
         let owner: Option<u32> = id.split('-').nth(1).and_then(|pid| pid.parse().ok());
         if owner.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
             remove(id);

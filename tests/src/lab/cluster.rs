@@ -1,4 +1,5 @@
-//! The cluster file, its keys and passwords, as an operator would lay them out on every host.
+//! Generates the cluster configuration, keys and passwords of a lab, and installs them on a host as an
+//! operator would.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -17,27 +18,28 @@ use super::switch_ports;
 use super::third_site;
 use super::watchdog;
 
-/// The cluster's name in every lab (labs do not see one another).
+/// The cluster name. All labs can share it, because they are isolated from each other.
 pub const NAME: &str = "lab";
 
-/// Keys of one lab: as many hosts as it has, one cluster.
+/// The secrets of one lab's cluster.
 #[derive(Debug)]
 pub struct LabKeys {
-    /// Seals heartbeats.
+    /// The key that protects heartbeats between hosts.
     pub cluster_key: String,
-    /// Seals asks and answers of the witness.
+    /// The key that protects messages to and from the witness.
     pub witness_key: String,
-    /// Signs for an operator, by name: the private key's file, and the line of the public one.
+    /// The private and public SSH key of each operator, by operator name.
     operators: BTreeMap<String, (String, String)>,
-    /// The files with which hosts at two sites reach the third place, by name.
+    /// The names and contents of the credential files for the broker and DNS server. Empty unless the lab has
+    /// two sites.
     pub(super) third_site_files: Vec<(&'static str, String)>,
 }
 
 impl LabKeys {
-    /// Two fresh keys.
+    /// Generates a random cluster key and witness key.
     ///
     /// # Errors
-    /// The kernel gives no random bytes.
+    /// `/dev/urandom` cannot be read.
     pub fn generate() -> Result<Self> {
         Ok(Self {
             cluster_key: random_hex()?,
@@ -47,15 +49,15 @@ impl LabKeys {
         })
     }
 
-    /// Adds a key for each operator; `dir` is where they are made.
+    /// Generates an SSH key pair in `dir` for each operator.
     ///
     /// # Errors
-    /// `ssh-keygen` (package openssh-client) makes none.
+    /// `ssh-keygen` (package openssh-client) failed.
     pub fn with_operators(mut self, names: &[String], dir: &Path) -> Result<Self> {
         for name in names {
             let file = dir.join(format!("key-of-{name}"));
-            let text = file.display().to_string();
-            shell::run("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-C", name, "-f", &text])?;
+            let path = file.display().to_string();
+            shell::run("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-C", name, "-f", &path])?;
             let keys = (shell::read(&file)?, shell::read(&file.with_extension("pub"))?.trim().to_owned());
             self.operators.insert(name.clone(), keys);
         }
@@ -63,7 +65,7 @@ impl LabKeys {
     }
 }
 
-/// 32 random bytes as 64 hex digits.
+/// Returns 32 random bytes as 64 hex digits.
 fn random_hex() -> Result<String> {
     let mut bytes = [0_u8; 32];
     fs::File::open("/dev/urandom")
@@ -72,13 +74,13 @@ fn random_hex() -> Result<String> {
     Ok(hex::encode(bytes))
 }
 
-/// Writes /etc/palisade of one host: the cluster file, the keys and the BMC passwords.
+/// Writes a host's `/etc/palisade`: the cluster configuration, the keys and the BMC passwords.
 ///
 /// # Errors
 /// A file cannot be written.
-pub fn install(etc: &Path, file: &str, hardware: &LabHardware, keys: &LabKeys) -> Result<()> {
+pub fn install(etc: &Path, config: &str, hardware: &LabHardware, keys: &LabKeys) -> Result<()> {
     shell::make_dir(etc)?;
-    shell::write(&etc.join("cluster.toml"), file, 0o644)?;
+    shell::write(&etc.join("cluster.toml"), config, 0o644)?;
     shell::write(&etc.join("cluster.key"), &format!("{}\n", keys.cluster_key), 0o600)?;
     if hardware.witness {
         shell::write(&etc.join("witness.key"), &format!("{}\n", keys.witness_key), 0o600)?;
@@ -95,19 +97,25 @@ pub fn install(etc: &Path, file: &str, hardware: &LabHardware, keys: &LabKeys) -
         shell::write(&etc.join(name), private, 0o600)?;
     }
     for host in &hardware.hosts {
-        let believed = hardware.bmc.get(host).and_then(|bmc| bmc.believed_password.clone());
-        let password = believed.unwrap_or_else(|| bmc::password(host));
+        let configured_password = hardware.bmc.get(host).and_then(|bmc| bmc.believed_password.clone());
+        let password = configured_password.unwrap_or_else(|| bmc::password(host));
         shell::write(&etc.join(format!("bmc-{host}.pass")), &format!("{password}\n"), 0o600)?;
     }
     Ok(())
 }
 
-/// The cluster file. `known` are the hosts that it names, `machines` how often each host's disk moved (index = id).
+/// Returns the text of `cluster.toml` for `configured_hosts`. `machine_swaps` counts, by host id, how often
+/// each host's disk has been moved to another machine.
 ///
 /// # Errors
-/// A table of the hardware cannot be written as TOML.
-pub fn render(hardware: &LabHardware, known: &[String], machines: &[u8], keys: &LabKeys) -> Result<String> {
-    let mut file = format!(
+/// A configured host is not part of the hardware, or the lab's own path is unknown.
+pub fn render(
+    hardware: &LabHardware,
+    configured_hosts: &[String],
+    machine_swaps: &[u8],
+    keys: &LabKeys,
+) -> Result<String> {
+    let mut config = format!(
         "[cluster]\nname = \"{NAME}\"\nprofile = \"{}\"\nkeys = [ {{ id = 1, file = \"/etc/palisade/cluster.key\" }} ]\n{}\n",
         hardware.profile, hardware.cluster
     );
@@ -119,17 +127,17 @@ pub fn render(hardware: &LabHardware, known: &[String], machines: &[u8], keys: &
     ];
     for (name, table) in tables {
         if !table.is_empty() {
-            let _ = writeln!(file, "[{name}]\n{table}");
+            let _ = writeln!(config, "[{name}]\n{table}");
         }
     }
     for probe in &hardware.probe {
-        let _ = writeln!(file, "[[probe]]\n{probe}");
+        let _ = writeln!(config, "[[probe]]\n{probe}");
     }
     if let Some(settings) = &hardware.watchdog {
-        // The script `boot` passes it on.
+        // On a systemd host, `tests/machines/boot` makes the fake watchdog available as `/dev/watchdog0`.
         let device = if hardware.systemd.is_some() { "/dev/watchdog0" } else { watchdog::DEVICE_PATH };
         let _ = writeln!(
-            file,
+            config,
             "[watchdog]\ndevice = \"{device}\"\nruns_while_frozen = true\nnever_paused = true\n{settings}"
         );
     }
@@ -140,32 +148,32 @@ pub fn render(hardware: &LabHardware, known: &[String], machines: &[u8], keys: &
             ("mqtt", 1883, "")
         };
         let _ = writeln!(
-            file,
+            config,
             "[witness]\nbroker = \"{scheme}://{BROKER_ADDRESS}:{port}\"\n{login}\
              keys = [ {{ id = 1, file = \"/etc/palisade/witness.key\" }} ]\n"
         );
     }
     if hardware.telemetry {
-        let _ = writeln!(file, "[telemetry]\nbroker = \"mqtt://{BROKER_ADDRESS}:1883\"\n");
+        let _ = writeln!(config, "[telemetry]\nbroker = \"mqtt://{BROKER_ADDRESS}:1883\"\n");
     }
-    for host in known {
+    for host in configured_hosts {
         let id = hardware.host_id(host)?;
         let links =
             (1..=hardware.links).map(|link| format!("\"{}:{PEER_PORT}\"", hardware::host_address(link, id)));
-        let machine = hardware::machine_uuid(id, machines.get(id).copied().unwrap_or(0));
+        let machine = hardware::machine_uuid(id, machine_swaps.get(id).copied().unwrap_or(0));
         let links = links.collect::<Vec<_>>().join(", ");
         let site = hardware.site_of(host).map(|site| format!("site = \"{site}\"\n")).unwrap_or_default();
         let _ = writeln!(
-            file,
+            config,
             "[[host]]\nid = {id}\nname = \"{host}\"\nmachine = \"{machine}\"\nlinks = [{links}]\n{site}"
         );
     }
-    for host in known {
+    for host in configured_hosts {
         let id = hardware.host_id(host)?;
         let address = hardware::bmc_address(id);
         let password = format!("{{ file = \"/etc/palisade/bmc-{host}.pass\" }}");
         let bmc = hardware.bmc.get(host);
-        let how = match bmc.and_then(|bmc| bmc.fence_agent.as_ref()) {
+        let access_settings = match bmc.and_then(|bmc| bmc.fence_agent.as_ref()) {
             None => format!(
                 "kind = \"ipmi\"\naddress = \"{address}:623\"\nuser = \"{}\"\npassword = {password}\n\
                  cipher_suite = 3\nguid = \"{}\"",
@@ -180,10 +188,13 @@ pub fn render(hardware: &LabHardware, known: &[String], machines: &[u8], keys: &
             ),
         };
         let settings = bmc.map(|bmc| bmc.settings.to_string()).unwrap_or_default();
-        let _ = writeln!(file, "[[device]]\nname = \"bmc-{host}\"\nfences = \"{host}\"\n{how}\n{settings}");
+        let _ = writeln!(
+            config,
+            "[[device]]\nname = \"bmc-{host}\"\nfences = \"{host}\"\n{access_settings}\n{settings}"
+        );
         if let Some(settings) = &hardware.switch {
             let _ = writeln!(
-                file,
+                config,
                 "[[device]]\nname = \"port-{host}\"\nkind = \"agent\"\nfences = \"{host}\"\nagent = \"{}\"\n\
                  options = {{ plug = \"{host}\" }}\n{settings}",
                 switch_ports::FENCE_AGENT_PATH
@@ -193,18 +204,18 @@ pub fn render(hardware: &LabHardware, known: &[String], machines: &[u8], keys: &
             let addresses =
                 (1..=hardware.links).map(|link| format!("\"{}\"", hardware::host_address(link, id)));
             let _ = writeln!(
-                file,
+                config,
                 "[[device]]\nname = \"wall-{host}\"\nkind = \"nft\"\non = \"survivors\"\nfences = \"{host}\"\n\
                  addresses = [{}]\n{settings}",
                 addresses.collect::<Vec<_>>().join(", ")
             );
         }
         if let Some(snmp) = &hardware.snmp {
-            file.push_str(&snmp::device_config(snmp, host, hardware.links));
+            config.push_str(&snmp::device_config(snmp, host, hardware.links));
         }
     }
     for (name, (_, public)) in &keys.operators {
-        let _ = writeln!(file, "[[operator]]\nname = \"{name}\"\nkey = \"{public}\"\n");
+        let _ = writeln!(config, "[[operator]]\nname = \"{name}\"\nkey = \"{public}\"\n");
     }
     let lab = if hardware.systemd.is_some() {
         crate::machines::LAB_PROGRAM_PATH.into()
@@ -212,23 +223,26 @@ pub fn render(hardware: &LabHardware, known: &[String], machines: &[u8], keys: &
         shell::own_program()?
     };
     for (id, workload) in hardware.workload.iter().enumerate() {
-        let hosts =
-            workload.hosts.iter().filter(|host| known.contains(host)).map(|host| format!("\"{host}\""));
+        let hosts = workload
+            .hosts
+            .iter()
+            .filter(|host| configured_hosts.contains(host))
+            .map(|host| format!("\"{host}\""));
         let part = match (&workload.packaged_unit, workload.is_systemd_unit) {
             (Some(service), _) => format!("systemd = {{ unit = \"{service}\" }}"),
             (None, true) => format!("systemd = {{ unit = \"{}.service\" }}", workload.name),
             (None, false) => {
-                let orders = ["start", "stop", "status"].map(|order| {
+                let commands = ["start", "stop", "status"].map(|action| {
                     format!(
-                        "{order} = [\"{}\", \"workload\", \"{}\", \"{order}\"]",
+                        "{action} = [\"{}\", \"workload\", \"{}\", \"{action}\"]",
                         lab.display(),
                         workload.name
                     )
                 });
-                format!("command = {{ {} }}", orders.join(", "))
+                format!("command = {{ {} }}", commands.join(", "))
             }
         };
-        // In one line each: a table of its own would take in what follows.
+        // Write each setting inline, because a TOML table header would capture the keys that follow it.
         let settings: String =
             workload.settings.iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
         let inline = |part: &toml::Table| toml::Value::Table(part.clone()).to_string();
@@ -241,11 +255,11 @@ pub fn render(hardware: &LabHardware, known: &[String], machines: &[u8], keys: &
         {
             part
         } else {
-            let all = before.chain([format!("{{ {part} }}")]).chain(address).chain(after);
-            format!("parts = [ {} ]", all.collect::<Vec<_>>().join(", "))
+            let all_parts = before.chain([format!("{{ {part} }}")]).chain(address).chain(after);
+            format!("parts = [ {} ]", all_parts.collect::<Vec<_>>().join(", "))
         };
         let _ = writeln!(
-            file,
+            config,
             "[[workload]]\nid = {}\nname = \"{}\"\nhosts = [{}]\n{parts}\n{}",
             id + 1,
             workload.name,
@@ -253,5 +267,5 @@ pub fn render(hardware: &LabHardware, known: &[String], machines: &[u8], keys: &
             settings
         );
     }
-    Ok(file + &hardware.extra_config)
+    Ok(config + &hardware.extra_config)
 }

@@ -1,4 +1,5 @@
-//! Disks of a host's own under /var/lib/palisade: one that fills up, one that hangs or fails.
+//! Gives a host a separate disk for `/var/lib/palisade`, and injects disk faults: a full disk, hanging writes
+//! and failing writes.
 
 use std::fs::File;
 use std::io::Write;
@@ -10,15 +11,15 @@ use super::error::{Context, Result};
 use super::hardware::DiskKind;
 use super::shell;
 
-/// Too small for the journal to reserve room ahead.
-const SMALL: &str = "size=4m,mode=755";
-/// Size of an ext4 disk; the file is sparse.
-const OWN_BYTES: u64 = 1 << 30;
-/// Size of a disk for measurements with much data.
-const LARGE_BYTES: u64 = 16 << 30;
+/// Mount options for a tmpfs that is too small for the agent's journal to preallocate space.
+const SMALL_DISK_OPTIONS: &str = "size=4m,mode=755";
+/// The size of an ordinary ext4 disk. The image file is sparse.
+const EXT4_DISK_BYTES: u64 = 1 << 30;
+/// The size of an ext4 disk for benchmarks with a lot of data.
+const LARGE_DISK_BYTES: u64 = 16 << 30;
 /// The file that fills a small disk.
-const BALLAST: &str = "ballast";
-/// In the folder of a lab.
+const FILLER_FILE: &str = "ballast";
+/// The mount point of the backup share, relative to the lab's directory.
 const BACKUP_SHARE: &str = "shared/backup";
 
 /// Mounts a disk of this kind on a host's `var`.
@@ -29,7 +30,7 @@ pub fn mount(host_dir: &Path, kind: DiskKind) -> Result<()> {
     let var = host_dir.join("var");
     match kind {
         DiskKind::Small => {
-            nix::mount::mount(Some("tmpfs"), &var, Some("tmpfs"), MsFlags::empty(), Some(SMALL))
+            nix::mount::mount(Some("tmpfs"), &var, Some("tmpfs"), MsFlags::empty(), Some(SMALL_DISK_OPTIONS))
                 .context("a small disk")
         }
         DiskKind::Memory => {
@@ -37,7 +38,8 @@ pub fn mount(host_dir: &Path, kind: DiskKind) -> Result<()> {
                 .context("a disk in memory")
         }
         DiskKind::Ext4File | DiskKind::LargeExt4File => {
-            let bytes = if matches!(kind, DiskKind::LargeExt4File) { LARGE_BYTES } else { OWN_BYTES };
+            let bytes =
+                if matches!(kind, DiskKind::LargeExt4File) { LARGE_DISK_BYTES } else { EXT4_DISK_BYTES };
             let image = host_dir.join("disk.img");
             File::create(&image).and_then(|file| file.set_len(bytes)).context(image.display())?;
             let (image, var) = (image.display().to_string(), var.display().to_string());
@@ -47,7 +49,8 @@ pub fn mount(host_dir: &Path, kind: DiskKind) -> Result<()> {
     }
 }
 
-/// Mounts a file system in memory below the folder that the hosts share. Palisade refuses a backup on the disk that it saves.
+/// Mounts a tmpfs for backups inside the directory that the hosts share. Palisade refuses to store a backup
+/// on the same file system as the original data.
 ///
 /// # Errors
 /// The mount failed.
@@ -58,49 +61,49 @@ pub fn mount_backup_share(lab_dir: &Path) -> Result<()> {
         .context("the share for backups")
 }
 
-/// Unmounts the share for backups, if there is one.
+/// Unmounts the backup share, if there is one.
 pub fn unmount_backup_share(lab_dir: &Path) {
     let _ = umount2(&lab_dir.join(BACKUP_SHARE), MntFlags::MNT_DETACH);
 }
 
-/// Writes until the disk says no.
+/// Fills the disk completely.
 ///
 /// # Errors
-/// The ballast cannot be made at all.
+/// The filler file cannot be created.
 pub fn fill(host_dir: &Path) -> Result<()> {
-    let ballast = host_dir.join("var").join(BALLAST);
-    let mut file = File::create(&ballast).context(ballast.display())?;
+    let filler = host_dir.join("var").join(FILLER_FILE);
+    let mut file = File::create(&filler).context(filler.display())?;
     let block = vec![b'.'; 4096];
     while file.write_all(&block).is_ok() {}
     Ok(())
 }
 
-/// Frees what [`fill`] took.
+/// Frees the space that [`fill`] used.
 ///
 /// # Errors
-/// It was not filled.
+/// The disk has not been filled.
 pub fn free(host_dir: &Path) -> Result<()> {
-    let ballast = host_dir.join("var").join(BALLAST);
-    std::fs::remove_file(&ballast).context(ballast.display())
+    let filler = host_dir.join("var").join(FILLER_FILE);
+    std::fs::remove_file(&filler).context(filler.display())
 }
 
-/// From now on every write hangs, without an error.
+/// Freezes the file system, so that every write blocks without an error.
 ///
 /// # Errors
-/// It is not a disk of kind `own`.
+/// The disk is not an ext4 disk.
 pub fn hang(host_dir: &Path) -> Result<()> {
     shell::run("fsfreeze", &["--freeze", &host_dir.join("var").display().to_string()]).map(drop)
 }
 
-/// The disk goes on; nothing happens to one that does not hang.
+/// Undoes [`hang`]. Does nothing if the disk is not frozen.
 pub fn resume(host_dir: &Path) {
     let _ = shell::try_run("fsfreeze", &["--unfreeze", &host_dir.join("var").display().to_string()]);
 }
 
-/// From now on every write fails, as in an ext4 after an I/O error.
+/// Makes every write fail, as ext4 does after an I/O error.
 ///
 /// # Errors
-/// It is not a disk of kind `own`.
+/// The disk is not an ext4 disk.
 pub fn fail(host_dir: &Path) -> Result<()> {
     let var = host_dir.join("var").display().to_string();
     shell::run("findmnt", &["--types", "ext4", "--mountpoint", &var])?;
@@ -108,18 +111,20 @@ pub fn fail(host_dir: &Path) -> Result<()> {
     shell::run("mount", &["-o", "remount,abort", &var]).map(drop)
 }
 
-/// Gives a host that is off a new disk with the content of the one that has failed.
+/// Replaces a failed disk with a repaired copy. The host must be off.
 ///
 /// # Errors
-/// It is not a disk of kind `own`.
+/// The disk is not an ext4 disk, or the copy cannot be mounted.
 pub fn replace(host_dir: &Path) -> Result<()> {
-    let [image, new, var] =
+    let [image, new_image, var] =
         ["disk.img", "disk.new", "var"].map(|name| host_dir.join(name).display().to_string());
-    // The mount namespaces of other hosts keep the old file system alive, so the same file cannot be mounted anew.
-    shell::run("cp", &["--sparse=always", &image, &new])?;
+    // The mount namespaces of other hosts keep the old file system alive, so the same image cannot be mounted
+    // again.
+    shell::run("cp", &["--sparse=always", &image, &new_image])?;
     unmount(host_dir);
-    std::fs::rename(&new, &image).context(&image)?;
-    // Its status is not 0 after a repair. The mount fails if the repair has.
+    std::fs::rename(&new_image, &image).context(&image)?;
+    // `e2fsck` exits with a non-zero status even after a successful repair. If the repair failed, so will the
+    // mount.
     shell::try_run("e2fsck", &["-fy", &image])?;
     shell::run("mount", &["-o", "loop", &image, &var]).map(drop)
 }

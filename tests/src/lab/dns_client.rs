@@ -1,4 +1,6 @@
-//! A client at the third place that looks up the name of a workload in the DNS before each request, and remembers when it got answers.
+//! Simulates a client in a lab with two sites, to measure the outage during a failover by DNS. The client
+//! runs at the third site, resolves the workload's name before each request, and records when it gets
+//! answers.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -11,19 +13,18 @@ use super::error::{Context, Result};
 use super::network::BROKER_ADDRESS;
 use super::{Lab, client, clock_ms, lock, wait, workload};
 
-/// How long one try may take, over a long link.
-const TRY: Duration = Duration::from_millis(250);
-/// Between two tries.
-const PAUSE: Duration = Duration::from_millis(20);
+/// The timeout of one attempt, which allows for the latency between sites.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The running client. Its thread ends soon after it is dropped.
+/// A client in a background thread, which exits soon after this value is dropped.
 pub struct DnsClient {
-    /// When each answer came, and from which address.
+    /// The time and source address of each answer.
     answers: Arc<Mutex<Vec<(u64, Ipv4Addr)>>>,
 }
 
 impl DnsClient {
-    /// Begins to ask `WORKLOAD.lan`.
+    /// Starts querying `WORKLOAD.lan`.
     ///
     /// # Errors
     /// The lab has no network namespace for clients.
@@ -31,31 +32,35 @@ impl DnsClient {
         let path = format!("/run/netns/{}", lab.network.netns("broker"));
         let netns = File::open(&path).context(&path)?;
         let answers = Arc::<Mutex<Vec<_>>>::default();
-        let told = Arc::downgrade(&answers);
+        let weak_answers = Arc::downgrade(&answers);
         std::thread::spawn(move || {
-            // This thread alone moves there.
-            let has_moved = setns(netns, CloneFlags::CLONE_NEWNET).is_ok();
-            while let Some(answers) = told.upgrade().filter(|_| has_moved) {
+            // `setns` affects only this thread.
+            let has_entered_netns = setns(netns, CloneFlags::CLONE_NEWNET).is_ok();
+            while let Some(answers) = weak_answers.upgrade().filter(|_| has_entered_netns) {
                 let answers_at = |ip: &Ipv4Addr| {
-                    client::query_once(SocketAddr::from((*ip, workload::CLIENT_PORT)), workload, TRY)
-                        .is_some()
+                    client::query_once(
+                        SocketAddr::from((*ip, workload::CLIENT_PORT)),
+                        workload,
+                        ATTEMPT_TIMEOUT,
+                    )
+                    .is_some()
                 };
                 let answer = look_up(workload).filter(answers_at).map(|ip| (clock_ms(), ip));
                 lock(&answers).extend(answer);
-                wait::pause(PAUSE);
+                wait::pause(RETRY_INTERVAL);
             }
         });
         Ok(Self { answers })
     }
 
-    /// The address that has answered within the last second.
+    /// Returns the address of the latest answer, if that answer is less than a second old.
     #[must_use]
     pub fn reached_address(&self) -> Option<Ipv4Addr> {
         let last = lock(&self.answers).last().copied();
         last.filter(|(at_ms, _)| at_ms + 1000 > clock_ms()).map(|(_, ip)| ip)
     }
 
-    /// The longest time without an answer since this moment.
+    /// Returns the longest time without an answer since `since_ms`.
     #[must_use]
     pub fn longest_gap_ms(&self, since_ms: u64) -> u64 {
         let answers = lock(&self.answers);
@@ -63,12 +68,16 @@ impl DnsClient {
     }
 }
 
-/// RFC 1035, 4.1: one question for an address. The address is the end of an answer with one record.
+/// Resolves `NAME.lan` with a single A query (RFC 1035, 4.1). Accepts only a response with exactly one
+/// record, whose last four bytes are the address.
 fn look_up(name: &str) -> Option<Ipv4Addr> {
     let header = [0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, u8::try_from(name.len()).ok()?];
     let question = [&header, name.as_bytes(), b"\x03lan\0\0\x01\0\x01"].concat();
     let socket = UdpSocket::bind((BROKER_ADDRESS, 0)).ok()?;
-    socket.set_read_timeout(Some(TRY)).and_then(|()| socket.send_to(&question, (BROKER_ADDRESS, 53))).ok()?;
+    socket
+        .set_read_timeout(Some(ATTEMPT_TIMEOUT))
+        .and_then(|()| socket.send_to(&question, (BROKER_ADDRESS, 53)))
+        .ok()?;
     let mut answer = [0; 512];
     let length = socket.recv(&mut answer).ok()?;
     let answer = answer.get(..length).filter(|answer| answer.get(6..12) == Some(&[0, 1, 0, 0, 0, 0]))?;

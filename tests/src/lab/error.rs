@@ -1,46 +1,46 @@
-//! The lab's one error: what was being done, and what came instead.
+//! The lab's error type. Errors are only ever shown to a person, so each is a message with context.
 
 use std::fmt::{self, Display};
 
-/// Something in the lab (not in the cluster under test) went wrong, or an expectation did not hold.
+/// A failure of the lab itself, or an expectation about the cluster that was not met.
 #[derive(Debug)]
 pub struct LabError(String);
 
-/// What every step of the lab returns.
+/// The result of a lab operation.
 pub type Result<T> = std::result::Result<T, LabError>;
 
 impl LabError {
-    /// A trouble in a person's words.
-    pub fn new(what: impl Display) -> Self {
-        Self(what.to_string())
+    /// Creates an error with this message.
+    pub fn new(message: impl Display) -> Self {
+        Self(message.to_string())
     }
 }
 
 impl Display for LabError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(&self.0)
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.0)
     }
 }
 
 impl std::error::Error for LabError {}
 
-/// Says what was being done when something failed.
+/// Adds a description of the failed operation to an error or a missing value.
 pub trait Context<T> {
-    /// Puts `what` before the cause.
+    /// Converts to a [`Result`], prefixing any error message with `context`.
     ///
     /// # Errors
-    /// The failure, with `what` before its cause.
-    fn context(self, what: impl Display) -> Result<T>;
+    /// `self` is an `Err` or `None`.
+    fn context(self, context: impl Display) -> Result<T>;
 }
 
 impl<T, E: Display> Context<T> for std::result::Result<T, E> {
-    fn context(self, what: impl Display) -> Result<T> {
-        self.map_err(|cause| LabError(format!("{what}: {cause}")))
+    fn context(self, context: impl Display) -> Result<T> {
+        self.map_err(|cause| LabError(format!("{context}: {cause}")))
     }
 }
 
 impl<T> Context<T> for Option<T> {
-    fn context(self, what: impl Display) -> Result<T> {
-        self.ok_or_else(|| LabError(format!("{what}: not there")))
+    fn context(self, context: impl Display) -> Result<T> {
+        self.ok_or_else(|| LabError(format!("{context}: not there")))
     }
 }

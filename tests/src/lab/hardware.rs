@@ -1,4 +1,5 @@
-//! What a lab is made of: read from a scenario's `hardware.toml`.
+//! Describes the hosts, network and workloads of a lab, as read from a scenario's `hardware.toml`, and
+//! assigns their addresses.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,59 +11,63 @@ use super::error::{Context, LabError, Result};
 use super::postgres;
 use crate::suite::label::TestLabel;
 
-/// Host ids on the wire go up to 31; a lab address is 10.77.x.(id + 1).
-const HOSTS_LIMIT: usize = 32;
-/// 10.77.1.x of the first workload. No host or BMC has it.
-const FIRST_ADDRESS: usize = 50;
-/// What a scenario writes for a workload that is to have no address.
+/// The protocol allows host ids from 0 to 31.
+const MAX_HOSTS: usize = 32;
+/// The last octet of the first workload's address in 10.77.1.0/24, chosen to avoid those of hosts and BMCs.
+const FIRST_WORKLOAD_OCTET: usize = 50;
+/// The value of `address` for a workload that must not get an address.
 const NO_ADDRESS: &str = "none";
 
-/// The machines, wires and workloads of one lab.
+/// The machines, network and workloads of one lab.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LabHardware {
-    /// When the scenario runs as a test.
+    /// The label that determines when the test suite runs this scenario.
     pub test: Option<TestLabel>,
-    /// Hosts by name; the position is the host's id.
+    /// The host names. A host's id is its index in this list.
     pub hosts: Vec<String>,
-    /// Addresses of workloads that the steps of a scenario add to the configuration. No two hosts may have one at the same time.
+    /// The addresses of workloads that the scenario's steps add later. The lab checks that no two hosts hold
+    /// one at the same time.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
-    /// Hosts that stay dark at the start.
+    /// Hosts that are powered off at the start.
     #[serde(default)]
     #[serde(rename = "off")]
     pub initially_off: Vec<String>,
-    /// Hosts that the first configuration does not know yet (`reload` brings them in).
+    /// Hosts that are missing from the initial configuration. The step `reload` adds them.
     #[serde(default)]
     #[serde(rename = "later")]
     pub added_later: Vec<String>,
-    /// Links (bridges) per host.
+    /// The number of network links per host. Each link has its own bridge.
     #[serde(default = "one")]
     pub links: usize,
-    /// Whether a broker and a witness stand beside the hosts.
+    /// Whether the lab has a witness and its MQTT broker.
     #[serde(default)]
     pub witness: bool,
-    /// Present: the hosts stand at two sites, and the broker, the witness, a DNS server and the clients at a third place.
+    /// If set, the hosts are split between two sites. The broker, the witness, a DNS server and the clients
+    /// are at a third site.
     pub sites: Option<SitesSpec>,
-    /// Present: each host has a fake watchdog, and these settings are copied into the cluster file's `[watchdog]` table.
+    /// If set, each host has a fake watchdog, and these settings are copied into the cluster file's
+    /// `[watchdog]` table.
     pub watchdog: Option<toml::Table>,
-    /// Whether a broker and central monitoring stand beside the hosts, which tell it all.
+    /// Whether the hosts send telemetry through a broker to a monitoring subscriber.
     #[serde(default)]
     pub telemetry: bool,
-    /// Whether each host keeps `palisade-jobs` running, as its unit does.
+    /// Whether each host keeps `palisade-jobs` running, as its systemd unit would.
     #[serde(default)]
     pub jobs: bool,
-    /// Scripts below `tests` that each host runs at each boot, before its agent starts.
+    /// Scripts that each host runs at every boot before its agent starts, relative to `tests`.
     #[serde(default)]
     #[serde(rename = "boot")]
     pub boot_scripts: Vec<String>,
-    /// Whether a fault beyond the assumptions of the protocol makes a workload run twice.
+    /// Whether the scenario breaks the protocol's assumptions, so that a workload is expected to run on two
+    /// hosts at once.
     #[serde(default)]
     #[serde(rename = "runs_twice")]
     pub expects_double_run: bool,
-    /// A version of PostgreSQL that the hosts need beside the one of the run.
+    /// A PostgreSQL version that the hosts need in addition to [`postgres::version`].
     pub postgres: Option<u32>,
-    /// Appended to the cluster file as it stands.
+    /// Text that is appended verbatim to the cluster file.
     #[serde(default)]
     #[serde(rename = "tables")]
     pub extra_config: String,
@@ -78,35 +83,37 @@ pub struct LabHardware {
     /// Copied into the cluster file's `[fencing]` table.
     #[serde(default)]
     pub fencing: toml::Table,
-    /// Hosts that begin with another agent than the one under test.
+    /// The earlier release with which a host starts, for hosts that do not start with the agent under test.
     #[serde(default)]
     #[serde(rename = "agent")]
     pub agent_release_by_host: BTreeMap<String, String>,
-    /// BMCs that differ from an honest one, by host.
+    /// The settings of BMCs that differ from the default, by host.
     #[serde(default)]
     pub bmc: BTreeMap<String, Bmc>,
-    /// Present: each host's port on the switch is a second fence device, with these settings in its table.
+    /// If set, each host's switch ports are a second fence device, with these settings.
     pub switch: Option<toml::Table>,
-    /// Present: the switch speaks SNMP, and each port of a host is a fence device of kind `switch`.
+    /// If set, the switch supports SNMP, and each port of a host is a fence device of kind `switch`.
     pub snmp: Option<SnmpSpec>,
-    /// Present: each host is kept out by the others' firewalls, a fence device with these settings in its table.
+    /// If set, each host can also be fenced by the other hosts' firewalls, using a device with these
+    /// settings.
     pub firewall: Option<toml::Table>,
-    /// Present: the hosts, and the witness's board, boot a real systemd, and the packages are installed there.
+    /// If set, the hosts and the witness's machine boot a real systemd and install the Debian packages.
     pub systemd: Option<SystemdSpec>,
-    /// Hosts whose /var/lib/palisade is a disk of its own.
+    /// Hosts that have a separate disk for `/var/lib/palisade`.
     #[serde(default)]
     pub disk: BTreeMap<String, DiskKind>,
-    /// Whether /srv/backup, which all hosts share, is on another file system than the rest of /srv.
+    /// Whether the shared `/srv/backup` is a separate file system from the rest of `/srv`.
     #[serde(default)]
     pub backup_share: bool,
-    /// Folders of which each host has its own, empty at first, on a disk that outlives a loss of power.
+    /// Directories of which each host has a private copy. They start empty and survive a power loss.
     #[serde(default)]
     pub folders: Vec<String>,
-    /// Hosts whose agent reads a wrong clock, as far off as this says (`+1h`).
+    /// The offset of the agent's wall clock, such as `+1h`, by host.
     #[serde(default)]
     #[serde(rename = "clock")]
     pub clock_offsets: BTreeMap<String, String>,
-    /// Whose signature counts; the private key of each lies on every host as /etc/palisade/NAME.
+    /// The names of the operators who may sign commands. Every host has each private key as
+    /// `/etc/palisade/NAME`.
     #[serde(default)]
     pub operators: Vec<String>,
     /// Copied into the cluster file's `[health]` table.
@@ -115,130 +122,134 @@ pub struct LabHardware {
     /// Copied into the cluster file's `[orders]` table.
     #[serde(default)]
     pub orders: toml::Table,
-    /// Each is a `[[probe]]` of the cluster file.
+    /// Copied into the cluster file as `[[probe]]` tables.
     #[serde(default)]
     pub probe: Vec<toml::Table>,
-    /// What the cluster runs.
+    /// The workloads that the cluster runs.
     #[serde(default)]
     pub workload: Vec<LabWorkload>,
 }
 
-/// The two sites, `north` and `south`, and the links between them and to the third place.
+/// The sites `north` and `south`, and the links that connect them to each other and to the third site.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SitesSpec {
     /// The hosts of the site `south`. All others are at the site `north`.
     pub south: Vec<String>,
-    /// The round trip between any two of the three places.
+    /// The round-trip time between any two of the three sites.
     pub round_trip_ms: u64,
-    /// So many of 1000 frames between two places are lost.
+    /// The number of frames per thousand that are lost between two sites.
     pub loss_permille: u64,
 }
 
 /// The names of the sites.
 pub const SITE_NAMES: [&str; 2] = ["north", "south"];
 
-/// How one BMC differs from an honest one.
+/// How one BMC differs from a correctly configured, working one.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Bmc {
-    /// What the hosts believe its password is.
+    /// The password in the hosts' configuration, if it should differ from the real one.
     pub believed_password: Option<String>,
-    /// Shows the GUID of that host's BMC instead of its own.
+    /// Another host whose BMC GUID this BMC reports instead of its own.
     pub guid_of: Option<String>,
-    /// Seconds that its chassis takes for any order.
+    /// The seconds that each power command takes.
     #[serde(default)]
     pub delay_s: u32,
-    /// Accepts orders and does nothing.
+    /// Whether the BMC accepts power commands without carrying them out.
     #[serde(default)]
     pub lies: bool,
-    /// It has [sensors](super::sensors).
+    /// Whether the BMC has [sensors](super::sensors).
     #[serde(default)]
     pub sensors: bool,
-    /// The fence agent through which the hosts reach it, instead of speaking IPMI themselves.
+    /// The external fence agent that the hosts use for this BMC instead of the built-in IPMI driver.
     #[serde(rename = "by")]
     pub fence_agent: Option<String>,
-    /// Copied into its device's table.
+    /// Copied into the BMC's `[[device]]` table.
     #[serde(default)]
     pub settings: toml::Table,
 }
 
-/// The switch as SNMP shows it.
+/// The settings of a switch that is controlled over SNMP.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SnmpSpec {
-    /// Whose ports the cluster file takes for a host's, by host; its own unless said.
+    /// Simulates a cabling mistake: the fence devices of each key host are configured with the ports of the
+    /// value host.
     #[serde(default)]
     #[serde(rename = "takes_ports_of")]
     pub ports_taken_from: BTreeMap<String, String>,
-    /// Copied into each port's device.
+    /// Copied into each port's `[[device]]` table.
     #[serde(default)]
     pub settings: toml::Table,
 }
 
-/// Machines with a systemd.
+/// The settings of hosts that boot a real systemd.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SystemdSpec {
-    /// Hosts on which nothing is installed at first.
+    /// Hosts on which Palisade is not installed at the start.
     #[serde(default)]
     #[serde(rename = "bare")]
     pub bare_hosts: Vec<String>,
-    /// Whether the agent's own tests lie there, as /opt/unit.
+    /// Whether the agent's unit test binary is installed as `/opt/unit`.
     #[serde(default)]
     #[serde(rename = "tests")]
     pub has_unit_tests: bool,
-    /// Packages of Debian that are installed there, with nothing of them enabled.
+    /// Additional Debian packages to install. Their services are not enabled.
     #[serde(default)]
     pub packages: Vec<String>,
-    /// The release of Debian, if it is not 13.
+    /// The Debian release, if it is not Debian 13.
     pub default_suite: Option<String>,
-    /// Hosts with yet another release, and its name.
+    /// The Debian release of individual hosts, overriding `default_suite`.
     #[serde(default)]
     pub suite: BTreeMap<String, String>,
 }
 
-/// A disk of a host's own.
+/// The kind of a host's separate disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DiskKind {
-    /// 4 MiB: too small for the journal to reserve anything, so that it can be filled.
+    /// A 4 MiB tmpfs that can be filled, because it is too small for the journal to preallocate space.
     Small,
-    /// In memory, so it never waits for what other tests write to this machine's disk.
+    /// A tmpfs, whose writes are never delayed by other tests that use the real disk.
     Memory,
-    /// ext4 in a file: it can be made to hang (`disk a hangs`).
+    /// An ext4 image file, which can be made to hang (`disk a hangs`) or fail.
     #[serde(rename = "own")]
     Ext4File,
-    /// As `Ext4File`, with room for a database and its restored copies.
+    /// Like `Ext4File`, but with room for a database and its restored copies.
     #[serde(rename = "large")]
     LargeExt4File,
 }
 
-/// One workload: a process that writes a line every 20 ms.
+/// A workload of the lab. By default it runs the program in [`super::workload`], which logs a line every 20
+/// ms.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LabWorkload {
-    /// Its name.
+    /// The workload's name.
     pub name: String,
-    /// Where it may run, preferred first.
+    /// The hosts that may run the workload, in order of preference.
     pub hosts: Vec<String>,
-    /// Whether it is a unit of systemd, NAME.service, and not a command.
+    /// Whether the agent controls the workload as the systemd unit `NAME.service` rather than through
+    /// commands.
     #[serde(default)]
     #[serde(rename = "unit")]
     pub is_systemd_unit: bool,
-    /// The unit of a package that it is instead (`[systemd]`, `packages`): the lab knows nothing of where it runs.
+    /// A unit from one of [`SystemdSpec::packages`] to run instead of the lab's program. The lab cannot track
+    /// where such a workload runs.
     #[serde(rename = "service")]
     pub packaged_unit: Option<String>,
-    /// Parts that start before its program, as in the cluster file.
+    /// Workload parts that start before the program, in the syntax of the cluster file.
     #[serde(default)]
     #[serde(rename = "before")]
     pub parts_before: Vec<toml::Table>,
-    /// Parts that start last.
+    /// Workload parts that start after the program and the address.
     #[serde(default)]
     #[serde(rename = "after")]
     pub parts_after: Vec<toml::Table>,
-    /// An address that clients reach it by, with the prefix length of its network. A scenario that writes none gets one, and `"none"` is
-    /// for one that is about something else.
+    /// The address for clients, with its prefix length. If this is omitted, an address is assigned
+    /// automatically, except in a lab with systemd. `"none"` prevents that.
     pub address: Option<String>,
     /// Copied into the workload's table.
     #[serde(default)]
@@ -246,7 +257,7 @@ pub struct LabWorkload {
 }
 
 impl LabWorkload {
-    /// Its address alone.
+    /// Returns the workload's address without the prefix length.
     #[must_use]
     pub fn ip(&self) -> Option<IpAddr> {
         self.address.as_deref()?.split('/').next()?.parse().ok()
@@ -265,31 +276,34 @@ impl LabHardware {
     /// Reads `hardware.toml`.
     ///
     /// # Errors
-    /// Unknown keys, wrong types, hosts that are not there.
+    /// The file cannot be read, has unknown keys or wrong types, or is inconsistent.
     pub fn read(path: &Path) -> Result<Self> {
         let hardware: Self = toml::from_str(&postgres::read_with_version(path)?).context(path.display())?;
-        hardware.with_addresses().checked().context(path.display())
+        hardware.with_addresses().validate().context(path.display())
     }
 
-    /// Gives an address to each workload that can have one, so that every scenario also shows that never two hosts have it.
+    /// Assigns addresses to workloads, so that every scenario also checks that no two hosts hold an address
+    /// at once.
     fn with_addresses(mut self) -> Self {
-        let can = self.systemd.is_none();
-        for (position, workload) in self.workload.iter_mut().enumerate() {
+        let assigns_addresses = self.systemd.is_none();
+        for (index, workload) in self.workload.iter_mut().enumerate() {
             match workload.address.as_deref() {
                 Some(NO_ADDRESS) => workload.address = None,
-                None if can => workload.address = Some(format!("10.77.1.{}/24", FIRST_ADDRESS + position)),
+                None if assigns_addresses => {
+                    workload.address = Some(format!("10.77.1.{}/24", FIRST_WORKLOAD_OCTET + index))
+                }
                 Some(_) | None => {}
             }
         }
         self
     }
 
-    /// Those that clients use.
+    /// Lists the addresses of all workloads, including those that the steps add later.
     pub fn all_addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.workload.iter().filter_map(LabWorkload::ip).chain(self.addresses.iter().copied())
     }
 
-    /// Whether a workload has an address.
+    /// Whether any workload has an address.
     #[must_use]
     pub fn has_addresses(&self) -> bool {
         self.all_addresses().next().is_some()
@@ -301,7 +315,7 @@ impl LabHardware {
         self.all_addresses().any(|ip| ip.is_ipv6())
     }
 
-    /// `count` hosts a, b, c, ... with one workload `db`.
+    /// Describes a lab with `count` hosts named a, b, c and so on, and one workload named `db`.
     #[must_use]
     pub fn with_defaults(count: usize, witness: bool, profile: &str) -> Self {
         let hosts: Vec<String> = ('a'..='z').take(count).map(String::from).collect();
@@ -353,32 +367,36 @@ impl LabHardware {
         }
     }
 
-    /// With the timing that `palisade init` writes.
+    /// Sets the fence delay that `palisade init` configures.
     #[must_use]
     pub fn with_fence_delay(mut self) -> Self {
         self.timing.insert("fence_delay".into(), "10s".into());
         self
     }
 
-    fn checked(self) -> Result<Self> {
-        if self.hosts.is_empty() || self.hosts.len() > HOSTS_LIMIT {
-            return Err(LabError::new(format!("{} hosts; a lab has 1 to {HOSTS_LIMIT}", self.hosts.len())));
+    fn validate(self) -> Result<Self> {
+        if self.hosts.is_empty() || self.hosts.len() > MAX_HOSTS {
+            return Err(LabError::new(format!("{} hosts; a lab has 1 to {MAX_HOSTS}", self.hosts.len())));
         }
-        let named = self
+        let referenced_hosts = self
             .initially_off
             .iter()
             .chain(&self.added_later)
             .chain(self.bmc.keys())
             .chain(self.disk.keys())
             .chain(self.clock_offsets.keys());
-        let mistaken =
-            self.snmp.iter().flat_map(|snmp| &snmp.ports_taken_from).flat_map(|(one, other)| [one, other]);
-        let named = named
+        let miswired_hosts = self
+            .snmp
+            .iter()
+            .flat_map(|snmp| &snmp.ports_taken_from)
+            .flat_map(|(host, port_owner)| [host, port_owner]);
+        let referenced_hosts = referenced_hosts
             .chain(self.agent_release_by_host.keys())
-            .chain(mistaken)
+            .chain(miswired_hosts)
             .chain(self.workload.iter().flat_map(|workload| &workload.hosts));
-        let named = named.chain(self.systemd.iter().flat_map(|systemd| &systemd.bare_hosts));
-        for name in named.chain(self.sites.iter().flat_map(|sites| &sites.south)) {
+        let referenced_hosts =
+            referenced_hosts.chain(self.systemd.iter().flat_map(|systemd| &systemd.bare_hosts));
+        for name in referenced_hosts.chain(self.sites.iter().flat_map(|sites| &sites.south)) {
             if !self.hosts.contains(name) {
                 return Err(LabError::new(format!("{name}: no such host in `hosts`")));
             }
@@ -386,8 +404,8 @@ impl LabHardware {
         if self.sites.is_some() && (self.links > 1 || !self.witness) {
             return Err(LabError::new("[sites]: write `witness = true`, and no `links`"));
         }
-        let without = self.switch.is_some() || self.telemetry;
-        if self.systemd.is_some() && without {
+        let has_switch_or_telemetry = self.switch.is_some() || self.telemetry;
+        if self.systemd.is_some() && has_switch_or_telemetry {
             return Err(LabError::new("[systemd]: its machines know no `switch` or `telemetry`"));
         }
         if self.systemd.is_none()
@@ -401,7 +419,7 @@ impl LabHardware {
         Ok(self)
     }
 
-    /// The site of a host, if the hosts have any.
+    /// Returns the site of `host`, if the lab has sites.
     #[must_use]
     pub fn site_of(&self, host: &str) -> Option<&'static str> {
         let [north, south] = SITE_NAMES;
@@ -410,13 +428,14 @@ impl LabHardware {
             .map(|sites| if sites.south.iter().any(|name| name == host) { south } else { north })
     }
 
-    /// Whether each BMC can be reached only from the site of its host. Otherwise, the BMCs are wired to the third place.
+    /// Whether each BMC is reachable only from its host's site. Otherwise, the BMCs are connected to the
+    /// third site.
     #[must_use]
     pub fn has_bmcs_at_sites(&self) -> bool {
         self.fencing.get("power_from").and_then(|value| value.as_str()) == Some("site")
     }
 
-    /// The id of a host, its position in `hosts`.
+    /// Returns the id of a host, which is its index in `hosts`.
     ///
     /// # Errors
     /// No host has that name.
@@ -425,31 +444,31 @@ impl LabHardware {
     }
 }
 
-/// Address of a host on one link (from 1).
+/// Returns the IPv4 address of a host on a link. Links are numbered from 1.
 #[must_use]
 pub fn host_address(link: usize, id: usize) -> String {
     format!("10.77.{link}.{}", id + 1)
 }
 
-/// IPv6 address of a host on its first link, in a lab that has an IPv6 network.
+/// Returns the IPv6 address of a host on its first link.
 #[must_use]
 pub fn host_ipv6(id: usize) -> String {
     format!("fd00:77::{:x}", id + 1)
 }
 
-/// Address of a host's BMC.
+/// Returns the address of a host's BMC.
 #[must_use]
 pub fn bmc_address(id: usize) -> String {
     format!("10.77.1.{}", id + 101)
 }
 
-/// The machine's DMI UUID; `generation` counts how often the disk moved into another machine.
+/// Returns a host's DMI UUID. `swap_count` is how often its disk has been moved to another machine.
 #[must_use]
-pub fn machine_uuid(id: usize, generation: u8) -> String {
-    format!("4c4c4544-0051-3510-80{generation:02x}-b4c04f4d31{id:02x}")
+pub fn machine_uuid(id: usize, swap_count: u8) -> String {
+    format!("4c4c4544-0051-3510-80{swap_count:02x}-b4c04f4d31{id:02x}")
 }
 
-/// The BMC's GUID, 32 hex digits in wire order.
+/// Returns the GUID of a host's BMC as 32 hex digits in wire order.
 #[must_use]
 pub fn bmc_guid(id: usize) -> String {
     format!("a123456789abcdefa123456789abcd{:02x}", 0xc0 + id)

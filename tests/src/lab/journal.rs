@@ -1,4 +1,4 @@
-//! What the hosts wrote down: their journals, read from outside.
+//! Reads the agents' journals directly from the hosts' directories, which works even while a host is off.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,36 +8,36 @@ use serde_json::Value;
 /// One line of a host's journal.
 #[derive(Clone, Debug)]
 pub struct ObservedJournalLine {
-    /// The host whose journal it stands in.
+    /// The host that wrote the line.
     pub host: String,
-    /// The line's number in the chain.
+    /// The line's position in that host's journal.
     pub sequence_number: u64,
-    /// CLOCK_BOOTTIME in ms, the same clock for all hosts of a lab.
+    /// The time in milliseconds of `CLOCK_BOOTTIME`, which all hosts of a lab share.
     pub boot_ms: u64,
-    /// What happened, in the record's own word.
+    /// The event's `kind` field.
     pub kind: String,
     /// The whole event.
     pub event: Value,
 }
 
 impl ObservedJournalLine {
-    /// The event as one line of text.
+    /// Returns the event as one line of JSON.
     #[must_use]
     pub fn text(&self) -> String {
         self.event.to_string()
     }
 }
 
-/// Reads every complete line of a host's journal, oldest first; a line that cannot be read is left out.
+/// Reads a host's journal, oldest line first. Incomplete and invalid lines are skipped.
 #[must_use]
 pub fn read(host: &str, dir: &Path) -> Vec<ObservedJournalLine> {
     let mut lines: Vec<ObservedJournalLine> =
-        files(dir).iter().flat_map(|path| read_file(host, path)).collect();
+        journal_files(dir).iter().flat_map(|path| read_file(host, path)).collect();
     lines.sort_by_key(|line| line.sequence_number);
     lines
 }
 
-fn files(dir: &Path) -> Vec<PathBuf> {
+fn journal_files(dir: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
     entries
         .filter_map(|entry| entry.ok().map(|entry| entry.path()))
@@ -49,10 +49,10 @@ fn read_file(host: &str, path: &Path) -> Vec<ObservedJournalLine> {
     // A preallocated file ends in zeros.
     let text = String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
     let lines = text.lines().map(|line| line.trim_matches('\0')).filter(|line| !line.is_empty());
-    lines.filter_map(|line| parse(host, line)).collect()
+    lines.filter_map(|line| parse_line(host, line)).collect()
 }
 
-fn parse(host: &str, line: &str) -> Option<ObservedJournalLine> {
+fn parse_line(host: &str, line: &str) -> Option<ObservedJournalLine> {
     let value: Value = serde_json::from_str(line).ok()?;
     let event = value.get("event")?.clone();
     Some(ObservedJournalLine {
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_preallocated_tail_and_half_a_line_are_left_out() {
+    fn preallocated_zeros_and_incomplete_lines_are_skipped() {
         let dir = std::env::temp_dir().join(format!("palisade-journal-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
         let line = r#"{"n":3,"time":"t","boot_ms":12,"host":"a","event":{"kind":"view","view":["a"]},"prev":"","hash":""}"#;

@@ -1,6 +1,8 @@
-//! A lab: hosts, BMCs, wires, broker and witness of one cluster, in one directory, gone without a trace when dropped.
+//! A *lab* simulates one cluster on the local machine: its hosts, BMCs, network, MQTT broker and witness.
+//! Dropping the lab removes all of them.
 //!
-//! A host is a network namespace, a cgroup (its power) and a mount namespace (its boot id, DMI UUID, /run, /etc/palisade).
+//! Each host consists of a network namespace, a cgroup and a mount namespace. Killing the cgroup simulates a
+//! power loss. The mount namespace gives the host its own boot id, DMI UUID, `/run` and `/etc/palisade`.
 
 pub mod addresses;
 pub mod api;
@@ -54,17 +56,18 @@ use crate::machines;
 
 pub use self::binaries::{Binaries, earlier_release_binary, install};
 
-/// What a person has a host do: a package's installation, or tests, on a busy machine.
-const COMMAND_LIMIT: Duration = Duration::from_secs(120);
-/// What `nsenter` enters, for a program that sees a host as a login there does.
+/// The time allowed for a command inside a host. Installing a package or running tests can be slow on a busy
+/// machine.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
+/// The namespaces that `nsenter` must enter for a program to see a host as a logged-in user would.
 pub(crate) const NSENTER_ARGUMENTS: [&str; 6] = ["--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup"];
-/// Runs the rest of the command line in that namespace of processes. If `nsenter` forked for that, it would stop itself when systemd stops all
-/// processes of a machine that shuts down, and the machine would never end.
-const FORK: [&str; 6] = ["--no-fork", "--", "sh", "-c", "\"$@\"; exit", "sh"];
-/// How much of each host's journal a failure shows.
+/// Makes a shell do the fork that entering a PID namespace requires. If `nsenter` forked, it would stop
+/// itself when systemd stops all processes during a shutdown, and the shutdown would never finish.
+const FORK_IN_SHELL: [&str; 6] = ["--no-fork", "--", "sh", "-c", "\"$@\"; exit", "sh"];
+/// How many lines of each journal and log a failure report shows.
 const DUMP_LINES: usize = 25;
 
-/// Milliseconds of CLOCK_BOOTTIME, the clock of every `boot_ms`.
+/// Returns `CLOCK_BOOTTIME` in milliseconds. The journals' `boot_ms` fields use the same clock.
 #[must_use]
 pub fn clock_ms() -> u64 {
     let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME);
@@ -74,13 +77,13 @@ pub fn clock_ms() -> u64 {
 /// One running lab.
 #[derive(Debug)]
 pub struct Lab {
-    /// Prefix of everything that the lab makes.
+    /// The unique id that is part of the names of the lab's directory, cgroup and namespaces.
     pub id: String,
-    /// Its directory.
+    /// The temporary directory with all files of the lab.
     pub dir: PathBuf,
-    /// What it is made of.
+    /// The description from which the lab was built.
     pub hardware: LabHardware,
-    /// The wires.
+    /// The bridges and links between the machines.
     pub network: LabNetwork,
     /// Hosts by name.
     pub machines: BTreeMap<String, LabMachine>,
@@ -90,28 +93,28 @@ pub struct Lab {
     pub broker: Option<LabService>,
     /// The witness, when there is one.
     pub witness: Option<LabService>,
-    /// Central monitoring, when the hosts tell it anything.
+    /// The monitoring subscriber, if the hosts send telemetry.
     pub monitoring: Option<LabService>,
-    /// The DNS server at the third place, when the hosts stand at two sites.
+    /// The DNS server at the third site, if the hosts are split between two sites.
     pub dns: Option<LabService>,
-    /// The switch's own agent, when it speaks SNMP.
+    /// The switch's SNMP daemon, if the switch supports SNMP.
     pub snmpd: Option<LabService>,
-    /// Who looks whether a host shows its secrets, once it does.
+    /// The scanner for leaked secrets, after [`Lab::watch_secrets`] has started it.
     pub secret_scanner: Option<SecretScanner>,
-    /// Who looks whether two machines have the address of a workload, if a workload has one.
+    /// The watcher for duplicate addresses, if any workload has an address.
     pub address_watcher: Option<AddressWatcher>,
-    /// What the intruder has heard so far.
+    /// The packets that the step `intruder listens` has captured.
     pub captured_packets: Vec<packets::CapturedPacket>,
-    /// What has been read of the log of each workload.
+    /// The part of each workload's log that has been read so far.
     workload_logs: Mutex<BTreeMap<String, workload::WorkloadLog>>,
     keys: LabKeys,
     binaries: Binaries,
-    /// How often each host's disk moved into another machine, by id.
+    /// How often each host's disk has been moved to another machine, indexed by host id.
     machine_swaps: Vec<u8>,
 }
 
 impl Lab {
-    /// A host by name.
+    /// Returns the host with this name.
     ///
     /// # Errors
     /// No such host.
@@ -119,7 +122,7 @@ impl Lab {
         self.machines.get(host).context(format!("host {host}"))
     }
 
-    /// A BMC by its host.
+    /// Returns the BMC of `host`.
     ///
     /// # Errors
     /// No such host.
@@ -127,14 +130,15 @@ impl Lab {
         self.bmcs.get_mut(host).context(format!("the BMC of {host}"))
     }
 
-    /// Writes the cluster file that names every host to every host, and tells the agents to load it.
+    /// Installs a configuration that includes the hosts in `added_later`, and tells all running agents to
+    /// reload.
     ///
     /// # Errors
     /// A file cannot be written.
     pub fn load_full_config(&self) -> Result<()> {
-        let file = cluster::render(&self.hardware, &self.hardware.hosts, &self.machine_swaps, &self.keys)?;
+        let config = cluster::render(&self.hardware, &self.hardware.hosts, &self.machine_swaps, &self.keys)?;
         for machine in self.hardware.hosts.iter().filter_map(|host| self.machines.get(host)) {
-            cluster::install(&machine.dir.join("etc"), &file, &self.hardware, &self.keys)?;
+            cluster::install(&machine.dir.join("etc"), &config, &self.hardware, &self.keys)?;
         }
         for machine in self.machines.values().filter(|machine| machine.agent_pid().is_some()) {
             self.signal_agent(&machine.name, "HUP")?;
@@ -142,10 +146,10 @@ impl Lab {
         Ok(())
     }
 
-    /// From now on, looks whether a host shows a secret of its own to whoever looks.
+    /// Starts scanning the hosts' processes for leaked keys and passwords.
     ///
     /// # Errors
-    /// The thread that looks cannot be started.
+    /// The scanner's thread cannot be started.
     pub fn watch_secrets(&mut self) -> Result<()> {
         let mut secrets = vec![("the cluster's key".to_owned(), self.keys.cluster_key.clone())];
         if self.hardware.witness {
@@ -165,20 +169,21 @@ impl Lab {
         Ok(())
     }
 
-    /// Moves a host's disk into another machine: same name, same keys, other DMI UUID. Only its own file says so.
+    /// Simulates moving a host's disk to another machine: the name and keys stay, but the DMI UUID changes.
+    /// Only the configuration on that host is updated with the new UUID.
     ///
     /// # Errors
     /// A file cannot be written.
     pub fn swap_machine(&mut self, host: &str) -> Result<()> {
         let id = self.hardware.host_id(host)?;
-        let mut generations = self.machine_swaps.clone();
-        if let Some(generation) = generations.get_mut(id) {
-            *generation += 1;
+        let mut machine_swaps = self.machine_swaps.clone();
+        if let Some(swap_count) = machine_swaps.get_mut(id) {
+            *swap_count += 1;
         }
-        let file = cluster::render(&self.hardware, &self.initial_hosts(), &generations, &self.keys)?;
+        let config = cluster::render(&self.hardware, &self.initial_hosts(), &machine_swaps, &self.keys)?;
         let machine = self.machine(host)?;
-        cluster::install(&machine.dir.join("etc"), &file, &self.hardware, &self.keys)?;
-        let uuid = hardware::machine_uuid(id, generations.get(id).copied().unwrap_or(1));
+        cluster::install(&machine.dir.join("etc"), &config, &self.hardware, &self.keys)?;
+        let uuid = hardware::machine_uuid(id, machine_swaps.get(id).copied().unwrap_or(1));
         shell::write(&machine.dir.join("product_uuid"), &format!("{uuid}\n"), 0o400)
     }
 
@@ -191,15 +196,15 @@ impl Lab {
         shell::run("kill", &[&format!("-{signal}"), &pid.to_string()]).map(drop)
     }
 
-    /// `systemctl start` or `systemctl stop` of the agent.
+    /// Starts or stops a host's agent, as `systemctl start` and `systemctl stop` do.
     ///
     /// # Errors
     /// The host is off.
     pub fn set_agent_running(&self, host: &str, run: bool) -> Result<()> {
         let machine = self.machine(host)?;
         if machine.image.is_some() {
-            let order = if run { "start" } else { "stop" };
-            return self.run_shell(host, &format!("systemctl --no-block {order} palisade"));
+            let verb = if run { "start" } else { "stop" };
+            return self.run_shell(host, &format!("systemctl --no-block {verb} palisade"));
         }
         shell::write(&machine.dir.join("want"), if run { "run" } else { "stop" }, 0o644)?;
         if run {
@@ -208,7 +213,7 @@ impl Lab {
         self.signal_agent(host, "TERM")
     }
 
-    /// Runs the CLI inside a host and gives its exit code and words.
+    /// Runs the `palisade` CLI inside a host, and returns its exit code and output.
     ///
     /// # Errors
     /// The host is off.
@@ -218,11 +223,12 @@ impl Lab {
         let installed = Path::new("/usr/bin/palisade").to_path_buf();
         let palisade = if machine.image.is_some() { installed } else { machine.dir.join("palisade") };
         let palisade = palisade.display().to_string();
-        let all = [&NSENTER_ARGUMENTS[..], &["--target", &pid], &FORK, &[&palisade], arguments].concat();
-        shell::try_run_within(COMMAND_LIMIT, "nsenter", &all)
+        let nsenter_arguments =
+            [&NSENTER_ARGUMENTS[..], &["--target", &pid], &FORK_IN_SHELL, &[&palisade], arguments].concat();
+        shell::try_run_within(COMMAND_TIMEOUT, "nsenter", &nsenter_arguments)
     }
 
-    /// Where the configuration of a host, or of the witness, lies.
+    /// Returns the configuration directory of a host or of the witness.
     ///
     /// # Errors
     /// No such host.
@@ -233,48 +239,49 @@ impl Lab {
         }
     }
 
-    /// Has a shell inside a host run a command, or one on the witness's board, where its configuration lies.
+    /// Runs a shell command inside a host. For `witness`, runs it in the witness's configuration directory.
     ///
     /// # Errors
     /// The host is off, or the command fails.
     pub fn run_shell(&self, host: &str, command: &str) -> Result<()> {
-        // Where the board is a machine of its own, it is asked as any other.
+        // In a lab with systemd, the witness has a machine of its own and is treated like a host.
         if host == "witness" && self.witness.is_some() {
-            let there = format!("cd {} && {command}", self.config_path(host)?.display());
-            return shell::run("sh", &["-c", &there]).map(drop);
+            let script = format!("cd {} && {command}", self.config_path(host)?.display());
+            return shell::run("sh", &["-c", &script]).map(drop);
         }
-        let done = self.shell_output(host, command)?;
-        if done.exit_code == Some(0) {
+        let output = self.shell_output(host, command)?;
+        if output.exit_code == Some(0) {
             return Ok(());
         }
-        Err(LabError::new(format!("{host}: {command}: exit {:?}: {}", done.exit_code, done.text.trim())))
+        Err(LabError::new(format!("{host}: {command}: exit {:?}: {}", output.exit_code, output.text.trim())))
     }
 
-    /// The exit code and the words of a command that a shell runs inside a host.
+    /// Runs a shell command inside a host, and returns its exit code and output.
     ///
     /// # Errors
     /// The host is off.
     pub fn shell_output(&self, host: &str, command: &str) -> Result<shell::CommandOutput> {
         let machine = self.machine(host)?;
         let pid = machine.init_pid()?.to_string();
-        // The command line of a host without packages lies in the host's folder.
+        // On a host without packages, the CLI is in the host's directory.
         let tests = env!("CARGO_MANIFEST_DIR");
-        let found = format!(
+        let script = format!(
             "PATH=$PATH:{}; LAB_TESTS='{tests}'; export PG={}; {command}",
             machine.dir.display(),
             postgres::version()
         );
-        let inside = [&NSENTER_ARGUMENTS[..], &["--target", &pid], &FORK, &["sh", "-c", &found]].concat();
-        shell::try_run_within(COMMAND_LIMIT, "nsenter", &inside)
+        let nsenter_arguments =
+            [&NSENTER_ARGUMENTS[..], &["--target", &pid], &FORK_IN_SHELL, &["sh", "-c", &script]].concat();
+        shell::try_run_within(COMMAND_TIMEOUT, "nsenter", &nsenter_arguments)
     }
 
-    /// The agent and its CLI, as built.
+    /// Returns the path of the CLI under test.
     #[must_use]
     pub fn palisade_path(&self) -> &Path {
         &self.binaries.palisade
     }
 
-    /// A host's journal.
+    /// Reads a host's journal.
     ///
     /// # Errors
     /// No such host.
@@ -282,10 +289,10 @@ impl Lab {
         Ok(journal::read(host, &self.machine(host)?.dir.join("var/journal")))
     }
 
-    /// All journals, by time.
+    /// Reads the journals of all hosts, merged in time order.
     ///
     /// # Errors
-    /// Never for the lab's own hosts.
+    /// A host in `hardware` has no machine, which cannot happen once the lab is built.
     pub fn journals(&self) -> Result<Vec<ObservedJournalLine>> {
         let mut lines = Vec::new();
         for host in &self.hardware.hosts {
@@ -295,7 +302,7 @@ impl Lab {
         Ok(lines)
     }
 
-    /// Every run of a workload so far.
+    /// Lists every run of a workload so far.
     #[must_use]
     pub fn workload_runs(&self, workload: &str) -> Vec<workload::WorkloadRun> {
         let mut logs = lock(&self.workload_logs);
@@ -304,109 +311,115 @@ impl Lab {
             .read_runs(&self.dir.join("shared").join(format!("{workload}.log")))
     }
 
-    /// Where a workload runs right now: the hosts that wrote a line within the last 300 ms, or whose writer only waits for a processor.
+    /// Lists the hosts that currently run a workload. A host counts if the workload logged a line there in
+    /// the last 300 ms, or if the latest run's process is still alive and merely short of CPU time.
     #[must_use]
     pub fn hosts_running(&self, workload: &str) -> Vec<String> {
         let since_ms = clock_ms().saturating_sub(300);
         let runs = self.workload_runs(workload);
-        let is_late = |run: &workload::WorkloadRun| {
+        let is_writer_delayed = |run: &workload::WorkloadRun| {
             runs.last() == Some(run)
                 && self.machine(&run.host).is_ok_and(|host| host.runs_writer(workload, run.pid))
         };
-        let recent = runs.iter().filter(|run| run.last_line_at_ms >= since_ms || is_late(run));
+        let recent = runs.iter().filter(|run| run.last_line_at_ms >= since_ms || is_writer_delayed(run));
         let mut hosts: Vec<String> = recent.map(|run| run.host.clone()).collect();
-        // A restart can take less than that time.
+        // After a quick restart, two runs on the same host are both recent.
         hosts.dedup();
         hosts
     }
 
-    /// That the address of a workload, if it has one, leads clients to this host.
+    /// Checks that `host` holds the address of `workload`, if the workload has one.
     ///
     /// # Errors
-    /// It does not, or not yet.
+    /// Another machine holds the address, or none does yet.
     pub fn check_reachable_on(&self, workload: &str, host: &str) -> Result<()> {
         let workload = self.hardware.workload.iter().find(|other| other.name == workload);
-        let both = self.address_watcher.as_ref().zip(workload);
-        both.map_or(Ok(()), |(watch, workload)| watch.check_leads_to(&self.hardware, workload, host))
+        let watcher_and_workload = self.address_watcher.as_ref().zip(workload);
+        watcher_and_workload
+            .map_or(Ok(()), |(watcher, workload)| watcher.check_leads_to(&self.hardware, workload, host))
     }
 
-    /// Waits until `there` says so, which is expected within `limit`: see [`wait::timeout`]. A costly question is asked less often, because it takes the processors from the hosts.
+    /// Waits until `condition` succeeds. `limit` is the expected time, which [`wait::timeout`] extends. A
+    /// slow condition is checked less often, so that it does not take CPU time from the hosts.
     ///
     /// # Errors
-    /// The time is over; the error says what was missing last.
+    /// The wait timed out. The message includes the condition's last error.
     pub fn wait_until(
         &self,
         limit: Duration,
-        what: &str,
-        mut there: impl FnMut(&Self) -> Result<()>,
+        description: &str,
+        mut condition: impl FnMut(&Self) -> Result<()>,
     ) -> Result<()> {
-        let (deadline, mut look) = (wait::deadline(limit), Duration::ZERO);
-        self.watch_until(limit, what, |lab| {
-            wait::pause_after_poll(look, deadline);
-            let asked = Instant::now();
-            there(lab).inspect_err(|_| look = asked.elapsed())
+        let (deadline, mut last_check_time) = (wait::deadline(limit), Duration::ZERO);
+        self.watch_until(limit, description, |lab| {
+            wait::pause_after_poll(last_check_time, deadline);
+            let check_started_at = Instant::now();
+            condition(lab).inspect_err(|_| last_check_time = check_started_at.elapsed())
         })
     }
 
-    /// Waits until `there` says so. It is asked at every change of a journal or a workload's log, and each 25 ms.
+    /// Waits until `condition` succeeds, checking it whenever a journal or workload log changes, and at least
+    /// every 25 ms.
     ///
     /// # Errors
-    /// The time is over; the error says what was missing last.
+    /// The wait timed out. The message includes the condition's last error.
     pub fn watch_until(
         &self,
         limit: Duration,
-        what: &str,
-        mut there: impl FnMut(&Self) -> Result<()>,
+        description: &str,
+        mut condition: impl FnMut(&Self) -> Result<()>,
     ) -> Result<()> {
         let limit = wait::timeout(limit);
         let deadline = Instant::now() + limit;
         let journals = self.machines.values().map(|machine| machine.dir.join("var/journal"));
-        // A machine without an agent has none.
+        // A machine without an agent has no journal directory.
         let journals: Vec<PathBuf> = journals.filter(|journal| journal.exists()).collect();
         let shared = self.dir.join("shared");
-        let pulse =
+        let change_watcher =
             wait::ChangeWatcher::new(journals.iter().map(PathBuf::as_path).chain([shared.as_path()]))?;
         loop {
-            let Err(missing) = there(self) else { return Ok(()) };
+            let Err(last_error) = condition(self) else { return Ok(()) };
             if Instant::now() >= deadline {
-                return Err(LabError::new(format!("{what}: not within {limit:?}; last: {missing}")));
+                return Err(LabError::new(format!(
+                    "{description}: not within {limit:?}; last: {last_error}"
+                )));
             }
-            pulse.wait(deadline);
+            change_watcher.wait(deadline);
         }
     }
 
-    /// The last lines of every journal and log, for the person who reads about a failure.
+    /// Returns the last lines of every journal and log, for a failure report.
     #[must_use]
     pub fn dump(&self) -> String {
-        let mut out = String::new();
+        let mut report = String::new();
         for (host, machine) in &self.machines {
-            out.push_str(&format!("--- {host}: {}\n", if machine.is_on() { "on" } else { "off" }));
+            report.push_str(&format!("--- {host}: {}\n", if machine.is_on() { "on" } else { "off" }));
             for line in tail(&self.journal(host).unwrap_or_default()) {
-                out.push_str(&format!("{} #{} {}\n", line.boot_ms, line.sequence_number, line.text()));
+                report.push_str(&format!("{} #{} {}\n", line.boot_ms, line.sequence_number, line.text()));
             }
             let log = match machine.image {
                 Some(_) => machines::read_log(&machine.dir),
                 None => fs::read_to_string(machine.dir.join("agent.log")).unwrap_or_default(),
             };
-            out.push_str(&format!("--- {host}: stderr\n"));
+            report.push_str(&format!("--- {host}: stderr\n"));
             for line in tail(&log.lines().collect::<Vec<_>>()) {
-                out.push_str(&format!("{line}\n"));
+                report.push_str(&format!("{line}\n"));
             }
             for name in ["jobs.log", "console.log"] {
                 let log = fs::read_to_string(machine.dir.join(name)).unwrap_or_default();
-                out.extend(tail(&log.lines().collect::<Vec<_>>()).iter().map(|line| format!("{line}\n")));
+                report.extend(tail(&log.lines().collect::<Vec<_>>()).iter().map(|line| format!("{line}\n")));
             }
         }
         let log = fs::read_to_string(self.dir.join("witness/witness.log")).unwrap_or_default();
-        out.push_str(&format!("--- witness\n{log}"));
+        report.push_str(&format!("--- witness\n{log}"));
         for workload in &self.hardware.workload {
-            out.push_str(&format!("--- {}: where it ran\n", workload.name));
+            report.push_str(&format!("--- {}: where it ran\n", workload.name));
             for run in self.workload_runs(&workload.name) {
-                out.push_str(&format!("{run:?}\n"));
+                report.push_str(&format!("{run:?}\n"));
             }
         }
-        out.extend(self.address_watcher.iter().map(|watch| watch.describe_holders(&self.hardware)));
-        out
+        report.extend(self.address_watcher.iter().map(|watcher| watcher.describe_holders(&self.hardware)));
+        report
     }
 }
 

@@ -1,4 +1,5 @@
-//! The version of PostgreSQL that a run uses: that of the machines' image, or the variable `PG`, or the newest one on this machine.
+//! Selects the PostgreSQL version for a test run. In order of precedence, this is the version in the image
+//! that systemd hosts boot, the environment variable `PG`, or the newest version installed locally.
 
 use std::io::ErrorKind;
 use std::os::unix::process::CommandExt as _;
@@ -9,41 +10,42 @@ use std::sync::OnceLock;
 use super::error::{Context, LabError, Result};
 use super::shell;
 
-/// Has a folder for each version, also for one that has only its clients.
-const VERSIONS: &str = "usr/lib/postgresql";
-/// `tests/postgres.sh` provides this one.
-const OTHER: &str = "17";
-/// How scenarios write the version. A shell inside a host expands it in the same way.
+/// Contains a directory for each installed version, including versions of which only the client is installed.
+const VERSIONS_DIR: &str = "usr/lib/postgresql";
+/// The version that `tests/postgres.sh` can provide if it is not installed.
+const PROVIDED_VERSION: &str = "17";
+/// Stands for the version in scenario files. A shell inside a host expands it to the same value.
 const PLACEHOLDER: &str = "${PG}";
 
-static OF_IMAGE: OnceLock<String> = OnceLock::new();
+static IMAGE_VERSION: OnceLock<String> = OnceLock::new();
 
-/// Such as `17`. Empty without PostgreSQL, which most labs do not need.
+/// Returns the selected version, such as `17`. Empty if PostgreSQL is not installed, which is fine for most
+/// labs.
 #[must_use]
 pub fn version() -> String {
     let newest = || newest_in(Path::new("/")).ok().flatten();
-    OF_IMAGE.get().cloned().or_else(requested_version).or_else(newest).unwrap_or_default()
+    IMAGE_VERSION.get().cloned().or_else(requested_version).or_else(newest).unwrap_or_default()
 }
 
-/// The variable `PG`.
+/// Returns the version in the environment variable `PG`, if any.
 #[must_use]
 pub fn requested_version() -> Option<String> {
     std::env::var("PG").ok().filter(|version| !version.is_empty())
 }
 
-/// From now on, the version is that in this image of a machine, if the image has one.
+/// Selects the version installed in `image`, if any, for the rest of this process.
 ///
 /// # Errors
 /// The image cannot be read.
 pub fn use_version_of(image: &Path) -> Result<()> {
     if let Some(version) = newest_in(image)? {
-        OF_IMAGE.get_or_init(|| version);
+        IMAGE_VERSION.get_or_init(|| version);
     }
     Ok(())
 }
 
 fn newest_in(root: &Path) -> Result<Option<String>> {
-    let folder = root.join(VERSIONS);
+    let folder = root.join(VERSIONS_DIR);
     let entries = match std::fs::read_dir(&folder) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         entries => {
@@ -55,12 +57,12 @@ fn newest_in(root: &Path) -> Result<Option<String>> {
     Ok(newest.map(|version| version.to_string()))
 }
 
-/// The folder with the programs and libraries of a version.
+/// Returns the directory with the binaries and libraries of a version.
 pub(super) fn install_dir(version: &str) -> PathBuf {
-    Path::new("/").join(VERSIONS).join(version)
+    Path::new("/").join(VERSIONS_DIR).join(version)
 }
 
-/// A file of a scenario, with the version in its place.
+/// Reads a scenario file, replacing `${PG}` with the selected version.
 ///
 /// # Errors
 /// The file cannot be read.
@@ -68,7 +70,8 @@ pub fn read_with_version(path: &Path) -> Result<String> {
     Ok(shell::read(path)?.replace(PLACEHOLDER, &version()))
 }
 
-/// Returns if this process sees the version. Otherwise, the same command begins again in a mount namespace that has it.
+/// Makes `version` available. If it is not installed, this process is replaced by the same command in a mount
+/// namespace that has the version.
 ///
 /// # Errors
 /// The lab cannot provide this version.
@@ -76,14 +79,14 @@ pub fn ensure_version(version: &str) -> Result<()> {
     if install_dir(version).join("bin/postgres").exists() {
         return Ok(());
     }
-    if version != OTHER {
+    if version != PROVIDED_VERSION {
         return Err(LabError::new(format!(
-            "this machine has no PostgreSQL {version}, and the lab can add only {OTHER}"
+            "this machine has no PostgreSQL {version}, and the lab can add only {PROVIDED_VERSION}"
         )));
     }
-    let mut again = Command::new("sh");
-    again.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("postgres.sh")).arg(shell::own_program()?);
-    Err(again.args(std::env::args_os().skip(1)).env("PG", self::version()).exec())
+    let mut reexec = Command::new("sh");
+    reexec.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("postgres.sh")).arg(shell::own_program()?);
+    Err(reexec.args(std::env::args_os().skip(1)).env("PG", self::version()).exec())
         .context("tests/postgres.sh")
 }
 
@@ -96,7 +99,7 @@ mod tests {
         let root = std::env::temp_dir().join(format!("palisade-versions-{}", std::process::id()));
         assert_eq!(newest_in(&root).unwrap(), None);
         for program in ["9/bin/postgres", "17/bin/postgres", "18/bin/psql"] {
-            shell::make_dir(&root.join(VERSIONS).join(program)).unwrap();
+            shell::make_dir(&root.join(VERSIONS_DIR).join(program)).unwrap();
         }
         assert_eq!(newest_in(&root).unwrap().as_deref(), Some("17"));
         std::fs::remove_dir_all(root).unwrap();

@@ -1,4 +1,4 @@
-//! Random numbers (xorshift), so that a seed repeats a run.
+//! A xorshift random number generator, so that a run can be reproduced from its seed.
 
 use super::error::{Context, Result};
 
@@ -9,6 +9,7 @@ impl Random {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
+    /// Returns a number in `0..end`.
     pub(crate) fn below(&mut self, end: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -16,7 +17,7 @@ impl Random {
         (self.0 >> 11) % end
     }
 
-    pub(crate) fn choose<'a, T>(&mut self, all: &'a [T]) -> Result<&'a T> {
-        all.get(usize::try_from(self.below(all.len() as u64)).unwrap_or(0)).context("a random choice")
+    pub(crate) fn choose<'a, T>(&mut self, choices: &'a [T]) -> Result<&'a T> {
+        choices.get(usize::try_from(self.below(choices.len() as u64)).unwrap_or(0)).context("a random choice")
     }
 }

@@ -1,5 +1,5 @@
-//! Looks over the hosts' shoulders: whether a secret of theirs stands in the arguments or the environment of any process that they
-//! run, where every user of a host could read it, or in what they write down (SAFE-6).
+//! Checks that the hosts do not leak secrets (SAFE-6). The scanner searches the arguments and environment of
+//! every process, where other users might read them, and can also search the files that a host writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -13,63 +13,66 @@ use super::error::{Context, Result};
 use super::power;
 use super::wait;
 
-/// Between two looks at everything that runs: the shortest program takes longer.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+/// Short enough to catch even the most short-lived program.
+const SCAN_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Programs by which a secret was shown, as `NAME: which`.
-type Seen = BTreeSet<(String, String)>;
+/// Pairs of a program's name and the description of a secret that the program exposed.
+type Leaks = BTreeSet<(String, String)>;
 
-/// A running look-out.
+/// Scans processes in a background thread until this value is dropped.
 #[derive(Debug)]
 pub struct SecretScanner {
     secrets: Vec<(String, String)>,
-    found: Arc<Mutex<Found>>,
-    ends: Arc<AtomicBool>,
+    findings: Arc<Mutex<Findings>>,
+    should_stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 #[derive(Debug, Default)]
-struct Found {
-    shown: Seen,
+struct Findings {
+    leaks: Leaks,
     programs: BTreeSet<String>,
 }
 
 impl SecretScanner {
-    /// Looks at every process below these cgroups, all the time, for these secrets (what each is, and the secret).
+    /// Starts scanning all processes in `cgroups` and their descendants. Each secret is given as a
+    /// description and a value.
     ///
     /// # Errors
     /// The thread cannot be started.
     pub fn start(cgroups: Vec<PathBuf>, secrets: Vec<(String, String)>) -> Result<Self> {
-        let (found, ends) = (Arc::new(Mutex::new(Found::default())), Arc::new(AtomicBool::new(false)));
-        let look = {
-            let (secrets, found, ends) = (secrets.clone(), Arc::clone(&found), Arc::clone(&ends));
+        let (findings, should_stop) =
+            (Arc::new(Mutex::new(Findings::default())), Arc::new(AtomicBool::new(false)));
+        let scan_loop = {
+            let (secrets, findings, should_stop) =
+                (secrets.clone(), Arc::clone(&findings), Arc::clone(&should_stop));
             move || {
                 let mut searched = BTreeMap::new();
-                while !ends.load(Ordering::Relaxed) {
+                while !should_stop.load(Ordering::Relaxed) {
                     for cgroup in &cgroups {
-                        look(cgroup, &secrets, &found, &mut searched);
+                        scan_cgroup(cgroup, &secrets, &findings, &mut searched);
                     }
-                    wait::pause(LOOK_EVERY);
+                    wait::pause(SCAN_INTERVAL);
                 }
             }
         };
-        let thread = std::thread::Builder::new().name("spy".into()).spawn(look).context("a thread")?;
-        Ok(Self { secrets, found, ends, thread: Some(thread) })
+        let thread = std::thread::Builder::new().name("spy".into()).spawn(scan_loop).context("a thread")?;
+        Ok(Self { secrets, findings, should_stop, thread: Some(thread) })
     }
 
-    /// The programs that showed a secret so far, and which.
+    /// Returns the leaks found so far.
     #[must_use]
-    pub fn leaks(&self) -> Seen {
-        self.found.lock().map(|found| found.shown.clone()).unwrap_or_default()
+    pub fn leaks(&self) -> Leaks {
+        self.findings.lock().map(|findings| findings.leaks.clone()).unwrap_or_default()
     }
 
-    /// Every program that it looked at.
+    /// Returns the names of all programs scanned so far.
     #[must_use]
     pub fn scanned_programs(&self) -> BTreeSet<String> {
-        self.found.lock().map(|found| found.programs.clone()).unwrap_or_default()
+        self.findings.lock().map(|findings| findings.programs.clone()).unwrap_or_default()
     }
 
-    /// The files at or below a path in which one of the secrets stands.
+    /// Lists the files at or below `path` that contain a secret, each with the secret's description.
     #[must_use]
     pub fn files_with_secrets(&self, path: &Path) -> Vec<String> {
         if let Ok(entries) = fs::read_dir(path) {
@@ -79,25 +82,26 @@ impl SecretScanner {
                 .collect();
         }
         let bytes = fs::read(path).unwrap_or_default();
-        let known = self.secrets.iter().filter(|(_, secret)| holds(&bytes, secret));
-        known.map(|(what, _)| format!("{}: {what}", path.display())).collect()
+        let leaked = self.secrets.iter().filter(|(_, secret)| contains_secret(&bytes, secret));
+        leaked.map(|(description, _)| format!("{}: {description}", path.display())).collect()
     }
 }
 
 impl Drop for SecretScanner {
     fn drop(&mut self) {
-        self.ends.store(true, Ordering::Relaxed);
+        self.should_stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }
 }
 
-/// `searched` has the last arguments and environment of each process. A search takes much longer than a comparison.
-fn look(
+/// Scans the processes of `cgroup` and its descendants once. `searched` caches the arguments and environment
+/// by PID, because comparing them is much faster than searching them again.
+fn scan_cgroup(
     cgroup: &Path,
     secrets: &[(String, String)],
-    found: &Mutex<Found>,
+    findings: &Mutex<Findings>,
     searched: &mut BTreeMap<String, Vec<u8>>,
 ) {
     for pid in fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default().lines() {
@@ -106,21 +110,22 @@ fn look(
         if searched.get(pid) == Some(&text) {
             continue;
         }
-        // Afterwards: a process that turns into another program meanwhile is called by the one whose arguments were read.
+        // Read the name last. If the process calls `exec` in between, a leak in the new arguments is then
+        // never blamed on the old program.
         let name = String::from_utf8_lossy(&read("comm")).trim().to_owned();
-        if let Ok(mut found) = found.lock() {
-            for (what, _) in secrets.iter().filter(|(_, secret)| holds(&text, secret)) {
-                found.shown.insert((name.clone(), what.clone()));
+        if let Ok(mut findings) = findings.lock() {
+            for (description, _) in secrets.iter().filter(|(_, secret)| contains_secret(&text, secret)) {
+                findings.leaks.insert((name.clone(), description.clone()));
             }
-            found.programs.insert(name);
+            findings.programs.insert(name);
         }
         searched.insert(pid.to_owned(), text);
     }
-    for below in power::child_cgroups(cgroup) {
-        look(&below, secrets, found, searched);
+    for child in power::child_cgroups(cgroup) {
+        scan_cgroup(&child, secrets, findings, searched);
     }
 }
 
-fn holds(bytes: &[u8], secret: &str) -> bool {
+fn contains_secret(bytes: &[u8], secret: &str) -> bool {
     bytes.windows(secret.len()).any(|window| window == secret.as_bytes())
 }

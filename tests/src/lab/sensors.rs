@@ -1,4 +1,5 @@
-//! The sensors of a server for `ipmi_sim` (IPMI 2.0, 42.2 and 43.2). Each reads the bits of its states from a file that has its name.
+//! Defines the hardware sensors of a simulated BMC for `ipmi_sim` (IPMI 2.0, 42.2 and 43.2). Each sensor
+//! reads its state bits from a file with the sensor's name, which a scenario can overwrite.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -6,11 +7,11 @@ use std::path::Path;
 use super::error::Result;
 use super::shell;
 
-/// The name, the type of the sensor, and its states while it is sound.
+/// The name, IPMI sensor type and healthy state bits of each sensor.
 const SENSORS: [(&str, u8, u16); 4] =
     [("PS1", 0x08, 0x01), ("PS2", 0x08, 0x01), ("Drive1", 0x0d, 0x01), ("DIMM1", 0x0c, 0x40)];
 
-/// Writes the files into `dir`, and returns the commands of the emulator.
+/// Writes the state files into `dir`, and returns the `ipmi_sim` commands that add the sensors.
 ///
 /// # Errors
 /// A file cannot be written.
@@ -24,7 +25,7 @@ pub fn install(dir: &Path) -> Result<String> {
         let rest = [0xff, 0x7f, 0xff, 0x7f, 0xff, 0x7f, 0xc0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0xc0 + length];
         let record: Vec<String> =
             head.into_iter().chain(rest).chain(name.bytes()).map(|byte| format!("{byte:#04x}")).collect();
-        // Without events, so that only the sensor tells.
+        // Events are disabled, so that a fault shows only in the sensor reading and not in the event log.
         let _ = write!(
             commands,
             "sensor_add 0x20 0 {number} {kind} 0x6f poll 100 file \"{}\"\n\

@@ -1,5 +1,5 @@
-//! What stands beside the hosts: the broker (mosquitto) and the real witness, each in a namespace of its own, and the switch's
-//! agent (snmpd) in that of the bridges.
+//! Runs the services that a cluster depends on, each in a network namespace outside the hosts: the MQTT
+//! broker, the witness, a monitoring subscriber, a DNS server and the switch's SNMP daemon.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,19 +13,20 @@ use super::snmp;
 use super::third_site;
 use super::wait;
 
-/// mosquitto and snmpd open their ports within 0.1 s.
-const START_LIMIT: Duration = Duration::from_secs(30);
+/// Generous: the services normally open their ports within 0.1 s.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An open socket in /proc/net: its table, and its line there (own address, peer's, state).
-type Socket = (&'static str, &'static str);
+/// Identifies a listening socket by a file name in `/proc/net` and part of a line in that file (local
+/// address, remote address and state).
+type SocketPattern = (&'static str, &'static str);
 /// Port 1883, listening.
-const BROKER_SOCKET: Socket = ("tcp", ":075B 00000000:0000 0A");
+const BROKER_SOCKET: SocketPattern = ("tcp", ":075B 00000000:0000 0A");
 /// Port 53, listening.
-const DNS_SOCKET: Socket = ("tcp", ":0035 00000000:0000 0A");
-/// 10.77.1.252, port 161, of any peer.
-const SNMPD_SOCKET: Socket = ("udp", "FC014D0A:00A1 00000000:0000 07");
+const DNS_SOCKET: SocketPattern = ("tcp", ":0035 00000000:0000 0A");
+/// 10.77.1.252, port 161, not connected.
+const SNMPD_SOCKET: SocketPattern = ("udp", "FC014D0A:00A1 00000000:0000 07");
 
-/// One program in a namespace.
+/// A service process in one of the lab's network namespaces. The constructors do not start it.
 #[derive(Debug)]
 pub struct LabService {
     name: String,
@@ -33,7 +34,7 @@ pub struct LabService {
     cgroup: PathBuf,
     dir: PathBuf,
     command: String,
-    opens: Option<Socket>,
+    listening_socket: Option<SocketPattern>,
     process: Option<Child>,
 }
 
@@ -45,30 +46,31 @@ impl LabService {
             cgroup: cgroup.into(),
             dir: dir.into(),
             command,
-            opens: None,
+            listening_socket: None,
             process: None,
         }
     }
 
-    /// The broker, listening in its namespace. `more` is added to its configuration.
+    /// Configures the MQTT broker. `extra_config` is appended to its configuration file.
     ///
     /// # Errors
-    /// Its files cannot be written.
-    pub fn broker(netns: String, cgroup: &Path, dir: &Path, more: &str) -> Result<Self> {
+    /// The configuration cannot be written.
+    pub fn broker(netns: String, cgroup: &Path, dir: &Path, extra_config: &str) -> Result<Self> {
         shell::make_dir(dir)?;
         let conf = format!(
             "per_listener_settings true\nlistener 1883 {BROKER_ADDRESS}\nallow_anonymous true\nuser root\nmax_queued_messages 0\n"
         );
-        let conf = conf + more;
+        let conf = conf + extra_config;
         shell::write(&dir.join("mosquitto.conf"), &conf, 0o644)?;
         let broker = Self::new("broker", netns, cgroup, dir, "mosquitto -c mosquitto.conf".into());
-        Ok(Self { opens: Some(BROKER_SOCKET), ..broker })
+        Ok(Self { listening_socket: Some(BROKER_SOCKET), ..broker })
     }
 
-    /// Central monitoring: a consumer with a session of its own at the broker, which comes back after it. What it hears is its log.
+    /// Configures a subscriber that stands in for central monitoring and logs every message. It has a
+    /// persistent MQTT session, and reconnects after the broker restarts.
     ///
     /// # Errors
-    /// Its files cannot be written.
+    /// The directory cannot be created.
     pub fn monitoring(netns: String, cgroup: &Path, dir: &Path) -> Result<Self> {
         shell::make_dir(dir)?;
         let subscribe =
@@ -77,50 +79,51 @@ impl LabService {
         Ok(Self::new("central", netns, cgroup, dir, command))
     }
 
-    /// Waits until central monitoring has subscribed: what is told before that, it never hears.
+    /// Waits until the monitoring subscriber receives messages. It would miss anything published before it
+    /// has subscribed.
     ///
     /// # Errors
-    /// It did not in time, or `mosquitto_pub` failed.
+    /// The wait timed out, or `mosquitto_pub` failed.
     pub fn await_subscribed(&self) -> Result<()> {
         let netns = format!("--net=/run/netns/{}", self.netns);
         let topic = "palisade/lab";
         let publish = ["mosquitto_pub", "-h", BROKER_ADDRESS, "-r", "-t", topic, "-m", "ready"];
         shell::run("nsenter", &[&[netns.as_str()], publish.as_slice()].concat())?;
         let log = self.dir.join(format!("{}.log", self.name));
-        let heard = || fs::read_to_string(&log).is_ok_and(|log| log.contains(topic));
-        let heard = wait::poll_quickly(wait::deadline(START_LIMIT), heard);
-        heard.then_some(()).context("central monitoring's subscription")
+        let has_received = || fs::read_to_string(&log).is_ok_and(|log| log.contains(topic));
+        let has_received = wait::poll_quickly(wait::deadline(START_TIMEOUT), has_received);
+        has_received.then_some(()).context("central monitoring's subscription")
     }
 
-    /// The DNS server of the zone `lan`, at the broker's address.
+    /// Configures the DNS server for the zone `lan`, which listens on the broker's address.
     ///
     /// # Errors
-    /// Its files cannot be written.
+    /// The configuration cannot be written.
     pub fn dns(netns: String, cgroup: &Path, dir: &Path) -> Result<Self> {
         shell::make_dir(dir)?;
         shell::write(&dir.join("knot.conf"), &third_site::dns_config(dir), 0o600)?;
         shell::write(&dir.join("lan.zone"), third_site::INITIAL_ZONE, 0o644)?;
         let dns = Self::new("dns", netns, cgroup, dir, "/usr/sbin/knotd --config knot.conf".into());
-        Ok(Self { opens: Some(DNS_SOCKET), ..dns })
+        Ok(Self { listening_socket: Some(DNS_SOCKET), ..dns })
     }
 
-    /// The switch's agent, in the bridges' namespace.
+    /// Configures the switch's SNMP daemon, which runs in the bridges' namespace.
     ///
     /// # Errors
-    /// Its files cannot be written.
+    /// The configuration cannot be written.
     pub fn snmpd(netns: String, cgroup: &Path, dir: &Path) -> Result<Self> {
         shell::make_dir(dir)?;
         shell::write(&dir.join("snmpd.conf"), &snmp::config(), 0o600)?;
         let command =
             "env MIBS= SNMP_PERSISTENT_DIR=. /usr/sbin/snmpd -f -Lo -C -c snmpd.conf -p snmpd.pid".into();
         let snmpd = Self::new("snmpd", netns, cgroup, dir, command);
-        Ok(Self { opens: Some(SNMPD_SOCKET), ..snmpd })
+        Ok(Self { listening_socket: Some(SNMPD_SOCKET), ..snmpd })
     }
 
-    /// The witness of one cluster.
+    /// Configures the witness for one cluster.
     ///
     /// # Errors
-    /// Its files cannot be written.
+    /// The configuration cannot be written.
     pub fn witness(
         netns: String,
         cgroup: &Path,
@@ -136,10 +139,10 @@ impl LabService {
         Ok(Self::new("witness", netns, cgroup, dir, command))
     }
 
-    /// Starts it.
+    /// Starts the service, with its output going to `NAME.log`.
     ///
     /// # Errors
-    /// The program is not there.
+    /// The log cannot be opened, or the process cannot be spawned.
     pub fn start(&mut self) -> Result<()> {
         let path = self.dir.join(format!("{}.log", self.name));
         let log = fs::OpenOptions::new().create(true).append(true).open(&path).context(path.display())?;
@@ -150,30 +153,30 @@ impl LabService {
         Ok(())
     }
 
-    /// Waits until its port is open.
+    /// Waits until the service's port is open.
     ///
     /// # Errors
-    /// It did not open in time; the error carries the broker's own words.
+    /// The wait timed out. The message includes the service's log.
     pub fn await_listening(&mut self) -> Result<()> {
         let pid = self.pid().context(format!("the process of {}", self.name))?;
-        let (table, socket) = self.opens.context(format!("{} opens no port", self.name))?;
-        let open = || {
+        let (table, socket) = self.listening_socket.context(format!("{} opens no port", self.name))?;
+        let is_listening = || {
             fs::read_to_string(format!("/proc/{pid}/net/{table}")).is_ok_and(|table| table.contains(socket))
         };
-        if wait::poll_quickly(wait::deadline(START_LIMIT), open) {
+        if wait::poll_quickly(wait::deadline(START_TIMEOUT), is_listening) {
             return Ok(());
         }
         let log = fs::read_to_string(self.dir.join(format!("{}.log", self.name))).unwrap_or_default();
         Err(LabError::new(format!("{} does not listen: {log}", self.name)))
     }
 
-    /// Its process number while it runs.
+    /// Returns the PID, if the service has been started.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(Child::id)
     }
 
-    /// Kills it.
+    /// Kills the service and waits for it to exit.
     pub fn stop(&mut self) {
         if let Some(mut process) = self.process.take() {
             let _ = process.kill();
@@ -182,21 +185,21 @@ impl LabService {
     }
 }
 
-/// What the witness has to know of the lab's cluster.
+/// The settings that the witness needs for the lab's cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct WitnessCluster<'a> {
     /// The cluster's name.
     pub name: &'a str,
     /// The witness key, 64 hex digits.
     pub key: &'a str,
-    /// The cluster's lease, as its file writes it.
+    /// The lease duration, as written in the cluster file.
     pub lease: &'a str,
-    /// The cluster's drift.
+    /// The allowed clock drift, as written in the cluster file.
     pub drift: &'a str,
 }
 
 impl WitnessCluster<'_> {
-    /// The witness's configuration, with its key in that file.
+    /// Returns the text of `witness.toml`, which refers to the key in `key_file`.
     #[must_use]
     pub fn config(&self, key_file: &Path) -> String {
         format!(

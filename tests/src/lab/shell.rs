@@ -1,4 +1,5 @@
-//! Running other programs, bounded in time, with their words in the error.
+//! Helpers that run programs with a timeout and access files. Their errors include the program's output or
+//! the file's path.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -9,42 +10,43 @@ use std::time::Duration;
 use super::error::{Context, LabError, Result};
 use super::wait;
 
-/// No program that the lab calls for itself takes longer; `timeout` ends it.
-const CALL_LIMIT_S: u64 = 30;
+/// The default time allowed for a program, before [`wait::timeout`] extends it.
+const DEFAULT_TIMEOUT_S: u64 = 30;
 
-/// Where this program lies. Asked when it begins: once cargo has built it anew, the kernel calls the old file deleted.
-static OWN: OnceLock<PathBuf> = OnceLock::new();
+/// The path of this executable, cached at startup. After Cargo rebuilds the file, the kernel reports the path
+/// as deleted.
+static OWN_PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 
-/// The lab's own program, which hosts and workloads are made of.
+/// Returns the path of the `lab` executable, which also implements the hosts' init process and the workloads.
 ///
 /// # Errors
-/// The kernel does not tell.
+/// The path cannot be determined.
 pub fn own_program() -> Result<PathBuf> {
-    if let Some(known) = OWN.get() {
-        return Ok(known.clone());
+    if let Some(cached) = OWN_PROGRAM.get() {
+        return Ok(cached.clone());
     }
-    let own = std::env::current_exe().context("the lab's own program")?;
-    Ok(OWN.get_or_init(|| own).clone())
+    let path = std::env::current_exe().context("the lab's own program")?;
+    Ok(OWN_PROGRAM.get_or_init(|| path).clone())
 }
 
-/// A finished program.
+/// The result of a program that has exited.
 #[derive(Debug)]
 pub struct CommandOutput {
-    /// Its exit code; `None` when a signal ended it.
+    /// The exit code, or `None` if a signal killed the program.
     pub exit_code: Option<i32>,
     /// Standard output, then standard error.
     pub text: String,
 }
 
-/// Runs a program and gives its exit code and words, whatever the code.
+/// Runs a program and returns its exit code and output. A non-zero exit code is not an error.
 ///
 /// # Errors
 /// The program could not be started.
 pub fn try_run(program: &str, arguments: &[&str]) -> Result<CommandOutput> {
-    try_run_within(Duration::from_secs(CALL_LIMIT_S), program, arguments)
+    try_run_within(Duration::from_secs(DEFAULT_TIMEOUT_S), program, arguments)
 }
 
-/// As [`try_run`], for a program that needs at most `limit`. One that hangs is ended (exit code 124).
+/// Like [`try_run`], for a program that is expected to finish within `limit`. A timeout gives exit code 124.
 ///
 /// # Errors
 /// The program could not be started.
@@ -55,33 +57,33 @@ pub fn try_run_within(limit: Duration, program: &str, arguments: &[&str]) -> Res
         .stdin(Stdio::null())
         .output()
         .context(program)?;
-    Ok(finished(&output))
+    Ok(to_command_output(&output))
 }
 
-/// Runs a program that has to succeed and gives its words.
+/// Runs a program that must succeed, and returns its output.
 ///
 /// # Errors
-/// It could not be started, or its exit code was not 0.
+/// The program could not be started, or its exit code was not 0.
 pub fn run(program: &str, arguments: &[&str]) -> Result<String> {
-    let done = try_run(program, arguments)?;
-    if done.exit_code == Some(0) {
-        return Ok(done.text);
+    let result = try_run(program, arguments)?;
+    if result.exit_code == Some(0) {
+        return Ok(result.text);
     }
     Err(LabError::new(format!(
         "{program} {}: exit {:?}: {}",
         arguments.join(" "),
-        done.exit_code,
-        done.text.trim()
+        result.exit_code,
+        result.text.trim()
     )))
 }
 
-/// Runs a program that has to succeed, with `input` on its standard input.
+/// Like [`run`], with `input` on the program's standard input.
 ///
 /// # Errors
-/// It could not be started, or its exit code was not 0.
+/// The program could not be started, or its exit code was not 0.
 pub fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<String> {
     let mut child = Command::new("timeout")
-        .args([&wait::timeout(Duration::from_secs(CALL_LIMIT_S)).as_secs().to_string(), program])
+        .args([&wait::timeout(Duration::from_secs(DEFAULT_TIMEOUT_S)).as_secs().to_string(), program])
         .args(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -91,25 +93,25 @@ pub fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<
     if let Some(mut pipe) = child.stdin.take() {
         pipe.write_all(input.as_bytes()).context(program)?;
     }
-    let done = finished(&child.wait_with_output().context(program)?);
-    if done.exit_code == Some(0) {
-        return Ok(done.text);
+    let result = to_command_output(&child.wait_with_output().context(program)?);
+    if result.exit_code == Some(0) {
+        return Ok(result.text);
     }
     Err(LabError::new(format!(
         "{program} {}: exit {:?}: {}\n{input}",
         arguments.join(" "),
-        done.exit_code,
-        done.text.trim()
+        result.exit_code,
+        result.text.trim()
     )))
 }
 
-fn finished(output: &Output) -> CommandOutput {
+fn to_command_output(output: &Output) -> CommandOutput {
     let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
     text.push_str(&String::from_utf8_lossy(&output.stderr));
     CommandOutput { exit_code: output.status.code(), text }
 }
 
-/// Writes a file whole, with `mode`, and says which file when it cannot.
+/// Creates or overwrites a file, and sets its permissions to `mode`.
 ///
 /// # Errors
 /// The file cannot be written.
@@ -126,7 +128,7 @@ pub fn write(path: &Path, text: &str, mode: u32) -> Result<()> {
     file.write_all(text.as_bytes()).context(path.display())
 }
 
-/// Reads a file; a missing one is an error that names it.
+/// Reads a text file.
 ///
 /// # Errors
 /// The file cannot be read.
@@ -134,18 +136,19 @@ pub fn read(path: &Path) -> Result<String> {
     std::fs::read_to_string(path).context(path.display())
 }
 
-/// Makes a directory and its parents.
+/// Creates a directory and its parents.
 ///
 /// # Errors
-/// It cannot be made.
+/// A directory cannot be created.
 pub fn make_dir(path: &Path) -> Result<()> {
     std::fs::create_dir_all(path).context(path.display())
 }
 
-/// A command that stands for a computer beside the hosts, such as a BMC or the broker.
+/// Builds a command that runs in `cgroup` and `netns`, for a service that stands in for a separate computer,
+/// such as a BMC or the broker.
 ///
-/// Linux divides the processors between sessions first. Like each host, the command therefore gets a session of its own. In the session of
-/// the tests, it would answer late whenever another test is busy.
+/// Linux shares CPU time between sessions first, so the command gets its own session, as each host does. In
+/// the tests' session, it would answer late whenever another test is busy.
 #[must_use]
 pub fn command_in_own_session(cgroup: &Path, netns: &str, command: &str) -> Command {
     let start = format!(

@@ -1,5 +1,6 @@
-//! The switch that the hosts are plugged into, as SNMP shows it: net-snmp's `snmpd` in the bridges' namespace. The hosts' ports there
-//! are the switch's ports, named as the kernel names them (`a-1`); what it is told to close, the kernel closes.
+//! Simulates a managed switch by running net-snmp's `snmpd` in the bridges' namespace. The hosts' veth
+//! interfaces, such as `a-1`, appear as the switch's ports, and disabling a port over SNMP takes the
+//! interface down.
 
 use std::fmt::Write as _;
 
@@ -8,17 +9,17 @@ use super::hardware::{LabHardware, SnmpSpec};
 use super::network::{self, LabNetwork};
 use super::shell;
 
-/// The switch's own address, on the first bridge: no host's port leads there but its own.
+/// The switch's management address on the first bridge. A host can reach it only through its own port.
 pub const SWITCH_ADDRESS: &str = "10.77.1.252";
-/// Who may close ports.
+/// The SNMPv3 user who may disable ports.
 const USER: &str = "palisade";
-/// The passwords, by the names of their files in /etc/palisade.
+/// The authentication and privacy passwords, each with its file name in `/etc/palisade`.
 pub const SECRETS: [(&str, &str); 2] =
     [("switch.auth", "nQ4w-switch-auth"), ("switch.priv", "kT9c-switch-priv")];
-/// ifAlias of IF-MIB; a port's index follows.
-const ALIAS: &str = "1.3.6.1.2.1.31.1.1.1.18";
+/// The OID of `ifAlias` in IF-MIB, to which a port's index is appended.
+const IF_ALIAS_OID: &str = "1.3.6.1.2.1.31.1.1.1.18";
 
-/// What `snmpd.conf` says: one user, signed and encrypted, who may write.
+/// Returns the text of `snmpd.conf`: one user with write access, who must use authentication and encryption.
 #[must_use]
 pub fn config() -> String {
     let [(_, auth), (_, privacy)] = SECRETS;
@@ -27,12 +28,13 @@ pub fn config() -> String {
     )
 }
 
-/// The fence devices of a host: one for each of its ports, or those of the host that the file takes for its own.
+/// Returns a `[[device]]` table for each port of `host`. If [`SnmpSpec::ports_taken_from`] lists the host,
+/// the tables deliberately use another host's ports.
 #[must_use]
 pub fn device_config(snmp: &SnmpSpec, host: &str, links: usize) -> String {
-    let plugged = snmp.ports_taken_from.get(host).map_or(host, String::as_str);
+    let port_owner = snmp.ports_taken_from.get(host).map_or(host, String::as_str);
     let mut devices = String::new();
-    for (link, port) in (1..).zip(network::bridge_ports(plugged, links)) {
+    for (link, port) in (1..).zip(network::bridge_ports(port_owner, links)) {
         let _ = writeln!(
             devices,
             "[[device]]\nname = \"port-{host}-{link}\"\nkind = \"switch\"\nfences = \"{host}\"\naddress = \"{SWITCH_ADDRESS}:161\"\n\
@@ -44,13 +46,13 @@ pub fn device_config(snmp: &SnmpSpec, host: &str, links: usize) -> String {
     devices
 }
 
-/// Tells the switch whose ports its ports are: each has its host's name for an alias, as an operator would write it.
+/// Sets the alias of each port to the name of its host, as an operator would.
 ///
 /// # Errors
-/// A port is not there, or `snmpset` (package snmp) is not, or is refused.
+/// A port does not exist, or `snmpset` (package snmp) is missing or fails.
 pub fn name_ports(network: &LabNetwork, hardware: &LabHardware) -> Result<()> {
     let switch = network.netns("switch");
-    let listed = shell::run("ip", &["-n", &switch, "-o", "link", "show"])?;
+    let interfaces = shell::run("ip", &["-n", &switch, "-o", "link", "show"])?;
     let [(_, auth), (_, privacy)] = SECRETS;
     let login = [
         "-v3",
@@ -68,26 +70,26 @@ pub fn name_ports(network: &LabNetwork, hardware: &LabHardware) -> Result<()> {
         privacy,
         SWITCH_ADDRESS,
     ];
-    let (inside, mut objects) = (format!("--net=/run/netns/{switch}"), Vec::new());
+    let (netns_argument, mut objects) = (format!("--net=/run/netns/{switch}"), Vec::new());
     for host in &hardware.hosts {
         for port in network::bridge_ports(host, hardware.links) {
-            // 7: a-1@if2: <BROADCAST,...
-            let line = listed.lines().find(|line| line.contains(&format!(": {port}@")));
+            // A line looks like `7: a-1@if2: <BROADCAST,...`.
+            let line = interfaces.lines().find(|line| line.contains(&format!(": {port}@")));
             let index = line.and_then(|line| line.split(':').next()).context(format!("port {port}"))?;
-            objects.extend([format!("{ALIAS}.{index}"), "s".into(), host.clone()]);
+            objects.extend([format!("{IF_ALIAS_OID}.{index}"), "s".into(), host.clone()]);
         }
     }
-    let mut arguments = vec![inside.as_str(), "env", "MIBS=", "snmpset"];
+    let mut arguments = vec![netns_argument.as_str(), "env", "MIBS=", "snmpset"];
     arguments.extend(login);
     arguments.extend(objects.iter().map(String::as_str));
     shell::run("nsenter", &arguments).map(drop)
 }
 
-/// Whether the kernel lets a port carry anything, whatever `snmpd` says.
+/// Whether a port is up according to the kernel, regardless of what `snmpd` reports.
 ///
 /// # Errors
 /// No such port.
 pub fn is_port_open(network: &LabNetwork, port: &str) -> Result<bool> {
-    let shown = shell::run("ip", &["-n", &network.netns("switch"), "-o", "link", "show", "dev", port])?;
-    Ok(shown.contains(",UP"))
+    let interface = shell::run("ip", &["-n", &network.netns("switch"), "-o", "link", "show", "dev", port])?;
+    Ok(interface.contains(",UP"))
 }

@@ -1,5 +1,5 @@
-//! The switch that the hosts are plugged into, as a fence agent sees it: nftables rules in the bridges' namespace close a host's ports,
-//! whatever the host's own side of them does. Spoken to by FenceAgentAPI.
+//! An external fence agent for the lab's switch, which implements the ClusterLabs FenceAgentAPI. It closes a
+//! host's ports with nftables rules in the bridges' namespace, which the host cannot override.
 
 use std::fmt::Write as _;
 use std::io::Read as _;
@@ -9,48 +9,48 @@ use super::host_init::SWITCH_NETNS_PATH;
 use super::network;
 use super::shell;
 
-/// Exit statuses of FenceAgentAPI's `status`.
+/// The exit codes of the FenceAgentAPI action `status`.
 const ON: u8 = 0;
 const OFF: u8 = 2;
 const METADATA: &str = "<?xml version=\"1.0\"?>\n<resource-agent name=\"fence_port\" shortdesc=\"the lab's switch\"><parameters>\
     <parameter name=\"plug\"/></parameters><actions><action name=\"on\"/><action name=\"off\"/><action name=\"status\"/></actions>\
     </resource-agent>";
 
-/// The rules that look at the set of closed ports; laid down with the bridges.
+/// Drops all traffic of the ports in the set `closed`. Installed when the bridges are created.
 pub(super) const NFT_RULES: &str = "table bridge ports {\n set closed { type ifname; }\n chain forward {\n  \
     type filter hook forward priority -1; policy accept;\n  iifname @closed drop\n  oifname @closed drop\n }\n}\n";
 
-/// Where the hosts find the agent.
+/// The path of the fence agent inside a host.
 pub const FENCE_AGENT_PATH: &str = "/etc/palisade/fence_port";
 
-/// The agent's program.
+/// Returns the wrapper script to install at [`FENCE_AGENT_PATH`].
 ///
 /// # Errors
-/// The lab does not know its own binary.
+/// The path of the lab's executable is unknown.
 pub fn fence_agent_script(links: usize) -> Result<String> {
     let lab = shell::own_program()?;
     Ok(format!("#!/bin/sh\nexec {} fence-port {links}\n", lab.display()))
 }
 
-/// Does what the standard input says; the exit status.
+/// Runs the fence agent, which reads `key=value` options from standard input. Returns the exit code.
 ///
 /// # Errors
-/// nft failed, or it is told something else than a fence agent is.
+/// `nft` failed, or the options are invalid.
 pub fn main(links: usize) -> Result<u8> {
     let mut input = String::new();
     std::io::stdin().read_to_string(&mut input).context("standard input")?;
-    let told = |name: &str| input.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
-    let action = told("action").unwrap_or_default();
+    let option = |name: &str| input.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+    let action = option("action").unwrap_or_default();
     if action == "metadata" {
         println!("{METADATA}");
         return Ok(ON);
     }
-    let host = told("plug").context("no plug")?;
+    let host = option("plug").context("no plug")?;
     let ports = network::bridge_ports(host, links);
-    let listed = nft("list set bridge ports closed\n")?;
-    let closed = |port: &String| listed.contains(&format!("\"{port}\""));
+    let closed_set = nft("list set bridge ports closed\n")?;
+    let is_closed = |port: &String| closed_set.contains(&format!("\"{port}\""));
     match action {
-        "status" if ports.iter().all(closed) => {
+        "status" if ports.iter().all(is_closed) => {
             println!("Status: OFF");
             Ok(OFF)
         }
@@ -61,7 +61,7 @@ pub fn main(links: usize) -> Result<u8> {
         "off" | "on" => {
             let verb = if action == "off" { "add" } else { "delete" };
             let mut rules = String::new();
-            for port in ports.iter().filter(|port| closed(port) == (action == "on")) {
+            for port in ports.iter().filter(|port| is_closed(port) == (action == "on")) {
                 let _ = writeln!(rules, "{verb} element bridge ports closed {{ \"{port}\" }}");
             }
             nft(&rules).map(|_| ON)

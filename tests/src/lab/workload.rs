@@ -1,9 +1,10 @@
-//! A workload that tells on itself: a process that appends a line to a file which all hosts share, every 20 ms.
+//! The workload that lab clusters run: a process that appends a line to a shared log every 20 ms. If two
+//! hosts run it at once, their lines interleave, which is how the lab detects a double run.
 //!
-//! Two hosts that run it at the same time leave lines that overlap; that is how the lab knows that something ran twice.
-//! It also answers clients ([`super::client`]), as a service does, and HTTP requests, unless `/run/NAME.mute` is there: then it takes no
-//! notice of them. While `/run/NAME.broken` is there, it does not start. If `/run/NAME.slow` is there when it starts, it answers 503 at
-//! first. With `/run/NAME.local`, it listens only on the loopback interface.
+//! The process also answers clients ([`super::client`]) and HTTP requests. Marker files on the host inject
+//! faults. While `/run/NAME.mute` exists, HTTP requests get no response. While `/run/NAME.broken` exists, the
+//! workload fails to start. If `/run/NAME.slow` exists at startup, it responds with 503 at first. With
+//! `/run/NAME.local`, it listens only on the loopback interface.
 
 use std::fs;
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
@@ -21,28 +22,28 @@ use super::host_init::SHARED_DIR;
 use super::shell;
 use super::wait;
 
-/// Where it answers clients. Of several on one host the first one does.
+/// The TCP port for clients. If a host runs several workloads, only the first gets the port.
 pub const CLIENT_PORT: u16 = 7700;
-/// Where it answers HTTP requests.
+/// The TCP port for HTTP requests.
 pub const HTTP_PORT: u16 = 7701;
-/// Between two lines.
-const LINE_EVERY: Duration = Duration::from_millis(20);
-/// A slow one answers 503 for so long.
+const LINE_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a workload with the `slow` marker responds with 503.
 const WARM_UP: Duration = Duration::from_secs(5);
-/// A process that was told to stop is gone sooner.
-const STOP_LIMIT: Duration = Duration::from_secs(5);
-/// What `status` exits with when the workload does not run (LSB).
+/// How long the process may take to exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The LSB exit code of `status` for a service that is not running.
 const NOT_RUNNING: i32 = 3;
 
-/// `lab workload NAME start|stop|status|run`: what the cluster file names as commands. Gives the exit code.
+/// Implements `lab workload NAME start|stop|status|run`, which the cluster file uses to control the workload.
+/// Returns the exit code.
 ///
 /// # Errors
-/// The process cannot be started or ended.
-pub fn main(name: &str, order: &str) -> Result<i32> {
+/// The action is unknown, or the process cannot be started or stopped.
+pub fn main(name: &str, action: &str) -> Result<i32> {
     let pid_file = PathBuf::from(format!("/run/{name}.pid"));
-    match order {
+    match action {
         "start" => {
-            if running(&pid_file).is_some() {
+            if running_pid(&pid_file).is_some() {
                 return Ok(0);
             }
             if pid_file.with_extension("broken").exists() {
@@ -57,21 +58,21 @@ pub fn main(name: &str, order: &str) -> Result<i32> {
             Ok(0)
         }
         "stop" => {
-            let Some(pid) = running(&pid_file) else { return Ok(0) };
+            let Some(pid) = running_pid(&pid_file) else { return Ok(0) };
             kill(pid, Signal::SIGTERM).context("stopping the writer")?;
-            let gone = wait::poll_quickly(wait::deadline(STOP_LIMIT), || running(&pid_file).is_none());
+            let gone = wait::poll_quickly(wait::deadline(STOP_TIMEOUT), || running_pid(&pid_file).is_none());
             Ok(i32::from(!gone))
         }
-        "status" => Ok(if running(&pid_file).is_some() { 0 } else { NOT_RUNNING }),
+        "status" => Ok(if running_pid(&pid_file).is_some() { 0 } else { NOT_RUNNING }),
         "run" => write_lines(name),
-        _ => Err(LabError::new(format!("workload: {order}: start, stop, status or run"))),
+        _ => Err(LabError::new(format!("workload: {action}: start, stop, status or run"))),
     }
 }
 
-fn running(pid_file: &Path) -> Option<Pid> {
+fn running_pid(pid_file: &Path) -> Option<Pid> {
     let pid: i32 = fs::read_to_string(pid_file).ok()?.trim().parse().ok()?;
     let status = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // A zombie runs nothing; its state stands after the name in brackets.
+    // A zombie counts as stopped. The state follows the command name, which is in parentheses.
     let state = status.rsplit(") ").next()?.chars().next()?;
     (state != 'Z').then(|| Pid::from_raw(pid))
 }
@@ -81,82 +82,87 @@ fn write_lines(name: &str) -> Result<i32> {
     let mut log = fs::OpenOptions::new().create(true).append(true).open(&path).context(&path)?;
     let host = fs::read_to_string("/proc/sys/kernel/hostname").context("host name")?;
     let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").context("boot id")?;
-    let life = format!("{} {} {}", host.trim(), boot_id.trim(), std::process::id());
-    let is = |habit: &str| Path::new(&format!("/run/{name}.{habit}")).exists();
-    let ready = Instant::now() + if is("slow") { WARM_UP } else { Duration::ZERO };
+    let run_id = format!("{} {} {}", host.trim(), boot_id.trim(), std::process::id());
+    let has_marker = |marker: &str| Path::new(&format!("/run/{name}.{marker}")).exists();
+    let ready_at = Instant::now() + if has_marker("slow") { WARM_UP } else { Duration::ZERO };
     let listen = |port| {
-        let address = if is("local") { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED };
-        let clients = TcpListener::bind((address, port)).ok();
-        clients.filter(|clients| clients.set_nonblocking(true).is_ok())
+        let address = if has_marker("local") { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED };
+        let listener = TcpListener::bind((address, port)).ok();
+        listener.filter(|listener| listener.set_nonblocking(true).is_ok())
     };
-    let (clients, pages) = (listen(CLIENT_PORT), listen(HTTP_PORT));
+    let (listener, http_listener) = (listen(CLIENT_PORT), listen(HTTP_PORT));
     let mut unanswered = Vec::new();
     loop {
-        // One write a line: lines of two hosts never mix.
-        let line = format!("{} {life}\n", super::clock_ms());
+        // Use a single write per line, so that concurrent lines from two hosts cannot be mixed up.
+        let line = format!("{} {run_id}\n", super::clock_ms());
         log.write_all(line.as_bytes()).context(&path)?;
-        while let Some((mut client, _)) = clients.as_ref().and_then(|clients| clients.accept().ok()) {
-            // One that hangs up early loses its answer.
+        while let Some((mut client, _)) = listener.as_ref().and_then(|listener| listener.accept().ok()) {
+            // Ignore errors: the client may already have disconnected.
             let _ = client.write_all(format!("{name} {}\n", host.trim()).as_bytes());
         }
-        while let Some((mut client, _)) = pages.as_ref().and_then(|pages| pages.accept().ok()) {
-            if is("mute") {
+        while let Some((mut client, _)) =
+            http_listener.as_ref().and_then(|http_listener| http_listener.accept().ok())
+        {
+            if has_marker("mute") {
                 unanswered.push(client);
             } else {
-                // Closed with a request unread, the connection would lose the answer.
-                let _ = client.set_read_timeout(Some(LINE_EVERY)).and_then(|()| client.read(&mut [0; 1024]));
-                let status = if Instant::now() < ready { "503 Starting" } else { "204 No Content" };
+                // Read the request first. Closing with unread data would reset the connection and discard the
+                // response.
+                let _ =
+                    client.set_read_timeout(Some(LINE_INTERVAL)).and_then(|()| client.read(&mut [0; 1024]));
+                let status = if Instant::now() < ready_at { "503 Starting" } else { "204 No Content" };
                 let _ =
                     client.write_all(format!("HTTP/1.1 {status}\r\nconnection: close\r\n\r\n").as_bytes());
             }
         }
-        wait::pause(LINE_EVERY);
+        wait::pause(LINE_INTERVAL);
     }
 }
 
-/// One uninterrupted run of a workload, as its lines show it.
+/// One uninterrupted run of a workload, reconstructed from its log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkloadRun {
-    /// The host that it ran on.
+    /// The host on which the workload ran.
     pub host: String,
-    /// That host's boot.
+    /// The host's boot id during the run.
     pub boot_id: String,
-    /// The writer's process number in the host.
+    /// The workload's PID in the host's PID namespace.
     pub pid: u32,
-    /// Time of the first line, [`super::clock_ms`].
+    /// The time of the first line, by [`super::clock_ms`].
     pub first_line_at_ms: u64,
     /// Time of the last line.
     pub last_line_at_ms: u64,
 }
 
-/// The lines of one workload, as far as they have been read. The lab asks fifty times a second, so each line is read only once.
+/// An incremental reader for a workload's log. The lab polls the log about fifty times a second, so each line
+/// is parsed only once.
 #[derive(Debug, Default)]
 pub struct WorkloadLog {
-    bytes: u64,
+    bytes_read: u64,
     runs: Vec<WorkloadRun>,
 }
 
 impl WorkloadLog {
-    /// Every run in this file so far, by its first line.
+    /// Reads any new lines, and returns all runs so far, ordered by start time.
     pub fn read_runs(&mut self, path: &Path) -> Vec<WorkloadRun> {
-        let mut new = String::new();
+        let mut new_text = String::new();
         // The file is missing until the first start.
         let _ = fs::File::open(path).and_then(|mut file| {
-            file.seek(SeekFrom::Start(self.bytes))?;
-            file.read_to_string(&mut new)
+            file.seek(SeekFrom::Start(self.bytes_read))?;
+            file.read_to_string(&mut new_text)
         });
-        for line in new.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
-            self.bytes += line.len() as u64;
-            self.add(line);
+        for line in new_text.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
+            self.bytes_read += line.len() as u64;
+            self.add_line(line);
         }
         self.runs.sort_by_key(|run| run.first_line_at_ms);
         self.runs.clone()
     }
 
-    fn add(&mut self, line: &str) -> Option<()> {
-        let mut words = line.split_whitespace();
-        let time_ms = words.next()?.parse().ok()?;
-        let (host, boot_id, pid) = (words.next()?, words.next()?, words.next()?.parse().ok()?);
+    fn add_line(&mut self, line: &str) -> Option<()> {
+        let mut fields = line.split_whitespace();
+        let time_ms = fields.next()?.parse().ok()?;
+        let (host, boot_id, pid) = (fields.next()?, fields.next()?, fields.next()?.parse().ok()?);
         match self.runs.iter_mut().find(|run| run.pid == pid && run.host == host && run.boot_id == boot_id) {
             Some(run) => run.last_line_at_ms = time_ms,
             None => self.runs.push(WorkloadRun {
@@ -171,7 +177,8 @@ impl WorkloadLog {
     }
 }
 
-/// Two runs that overlap, if there are any: the one thing that must never happen (I2).
+/// Finds two runs that overlap in time, which would break the rule that a workload never runs twice at once
+/// (invariant I2 in `witness/proto/PROTOCOL.md`). `runs` must be ordered by start time.
 #[must_use]
 pub fn find_overlap(runs: &[WorkloadRun]) -> Option<(&WorkloadRun, &WorkloadRun)> {
     runs.iter()
@@ -194,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_line_is_read_when_it_is_whole() {
+    fn an_incomplete_line_is_read_once_it_is_complete() {
         let path = std::env::temp_dir().join(format!("palisade-lines-{}", std::process::id()));
         let mut log = WorkloadLog::default();
         assert_eq!(log.read_runs(&path), []);
@@ -206,12 +213,12 @@ mod tests {
     }
 
     #[test]
-    fn runs_one_after_another_are_not_twice() {
+    fn consecutive_runs_do_not_overlap() {
         assert_eq!(find_overlap(&[run("a", 0, 100), run("b", 101, 200)]), None);
     }
 
     #[test]
-    fn a_run_that_begins_before_the_last_one_ended_is_twice() {
+    fn a_run_that_starts_as_the_previous_one_ends_overlaps() {
         let runs = [run("a", 0, 100), run("b", 100, 200)];
         assert_eq!(
             find_overlap(&runs).map(|(earlier, later)| (earlier.host.as_str(), later.host.as_str())),

@@ -1,5 +1,5 @@
-//! Clients of a PostgreSQL database that append numbered rows at the workload's address, and remember each row that the database has
-//! acknowledged.
+//! Simulates PostgreSQL clients, to measure outages and detect lost writes during a failover. The clients
+//! insert numbered rows and record each row that the database acknowledges.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -14,17 +14,18 @@ use postgres::{Client, Config, NoTls};
 use super::error::{Context, LabError, Result};
 use super::{Lab, client, clock_ms, lock, wait};
 
-/// A write that takes longer may hang for ever, so another client goes on.
-const PATIENCE_MS: u64 = 700;
-/// Between two attempts to connect.
-const PAUSE: Duration = Duration::from_millis(10);
-/// The pace of a client. The test is about single writes, not about throughput.
-const PACE: Duration = Duration::from_millis(5);
+/// A write that takes longer than this may hang for ever, so a new client takes over.
+const STALL_TIMEOUT_MS: u64 = 700;
+/// The interval between connection attempts, and between checks for a stalled client.
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+/// The pause between writes. The tests are about individual writes, not throughput.
+const WRITE_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A database that has just acknowledged a row may be about to restart: its sessions outlive a killed postmaster for a moment.
-const RESTART: Duration = Duration::from_secs(60);
+/// How long to retry reading the rows. A database that has just acknowledged a row may still be about to
+/// restart, because its sessions briefly outlive a killed postmaster.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The clients of one database.
+/// The clients of one database. They run in background threads until this value is dropped.
 pub struct DatabaseWriters {
     shared: Arc<Shared>,
 }
@@ -32,18 +33,19 @@ pub struct DatabaseWriters {
 struct Shared {
     address: String,
     netns: File,
-    next: AtomicU32,
-    /// The client that writes. An earlier one ends when its write returns.
-    newest: AtomicU64,
+    next_row: AtomicU32,
+    /// The number of the active client. An older client exits as soon as its write returns.
+    active_client: AtomicU64,
     /// When the newest client last made progress.
-    busy_since_ms: AtomicU64,
-    ends: AtomicBool,
-    /// The rows that were acknowledged, with the time.
+    last_progress_at_ms: AtomicU64,
+    should_stop: AtomicBool,
+    /// The number and acknowledgement time of each acknowledged row.
     acknowledged: Mutex<Vec<(u32, u64)>>,
 }
 
 impl DatabaseWriters {
-    /// Begins to write at this address, or at the first one of a list with commas that accepts writes.
+    /// Starts writing to `address`. Given a comma-separated list, the clients use the first server that
+    /// accepts writes.
     ///
     /// # Errors
     /// The lab has no network namespace for clients.
@@ -52,48 +54,49 @@ impl DatabaseWriters {
         let shared = Arc::new(Shared {
             address: address.to_owned(),
             netns: File::open(&netns).context(&netns)?,
-            next: AtomicU32::new(0),
-            newest: AtomicU64::new(0),
-            busy_since_ms: AtomicU64::new(clock_ms()),
-            ends: AtomicBool::new(false),
+            next_row: AtomicU32::new(0),
+            active_client: AtomicU64::new(0),
+            last_progress_at_ms: AtomicU64::new(clock_ms()),
+            should_stop: AtomicBool::new(false),
             acknowledged: Mutex::default(),
         });
         let watcher = shared.clone();
         std::thread::spawn(move || {
-            while !watcher.ends.load(Ordering::Relaxed) {
-                if watcher.busy_since_ms.load(Ordering::Relaxed) + PATIENCE_MS < clock_ms()
-                    || watcher.newest.load(Ordering::Relaxed) == 0
+            while !watcher.should_stop.load(Ordering::Relaxed) {
+                if watcher.last_progress_at_ms.load(Ordering::Relaxed) + STALL_TIMEOUT_MS < clock_ms()
+                    || watcher.active_client.load(Ordering::Relaxed) == 0
                 {
-                    watcher.busy_since_ms.store(clock_ms(), Ordering::Relaxed);
-                    let number = watcher.newest.fetch_add(1, Ordering::Relaxed) + 1;
+                    watcher.last_progress_at_ms.store(clock_ms(), Ordering::Relaxed);
+                    let client_number = watcher.active_client.fetch_add(1, Ordering::Relaxed) + 1;
                     let writer = watcher.clone();
-                    std::thread::spawn(move || writer.write(number));
+                    std::thread::spawn(move || writer.write_rows(client_number));
                 }
-                wait::pause(PAUSE);
+                wait::pause(RETRY_INTERVAL);
             }
         });
         Ok(Self { shared })
     }
 
-    /// How many rows the database has acknowledged.
+    /// Returns the number of acknowledged rows.
     #[must_use]
     pub fn acknowledged(&self) -> usize {
         self.shared.acknowledged().len()
     }
 
-    /// When the first row was acknowledged that was sent after this moment.
+    /// Returns the time of the first acknowledgement after `since_ms`.
     #[must_use]
     pub fn first_acknowledged_after(&self, since_ms: u64) -> Option<u64> {
         self.shared.acknowledged().iter().map(|(_, at_ms)| *at_ms).find(|at_ms| *at_ms > since_ms)
     }
 
-    /// The longest time without an acknowledged row since this moment.
+    /// Returns the longest time without an acknowledgement since `since_ms`.
     #[must_use]
     pub fn longest_gap_ms(&self, since_ms: u64) -> u64 {
         client::longest_gap_ms(self.shared.acknowledged().iter().map(|(_, at_ms)| *at_ms), since_ms)
     }
 
-    /// The times between two acknowledged rows since this moment that are longer than `above_ms`.
+    /// Lists the gaps between consecutive acknowledgements that end after `since_ms` and are longer than
+    /// `above_ms`.
     #[must_use]
     pub fn gaps_ms(&self, since_ms: u64, above_ms: u64) -> Vec<u64> {
         let rows = self.shared.acknowledged();
@@ -102,27 +105,29 @@ impl DatabaseWriters {
         gaps.filter(|gap| *gap > above_ms).collect()
     }
 
-    /// Looks whether the database has every row that it has acknowledged.
+    /// Checks that the database contains every row that it has acknowledged, and returns the number of those
+    /// rows.
     ///
     /// # Errors
-    /// It lacks some, or does not answer.
+    /// Rows are missing, or the database does not answer.
     pub fn check_no_rows_lost(&self) -> Result<usize> {
-        let (count, missing) = (self.acknowledged(), self.missing()?);
+        let (count, missing) = (self.acknowledged(), self.missing_rows()?);
         let Some((first, _)) = missing.first() else { return Ok(count) };
         Err(LabError::new(format!("{} acknowledged rows are missing, the first is {first}", missing.len())))
     }
 
-    /// Accepts that acknowledged rows are missing. Returns when each of them was acknowledged.
+    /// Removes lost rows from the list of acknowledged rows, so that later checks ignore them. Returns the
+    /// time at which each was acknowledged.
     ///
     /// # Errors
     /// The database does not answer.
     pub fn forget_missing_rows(&self) -> Result<Vec<u64>> {
-        let missing = self.missing()?;
+        let missing = self.missing_rows()?;
         self.shared.acknowledged().retain(|row| !missing.contains(row));
         Ok(missing.into_iter().map(|(_, at_ms)| at_ms).collect())
     }
 
-    fn missing(&self) -> Result<Vec<(u32, u64)>> {
+    fn missing_rows(&self) -> Result<Vec<(u32, u64)>> {
         let mut acknowledged = self.shared.acknowledged().clone();
         let shared = self.shared.clone();
         let read = move || -> Result<BTreeSet<u32>> {
@@ -131,22 +136,22 @@ impl DatabaseWriters {
             Ok(rows.iter().map(|row| row.get::<_, i32>(0).cast_unsigned()).collect())
         };
         let reader = std::thread::spawn(move || {
-            let mut there = Err(LabError::new("not read"));
-            wait::poll_quickly(Instant::now() + RESTART, || {
-                there = read();
-                there.is_ok()
+            let mut stored_rows = Err(LabError::new("not read"));
+            wait::poll_quickly(Instant::now() + RESTART_TIMEOUT, || {
+                stored_rows = read();
+                stored_rows.is_ok()
             });
-            there
+            stored_rows
         });
-        let there = reader.join().ok().context("the reader")??;
-        acknowledged.retain(|(row, _)| !there.contains(row));
+        let stored_rows = reader.join().ok().context("the reader")??;
+        acknowledged.retain(|(row, _)| !stored_rows.contains(row));
         Ok(acknowledged)
     }
 }
 
 impl Drop for DatabaseWriters {
     fn drop(&mut self) {
-        self.shared.ends.store(true, Ordering::Relaxed);
+        self.shared.should_stop.store(true, Ordering::Relaxed);
     }
 }
 
@@ -156,7 +161,7 @@ impl Shared {
     }
 
     fn connect(&self) -> Result<Client> {
-        // This thread alone moves there.
+        // `setns` affects only this thread.
         setns(&self.netns, CloneFlags::CLONE_NEWNET).context("the client's network namespace")?;
         let mut config = Config::new();
         for address in self.address.split(',') {
@@ -170,27 +175,29 @@ impl Shared {
         config.connect(NoTls).context("a connection to the database")
     }
 
-    fn write(&self, number: u64) {
-        let is_newest =
-            || self.newest.load(Ordering::Relaxed) == number && !self.ends.load(Ordering::Relaxed);
-        while is_newest() {
+    fn write_rows(&self, client_number: u64) {
+        let is_active = || {
+            self.active_client.load(Ordering::Relaxed) == client_number
+                && !self.should_stop.load(Ordering::Relaxed)
+        };
+        while is_active() {
             let Ok(mut client) = self.connect() else {
-                self.busy_since_ms.store(clock_ms(), Ordering::Relaxed);
-                wait::pause(PAUSE);
+                self.last_progress_at_ms.store(clock_ms(), Ordering::Relaxed);
+                wait::pause(RETRY_INTERVAL);
                 continue;
             };
-            while is_newest() {
-                let row = self.next.fetch_add(1, Ordering::Relaxed);
-                // A failed write may or may not be stored. Its number is not used again.
+            while is_active() {
+                let row = self.next_row.fetch_add(1, Ordering::Relaxed);
+                // A failed write may or may not have been stored, so its number is not reused.
                 if client.execute("insert into written values ($1)", &[&row.cast_signed()]).is_err() {
                     break;
                 }
                 let now_ms = clock_ms();
                 self.acknowledged().push((row, now_ms));
-                if is_newest() {
-                    self.busy_since_ms.store(now_ms, Ordering::Relaxed);
+                if is_active() {
+                    self.last_progress_at_ms.store(now_ms, Ordering::Relaxed);
                 }
-                wait::pause(PACE);
+                wait::pause(WRITE_INTERVAL);
             }
         }
     }

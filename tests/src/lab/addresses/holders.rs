@@ -1,6 +1,8 @@
-//! Judges by what the machines of a network say about one address whether two of them have it at the same time. Pure.
+//! Decides from the ARP or neighbour discovery packets for one IP address whether two machines hold it at the
+//! same time. This module does no I/O.
 //!
-//! The order of the words decides, not their times: on a busy machine the lab may hear late what was said in time.
+//! The decision depends on the order of the packets rather than their timestamps, because a busy lab may read
+//! a packet long after it was sent.
 
 use std::fmt;
 
@@ -16,97 +18,111 @@ impl fmt::Display for EthernetAddress {
     }
 }
 
-/// A machine says that it has the address.
+/// A packet in which a machine claims to hold the address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct AddressAnnouncement {
-    /// The machine.
     pub(super) sender: EthernetAddress,
-    /// Whether it answers a question. Otherwise, it tells the whole network unasked.
+    /// True for a reply to the lab's query, false for an unsolicited broadcast.
     pub(super) is_reply: bool,
-    /// When it was heard, by [`crate::lab::clock_ms`].
+    /// When the lab read the packet, by [`crate::lab::clock_ms`].
     pub(super) at_ms: u64,
 }
 
-/// Changes that are remembered. A scenario moves a workload a few times.
-const CHANGES_MAX: usize = 256;
-/// A workload may write its first line so long after its address is there, on a busy machine.
-const FIRST_LINE_MS: u64 = 1000;
+/// The most changes of holder that are stored. A scenario moves a workload only a few times.
+const MAX_HOLDER_CHANGES: usize = 256;
+/// How long after gaining its address a workload may write its first log line on a busy machine.
+const MAX_FIRST_LINE_DELAY_MS: u64 = 1000;
 
-/// What was said from one question to the next.
+/// The packets received between one query and the next.
 type Round = Vec<AddressAnnouncement>;
 
-/// All that was said about one address.
+/// Tracks which machines hold one address.
 #[derive(Clone, Debug, Default)]
 pub(super) struct AddressHolders {
-    round: Round,
-    before: Round,
-    /// The first answer of each machine that answered after another one.
+    current_round: Round,
+    previous_round: Round,
+    /// The first reply of each successive holder.
     changes: Vec<AddressAnnouncement>,
-    /// The first two machines that had it at the same time.
-    both: Option<(AddressAnnouncement, AddressAnnouncement)>,
+    /// The first two machines that held the address at the same time.
+    conflict: Option<(AddressAnnouncement, AddressAnnouncement)>,
 }
 
 impl AddressHolders {
-    /// The network is asked, and answers from now on.
+    /// Starts a new round. Call this whenever a query is sent.
     pub(super) fn handle_query(&mut self) {
-        // Another machine answered before this one told, and still answered afterwards.
-        let told = self.before.iter().filter(|word| !word.is_reply);
-        let both = told.flat_map(|told| {
-            let others = self.before.iter().filter(|other| other.is_reply && other.sender != told.sender);
-            let still = |other: &&AddressAnnouncement| {
-                self.round.iter().any(|word| word.is_reply && word.sender == other.sender)
+        // There is a conflict if one machine announced the address in the previous round, while another
+        // machine replied both in that round and in the current one.
+        let announced = self.previous_round.iter().filter(|announcement| !announcement.is_reply);
+        let conflict = announced.flat_map(|announced| {
+            let others =
+                self.previous_round.iter().filter(|other| other.is_reply && other.sender != announced.sender);
+            let still_replies = |other: &&AddressAnnouncement| {
+                self.current_round
+                    .iter()
+                    .any(|announcement| announcement.is_reply && announcement.sender == other.sender)
             };
-            others.filter(still).map(|other| (*other, *told))
+            others.filter(still_replies).map(|other| (*other, *announced))
         });
-        self.both = self.both.or(both.into_iter().next());
-        self.before = std::mem::take(&mut self.round);
+        self.conflict = self.conflict.or(conflict.into_iter().next());
+        self.previous_round = std::mem::take(&mut self.current_round);
     }
 
-    /// A machine says that it has the address.
-    pub(super) fn handle_announcement(&mut self, word: AddressAnnouncement) {
-        if word.is_reply {
-            // Two answers to one question.
-            let other = self.round.iter().find(|other| other.is_reply && other.sender != word.sender);
-            self.both = self.both.or(other.map(|other| (*other, word)));
-            // What two machines say in turn tells nothing more.
-            let is_new =
-                self.both.is_none() && self.changes.last().is_none_or(|last| last.sender != word.sender);
-            if is_new && self.changes.len() < CHANGES_MAX {
-                self.changes.push(word);
+    /// Records that a machine claims the address.
+    pub(super) fn handle_announcement(&mut self, announcement: AddressAnnouncement) {
+        if announcement.is_reply {
+            // There is a conflict if two machines reply to the same query.
+            let other =
+                self.current_round.iter().find(|other| other.is_reply && other.sender != announcement.sender);
+            self.conflict = self.conflict.or(other.map(|other| (*other, announcement)));
+            // After a conflict, the two machines' alternating replies would only fill the list.
+            let is_new = self.conflict.is_none()
+                && self.changes.last().is_none_or(|last| last.sender != announcement.sender);
+            if is_new && self.changes.len() < MAX_HOLDER_CHANGES {
+                self.changes.push(announcement);
             }
         }
-        self.round.push(word);
+        self.current_round.push(announcement);
     }
 
-    /// The first answer of each machine that answered after another one.
+    /// Returns the first reply of each successive holder.
     #[must_use]
     pub(super) fn holder_changes(&self) -> &[AddressAnnouncement] {
         &self.changes
     }
 
-    /// Two machines that had the address at the same time.
+    /// Returns the first two machines that held the address at the same time.
     #[must_use]
     pub(super) fn simultaneous_holders(&self) -> Option<(AddressAnnouncement, AddressAnnouncement)> {
-        self.both
+        self.conflict
     }
 
-    /// A machine that answered, and answered again after another one had taken over, although the workload was not started there anew.
-    /// `host` names the machines that may run the workload; `runs` are its runs on all of them.
+    /// Finds a host that lost the address to another host, and later replied again without having started the
+    /// workload again. Returns the other host's reply and that later reply.
+    ///
+    /// `host_with_mac` returns the name of a host, or `None` for any other machine. `runs` lists the
+    /// workload's runs on all hosts.
     #[must_use]
     pub(super) fn stale_holder<'a>(
         &self,
-        host: impl Fn(EthernetAddress) -> Option<&'a str>,
+        host_with_mac: impl Fn(EthernetAddress) -> Option<&'a str>,
         runs: &[WorkloadRun],
     ) -> Option<(AddressAnnouncement, AddressAnnouncement)> {
-        let taken_over = self.changes.iter().zip(self.changes.iter().skip(1)).enumerate();
-        taken_over
-            .filter(|(at, (_, again))| self.changes.iter().take(*at).any(|word| word.sender == again.sender))
-            .map(|(_, (other, again))| (*other, *again))
-            .find(|(other, again)| {
-                let (Some(_), Some(name)) = (host(other.sender), host(again.sender)) else { return false };
-                let begun = runs.iter().filter(|run| run.host == name).map(|run| run.first_line_at_ms);
-                let last = begun.filter(|first_ms| *first_ms <= again.at_ms + FIRST_LINE_MS).max();
-                last.is_none_or(|first_ms| first_ms < other.at_ms)
+        let handovers = self.changes.iter().zip(self.changes.iter().skip(1)).enumerate();
+        handovers
+            .filter(|(index, (_, returned))| {
+                self.changes.iter().take(*index).any(|announcement| announcement.sender == returned.sender)
+            })
+            .map(|(_, (successor, returned))| (*successor, *returned))
+            .find(|(successor, returned)| {
+                let (Some(_), Some(name)) = (host_with_mac(successor.sender), host_with_mac(returned.sender))
+                else {
+                    return false;
+                };
+                let start_times = runs.iter().filter(|run| run.host == name).map(|run| run.first_line_at_ms);
+                let last_start = start_times
+                    .filter(|first_ms| *first_ms <= returned.at_ms + MAX_FIRST_LINE_DELAY_MS)
+                    .max();
+                last_start.is_none_or(|first_ms| first_ms < successor.at_ms)
             })
     }
 }
@@ -118,8 +134,9 @@ mod tests {
     const A: EthernetAddress = EthernetAddress([2, 0, 0, 0, 0, 1]);
     const B: EthernetAddress = EthernetAddress([2, 0, 0, 0, 0, 2]);
 
-    /// Each round is what follows a question: small letters answer it, capital letters tell everybody.
-    fn heard(rounds: &[&str]) -> AddressHolders {
+    /// Feeds in one string per query. A lower-case letter is a reply from that machine, and an upper-case
+    /// letter is an unsolicited announcement.
+    fn holders_after(rounds: &[&str]) -> AddressHolders {
         let (mut holders, mut at_ms) = (AddressHolders::default(), 0);
         for round in rounds {
             holders.handle_query();
@@ -138,7 +155,7 @@ mod tests {
         holders
     }
 
-    fn pair(holders: &AddressHolders) -> Option<(EthernetAddress, EthernetAddress)> {
+    fn conflicting_machines(holders: &AddressHolders) -> Option<(EthernetAddress, EthernetAddress)> {
         holders.simultaneous_holders().map(|(one, other)| (one.sender, other.sender))
     }
 
@@ -146,30 +163,30 @@ mod tests {
     fn an_address_that_moves_has_one_holder_at_a_time() {
         for rounds in [
             &["a", "a", "", "B", "b", "b"][..],
-            // All of it was heard late, after one question.
+            // The lab read the whole handover late, within one round.
             &["aBB", "b"],
             &["a", "aAB", "b", "b", "", "A", "a"],
             &["", "", ""],
         ] {
-            assert_eq!(pair(&heard(rounds)), None, "{rounds:?}");
+            assert_eq!(conflicting_machines(&holders_after(rounds)), None, "{rounds:?}");
         }
     }
 
     #[test]
-    fn two_machines_that_have_it_at_once_are_found() {
+    fn simultaneous_holders_are_detected() {
         for (rounds, expected) in [
             (&["a", "ab"][..], (A, B)),
             (&["b", "", "ba", "a"], (B, A)),
-            // One only tells, and the other one has it before and afterwards.
+            // One machine only announces the address, while the other replies both before and afterwards.
             (&["a", "aB", "a"], (A, B)),
             (&["b", "bA", "b", "b"], (B, A)),
         ] {
-            assert_eq!(pair(&heard(rounds)), Some(expected), "{rounds:?}");
+            assert_eq!(conflicting_machines(&holders_after(rounds)), Some(expected), "{rounds:?}");
         }
     }
 
     #[test]
-    fn a_machine_has_it_again_only_with_a_new_start() {
+    fn regaining_the_address_requires_a_new_workload_start() {
         let host = |mac: EthernetAddress| Some(if mac == A { "a" } else { "b" });
         let run = |host: &str, first_ms: u64| WorkloadRun {
             host: host.into(),
@@ -178,8 +195,8 @@ mod tests {
             first_line_at_ms: first_ms,
             last_line_at_ms: first_ms + 50,
         };
-        // Heard at 100 ms, 200 ms and 300 ms.
-        let holders = heard(&["a", "b", "a"]);
+        // The replies arrive at 100 ms, 200 ms and 300 ms.
+        let holders = holders_after(&["a", "b", "a"]);
         assert_eq!(holders.simultaneous_holders(), None);
         let returned = |runs: &[WorkloadRun]| {
             holders.stale_holder(host, runs).map(|(other, again)| (other.sender, again.at_ms))
@@ -191,7 +208,7 @@ mod tests {
             Some((B, 300)),
             "started too late"
         );
-        // The workload never ran on the machine that had it meanwhile: somebody added the address there by hand.
+        // Machine B is not a host here, as if someone had added the address to it by hand.
         let stranger = |mac: EthernetAddress| (mac == A).then_some("a");
         assert_eq!(holders.stale_holder(stranger, &[run("a", 50)]), None);
     }

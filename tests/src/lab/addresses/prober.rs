@@ -1,5 +1,5 @@
-//! Asks a network which machine has an address, and hears what machines say about it: by ARP (RFC 826), or by neighbour discovery
-//! (RFC 4861).
+//! Finds out which machines hold an IP address, using ARP (RFC 826) for IPv4 and neighbour discovery (RFC
+//! 4861) for IPv6.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -15,77 +15,79 @@ use super::holders::{AddressAnnouncement, EthernetAddress};
 use crate::lab::clock_ms;
 use crate::lab::error::{Context, Result};
 
-/// More than any packet about an address.
-const PACKET_MAX: usize = 256;
-/// ARP over Ethernet for IPv4: hardware type 1, protocol 0800h, and the lengths of their addresses.
-const ARP: [u8; 6] = [0, 1, 8, 0, 6, 4];
+/// Larger than any ARP or neighbour discovery packet that we expect.
+const MAX_PACKET_BYTES: usize = 256;
+/// The start of an ARP packet for IPv4 over Ethernet: hardware type 1, protocol 0x0800, and the two address
+/// lengths.
+const ARP_HEADER: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const REQUEST: [u8; 2] = [0, 1];
 const REPLY: [u8; 2] = [0, 2];
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
-/// Of an advertisement: it answers a solicitation.
+/// The flag that marks an advertisement as the reply to a solicitation.
 const SOLICITED: u8 = 0x40;
-/// Shows that no router has passed the packet on.
-const HOPS: i32 = 255;
+/// Neighbour discovery requires this hop limit, which proves that no router forwarded the packet.
+const HOP_LIMIT: i32 = 255;
 
-/// What one interface's network knows of one address.
+/// Sends queries for one address on one interface, and receives replies and announcements.
 pub(super) struct AddressProber {
     socket: OwnedFd,
     ip: IpAddr,
-    own: EthernetAddress,
-    question: Vec<u8>,
-    to: Box<dyn SockaddrLike>,
+    own_mac: EthernetAddress,
+    query: Vec<u8>,
+    destination: Box<dyn SockaddrLike>,
 }
 
 impl AddressProber {
-    /// On this interface, whose own Ethernet address is `own`.
-    pub(super) fn open(interface: &str, own: EthernetAddress, ip: IpAddr) -> Result<Self> {
+    /// Opens a socket on `interface`, whose Ethernet address is `own_mac`.
+    pub(super) fn open(interface: &str, own_mac: EthernetAddress, ip: IpAddr) -> Result<Self> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let index = if_nametoindex(interface).context(interface)?;
         match ip {
             IpAddr::V4(v4) => {
                 let socket = socket(AddressFamily::Packet, SockType::Datagram, flags, None)
                     .context("a packet socket")?;
-                let everybody = everybody(index).context("a link-layer address")?;
-                // From now on it hears ARP from this interface, and nothing else.
-                bind(socket.as_raw_fd(), &everybody).context("a packet socket")?;
-                // Without an address of our own, so that nobody remembers us (RFC 5227, 2.1.1).
+                let broadcast = broadcast_address(index).context("a link-layer address")?;
+                // Binding restricts the socket to ARP packets from this interface.
+                bind(socket.as_raw_fd(), &broadcast).context("a packet socket")?;
+                // The sender address is zero, so that no machine adds us to its ARP cache (RFC 5227, 2.1.1).
                 let unknown = Ipv4Addr::UNSPECIFIED.octets();
-                let question = [&ARP[..], &REQUEST, &own.0, &unknown, &[0; 6], &v4.octets()].concat();
-                Ok(Self { socket, ip, own, question, to: Box::new(everybody) })
+                let query = [&ARP_HEADER[..], &REQUEST, &own_mac.0, &unknown, &[0; 6], &v4.octets()].concat();
+                Ok(Self { socket, ip, own_mac, query, destination: Box::new(broadcast) })
             }
             IpAddr::V6(v6) => {
                 let protocol = SockProtocol::IcmpV6;
                 let socket =
                     socket(AddressFamily::Inet6, SockType::Raw, flags, protocol).context("a raw socket")?;
-                setsockopt(&socket, sockopt::Ipv6MulticastHops, &HOPS).context("a raw socket")?;
+                setsockopt(&socket, sockopt::Ipv6MulticastHops, &HOP_LIMIT).context("a raw socket")?;
                 let [.., a, b, c] = v6.octets();
                 let group =
                     Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]));
-                // Option 1: our own link-layer address, 1 * 8 bytes. The kernel adds the checksum.
-                let question =
-                    [&[SOLICITATION, 0, 0, 0, 0, 0, 0, 0][..], &v6.octets(), &[1, 1], &own.0].concat();
-                let to = SockaddrIn6::from(SocketAddrV6::new(group, 0, 0, index));
-                Ok(Self { socket, ip, own, question, to: Box::new(to) })
+                // Option 1 is the source link-layer address, with a length of one 8-byte unit. The kernel
+                // adds the checksum.
+                let query =
+                    [&[SOLICITATION, 0, 0, 0, 0, 0, 0, 0][..], &v6.octets(), &[1, 1], &own_mac.0].concat();
+                let destination = SockaddrIn6::from(SocketAddrV6::new(group, 0, 0, index));
+                Ok(Self { socket, ip, own_mac, query, destination: Box::new(destination) })
             }
         }
     }
 
-    /// Asks every machine of the network.
+    /// Asks all machines on the network who holds the address.
     pub(super) fn send_query(&self) -> Result<()> {
-        sendto(self.socket.as_raw_fd(), &self.question, &*self.to, MsgFlags::empty())
+        sendto(self.socket.as_raw_fd(), &self.query, &*self.destination, MsgFlags::empty())
             .map(drop)
             .context(format!("asking for {}", self.ip))
     }
 
-    /// What a machine has said since, if there is anything left.
+    /// Returns the next queued reply or announcement, without blocking.
     pub(super) fn receive(&self) -> Option<AddressAnnouncement> {
-        let mut packet = [0; PACKET_MAX];
+        let mut packet = [0; MAX_PACKET_BYTES];
         loop {
             let length = recv(self.socket.as_raw_fd(), &mut packet, MsgFlags::empty()).ok()?;
-            let said = packet.get(..length).and_then(|packet| holder(self.ip, self.own, packet));
-            if let Some((from, asked)) = said {
-                return Some(AddressAnnouncement { sender: from, is_reply: asked, at_ms: clock_ms() });
+            let claim = packet.get(..length).and_then(|packet| parse_claim(self.ip, self.own_mac, packet));
+            if let Some((sender_mac, is_reply)) = claim {
+                return Some(AddressAnnouncement { sender: sender_mac, is_reply, at_ms: clock_ms() });
             }
         }
     }
@@ -97,32 +99,33 @@ impl AsFd for AddressProber {
     }
 }
 
-/// The other machine that says that it has `ip`, and whether it answers us.
-fn holder(ip: IpAddr, own: EthernetAddress, packet: &[u8]) -> Option<(EthernetAddress, bool)> {
-    let (from, asked) = match ip {
+/// Parses a packet in which another machine claims `ip`. Returns that machine's Ethernet address, and whether
+/// the packet is a reply to our query.
+fn parse_claim(ip: IpAddr, own_mac: EthernetAddress, packet: &[u8]) -> Option<(EthernetAddress, bool)> {
+    let (sender_mac, is_reply) = match ip {
         IpAddr::V4(ip) => {
             let (head, rest) = packet.split_first_chunk::<6>()?;
             let (operation, rest) = rest.split_first_chunk::<2>()?;
-            let (from, rest) = rest.split_first_chunk::<6>()?;
+            let (sender_mac, rest) = rest.split_first_chunk::<6>()?;
             let (sender, rest) = rest.split_first_chunk::<4>()?;
-            (*head == ARP && *sender == ip.octets()).then_some(())?;
-            (EthernetAddress(*from), *operation == REPLY && rest.starts_with(&own.0))
+            (*head == ARP_HEADER && *sender == ip.octets()).then_some(())?;
+            (EthernetAddress(*sender_mac), *operation == REPLY && rest.starts_with(&own_mac.0))
         }
         IpAddr::V6(ip) => {
             let (head, rest) = packet.split_first_chunk::<8>()?;
             let (target, options) = rest.split_first_chunk::<16>()?;
             (head.first() == Some(&ADVERTISEMENT) && *target == ip.octets()).then_some(())?;
-            // Option 2: its link-layer address. Both of the packets that concern us begin with it.
-            let from = options.strip_prefix(&[2, 1])?.first_chunk::<6>()?;
-            (EthernetAddress(*from), head.get(4).is_some_and(|flags| flags & SOLICITED != 0))
+            // Option 2 is the target link-layer address. It comes first in both replies and announcements.
+            let sender_mac = options.strip_prefix(&[2, 1])?.first_chunk::<6>()?;
+            (EthernetAddress(*sender_mac), head.get(4).is_some_and(|flags| flags & SOLICITED != 0))
         }
     };
-    (from != own).then_some((from, asked))
+    (sender_mac != own_mac).then_some((sender_mac, is_reply))
 }
 
-/// All machines on an interface's network, as packet(7) names them.
-fn everybody(index: u32) -> Option<LinkAddr> {
-    let place = libc::sockaddr_ll {
+/// Returns the broadcast address for ARP on the interface with this index. See packet(7).
+fn broadcast_address(index: u32) -> Option<LinkAddr> {
+    let address = libc::sockaddr_ll {
         sll_family: u16::try_from(libc::AF_PACKET).ok()?,
         sll_protocol: u16::try_from(libc::ETH_P_ARP).ok()?.to_be(),
         sll_ifindex: i32::try_from(index).ok()?,
@@ -131,9 +134,10 @@ fn everybody(index: u32) -> Option<LinkAddr> {
         sll_halen: 6,
         sll_addr: [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0, 0],
     };
-    let length = libc::socklen_t::try_from(size_of_val(&place)).ok();
-    // SAFETY: the pointer leads to a whole `sockaddr_ll`, of the family that it names, and its content is copied.
-    unsafe { LinkAddr::from_raw((&raw const place).cast(), length) }
+    let length = libc::socklen_t::try_from(size_of_val(&address)).ok();
+    // SAFETY: the pointer refers to a complete `sockaddr_ll` whose family is `AF_PACKET`, and `from_raw`
+    // copies it.
+    unsafe { LinkAddr::from_raw((&raw const address).cast(), length) }
 }
 
 #[cfg(test)]
@@ -144,27 +148,27 @@ mod tests {
     const OTHER: EthernetAddress = EthernetAddress([2, 0, 0, 0, 0, 1]);
 
     #[test]
-    fn an_answer_is_told_from_an_announcement() {
+    fn replies_are_distinguished_from_announcements() {
         let ip = IpAddr::from([10, 77, 1, 50]);
         let arp = |operation: [u8; 2], sender: [u8; 4], to: [u8; 6]| {
-            [&ARP[..], &operation, &OTHER.0, &sender, &to, &[10, 77, 1, 50]].concat()
+            [&ARP_HEADER[..], &operation, &OTHER.0, &sender, &to, &[10, 77, 1, 50]].concat()
         };
-        let holder_in = |packet: &[u8]| holder(ip, OWN, packet);
-        assert_eq!(holder_in(&arp(REPLY, [10, 77, 1, 50], OWN.0)), Some((OTHER, true)));
-        assert_eq!(holder_in(&arp(REPLY, [10, 77, 1, 50], [0xff; 6])), Some((OTHER, false)));
-        assert_eq!(holder_in(&arp(REQUEST, [10, 77, 1, 50], [0; 6])), Some((OTHER, false)));
-        assert_eq!(holder_in(&arp(REQUEST, [0; 4], [0; 6])), None, "it only asks");
-        assert_eq!(holder_in(&arp(REPLY, [10, 77, 1, 51], OWN.0)), None, "another address");
-        assert_eq!(holder_in(&arp(REPLY, [10, 77, 1, 50], OWN.0)[..17]), None);
+        let claim_in = |packet: &[u8]| parse_claim(ip, OWN, packet);
+        assert_eq!(claim_in(&arp(REPLY, [10, 77, 1, 50], OWN.0)), Some((OTHER, true)));
+        assert_eq!(claim_in(&arp(REPLY, [10, 77, 1, 50], [0xff; 6])), Some((OTHER, false)));
+        assert_eq!(claim_in(&arp(REQUEST, [10, 77, 1, 50], [0; 6])), Some((OTHER, false)));
+        assert_eq!(claim_in(&arp(REQUEST, [0; 4], [0; 6])), None, "it only asks");
+        assert_eq!(claim_in(&arp(REPLY, [10, 77, 1, 51], OWN.0)), None, "another address");
+        assert_eq!(claim_in(&arp(REPLY, [10, 77, 1, 50], OWN.0)[..17]), None);
 
         let v6: Ipv6Addr = "fd00:77::50".parse().unwrap();
         let advertisement = |flags: u8| {
             [&[ADVERTISEMENT, 0, 0, 0, flags, 0, 0, 0], &v6.octets()[..], &[2, 1], &OTHER.0].concat()
         };
-        for (flags, asked) in [(0x60, true), (0x20, false)] {
-            assert_eq!(holder(v6.into(), OWN, &advertisement(flags)), Some((OTHER, asked)));
-            assert_eq!(holder(v6.into(), OTHER, &advertisement(flags)), None, "our own words");
-            assert_eq!(holder(v6.into(), OWN, &advertisement(flags)[..30]), None);
+        for (flags, is_reply) in [(0x60, true), (0x20, false)] {
+            assert_eq!(parse_claim(v6.into(), OWN, &advertisement(flags)), Some((OTHER, is_reply)));
+            assert_eq!(parse_claim(v6.into(), OTHER, &advertisement(flags)), None, "our own words");
+            assert_eq!(parse_claim(v6.into(), OWN, &advertisement(flags)[..30]), None);
         }
     }
 }
