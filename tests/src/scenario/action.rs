@@ -1,4 +1,4 @@
-//! Doing what a step says.
+//! Carries out the actions of a scenario, such as killing a host or cutting a link, on a running lab.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,43 +9,49 @@ use crate::how_to;
 use crate::lab::error::{Context, LabError, Result};
 use crate::lab::{Lab, disk, install, packets, postgres, shell, wait};
 
-/// Where the intruder sits: a machine of the same network that is none of the hosts.
-const INTRUDER: &str = "broker";
-/// Random datagrams for each host.
-const NONSENSE: usize = 300;
+/// The network namespace from which the intruder sends. It is on the hosts' network, but is not a host.
+const INTRUDER_NETNS: &str = "broker";
+/// The number of random datagrams that the intruder sends to each host.
+const RANDOM_PACKETS_PER_HOST: usize = 300;
 
-/// Does one thing to the lab; `scenario` is the folder that files are taken from.
+/// Carries out one action. Files that the action installs are read from `scenario_dir`.
 ///
 /// # Errors
-/// The lab could not do it: no such host, no such service, no agent to signal.
-pub fn perform(lab: &mut Lab, scenario: &Path, action: &ScenarioAction) -> Result<()> {
+/// The action failed, for example because its host, service or agent does not exist.
+pub fn perform(lab: &mut Lab, scenario_dir: &Path, action: &ScenarioAction) -> Result<()> {
     match action {
         ScenarioAction::Kill(hosts) => kill_together(lab, hosts),
         ScenarioAction::PowerOff(hosts) => hosts.iter().try_for_each(|host| lab.machine(host)?.switch_off()),
         ScenarioAction::Boot(hosts) => hosts.iter().try_for_each(|host| lab.machine(host)?.switch_on()),
         ScenarioAction::Freeze(host) => lab.machine(host)?.set_frozen(true),
         ScenarioAction::Thaw(host) => lab.machine(host)?.set_frozen(false),
-        ScenarioAction::Cut(one, others) => lab.network.partition(std::slice::from_ref(one), others),
+        ScenarioAction::Cut(endpoint, others) => {
+            lab.network.partition(std::slice::from_ref(endpoint), others)
+        }
         ScenarioAction::FlushFirewall(host) => lab.network.flush_firewall(host),
-        ScenarioAction::CutOneWay(one, other) => lab.network.cut(one, other),
-        ScenarioAction::LosePackets(percent, one, other) => lab.network.set_packet_loss(one, other, *percent),
+        ScenarioAction::CutOneWay(endpoint, other) => lab.network.cut(endpoint, other),
+        ScenarioAction::LosePackets(percent, endpoint, other) => {
+            lab.network.set_packet_loss(endpoint, other, *percent)
+        }
         ScenarioAction::Unplug(hosts) => lab.network.unplug(hosts),
         ScenarioAction::Heal(end) => lab.network.heal(end.as_deref()),
-        ScenarioAction::Bmc(host, knob) => turn(lab, host, knob),
-        ScenarioAction::Agent(host, act) => agent(lab, host, *act),
-        ScenarioAction::Service(service, act) => serve(lab, *service, *act),
+        ScenarioAction::Bmc(host, bmc_action) => perform_bmc_action(lab, host, bmc_action),
+        ScenarioAction::Agent(host, action) => perform_agent_action(lab, host, *action),
+        ScenarioAction::Service(service, action) => perform_service_action(lab, *service, *action),
         ScenarioAction::LoadFullConfig => lab.load_full_config(),
         ScenarioAction::SwapMachine(host) => lab.swap_machine(host),
-        ScenarioAction::Disk(host, act) => disturb(&lab.machine(host)?.dir, *act),
-        ScenarioAction::CapturePackets(time) => {
-            lab.captured_packets.extend(packets::capture(&lab.network.netns("switch"), *time)?);
+        ScenarioAction::Disk(host, action) => perform_disk_action(&lab.machine(host)?.dir, *action),
+        ScenarioAction::CapturePackets(duration) => {
+            lab.captured_packets.extend(packets::capture(&lab.network.netns("switch"), *duration)?);
             if lab.captured_packets.is_empty() {
                 Err(LabError::new("the intruder heard nothing"))
             } else {
                 Ok(())
             }
         }
-        ScenarioAction::ReplayPackets => packets::send(&lab.network.netns(INTRUDER), &lab.captured_packets),
+        ScenarioAction::ReplayPackets => {
+            packets::send(&lab.network.netns(INTRUDER_NETNS), &lab.captured_packets)
+        }
         ScenarioAction::SendCorruptedPackets => {
             let hosts: Vec<_> = lab
                 .captured_packets
@@ -55,14 +61,14 @@ pub fn perform(lab: &mut Lab, scenario: &Path, action: &ScenarioAction) -> Resul
                 .into_iter()
                 .collect();
             let mut noise = packets::corrupted_packets(&lab.captured_packets);
-            noise.extend(packets::random_packets(&hosts, NONSENSE)?);
-            packets::send(&lab.network.netns(INTRUDER), &noise)
+            noise.extend(packets::random_packets(&hosts, RANDOM_PACKETS_PER_HOST)?);
+            packets::send(&lab.network.netns(INTRUDER_NETNS), &noise)
         }
         ScenarioAction::InstallFile { file, host, name, mode } => {
-            let (from, to) = (scenario.join(file), lab.config_path(host)?.join(name));
+            let (from, to) = (scenario_dir.join(file), lab.config_path(host)?.join(name));
             match postgres::read_with_version(&from) {
                 Ok(text) => shell::write(&to, &text, *mode),
-                // A program keeps its mode.
+                // The file is not text, so copy it unchanged, with its original mode.
                 Err(_) => std::fs::copy(&from, &to).map(drop).context(from.display()),
             }
         }
@@ -73,39 +79,39 @@ pub fn perform(lab: &mut Lab, scenario: &Path, action: &ScenarioAction) -> Resul
             })
         }
         ScenarioAction::WatchSecrets => lab.watch_secrets(),
-        ScenarioAction::MeasureResources(time) => budget::check(lab, *time),
-        ScenarioAction::Sleep(time) => {
-            wait::pause(*time);
+        ScenarioAction::MeasureResources(duration) => budget::check(lab, *duration),
+        ScenarioAction::Sleep(duration) => {
+            wait::pause(*duration);
             Ok(())
         }
-        // The player keeps the mark.
+        // The caller, `play_step`, owns the mark and handles this action.
         ScenarioAction::SetMark => Ok(()),
     }
 }
 
-/// All at one instant, as far as this machine's cores allow.
+/// Powers the hosts off in parallel, so that they fail at nearly the same moment.
 fn kill_together(lab: &Lab, hosts: &[String]) -> Result<()> {
     let machines = hosts.iter().map(|host| lab.machine(host)).collect::<Result<Vec<_>>>()?;
     std::thread::scope(|scope| {
-        let deaths: Vec<_> = machines.iter().map(|machine| scope.spawn(|| machine.switch_off())).collect();
-        deaths.into_iter().try_for_each(|death| death.join().unwrap_or(Ok(())))
+        let threads: Vec<_> = machines.iter().map(|machine| scope.spawn(|| machine.switch_off())).collect();
+        threads.into_iter().try_for_each(|thread| thread.join().unwrap_or(Ok(())))
     })
 }
 
-fn turn(lab: &mut Lab, host: &str, knob: &BmcAction) -> Result<()> {
+fn perform_bmc_action(lab: &mut Lab, host: &str, action: &BmcAction) -> Result<()> {
     let hosts = lab.hardware.hosts.clone();
-    let end = format!("bmc-{host}");
-    match knob {
-        BmcAction::Delay(time) => lab.bmc(host)?.set_knob("delay", Some(&time.as_secs().to_string())),
-        BmcAction::SwitchesAfter(time) => {
-            lab.bmc(host)?.set_knob("switch", Some(&time.as_secs().to_string()))
+    let endpoint = format!("bmc-{host}");
+    match action {
+        BmcAction::Delay(duration) => lab.bmc(host)?.set_knob("delay", Some(&duration.as_secs().to_string())),
+        BmcAction::SwitchesAfter(duration) => {
+            lab.bmc(host)?.set_knob("switch", Some(&duration.as_secs().to_string()))
         }
         BmcAction::ReadsOff(count) => lab.bmc(host)?.set_knob("wrong", Some(&count.to_string())),
         BmcAction::SetSensor(sensor, bits) => lab.bmc(host)?.set_knob(sensor, Some(&format!("{bits}\n"))),
         BmcAction::AckWithoutActing => lab.bmc(host)?.set_knob("lie", Some("")),
         BmcAction::Fail => lab.bmc(host)?.set_knob("fail", Some("")),
         BmcAction::BehaveNormally => {
-            lab.network.heal(Some(&end))?;
+            lab.network.heal(Some(&endpoint))?;
             ["delay", "lie", "fail", "switch", "wrong"]
                 .iter()
                 .try_for_each(|name| lab.bmc(host)?.set_knob(name, None))
@@ -116,12 +122,12 @@ fn turn(lab: &mut Lab, host: &str, knob: &BmcAction) -> Result<()> {
         }
         BmcAction::PlugIn => lab.bmc(host)?.start(),
         BmcAction::RotatePassword => lab.bmc(host)?.rotate_password(),
-        BmcAction::Unreachable => lab.network.partition(&[end], &hosts),
+        BmcAction::Unreachable => lab.network.partition(&[endpoint], &hosts),
     }
 }
 
-fn agent(lab: &Lab, host: &str, act: AgentAction) -> Result<()> {
-    match act {
+fn perform_agent_action(lab: &Lab, host: &str, action: AgentAction) -> Result<()> {
+    match action {
         AgentAction::Restart => lab.signal_agent(host, "USR2"),
         AgentAction::Reload => lab.signal_agent(host, "HUP"),
         AgentAction::Crash => lab.signal_agent(host, "KILL"),
@@ -135,12 +141,12 @@ fn agent(lab: &Lab, host: &str, act: AgentAction) -> Result<()> {
     }
 }
 
-fn serve(lab: &mut Lab, service: ServiceKind, act: ServiceAction) -> Result<()> {
+fn perform_service_action(lab: &mut Lab, service: ServiceKind, action: ServiceAction) -> Result<()> {
     let service = match service {
         ServiceKind::Witness => lab.witness.as_mut().context("the witness (set `witness = true`)")?,
         ServiceKind::Broker => lab.broker.as_mut().context("the broker (set `witness = true`)")?,
     };
-    match act {
+    match action {
         ServiceAction::Stop => {
             service.stop();
             Ok(())
@@ -153,8 +159,8 @@ fn serve(lab: &mut Lab, service: ServiceKind, act: ServiceAction) -> Result<()> 
     }
 }
 
-fn disturb(host_dir: &Path, act: DiskAction) -> Result<()> {
-    match act {
+fn perform_disk_action(host_dir: &Path, action: DiskAction) -> Result<()> {
+    match action {
         DiskAction::Fill => disk::fill(host_dir),
         DiskAction::Free => disk::free(host_dir),
         DiskAction::Hang => disk::hang(host_dir),

@@ -1,4 +1,5 @@
-//! Scenarios: folders that a person can read (README.md, hardware.toml, steps), played on a lab.
+//! Runs scenarios. A scenario is a directory with a `README.md`, a `hardware.toml` that describes the lab,
+//! and a `steps` file of actions and conditions (see [`step`]).
 
 pub mod action;
 pub mod budget;
@@ -19,21 +20,22 @@ use crate::lab::hardware::{DiskKind, LabHardware};
 use crate::lab::{Lab, postgres};
 use crate::machines;
 
-/// A look may take that long on a busy machine.
+/// Extra time for the last check of an `always` step, which can be slow on a busy machine.
 const ALWAYS_SLACK: Duration = Duration::from_secs(5);
-/// What an agent did before a step has a time in its journal that is at most so much later.
+/// The longest delay between an agent's action and the timestamp of its journal record.
 const JOURNAL_LAG: Duration = Duration::from_secs(2);
 
-/// Begins a line about a step that took longer than it names. Only a benchmark fails for that.
-const LATE: &str = "    late: ";
+/// The prefix of the warning for a `wait` step that exceeded its stated time. That is an error only in a
+/// benchmark.
+const LATE_PREFIX: &str = "    late: ";
 
-/// Where the scenarios are.
+/// Returns the directory that contains the scenarios.
 #[must_use]
 pub fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios")
 }
 
-/// The names of all scenarios in a folder, sorted.
+/// Lists the names of all scenarios in `folder`, sorted.
 ///
 /// # Errors
 /// There is no such folder.
@@ -48,10 +50,10 @@ pub fn list_names(folder: &Path) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// Plays one scenario in this process.
+/// Builds a lab, runs one scenario on it, and checks the invariants and the agents' recordings.
 ///
 /// # Errors
-/// The first step that did not hold, with the journals.
+/// A step or a final check failed. The message includes the end of each journal.
 pub fn play(name: &str) -> Result<()> {
     let dir = [folder(), machines::folder()].map(|folder| folder.join(name));
     let dir = dir.into_iter().find(|dir| dir.join("steps").exists());
@@ -61,9 +63,10 @@ pub fn play(name: &str) -> Result<()> {
         postgres::use_version_of(&machines::ensure_image(systemd, host)?)?;
     }
     let steps = parse::parse(&postgres::read_with_version(&dir.join("steps"))?)?;
-    // Again, because it can name the version of PostgreSQL.
+    // Read the file again, because it may refer to the PostgreSQL version that was selected above.
     let mut hardware = LabHardware::read(&dir.join("hardware.toml"))?;
-    // An agent whose journal waits for 2 s starts and fences nothing, and the steps would see another story.
+    // Keep the journals in memory. An agent whose journal writes stall for 2 s stops fencing and starting
+    // workloads, so a slow disk would change the outcome.
     if hardware.folders.is_empty() && hardware.systemd.is_none() {
         for host in &hardware.hosts {
             hardware.disk.entry(host.clone()).or_insert(DiskKind::Memory);
@@ -71,25 +74,25 @@ pub fn play(name: &str) -> Result<()> {
     }
     hardware.postgres.map_or(Ok(()), |version| postgres::ensure_version(&version.to_string()))?;
     let mut lab = Lab::build(&hardware)?;
-    let played = play_steps(&mut lab, &dir, &steps);
-    // Also after a step that did not hold: a broken invariant is the graver news.
-    let held = check::check_invariants(&lab);
-    let outcome = match (held, played) {
-        (Err(broken), Err(failed)) => {
-            Err(LabError::new(format!("{broken}\nA step has failed too: {failed}")))
+    let steps_result = play_steps(&mut lab, &dir, &steps);
+    // Check these even after a failed step, because a broken invariant is the more serious finding.
+    let invariants_result = check::check_invariants(&lab);
+    let outcome = match (invariants_result, steps_result) {
+        (Err(violation), Err(step_error)) => {
+            Err(LabError::new(format!("{violation}\nA step has failed too: {step_error}")))
         }
-        (held, played) => held.and(played),
+        (invariants_result, steps_result) => invariants_result.and(steps_result),
     };
     outcome
         .and_then(|()| replays::check(&lab, name))
-        .map_err(|trouble| LabError::new(format!("{trouble}\n{}", lab.dump())))
+        .map_err(|error| LabError::new(format!("{error}\n{}", lab.dump())))
 }
 
 fn play_steps(lab: &mut Lab, dir: &Path, steps: &[ScenarioStep]) -> Result<()> {
     let start = Instant::now();
-    // An alarm of the first moment counts, too.
+    // The default mark includes everything since the lab started, such as an alarm raised during startup.
     let mut mark = LabMark::default();
-    let reads_spy = |step: &ScenarioStep| {
+    let needs_secret_scanner = |step: &ScenarioStep| {
         let (StepKind::Expect(condition)
         | StepKind::WaitFor(condition, _)
         | StepKind::ExpectThroughout(condition, _)) = &step.kind
@@ -98,20 +101,20 @@ fn play_steps(lab: &mut Lab, dir: &Path, steps: &[ScenarioStep]) -> Result<()> {
         };
         matches!(condition, Condition::SecretsHidden | Condition::SecretsLeakedOnlyBy(_))
     };
-    let last_with_spy = steps.iter().rposition(reads_spy);
-    for (number, step) in steps.iter().enumerate() {
+    let last_scanner_step = steps.iter().rposition(needs_secret_scanner);
+    for (index, step) in steps.iter().enumerate() {
         println!("{:8.3} {}", start.elapsed().as_secs_f64(), step.text);
         play_step(lab, dir, &mut mark, step).context(format!("line {}: {}", step.line, step.text))?;
-        // It takes most of a processor.
-        lab.secret_scanner.take_if(|_| last_with_spy == Some(number));
+        // Stop the scanner after its last use, because it takes most of a CPU core.
+        lab.secret_scanner.take_if(|_| last_scanner_step == Some(index));
     }
     Ok(())
 }
 
-/// Plays steps that need no file of a scenario, without printing them.
+/// Runs the steps in `text` without printing them. The steps must not need files from a scenario's directory.
 ///
 /// # Errors
-/// One of them has failed.
+/// A step is invalid or has failed.
 pub fn play_text(lab: &mut Lab, text: &str) -> Result<()> {
     let mut mark = LabMark::now(lab)?;
     parse::parse(text)?
@@ -123,7 +126,8 @@ pub(crate) fn play_step(lab: &mut Lab, dir: &Path, mark: &mut LabMark, step: &Sc
     match &step.kind {
         StepKind::Do(ScenarioAction::SetMark) => *mark = LabMark::now(lab)?,
         StepKind::Do(action) => action::perform(lab, dir, action)?,
-        // A thread of its own writes the journal, after what it tells.
+        // These conditions read the journal, which an agent writes in a background thread. A record may
+        // therefore appear shortly after the event.
         StepKind::Expect(
             condition @ (Condition::JournalContains(..)
             | Condition::RaisesAlarm(..)
@@ -140,30 +144,30 @@ pub(crate) fn play_step(lab: &mut Lab, dir: &Path, mark: &mut LabMark, step: &Sc
         }
         StepKind::Expect(condition) => check::check(lab, mark, condition)?,
         StepKind::WaitFor(condition, expected) => {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             lab.wait_until(*expected, "not so", |lab| check::check(lab, mark, condition))?;
-            if begun.elapsed() > *expected {
+            if started_at.elapsed() > *expected {
                 println!(
-                    "{LATE}line {} took {:.1} s: {}",
+                    "{LATE_PREFIX}line {} took {:.1} s: {}",
                     step.line,
-                    begun.elapsed().as_secs_f64(),
+                    started_at.elapsed().as_secs_f64(),
                     step.text
                 );
             }
         }
-        StepKind::ExpectThroughout(condition, time) => {
-            let end = Instant::now() + *time;
-            let mut broken = None;
-            lab.watch_until(*time + ALWAYS_SLACK, "not looked at", |lab| {
-                broken = check::check(lab, mark, condition).err();
-                if broken.is_some() || Instant::now() >= end {
+        StepKind::ExpectThroughout(condition, duration) => {
+            let end = Instant::now() + *duration;
+            let mut violation = None;
+            lab.watch_until(*duration + ALWAYS_SLACK, "not looked at", |lab| {
+                violation = check::check(lab, mark, condition).err();
+                if violation.is_some() || Instant::now() >= end {
                     Ok(())
                 } else {
                     Err(LabError::new("not over"))
                 }
             })?;
-            if let Some(trouble) = broken {
-                return Err(trouble);
+            if let Some(error) = violation {
+                return Err(error);
             }
         }
     }

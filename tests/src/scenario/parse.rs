@@ -1,4 +1,5 @@
-//! Reading the language of `steps`: words of a line to a [`ScenarioStep`], or the line and what is wrong with it.
+//! Parses a scenario's `steps` file. Each line is split into words and matched against the forms of
+//! [`ScenarioStep`].
 
 use std::time::Duration;
 
@@ -8,123 +9,128 @@ use super::step::{
 };
 use crate::lab::error::{Context, LabError, Result};
 
-/// Reads a whole `steps` file.
+/// Parses the text of a `steps` file.
 ///
 /// # Errors
-/// Names the first line that is not in the language.
+/// A line is not a valid step. The message quotes the first such line.
 pub fn parse(text: &str) -> Result<Vec<ScenarioStep>> {
     let mut steps = Vec::new();
-    for (number, line) in text.lines().enumerate() {
-        let words = words(line);
+    for (index, line) in text.lines().enumerate() {
+        let words = split_words(line);
         if words.is_empty() {
             continue;
         }
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        let line_number = number + 1;
-        let kind = kind(&words).context(format!("steps, line {line_number}: {}", line.trim()))?;
+        let line_number = index + 1;
+        let kind = parse_step_kind(&words).context(format!("steps, line {line_number}: {}", line.trim()))?;
         steps.push(ScenarioStep { line: line_number, text: line.trim().into(), kind });
     }
     Ok(steps)
 }
 
-/// Words of a line; "quoted words" are one, `#` begins a comment.
-fn words(line: &str) -> Vec<String> {
+/// Splits a line into words. Text in double quotes is one word, even if it is empty, and `#` starts a
+/// comment.
+fn split_words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = String::new();
-    let (mut quoted, mut open) = (false, false);
-    for letter in line.chars() {
-        match letter {
+    let (mut is_in_quotes, mut has_quotes) = (false, false);
+    for character in line.chars() {
+        match character {
             '"' => {
-                open |= !quoted;
-                quoted = !quoted;
+                has_quotes |= !is_in_quotes;
+                is_in_quotes = !is_in_quotes;
             }
-            '#' if !quoted => break,
-            letter if letter.is_whitespace() && !quoted => {
-                if open || !word.is_empty() {
+            '#' if !is_in_quotes => break,
+            character if character.is_whitespace() && !is_in_quotes => {
+                if has_quotes || !word.is_empty() {
                     words.push(std::mem::take(&mut word));
                 }
-                open = false;
+                has_quotes = false;
             }
-            letter => word.push(letter),
+            character => word.push(character),
         }
     }
-    if open || !word.is_empty() {
+    if has_quotes || !word.is_empty() {
         words.push(word);
     }
     words
 }
 
-fn kind(words: &[&str]) -> Result<StepKind> {
+fn parse_step_kind(words: &[&str]) -> Result<StepKind> {
     match words {
-        ["wait", said @ .., "within", time] => Ok(StepKind::WaitFor(condition(said)?, parse_duration(time)?)),
-        ["always", said @ .., "for", time] => {
-            Ok(StepKind::ExpectThroughout(condition(said)?, parse_duration(time)?))
+        ["wait", condition_words @ .., "within", time] => {
+            Ok(StepKind::WaitFor(parse_condition(condition_words)?, parse_duration(time)?))
         }
-        ["expect", said @ ..] => Ok(StepKind::Expect(condition(said)?)),
-        _ => Ok(StepKind::Do(action(words)?)),
+        ["always", condition_words @ .., "for", time] => {
+            Ok(StepKind::ExpectThroughout(parse_condition(condition_words)?, parse_duration(time)?))
+        }
+        ["expect", condition_words @ ..] => Ok(StepKind::Expect(parse_condition(condition_words)?)),
+        _ => Ok(StepKind::Do(parse_action(words)?)),
     }
 }
 
-fn action(words: &[&str]) -> Result<ScenarioAction> {
-    let name = |word: &&str| (*word).to_owned();
+fn parse_action(words: &[&str]) -> Result<ScenarioAction> {
+    let owned = |word: &&str| (*word).to_owned();
     Ok(match words {
-        ["kill", hosts @ ..] if !hosts.is_empty() => ScenarioAction::Kill(names(hosts)),
-        ["power-off", hosts @ ..] if !hosts.is_empty() => ScenarioAction::PowerOff(names(hosts)),
-        ["boot", hosts @ ..] if !hosts.is_empty() => ScenarioAction::Boot(names(hosts)),
-        ["freeze", host] => ScenarioAction::Freeze(name(host)),
-        ["thaw", host] => ScenarioAction::Thaw(name(host)),
-        ["flush", host] => ScenarioAction::FlushFirewall(name(host)),
-        ["cut", one, "from", others @ ..] if !others.is_empty() => {
-            ScenarioAction::Cut(name(one), names(others))
+        ["kill", hosts @ ..] if !hosts.is_empty() => ScenarioAction::Kill(to_strings(hosts)),
+        ["power-off", hosts @ ..] if !hosts.is_empty() => ScenarioAction::PowerOff(to_strings(hosts)),
+        ["boot", hosts @ ..] if !hosts.is_empty() => ScenarioAction::Boot(to_strings(hosts)),
+        ["freeze", host] => ScenarioAction::Freeze(owned(host)),
+        ["thaw", host] => ScenarioAction::Thaw(owned(host)),
+        ["flush", host] => ScenarioAction::FlushFirewall(owned(host)),
+        ["cut", endpoint, "from", others @ ..] if !others.is_empty() => {
+            ScenarioAction::Cut(owned(endpoint), to_strings(others))
         }
-        ["cut", one, "to", other] => ScenarioAction::CutOneWay(name(one), name(other)),
-        ["lose", share, "from", one, "to", other] => {
-            ScenarioAction::LosePackets(percent(share)?, name(one), name(other))
+        ["cut", endpoint, "to", other] => ScenarioAction::CutOneWay(owned(endpoint), owned(other)),
+        ["lose", percentage, "from", endpoint, "to", other] => {
+            ScenarioAction::LosePackets(parse_percent(percentage)?, owned(endpoint), owned(other))
         }
-        ["unplug", hosts @ ..] if !hosts.is_empty() => ScenarioAction::Unplug(names(hosts)),
+        ["unplug", hosts @ ..] if !hosts.is_empty() => ScenarioAction::Unplug(to_strings(hosts)),
         ["heal"] => ScenarioAction::Heal(None),
-        ["heal", end] => ScenarioAction::Heal(Some(name(end))),
-        ["bmc", host, knob @ ..] => ScenarioAction::Bmc(name(host), bmc_knob(knob)?),
-        ["agent", host, act] => ScenarioAction::Agent(name(host), agent_act(act)?),
-        ["witness", act] => ScenarioAction::Service(ServiceKind::Witness, service_act(act)?),
-        ["broker", act] => ScenarioAction::Service(ServiceKind::Broker, service_act(act)?),
+        ["heal", endpoint] => ScenarioAction::Heal(Some(owned(endpoint))),
+        ["bmc", host, action_words @ ..] => ScenarioAction::Bmc(owned(host), parse_bmc_action(action_words)?),
+        ["agent", host, verb] => ScenarioAction::Agent(owned(host), parse_agent_action(verb)?),
+        ["witness", verb] => ScenarioAction::Service(ServiceKind::Witness, parse_service_action(verb)?),
+        ["broker", verb] => ScenarioAction::Service(ServiceKind::Broker, parse_service_action(verb)?),
         ["reload"] => ScenarioAction::LoadFullConfig,
-        ["swap-machine", host] => ScenarioAction::SwapMachine(name(host)),
-        ["disk", host, act] => ScenarioAction::Disk(name(host), disk_act(act)?),
+        ["swap-machine", host] => ScenarioAction::SwapMachine(owned(host)),
+        ["disk", host, verb] => ScenarioAction::Disk(owned(host), parse_disk_action(verb)?),
         ["lay", file, "on", host, "mode", mode] => {
-            let (_, last) = file.rsplit_once('/').unwrap_or(("", file));
+            let (_, file_name) = file.rsplit_once('/').unwrap_or(("", file));
             ScenarioAction::InstallFile {
-                file: name(file),
-                host: name(host),
-                name: last.into(),
-                mode: octal(mode)?,
+                file: owned(file),
+                host: owned(host),
+                name: file_name.into(),
+                mode: parse_mode(mode)?,
             }
         }
-        ["lay", file, "on", host, "as", place, "mode", mode] => ScenarioAction::InstallFile {
-            file: name(file),
-            host: name(host),
-            name: name(place),
-            mode: octal(mode)?,
+        ["lay", file, "on", host, "as", target_name, "mode", mode] => ScenarioAction::InstallFile {
+            file: owned(file),
+            host: owned(host),
+            name: owned(target_name),
+            mode: parse_mode(mode)?,
         },
         ["intruder", "listens", "for", time] => ScenarioAction::CapturePackets(parse_duration(time)?),
         ["intruder", "replays"] => ScenarioAction::ReplayPackets,
         ["intruder", "babbles"] => ScenarioAction::SendCorruptedPackets,
         ["watch", "secrets"] => ScenarioAction::WatchSecrets,
         ["measure", "for", time] => ScenarioAction::MeasureResources(parse_duration(time)?),
-        ["on", host, "run", command] => ScenarioAction::RunShell(name(host), name(command)),
+        ["on", host, "run", command] => ScenarioAction::RunShell(owned(host), owned(command)),
         ["follow", page, heading] => {
-            ScenarioAction::FollowHowTo { page: name(page), heading: name(heading), host: None }
+            ScenarioAction::FollowHowTo { page: owned(page), heading: owned(heading), host: None }
         }
-        ["follow", page, heading, "on", host] => {
-            ScenarioAction::FollowHowTo { page: name(page), heading: name(heading), host: Some(name(host)) }
-        }
+        ["follow", page, heading, "on", host] => ScenarioAction::FollowHowTo {
+            page: owned(page),
+            heading: owned(heading),
+            host: Some(owned(host)),
+        },
         ["pass", time] => ScenarioAction::Sleep(parse_duration(time)?),
         ["mark"] => ScenarioAction::SetMark,
         _ => return Err(LabError::new("not a step")),
     })
 }
 
-fn bmc_knob(words: &[&str]) -> Result<BmcAction> {
+fn parse_bmc_action(words: &[&str]) -> Result<BmcAction> {
     Ok(match words {
         ["delay", time] => BmcAction::Delay(parse_duration(time)?),
         ["switches", "after", time] => BmcAction::SwitchesAfter(parse_duration(time)?),
@@ -152,7 +158,7 @@ fn bmc_knob(words: &[&str]) -> Result<BmcAction> {
     })
 }
 
-fn agent_act(word: &str) -> Result<AgentAction> {
+fn parse_agent_action(word: &str) -> Result<AgentAction> {
     Ok(match word {
         "restart" => AgentAction::Restart,
         "crash" => AgentAction::Crash,
@@ -165,7 +171,7 @@ fn agent_act(word: &str) -> Result<AgentAction> {
     })
 }
 
-fn disk_act(word: &str) -> Result<DiskAction> {
+fn parse_disk_action(word: &str) -> Result<DiskAction> {
     Ok(match word {
         "fills" => DiskAction::Fill,
         "is-freed" => DiskAction::Free,
@@ -177,7 +183,7 @@ fn disk_act(word: &str) -> Result<DiskAction> {
     })
 }
 
-fn service_act(word: &str) -> Result<ServiceAction> {
+fn parse_service_action(word: &str) -> Result<ServiceAction> {
     Ok(match word {
         "stop" => ServiceAction::Stop,
         "start" => ServiceAction::Start,
@@ -186,110 +192,118 @@ fn service_act(word: &str) -> Result<ServiceAction> {
     })
 }
 
-fn condition(words: &[&str]) -> Result<Condition> {
-    let name = |word: &&str| (*word).to_owned();
+fn parse_condition(words: &[&str]) -> Result<Condition> {
+    let owned = |word: &&str| (*word).to_owned();
     Ok(match words {
-        ["quorate", hosts @ ..] if !hosts.is_empty() => Condition::Quorate(names(hosts)),
-        ["not", "quorate", hosts @ ..] if !hosts.is_empty() => Condition::NotQuorate(names(hosts)),
-        ["one", "of", hosts @ .., "quorate"] => Condition::OneQuorate(names(hosts)),
-        ["at", "most", "one", "of", hosts @ .., "quorate"] => Condition::AtMostOneQuorate(names(hosts)),
-        ["armed", hosts @ ..] if !hosts.is_empty() => Condition::Armed(names(hosts)),
-        ["view", hosts @ .., "on", host] => Condition::HasView(names(hosts), name(host)),
-        [workload, "runs", "on", "one", "of", hosts @ ..] => Condition::RunsOn(name(workload), names(hosts)),
-        [workload, "runs", "on", host] => Condition::RunsOn(name(workload), vec![name(host)]),
-        [workload, "runs", "nowhere"] => Condition::RunsNowhere(name(workload)),
-        [workload, "untouched"] => Condition::WorkloadUndisturbed(name(workload)),
-        ["one", "of", hosts @ .., "fenced"] => Condition::OneFenced(names(hosts)),
-        [hosts @ .., "not", "fenced"] if !hosts.is_empty() => Condition::NotFenced(names(hosts)),
-        [one, "reaches", other] => Condition::Reaches(name(one), name(other), true),
-        [one, "cannot", "reach", other] => Condition::Reaches(name(one), name(other), false),
-        ["port", port, "open"] => Condition::SwitchPortOpen(name(port), true),
-        ["port", port, "closed"] => Condition::SwitchPortOpen(name(port), false),
-        [host, "fenced"] => Condition::Fenced(name(host)),
-        [host, "dead", "by", proof] => Condition::ProvenDead(name(host), name(proof)),
-        [host, "not", "dead"] => Condition::NotProvenDead(name(host)),
-        ["secrets", "hidden"] => Condition::SecretsHidden,
-        ["secrets", "shown", "by", program, "alone"] => Condition::SecretsLeakedOnlyBy(name(program)),
-        ["one", "of", hosts @ .., "says", kind, "with", text] => {
-            Condition::JournalContains(names(hosts), name(kind), name(text))
+        ["quorate", hosts @ ..] if !hosts.is_empty() => Condition::Quorate(to_strings(hosts)),
+        ["not", "quorate", hosts @ ..] if !hosts.is_empty() => Condition::NotQuorate(to_strings(hosts)),
+        ["one", "of", hosts @ .., "quorate"] => Condition::OneQuorate(to_strings(hosts)),
+        ["at", "most", "one", "of", hosts @ .., "quorate"] => Condition::AtMostOneQuorate(to_strings(hosts)),
+        ["armed", hosts @ ..] if !hosts.is_empty() => Condition::Armed(to_strings(hosts)),
+        ["view", hosts @ .., "on", host] => Condition::HasView(to_strings(hosts), owned(host)),
+        [workload, "runs", "on", "one", "of", hosts @ ..] => {
+            Condition::RunsOn(owned(workload), to_strings(hosts))
         }
-        [host, "says", kind] => Condition::JournalContains(vec![name(host)], name(kind), String::new()),
+        [workload, "runs", "on", host] => Condition::RunsOn(owned(workload), vec![owned(host)]),
+        [workload, "runs", "nowhere"] => Condition::RunsNowhere(owned(workload)),
+        [workload, "untouched"] => Condition::WorkloadUndisturbed(owned(workload)),
+        ["one", "of", hosts @ .., "fenced"] => Condition::OneFenced(to_strings(hosts)),
+        [hosts @ .., "not", "fenced"] if !hosts.is_empty() => Condition::NotFenced(to_strings(hosts)),
+        [source, "reaches", other] => Condition::Reaches(owned(source), owned(other), true),
+        [source, "cannot", "reach", other] => Condition::Reaches(owned(source), owned(other), false),
+        ["port", port, "open"] => Condition::SwitchPortOpen(owned(port), true),
+        ["port", port, "closed"] => Condition::SwitchPortOpen(owned(port), false),
+        [host, "fenced"] => Condition::Fenced(owned(host)),
+        [host, "dead", "by", proof] => Condition::ProvenDead(owned(host), owned(proof)),
+        [host, "not", "dead"] => Condition::NotProvenDead(owned(host)),
+        ["secrets", "hidden"] => Condition::SecretsHidden,
+        ["secrets", "shown", "by", program, "alone"] => Condition::SecretsLeakedOnlyBy(owned(program)),
+        ["one", "of", hosts @ .., "says", kind, "with", text] => {
+            Condition::JournalContains(to_strings(hosts), owned(kind), owned(text))
+        }
+        [host, "says", kind] => Condition::JournalContains(vec![owned(host)], owned(kind), String::new()),
         [host, "says", kind, "with", text] => {
-            Condition::JournalContains(vec![name(host)], name(kind), name(text))
+            Condition::JournalContains(vec![owned(host)], owned(kind), owned(text))
         }
         [host, "finds", probe, verdict @ ("healthy" | "degraded" | "failed" | "unknown")] => {
-            Condition::ProbeIs(name(host), name(probe), name(verdict))
+            Condition::ProbeIs(owned(host), owned(probe), owned(verdict))
         }
-        [host, "reboots", "itself"] => Condition::Reboots(name(host)),
-        [host, "never", "reboots", "itself"] => Condition::NeverReboots(name(host)),
-        ["console", "of", host, "shows", said] => Condition::ConsoleShows(name(host), name(said)),
-        [host, "never", "says", kind] => Condition::JournalLacks(name(host), name(kind)),
+        [host, "reboots", "itself"] => Condition::Reboots(owned(host)),
+        [host, "never", "reboots", "itself"] => Condition::NeverReboots(owned(host)),
+        ["console", "of", host, "shows", expected_text] => {
+            Condition::ConsoleShows(owned(host), owned(expected_text))
+        }
+        [host, "never", "says", kind] => Condition::JournalLacks(owned(host), owned(kind)),
         ["central", "has", "all", "of", hosts @ ..] if !hosts.is_empty() => {
-            Condition::MonitoringHasAllRecords(names(hosts))
+            Condition::MonitoringHasAllRecords(to_strings(hosts))
         }
-        [host, "counts", reason, "packets"] => Condition::CountsDroppedPackets(name(host), name(reason)),
-        ["why", victim, "on", host, "contains", said] => {
-            Condition::WhyOutputContains(name(victim), name(host), name(said))
+        [host, "counts", reason, "packets"] => Condition::CountsDroppedPackets(owned(host), owned(reason)),
+        ["why", victim, "on", host, "contains", expected_text] => {
+            Condition::WhyOutputContains(owned(victim), owned(host), owned(expected_text))
         }
-        ["why", "the", "loser", "of", hosts @ .., "begins", said] if !hosts.is_empty() => {
-            Condition::WhyOutputForLoser(names(hosts), name(said))
+        ["why", "the", "loser", "of", hosts @ .., "begins", expected_text] if !hosts.is_empty() => {
+            Condition::WhyOutputForLoser(to_strings(hosts), owned(expected_text))
         }
-        ["why", victim, "on", host, "begins", said] => {
-            Condition::WhyOutputBegins(name(victim), name(host), name(said))
+        ["why", victim, "on", host, "begins", expected_text] => {
+            Condition::WhyOutputBegins(owned(victim), owned(host), owned(expected_text))
         }
-        ["palisade", arguments @ .., "on", host, "exits", code, "with", said] => Condition::CliResult(
-            name(host),
-            names(arguments),
-            code.parse().context("an exit code")?,
-            name(said),
-        ),
-        ["on", hosts @ ..] if !hosts.is_empty() => Condition::PoweredOn(names(hosts)),
-        ["off", hosts @ ..] if !hosts.is_empty() => Condition::PoweredOff(names(hosts)),
-        [host, "succeeds", command] => Condition::CommandSucceeds(name(host), name(command)),
-        [host, "raises", rest @ ..] => Condition::RaisesAlarm(name(host), alarm(rest)?),
-        [host, "clears", rest @ ..] => Condition::ClearsAlarm(name(host), alarm(rest)?),
+        ["palisade", arguments @ .., "on", host, "exits", code, "with", expected_text] => {
+            Condition::CliResult(
+                owned(host),
+                to_strings(arguments),
+                code.parse().context("an exit code")?,
+                owned(expected_text),
+            )
+        }
+        ["on", hosts @ ..] if !hosts.is_empty() => Condition::PoweredOn(to_strings(hosts)),
+        ["off", hosts @ ..] if !hosts.is_empty() => Condition::PoweredOff(to_strings(hosts)),
+        [host, "succeeds", command] => Condition::CommandSucceeds(owned(host), owned(command)),
+        [host, "raises", rest @ ..] => Condition::RaisesAlarm(owned(host), parse_alarm(rest)?),
+        [host, "clears", rest @ ..] => Condition::ClearsAlarm(owned(host), parse_alarm(rest)?),
         [host, "has", "alarm", rest @ ..] => {
-            Condition::ReportsState(name(host), ExpectedState::Alarm(alarm(rest)?))
+            Condition::ReportsState(owned(host), ExpectedState::Alarm(parse_alarm(rest)?))
         }
         [host, "has", "no", "alarm", rest @ ..] => {
-            Condition::ReportsState(name(host), ExpectedState::NoAlarm(alarm(rest)?))
+            Condition::ReportsState(owned(host), ExpectedState::NoAlarm(parse_alarm(rest)?))
         }
         ["workload", workload, "locally", state, "on", host] => {
-            Condition::ReportsState(name(host), ExpectedState::LocalWorkload(name(workload), name(state)))
+            Condition::ReportsState(owned(host), ExpectedState::LocalWorkload(owned(workload), owned(state)))
         }
-        [rest @ .., "as", "seen", "by", observer] => Condition::ReportsState(name(observer), state(rest)?),
+        [rest @ .., "as", "seen", "by", observer] => {
+            Condition::ReportsState(owned(observer), parse_state(rest)?)
+        }
         _ => {
-            let state = state(words)?;
+            let state = parse_state(words)?;
             let mut after_on = words.iter().skip_while(|word| **word != "on").skip(1);
             let host = after_on.next().ok_or_else(|| LabError::new("name a host: as seen by HOST"))?;
-            Condition::ReportsState(name(host), state)
+            Condition::ReportsState(owned(host), state)
         }
     })
 }
 
-fn state(words: &[&str]) -> Result<ExpectedState> {
-    let name = |word: &&str| (*word).to_owned();
+fn parse_state(words: &[&str]) -> Result<ExpectedState> {
+    let owned = |word: &&str| (*word).to_owned();
     Ok(match words {
         ["workload", workload, state, rest @ ..] => {
-            ExpectedState::Workload(placement(workload, state, rest)?)
+            ExpectedState::Workload(parse_placement(workload, state, rest)?)
         }
-        ["guest", guest, state, rest @ ..] => ExpectedState::Guest(placement(guest, state, rest)?),
-        ["host", host, state] => ExpectedState::Host(name(host), name(state)),
+        ["guest", guest, state, rest @ ..] => ExpectedState::Guest(parse_placement(guest, state, rest)?),
+        ["host", host, state] => ExpectedState::Host(owned(host), owned(state)),
         [workload, role @ ("primary" | "standby"), rest @ ..] => {
-            ExpectedState::Replica(replica(workload, role, rest)?)
+            ExpectedState::Replica(parse_replica(workload, role, rest)?)
         }
         _ => return Err(LabError::new("not a condition")),
     })
 }
 
-fn replica(workload: &str, role: &str, words: &[&str]) -> Result<ExpectedReplica> {
-    let (state, place) = match words {
-        ["in", "sync", place @ ..] => (ExpectedReplicaState::InSync, place),
-        ["blocked", place @ ..] => (ExpectedReplicaState::CannotTakeOver, place),
-        ["promoted", place @ ..] => (ExpectedReplicaState::Promoted, place),
-        place => (ExpectedReplicaState::Any, place),
+fn parse_replica(workload: &str, role: &str, words: &[&str]) -> Result<ExpectedReplica> {
+    let (state, location) = match words {
+        ["in", "sync", location @ ..] => (ExpectedReplicaState::InSync, location),
+        ["blocked", location @ ..] => (ExpectedReplicaState::CannotTakeOver, location),
+        ["promoted", location @ ..] => (ExpectedReplicaState::Promoted, location),
+        location => (ExpectedReplicaState::Any, location),
     };
-    let host = match place {
+    let host = match location {
         ["on", host] => Some((*host).to_owned()),
         ["anywhere"] => None,
         _ => return Err(LabError::new("a replica: [in sync, blocked or promoted] on HOST or anywhere")),
@@ -297,7 +311,7 @@ fn replica(workload: &str, role: &str, words: &[&str]) -> Result<ExpectedReplica
     Ok(ExpectedReplica { workload: workload.to_owned(), host, role: role.to_owned(), state })
 }
 
-fn placement(name: &str, state: &str, words: &[&str]) -> Result<ExpectedPlacement> {
+fn parse_placement(name: &str, state: &str, words: &[&str]) -> Result<ExpectedPlacement> {
     let (host, failover) = match words {
         ["on", host, failover @ ..] => (Some((*host).to_owned()), failover),
         failover => (None, failover),
@@ -305,7 +319,7 @@ fn placement(name: &str, state: &str, words: &[&str]) -> Result<ExpectedPlacemen
     let failover_targets = match failover {
         [] => None,
         ["without", "failover"] => Some(Vec::new()),
-        ["with", "failover", "to", hosts @ ..] if !hosts.is_empty() => Some(names(hosts)),
+        ["with", "failover", "to", hosts @ ..] if !hosts.is_empty() => Some(to_strings(hosts)),
         _ => {
             return Err(LabError::new(
                 "after the state: [on HOST] [with failover to HOSTS, or without failover]",
@@ -315,35 +329,35 @@ fn placement(name: &str, state: &str, words: &[&str]) -> Result<ExpectedPlacemen
     Ok(ExpectedPlacement { name: name.to_owned(), state: state.to_owned(), host, failover_targets })
 }
 
-fn alarm(words: &[&str]) -> Result<ExpectedAlarm> {
+fn parse_alarm(words: &[&str]) -> Result<ExpectedAlarm> {
     let (words, text) = match words {
         [words @ .., "with", text] => (words, *text),
         words => (words, ""),
     };
     let (code, about) = match words {
         [code] => (code, Vec::new()),
-        [code, "about", about @ ..] if !about.is_empty() => (code, names(about)),
+        [code, "about", about @ ..] if !about.is_empty() => (code, to_strings(about)),
         _ => return Err(LabError::new("an alarm: CODE [about NAMES] [with TEXT]")),
     };
     Ok(ExpectedAlarm { code: (*code).to_owned(), subjects: about, text: text.to_owned() })
 }
 
-fn names(words: &[&str]) -> Vec<String> {
+fn to_strings(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
-fn octal(word: &str) -> Result<u32> {
+fn parse_mode(word: &str) -> Result<u32> {
     u32::from_str_radix(word, 8).context("a mode like 0600")
 }
 
-fn percent(word: &str) -> Result<u32> {
+fn parse_percent(word: &str) -> Result<u32> {
     word.trim_end_matches('%').parse().context("a share like 30%")
 }
 
-/// `250ms`, `5s`, `2min`.
+/// Parses a duration such as `250ms`, `5s` or `2min`.
 ///
 /// # Errors
-/// Not a time.
+/// The text is not a whole number followed by one of these units.
 pub fn parse_duration(word: &str) -> Result<Duration> {
     let digits = word.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
     let count: u64 = digits.parse().context(format!("{word}: a time like 250ms, 5s or 2min"))?;
@@ -359,42 +373,51 @@ pub fn parse_duration(word: &str) -> Result<Duration> {
 mod tests {
     use super::*;
 
-    fn one(line: &str) -> StepKind {
+    fn parse_line(line: &str) -> StepKind {
         parse(line).unwrap().remove(0).kind
     }
 
     #[test]
-    fn a_line_reads_as_a_person_means_it() {
-        assert_eq!(one("kill a b # both"), StepKind::Do(ScenarioAction::Kill(vec!["a".into(), "b".into()])));
-        let runs = Condition::RunsOn("db".into(), vec!["b".into()]);
-        assert_eq!(one("wait db runs on b within 5s"), StepKind::WaitFor(runs, Duration::from_secs(5)));
-        let not_fenced = Condition::NotFenced(vec!["a".into(), "c".into()]);
-        assert_eq!(one("expect a c not fenced"), StepKind::Expect(not_fenced));
-        let why = Condition::WhyOutputContains("a".into(), "b".into(), "wrong password".into());
-        assert_eq!(one("expect why a on b contains \"wrong password\""), StepKind::Expect(why));
-        let why = Condition::WhyOutputBegins("a".into(), "b".into(), "a was fenced ... off by bmc-a".into());
-        assert_eq!(one("expect why a on b begins \"a was fenced ... off by bmc-a\""), StepKind::Expect(why));
-        let why = Condition::WhyOutputForLoser(vec!["a".into(), "b".into()], "...".into());
-        assert_eq!(one("expect why the loser of a b begins ..."), StepKind::Expect(why));
-        let unreached = Condition::Reaches("a".into(), "b".into(), false);
-        assert_eq!(one("expect a cannot reach b"), StepKind::Expect(unreached));
+    fn actions_and_conditions_are_parsed() {
         assert_eq!(
-            one("expect port a-1 closed"),
+            parse_line("kill a b # both"),
+            StepKind::Do(ScenarioAction::Kill(vec!["a".into(), "b".into()]))
+        );
+        let runs = Condition::RunsOn("db".into(), vec!["b".into()]);
+        assert_eq!(
+            parse_line("wait db runs on b within 5s"),
+            StepKind::WaitFor(runs, Duration::from_secs(5))
+        );
+        let not_fenced = Condition::NotFenced(vec!["a".into(), "c".into()]);
+        assert_eq!(parse_line("expect a c not fenced"), StepKind::Expect(not_fenced));
+        let why = Condition::WhyOutputContains("a".into(), "b".into(), "wrong password".into());
+        assert_eq!(parse_line("expect why a on b contains \"wrong password\""), StepKind::Expect(why));
+        let why = Condition::WhyOutputBegins("a".into(), "b".into(), "a was fenced ... off by bmc-a".into());
+        assert_eq!(
+            parse_line("expect why a on b begins \"a was fenced ... off by bmc-a\""),
+            StepKind::Expect(why)
+        );
+        let why = Condition::WhyOutputForLoser(vec!["a".into(), "b".into()], "...".into());
+        assert_eq!(parse_line("expect why the loser of a b begins ..."), StepKind::Expect(why));
+        let unreached = Condition::Reaches("a".into(), "b".into(), false);
+        assert_eq!(parse_line("expect a cannot reach b"), StepKind::Expect(unreached));
+        assert_eq!(
+            parse_line("expect port a-1 closed"),
             StepKind::Expect(Condition::SwitchPortOpen("a-1".into(), false))
         );
         let run = ScenarioAction::RunShell("a".into(), "touch /run/x".into());
-        assert_eq!(one("on a run \"touch /run/x\""), StepKind::Do(run));
+        assert_eq!(parse_line("on a run \"touch /run/x\""), StepKind::Do(run));
         let finds = Condition::ProbeIs("a".into(), "gateway".into(), "failed".into());
-        assert_eq!(one("expect a finds gateway failed"), StepKind::Expect(finds));
-        let said = Condition::JournalContains(vec!["b".into()], "alarm".into(), String::new());
+        assert_eq!(parse_line("expect a finds gateway failed"), StepKind::Expect(finds));
+        let journal_contains = Condition::JournalContains(vec!["b".into()], "alarm".into(), String::new());
         assert_eq!(
-            one("always b says alarm for 2min"),
-            StepKind::ExpectThroughout(said, Duration::from_secs(120))
+            parse_line("always b says alarm for 2min"),
+            StepKind::ExpectThroughout(journal_contains, Duration::from_secs(120))
         );
     }
 
     #[test]
-    fn a_state_is_asked_on_its_own_host_unless_the_step_names_another() {
+    fn the_observer_defaults_to_the_host_in_the_condition() {
         let reports = |host: &str, state| StepKind::Expect(Condition::ReportsState(host.into(), state));
         let replica = ExpectedState::Replica(ExpectedReplica {
             workload: "shop".into(),
@@ -402,41 +425,47 @@ mod tests {
             role: "standby".into(),
             state: ExpectedReplicaState::InSync,
         });
-        assert_eq!(one("expect shop standby in sync on b"), reports("b", replica.clone()));
-        assert_eq!(one("expect shop standby in sync on b as seen by a"), reports("a", replica));
+        assert_eq!(parse_line("expect shop standby in sync on b"), reports("b", replica.clone()));
+        assert_eq!(parse_line("expect shop standby in sync on b as seen by a"), reports("a", replica));
         let guest = ExpectedState::Guest(ExpectedPlacement {
             name: "vm".into(),
             state: "stopped".into(),
             host: None,
             failover_targets: Some(vec!["a".into(), "b".into()]),
         });
-        assert_eq!(one("expect guest vm stopped with failover to a b as seen by c"), reports("c", guest));
+        assert_eq!(
+            parse_line("expect guest vm stopped with failover to a b as seen by c"),
+            reports("c", guest)
+        );
         let member = ExpectedState::Host("a".into(), "member".into());
-        assert_eq!(one("expect host a member as seen by b"), reports("b", member));
-        for wrong in
+        assert_eq!(parse_line("expect host a member as seen by b"), reports("b", member));
+        for invalid in
             ["guest vm stopped", "shop standby anywhere", "shop standby near b", "a raises", "a raises x y"]
         {
-            assert!(parse(&format!("expect {wrong}")).is_err(), "{wrong}");
+            assert!(parse(&format!("expect {invalid}")).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn an_alarm_is_named_by_its_code_and_a_command_is_one_word() {
+    fn alarms_and_quoted_commands_are_parsed() {
         let alarm =
             ExpectedAlarm { code: "link_silent".into(), subjects: vec!["a".into()], text: "link 1".into() };
         let cleared = Condition::ClearsAlarm("b".into(), alarm);
-        assert_eq!(one("expect b clears link_silent about a with \"link 1\""), StepKind::Expect(cleared));
+        assert_eq!(
+            parse_line("expect b clears link_silent about a with \"link 1\""),
+            StepKind::Expect(cleared)
+        );
         let command = Condition::CommandSucceeds("a".into(), "! grep '#' x".into());
         assert_eq!(
-            one("wait a succeeds \"! grep '#' x\" within 5s"),
+            parse_line("wait a succeeds \"! grep '#' x\" within 5s"),
             StepKind::WaitFor(command, Duration::from_secs(5))
         );
     }
 
     #[test]
-    fn a_line_that_is_not_in_the_language_is_named() {
-        let trouble = parse("kill a\n\nwait db hopes within 5s").unwrap_err().to_string();
-        assert_eq!(trouble, "steps, line 3: wait db hopes within 5s: not a condition");
+    fn an_error_quotes_the_invalid_line() {
+        let error = parse("kill a\n\nwait db hopes within 5s").unwrap_err().to_string();
+        assert_eq!(error, "steps, line 3: wait db hopes within 5s: not a condition");
         assert!(parse("pass soon").unwrap_err().to_string().contains("a time like"));
     }
 }

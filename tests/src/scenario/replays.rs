@@ -1,4 +1,6 @@
-//! At the end of every scenario: each host's recording, fed to the same engine again, has to give the decisions in its journal.
+//! Checks at the end of every scenario that the agents' decisions are reproducible. Each agent records the
+//! inputs of its decision engine, and `palisade replay` must derive the decisions in the agent's journal from
+//! that recording.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,54 +9,55 @@ use std::time::Duration;
 use crate::lab::error::{Context, LabError, Result};
 use crate::lab::{Lab, earlier_release_binary, shell};
 
-/// A scenario's recording replays in well under a second.
-const REPLAY_LIMIT: Duration = Duration::from_secs(60);
-/// How `palisade replay` ends its refusal of what another version recorded.
-const OTHER_VERSION: &str = "Replay it with the version that recorded it";
-/// More hosts are frozen first. They would take the processors from the replays, and their recordings would grow meanwhile.
-const RUNNING_MAX: usize = 8;
-/// How much of a replay that parts is shown.
+/// Generous: a scenario's recording replays in well under a second.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The end of the message with which `palisade replay` rejects a recording from another version.
+const OTHER_VERSION_MESSAGE: &str = "Replay it with the version that recorded it";
+/// A larger cluster is frozen first. Its hosts would take CPU time from the replays, and their recordings
+/// would keep growing.
+const MAX_RUNNING_HOSTS: usize = 8;
+/// How many lines of output to show for a failed replay.
 const SHOWN_LINES: usize = 30;
 
-/// Replays every host's recording: all of it, and what covers each file of its journal.
+/// Replays each host's recording, once as a whole and once for each journal file.
 ///
 /// # Errors
-/// A recording and the engine part, or a host that has run has no recording.
+/// A replay differs from the journal, or a host that has run has no recording.
 pub fn check(lab: &Lab, name: &str) -> Result<()> {
-    for host in lab.hardware.hosts.iter().filter(|_| lab.hardware.hosts.len() > RUNNING_MAX) {
+    for host in lab.hardware.hosts.iter().filter(|_| lab.hardware.hosts.len() > MAX_RUNNING_HOSTS) {
         lab.machine(host)?.set_frozen(true)?;
     }
     for host in &lab.hardware.hosts {
         let journal = lab.machine(host)?.dir.join("var/journal");
-        let files = files(&journal, "jsonl");
+        let files = files_with_extension(&journal, "jsonl");
         if files.is_empty() {
-            // It never had power.
+            // The host was never powered on.
             continue;
         }
-        let earlier = lab.hardware.agent_release_by_host.get(host);
-        // A recording that two versions made replays segment by segment: each with the one that recorded it.
-        let all = if earlier.is_some() {
-            self::files(&journal.join("recording"), "seg")
+        let earlier_release = lab.hardware.agent_release_by_host.get(host);
+        // If the host was upgraded, replay each segment separately, with the version that recorded it.
+        let sources = if earlier_release.is_some() {
+            files_with_extension(&journal.join("recording"), "seg")
         } else {
             [vec![journal.clone()], files].concat()
         };
-        for from in all {
-            let from = from.display().to_string();
-            let mut replayed = replay(lab.palisade_path(), &from)?;
-            if let Some(release) = earlier
-                && replayed.text.contains(OTHER_VERSION)
+        for source in sources {
+            let source = source.display().to_string();
+            let mut replayed = replay(lab.palisade_path(), &source)?;
+            if let Some(release) = earlier_release
+                && replayed.text.contains(OTHER_VERSION_MESSAGE)
                 && !replayed.text.contains("FIRST DIFFERENCE")
             {
-                replayed = replay(&earlier_release_binary(release)?, &from)?;
+                replayed = replay(&earlier_release_binary(release)?, &source)?;
             }
             if replayed.exit_code != Some(0) {
-                let kept = keep(&journal, name, host);
+                let location_note = preserve_for_debugging(&journal, name, host);
                 let lines: Vec<&str> = replayed.text.lines().collect();
-                let shown = lines.get(lines.len().saturating_sub(SHOWN_LINES)..).unwrap_or_default();
+                let last_lines = lines.get(lines.len().saturating_sub(SHOWN_LINES)..).unwrap_or_default();
                 return Err(LabError::new(format!(
-                    "{host}: `palisade replay {from}` ended with {:?}{kept}:\n{}",
+                    "{host}: `palisade replay {source}` ended with {:?}{location_note}:\n{}",
                     replayed.exit_code,
-                    shown.join("\n")
+                    last_lines.join("\n")
                 )));
             }
             println!("         {host}: {}", replayed.text.trim_end().lines().last().unwrap_or_default());
@@ -63,11 +66,11 @@ pub fn check(lab: &Lab, name: &str) -> Result<()> {
     Ok(())
 }
 
-fn replay(palisade: &Path, from: &str) -> Result<shell::CommandOutput> {
-    shell::try_run_within(REPLAY_LIMIT, &palisade.display().to_string(), &["replay", from])
+fn replay(palisade: &Path, source: &str) -> Result<shell::CommandOutput> {
+    shell::try_run_within(REPLAY_TIMEOUT, &palisade.display().to_string(), &["replay", source])
 }
 
-fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
+fn files_with_extension(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
     let paths = entries.filter_map(|entry| entry.ok().map(|entry| entry.path()));
     let mut files: Vec<PathBuf> =
@@ -76,19 +79,21 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     files
 }
 
-/// Keeps the recording and the journal for a look: the lab goes away with its directory.
-fn keep(journal: &Path, name: &str, host: &str) -> String {
+/// Copies the journal and recording out of the lab's directory, which is about to be deleted. Returns a note
+/// for the error message, or an empty string if copying failed.
+fn preserve_for_debugging(journal: &Path, name: &str, host: &str) -> String {
     let to = crate::persistent_dir().join(format!("{name}.{host}"));
-    let copied = copy(journal, &to).and_then(|()| copy(&journal.join("recording"), &to.join("recording")));
+    let copied = copy_journal_files(journal, &to)
+        .and_then(|()| copy_journal_files(&journal.join("recording"), &to.join("recording")));
     match copied {
         Ok(()) => format!(" (kept in {})", to.display()),
         Err(_) => String::new(),
     }
 }
 
-fn copy(from: &Path, to: &Path) -> Result<()> {
+fn copy_journal_files(from: &Path, to: &Path) -> Result<()> {
     shell::make_dir(to)?;
-    for path in [files(from, "jsonl"), files(from, "seg")].concat() {
+    for path in [files_with_extension(from, "jsonl"), files_with_extension(from, "seg")].concat() {
         let name = path.file_name().context("a file's name")?;
         fs::copy(&path, to.join(name)).context(path.display())?;
     }

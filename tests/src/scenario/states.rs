@@ -1,6 +1,7 @@
-//! Whether a replica, a workload, a guest, a host or an alarm is in the state that a step names.
+//! Checks whether a replica, workload, guest, host or alarm is in the state that a scenario step expects.
 //!
-//! The state is read from JSON, whose fields never change, so these conditions do not depend on a table's layout or an alarm's sentence.
+//! The state is read from the CLI's JSON output, whose fields are stable, so these conditions do not depend
+//! on table layouts or the wording of alarms.
 
 use serde_json::Value;
 
@@ -8,10 +9,11 @@ use super::step::{ExpectedAlarm, ExpectedPlacement, ExpectedReplica, ExpectedRep
 use crate::lab::Lab;
 use crate::lab::error::{Context, LabError, Result};
 
-/// JSON has the role that a keeper has given its data only as the beginning of `does`.
-const KEEPER_OF_PRIMARY: &str = "is the primary";
+/// How the field `does` begins once the process that manages a replica has promoted it. No other JSON field
+/// reports this.
+const PRIMARY_ACTIVITY_PREFIX: &str = "is the primary";
 
-/// `Ok` if `observer` reports this state.
+/// Checks that the CLI on the host `observer` reports `state`.
 ///
 /// # Errors
 /// The command has failed, or reports another state.
@@ -24,39 +26,40 @@ pub fn check(lab: &Lab, observer: &str, state: &ExpectedState) -> Result<()> {
         ExpectedState::Host(..) => &["host", "list", "--json"],
         ExpectedState::Alarm(_) | ExpectedState::NoAlarm(_) => &["status", "--json"],
     };
-    let done = lab.run_cli(observer, arguments)?;
-    let output = format!("palisade {} on {observer}: {}", arguments.join(" "), done.text.trim());
-    if done.exit_code != Some(0) {
-        return Err(LabError::new(format!("exit {:?}: {output}", done.exit_code)));
+    let result = lab.run_cli(observer, arguments)?;
+    let output = format!("palisade {} on {observer}: {}", arguments.join(" "), result.text.trim());
+    if result.exit_code != Some(0) {
+        return Err(LabError::new(format!("exit {:?}: {output}", result.exit_code)));
     }
     // Warnings may follow the JSON.
-    let report = serde_json::Deserializer::from_str(&done.text).into_iter().next();
+    let report = serde_json::Deserializer::from_str(&result.text).into_iter().next();
     let report: Value = report.context(&output)?.context(&output)?;
-    if holds(state, observer, &report) { Ok(()) } else { Err(LabError::new(output)) }
+    if matches_state(state, observer, &report) { Ok(()) } else { Err(LabError::new(output)) }
 }
 
-/// Whether a record of the journal, or an entry of `alarm_codes`, is this alarm. `sentence` is its text for people.
+/// Whether `coded`, a journal record or an entry of `alarm_codes`, matches `alarm`. `message` is the alarm's
+/// human-readable text.
 #[must_use]
-pub fn matches_alarm(alarm: &ExpectedAlarm, coded: &Value, sentence: &str) -> bool {
+pub fn matches_alarm(alarm: &ExpectedAlarm, coded: &Value, message: &str) -> bool {
     let subject = field(coded, "about").as_object();
     let is_named = |name: &String| subject.is_some_and(|subject| subject.values().any(|part| part == name));
     field(coded, "code") == &alarm.code
         && alarm.subjects.iter().all(is_named)
-        && sentence.contains(&alarm.text)
+        && message.contains(&alarm.text)
 }
 
-fn holds(state: &ExpectedState, observer: &str, report: &Value) -> bool {
+fn matches_state(state: &ExpectedState, observer: &str, report: &Value) -> bool {
     match state {
         ExpectedState::Replica(replica) => row(report, "workload", &replica.workload)
-            .is_some_and(|row| list(row, "hosts").iter().any(|reported| is_replica(replica, reported))),
+            .is_some_and(|row| list(row, "hosts").iter().any(|reported| matches_replica(replica, reported))),
         ExpectedState::Workload(workload) => {
-            row(report, "name", &workload.name).is_some_and(|row| is_workload(workload, observer, row))
+            row(report, "name", &workload.name).is_some_and(|row| matches_workload(workload, observer, row))
         }
         ExpectedState::LocalWorkload(name, state) => {
             row(report, "name", name).is_some_and(|row| field(row, "here") == state)
         }
         ExpectedState::Guest(guest) => {
-            row(report, "workload", &guest.name).is_some_and(|row| is_guest(guest, row))
+            row(report, "workload", &guest.name).is_some_and(|row| matches_guest(guest, row))
         }
         ExpectedState::Host(name, state) => {
             row(report, "name", name).is_some_and(|row| field(row, "state") == state)
@@ -66,8 +69,9 @@ fn holds(state: &ExpectedState, observer: &str, report: &Value) -> bool {
     }
 }
 
-/// By the rules of `ReplicaStatus::takeover_readiness`, from which `palisade replica list` takes its column `IN SYNC`.
-fn is_replica(replica: &ExpectedReplica, reported: &Value) -> bool {
+/// Follows the rules of `ReplicaStatus::takeover_readiness`, which produces the column `IN SYNC` of
+/// `palisade replica list`.
+fn matches_replica(replica: &ExpectedReplica, reported: &Value) -> bool {
     let is_current = field(reported, "complete") == true && field(reported, "answered") == true;
     let can_take_over = field(reported, "cannot_take_over").is_null();
     let is_in_state = match replica.state {
@@ -75,7 +79,7 @@ fn is_replica(replica: &ExpectedReplica, reported: &Value) -> bool {
         ExpectedReplicaState::InSync => is_current && can_take_over,
         ExpectedReplicaState::CannotTakeOver => is_current && !can_take_over,
         ExpectedReplicaState::Promoted => {
-            field(reported, "does").as_str().is_some_and(|does| does.starts_with(KEEPER_OF_PRIMARY))
+            field(reported, "does").as_str().is_some_and(|does| does.starts_with(PRIMARY_ACTIVITY_PREFIX))
         }
     };
     is_in_state
@@ -83,8 +87,9 @@ fn is_replica(replica: &ExpectedReplica, reported: &Value) -> bool {
         && replica.host.as_ref().is_none_or(|host| field(reported, "host") == host)
 }
 
-/// `on` also names the hosts that start or stop the workload, and only its own host knows that a guest is paused.
-fn is_workload(workload: &ExpectedPlacement, observer: &str, row: &Value) -> bool {
+/// The field `on` also lists hosts that are still starting or stopping the workload, so more fields have to
+/// be checked. Only the host that runs a guest knows whether the guest is paused.
+fn matches_workload(workload: &ExpectedPlacement, observer: &str, row: &Value) -> bool {
     let runs_here = workload.host.as_deref() == Some(observer);
     field(row, "desired") == &workload.state
         && list(row, "on") == workload.host.as_slice()
@@ -94,29 +99,32 @@ fn is_workload(workload: &ExpectedPlacement, observer: &str, row: &Value) -> boo
         && has_failover_targets(workload, row)
 }
 
-fn is_guest(guest: &ExpectedPlacement, row: &Value) -> bool {
+fn matches_guest(guest: &ExpectedPlacement, row: &Value) -> bool {
     field(row, "state") == &guest.state
         && field(row, "runs_on").as_str() == guest.host.as_deref()
         && has_failover_targets(guest, row)
 }
 
-/// A host without a quorum reports no list, which is not an empty one.
+/// A host without quorum reports no list at all, which must not match an expected empty list.
 fn has_failover_targets(placement: &ExpectedPlacement, row: &Value) -> bool {
     let reported = field(row, "can_run_on").as_array();
-    placement.failover_targets.as_ref().is_none_or(|wanted| reported.is_some_and(|hosts| hosts == wanted))
+    placement
+        .failover_targets
+        .as_ref()
+        .is_none_or(|expected_hosts| reported.is_some_and(|hosts| hosts == expected_hosts))
 }
 
-/// `None` if the status has no codes.
+/// Returns `None` if the status has no `alarm_codes`.
 fn has_alarm(alarm: &ExpectedAlarm, status: &Value) -> Option<bool> {
     let mut alarms = field(status, "alarm_codes").as_array()?.iter().zip(list(status, "alarms"));
-    Some(alarms.any(|(coded, sentence)| matches_alarm(alarm, coded, sentence.as_str().unwrap_or_default())))
+    Some(alarms.any(|(coded, message)| matches_alarm(alarm, coded, message.as_str().unwrap_or_default())))
 }
 
 fn row<'a>(rows: &'a Value, key: &str, name: &str) -> Option<&'a Value> {
     rows.as_array()?.iter().find(|row| field(row, key) == name)
 }
 
-/// Palisade leaves out many fields that are false or empty.
+/// Returns `Null` for a missing field, because Palisade omits many fields that are false or empty.
 fn field<'a>(object: &'a Value, name: &str) -> &'a Value {
     object.get(name).unwrap_or(&Value::Null)
 }
@@ -133,15 +141,15 @@ mod tests {
     use crate::scenario::parse::parse;
     use crate::scenario::step::{Condition, StepKind};
 
-    fn is_true(condition: &str, report: &Value) -> bool {
+    fn evaluate(condition: &str, report: &Value) -> bool {
         let kind = parse(&format!("expect {condition}")).unwrap().remove(0).kind;
         let StepKind::Expect(Condition::ReportsState(observer, state)) = kind else {
             panic!("{condition}: {kind:?}")
         };
-        holds(&state, &observer, report)
+        matches_state(&state, &observer, report)
     }
 
-    fn with(row: &Value, name: &str, value: Value) -> Value {
+    fn with_field(row: &Value, name: &str, value: Value) -> Value {
         let mut row = row.clone();
         row[name] = value;
         row
@@ -163,27 +171,27 @@ mod tests {
             ("shop primary promoted on a", false),
             ("mail standby on b", false),
         ] {
-            assert_eq!(is_true(condition, &report(&standby)), expected, "{condition}");
+            assert_eq!(evaluate(condition, &report(&standby)), expected, "{condition}");
         }
-        let paused = with(&standby, "cannot_take_over", json!("its replay is paused"));
-        assert!(is_true("shop standby blocked on b", &report(&paused)));
+        let paused = with_field(&standby, "cannot_take_over", json!("its replay is paused"));
+        assert!(evaluate("shop standby blocked on b", &report(&paused)));
         for replica in [
             paused,
-            with(&standby, "complete", json!(false)),
-            with(&standby, "answered", Value::Null),
-            with(&standby, "state", json!("unknown")),
+            with_field(&standby, "complete", json!(false)),
+            with_field(&standby, "answered", Value::Null),
+            with_field(&standby, "state", json!("unknown")),
         ] {
-            assert!(!is_true("shop standby in sync anywhere as seen by a", &report(&replica)), "{replica}");
+            assert!(!evaluate("shop standby in sync anywhere as seen by a", &report(&replica)), "{replica}");
         }
-        let promoted = with(&primary, "does", json!("is the primary"));
-        assert!(is_true("shop primary promoted on a", &report(&promoted)));
+        let promoted = with_field(&primary, "does", json!("is the primary"));
+        assert!(evaluate("shop primary promoted on a", &report(&promoted)));
     }
 
     #[test]
     fn a_workload_runs_only_if_one_host_has_started_it() {
         let running = json!({ "name": "vm", "desired": "running", "on": ["a"], "can_run_on": ["b"], "here": "running" });
         let condition = "workload vm running on a with failover to b";
-        assert!(is_true(condition, &json!([running])));
+        assert!(evaluate(condition, &json!([running])));
         for (name, value) in [
             ("name", json!("db")),
             ("desired", json!("stopped")),
@@ -193,28 +201,28 @@ mod tests {
             ("can_run_on", json!([])),
             ("here", json!("paused")),
         ] {
-            assert!(!is_true(condition, &json!([with(&running, name, value)])), "{name}");
+            assert!(!evaluate(condition, &json!([with_field(&running, name, value)])), "{name}");
         }
-        let stopping = json!([with(&running, "here", json!("stopping"))]);
-        assert!(is_true("workload vm running on a as seen by b", &stopping));
-        assert!(is_true("workload vm locally stopping on a", &stopping));
-        assert!(!is_true("workload vm locally stopping on a", &json!([running])));
+        let stopping = json!([with_field(&running, "here", json!("stopping"))]);
+        assert!(evaluate("workload vm running on a as seen by b", &stopping));
+        assert!(evaluate("workload vm locally stopping on a", &stopping));
+        assert!(!evaluate("workload vm locally stopping on a", &json!([running])));
     }
 
     #[test]
-    fn unknown_failover_targets_are_not_none() {
+    fn unknown_failover_targets_do_not_match_an_empty_list() {
         let guest = json!({ "workload": "vm", "state": "running", "runs_on": "a", "can_run_on": [] });
         let condition = "guest vm running on a without failover";
-        assert!(is_true(condition, &json!([guest])));
+        assert!(evaluate(condition, &json!([guest])));
         for (name, value) in
             [("can_run_on", Value::Null), ("state", json!("paused")), ("runs_on", json!("b"))]
         {
-            assert!(!is_true(condition, &json!([with(&guest, name, value)])), "{name}");
+            assert!(!evaluate(condition, &json!([with_field(&guest, name, value)])), "{name}");
         }
     }
 
     #[test]
-    fn an_alarm_has_its_own_code_subject_and_text() {
+    fn code_subject_and_text_must_match_the_same_alarm() {
         let status = json!({
             "alarms": ["bmc-b: login refused", "c is drained"],
             "alarm_codes": [
@@ -229,9 +237,9 @@ mod tests {
             ("host_drained with \"login refused\"", false),
             ("fence_failed", false),
         ] {
-            assert_eq!(is_true(&format!("a has alarm {alarm}"), &status), expected, "{alarm}");
-            assert_eq!(is_true(&format!("a has no alarm {alarm}"), &status), !expected, "{alarm}");
+            assert_eq!(evaluate(&format!("a has alarm {alarm}"), &status), expected, "{alarm}");
+            assert_eq!(evaluate(&format!("a has no alarm {alarm}"), &status), !expected, "{alarm}");
         }
-        assert!(!is_true("a has no alarm fence_failed", &json!({ "alarms": ["b cannot be fenced"] })));
+        assert!(!evaluate("a has no alarm fence_failed", &json!({ "alarms": ["b cannot be fenced"] })));
     }
 }

@@ -1,154 +1,158 @@
-//! The language of a scenario's `steps`: one line, one thing that a person does or one thing that has to be so.
+//! The syntax tree of a scenario's `steps` file. Each line is either an action or a condition to check.
+//!
+//! In network actions, an *endpoint* is a host (`a`), one link of a host (`a/1`), a BMC (`bmc-a`), `broker`
+//! or `witness`.
 //!
 //! ```text
-//! kill a                                  # wires out and every process killed at once
-//! wait db runs on b within 5s             # has to become so
-//! expect c not fenced                     # has to be so now (since `mark`, or since the start)
-//! always quorate b c for 3s               # has to stay so
+//! kill a                                  # takes the links down and kills every process
+//! wait db runs on b within 5s             # must become true
+//! expect c not fenced                     # must be true now (since `mark`, or since the start)
+//! always quorate b c for 3s               # must stay true
 //! ```
 
 use std::time::Duration;
 
-/// One line.
+/// One line of a `steps` file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScenarioStep {
-    /// Its number in the file, from 1.
+    /// The line number, starting at 1.
     pub line: usize,
-    /// As written.
+    /// The text of the line.
     pub text: String,
-    /// What it means.
+    /// The parsed action or condition.
     pub kind: StepKind,
 }
 
-/// What a line means.
+/// What a step does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StepKind {
-    /// Somebody does something.
+    /// Carries out an action.
     Do(ScenarioAction),
-    /// It becomes so within the time.
+    /// Waits for a condition, which is expected to hold within the duration.
     WaitFor(Condition, Duration),
-    /// It is so.
+    /// Checks a condition once.
     Expect(Condition),
-    /// It is so, and stays so for the time.
+    /// Checks that a condition holds for the whole duration.
     ExpectThroughout(Condition, Duration),
 }
 
-/// What a person, an accident or the weather does to the lab.
+/// An operator's action or a fault that a step applies to the lab.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScenarioAction {
-    /// Wires out and every process killed, at once.
+    /// Cuts the power of these hosts simultaneously.
     Kill(Vec<String>),
-    /// The power goes, the wires stay.
+    /// Cuts the power of these hosts one after another.
     PowerOff(Vec<String>),
-    /// Somebody presses the power button.
+    /// Powers these hosts on.
     Boot(Vec<String>),
-    /// The host hangs until it is thawed.
+    /// Makes the host hang until it is thawed.
     Freeze(String),
-    /// It goes on.
+    /// Lets a frozen host continue.
     Thaw(String),
-    /// Both directions between one end and others.
+    /// Cuts all traffic between the first endpoint and the others, in both directions.
     Cut(String, Vec<String>),
-    /// Takes every rule of a host's firewall away.
+    /// Deletes all rules of the host's firewall.
     FlushFirewall(String),
-    /// What one end sends to another no longer arrives.
+    /// Cuts the traffic from the first endpoint to the second.
     CutOneWay(String, String),
-    /// Loses this share of what one end sends to another.
+    /// Drops this percentage of the traffic from the first endpoint to the second.
     LosePackets(u32, String, String),
-    /// Pulls the cables of these hosts at one instant.
+    /// Unplugs the network cables of these hosts simultaneously.
     Unplug(Vec<String>),
-    /// Mends all wires, or one end's.
+    /// Removes the network faults of one endpoint, or of all endpoints.
     Heal(Option<String>),
-    /// A BMC's knob.
+    /// Changes the behaviour of the host's BMC.
     Bmc(String, BmcAction),
-    /// Something happens to the agent's process alone.
+    /// Acts on the host's agent, leaving the rest of the host alone.
     Agent(String, AgentAction),
-    /// Something happens to the witness or the broker.
+    /// Stops or starts the witness or the broker.
     Service(ServiceKind, ServiceAction),
-    /// The file that names every host is laid out, and every agent told to load it.
+    /// Installs a configuration that includes all hosts, and tells every agent to reload.
     LoadFullConfig,
-    /// The host's disk moves into another machine.
+    /// Moves the host's disk to another machine, which has a different DMI UUID.
     SwapMachine(String),
-    /// Something happens to a host's own disk.
+    /// Injects or removes a fault in the host's separate disk.
     Disk(String, DiskAction),
-    /// An intruder listens to what hosts send to one another.
+    /// Captures the packets between the hosts for this long, as an intruder could.
     CapturePackets(Duration),
-    /// And sends all of it again.
+    /// Sends the captured packets again.
     ReplayPackets,
-    /// And sends it cut short, altered, and random bytes.
+    /// Sends truncated and altered copies of the captured packets, and random data.
     SendCorruptedPackets,
-    /// A file of the scenario is laid in a host's /etc/palisade with this mode.
+    /// Copies a file into a host's `/etc/palisade`.
     InstallFile {
-        /// The file, from the scenario's folder.
+        /// The source path, relative to the scenario's directory.
         file: String,
-        /// On which host.
+        /// The destination host.
         host: String,
-        /// Under which name.
+        /// The destination file name.
         name: String,
-        /// With which mode.
+        /// The permission bits of the new file.
         mode: u32,
     },
-    /// From here on it is looked at whether a host shows a secret.
+    /// Starts scanning the hosts' processes for leaked secrets.
     WatchSecrets,
-    /// Every agent's and the witness's memory and processor time are measured and held against the budgets.
+    /// Measures the resource usage of the agents and the witness for this long, and checks it against the
+    /// budgets.
     MeasureResources(Duration),
-    /// A shell on a host runs this; what it leaves in the background stays there until the host's power goes.
+    /// Runs a shell command on the host. Background processes keep running until the host is powered off.
     RunShell(String, String),
-    /// A reader follows a section of a how-to page.
+    /// Runs the commands in a section of a how-to page.
     FollowHowTo {
-        /// The name of its file, without `.md`.
+        /// The page's file name, without `.md`.
         page: String,
         /// The heading of the section.
         heading: String,
-        /// The host that takes the place of those in the prompts.
+        /// If set, all commands run on this host instead of the hosts in their prompts.
         host: Option<String>,
     },
-    /// Time goes by.
+    /// Waits for this long.
     Sleep(Duration),
-    /// `since` starts again here.
+    /// Sets the *mark*: later conditions ignore the events before this step.
     SetMark,
 }
 
-/// What a BMC is made to do.
+/// A change in the behaviour of a BMC.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BmcAction {
-    /// Its chassis takes that long for an order.
+    /// Each power command takes this long.
     Delay(Duration),
-    /// Accepts orders at once, and carries them out so much later.
+    /// Power commands are accepted immediately, but take effect only after this delay.
     SwitchesAfter(Duration),
-    /// Its next readings say `off`, whatever is so.
+    /// The next readings, up to this number, report "off" regardless of the power state.
     ReadsOff(u32),
-    /// The sensor of this name has the states of these bits.
+    /// Sets the state bits of the named sensor.
     SetSensor(String, u16),
-    /// Accepts orders, does nothing.
+    /// Power commands are accepted but ignored.
     AckWithoutActing,
-    /// Fails orders.
+    /// Power commands fail.
     Fail,
-    /// Obeys again.
+    /// Removes all delays, wrong answers, command failures and network faults.
     BehaveNormally,
-    /// Loses its own power: sessions and orders in progress are gone.
+    /// Cuts the BMC's own power, which ends its sessions and any command in progress.
     Unplug,
-    /// Comes back.
+    /// Restores the BMC's power.
     PlugIn,
-    /// Its wire is cut from every host.
+    /// Cuts the network between the BMC and all hosts.
     Unreachable,
-    /// Somebody gives its user another password, and tells nobody.
+    /// Changes the password without updating the hosts' configuration.
     RotatePassword,
 }
 
 /// What happens to a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskAction {
-    /// To the last byte.
+    /// Fills the disk completely.
     Fill,
-    /// There is room again.
+    /// Frees the space that `Fill` used.
     Free,
-    /// Every write waits, without an error.
+    /// Makes every write block without an error.
     Hang,
-    /// Writes come through again.
+    /// Lets blocked writes continue.
     Resume,
-    /// Every write fails.
+    /// Makes every write fail.
     Fail,
-    /// A new disk has the content of the one that has failed.
+    /// Replaces a failed disk with a repaired copy.
     Replace,
 }
 
@@ -159,9 +163,9 @@ pub enum AgentAction {
     Restart,
     /// SIGKILL; the supervisor starts it again.
     Crash,
-    /// SIGSTOP. The rest of the host, with its watchdog, runs on.
+    /// SIGSTOP. The rest of the host, including its watchdog, keeps running.
     Hang,
-    /// Another binary is laid in place, then a planned restart.
+    /// Installs the binaries under test, and then does a planned restart.
     Upgrade,
     /// `systemctl stop`.
     Stop,
@@ -171,7 +175,7 @@ pub enum AgentAction {
     Reload,
 }
 
-/// Which service.
+/// A service outside the hosts that a step can control.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServiceKind {
     /// The witness.
@@ -180,51 +184,53 @@ pub enum ServiceKind {
     Broker,
 }
 
-/// What happens to it.
+/// What happens to a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServiceAction {
-    /// Killed.
+    /// Kills the service.
     Stop,
-    /// Started.
+    /// Starts the service.
     Start,
-    /// Killed and started.
+    /// Kills the service and starts it again.
     Restart,
 }
 
-/// Something that is so, or not.
+/// A statement about the cluster that a step checks. Conditions about journals and BMC commands consider only
+/// the events since the last [mark](ScenarioAction::SetMark).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// These agents say that they hold a quorum.
+    /// All of these hosts report that they have quorum.
     Quorate(Vec<String>),
-    /// These agents answer and say that they hold none.
+    /// All of these hosts answer, and report that they have no quorum.
     NotQuorate(Vec<String>),
-    /// Exactly one of these says that it holds a quorum.
+    /// Exactly one of these hosts reports that it has quorum.
     OneQuorate(Vec<String>),
-    /// At most one of these says so.
+    /// At most one of these hosts reports that it has quorum.
     AtMostOneQuorate(Vec<String>),
-    /// For each of these, the one that would fence it has proven the path, and names nothing that is not armed.
+    /// Each of these hosts can be fenced: the agent that would fence it is ready, and has tested its fence
+    /// devices.
     Armed(Vec<String>),
-    /// The last host's view is exactly the hosts before it.
+    /// The listed hosts are exactly the membership view of the host in the second field.
     HasView(Vec<String>, String),
-    /// The workload runs on exactly one host, one of these.
+    /// The workload runs on exactly one host, which is among those listed.
     RunsOn(String, Vec<String>),
     /// The workload runs nowhere.
     RunsNowhere(String),
-    /// The process that ran at the last mark still runs, and no other has since.
+    /// The workload's process from the last mark is still running, and no other has started since.
     WorkloadUndisturbed(String),
-    /// Off was read from the host's BMC, says a survivor's journal.
+    /// A journal records that the host's BMC reported it as off.
     Fenced(String),
-    /// No BMC was told to switch these off, and nobody holds a proof from their BMC.
+    /// The BMCs of these hosts received no power-off command, and no journal records them as powered off.
     NotFenced(Vec<String>),
-    /// Something on the first host reaches the second one, or nothing does.
+    /// The first host can (`true`) or cannot (`false`) reach the second.
     Reaches(String, String, bool),
-    /// This port of the switch is open, or closed, whatever its agent says.
+    /// The switch port is open (`true`) or closed (`false`) according to the kernel.
     SwitchPortOpen(String, bool),
-    /// Exactly one of these was fenced.
+    /// Exactly one of these hosts was fenced.
     OneFenced(Vec<String>),
-    /// A journal holds this proof about a host.
+    /// A journal records that the host is dead, with the kind of proof in the second field.
     ProvenDead(String, String),
-    /// Nobody holds any proof about this host.
+    /// No journal records that the host is dead.
     NotProvenDead(String),
     /// At least one of these hosts wrote a record of this kind that contains this text.
     JournalContains(Vec<String>, String, String),
@@ -236,35 +242,40 @@ pub enum Condition {
     ReportsState(String, ExpectedState),
     /// This shell command ends with status 0 on the host.
     CommandSucceeds(String, String),
-    /// The host finds its probe so: `healthy`, `degraded`, `failed` or `unknown`.
+    /// The host reports the named health probe as `healthy`, `degraded`, `failed` or `unknown`.
     ProbeIs(String, String, String),
-    /// The host has told its kernel to reboot at once.
+    /// The host's agent has requested an immediate reboot.
     Reboots(String),
-    /// It has not.
+    /// The host's agent has not requested a reboot.
     NeverReboots(String),
-    /// The console of this host shows these words, written by nobody but its agent.
+    /// The host's kernel log, to which only its agent writes, contains this text.
     ConsoleShows(String, String),
-    /// It wrote no such record.
+    /// The host wrote no record of this kind.
     JournalLacks(String, String),
-    /// Central monitoring has heard every record of these hosts' journals, in their order, each once by its id.
+    /// Monitoring has received every record in these hosts' journals, in order, ignoring duplicates.
     MonitoringHasAllRecords(Vec<String>),
-    /// The host has dropped packets for this reason, say its metrics.
+    /// The host's metrics show that it has dropped packets for this reason.
     CountsDroppedPackets(String, String),
-    /// `palisade why VICTIM` on a host contains these words.
+    /// The output of `palisade why VICTIM` contains a text. The fields are the victim, the host to ask, and
+    /// the text.
     WhyOutputContains(String, String, String),
-    /// The first line of `palisade why VICTIM` on a host begins so; `...` stands for any words between.
+    /// Like `WhyOutputContains`, but the first line must start with the text, in which `...` matches
+    /// anything.
     WhyOutputBegins(String, String, String),
-    /// The first line of `palisade why` about whichever of two was fenced, or else has no quorum, asked on the other one.
+    /// Like `WhyOutputBegins`, for two hosts. The victim is the one that was fenced or, failing that, has no
+    /// quorum. The other host is asked.
     WhyOutputForLoser(Vec<String>, String),
-    /// `palisade ARGS` on a host exits with this code and its words contain these.
+    /// On the host, `palisade` with these arguments exits with this code, and its output contains this text.
     CliResult(String, Vec<String>, i32, String),
-    /// No process of a host had one of its secrets in its arguments or environment, and none stands in what the agents wrote down.
+    /// No secret has appeared in the arguments or environment of any process, or in the files that the agents
+    /// write.
     SecretsHidden,
-    /// Only this program, which is none of ours, had one, and it did; none stands in what the agents wrote down.
+    /// Like `SecretsHidden`, except that this third-party program must have exposed a secret in its arguments
+    /// or environment.
     SecretsLeakedOnlyBy(String),
-    /// The host has power.
+    /// All of these hosts are powered on.
     PoweredOn(Vec<String>),
-    /// It has none.
+    /// All of these hosts are powered off.
     PoweredOff(Vec<String>),
 }
 
@@ -296,20 +307,21 @@ pub struct ExpectedReplica {
     pub host: Option<String>,
     /// `primary` or `standby`.
     pub role: String,
-    /// What must be true beside the role.
+    /// What must be true in addition to the role.
     pub state: ExpectedReplicaState,
 }
 
-/// What a step demands of a replica beside its role.
+/// What a step expects of a replica in addition to its role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExpectedReplicaState {
-    /// Only the role counts.
+    /// Only the role is checked.
     Any,
-    /// It has every acknowledged write, and its host reports that it can take over.
+    /// The replica has every acknowledged write, and its host reports that it can take over.
     InSync,
-    /// It has every acknowledged write, and its host reports that it cannot take over.
+    /// The replica has every acknowledged write, but its host reports that it cannot take over.
     CannotTakeOver,
-    /// Its keeper reports that it is the primary. The role alone only says that the workload runs on its host.
+    /// The promotion to primary has finished. The role `primary` alone means only that the workload runs on
+    /// the replica's host.
     Promoted,
 }
 
@@ -318,21 +330,22 @@ pub enum ExpectedReplicaState {
 pub struct ExpectedPlacement {
     /// The name of the workload.
     pub name: String,
-    /// Its state, such as `running`.
+    /// The workload's state, such as `running`.
     pub state: String,
-    /// The host that runs it. `None` if no host does.
+    /// The host that runs the workload, or `None` if no host does.
     pub host: Option<String>,
-    /// The other hosts that could run it, in their order. `None` accepts every list.
+    /// The other hosts that could run the workload, in order. `None` accepts any list.
     pub failover_targets: Option<Vec<String>>,
 }
 
-/// An alarm, as programs identify it.
+/// A pattern that matches alarms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExpectedAlarm {
-    /// Its code, such as `fence_failed`.
+    /// The alarm's code, such as `fence_failed`.
     pub code: String,
-    /// Names that its subject must have: of a host, a workload, a fence device or a probe.
+    /// The hosts, workloads, fence devices or probes that the alarm must be about.
     pub subjects: Vec<String>,
-    /// A part of its sentence, for a cause that the code does not tell. Empty accepts every sentence.
+    /// Text that the alarm's message must contain, to tell apart causes that share a code. Empty accepts any
+    /// message.
     pub text: String,
 }
