@@ -1,29 +1,31 @@
-//! What a test says about itself: when it runs, what it is about, and how much of the machine it needs.
+//! The label of a test in the suite: when the test runs, which product areas it covers, and how much CPU it
+//! needs.
 
 use std::fmt::{self, Display};
 
 use clap::ValueEnum;
 use serde::Deserialize;
 
-/// `test = { ... }` in a scenario's `hardware.toml` and in `suite.toml`.
+/// The `test = { ... }` table in a scenario's `hardware.toml` or in `suite.toml`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TestLabel {
-    /// When it runs.
+    /// When the test runs.
     #[serde(default)]
     pub tier: TestTier,
-    /// The parts of the product whose changes it has to pass.
+    /// The parts of the product that the test covers.
     pub areas: Vec<ProductArea>,
-    /// How much of the machine it needs.
+    /// How much of the machine the test needs.
     #[serde(default)]
     pub weight: TestWeight,
-    /// Commands of the shell that download or build what it needs. They run once, before the first test of a run.
+    /// Shell commands that download or build the test's prerequisites. They run once, before the first test
+    /// of a run.
     #[serde(default)]
     #[serde(rename = "prepare")]
     pub prepare_commands: Vec<String>,
 }
 
-/// When a test runs. The first three are the stages of the gate.
+/// When a test runs. The first three tiers form the *gate*, which every commit must pass before it is merged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum TestTier {
@@ -41,7 +43,8 @@ pub enum TestTier {
 }
 
 impl TestTier {
-    /// Whether the record keeps its results. Those of the gate are known for every commit that has landed.
+    /// Whether results of this tier are stored in `tests/results.tsv`. Results of the gate are not, because
+    /// every merged commit has passed it.
     #[must_use]
     pub fn is_recorded(self) -> bool {
         self > Self::Gate
@@ -82,7 +85,8 @@ pub enum ProductArea {
     Workloads,
 }
 
-/// How much of the machine a test needs. `tests/nextest.toml` gives each weight its threads, of which there are four for each processor.
+/// How much of the machine a test needs. `tests/nextest.toml` maps each weight to a number of test threads,
+/// with four threads per processor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum TestWeight {
@@ -98,7 +102,7 @@ pub enum TestWeight {
 }
 
 impl TestWeight {
-    /// Its share of a machine with so many processors.
+    /// Returns the fraction of a machine with `processors` processors that such a test occupies.
     #[must_use]
     pub fn machine_share(self, processors: u32) -> f64 {
         match self {
@@ -111,23 +115,23 @@ impl TestWeight {
 }
 
 impl Display for TestTier {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_name(self, out)
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write_name(self, formatter)
     }
 }
 
 impl Display for TestWeight {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_name(self, out)
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write_name(self, formatter)
     }
 }
 
 impl Display for ProductArea {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_name(self, out)
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write_name(self, formatter)
     }
 }
 
-fn write_name(value: &impl ValueEnum, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-    out.pad(value.to_possible_value().ok_or(fmt::Error)?.get_name())
+fn write_name(value: &impl ValueEnum, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+    formatter.pad(value.to_possible_value().ok_or(fmt::Error)?.get_name())
 }

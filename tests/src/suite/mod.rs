@@ -1,7 +1,8 @@
-//! The one list of the tests that need a lab or many minutes: scenarios, machines, checks of guests, and the commands in `suite.toml`.
+//! Lists all tests that need a lab or take many minutes: the scenarios, the checks in virtual machines, and
+//! the commands in `suite.toml`.
 //!
-//! Each test has a [`TestLabel`] beside itself. [`selection`] says which tests a run takes, nextest runs them by [`run`], and the [`results`]
-//! keeps the last result of each test outside the gate.
+//! Each test has a [`TestLabel`]. [`selection`] chooses the tests for a run, [`run`] executes one of them for
+//! nextest, and [`results`] stores the latest result of each test that does not run on every commit.
 
 pub mod label;
 pub mod results;
@@ -21,25 +22,26 @@ use crate::lab::hardware::LabHardware;
 use crate::lab::shell;
 use crate::{guests, machines, scenario};
 
-/// A test of the list.
+/// One test of the suite.
 #[derive(Clone, Debug)]
 pub struct SuiteTest {
-    /// Unique in the list.
+    /// A name that is unique within the suite.
     pub name: String,
-    /// Its tier, areas and weight.
+    /// The test's tier, areas and weight.
     pub label: TestLabel,
-    /// A command of the shell that fails if the test does. `suite.toml` lists the variables that it can use.
+    /// The shell command that runs the test. `suite.toml` lists the variables that it can use.
     pub command: String,
 }
 
 impl SuiteTest {
-    /// Its name for nextest, which reads the weight there (`tests/nextest.toml`).
+    /// Returns the name under which nextest sees the test. The filters in `tests/nextest.toml` match on the
+    /// weight prefix.
     #[must_use]
     pub fn name_with_weight(&self) -> String {
         format!("{}::{}", self.label.weight, self.name)
     }
 
-    /// A test of the release tier that runs this one with a variable set.
+    /// Derives a test for the release tier, which runs the same command with `variable` (`NAME=VALUE`) set.
     fn variant(&self, suffix: &str, variable: &str, weight: TestWeight) -> Self {
         Self {
             name: format!("{}.{suffix}", self.name),
@@ -48,18 +50,19 @@ impl SuiteTest {
         }
     }
 
-    /// The variant that fails at each time that a step names.
-    fn timed(&self, weight: TestWeight) -> Option<Self> {
+    /// Derives the variant that enforces the time limit of each step. Tests in the release tier have no such
+    /// variant.
+    fn timed_variant(&self, weight: TestWeight) -> Option<Self> {
         (self.label.tier != TestTier::Release).then(|| self.variant("timed", "PALISADE_TIMED=1", weight))
     }
 }
 
-/// All tests, sorted by name.
+/// Lists all tests, sorted by name.
 ///
 /// # Errors
-/// A test has no label or a wrong one, or two tests have the same name.
+/// A test has a missing or invalid label, or two tests have the same name.
 pub fn list() -> Result<Vec<SuiteTest>> {
-    let mut tests = commands(&Path::new(env!("CARGO_MANIFEST_DIR")).join("suite.toml"))?;
+    let mut tests = read_command_tests(&Path::new(env!("CARGO_MANIFEST_DIR")).join("suite.toml"))?;
     for folder in [scenario::folder(), machines::folder()] {
         for name in scenario::list_names(&folder)? {
             tests.extend(scenario_and_variants(&folder, name)?);
@@ -68,27 +71,27 @@ pub fn list() -> Result<Vec<SuiteTest>> {
     for (name, label) in guests::checks::labels() {
         let test =
             SuiteTest { name: format!("guests.{name}"), label, command: format!("$LAB guests {name}") };
-        tests.extend(test.timed(TestWeight::Alone));
+        tests.extend(test.timed_variant(TestWeight::Alone));
         tests.push(test);
     }
-    tests.sort_by(|one, other| one.name.cmp(&other.name));
+    tests.sort_by(|left, right| left.name.cmp(&right.name));
     let mut names = BTreeSet::new();
-    if let Some(twice) = tests.iter().find(|test| !names.insert(&test.name)) {
-        return Err(LabError::new(format!("two tests have the name {}. Rename one", twice.name)));
+    if let Some(duplicate) = tests.iter().find(|test| !names.insert(&test.name)) {
+        return Err(LabError::new(format!("two tests have the name {}. Rename one", duplicate.name)));
     }
     Ok(tests)
 }
 
-/// The tests that a run with these options takes in this checkout, on this machine.
+/// Lists the tests that `selection` chooses, given this checkout's results and this machine's processors.
 ///
 /// # Errors
-/// The list or the record cannot be read, or a name is not that of a test.
-pub fn selected_tests(choice: &TestSelection) -> Result<Vec<SuiteTest>> {
-    // The gate also runs in a folder that git does not know.
-    let commits = if choice.due { results::commits()? } else { Vec::new() };
+/// The tests or their results cannot be read, or `selection` contains an unknown name.
+pub fn selected_tests(selection: &TestSelection) -> Result<Vec<SuiteTest>> {
+    // Call git only when necessary, because CI also runs in directories that are not git checkouts.
+    let commits = if selection.due { results::commits()? } else { Vec::new() };
     let processors = std::thread::available_parallelism().context("the number of processors")?;
     let processors = u32::try_from(processors.get()).unwrap_or(u32::MAX);
-    choice.select(list()?, &TestResults::read(&TestResults::path())?, &commits, processors)
+    selection.select(list()?, &TestResults::read(&TestResults::path())?, &commits, processors)
 }
 
 fn scenario_and_variants(folder: &Path, name: String) -> Result<Vec<SuiteTest>> {
@@ -107,12 +110,13 @@ fn scenario_and_variants(folder: &Path, name: String) -> Result<Vec<SuiteTest>> 
         let script = if hardware.systemd.is_some() { "previous-packages" } else { "previous" };
         label.prepare_commands.push(format!("sh tests/{script}.sh {release}"));
     }
-    // A library gives a host its wrong clock, and the agent of a release is static.
+    // Clock offsets rely on preloading libfaketime, which does not work with the statically linked release
+    // agent.
     let lab = if hardware.clock_offsets.is_empty() { "$LAB" } else { "$TARGET/debug/lab" };
     let test = SuiteTest { command: format!("{lab} play {name}"), name, label };
     let mut tests = Vec::new();
     if hardware.clock_offsets.is_empty() {
-        tests.extend(test.timed(TestWeight::Heavy));
+        tests.extend(test.timed_variant(TestWeight::Heavy));
     }
     if test.name.starts_with("copy-") {
         let mut variant = test.variant("postgres-17", "PG=17", test.label.weight);
@@ -126,17 +130,18 @@ fn scenario_and_variants(folder: &Path, name: String) -> Result<Vec<SuiteTest>> 
 /// A table of `suite.toml`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Entry {
+struct CommandEntry {
     test: TestLabel,
     run: String,
     #[serde(default)]
     pieces: Vec<toml::Value>,
 }
 
-fn commands(path: &Path) -> Result<Vec<SuiteTest>> {
-    let entries: BTreeMap<String, Entry> = toml::from_str(&shell::read(path)?).context(path.display())?;
+fn read_command_tests(path: &Path) -> Result<Vec<SuiteTest>> {
+    let entries: BTreeMap<String, CommandEntry> =
+        toml::from_str(&shell::read(path)?).context(path.display())?;
     let mut tests = Vec::new();
-    for (name, Entry { test: label, run, pieces }) in entries {
+    for (name, CommandEntry { test: label, run, pieces }) in entries {
         for piece in &pieces {
             let piece = piece.as_str().map_or_else(|| piece.to_string(), str::to_owned);
             let command = format!("PIECE={piece}; {run}");
@@ -171,9 +176,9 @@ mod tests {
         assert!(without_area.is_empty(), "{without_area:?}");
     }
 
-    /// Most of them are played only outside the gate.
+    /// Most scenarios do not run on every commit, so a syntax error would otherwise go unnoticed.
     #[test]
-    fn the_steps_of_every_scenario_are_in_the_language() {
+    fn the_steps_of_every_scenario_parse() {
         for folder in [scenario::folder(), machines::folder(), guests::scripts_dir()] {
             for name in scenario::list_names(&folder).unwrap() {
                 let steps = shell::read(&folder.join(&name).join("steps")).unwrap();
@@ -183,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn each_target_of_the_fuzzer_is_in_one_piece() {
+    fn every_fuzz_target_has_a_test() {
         let tests = list().unwrap();
         let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus");
         for target in std::fs::read_dir(corpus).unwrap() {

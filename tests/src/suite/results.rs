@@ -1,4 +1,5 @@
-//! `tests/results.tsv`: the last result of each test outside the gate. It has one line for each test, and no history.
+//! Reads and writes `tests/results.tsv`, which has one line with the latest result of each test that does not
+//! run on every commit.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -11,24 +12,24 @@ use crate::lab::error::{Context, LabError, Result};
 use crate::lab::shell;
 
 const HEADING: &str = "name\tcommit\tresult\tseconds\tfigures";
-/// Ends the commit of a result if the checkout had changes that were not committed.
+/// Appended to the commit of a result if the checkout had uncommitted changes.
 pub(super) const DIRTY_SUFFIX: &str = "+";
-/// The end of a run names so many missing tests of a tier.
-const NAMED_MAX: usize = 12;
+/// The summary lists at most this many tests per tier that have never run.
+const MAX_LISTED_TESTS: usize = 12;
 
-/// How a test has ended.
+/// How a test run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TestOutcome {
-    /// It has passed.
+    /// The test passed.
     Passed,
-    /// It has failed.
+    /// The test failed.
     Failed,
-    /// It was interrupted, or ended at its time limit, or it still runs.
+    /// The test was interrupted, timed out, or is still running.
     Unfinished,
 }
 
 impl TestOutcome {
-    fn word(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Self::Passed => "passed",
             Self::Failed => "failed",
@@ -40,73 +41,76 @@ impl TestOutcome {
 /// The last run of one test.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TestResult {
-    /// What was tested: see [`commits`].
+    /// The commit that was tested, in the format of [`commits`].
     pub commit: String,
-    /// How it has ended.
+    /// How the run ended.
     pub outcome: TestOutcome,
-    /// How long it took when it last ended. Zero if it never has.
+    /// The duration of the last run that finished, or zero if none has.
     pub seconds: u32,
-    /// What it has measured, and its processor time.
+    /// The values that the test measured, and its CPU time.
     pub measurements: String,
 }
 
-/// The entries by the names of their tests.
+/// The latest results, by test name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TestResults(pub BTreeMap<String, TestResult>);
 
 impl TestResults {
-    /// The file of this checkout.
+    /// Returns the path of this checkout's results file.
     #[must_use]
     pub fn path() -> PathBuf {
         Path::new(env!("CARGO_MANIFEST_DIR")).join("results.tsv")
     }
 
-    /// Reads the file.
+    /// Reads a results file.
     ///
     /// # Errors
-    /// It cannot be read, or a line is damaged.
+    /// The file cannot be read, or a line is invalid.
     pub fn read(path: &Path) -> Result<Self> {
         Self::parse(&shell::read(path)?).context(path.display())
     }
 
-    /// Changes the file, while other tests do the same. An interruption leaves the old file or the new one.
+    /// Applies `change` to a results file. A lock serializes concurrent updates, and the file is replaced
+    /// atomically.
     ///
     /// # Errors
-    /// It cannot be read or written.
+    /// The file cannot be read or written.
     pub fn update(path: &Path, change: impl FnOnce(&mut Self)) -> Result<()> {
         let folder =
             fs::File::open(path.parent().context("the folder of the record")?).context(path.display())?;
         folder.lock().context(path.display())?;
-        let mut record = Self::read(path)?;
-        change(&mut record);
-        let new = path.with_extension("new");
-        shell::write(&new, &record.to_string(), 0o644)?;
-        fs::rename(&new, path).context(path.display())
+        let mut results = Self::read(path)?;
+        change(&mut results);
+        let temporary = path.with_extension("new");
+        shell::write(&temporary, &results.to_string(), 0o644)?;
+        fs::rename(&temporary, path).context(path.display())
     }
 
-    /// A line for each tier, which names its tests that have not passed or have never run.
+    /// Returns one line per tier, which lists the tests that have not passed or have never run.
     #[must_use]
     pub fn summary(&self, tests: &[SuiteTest]) -> String {
         let mut lines = String::new();
         for tier in [TestTier::System, TestTier::Release] {
-            let (mut passed, mut red, mut missing) = (0, Vec::new(), Vec::new());
+            let (mut passed, mut not_passed, mut never_run) = (0, Vec::new(), Vec::new());
             for test in tests.iter().filter(|test| test.label.tier == tier) {
                 match self.0.get(&test.name).map(|entry| entry.outcome) {
                     Some(TestOutcome::Passed) => passed += 1,
-                    Some(TestOutcome::Failed | TestOutcome::Unfinished) => red.push(test.name.as_str()),
-                    None => missing.push(test.name.as_str()),
+                    Some(TestOutcome::Failed | TestOutcome::Unfinished) => {
+                        not_passed.push(test.name.as_str())
+                    }
+                    None => never_run.push(test.name.as_str()),
                 }
             }
             lines += &format!("the record of the {tier} tier: {passed} green");
-            if !red.is_empty() {
-                lines += &format!("; red: {}", red.join(" "));
+            if !not_passed.is_empty() {
+                lines += &format!("; red: {}", not_passed.join(" "));
             }
-            let unnamed = missing.split_off(missing.len().min(NAMED_MAX)).len();
-            if !missing.is_empty() {
-                lines += &format!("; never run: {}", missing.join(" "));
+            let omitted_count = never_run.split_off(never_run.len().min(MAX_LISTED_TESTS)).len();
+            if !never_run.is_empty() {
+                lines += &format!("; never run: {}", never_run.join(" "));
             }
-            if unnamed > 0 {
-                lines += &format!(" and {unnamed} more (`cargo lab list --tier {tier}`)");
+            if omitted_count > 0 {
+                lines += &format!(" and {omitted_count} more (`cargo lab list --tier {tier}`)");
             }
             lines += "\n";
         }
@@ -135,33 +139,43 @@ fn parse_line(line: &str) -> Option<(&str, TestResult)> {
     let mut columns = line.splitn(5, '\t');
     let name = columns.next()?;
     let commit = columns.next()?.to_owned();
-    let word = columns.next()?;
+    let outcome_name = columns.next()?;
     let outcomes = [TestOutcome::Passed, TestOutcome::Failed, TestOutcome::Unfinished];
-    let outcome = outcomes.into_iter().find(|outcome| outcome.word() == word)?;
+    let outcome = outcomes.into_iter().find(|outcome| outcome.as_str() == outcome_name)?;
     let seconds = columns.next()?.parse().ok()?;
     // An editor may have removed the last tab.
-    let figures = columns.next().unwrap_or_default().to_owned();
-    Some((name, TestResult { commit, outcome, seconds, measurements: figures }))
+    let measurements = columns.next().unwrap_or_default().to_owned();
+    Some((name, TestResult { commit, outcome, seconds, measurements }))
 }
 
 impl Display for TestResult {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{}\t{}\t{}\t{}", self.commit, self.outcome.word(), self.seconds, self.measurements)
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            formatter,
+            "{}\t{}\t{}\t{}",
+            self.commit,
+            self.outcome.as_str(),
+            self.seconds,
+            self.measurements
+        )
     }
 }
 
 impl Display for TestResults {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(out, "{HEADING}")?;
-        self.0.iter().try_for_each(|(name, entry)| writeln!(out, "{name}\t{entry}"))
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(formatter, "{HEADING}")?;
+        self.0.iter().try_for_each(|(name, entry)| writeln!(formatter, "{name}\t{entry}"))
     }
 }
 
-/// The names of what this checkout is and has been, the newest first. A commit that changes only the record does not count, so committing
-/// the record makes no test due.
+/// Lists the current and earlier states of this checkout, newest first. Each commit appears as its short
+/// hash, preceded by the hash with a `+` for uncommitted changes on top of it. A clean checkout has no `+`
+/// entry for its current commit.
+///
+/// Changes to `results.tsv` are ignored, so that committing the results does not make them out of date.
 ///
 /// # Errors
-/// This is not a checkout of git.
+/// This is not a git checkout.
 pub fn commits() -> Result<Vec<String>> {
     let git = |arguments: &[&str]| {
         let files = ["--", ":/", ":!results.tsv"];
@@ -176,7 +190,7 @@ pub fn commits() -> Result<Vec<String>> {
     Ok(commits.into_iter().skip(usize::from(is_clean)).collect())
 }
 
-/// Whether a name of [`commits`] stands for one state of the files.
+/// Whether an entry of [`commits`] is a plain commit, without uncommitted changes.
 #[must_use]
 pub fn is_exact_commit(commit: &str) -> bool {
     !commit.ends_with(DIRTY_SUFFIX)
@@ -188,45 +202,45 @@ mod tests {
     use crate::suite::label::TestWeight;
     use crate::suite::selection::tests::test;
 
-    const TEXT: &str = "name\tcommit\tresult\tseconds\tfigures\n\
+    const SAMPLE_FILE: &str = "name\tcommit\tresult\tseconds\tfigures\n\
         a\t0123abcd\tpassed\t12\tcord pulled 16800 ms; 3 s CPU\n\
         b\t0123abcd+\tfailed\t7\t1 s CPU\n\
         c\t0123abcd\tunfinished\t0\t\n";
 
     #[test]
-    fn a_record_reads_back_also_as_an_editor_saves_it() {
-        let record = TestResults::parse(TEXT).unwrap();
-        assert_eq!(record.to_string(), TEXT);
-        let saved = format!("\u{feff}{}\r\n", TEXT.replace("\t\n", "\n").replace('\n', "\r\n"));
-        assert_eq!(TestResults::parse(&saved).unwrap(), record);
+    fn parsing_tolerates_a_bom_crlf_and_trimmed_tabs() {
+        let results = TestResults::parse(SAMPLE_FILE).unwrap();
+        assert_eq!(results.to_string(), SAMPLE_FILE);
+        let saved = format!("\u{feff}{}\r\n", SAMPLE_FILE.replace("\t\n", "\n").replace('\n', "\r\n"));
+        assert_eq!(TestResults::parse(&saved).unwrap(), results);
     }
 
     #[test]
-    fn a_damaged_line_is_named() {
-        let trouble = TestResults::parse(&format!("{TEXT}<<<<<<< HEAD\n")).unwrap_err().to_string();
-        assert!(trouble.starts_with("line 5 is not a valid result: <<<<<<< HEAD"), "{trouble}");
+    fn an_error_quotes_the_invalid_line() {
+        let error = TestResults::parse(&format!("{SAMPLE_FILE}<<<<<<< HEAD\n")).unwrap_err().to_string();
+        assert!(error.starts_with("line 5 is not a valid result: <<<<<<< HEAD"), "{error}");
     }
 
     #[test]
-    fn the_summary_names_what_is_red_or_missing() {
+    fn the_summary_lists_failed_and_never_run_tests() {
         let tests = ["a", "b", "c", "d"].map(|name| test(name, TestTier::System, TestWeight::Light));
         assert_eq!(
-            TestResults::parse(TEXT).unwrap().summary(&tests),
+            TestResults::parse(SAMPLE_FILE).unwrap().summary(&tests),
             "the record of the system tier: 1 green; red: b c; never run: d\nthe record of the release tier: 0 green\n"
         );
     }
 
     #[test]
-    fn tests_that_end_together_all_get_their_line() {
+    fn concurrent_updates_are_all_kept() {
         let dir = std::env::temp_dir().join(format!("palisade-record-{}", std::process::id()));
         let path = dir.join("results.tsv");
         shell::make_dir(&dir).unwrap();
         shell::write(&path, "", 0o644).unwrap();
-        let entry = TestResults::parse(TEXT).unwrap().0.remove("a").unwrap();
+        let entry = TestResults::parse(SAMPLE_FILE).unwrap().0.remove("a").unwrap();
         std::thread::scope(|scope| {
             for number in 0..32 {
                 let (path, entry) = (&path, entry.clone());
-                let add = move |record: &mut TestResults| drop(record.0.insert(number.to_string(), entry));
+                let add = move |results: &mut TestResults| drop(results.0.insert(number.to_string(), entry));
                 scope.spawn(move || TestResults::update(path, add).unwrap());
             }
         });
@@ -235,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn the_record_of_this_checkout_is_valid() {
+    fn the_committed_results_file_is_valid() {
         TestResults::read(&TestResults::path()).unwrap();
     }
 }

@@ -1,4 +1,5 @@
-//! Which tests a run takes. This module only decides: it reads no file and starts nothing.
+//! Selects and orders the tests for a run, based on the command line and the stored results. This module does
+//! no I/O.
 
 use std::cmp::Reverse;
 
@@ -27,14 +28,15 @@ pub struct TestSelection {
 }
 
 impl TestSelection {
-    /// The chosen tests, the most urgent first. `commits` is what [`results::commits`] gives.
+    /// Returns the selected tests. With `--due`, the most urgent come first. `commits` is the result of
+    /// [`results::commits`].
     ///
     /// # Errors
-    /// A name is not that of a test.
+    /// `names` contains an unknown test.
     pub fn select(
         &self,
         mut tests: Vec<SuiteTest>,
-        record: &TestResults,
+        results: &TestResults,
         commits: &[String],
         processors: u32,
     ) -> Result<Vec<SuiteTest>> {
@@ -47,14 +49,16 @@ impl TestSelection {
         if !self.due {
             return Ok(tests);
         }
-        tests.retain(|test| test.label.tier.is_recorded() && !has_passed_now(test, record, commits));
-        tests.sort_by_cached_key(|test| Reverse(urgency(test, record, commits)));
+        tests.retain(|test| {
+            test.label.tier.is_recorded() && !has_passed_on_current_commit(test, results, commits)
+        });
+        tests.sort_by_cached_key(|test| Reverse(urgency(test, results, commits)));
         if let Some(minutes) = self.minutes {
-            let mut left = f64::from(minutes) * 60.0;
+            let mut seconds_left = f64::from(minutes) * 60.0;
             let fitting = tests.iter().take_while(|test| {
-                left -=
-                    f64::from(expected_seconds(test, record)) * test.label.weight.machine_share(processors);
-                left >= 0.0
+                seconds_left -=
+                    f64::from(expected_seconds(test, results)) * test.label.weight.machine_share(processors);
+                seconds_left >= 0.0
             });
             tests.truncate(fitting.count().max(1));
         }
@@ -68,27 +72,28 @@ impl TestSelection {
     }
 }
 
-/// Files that are not committed may have changed since the result.
-fn has_passed_now(test: &SuiteTest, record: &TestResults, commits: &[String]) -> bool {
-    record.0.get(&test.name).is_some_and(|entry| {
+/// Whether the test has passed on the current commit. A pass with uncommitted changes does not count, because
+/// the files may have changed again since.
+fn has_passed_on_current_commit(test: &SuiteTest, results: &TestResults, commits: &[String]) -> bool {
+    results.0.get(&test.name).is_some_and(|entry| {
         entry.outcome == TestOutcome::Passed
             && commits.first() == Some(&entry.commit)
             && results::is_exact_commit(&entry.commit)
     })
 }
 
-/// From the least urgent to the most.
+/// How urgently a test should run, in ascending order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Urgency {
     Passed { commits_ago: usize },
     NeverRun,
-    Red,
+    NotPassed,
 }
 
-fn urgency(test: &SuiteTest, record: &TestResults, commits: &[String]) -> Urgency {
-    let Some(entry) = record.0.get(&test.name) else { return Urgency::NeverRun };
+fn urgency(test: &SuiteTest, results: &TestResults, commits: &[String]) -> Urgency {
+    let Some(entry) = results.0.get(&test.name) else { return Urgency::NeverRun };
     match entry.outcome {
-        TestOutcome::Failed | TestOutcome::Unfinished => Urgency::Red,
+        TestOutcome::Failed | TestOutcome::Unfinished => Urgency::NotPassed,
         // A commit that a rebase has removed counts as the oldest.
         TestOutcome::Passed => Urgency::Passed {
             commits_ago: commits.iter().position(|commit| *commit == entry.commit).unwrap_or(usize::MAX),
@@ -96,10 +101,11 @@ fn urgency(test: &SuiteTest, record: &TestResults, commits: &[String]) -> Urgenc
     }
 }
 
-/// A test that has never ended is expected to be as long as the long ones of its weight.
-fn expected_seconds(test: &SuiteTest, record: &TestResults) -> u32 {
-    let known = record.0.get(&test.name).map(|entry| entry.seconds).filter(|seconds| *seconds > 0);
-    known.unwrap_or(match test.label.weight {
+/// Estimates a test's duration from its last run. A test that has never finished gets a pessimistic default
+/// for its weight.
+fn expected_seconds(test: &SuiteTest, results: &TestResults) -> u32 {
+    let last_duration = results.0.get(&test.name).map(|entry| entry.seconds).filter(|seconds| *seconds > 0);
+    last_duration.unwrap_or(match test.label.weight {
         TestWeight::Light | TestWeight::Medium => 120,
         TestWeight::Heavy => 240,
         TestWeight::Alone => 600,
@@ -118,13 +124,14 @@ pub(super) mod tests {
         SuiteTest { name: name.into(), label, command: String::new() }
     }
 
-    /// On two processors, each test but `new` takes a minute of the machine.
-    fn taken(choice: &TestSelection, commits: &[&str]) -> String {
+    /// Applies `selection` to a fixed set of tests, and returns the selected names or the error. On two
+    /// processors, each test with a result costs one minute of the whole machine.
+    fn selected_names(selection: &TestSelection, commits: &[&str]) -> String {
         let mut tests = vec![
             test("gate", TestTier::Gate, TestWeight::Light),
             test("new", TestTier::Release, TestWeight::Heavy),
         ];
-        let mut record = TestResults::default();
+        let mut results = TestResults::default();
         for (name, commit, outcome, weight, seconds) in [
             ("now", "c3", TestOutcome::Passed, TestWeight::Alone, 60),
             ("old", "c2", TestOutcome::Passed, TestWeight::Light, 480),
@@ -135,35 +142,38 @@ pub(super) mod tests {
             ("uncommitted", "c3+", TestOutcome::Passed, TestWeight::Alone, 60),
         ] {
             tests.push(test(name, TestTier::System, weight));
-            record.0.insert(
+            results.0.insert(
                 name.into(),
                 TestResult { commit: commit.into(), outcome, seconds, measurements: String::new() },
             );
         }
         let commits: Vec<String> = commits.iter().map(|&commit| commit.into()).collect();
-        match choice.select(tests, &record, &commits, 2) {
+        match selection.select(tests, &results, &commits, 2) {
             Ok(tests) => tests.into_iter().map(|test| test.name).collect::<Vec<_>>().join(" "),
-            Err(trouble) => trouble.to_string(),
+            Err(error) => error.to_string(),
         }
     }
 
     #[test]
-    fn a_run_takes_the_red_tests_then_the_missing_then_the_oldest() {
+    fn due_tests_are_ordered_failed_then_never_run_then_oldest() {
         let commits = ["c3+", "c3", "c2+", "c2", "c1+", "c1"];
         let due = TestSelection { due: true, ..TestSelection::default() };
-        assert_eq!(taken(&due, &commits), "red stopped new rebased older old now uncommitted");
-        assert_eq!(taken(&due, &commits[1..]), "red stopped new rebased uncommitted older old");
+        assert_eq!(selected_names(&due, &commits), "red stopped new rebased older old now uncommitted");
+        assert_eq!(selected_names(&due, &commits[1..]), "red stopped new rebased uncommitted older old");
         for (minutes, expected) in
             [(0, "red"), (3, "red stopped"), (4, "red stopped new"), (7, "red stopped new rebased older old")]
         {
-            assert_eq!(taken(&TestSelection { minutes: Some(minutes), ..due.clone() }, &commits), expected);
+            assert_eq!(
+                selected_names(&TestSelection { minutes: Some(minutes), ..due.clone() }, &commits),
+                expected
+            );
         }
     }
 
     #[test]
     fn tiers_areas_and_names_narrow_a_run() {
         let all = TestSelection::default;
-        for (choice, expected) in [
+        for (selection, expected) in [
             (TestSelection { tier: vec![TestTier::Gate, TestTier::Release], ..all() }, "gate new"),
             (TestSelection { area: vec![ProductArea::Web], ..all() }, "old older"),
             (TestSelection { area: vec![ProductArea::Web], due: true, ..all() }, "older old"),
@@ -173,7 +183,7 @@ pub(super) mod tests {
                 "there is no test `nwo`. `cargo lab list` names all tests",
             ),
         ] {
-            assert_eq!(taken(&choice, &["c3", "c2", "c1+"]), expected);
+            assert_eq!(selected_names(&selection, &["c3", "c2", "c1+"]), expected);
         }
     }
 }

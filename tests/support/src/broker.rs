@@ -1,16 +1,16 @@
-//! A real broker for tests: mosquitto, one for each test.
+//! Runs a private mosquitto MQTT broker for a test, and creates the TLS certificates for it.
 
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 
 use crate::TempDir;
 
-/// A port that nobody listens at.
+/// Returns a TCP port that is currently unused.
 pub fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
-/// A CA of this test alone, and what it signs, as an operator makes them.
+/// A temporary certificate authority, which uses the `openssl` command as an operator would.
 pub struct TestCa {
     dir: TempDir,
 }
@@ -22,7 +22,8 @@ impl TestCa {
         ca
     }
 
-    /// `NAME.pem` and `NAME.key`, for this common name and this address or name.
+    /// Creates `NAME.key` and a signed `NAME.pem`, with the common name `name` and the subject alternative
+    /// name `san`.
     pub fn sign(&self, name: &str, san: &str) {
         self.openssl(&format!(
             "req -nodes -subj /CN={name} -addext subjectAltName={san} -keyout {name}.key -out {name}.csr"
@@ -33,7 +34,8 @@ impl TestCa {
         ));
     }
 
-    /// Signs a certificate of version 1, without extensions, as the commands of mosquitto's own manual do before OpenSSL 3.2.
+    /// Signs a version 1 certificate, which has no extensions. The commands in mosquitto's manual produce
+    /// these before OpenSSL 3.2.
     pub fn sign_v1(&self, name: &str) {
         self.openssl(&format!("req -nodes -subj /CN={name} -keyout {name}.key -out {name}.csr"));
         let sign = format!("-in {name}.csr -CA ca.pem -CAkey ca.key -days 2 -out {name}.pem");
@@ -42,7 +44,7 @@ impl TestCa {
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
 
-    /// The path of a file of it.
+    /// Returns the path of a key or certificate file.
     pub fn file_path(&self, name: &str) -> std::path::PathBuf {
         self.dir.path().join(name)
     }
@@ -58,22 +60,22 @@ impl TestCa {
     }
 }
 
-/// A broker of this test alone.
+/// A mosquitto process that is killed when this value is dropped.
 pub struct TestBroker {
     process: Child,
-    /// Where it listens.
+    /// The TCP port on which the broker listens.
     pub port: u16,
     dir: TempDir,
 }
 
 impl TestBroker {
-    /// On `port`, or on any free one.
+    /// Starts a broker without authentication on `port`, or on any free port.
     pub fn start(port: Option<u16>) -> Self {
         let port = port.unwrap_or_else(free_port);
         Self::start_with_config(&format!("listener {port} 127.0.0.1\nallow_anonymous true\n"), port)
     }
 
-    /// As `config` says, which names `port`.
+    /// Starts a broker with `config`, which must define a listener on `port`.
     pub fn start_with_config(config: &str, port: u16) -> Self {
         let dir = TempDir::new();
         let path = dir.path().join("mosquitto.conf");
@@ -87,18 +89,18 @@ impl TestBroker {
         Self { process: process.unwrap(), port, dir }
     }
 
-    /// Its process.
+    /// Returns the broker's PID.
     pub fn pid(&self) -> nix::unistd::Pid {
         nix::unistd::Pid::from_raw(i32::try_from(self.process.id()).unwrap())
     }
 
-    /// Ends it as `systemctl stop` does, after it has written down what it holds.
+    /// Stops the broker with SIGTERM, as `systemctl stop` does, which lets it save its state.
     pub fn stop_gracefully(mut self) {
         nix::sys::signal::kill(self.pid(), nix::sys::signal::Signal::SIGTERM).unwrap();
         self.process.wait().unwrap();
     }
 
-    /// Kills it; its port, to start again there.
+    /// Kills the broker, and returns its port so that a new broker can reuse it.
     pub fn kill(mut self) -> u16 {
         self.process.kill().unwrap();
         self.process.wait().unwrap();

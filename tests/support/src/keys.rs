@@ -1,19 +1,19 @@
-//! Operators' keys, and what `ssh-keygen` signs with them.
+//! Creates operators' SSH keys and signatures for tests, using the real `ssh-keygen`.
 
 use std::process::{Command, Stdio};
 
 use super::TempDir;
 
-/// A key of this kind in `dir`, and the line of its public part.
+/// Generates the key `name` of type `kind` in `dir`, and returns the public key.
 pub fn generate_key(dir: &TempDir, name: &str, kind: &str) -> String {
     let file = dir.path().join(name);
-    let made =
+    let status =
         Command::new("ssh-keygen").args(["-q", "-N", "", "-C", name, "-t", kind, "-f"]).arg(&file).status();
-    assert!(made.expect("ssh-keygen (package openssh-client)").success());
+    assert!(status.expect("ssh-keygen (package openssh-client)").success());
     std::fs::read_to_string(file.with_extension("pub")).unwrap().trim().to_owned()
 }
 
-/// The signature of a text by the real `ssh-keygen`.
+/// Signs `text` with the key `name`, and returns the signature.
 pub fn sign(dir: &TempDir, name: &str, namespace: &str, text: &str) -> String {
     let message = dir.path().join("message");
     std::fs::write(&message, text).unwrap();
@@ -28,19 +28,19 @@ pub fn sign(dir: &TempDir, name: &str, namespace: &str, text: &str) -> String {
     String::from_utf8(signed.stdout).unwrap()
 }
 
-/// Two hosts, and these operators.
+/// Returns a cluster configuration with two hosts and these operators, each given as a name and a public key.
 pub fn config_with_operators(keys: &[(&str, &str)]) -> String {
-    let mut file = String::from(
+    let mut config = String::from(
         "[cluster]\nname = \"edge-7\"\nkeys = [ { id = 1, file = \"/etc/palisade/cluster.key\" } ]\n",
     );
     for id in 0..2 {
-        file.push_str(&format!(
+        config.push_str(&format!(
             "[[host]]\nid = {id}\nname = \"h{id}\"\nmachine = \"4c4c4544-0051-3510-8052-b4c04f4d313{id}\"\n\
              links = [\"10.0.0.{id}:7411\"]\n"
         ));
     }
     for (name, key) in keys {
-        file.push_str(&format!("[[operator]]\nname = \"{name}\"\nkey = \"{key}\"\n"));
+        config.push_str(&format!("[[operator]]\nname = \"{name}\"\nkey = \"{key}\"\n"));
     }
-    file
+    config
 }

@@ -19,7 +19,8 @@ use std::path::Path;
 
 pub use status::sample_status;
 
-/// Clippy forbids these four in the crates of the product, and so in their tests too.
+/// Wraps `std::fs::remove_file`. Clippy forbids this function and the next three in the product's crates,
+/// including their tests.
 pub fn remove_file(path: impl AsRef<Path>) -> std::io::Result<()> {
     std::fs::remove_file(path)
 }
@@ -36,16 +37,17 @@ pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> std::io::Result<(
     std::fs::rename(from, to)
 }
 
-/// A directory of one test, gone with it. By its name, it is one of Palisade's private folders.
+/// A temporary directory that is deleted when dropped. The name's prefix makes Palisade treat it as one of
+/// its own private directories.
 pub struct TempDir(tempfile::TempDir);
 
 impl TempDir {
     pub fn new() -> Self {
-        let made = tempfile::Builder::new()
+        let dir = tempfile::Builder::new()
             .prefix(".palisade-test-")
             .permissions(Permissions::from_mode(0o755))
             .tempdir();
-        Self(made.expect("cannot make a directory for the test"))
+        Self(dir.expect("cannot make a directory for the test"))
     }
 
     pub fn path(&self) -> &Path {
@@ -53,7 +55,7 @@ impl TempDir {
     }
 }
 
-/// Runs one test's future, and gives up after five minutes.
+/// Runs a test's future to completion, and panics after five minutes.
 pub fn run_async<T>(future: impl Future<Output = T>) -> T {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_all().build().expect("cannot make a runtime");

@@ -6,7 +6,8 @@ use palisade_core::status::{
     WitnessStatus, WorkloadStatus,
 };
 
-/// Host a of three, after b has died. It runs a workload with copies and backups.
+/// Returns the status of host `a` in a cluster of three, after host `b` has died. Host `a` runs a replicated
+/// workload with backups.
 pub fn sample_status() -> Status {
     Status {
         cluster: "edge-a".into(),
