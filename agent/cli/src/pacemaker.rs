@@ -1,4 +1,6 @@
-//! The Pacemaker of this host, while a cluster moves from it. The import reads its answers.
+//! Queries and controls the local Pacemaker while a cluster migrates from Pacemaker to Palisade.
+//!
+//! Pacemaker's configuration is called the *CIB* (cluster information base). [`import`] converts it.
 
 pub(crate) mod import;
 
@@ -16,7 +18,7 @@ use crate::command::CommandError;
 use crate::hosts::HostConnections;
 use crate::remote_tasks;
 
-/// The imported workloads, from `palisade init` until `palisade start` has taken them over.
+/// The file in which `palisade init` leaves the imported workloads, until `palisade start` takes them over.
 pub(crate) const IMPORTED_WORKLOADS_PATH: &str = "/etc/palisade/from-pacemaker.toml";
 /// Undoes [`stop_resources`].
 pub(crate) const RESUME_COMMAND: &str = "crm_attribute --name stop-all-resources --delete";
@@ -37,7 +39,8 @@ pub(crate) fn is_running() -> Result<bool, String> {
     Ok(!matches!(state.as_deref(), None | Some("inactive" | "failed")))
 }
 
-/// It has the passwords of the fence devices.
+/// Returns the CIB as XML. The text is wiped when dropped, because it contains the passwords of the fence
+/// devices.
 pub(crate) fn read_cib() -> Result<Zeroizing<String>, String> {
     run("cibadmin --query").map(Zeroizing::new)
 }
@@ -47,7 +50,8 @@ pub(crate) fn manages_address(address: IpAddr) -> Result<bool, String> {
     Ok(is_running()? && import::virtual_ips(&read_cib()?)?.contains(&address))
 }
 
-/// SAFE-1: fails if a configuration has workloads that Pacemaker may still run. Only `palisade start` takes them over.
+/// SAFE-1: fails if Pacemaker may still be running workloads that `cluster` would start, so that no workload
+/// runs twice. Only `palisade start` may take workloads over from Pacemaker.
 pub(crate) fn reject_shared_workloads(
     hosts: &HostConnections,
     cluster: &Cluster,
@@ -55,12 +59,12 @@ pub(crate) fn reject_shared_workloads(
     if cluster.workloads.is_empty() || !is_running()? {
         return Ok(());
     }
-    let mut may_share =
+    let mut may_overlap =
         read_imported_workloads()?.is_some() || hosts.ask_all(&remote_tasks::has_import())?.contains(&true);
     for address in cluster.workloads.iter().flat_map(Workload::addresses) {
-        may_share |= manages_address(address)?;
+        may_overlap |= manages_address(address)?;
     }
-    if may_share && !active_resources()?.is_empty() {
+    if may_overlap && !active_resources()?.is_empty() {
         return Err(CommandError::failed(format!(
             "Pacemaker still runs its resources, so a workload could run twice. Move the workloads from cluster.toml to {IMPORTED_WORKLOADS_PATH}, and let `palisade start` take them over"
         )));
@@ -72,12 +76,13 @@ pub(crate) fn active_resources() -> Result<Vec<ActiveResource>, String> {
     import::parse_active_resources(&run("crm_mon --output-as=xml --inactive")?)
 }
 
-/// The setting stays in the CIB, so a Pacemaker that is started by mistake starts nothing.
+/// Tells Pacemaker to stop all resources. The setting is stored in the CIB, so Pacemaker starts nothing even
+/// if it is later restarted by mistake.
 pub(crate) fn stop_resources() -> Result<(), String> {
     run("crm_attribute --name stop-all-resources --update true").map(drop)
 }
 
-fn run(line: &'static str) -> Result<String, String> {
-    let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-    Ok(program::stdout(&mut program::command_from_argv(&words), TimeLimit::QUICK_QUERY)?)
+fn run(command_line: &'static str) -> Result<String, String> {
+    let argv: Vec<String> = command_line.split(' ').map(str::to_owned).collect();
+    Ok(program::stdout(&mut program::command_from_argv(&argv), TimeLimit::QUICK_QUERY)?)
 }

@@ -1,4 +1,9 @@
-//! Converts the configuration of a Pacemaker cluster (its CIB) into one of Palisade, and parses the state of its resources.
+//! Converts Pacemaker's XML configuration (the CIB) into a `cluster.toml`, and parses the state of
+//! Pacemaker's resources.
+//!
+//! [`convert`] drives the import. `cib` and `constraints` parse the XML, `workloads` and `devices` translate
+//! it, and `config_file` renders the result. Anything that cannot be translated is reported in a message, and
+//! never dropped silently.
 
 mod cib;
 mod config_file;

@@ -1,6 +1,9 @@
-//! Reads a CIB, the configuration of Pacemaker in XML. Pure.
+//! Parses Pacemaker's XML configuration (the CIB) into nodes, resources and constraints, with references and
+//! inheritance resolved.
 //!
-//! Names and defaults are those of "Pacemaker Explained" and of the schemas in `xml/` of Pacemaker's sources.
+//! Names and defaults follow "Pacemaker Explained" and the schemas in `xml/` of Pacemaker's sources. Reading
+//! an element or a setting marks it as used, so that the import can later report everything that it has
+//! ignored.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -12,7 +15,8 @@ use super::messages::ImportMessages;
 use super::settings::CibSettings;
 use super::values::{is_false, is_true, parse_duration_ms};
 
-/// The most resources that are read, with those inside of groups and clones: sixteen times the workloads of a cluster.
+/// The maximum number of primitives, including those in groups and clones. That is 16 parts for each of 256
+/// workloads.
 const PRIMITIVES_MAX: usize = 4096;
 
 /// A configuration, with the references between its elements resolved.
@@ -27,7 +31,7 @@ pub(super) struct Cib<'a> {
     pub(super) defaults: Defaults<'a>,
 }
 
-/// The settings of all resources, and of all actions.
+/// The default settings for all resources (`rsc_defaults`) and all operations (`op_defaults`).
 #[derive(Clone, Debug, Default)]
 pub(super) struct Defaults<'a> {
     pub(super) meta: Rc<CibSettings<'a>>,
@@ -38,7 +42,7 @@ pub(super) struct Defaults<'a> {
 pub(super) struct CibNode<'a> {
     pub(super) element: CibElement<'a>,
     pub(super) name: &'a str,
-    /// Pacemaker also has nodes that are not members of the cluster.
+    /// False for remote nodes and other nodes that are not full cluster members.
     pub(super) is_member: bool,
     pub(super) attributes: CibSettings<'a>,
     pub(super) utilization: CibSettings<'a>,
@@ -75,11 +79,12 @@ pub(super) struct Primitive<'a> {
     pub(super) utilization: CibSettings<'a>,
     pub(super) operations: Vec<Operation<'a>>,
     operation_defaults: Rc<CibSettings<'a>>,
-    /// A message names it, so that its settings need none.
+    /// Set once a message says that the whole primitive was left out. Its individual settings are then not
+    /// reported.
     pub(super) is_reported_as_omitted: Cell<bool>,
 }
 
-/// An action of a resource, and how Pacemaker carries it out.
+/// An `<op>` element: the settings for one action of a resource, such as `start` or `monitor`.
 #[derive(Debug)]
 pub(super) struct Operation<'a> {
     pub(super) name: &'a str,
@@ -89,12 +94,12 @@ pub(super) struct Operation<'a> {
 }
 
 impl Resource<'_> {
-    /// Whether it is DRBD with one primary, which Palisade promotes itself.
+    /// Whether this is a single-primary DRBD resource, which Palisade supports natively.
     pub(super) fn is_drbd(&self) -> bool {
         let [primitive] = self.primitives.as_slice() else { return false };
         let has_one_primary = ["promoted-max", "master-max"]
             .iter()
-            .all(|name| primitive.meta.peek(name).is_none_or(|most| most == "1"));
+            .all(|name| primitive.meta.peek(name).is_none_or(|maximum| maximum == "1"));
         self.kind == ResourceKind::Promotable && primitive.is_drbd() && has_one_primary
     }
 }
@@ -104,7 +109,7 @@ impl Primitive<'_> {
         self.agent_name() == "ocf:linbit:drbd" && self.options.peek("drbd_resource").is_some()
     }
 
-    /// As `crm` and `pcs` write an agent.
+    /// Returns the resource agent as `crm` and `pcs` write it, such as `ocf:heartbeat:IPaddr2`.
     pub(super) fn agent_name(&self) -> String {
         let parts = [self.class, self.provider, self.agent].into_iter().filter(|part| !part.is_empty());
         parts.collect::<Vec<_>>().join(":")
@@ -114,25 +119,26 @@ impl Primitive<'_> {
         self.class == "stonith"
     }
 
-    /// How long an action may take, if anything says so.
+    /// Returns the timeout of the action `name`, from its operation or else from the defaults.
     pub(super) fn timeout_ms(&self, name: &str) -> Option<u64> {
         let applies = |operation: &&Operation<'_>| {
             operation.name == name
                 && operation.interval_ms == 0
                 && !is_false(operation.settings.peek("enabled"))
         };
-        let own = self
+        let explicit = self
             .operations
             .iter()
             .find(applies)
             .and_then(|operation| operation.settings.get_and_mark_used("timeout"));
-        own.or_else(|| self.operation_defaults.get_and_mark_used("timeout"))
+        explicit
+            .or_else(|| self.operation_defaults.get_and_mark_used("timeout"))
             .and_then(parse_duration_ms)
             .filter(|ms| *ms > 0)
     }
 }
 
-/// Reads the `configuration` of a CIB.
+/// Parses the `<configuration>` element of a CIB.
 pub(super) fn read<'a>(
     configuration: CibElement<'a>,
     messages: &mut ImportMessages,
@@ -142,27 +148,28 @@ pub(super) fn read<'a>(
         configuration.descendants().map(|element| ((element.tag(), element.id()), element)).collect();
     let mut reader = CibReader { configuration, elements, defaults: Defaults::default() };
     reader.defaults = Defaults {
-        meta: Rc::new(reader.of_section("rsc_defaults", "meta_attributes")),
-        operations: Rc::new(reader.of_section("op_defaults", "meta_attributes")),
+        meta: Rc::new(reader.section_settings("rsc_defaults", "meta_attributes")),
+        operations: Rc::new(reader.section_settings("op_defaults", "meta_attributes")),
     };
-    let (resources, nodes) = (reader.resources()?, reader.nodes());
+    let resources = reader.resources()?;
+    let nodes = reader.nodes();
     let cib = Cib {
         configuration,
-        properties: reader.of_section("crm_config", "cluster_property_set"),
+        properties: reader.section_settings("crm_config", "cluster_property_set"),
         constraints: Constraints::read(&reader, &resources, &nodes, messages)?,
         nodes,
         resources,
         fencing_levels: reader.section("fencing-topology").collect(),
         defaults: reader.defaults,
     };
-    // An empty section says nothing, and each thing in the others counts by itself.
+    // The sections themselves are never reported as ignored. The elements in them are tracked individually.
     configuration.untracked_children().for_each(CibElement::mark_used);
     Ok(cib)
 }
 
 pub(super) struct CibReader<'a> {
     configuration: CibElement<'a>,
-    /// By tag and id, for references.
+    /// All elements by tag and id, for resolving references.
     elements: HashMap<(&'a str, &'a str), CibElement<'a>>,
     defaults: Defaults<'a>,
 }
@@ -176,13 +183,13 @@ impl<'a> CibReader<'a> {
         self.elements.get(&(tag, id)).copied()
     }
 
-    /// The element itself, or the one that it stands for (`id-ref`).
+    /// Returns the element that `element` refers to with `id-ref`, or else `element` itself.
     pub(super) fn resolve(&self, element: CibElement<'a>) -> CibElement<'a> {
-        let meant = element.attribute("id-ref").and_then(|id| self.element(element.tag(), id));
-        meant.inspect(|meant| meant.mark_used()).unwrap_or(element)
+        let target = element.attribute("id-ref").and_then(|id| self.element(element.tag(), id));
+        target.inspect(|target| target.mark_used()).unwrap_or(element)
     }
 
-    /// The settings in the sets `tag` of these elements, the first of which wins.
+    /// Merges the name-value sets with the given `tag` from all `owners`. Earlier owners take precedence.
     fn settings(&self, owners: &[CibElement<'a>], tag: &'static str) -> CibSettings<'a> {
         let mut settings = CibSettings::default();
         for owner in owners {
@@ -192,7 +199,7 @@ impl<'a> CibReader<'a> {
         settings
     }
 
-    fn of_section(&self, section: &'static str, tag: &'static str) -> CibSettings<'a> {
+    fn section_settings(&self, section: &'static str, tag: &'static str) -> CibSettings<'a> {
         self.settings(&self.configuration.child(section).into_iter().collect::<Vec<_>>(), tag)
     }
 
@@ -208,8 +215,8 @@ impl<'a> CibReader<'a> {
     }
 
     fn resources(&self) -> Result<Vec<Resource<'a>>, String> {
-        let inside = self.section("resources").flat_map(CibElement::descendants);
-        if inside.filter(|element| element.tag() == "primitive").count() > PRIMITIVES_MAX {
+        let all_elements = self.section("resources").flat_map(CibElement::descendants);
+        if all_elements.filter(|element| element.tag() == "primitive").count() > PRIMITIVES_MAX {
             return Err(format!(
                 "the CIB has more than {PRIMITIVES_MAX} resources. A Palisade cluster runs at most 256 workloads"
             ));
@@ -222,7 +229,7 @@ impl<'a> CibReader<'a> {
             let meta = self.settings(&[element], "meta_attributes");
             is_true(meta.get_and_mark_used("promotable")) || is_true(meta.get_and_mark_used("master"))
         };
-        let shape = match element.tag() {
+        let kind = match element.tag() {
             "primitive" => ResourceKind::Primitive,
             "group" => ResourceKind::Group,
             "clone" if is_promotable() => ResourceKind::Promotable,
@@ -233,19 +240,22 @@ impl<'a> CibReader<'a> {
         };
         let primitives = element.descendants().filter(|inner| inner.tag() == "primitive");
         let primitives = primitives.map(|primitive| self.primitive(primitive, element)).collect();
-        Some(Resource { element, id: element.id(), kind: shape, primitives })
+        Some(Resource { element, id: element.id(), kind, primitives })
     }
 
-    /// A primitive, with the settings that it inherits: from its template, then from its group, then from the defaults.
+    /// Parses a primitive. A setting that it lacks is inherited from its template, then from the enclosing
+    /// resource `outer`, then from the defaults.
     fn primitive(&self, primitive: CibElement<'a>, outer: CibElement<'a>) -> Primitive<'a> {
         let template = primitive.attribute("template");
         let inherited = template.and_then(|id| self.element("template", id));
         let mut owners: Vec<CibElement<'a>> = [primitive].into_iter().chain(inherited).collect();
-        owners.iter().for_each(|owner| owner.mark_used());
-        let text = |name: &str| owners.iter().find_map(|owner| owner.attribute(name));
+        for owner in &owners {
+            owner.mark_used();
+        }
+        let inherited_attribute = |name: &str| owners.iter().find_map(|owner| owner.attribute(name));
         let [class, provider, agent] =
-            ["class", "provider", "type"].map(|name| text(name).unwrap_or_default());
-        let description = text("description");
+            ["class", "provider", "type"].map(|name| inherited_attribute(name).unwrap_or_default());
+        let description = inherited_attribute("description");
         let operations = self.operations(&owners);
         if outer.id() != primitive.id() {
             owners.push(outer);
@@ -268,18 +278,19 @@ impl<'a> CibReader<'a> {
         }
     }
 
-    /// The actions, without those of the template that the primitive defines itself.
+    /// Collects the operations of a primitive and its template. The primitive's operation overrides a
+    /// template's with the same name and interval.
     fn operations(&self, owners: &[CibElement<'a>]) -> Vec<Operation<'a>> {
         let mut operations: Vec<Operation<'a>> = Vec::new();
         for owner in owners {
-            let own = owner.children("operations").flat_map(|list| self.resolve(list).children("op"));
-            let known = operations.len();
-            for element in own.map(|operation| self.resolve(operation)) {
+            let declared = owner.children("operations").flat_map(|list| self.resolve(list).children("op"));
+            let overriding_count = operations.len();
+            for element in declared.map(|operation| self.resolve(operation)) {
                 let operation = self.operation(element, owner.id());
                 let is_same = |other: &Operation<'_>| {
                     (other.name, other.interval_ms) == (operation.name, operation.interval_ms)
                 };
-                if !operations.iter().take(known).any(is_same) {
+                if !operations.iter().take(overriding_count).any(is_same) {
                     operations.push(operation);
                 }
             }

@@ -1,19 +1,22 @@
-//! The text of `cluster.toml` that a CIB comes to. Pure.
+//! Renders the result of a Pacemaker import as the text of `cluster.toml`.
+//!
+//! A workload or device that could not be imported faithfully is *disabled*: its table is written as a
+//! comment, with the reasons above it.
 
 use std::fmt::Write as _;
 
 use palisade_config::quote_toml;
 
-use super::devices::{ImportedDevice, SecretsByPath};
+use super::devices::{DeviceSetting, ImportedDevice, SecretsByPath};
 use super::toml_format::{format_list, sanitize_comment, sanitize_name};
 use super::workloads::ImportedWorkload;
 use crate::generated_config::timing_table;
 use crate::this_host::DEFAULT_AGENT_PORT;
 
-/// The longest name of a cluster.
+/// The maximum length of a cluster name.
 const CLUSTER_NAME_MAX: usize = 32;
 
-/// What the new file consists of.
+/// The content of the new file.
 pub(super) struct ImportedConfig<'a> {
     pub(super) name: &'a str,
     pub(super) hosts: Vec<&'a str>,
@@ -23,7 +26,7 @@ pub(super) struct ImportedConfig<'a> {
     pub(super) workloads: Vec<ImportedWorkload>,
 }
 
-/// The table to which lines of the new file belong.
+/// Identifies a table of the new file. The numbers are indexes into `devices` and `workloads`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TableKind {
     General,
@@ -32,11 +35,11 @@ pub(super) enum TableKind {
 }
 
 impl ImportedConfig<'_> {
-    /// The tables in their order.
+    /// Renders all tables, in file order.
     pub(super) fn tables(&self) -> Vec<(TableKind, String)> {
-        let mut tables = vec![(TableKind::General, self.general())];
+        let mut tables = vec![(TableKind::General, self.format_general_tables())];
         for (id, host) in self.hosts.iter().enumerate() {
-            tables.push((TableKind::General, written_host(id, &sanitize_name(host))));
+            tables.push((TableKind::General, format_host(id, &sanitize_name(host))));
             let devices = self
                 .devices
                 .iter()
@@ -50,9 +53,10 @@ impl ImportedConfig<'_> {
         tables
     }
 
-    fn general(&self) -> String {
+    fn format_general_tables(&self) -> String {
         let name = self.name.to_ascii_lowercase();
-        let name = name.chars().map(|letter| if letter.is_ascii_alphanumeric() { letter } else { '-' });
+        let name =
+            name.chars().map(|character| if character.is_ascii_alphanumeric() { character } else { '-' });
         let name: String = name.take(CLUSTER_NAME_MAX).collect();
         let mut text = format!(
             "# Made from a configuration of Pacemaker by `palisade import pacemaker`. All settings: man 5 palisade.toml\n\
@@ -77,27 +81,32 @@ impl ImportedConfig<'_> {
             hosts,
             anti_affinity,
             priority,
-            source_constraints: sources,
-            disabled_reasons: held,
+            source_constraints,
+            disabled_reasons,
             ..
         } = workload;
-        // Tells which constraints a setting comes from.
+        // A trailing comment with the ids of the Pacemaker constraints that a setting comes from.
         let source = |setting: &str| {
-            let ids: Vec<&str> = sources.get(setting).into_iter().flatten().map(String::as_str).collect();
+            let ids: Vec<&str> =
+                source_constraints.get(setting).into_iter().flatten().map(String::as_str).collect();
             if ids.is_empty() { String::new() } else { format!("   # {}", sanitize_comment(&ids.join(", "))) }
         };
-        let (id, name, hosts) = (index + 1, quote_toml(name), format_list(hosts));
+        let id = index + 1;
+        let name = quote_toml(name);
+        let hosts = format_list(hosts);
         let mut table =
             format!("[[workload]]\nid = {id}\nname = {name}\nhosts = {hosts}{}\n", source("hosts"));
-        let first = workload.start_after.iter().filter_map(|first| self.workloads.get(*first));
-        // A workload in use cannot wait for one that is only a comment.
-        let (first, later): (Vec<&ImportedWorkload>, Vec<&ImportedWorkload>) =
-            first.partition(|first| first.disabled_reasons.is_empty() || !held.is_empty());
-        for (start, first) in [("", first), ("# also, once they are in use: ", later)] {
-            if !first.is_empty() {
-                let first: Vec<String> = first.iter().map(|first| first.name.clone()).collect();
+
+        // An enabled workload cannot depend on a disabled one, so such dependencies go into a comment.
+        let dependencies = workload.start_after.iter().filter_map(|index| self.workloads.get(*index));
+        let (effective, deferred): (Vec<&ImportedWorkload>, Vec<&ImportedWorkload>) = dependencies
+            .partition(|dependency| dependency.disabled_reasons.is_empty() || !disabled_reasons.is_empty());
+        for (prefix, dependencies) in [("", effective), ("# also, once they are in use: ", deferred)] {
+            if !dependencies.is_empty() {
+                let names: Vec<String> =
+                    dependencies.iter().map(|dependency| dependency.name.clone()).collect();
                 let _ =
-                    writeln!(table, "{start}start_after = {}{}", format_list(&first), source("start_after"));
+                    writeln!(table, "{prefix}start_after = {}{}", format_list(&names), source("start_after"));
             }
         }
         if let Some(group) = anti_affinity {
@@ -115,11 +124,11 @@ impl ImportedConfig<'_> {
             };
         }
         table.push_str("]\n");
-        format!("\n{}", commented(&table, held))
+        format!("\n{}", comment_out_if_disabled(&table, disabled_reasons))
     }
 }
 
-fn written_host(id: usize, name: &str) -> String {
+fn format_host(id: usize, name: &str) -> String {
     format!(
         "\n[[host]]\nid = {id}\nname = {}\nmachine = \"00000000-0000-4000-8000-{:012x}\"   # EXAMPLE\n\
          links = [\"192.0.2.{}:{DEFAULT_AGENT_PORT}\"]   # EXAMPLE\n",
@@ -132,36 +141,39 @@ fn written_host(id: usize, name: &str) -> String {
 pub(super) fn format_device(device: &ImportedDevice) -> String {
     let ImportedDevice {
         name,
-        source_ids: [source, constraint],
+        resource_id,
+        level_id,
         target_host: fences,
         level,
         kind,
         settings,
-        disabled_reasons: held,
+        disabled_reasons,
         ..
     } = device;
-    let source = if source == name { String::new() } else { format!("   # {}", sanitize_comment(source)) };
-    let constraint =
-        if constraint.is_empty() { String::new() } else { format!("   # {}", sanitize_comment(constraint)) };
-    let (name, fences) = (quote_toml(name), quote_toml(fences));
+    let resource_id =
+        if resource_id == name { String::new() } else { format!("   # {}", sanitize_comment(resource_id)) };
+    let level_id =
+        if level_id.is_empty() { String::new() } else { format!("   # {}", sanitize_comment(level_id)) };
+    let name = quote_toml(name);
+    let fences = quote_toml(fences);
     let mut table =
-        format!("[[device]]\nname = {name}{source}\nkind = \"{kind}\"\nfences = {fences}{constraint}\n");
+        format!("[[device]]\nname = {name}{resource_id}\nkind = \"{kind}\"\nfences = {fences}{level_id}\n");
     if *level != 1 {
         let _ = writeln!(table, "level = {level}");
     }
-    for (name, value, remark) in settings {
+    for DeviceSetting { name, value, remark } in settings {
         let remark = if remark.is_empty() { String::new() } else { format!("   # {remark}") };
         let _ = writeln!(table, "{name} = {value}{remark}");
     }
-    format!("\n{}", commented(&table, held))
+    format!("\n{}", comment_out_if_disabled(&table, disabled_reasons))
 }
 
-/// A table that is held back has a # before each line, so that the file reads as if it were not there, and the reasons above it.
-fn commented(table: &str, held: &[String]) -> String {
-    if held.is_empty() {
+/// If there are `disabled_reasons`, comments out every line of `table` and puts the reasons above it.
+fn comment_out_if_disabled(table: &str, disabled_reasons: &[String]) -> String {
+    if disabled_reasons.is_empty() {
         return table.to_owned();
     }
-    let reasons = held.iter().map(|why| format!("# {}.\n", sanitize_comment(why)));
+    let reasons = disabled_reasons.iter().map(|reason| format!("# {}.\n", sanitize_comment(reason)));
     let lines = table.lines().map(|line| format!("#{line}\n"));
     reasons.chain(lines).collect()
 }

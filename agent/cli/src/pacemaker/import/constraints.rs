@@ -1,6 +1,8 @@
-//! The constraints of Pacemaker, each as relations between two resources, or between resources and a node. Pure.
+//! Parses Pacemaker's constraints into simple relations: between two resources (order, colocation), or
+//! between resources and nodes (location).
 //!
-//! Sets, tags and templates mean what `lib/pacemaker/pcmk_sched_*.c` in Pacemaker's sources makes of them.
+//! Resource sets, tags and templates are expanded as in `lib/pacemaker/pcmk_sched_*.c` of Pacemaker's
+//! sources. A constraint that Palisade cannot express is skipped with a message.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +12,13 @@ use super::messages::{ImportMessages, Severity};
 use super::rules;
 use super::values::{NamePattern, is_false, is_true, parse_score};
 
-/// The most pairs of resources that all constraints may name together.
+/// The maximum total number of resource pairs that the constraints may expand to.
 const PAIRS_MAX: usize = 50_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Constraints<'a> {
     pub(super) locations: Vec<LocationConstraint<'a>>,
-    pub(super) orderings: Vec<Order<'a>>,
+    pub(super) orderings: Vec<OrderConstraint<'a>>,
     pub(super) colocations: Vec<ColocationConstraint<'a>>,
     /// The resources that run only while the site holds a ticket.
     pub(super) tickets: Vec<(CibElement<'a>, Vec<&'a str>)>,
@@ -28,52 +30,54 @@ pub(super) struct LocationConstraint<'a> {
     pub(super) resources: Vec<&'a str>,
     pub(super) nodes: Vec<&'a str>,
     pub(super) score: i64,
-    /// The resources may run on no other nodes than on all that such constraints name.
+    /// Set for `resource-discovery="exclusive"`. The resources may then run only on nodes that have such a
+    /// constraint.
     pub(super) is_exclusive: bool,
 }
 
-/// The first has to run before the second can start.
+/// The resource `first` must be running before `then` can start.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Order<'a> {
+pub(super) struct OrderConstraint<'a> {
     pub(super) constraint: CibElement<'a>,
     pub(super) first: &'a str,
     pub(super) then: &'a str,
 }
 
-/// Pacemaker places the resource where the other one runs, or elsewhere if the score is negative.
+/// `resource` is placed on the same node as `with_resource`, or on a different node if the score is negative.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ColocationConstraint<'a> {
     pub(super) constraint: CibElement<'a>,
     pub(super) resource: &'a str,
     pub(super) with_resource: &'a str,
     pub(super) score: i64,
-    /// The other one has to be in this role: promoted, for example.
+    /// The role that `with_resource` must have, such as `Promoted`.
     pub(super) with_role: Option<&'a str>,
 }
 
-/// Resources that a constraint names together.
+/// Resources that a constraint refers to as a group.
 #[derive(Debug)]
-struct Set<'a> {
-    /// The `resource_set`, or the constraint if it names the resource itself.
+struct ResourceSet<'a> {
+    /// The `resource_set` element, or the constraint itself if it refers to the resource directly.
     element: CibElement<'a>,
     members: Vec<&'a str>,
     is_sequential: bool,
 }
 
-/// Why a constraint is left out: the text of its message.
-type Refusal = &'static str;
+/// The template of the message that says why a constraint is skipped. See [`ImportMessages::add`].
+type SkipReason = &'static str;
 
-const RULE: Refusal = "constraint<|s> {} <was|were> left out, because <its rule depends|their rules depend> on the state of the cluster or on the time, and Palisade does not have rules. Choose the `hosts` of <its|their> workloads by hand. To keep workloads off a host that has lost its network, use a [[probe]] with on_failure = \"drain\"";
-const PATTERN: Refusal = "constraint<|s> {} <was|were> left out, because <its pattern is|their patterns are> not valid. Correct `hosts` of the matching workloads by hand";
-const NO_NODE: Refusal = "constraint<|s> {} <was|were> left out, because <it does|they do> not name a node";
-const MOVED: Refusal = "constraint<|s> {} <is|are> from a manual move or ban in Pacemaker, and <has|have> changed `hosts` of <its|their> workloads. Check `hosts` in the new file";
-const OPTIONAL: Refusal = "constraint<|s> {} <was|were> left out, because <it only applies|they only apply> to resources that start at the same time. Palisade starts workloads in any order, unless one has `start_after`";
-const OTHER_ACTIONS: Refusal = "constraint<|s> {} <was|were> left out, because <it orders|they order> actions other than starts, and `start_after` only orders starts";
-const ONE_OF_SEVERAL: Refusal = "constraint<|s> {} <was|were> left out, because <it waits|they wait> for one of several resources, and `start_after` waits for all of them";
-const NODE_ATTRIBUTE: Refusal = "constraint<|s> {} <was|were> left out, because <it compares|they compare> an attribute of the nodes. Correct `hosts` of <its|their> workloads by hand";
-const TOO_MANY: Refusal =
+const RULE: SkipReason = "constraint<|s> {} <was|were> left out, because <its rule depends|their rules depend> on the state of the cluster or on the time, and Palisade does not have rules. Choose the `hosts` of <its|their> workloads by hand. To keep workloads off a host that has lost its network, use a [[probe]] with on_failure = \"drain\"";
+const PATTERN: SkipReason = "constraint<|s> {} <was|were> left out, because <its pattern is|their patterns are> not valid. Correct `hosts` of the matching workloads by hand";
+const NO_NODE: SkipReason =
+    "constraint<|s> {} <was|were> left out, because <it does|they do> not name a node";
+const MOVED: SkipReason = "constraint<|s> {} <is|are> from a manual move or ban in Pacemaker, and <has|have> changed `hosts` of <its|their> workloads. Check `hosts` in the new file";
+const OPTIONAL: SkipReason = "constraint<|s> {} <was|were> left out, because <it only applies|they only apply> to resources that start at the same time. Palisade starts workloads in any order, unless one has `start_after`";
+const OTHER_ACTIONS: SkipReason = "constraint<|s> {} <was|were> left out, because <it orders|they order> actions other than starts, and `start_after` only orders starts";
+const ONE_OF_SEVERAL: SkipReason = "constraint<|s> {} <was|were> left out, because <it waits|they wait> for one of several resources, and `start_after` waits for all of them";
+const NODE_ATTRIBUTE: SkipReason = "constraint<|s> {} <was|were> left out, because <it compares|they compare> an attribute of the nodes. Correct `hosts` of <its|their> workloads by hand";
+const TOO_MANY: SkipReason =
     "constraint<|s> {} <was|were> left out, because <it names|they name> too many resources";
-const UNKNOWN: Refusal =
+const UNKNOWN: SkipReason =
     "constraint<|s> {} <was|were> left out, because Palisade does not know this type of constraint";
 
 impl<'a> Constraints<'a> {
@@ -84,22 +88,23 @@ impl<'a> Constraints<'a> {
         messages: &mut ImportMessages,
     ) -> Result<Self, String> {
         let mut constraints = Self::default();
-        let names = Names::new(reader, resources, nodes);
+        let names = ResourceResolver::new(reader, resources, nodes);
         for constraint in reader.section("constraints") {
-            let refused = match constraint.tag() {
+            let result = match constraint.tag() {
                 "rsc_location" => constraints.location(constraint, &names, messages),
                 _ if constraint.descendants().any(|inner| inner.tag() == "rule") => Err(RULE),
                 "rsc_order" => constraints.order(constraint, &names),
                 "rsc_colocation" => constraints.colocation(constraint, &names),
                 "rsc_ticket" => {
-                    let sets = names.sets(constraint).into_iter().chain(names.single(constraint, "rsc"));
+                    let sets =
+                        names.sets(constraint).into_iter().chain(names.set_from_attribute(constraint, "rsc"));
                     constraints.tickets.extend(sets.map(|set| (constraint, set.members)));
                     Ok(())
                 }
                 _ => Err(UNKNOWN),
             };
-            if let Err(why) = refused {
-                messages.add(Severity::PlacementDiffers, why, constraint.id());
+            if let Err(reason) = result {
+                messages.add(Severity::PlacementDiffers, reason, constraint.id());
                 constraint.mark_reported();
             }
             if constraints.orderings.len() + constraints.colocations.len() > PAIRS_MAX {
@@ -114,175 +119,215 @@ impl<'a> Constraints<'a> {
     fn location(
         &mut self,
         constraint: CibElement<'a>,
-        names: &Names<'_, 'a>,
+        names: &ResourceResolver<'_, 'a>,
         messages: &mut ImportMessages,
-    ) -> Result<(), Refusal> {
-        let mut places = Vec::new();
+    ) -> Result<(), SkipReason> {
+        let mut node_scores = Vec::new();
         for rule in constraint.children("rule").map(|rule| names.reader.resolve(rule)) {
-            let points = rule.attribute("score").ok_or(RULE)?;
-            places.push((rules::matching_nodes(rule, names.nodes).ok_or(RULE)?, Some(points)));
+            let score_text = rule.attribute("score").ok_or(RULE)?;
+            node_scores.push((rules::matching_nodes(rule, names.nodes).ok_or(RULE)?, Some(score_text)));
         }
-        if places.is_empty() {
+        if node_scores.is_empty() {
             // Very old configurations have their rules in a <lifetime>.
             if constraint.descendants().any(|inner| inner.tag() == "rule") {
                 return Err(RULE);
             }
-            places.push((vec![constraint.attribute("node").ok_or(NO_NODE)?], constraint.attribute("score")));
+            node_scores
+                .push((vec![constraint.attribute("node").ok_or(NO_NODE)?], constraint.attribute("score")));
         }
         constraint.children("rule").for_each(CibElement::mark_reported);
-        if ["cli-ban-", "cli-prefer-"].iter().any(|start| constraint.id().starts_with(start)) {
+        if ["cli-ban-", "cli-prefer-"].iter().any(|prefix| constraint.id().starts_with(prefix)) {
             messages.add(Severity::PlacementDiffers, MOVED, constraint.id());
         }
-        let own = match constraint.attribute("rsc-pattern") {
+        let direct_resources = match constraint.attribute("rsc-pattern") {
             Some(pattern) => names.matching(&NamePattern::new(pattern).ok_or(PATTERN)?),
-            None => constraint.attribute("rsc").map(|id| names.meant(id)).unwrap_or_default(),
+            None => constraint.attribute("rsc").map(|id| names.expand(id)).unwrap_or_default(),
         };
         let sets = names.sets(constraint);
         let sets = sets.into_iter().map(|set| (set.element.attribute("score"), set.members));
         let is_exclusive = constraint.has_attribute_value("resource-discovery", "exclusive");
-        for (own, resources) in [(None, own)].into_iter().chain(sets) {
-            for (nodes, points) in &places {
-                let (resources, nodes, score) =
-                    (resources.clone(), nodes.clone(), parse_score(own.or(*points)));
-                self.locations.push(LocationConstraint { constraint, resources, nodes, score, is_exclusive });
+        for (set_score, resources) in [(None, direct_resources)].into_iter().chain(sets) {
+            for (nodes, score_text) in &node_scores {
+                self.locations.push(LocationConstraint {
+                    constraint,
+                    resources: resources.clone(),
+                    nodes: nodes.clone(),
+                    score: parse_score(set_score.or(*score_text)),
+                    is_exclusive,
+                });
             }
         }
         Ok(())
     }
 
-    fn order(&mut self, constraint: CibElement<'a>, names: &Names<'_, 'a>) -> Result<(), Refusal> {
+    fn order(
+        &mut self,
+        constraint: CibElement<'a>,
+        names: &ResourceResolver<'_, 'a>,
+    ) -> Result<(), SkipReason> {
         let mut sets = names.sets(constraint);
-        sets.extend(["first", "then"].into_iter().filter_map(|name| names.single(constraint, name)));
-        let says = |names: &[&str], unusual: &dyn Fn(&str) -> bool| {
+        sets.extend(
+            ["first", "then"].into_iter().filter_map(|name| names.set_from_attribute(constraint, name)),
+        );
+        let any_attribute = |attributes: &[&str], predicate: &dyn Fn(&str) -> bool| {
             let elements = [constraint].into_iter().chain(sets.iter().map(|set| set.element));
             let mut values =
-                elements.flat_map(|element| names.iter().map(move |name| element.attribute(name)));
-            values.any(|value| value.is_some_and(unusual))
+                elements.flat_map(|element| attributes.iter().map(move |name| element.attribute(name)));
+            values.any(|value| value.is_some_and(predicate))
         };
         // Older configurations have a score instead of a kind.
-        if says(&["kind"], &|kind| kind != "Mandatory")
-            || says(&["score"], &|points| parse_score(Some(points)) == 0)
+        if any_attribute(&["kind"], &|kind| kind != "Mandatory")
+            || any_attribute(&["score"], &|score_text| parse_score(Some(score_text)) == 0)
         {
             return Err(OPTIONAL);
         }
-        // To start the part `drbd` is to promote it.
-        let is_start = |(set, name): (&Set<'_>, &str)| match set
-            .element
-            .attribute(if set.element.tag() == "resource_set" { "action" } else { name })
-        {
-            None | Some("start") => true,
-            Some("promote") => set.members.iter().all(|id| names.drbd.contains(id)),
-            Some(_) => false,
+        // Promoting a DRBD resource counts as a start, because Palisade's `drbd` part starts by promoting.
+        let is_start = |(set, action_attribute): (&ResourceSet<'_>, &str)| {
+            let attribute = if set.element.tag() == "resource_set" { "action" } else { action_attribute };
+            match set.element.attribute(attribute) {
+                None | Some("start") => true,
+                Some("promote") => set.members.iter().all(|id| names.drbd.contains(id)),
+                Some(_) => false,
+            }
         };
         if !sets.iter().zip(["first-action", "then-action"].into_iter().cycle()).all(is_start) {
             return Err(OTHER_ACTIONS);
         }
-        if says(&["require-all"], &|all| is_false(Some(all))) {
+        if any_attribute(&["require-all"], &|all| is_false(Some(all))) {
             return Err(ONE_OF_SEVERAL);
         }
-        // `start_after` says nothing of stops: a message tells so of each workload that has it.
-        says(&["symmetrical"], &|_| false);
-        let mut add = |first: &'a str, then: &'a str| {
-            if self.orderings.len() <= PAIRS_MAX {
-                self.orderings.push(Order { constraint, first, then });
-            }
-        };
-        if sets.iter().zip(sets.iter().skip(1)).any(|(one, other)| are_too_many(one, other)) {
+        // Read `symmetrical` only to mark it as used. A separate message already says that Palisade does not
+        // order stops.
+        any_attribute(&["symmetrical"], &|_| false);
+        if sets.iter().zip(sets.iter().skip(1)).any(|(one, other)| has_too_many_pairs(one, other)) {
             return Err(TOO_MANY);
         }
-        let mut before: &[&'a str] = &[];
-        for Set { members, is_sequential, .. } in &sets {
+        self.add_orderings(constraint, &sets);
+        Ok(())
+    }
+
+    /// Orders each set after the previous one, and the members of a sequential set after each other.
+    fn add_orderings(&mut self, constraint: CibElement<'a>, sets: &[ResourceSet<'a>]) {
+        let mut add = |first: &'a str, then: &'a str| {
+            if self.orderings.len() <= PAIRS_MAX {
+                self.orderings.push(OrderConstraint { constraint, first, then });
+            }
+        };
+        let mut previous_ends: &[&'a str] = &[];
+        for ResourceSet { members, is_sequential, .. } in sets {
             let (starts, ends) = match (is_sequential, members.as_slice()) {
                 (true, [first, .., last]) => (std::slice::from_ref(first), std::slice::from_ref(last)),
                 (_, all) => (all, all),
             };
-            before.iter().for_each(|first| starts.iter().for_each(|then| add(first, then)));
-            if *is_sequential {
-                members.iter().zip(members.iter().skip(1)).for_each(|(first, then)| add(first, then));
+            for first in previous_ends {
+                for then in starts {
+                    add(first, then);
+                }
             }
-            before = ends;
+            if *is_sequential {
+                for (first, then) in members.iter().zip(members.iter().skip(1)) {
+                    add(first, then);
+                }
+            }
+            previous_ends = ends;
         }
-        Ok(())
     }
 
-    fn colocation(&mut self, constraint: CibElement<'a>, names: &Names<'_, 'a>) -> Result<(), Refusal> {
+    fn colocation(
+        &mut self,
+        constraint: CibElement<'a>,
+        names: &ResourceResolver<'_, 'a>,
+    ) -> Result<(), SkipReason> {
         if constraint.attribute("node-attribute").is_some_and(|name| name != "#uname") {
             return Err(NODE_ATTRIBUTE);
         }
-        let whole = constraint.attribute("score");
+        let constraint_score = constraint.attribute("score");
         let mut sets = names.sets(constraint);
-        sets.extend(["rsc", "with-rsc"].into_iter().filter_map(|name| names.single(constraint, name)));
-        if sets.iter().zip(sets.iter().skip(1).chain(&sets)).any(|(one, other)| are_too_many(one, other)) {
+        sets.extend(
+            ["rsc", "with-rsc"].into_iter().filter_map(|name| names.set_from_attribute(constraint, name)),
+        );
+        if sets
+            .iter()
+            .zip(sets.iter().skip(1).chain(&sets))
+            .any(|(one, other)| has_too_many_pairs(one, other))
+        {
             return Err(TOO_MANY);
         }
         let role = constraint.attribute("with-rsc-role");
-        let mut add = |resource: &'a str, with: &'a str, points: Option<&str>, set: &Set<'a>| {
+        let mut add = |resource: &'a str, with: &'a str, score_text: Option<&str>, set: &ResourceSet<'a>| {
             if self.colocations.len() <= PAIRS_MAX {
                 let role = set.element.attribute("role").or(role);
                 self.colocations.push(ColocationConstraint {
                     constraint,
                     resource,
                     with_resource: with,
-                    score: parse_score(points),
+                    score: parse_score(score_text),
                     with_role: role,
                 });
             }
         };
         for set in sets.iter().filter(|set| set.is_sequential) {
-            let points = set.element.attribute("score").or(whole);
-            for (at, resource) in set.members.iter().enumerate() {
-                // Each keeps away from all others, but goes where the one before it is.
-                let nearest = if parse_score(points) < 0 { 0 } else { at.saturating_sub(1) };
-                let others = set.members.iter().take(at).skip(nearest);
-                others.for_each(|with| add(resource, with, points, set));
+            let score_text = set.element.attribute("score").or(constraint_score);
+            for (index, resource) in set.members.iter().enumerate() {
+                // With a negative score, a member avoids all earlier members. Otherwise it joins only its
+                // predecessor.
+                let first_partner = if parse_score(score_text) < 0 { 0 } else { index.saturating_sub(1) };
+                for with in set.members.iter().take(index).skip(first_partner) {
+                    add(resource, with, score_text, set);
+                }
             }
         }
+        // Each set joins the next one. In a sequential set, only the first member joins, and only the last
+        // member is joined.
         for (set, with) in sets.iter().zip(sets.iter().skip(1)) {
             let first = if set.is_sequential { 1 } else { set.members.len() };
             let last = if with.is_sequential { with.members.len().saturating_sub(1) } else { 0 };
             for resource in set.members.iter().take(first) {
-                with.members.iter().skip(last).for_each(|other| add(resource, other, whole, with));
+                for other in with.members.iter().skip(last) {
+                    add(resource, other, constraint_score, with);
+                }
             }
         }
         Ok(())
     }
 }
 
-/// What the names in constraints stand for.
-struct Names<'r, 'a> {
+/// Resolves the ids and patterns in constraints to resources.
+struct ResourceResolver<'r, 'a> {
     reader: &'r CibReader<'a>,
-    /// Each resource stands for itself, and a template for those that are made from it.
+    /// Maps a resource's id to itself, and a template's id to the resources that use the template.
     resources: BTreeMap<&'a str, Vec<&'a str>>,
-    /// The resources that are not part of another one.
-    outer: Vec<&'a str>,
-    /// Those of them that become a part `drbd`.
+    /// The top-level resources.
+    top_level: Vec<&'a str>,
+    /// The top-level resources that are single-primary DRBD resources.
     drbd: Vec<&'a str>,
     nodes: &'r [CibNode<'a>],
 }
 
-impl<'r, 'a> Names<'r, 'a> {
+impl<'r, 'a> ResourceResolver<'r, 'a> {
     fn new(reader: &'r CibReader<'a>, resources: &[Resource<'a>], nodes: &'r [CibNode<'a>]) -> Self {
         let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for primitive in resources.iter().flat_map(|resource| &resource.primitives) {
-            let template = primitive.template.into_iter();
-            template.for_each(|template| names.entry(template).or_default().push(primitive.id));
+            if let Some(template) = primitive.template {
+                names.entry(template).or_default().push(primitive.id);
+            }
         }
         let primitives = resources.iter().flat_map(|resource| &resource.primitives).map(|inner| inner.id);
         let all = resources.iter().map(|resource| resource.id).chain(primitives);
         names.extend(all.map(|id| (id, vec![id])));
-        let outer = resources.iter().map(|resource| resource.id).collect();
+        let top_level = resources.iter().map(|resource| resource.id).collect();
         let drbd =
             resources.iter().filter(|resource| resource.is_drbd()).map(|resource| resource.id).collect();
-        Self { reader, resources: names, outer, drbd, nodes }
+        Self { reader, resources: names, top_level, drbd, nodes }
     }
 
-    /// Pacemaker does not look for resources inside of others.
+    /// Returns the resources that match `pattern`. Like Pacemaker, this considers only top-level resources.
     fn matching(&self, pattern: &NamePattern) -> Vec<&'a str> {
-        self.outer.iter().copied().filter(|id| pattern.matches(id)).collect()
+        self.top_level.iter().copied().filter(|id| pattern.matches(id)).collect()
     }
 
-    /// The resource itself, or those of a template or a tag.
-    fn meant(&self, id: &'a str) -> Vec<&'a str> {
+    /// Returns the resources that `id` stands for. It may be the id of a resource, a template or a tag.
+    fn expand(&self, id: &'a str) -> Vec<&'a str> {
         if let Some(known) = self.resources.get(id) {
             return known.clone();
         }
@@ -291,23 +336,27 @@ impl<'r, 'a> Names<'r, 'a> {
         tag.children("obj_ref").map(CibElement::id).collect()
     }
 
-    fn sets(&self, constraint: CibElement<'a>) -> Vec<Set<'a>> {
-        let set = |element: CibElement<'a>| Set {
+    fn sets(&self, constraint: CibElement<'a>) -> Vec<ResourceSet<'a>> {
+        let set = |element: CibElement<'a>| ResourceSet {
             element,
-            members: element.children("resource_ref").flat_map(|named| self.meant(named.id())).collect(),
+            members: element
+                .children("resource_ref")
+                .flat_map(|reference| self.expand(reference.id()))
+                .collect(),
             is_sequential: element.attribute("sequential").is_none_or(|value| is_true(Some(value))),
         };
         constraint.children("resource_set").map(|element| set(self.reader.resolve(element))).collect()
     }
 
-    /// The resource that an attribute of the constraint names. Those of a tag do not depend on each other.
-    fn single(&self, constraint: CibElement<'a>, name: &str) -> Option<Set<'a>> {
-        let members = self.meant(constraint.attribute(name)?);
-        Some(Set { element: constraint, is_sequential: members.len() < 2, members })
+    /// Returns the resources in the constraint's attribute `name` as a set. The members of a tag or a
+    /// template are unordered.
+    fn set_from_attribute(&self, constraint: CibElement<'a>, name: &str) -> Option<ResourceSet<'a>> {
+        let members = self.expand(constraint.attribute(name)?);
+        Some(ResourceSet { element: constraint, is_sequential: members.len() < 2, members })
     }
 }
 
-/// Whether all pairs of the members of both sets would take too long.
-fn are_too_many(one: &Set<'_>, other: &Set<'_>) -> bool {
+/// Whether pairing every member of one set with every member of the other would exceed [`PAIRS_MAX`].
+fn has_too_many_pairs(one: &ResourceSet<'_>, other: &ResourceSet<'_>) -> bool {
     one.members.len().saturating_mul(other.members.len()) > PAIRS_MAX
 }

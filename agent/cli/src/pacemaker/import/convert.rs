@@ -1,4 +1,7 @@
-//! Makes a configuration of a CIB, and says what it leaves out. Pure.
+//! Converts Pacemaker's XML configuration (the CIB) into the text of `cluster.toml`, and collects messages
+//! about everything that is different or left out.
+//!
+//! The message constants are templates. [`ImportMessages::add`] explains their syntax.
 
 use palisade_proto::MAX_HOSTS;
 use roxmltree::{Document, Node, ParsingOptions};
@@ -11,23 +14,25 @@ use super::toml_format::sanitize_name;
 use super::values::{is_false, is_true};
 use super::{devices, unconverted, valid_config, workloads};
 
-/// The most elements of a CIB: some hundred times those of a large cluster, in 100 MB of memory.
+/// The maximum number of XML nodes. That is several hundred times the size of a large CIB, and takes about
+/// 100 MB of memory.
 const ELEMENTS_MAX: u32 = 1_000_000;
 
 const NO_FENCING: &str = "Pacemaker ran without fencing ({}). Palisade starts the workloads of a lost host elsewhere only after a fence device has confirmed that the host is off";
-const ASLEEP: &str = "Pacemaker is in maintenance mode, or stops all resources ({}). Palisade starts all workloads of the new file";
-const NO_QUORUM: &str = "{} was left out. A host without a quorum keeps its workloads running until it is fenced, unless the cluster has a [watchdog] or a device that isolates hosts. To have it stop them, write on_quorum_loss = \"stop\" into [cluster]";
+const RESOURCES_SUSPENDED: &str = "Pacemaker is in maintenance mode, or stops all resources ({}). Palisade starts all workloads of the new file";
+const QUORUM_POLICY: &str = "{} was left out. A host without a quorum keeps its workloads running until it is fenced, unless the cluster has a [watchdog] or a device that isolates hosts. To have it stop them, write on_quorum_loss = \"stop\" into [cluster]";
 const WITNESS: &str = "a cluster of two hosts needs a witness on a third machine. `man 5 palisade.toml` explains [witness], and `palisade keygen witness` makes its key";
-const NO_MEMBER: &str = "node<|s> {} <was|were> left out, because <it is not a member|they are not members> of the cluster. Palisade has no remote nodes, so every host runs the Palisade agent";
-const TWICE: &str = "another entry of node<|s> {} <was|were> left out, because one host has one name";
+const NOT_A_MEMBER: &str = "node<|s> {} <was|were> left out, because <it is not a member|they are not members> of the cluster. Palisade has no remote nodes, so every host runs the Palisade agent";
+const DUPLICATE_NODE: &str =
+    "another entry of node<|s> {} <was|were> left out, because one host has one name";
 const STANDBY: &str = "host<|s> {} <is|are> in standby in Pacemaker. After the start of the new cluster, run `palisade host drain` for <it|each>";
 const MAINTENANCE: &str = "host<|s> {} <is|are> in maintenance in Pacemaker. After the start of the new cluster, run `palisade maintenance on` for <it|each>";
 const NO_DEVICE: &str = "host<|s> {} <has|have> no fence device, so no other host can switch <it|them> off. `palisade describe` on <this host|each of these hosts> prints a [[device]] for its BMC";
-const NOT_YET: &str = "workload<|s> {} <starts|start> without waiting for the workloads in brackets, which are commented out. Once these are in use, write their names into `start_after`";
+const DEPENDENCY_DISABLED: &str = "workload<|s> {} <starts|start> without waiting for the workloads in brackets, which are commented out. Once these are in use, write their names into `start_after`";
 const ONLY_AT_START: &str = "workload<|s> {} <waits|wait> for the workloads in brackets only when <it starts|they start>. If those stop later, <it keeps|they keep> running";
 const EXAMPLE: &str = "the values marked EXAMPLE in the new file are not real. `palisade init NAME HOST... --from-pacemaker` finds the real ones, and takes the passwords and certificates along";
 
-/// The messages about steps that `palisade init` takes, or names by itself.
+/// The messages that `palisade init` omits, because it performs or reports these steps itself.
 pub(super) const MESSAGES_HANDLED_BY_INIT: [&str; 6] = [
     EXAMPLE,
     WITNESS,
@@ -40,15 +45,15 @@ pub(super) const MESSAGES_HANDLED_BY_INIT: [&str; 6] = [
 #[derive(Debug)]
 pub(crate) struct Imported {
     pub(crate) text: String,
-    /// Notes for the administrator, a line each, the weightiest first.
+    /// One line for each note to the administrator, the most severe first.
     pub(crate) messages: Vec<String>,
 }
 
-/// Makes a configuration of a CIB, or of its `configuration` alone.
+/// Converts a whole CIB, or just its `<configuration>` element.
 pub(crate) fn import_cib(xml: &str) -> Result<Imported, String> {
     let document = parse(xml)?;
-    let account = ReadTracker::default();
-    let (_, text, messages) = convert_document(&document, &account)?;
+    let tracker = ReadTracker::default();
+    let (_, text, messages) = convert_document(&document, &tracker)?;
     Ok(Imported { text, messages: messages.lines() })
 }
 
@@ -57,14 +62,14 @@ pub(super) fn parse(xml: &str) -> Result<Document<'_>, String> {
     Document::parse_with_options(xml, options).map_err(|error| format!("the input is not valid XML: {error}"))
 }
 
-/// The new file in its parts and as text, and what is to be said of it.
+/// Returns the new configuration, its text, and the messages about it.
 pub(super) fn convert_document<'a>(
     document: &'a Document<'a>,
-    account: &'a ReadTracker,
+    tracker: &'a ReadTracker,
 ) -> Result<(ImportedConfig<'a>, String, ImportMessages), String> {
     let mut messages = ImportMessages::default();
-    let cib = cib::read(CibElement::new(configuration(document)?, account), &mut messages)?;
-    let hosts = hosts(&cib, &mut messages)?;
+    let cib = cib::read(CibElement::new(configuration(document)?, tracker), &mut messages)?;
+    let hosts = member_names(&cib, &mut messages)?;
     let workloads = workloads::convert_workloads(&cib, &hosts, &mut messages)?;
     let devices = devices::convert_devices(&cib, &hosts, &mut messages);
     let uses_watchdog = devices.uses_watchdog || cib.properties.mark_used_if("have-watchdog", is_true);
@@ -78,7 +83,10 @@ pub(super) fn convert_document<'a>(
         workloads,
     };
     let text = valid_config::render_valid_config(&mut draft, &mut messages);
-    tell(&cib, &draft, &mut messages);
+    report_cluster_properties(&cib, &mut messages);
+    report_hosts(&cib, &draft, &mut messages);
+    report_dependencies(&draft, &mut messages);
+    messages.add(Severity::ManualStep, EXAMPLE, "");
     unconverted::report(&cib, &mut messages);
     Ok((draft, text, messages))
 }
@@ -90,26 +98,26 @@ fn configuration<'a>(document: &'a Document<'a>) -> Result<Node<'a, 'a>, String>
     }
     // Some tools wrap the CIB in an element of their own.
     let Some(cib) = root.descendants().find(|element| element.has_tag_name("cib")) else {
-        let other: String = root.tag_name().name().chars().take(40).collect();
+        let root_tag: String = root.tag_name().name().chars().take(40).collect();
         return Err(format!(
-            "the input is not a CIB of Pacemaker, because it begins with <{other}> instead of <cib>"
+            "the input is not a CIB of Pacemaker, because it begins with <{root_tag}> instead of <cib>"
         ));
     };
     let configuration = cib.children().find(|inner| inner.has_tag_name("configuration"));
     configuration.ok_or_else(|| "this CIB has no <configuration>".to_owned())
 }
 
-/// The names of the members.
-fn hosts<'a>(cib: &Cib<'a>, messages: &mut ImportMessages) -> Result<Vec<&'a str>, String> {
+/// Returns the names of the cluster's members, without remote nodes and duplicates.
+fn member_names<'a>(cib: &Cib<'a>, messages: &mut ImportMessages) -> Result<Vec<&'a str>, String> {
     let mut hosts: Vec<&str> = Vec::new();
     for node in &cib.nodes {
         node.element.mark_used();
         if !node.is_member {
-            messages.add(Severity::PlacementDiffers, NO_MEMBER, node.name);
+            messages.add(Severity::PlacementDiffers, NOT_A_MEMBER, node.name);
             node.element.mark_reported();
         } else if hosts.iter().any(|host| host.eq_ignore_ascii_case(node.name)) {
-            // A host that was installed anew leaves its former entry behind.
-            messages.add_with_detail(Severity::UnneededSetting, TWICE, node.name, node.element.id());
+            // Reinstalling a node leaves its old entry in the CIB.
+            messages.add_with_detail(Severity::UnneededSetting, DUPLICATE_NODE, node.name, node.element.id());
             node.element.mark_reported();
         } else {
             hosts.push(node.name);
@@ -127,21 +135,25 @@ fn hosts<'a>(cib: &Cib<'a>, messages: &mut ImportMessages) -> Result<Vec<&'a str
     Ok(hosts)
 }
 
-/// The notes about the whole cluster, and about the relations of what was written.
-fn tell(cib: &Cib<'_>, draft: &ImportedConfig<'_>, messages: &mut ImportMessages) {
+/// Reports the cluster-wide Pacemaker options whose effect Palisade does not reproduce.
+fn report_cluster_properties(cib: &Cib<'_>, messages: &mut ImportMessages) {
     let is_set = |policy: Option<&str>| policy.is_some();
-    for (weight, name, calls, text) in [
+    for (severity, name, applies, text) in [
         (Severity::FencingMissing, "stonith-enabled", is_false as fn(Option<&str>) -> bool, NO_FENCING),
         (Severity::FencingMissing, "fencing-enabled", is_false, NO_FENCING),
-        (Severity::ServiceNotImported, "maintenance-mode", is_true, ASLEEP),
-        (Severity::ServiceNotImported, "stop-all-resources", is_true, ASLEEP),
-        (Severity::PlacementDiffers, "no-quorum-policy", is_set, NO_QUORUM),
+        (Severity::ServiceNotImported, "maintenance-mode", is_true, RESOURCES_SUSPENDED),
+        (Severity::ServiceNotImported, "stop-all-resources", is_true, RESOURCES_SUSPENDED),
+        (Severity::PlacementDiffers, "no-quorum-policy", is_set, QUORUM_POLICY),
         (Severity::ManualStep, "have-watchdog", is_true, devices::WATCHDOG_USED_MESSAGE),
     ] {
-        if cib.properties.mark_used_if(name, calls) {
-            messages.add(weight, text, name);
+        if cib.properties.mark_used_if(name, applies) {
+            messages.add(severity, text, name);
         }
     }
+}
+
+/// Reports a missing witness, hosts in standby or maintenance, and hosts without a fence device.
+fn report_hosts(cib: &Cib<'_>, draft: &ImportedConfig<'_>, messages: &mut ImportMessages) {
     if draft.hosts.len() == 2 {
         messages.add(Severity::ManualStep, WITNESS, "");
     }
@@ -158,12 +170,18 @@ fn tell(cib: &Cib<'_>, draft: &ImportedConfig<'_>, messages: &mut ImportMessages
             messages.add(Severity::FencingMissing, NO_DEVICE, host);
         }
     }
+}
+
+/// Reports how each `start_after` dependency differs from Pacemaker's order constraint.
+fn report_dependencies(draft: &ImportedConfig<'_>, messages: &mut ImportMessages) {
     for workload in &draft.workloads {
-        for first in workload.start_after.iter().filter_map(|first| draft.workloads.get(*first)) {
-            let waits = first.disabled_reasons.is_empty() || !workload.disabled_reasons.is_empty();
-            let text = if waits { ONLY_AT_START } else { NOT_YET };
-            messages.add_with_detail(Severity::PlacementDiffers, text, &workload.name, &first.name);
+        for dependency in
+            workload.start_after.iter().filter_map(|dependency| draft.workloads.get(*dependency))
+        {
+            let is_effective =
+                dependency.disabled_reasons.is_empty() || !workload.disabled_reasons.is_empty();
+            let text = if is_effective { ONLY_AT_START } else { DEPENDENCY_DISABLED };
+            messages.add_with_detail(Severity::PlacementDiffers, text, &workload.name, &dependency.name);
         }
     }
-    messages.add(Severity::ManualStep, EXAMPLE, "");
 }

@@ -1,4 +1,7 @@
-//! The import as `palisade init` takes it: with the names of its hosts, with the secrets, and without examples. Pure.
+//! The Pacemaker import for `palisade init --from-pacemaker`.
+//!
+//! Unlike `palisade import`, `init` knows the real hosts and writes the files itself. So this variant maps
+//! Pacemaker's node names to those hosts, returns the secrets, and leaves out the placeholder values.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,10 +18,10 @@ use super::toml_format::sanitize_name;
 const SECOND_BMC: &str = "fence device<|s> {} <was|were> left out, because <its host has|their hosts have> another BMC. To use both, add a [[device]] to cluster.toml";
 
 pub(crate) struct InitImport {
-    /// In the order of the hosts of `palisade init`.
+    /// In the order in which the hosts were given to `palisade init`.
     pub(crate) hosts: Vec<HostFencing>,
     pub(crate) secrets: SecretsByPath,
-    /// The tables `[[workload]]`.
+    /// The text of all `[[workload]]` tables.
     pub(crate) workload_tables: String,
     pub(crate) messages: Vec<String>,
 }
@@ -27,49 +30,51 @@ pub(crate) struct InitImport {
 pub(crate) struct HostFencing {
     pub(crate) name: String,
     pub(crate) bmc: Option<BmcLogin>,
-    /// A BMC that Pacemaker does not use comes after the other devices.
+    /// The fencing level for the host's BMC. If Pacemaker does not use the BMC, it comes after all other
+    /// devices.
     pub(crate) bmc_level: u8,
-    /// The tables of the other devices.
+    /// The text of the `[[device]]` tables of all other devices.
     pub(crate) device_tables: String,
 }
 
 #[derive(Clone)]
 pub(crate) struct BmcLogin {
     pub(crate) is_redfish: bool,
-    /// It may be a name.
+    /// An IP address or a host name.
     pub(crate) address: String,
     pub(crate) port: u16,
     pub(crate) user: String,
     pub(crate) password: Option<Zeroizing<Vec<u8>>>,
 }
 
-/// `subject_host` finds the one of the `hosts` that a node of Pacemaker is.
+/// Converts the CIB (Pacemaker's configuration) in `xml`. `host_for_node` maps a Pacemaker node name to one
+/// of `hosts`.
 pub(crate) fn import_for_init(
     xml: &str,
     hosts: &[String],
-    host_of: impl Fn(&str) -> Option<String>,
+    host_for_node: impl Fn(&str) -> Option<String>,
 ) -> Result<InitImport, String> {
     let document = parse(xml)?;
-    let account = ReadTracker::default();
-    let (mut draft, _, mut messages) = convert_document(&document, &account)?;
-    let mut names = BTreeMap::new();
+    let tracker = ReadTracker::default();
+    let (mut draft, _, mut messages) = convert_document(&document, &tracker)?;
+    let mut host_by_node = BTreeMap::new();
     for node in &draft.hosts {
-        let host = host_of(node).ok_or_else(|| {
+        let host = host_for_node(node).ok_or_else(|| {
             format!(
                 "Pacemaker has the node {}, but the hosts are {}. Name every node as a host",
                 sanitize_name(node),
                 hosts.join(", ")
             )
         })?;
-        names.insert(sanitize_name(node), host);
+        host_by_node.insert(sanitize_name(node), host);
     }
-    let of_workloads = draft.workloads.iter_mut().flat_map(|workload| &mut workload.hosts);
-    for node in of_workloads.chain(draft.devices.iter_mut().map(|device| &mut device.target_host)) {
-        if let Some(host) = names.get(node) {
+    let workload_hosts = draft.workloads.iter_mut().flat_map(|workload| &mut workload.hosts);
+    for node in workload_hosts.chain(draft.devices.iter_mut().map(|device| &mut device.target_host)) {
+        if let Some(host) = host_by_node.get(node) {
             node.clone_from(host);
         }
     }
-    let hosts = hosts.iter().map(|host| fencing(host, &draft.devices, &mut messages)).collect();
+    let hosts = hosts.iter().map(|host| host_fencing(host, &draft.devices, &mut messages)).collect();
     let workloads: String = (0..draft.workloads.len()).map(|index| draft.format_workload(index)).collect();
     messages.prune(&MESSAGES_HANDLED_BY_INIT);
     Ok(InitImport {
@@ -92,10 +97,12 @@ pub(crate) fn virtual_ips(xml: &str) -> Result<Vec<IpAddr>, String> {
     Ok(options.filter_map(|pair| pair.attribute("value")?.trim().parse().ok()).collect())
 }
 
-fn fencing(host: &str, devices: &[ImportedDevice], messages: &mut ImportMessages) -> HostFencing {
+fn host_fencing(host: &str, devices: &[ImportedDevice], messages: &mut ImportMessages) -> HostFencing {
     let (bmcs, others): (Vec<&ImportedDevice>, Vec<&ImportedDevice>) =
         devices.iter().filter(|device| device.target_host == host).partition(|device| device.bmc.is_some());
-    bmcs.iter().skip(1).for_each(|device| messages.add(Severity::FencingMissing, SECOND_BMC, &device.name));
+    for device in bmcs.iter().skip(1) {
+        messages.add(Severity::FencingMissing, SECOND_BMC, &device.name);
+    }
     let last_level = others.iter().map(|device| device.level).max().unwrap_or(0);
     HostFencing {
         name: host.to_owned(),
@@ -110,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn init_gets_its_own_names_and_the_secrets_apart_from_the_text() {
+    fn nodes_are_renamed_and_secrets_stay_out_of_the_text() {
         let cib = include_str!("../../commands/import/golden/crmsh.xml");
         let hosts = ["host3", "host2", "host1"].map(str::to_owned);
         let import = import_for_init(cib, &hosts, |node| Some(node.replace('n', "host"))).unwrap();

@@ -1,15 +1,18 @@
-//! What the import has to say: one message for each kind of thing, with the names of all things of this kind. Pure.
+//! Collects the messages of a Pacemaker import.
+//!
+//! A large configuration would produce hundreds of similar messages. So each message is a template that is
+//! printed once, with the names of all the items that it applies to.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a message is about, in the order in which it is read: the first can cost a service, and the last needs nothing.
+/// The category of a message, from the most to the least severe. Messages are printed in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Severity {
-    /// A service that does not run in the new cluster yet.
+    /// A service will not run in the new cluster.
     ServiceNotImported,
-    /// A host that no other host can switch off.
+    /// A host lacks a fence device that it had in Pacemaker.
     FencingMissing,
-    /// Where, when and with what a service runs.
+    /// A service will run on other hosts, in another order, or with other services than before.
     PlacementDiffers,
     /// A step that is left to the administrator.
     ManualStep,
@@ -19,21 +22,24 @@ pub(super) enum Severity {
     UnneededSetting,
 }
 
-/// The things that one message names, each with details.
+/// The items that one message template applies to.
 #[derive(Debug, Default)]
-struct Kind {
+struct MessageItems {
+    /// The position at which the template was first used.
     order: usize,
     names: Vec<String>,
+    /// The details of each name: in insertion order, and as a set for finding duplicates.
     details: BTreeMap<String, (Vec<String>, BTreeSet<String>)>,
 }
 
-impl Kind {
-    /// All names. Those with the same details stand together, and share them.
-    fn named(&self) -> String {
+impl MessageItems {
+    /// Formats the list of names. Names with equal details are grouped, and followed by those details in
+    /// brackets.
+    fn format_names(&self) -> String {
         let mut groups: Vec<(Vec<String>, &[String])> = Vec::new();
         for name in &self.names {
             let details = self.details.get(name).map_or(&[][..], |(details, _)| details);
-            match groups.iter_mut().find(|(_, its)| *its == details) {
+            match groups.iter_mut().find(|(_, group_details)| *group_details == details) {
                 Some((names, _)) => names.push(format!("`{name}`")),
                 None => groups.push((vec![format!("`{name}`")], details)),
             }
@@ -48,21 +54,34 @@ impl Kind {
 
 #[derive(Debug, Default)]
 pub(super) struct ImportMessages {
-    kinds: BTreeMap<(Severity, &'static str), Kind>,
+    messages: BTreeMap<(Severity, &'static str), MessageItems>,
 }
 
 impl ImportMessages {
-    /// Adds a thing to the message `text`, in which `{}` stands for all names, and `<is|are>` for the word that fits one or several.
-    pub(super) fn add(&mut self, weight: Severity, text: &'static str, name: &str) {
-        self.add_with_detail(weight, text, name, "");
+    /// Adds the item `name` to the message `template`.
+    ///
+    /// In a template, `{}` stands for the list of all names. `<is|are>` selects the first alternative if
+    /// there is one name, and the second if there are several.
+    pub(super) fn add(&mut self, severity: Severity, template: &'static str, name: &str) {
+        self.add_with_detail(severity, template, name, "");
     }
 
-    /// Adds a thing to a message together with what it concerns, such as a setting with its resources.
-    pub(super) fn add_with_detail(&mut self, weight: Severity, text: &'static str, name: &str, detail: &str) {
-        let order = self.kinds.len();
-        let kind = self.kinds.entry((weight, text)).or_insert_with(|| Kind { order, ..Kind::default() });
-        let (details, known) = kind.details.entry(name.to_owned()).or_insert_with(|| {
-            kind.names.push(name.to_owned());
+    /// Like [`Self::add`], with a `detail` to show in brackets after the name, such as the resource that has
+    /// a setting.
+    pub(super) fn add_with_detail(
+        &mut self,
+        severity: Severity,
+        template: &'static str,
+        name: &str,
+        detail: &str,
+    ) {
+        let order = self.messages.len();
+        let items = self
+            .messages
+            .entry((severity, template))
+            .or_insert_with(|| MessageItems { order, ..MessageItems::default() });
+        let (details, known) = items.details.entry(name.to_owned()).or_insert_with(|| {
+            items.names.push(name.to_owned());
             Default::default()
         });
         if !detail.is_empty() && known.insert(detail.to_owned()) {
@@ -70,37 +89,43 @@ impl ImportMessages {
         }
     }
 
-    /// Drops these messages, and those that need no attention.
-    pub(super) fn prune(&mut self, texts: &[&str]) {
-        self.kinds.retain(|(weight, text), _| *weight != Severity::UnneededSetting && !texts.contains(text));
+    /// Removes the messages with the given templates, and all messages about unneeded settings.
+    pub(super) fn prune(&mut self, templates: &[&str]) {
+        self.messages.retain(|(severity, template), _| {
+            *severity != Severity::UnneededSetting && !templates.contains(template)
+        });
     }
 
-    /// The messages, the weightiest first.
+    /// Renders all messages, the most severe first.
     pub(super) fn lines(&self) -> Vec<String> {
-        let mut kinds: Vec<_> = self.kinds.iter().collect();
-        kinds.sort_by_key(|((weight, _), kind)| (*weight, kind.order));
-        let line = |((_, text), kind): (&(Severity, &str), &Kind)| {
-            shown(&phrase(text, kind.names.len()).replacen("{}", &kind.named(), 1))
+        let mut messages: Vec<_> = self.messages.iter().collect();
+        messages.sort_by_key(|((severity, _), items)| (*severity, items.order));
+        let line = |((_, template), items): (&(Severity, &str), &MessageItems)| {
+            without_control_characters(&inflect(template, items.names.len()).replacen(
+                "{}",
+                &items.format_names(),
+                1,
+            ))
         };
-        kinds.into_iter().map(line).collect()
+        messages.into_iter().map(line).collect()
     }
 }
 
-/// The message about a single thing.
-pub(super) fn format_single(text: &str, name: &str, detail: &str) -> String {
+/// Renders a template for a single item.
+pub(super) fn format_single(template: &str, name: &str, detail: &str) -> String {
     let name = if detail.is_empty() { format!("`{name}`") } else { format!("`{name}` ({detail})") };
-    shown(&phrase(text, 1).replacen("{}", &name, 1))
+    without_control_characters(&inflect(template, 1).replacen("{}", &name, 1))
 }
 
-/// The text with the words that fit so many things.
-fn phrase(text: &str, count: usize) -> String {
+/// Replaces each `<singular|plural>` in `template` with the form that fits `count`.
+fn inflect(template: &str, count: usize) -> String {
     let mut phrase = String::new();
-    let mut rest = text;
+    let mut rest = template;
     while let Some((before, inner)) = rest.split_once('<') {
         let (choice, after) = inner.split_once('>').unwrap_or((inner, ""));
         phrase.push_str(before);
         match choice.split_once('|') {
-            Some((one, several)) => phrase.push_str(if count == 1 { one } else { several }),
+            Some((singular, plural)) => phrase.push_str(if count == 1 { singular } else { plural }),
             None => phrase.extend(["<", choice, ">"]),
         }
         rest = after;
@@ -108,9 +133,9 @@ fn phrase(text: &str, count: usize) -> String {
     phrase + rest
 }
 
-/// A message is read in a terminal, and may repeat names of the file.
-fn shown(message: &str) -> String {
-    message.chars().filter(|letter| *letter == '\n' || !letter.is_control()).collect()
+/// Removes control characters. Names come from the input file, and must not inject terminal escape sequences.
+fn without_control_characters(message: &str) -> String {
+    message.chars().filter(|character| *character == '\n' || !character.is_control()).collect()
 }
 
 #[cfg(test)]
@@ -118,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn things_of_one_kind_share_a_message() {
+    fn items_with_the_same_template_share_a_message() {
         let mut messages = ImportMessages::default();
         messages.add_with_detail(Severity::UnsupportedSetting, "{} <was|were> left out", "on-fail", "db");
         messages.add(Severity::ServiceNotImported, "resource<|s> {} <is|are> here", "<a|b>\u{1b}[2J{}");

@@ -1,7 +1,9 @@
-//! A primitive of Pacemaker as a part of a workload. Pure.
+//! Converts a Pacemaker primitive into a *part* of a workload, such as a systemd unit, a virtual IP or a VM.
 //!
-//! Options of `IPaddr2` and `VirtualDomain` are those that the agents of ClusterLabs document. Where one of them changes what the agent
-//! does, the agent itself becomes the part.
+//! `IPaddr2` and `VirtualDomain` become Palisade's built-in `address` and `libvirt` parts. If they use an
+//! option that the built-in part cannot reproduce, Palisade runs the original OCF resource agent instead.
+//!
+//! The message constants are templates. `ImportMessages::add` explains their syntax.
 
 use std::net::IpAddr;
 
@@ -12,7 +14,7 @@ use super::messages::Severity;
 use super::toml_format::{format_duration, inline_table};
 use super::values::is_true;
 
-/// Options that only say which address it is, how it is announced, or how it is labelled.
+/// The options of `IPaddr2` that are compatible with the built-in `address` part.
 pub(super) const IP_ADDRESS_OPTIONS: [&str; 11] = [
     "ip",
     "cidr_netmask",
@@ -26,7 +28,7 @@ pub(super) const IP_ADDRESS_OPTIONS: [&str; 11] = [
     "send_arp_opts",
     "run_arping",
 ];
-/// Options that only matter to a migration, or to Pacemaker's own accounts.
+/// The options of `VirtualDomain` that are compatible with the built-in `libvirt` part.
 pub(super) const MIGRATION_OPTIONS: [&str; 8] = [
     "config",
     "hypervisor",
@@ -51,78 +53,39 @@ const DRBD: &str = "Palisade promotes DRBD itself ({}). Right before `palisade s
 const UNREADABLE: &str =
     "options of {} were left out, because a resource agent cannot read options with these names";
 
-/// A part as it is written, and what is to be said of it.
+/// A converted part, and the messages about it.
 #[derive(Debug, Default)]
 pub(super) struct ImportedPart {
-    /// A table, or `None` if the part is to be written by hand.
+    /// The part as an inline TOML table, or `None` if the operator has to write it by hand.
     pub(super) table: Option<String>,
-    /// What the part was in Pacemaker.
+    /// A comment that identifies the original primitive.
     pub(super) comment: String,
-    /// Why it cannot run as it stands, each with the detail that is at fault.
+    /// Problems that disable the whole workload, each as a message template and a detail.
     pub(super) blocking_faults: Vec<(&'static str, String)>,
-    /// What needs a look.
+    /// Points for the operator to review, each as a severity, a message template and a detail.
     pub(super) remarks: Vec<(Severity, &'static str, String)>,
 }
 
+/// The keys and TOML values of a part's table.
 type Settings = Vec<(&'static str, String)>;
 
-/// Whether an option must not stand in a file that users can read (SAFE-6).
+/// Whether an option may contain a secret, and so must not be written to the world-readable configuration
+/// (SAFE-6).
 pub(super) fn is_secret(name: &str, value: &str) -> bool {
     is_secret_name(name) || is_secret_option(name, value)
 }
 
-/// The primitive as a part.
 pub(super) fn convert_primitive(primitive: &Primitive<'_>) -> ImportedPart {
-    let Primitive { id, agent, .. } = primitive;
-    let mut part = ImportedPart { comment: (*id).to_owned(), ..ImportedPart::default() };
-    if let Some(description) = primitive.description {
-        part.comment = format!("{id}: {description}");
-    }
+    let id = primitive.id;
+    let comment = match primitive.description {
+        Some(description) => format!("{id}: {description}"),
+        None => id.to_owned(),
+    };
+    let mut part = ImportedPart { comment, ..ImportedPart::default() };
     let rules = primitive.options.rule_dependent.iter().map(|(name, _)| (RULE, (*name).to_owned()));
     part.blocking_faults.extend(rules);
-    let kind = match (primitive.class, primitive.provider, *agent) {
-        ("systemd" | "service", _, name) if !name.starts_with('/') => part.unit(name),
-        ("lsb" | "service", _, path) if path.starts_with('/') => {
-            let command = |action: &str| format!("[{}, {}]", quote_toml(path), quote_toml(action));
-            let actions = ["start", "stop", "status"].map(|action| (action, command(action)));
-            Some(vec![("command", inline_table(&actions))])
-        }
-        ("lsb", _, name) => {
-            part.remarks.push((Severity::ManualStep, INIT_SCRIPT, String::new()));
-            part.unit(name)
-        }
-        ("ocf", "heartbeat", "IPaddr2") => address(primitive).or_else(|| Some(part.ocf(primitive))),
-        ("ocf", "heartbeat", "VirtualDomain") => match domain(primitive) {
-            Some(kind) => {
-                part.remarks.push((Severity::ManualStep, DOMAIN, String::new()));
-                Some(kind)
-            }
-            None => Some(part.ocf(primitive)),
-        },
-        _ if primitive.is_drbd() => {
-            part.remarks.push((Severity::ManualStep, DRBD, String::new()));
-            // A part of this kind is promoted on one host, whatever these say.
-            for name in
-                ["promotable", "promoted-max", "promoted-node-max", "master-max", "master-node-max", "notify"]
-            {
-                primitive.meta.get_and_mark_used(name);
-            }
-            primitive
-                .options
-                .get_and_mark_used("drbd_resource")
-                .map(|resource| vec![("drbd", quote_toml(resource))])
-        }
-        ("ocf", _, _) => Some(part.ocf(primitive)),
-        ("", _, _) => {
-            part.blocking_faults.push((NO_TEMPLATE, primitive.template.unwrap_or_default().to_owned()));
-            None
-        }
-        (class, _, _) => {
-            part.blocking_faults.push((CLASS, class.to_owned()));
-            None
-        }
-    };
-    let Some(mut kind) = kind else {
+
+    let Some(mut settings) = part.main_settings(primitive) else {
         let options = part.options(&primitive.options);
         let options = if options.is_empty() {
             String::new()
@@ -133,26 +96,76 @@ pub(super) fn convert_primitive(primitive: &Primitive<'_>) -> ImportedPart {
             format!("{}: write this part by hand ({}{options})", part.comment, primitive.agent_name());
         return part;
     };
-    let limits = ["start", "stop"].map(|action| primitive.timeout_ms(action).and_then(format_duration));
-    let limits = ["start_timeout", "stop_timeout"].into_iter().zip(limits);
-    kind.extend(limits.filter_map(|(name, limit)| Some((name, limit?))));
-    part.table = Some(inline_table(&kind));
+    for (action, setting) in [("start", "start_timeout"), ("stop", "stop_timeout")] {
+        if let Some(timeout) = primitive.timeout_ms(action).and_then(format_duration) {
+            settings.push((setting, timeout));
+        }
+    }
+    part.table = Some(inline_table(&settings));
     part
 }
 
 impl ImportedPart {
-    fn unit(&mut self, agent: &str) -> Option<Settings> {
-        // Any other end belongs to the name, as in php8.2-fpm.
-        let other = [".socket", ".mount", ".timer", ".path"].into_iter().find(|end| agent.ends_with(end));
-        if let Some(end) = other {
-            self.blocking_faults.push((if end == ".mount" { MOUNT } else { NO_SERVICE }, agent.to_owned()));
-            return None;
+    /// Returns the settings that say what the part runs, or `None` if the primitive cannot be converted.
+    fn main_settings(&mut self, primitive: &Primitive<'_>) -> Option<Settings> {
+        match (primitive.class, primitive.provider, primitive.agent) {
+            ("systemd" | "service", _, name) if !name.starts_with('/') => self.unit(name),
+            ("lsb" | "service", _, path) if path.starts_with('/') => {
+                let command = |action: &str| format!("[{}, {}]", quote_toml(path), quote_toml(action));
+                let actions = ["start", "stop", "status"].map(|action| (action, command(action)));
+                Some(vec![("command", inline_table(&actions))])
+            }
+            ("lsb", _, name) => {
+                self.remarks.push((Severity::ManualStep, INIT_SCRIPT, String::new()));
+                self.unit(name)
+            }
+            ("ocf", "heartbeat", "IPaddr2") => address(primitive).or_else(|| Some(self.ocf(primitive))),
+            ("ocf", "heartbeat", "VirtualDomain") => match domain(primitive) {
+                Some(settings) => {
+                    self.remarks.push((Severity::ManualStep, DOMAIN, String::new()));
+                    Some(settings)
+                }
+                None => Some(self.ocf(primitive)),
+            },
+            _ if primitive.is_drbd() => self.drbd(primitive),
+            ("ocf", _, _) => Some(self.ocf(primitive)),
+            ("", _, _) => {
+                self.blocking_faults.push((NO_TEMPLATE, primitive.template.unwrap_or_default().to_owned()));
+                None
+            }
+            (class, _, _) => {
+                self.blocking_faults.push((CLASS, class.to_owned()));
+                None
+            }
         }
-        let end = if agent.ends_with(".service") { "" } else { ".service" };
-        Some(vec![("systemd", quote_toml(&format!("{agent}{end}")))])
     }
 
-    /// The resource agent with all options that it may have.
+    fn drbd(&mut self, primitive: &Primitive<'_>) -> Option<Settings> {
+        self.remarks.push((Severity::ManualStep, DRBD, String::new()));
+        // A `drbd` part is always promoted on exactly one host, so these attributes need no message.
+        for name in
+            ["promotable", "promoted-max", "promoted-node-max", "master-max", "master-node-max", "notify"]
+        {
+            primitive.meta.get_and_mark_used(name);
+        }
+        let resource = primitive.options.get_and_mark_used("drbd_resource")?;
+        Some(vec![("drbd", quote_toml(resource))])
+    }
+
+    fn unit(&mut self, agent: &str) -> Option<Settings> {
+        // Any other suffix is part of the service's name, as in `php8.2-fpm`.
+        let non_service_suffix =
+            [".socket", ".mount", ".timer", ".path"].into_iter().find(|suffix| agent.ends_with(suffix));
+        if let Some(suffix) = non_service_suffix {
+            self.blocking_faults
+                .push((if suffix == ".mount" { MOUNT } else { NO_SERVICE }, agent.to_owned()));
+            return None;
+        }
+        let suffix = if agent.ends_with(".service") { "" } else { ".service" };
+        Some(vec![("systemd", quote_toml(&format!("{agent}{suffix}")))])
+    }
+
+    /// Returns the settings that run the original resource agent with its options.
     fn ocf(&mut self, primitive: &Primitive<'_>) -> Settings {
         let Primitive { provider, agent, options, .. } = primitive;
         let mut settings = vec![("ocf", quote_toml(&format!("{provider}:{agent}")))];
@@ -163,25 +176,28 @@ impl ImportedPart {
         settings
     }
 
+    /// Returns the options that can be written to the configuration, and records a message for each of the
+    /// others.
     fn options<'a>(&mut self, options: &super::settings::CibSettings<'a>) -> Vec<(&'a str, String)> {
-        let mut written = Vec::new();
+        let mut converted = Vec::new();
         for name in options.names() {
             let value = options.get_and_mark_used(name).unwrap_or_default();
-            if !is_readable(name) {
+            if !is_valid_option_name(name) {
                 self.remarks.push((Severity::UnsupportedSetting, UNREADABLE, name.to_owned()));
             } else if value == "lrm://" {
                 self.blocking_faults.push((CIBSECRET, name.to_owned()));
             } else if is_secret(name, value) {
                 self.blocking_faults.push((SECRET, name.to_owned()));
             } else {
-                written.push((name, quote_toml(value)));
+                converted.push((name, quote_toml(value)));
             }
         }
-        written
+        converted
     }
 }
 
-/// `None`: the agent does more than to add an address, or finds the network by itself.
+/// Converts `IPaddr2` into an `address` part. Returns `None` if the agent does more than add an address, or
+/// has to detect the prefix length or the interface.
 fn address(primitive: &Primitive<'_>) -> Option<Settings> {
     let options = &primitive.options;
     if options.names().any(|name| !IP_ADDRESS_OPTIONS.contains(&name)) {
@@ -191,9 +207,10 @@ fn address(primitive: &Primitive<'_>) -> Option<Settings> {
         |name: &str| options.get_and_mark_used(name).map(str::trim).filter(|value| !value.is_empty());
     let ip: IpAddr = option("ip")?.parse().ok()?;
     let prefix: u8 = option("cidr_netmask")?.parse().ok()?;
-    let (bits, nic) = (if ip.is_ipv4() { 32 } else { 128 }, option("nic"));
-    // Without a network, only the routes tell the interface.
-    if prefix == 0 || prefix > bits || (prefix == bits && nic.is_none()) {
+    let address_bits = if ip.is_ipv4() { 32 } else { 128 };
+    let nic = option("nic");
+    // With a /32 or /128 prefix, the interface cannot be derived from the address's network.
+    if prefix == 0 || prefix > address_bits || (prefix == address_bits && nic.is_none()) {
         return None;
     }
     let mut settings = vec![("address", quote_toml(&format!("{ip}/{prefix}")))];
@@ -201,12 +218,13 @@ fn address(primitive: &Primitive<'_>) -> Option<Settings> {
     Some(settings)
 }
 
-/// `None`: the agent does more than to start a guest of QEMU from its file.
+/// Converts `VirtualDomain` into a `libvirt` part. Returns `None` if the agent does more than start a local
+/// QEMU guest from its XML file.
 fn domain(primitive: &Primitive<'_>) -> Option<Settings> {
     let options = &primitive.options;
-    let here =
+    let is_local_qemu =
         options.get_and_mark_used("hypervisor").is_none_or(|uri| uri.is_empty() || uri == "qemu:///system");
-    if !here || options.names().any(|name| !MIGRATION_OPTIONS.contains(&name)) {
+    if !is_local_qemu || options.names().any(|name| !MIGRATION_OPTIONS.contains(&name)) {
         return None;
     }
     let file = options.get_and_mark_used("config").filter(|file| file.starts_with('/'))?;
@@ -218,7 +236,8 @@ fn domain(primitive: &Primitive<'_>) -> Option<Settings> {
     Some(vec![("libvirt", inline_table(&settings))])
 }
 
-/// Agents are shell scripts, and get their options as variables.
-fn is_readable(name: &str) -> bool {
+/// Whether a resource agent can receive an option with this name. Agents get their options as shell
+/// variables.
+fn is_valid_option_name(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }

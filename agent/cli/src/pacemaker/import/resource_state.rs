@@ -1,4 +1,4 @@
-//! What a Pacemaker cluster runs now, by `crm_mon --output-as=xml`. Pure.
+//! Parses the output of `crm_mon --output-as=xml` to find the resources that Pacemaker is running.
 
 use super::convert::parse;
 use super::toml_format::sanitize_comment;
@@ -12,7 +12,8 @@ pub(crate) struct ActiveResource {
 }
 
 impl ActiveResource {
-    /// Whether a part in these imported tables comes from this resource, by the comment that the import gives each part.
+    /// Whether the imported `workloads` text has an enabled part for this resource. The import ends each
+    /// part's line with a comment that starts with the resource's id.
     pub(crate) fn is_imported_in(&self, workloads: &str) -> bool {
         let parts = workloads.lines().filter(|line| line.trim_start().starts_with('{'));
         parts
@@ -21,31 +22,36 @@ impl ActiveResource {
     }
 }
 
-/// The active resources, without the fence devices. SAFE-1: fails if Pacemaker cannot tell them all, or would not stop them.
+/// Returns the active resources, except for fence devices.
+///
+/// SAFE-1: Palisade must not start anything that Pacemaker may still be running. So this fails if a node's
+/// state is unknown, or if Pacemaker would refuse to stop a resource.
 pub(crate) fn parse_active_resources(xml: &str) -> Result<Vec<ActiveResource>, String> {
     let document = parse(xml)?;
     let section = |name: &str| {
         let section = document.root_element().children().find(|section| section.has_tag_name(name));
         section.ok_or_else(|| format!("the answer of crm_mon has no <{name}>"))
     };
-    let text = |element: roxmltree::Node<'_, '_>, name: &str| {
+    let attribute_of = |element: roxmltree::Node<'_, '_>, name: &str| {
         sanitize_comment(element.attribute(name).unwrap_or_default())
     };
     for node in section("nodes")?.children().filter(|node| node.attribute("type") == Some("member")) {
-        if text(node, "online") != "true" || text(node, "unclean") == "true" {
+        if attribute_of(node, "online") != "true" || attribute_of(node, "unclean") == "true" {
             return Err(format!(
                 "node {} is not online in Pacemaker, and may run resources. Start Pacemaker there",
-                text(node, "name")
+                attribute_of(node, "name")
             ));
         }
     }
     let mut active = Vec::new();
     for resource in section("resources")?.descendants().filter(|element| element.has_tag_name("resource")) {
-        if text(resource, "active") == "false" || text(resource, "resource_agent").starts_with("stonith:") {
+        if attribute_of(resource, "active") == "false"
+            || attribute_of(resource, "resource_agent").starts_with("stonith:")
+        {
             continue;
         }
-        let id = text(resource, "id");
-        if text(resource, "managed") == "false" || text(resource, "blocked") == "true" {
+        let id = attribute_of(resource, "id");
+        if attribute_of(resource, "managed") == "false" || attribute_of(resource, "blocked") == "true" {
             return Err(format!(
                 "Pacemaker will not stop {id}, which is unmanaged, blocked or in maintenance. `crm_mon -1` shows why"
             ));
@@ -53,7 +59,7 @@ pub(crate) fn parse_active_resources(xml: &str) -> Result<Vec<ActiveResource>, S
         let nodes: Vec<String> = resource
             .children()
             .filter(|node| node.has_tag_name("node"))
-            .map(|node| text(node, "name"))
+            .map(|node| attribute_of(node, "name"))
             .collect();
         active.push(ActiveResource {
             id,
@@ -76,12 +82,12 @@ mod tests {
         assert!(ip.node == "a" && ip.is_imported_in("  { address = 1 },   # ip: ours\r\n"));
         assert!(!ip.is_imported_in("#  { address = 1 },   # ip\n  { address = 2 },   # ip2\n"));
         assert_eq!(parse_active_resources(&xml.replace("active=\"true", "active=\"false")).unwrap(), []);
-        for (sound, faulty) in [
+        for (valid, faulty) in [
             ("online=\"true", "online=\"false"),
             ("managed=\"true", "managed=\"false"),
             ("resources", "status"),
         ] {
-            assert!(parse_active_resources(&xml.replace(sound, faulty)).is_err(), "{faulty}");
+            assert!(parse_active_resources(&xml.replace(valid, faulty)).is_err(), "{faulty}");
         }
     }
 }

@@ -1,7 +1,10 @@
-//! Which resources of Pacemaker become one workload, because they share a host. Pure.
+//! Groups Pacemaker's resources into *units*, each of which becomes one workload. A unit is a primitive, a
+//! group, or several of these that must run on the same host.
 //!
-//! A workload that would not run here as it does there is held back: it is written as a comment. It never starts incomplete, and never on
-//! another host than the things that it needs.
+//! If a unit would behave differently under Palisade, it is *disabled*: its table is written as a comment.
+//! This is safer than starting it without some of its parts, or away from a resource that it depends on.
+//!
+//! The message constants are templates. [`ImportMessages::add`] explains their syntax.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,9 +15,9 @@ use super::messages::{ImportMessages, Severity, format_single};
 use super::toml_format::sanitize_name;
 use super::values::SCORE_INFINITY;
 
-/// The most workloads that are looked at: four times those of a cluster.
+/// The maximum number of units, which is four times the number of workloads that a cluster can have.
 const UNITS_MAX: usize = 1024;
-/// The most parts of one workload.
+/// The maximum number of parts in one workload.
 pub(super) const MAX_PARTS: usize = 16;
 
 const CLONE: &str = "clone<|s> {} <was|were> left out. A clone runs on several hosts at once, and a workload of Palisade on one. Let systemd start <its service|their services> on every host";
@@ -38,7 +41,7 @@ const NO_SCORE: &str =
 pub(super) const WITH_LEFT_OUT: &str =
     "constraint<|s> {} <was|were> left out together with a resource that <it names|they name>";
 
-/// The ids of constraints, by the name of the setting in the new file.
+/// For each setting of a workload, the ids of the constraints that it was derived from.
 pub(super) type SourceConstraints = BTreeMap<&'static str, BTreeSet<String>>;
 
 /// Resources that always share a host.
@@ -47,13 +50,13 @@ pub(super) struct Unit<'a> {
     pub(super) name: &'a str,
     is_group: bool,
     pub(super) primitives: Vec<&'a Primitive<'a>>,
-    /// The constraints that its settings come from.
     pub(super) source_constraints: SourceConstraints,
-    /// Why it is written as a comment.
+    /// If there are any reasons, the workload is written as a comment.
     pub(super) disabled_reasons: Vec<String>,
 }
 
-/// Where a resource that constraints name has gone.
+/// What a resource has become: part of the unit with the given index, or one of several kinds that get no
+/// workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ResourceMapping {
     Unit(usize),
@@ -66,21 +69,23 @@ pub(super) enum ResourceMapping {
 #[derive(Debug)]
 pub(super) struct WorkloadUnits<'a, 'm> {
     pub(super) units: Vec<Unit<'a>>,
-    places: BTreeMap<&'a str, ResourceMapping>,
+    mappings: BTreeMap<&'a str, ResourceMapping>,
     pub(super) messages: &'m mut ImportMessages,
 }
 
 impl<'a, 'm> WorkloadUnits<'a, 'm> {
     pub(super) fn new(cib: &'a Cib<'a>, messages: &'m mut ImportMessages) -> Result<Self, String> {
-        let mut units = Self { units: Vec::new(), places: BTreeMap::new(), messages };
-        cib.resources.iter().for_each(|resource| units.add(resource));
+        let mut units = Self { units: Vec::new(), mappings: BTreeMap::new(), messages };
+        for resource in &cib.resources {
+            units.add(resource);
+        }
         if units.units.len() > UNITS_MAX {
             return Err(format!(
                 "the CIB has more than {UNITS_MAX} resources. A Palisade cluster runs at most 256 workloads"
             ));
         }
-        units.join(cib);
-        // Without the ticket, the other site may run them at the same time (SAFE-1).
+        units.merge_colocated(cib);
+        // SAFE-1: Palisade has no tickets, so the other site could run these resources at the same time.
         for (constraint, resources) in &cib.constraints.tickets {
             for resource in resources {
                 match units.unit_index(resource) {
@@ -94,60 +99,65 @@ impl<'a, 'm> WorkloadUnits<'a, 'm> {
     }
 
     fn add(&mut self, resource: &'a Resource<'a>) {
-        let Resource { id, element, kind: shape, primitives } = resource;
-        let (fencing, others): (Vec<&Primitive<'_>>, Vec<&Primitive<'_>>) =
+        let Resource { id, element, kind, primitives } = resource;
+        let (fence_devices, others): (Vec<&Primitive<'_>>, Vec<&Primitive<'_>>) =
             primitives.iter().partition(|primitive| primitive.is_fence_device());
-        self.places.extend(fencing.iter().map(|primitive| (primitive.id, ResourceMapping::FenceDevice)));
-        if others.is_empty() && !fencing.is_empty() {
-            self.places.insert(id, ResourceMapping::FenceDevice);
-            if *shape != ResourceKind::Primitive {
+        self.mappings
+            .extend(fence_devices.iter().map(|primitive| (primitive.id, ResourceMapping::FenceDevice)));
+        if others.is_empty() && !fence_devices.is_empty() {
+            self.mappings.insert(id, ResourceMapping::FenceDevice);
+            if *kind != ResourceKind::Primitive {
                 self.messages.add(Severity::UnneededSetting, FENCE_GROUP, id);
                 element.mark_reported();
             }
             return;
         }
         let is_remote = |primitive: &&Primitive<'_>| primitive.agent_name() == "ocf:pacemaker:remote";
-        let (place, why) = match shape {
-            ResourceKind::Primitive if others.iter().any(is_remote) => (ResourceMapping::Other, REMOTE),
-            ResourceKind::Group if others.is_empty() => (ResourceMapping::Other, EMPTY),
-            ResourceKind::Primitive | ResourceKind::Group => (ResourceMapping::Unit(self.units.len()), ""),
-            ResourceKind::Promotable if resource.is_drbd() => (ResourceMapping::Unit(self.units.len()), ""),
-            ResourceKind::Clone => (ResourceMapping::Clone, CLONE),
-            ResourceKind::Promotable => (ResourceMapping::Promotable, PROMOTABLE),
-            ResourceKind::Bundle => (ResourceMapping::Other, BUNDLE),
+        let next_unit = ResourceMapping::Unit(self.units.len());
+        let (mapping, skip_reason) = match kind {
+            ResourceKind::Primitive if others.iter().any(is_remote) => (ResourceMapping::Other, Some(REMOTE)),
+            ResourceKind::Group if others.is_empty() => (ResourceMapping::Other, Some(EMPTY)),
+            ResourceKind::Primitive | ResourceKind::Group => (next_unit, None),
+            ResourceKind::Promotable if resource.is_drbd() => (next_unit, None),
+            ResourceKind::Clone => (ResourceMapping::Clone, Some(CLONE)),
+            ResourceKind::Promotable => (ResourceMapping::Promotable, Some(PROMOTABLE)),
+            ResourceKind::Bundle => (ResourceMapping::Other, Some(BUNDLE)),
         };
-        self.places.insert(id, place);
-        self.places.extend(others.iter().map(|primitive| (primitive.id, place)));
+        self.mappings.insert(id, mapping);
+        self.mappings.extend(others.iter().map(|primitive| (primitive.id, mapping)));
         let groups = element.descendants().filter(|inner| inner.tag() == "group");
-        self.places.extend(groups.map(|group| (group.id(), place)));
-        if why.is_empty() {
-            let (is_group, held) = (*shape == ResourceKind::Group, Vec::new());
+        self.mappings.extend(groups.map(|group| (group.id(), mapping)));
+
+        let Some(reason) = skip_reason else {
             element.mark_used();
             self.units.push(Unit {
                 name: id,
-                is_group,
+                is_group: *kind == ResourceKind::Group,
                 primitives: others,
                 source_constraints: SourceConstraints::new(),
-                disabled_reasons: held,
+                disabled_reasons: Vec::new(),
             });
             return;
-        }
-        self.messages.add(Severity::ServiceNotImported, why, id);
-        for inner in element.descendants().map(CibElement::id).filter(|inner| self.places.contains_key(inner))
+        };
+        self.messages.add(Severity::ServiceNotImported, reason, id);
+        for inner in
+            element.descendants().map(CibElement::id).filter(|inner| self.mappings.contains_key(inner))
         {
             if inner != *id {
-                self.messages.add_with_detail(Severity::ServiceNotImported, why, id, inner);
+                self.messages.add_with_detail(Severity::ServiceNotImported, reason, id, inner);
             }
         }
         element.mark_reported();
-        primitives.iter().for_each(|primitive| primitive.is_reported_as_omitted.set(true));
+        for primitive in primitives {
+            primitive.is_reported_as_omitted.set(true);
+        }
     }
 
     pub(super) fn mapping(&self, id: &str) -> Option<ResourceMapping> {
-        self.places.get(id).copied()
+        self.mappings.get(id).copied()
     }
 
-    /// The unit of a resource, if it has one.
+    /// Returns the index of the unit that contains the resource `id`.
     pub(super) fn unit_index(&self, id: &str) -> Option<usize> {
         match self.mapping(id)? {
             ResourceMapping::Unit(unit) => Some(unit),
@@ -162,57 +172,63 @@ impl<'a, 'm> WorkloadUnits<'a, 'm> {
         self.units.get(unit).is_some_and(|unit| unit.primitives.iter().any(|primitive| primitive.is_drbd()))
     }
 
-    /// Holds a unit back, for a reason that the new file tells too. The detail says which of its things is the cause.
-    pub(super) fn disable_unit(&mut self, unit: usize, why: &'static str, detail: &str) {
+    /// Disables a unit, and records `reason` both as a message and as a comment in the new file. `detail`
+    /// identifies the part or constraint that is the cause.
+    pub(super) fn disable_unit(&mut self, unit: usize, reason: &'static str, detail: &str) {
         let Some(unit) = self.units.get_mut(unit) else { return };
         let name = sanitize_name(unit.name);
         let detail = if detail == unit.name { "" } else { detail };
-        self.messages.add_with_detail(Severity::ServiceNotImported, why, &name, detail);
-        let told = format_single(why, &name, detail);
-        if !unit.disabled_reasons.contains(&told) {
-            unit.disabled_reasons.push(told);
+        self.messages.add_with_detail(Severity::ServiceNotImported, reason, &name, detail);
+        let comment = format_single(reason, &name, detail);
+        if !unit.disabled_reasons.contains(&comment) {
+            unit.disabled_reasons.push(comment);
         }
     }
 
-    /// A setting of the unit comes from a constraint.
+    /// Records that `setting` of the unit was derived from `constraint`.
     pub(super) fn add_source(&mut self, unit: usize, setting: &'static str, constraint: CibElement<'a>) {
         if let Some(unit) = self.units.get_mut(unit) {
             unit.source_constraints.entry(setting).or_default().insert(constraint.id().to_owned());
         }
     }
 
-    /// A constraint has no effect, because a resource that it names is not in the new file.
+    /// Reports a constraint that is dropped because one of its resources was not imported.
     pub(super) fn report_dropped_constraint(&mut self, constraint: CibElement<'a>) {
         self.messages.add(Severity::UnsupportedSetting, WITH_LEFT_OUT, constraint.id());
         constraint.mark_reported();
     }
 
-    /// Makes one unit of those that must share a host, if they start one after the other.
-    fn join(&mut self, cib: &Cib<'a>) {
-        // The units that each one must share its host with, by the least of them.
-        let mut shared: Vec<usize> = (0..self.units.len()).collect();
+    /// Merges the units that must share a host. If their start order is ambiguous, they are disabled instead.
+    fn merge_colocated(&mut self, cib: &Cib<'a>) {
+        // Maps each unit to its colocation group, which is identified by the group's lowest unit index.
+        let mut group_of: Vec<usize> = (0..self.units.len()).collect();
         for colocation in &cib.constraints.colocations {
-            let Some((one, other)) = self.together(colocation) else { continue };
-            let of = |unit: usize| shared.get(unit).copied().unwrap_or(unit);
-            let (least, most) = (of(one).min(of(other)), of(one).max(of(other)));
-            shared.iter_mut().filter(|unit| **unit == most).for_each(|unit| *unit = least);
+            let Some((one, other)) = self.colocated_units(colocation) else { continue };
+            let [first_group, second_group] =
+                [one, other].map(|unit| group_of.get(unit).copied().unwrap_or(unit));
+            for group in &mut group_of {
+                if *group == first_group.max(second_group) {
+                    *group = first_group.min(second_group);
+                }
+            }
         }
-        let orders = cib.constraints.orderings.iter();
-        let orders: BTreeSet<(usize, usize)> = orders
+
+        let orderings = cib.constraints.orderings.iter();
+        let orders: BTreeSet<(usize, usize)> = orderings
             .filter_map(|order| Some((self.unit_index(order.first)?, self.unit_index(order.then)?)))
             .collect();
-        for least in 0..shared.len() {
-            let together: Vec<usize> =
-                shared.iter().enumerate().filter(|(_, of)| **of == least).map(|(unit, _)| unit).collect();
-            if together.len() < 2 {
+        for group in 0..group_of.len() {
+            let members: Vec<usize> =
+                (0..group_of.len()).filter(|unit| group_of.get(*unit) == Some(&group)).collect();
+            if members.len() < 2 {
                 continue;
             }
-            if let Some(chain) = chain(&together, &orders, |unit| self.is_drbd(unit)) {
-                self.merge(&chain);
+            if let Some(ordered) = start_order(&members, &orders, |unit| self.is_drbd(unit)) {
+                self.merge(&ordered);
                 continue;
             }
-            for unit in &together {
-                let others = together.iter().filter(|other| *other != unit);
+            for unit in &members {
+                let others = members.iter().filter(|other| *other != unit);
                 let others: Vec<&str> =
                     others.filter_map(|other| Some(self.units.get(*other)?.name)).collect();
                 self.disable_unit(*unit, NO_ORDER, &format!("with {}", others.join(", ")));
@@ -220,17 +236,18 @@ impl<'a, 'm> WorkloadUnits<'a, 'm> {
         }
     }
 
-    /// The two units that a colocation joins. Holds back the one that depends on something that is not in the new file.
-    fn together(&mut self, colocation: &ColocationConstraint<'a>) -> Option<(usize, usize)> {
+    /// Returns the two units that `colocation` forces onto one host. Otherwise reports the constraint if
+    /// necessary, and disables the dependent unit if it cannot run safely without the constraint.
+    fn colocated_units(&mut self, colocation: &ColocationConstraint<'a>) -> Option<(usize, usize)> {
         let ColocationConstraint { constraint, resource, with_resource: with, score, with_role: role } =
             *colocation;
         constraint.mark_used();
-        let (Some(one), Some(place)) = (self.unit_index(resource), self.mapping(with)) else {
+        let (Some(one), Some(mapping)) = (self.unit_index(resource), self.mapping(with)) else {
             self.report_dropped_constraint(constraint);
             return None;
         };
         let is_running = role.is_none_or(|role| ["Started", "Slave", "Unpromoted"].contains(&role));
-        match place {
+        match mapping {
             ResourceMapping::Unit(other) if self.is_drbd(other) => {
                 if score >= SCORE_INFINITY && matches!(role, Some("Promoted" | "Master")) {
                     return Some((one, other));
@@ -238,7 +255,7 @@ impl<'a, 'm> WorkloadUnits<'a, 'm> {
                 self.disable_unit(one, WITH_PROMOTED, constraint.id());
                 None
             }
-            // `WorkloadUnits::apart` writes these.
+            // `anti_affinity_names` in `workloads.rs` handles negative scores.
             ResourceMapping::Unit(_) if score < 0 => None,
             ResourceMapping::Unit(_) if score == 0 => {
                 self.messages.add(Severity::UnneededSetting, NO_SCORE, constraint.id());
@@ -264,7 +281,7 @@ impl<'a, 'm> WorkloadUnits<'a, 'm> {
                 None
             }
             ResourceMapping::Clone | ResourceMapping::Promotable | ResourceMapping::Other => {
-                let why = match place {
+                let reason = match mapping {
                     _ if score <= -SCORE_INFINITY => APART_FROM_OTHER,
                     _ if score <= 0 => {
                         self.report_dropped_constraint(constraint);
@@ -276,31 +293,38 @@ impl<'a, 'm> WorkloadUnits<'a, 'm> {
                         WITH_OTHER
                     }
                 };
-                self.disable_unit(one, why, constraint.id());
+                self.disable_unit(one, reason, constraint.id());
                 None
             }
         }
     }
 
-    /// The last of the chain takes in the others; a group lends its name.
-    fn merge(&mut self, chain: &[usize]) {
-        let Some(last) = chain.last().copied() else { return };
-        let (mut primitives, mut group, mut held, mut names) = (Vec::new(), None, Vec::new(), Vec::new());
-        for unit in chain {
+    /// Moves the primitives of all units in `ordered` into the last one. The first Pacemaker group among them
+    /// gives the merged unit its name.
+    fn merge(&mut self, ordered: &[usize]) {
+        let Some(last) = ordered.last().copied() else { return };
+        let mut primitives = Vec::new();
+        let mut group_name = None;
+        let mut disabled_reasons = Vec::new();
+        let mut names = Vec::new();
+        for unit in ordered {
             let Some(unit) = self.units.get_mut(*unit) else { continue };
             names.push(unit.name);
             primitives.append(&mut unit.primitives);
-            held.append(&mut unit.disabled_reasons);
-            group = group.or(unit.is_group.then_some(unit.name));
+            disabled_reasons.append(&mut unit.disabled_reasons);
+            if unit.is_group && group_name.is_none() {
+                group_name = Some(unit.name);
+            }
         }
-        for place in self.places.values_mut() {
-            if matches!(place, ResourceMapping::Unit(unit) if chain.contains(unit)) {
-                *place = ResourceMapping::Unit(last);
+        for mapping in self.mappings.values_mut() {
+            if matches!(mapping, ResourceMapping::Unit(unit) if ordered.contains(unit)) {
+                *mapping = ResourceMapping::Unit(last);
             }
         }
         if let Some(unit) = self.units.get_mut(last) {
-            (unit.primitives, unit.disabled_reasons) = (primitives, held);
-            unit.name = group.unwrap_or(unit.name);
+            unit.primitives = primitives;
+            unit.disabled_reasons = disabled_reasons;
+            unit.name = group_name.unwrap_or(unit.name);
             for name in names {
                 self.messages.add_with_detail(
                     Severity::PlacementDiffers,
@@ -313,29 +337,32 @@ impl<'a, 'm> WorkloadUnits<'a, 'm> {
     }
 }
 
-/// The units in the order of their starts, if there is exactly one. Those on DRBD cannot run apart, so any order that Pacemaker allows will
-/// do for them, with DRBD first.
-fn chain(
-    together: &[usize],
+/// Sorts `members` topologically by `orders`, or returns `None` if the order is not unique.
+///
+/// A group with DRBD accepts any order that satisfies the constraints, with DRBD first. Its members need the
+/// DRBD volume, so splitting them into separate workloads is not an option.
+fn start_order(
+    members: &[usize],
     orders: &BTreeSet<(usize, usize)>,
     is_drbd: impl Fn(usize) -> bool,
 ) -> Option<Vec<usize>> {
-    let (mut left, mut chain) = (together.to_vec(), Vec::new());
-    if left.len() > MAX_PARTS {
+    let mut remaining = members.to_vec();
+    let mut ordered = Vec::new();
+    if remaining.len() > MAX_PARTS {
         return None;
     }
-    left.sort_by_key(|unit| !is_drbd(*unit));
-    let has_drbd = left.iter().any(|unit| is_drbd(*unit));
-    while !left.is_empty() {
-        let waits = |unit: usize| left.iter().any(|first| orders.contains(&(*first, unit)));
-        let mut free = left.iter().copied().filter(|unit| !waits(*unit));
-        let next = free.next()?;
-        if free.next().is_some() && !has_drbd {
+    remaining.sort_by_key(|unit| !is_drbd(*unit));
+    let has_drbd = remaining.iter().any(|unit| is_drbd(*unit));
+    while !remaining.is_empty() {
+        let waits = |unit: usize| remaining.iter().any(|first| orders.contains(&(*first, unit)));
+        let mut ready = remaining.iter().copied().filter(|unit| !waits(*unit));
+        let next = ready.next()?;
+        if ready.next().is_some() && !has_drbd {
             return None;
         }
-        drop(free);
-        left.retain(|unit| *unit != next);
-        chain.push(next);
+        drop(ready);
+        remaining.retain(|unit| *unit != next);
+        ordered.push(next);
     }
-    Some(chain)
+    Some(ordered)
 }

@@ -1,48 +1,55 @@
-//! Rules about hosts that the CIB alone decides: those about the names and the permanent attributes of nodes. Pure.
+//! Evaluates those Pacemaker rules that depend only on node names and permanent node attributes, and can
+//! therefore be decided at import time.
 
 use std::cmp::Ordering;
 
 use super::cib::CibNode;
 use super::element::CibElement;
 
-/// The members to which a rule applies. `None`: this depends on the time, or on what happens in the cluster.
+/// Returns the cluster members that match `rule`, or `None` if the result depends on the time or on the
+/// cluster's runtime state.
 pub(super) fn matching_nodes<'a>(rule: CibElement<'a>, nodes: &[CibNode<'a>]) -> Option<Vec<&'a str>> {
-    let mut named = Vec::new();
+    let mut matching = Vec::new();
     for node in nodes.iter().filter(|node| node.is_member) {
-        if applies(rule, node, nodes)? {
-            named.push(node.name);
+        if evaluate_rule(rule, node, nodes)? {
+            matching.push(node.name);
         }
     }
-    Some(named)
+    Some(matching)
 }
 
-fn applies(rule: CibElement<'_>, node: &CibNode<'_>, nodes: &[CibNode<'_>]) -> Option<bool> {
-    let (mut all, mut any) = (true, false);
-    for inner in rule.untracked_children() {
-        let applies = match inner.tag() {
-            "rule" => applies(inner, node, nodes)?,
-            "expression" => is_true_of(inner, node, nodes)?,
+fn evaluate_rule(rule: CibElement<'_>, node: &CibNode<'_>, nodes: &[CibNode<'_>]) -> Option<bool> {
+    let mut all = true;
+    let mut any = false;
+    for child in rule.untracked_children() {
+        let is_match = match child.tag() {
+            "rule" => evaluate_rule(child, node, nodes)?,
+            "expression" => evaluate_expression(child, node, nodes)?,
             _ => return None,
         };
-        all &= applies;
-        any |= applies;
+        all &= is_match;
+        any |= is_match;
     }
     Some(if rule.attribute("boolean-op") == Some("or") { any } else { all })
 }
 
-fn is_true_of(expression: CibElement<'_>, node: &CibNode<'_>, nodes: &[CibNode<'_>]) -> Option<bool> {
+fn evaluate_expression(
+    expression: CibElement<'_>,
+    node: &CibNode<'_>,
+    nodes: &[CibNode<'_>],
+) -> Option<bool> {
     if expression.attribute("value-source").is_some_and(|source| source != "literal") {
         return None;
     }
     let name = expression.attribute("attribute")?;
     let actual = match name {
         "#uname" => Some(node.name),
-        // Agents set the attributes that no node has for good, such as `pingd`.
+        // An attribute that no node has in the configuration is set at runtime by an agent, like `pingd`.
         _ if !nodes.iter().any(|node| node.attributes.peek(name).is_some()) => return None,
         _ => node.attributes.peek(name),
     };
     let value = expression.attribute("value");
-    let order = || Some(compared(actual?, value?));
+    let order = || Some(compare_values(actual?, value?));
     Some(match expression.attribute("operation")? {
         "defined" => actual.is_some(),
         "not_defined" => actual.is_none(),
@@ -56,8 +63,8 @@ fn is_true_of(expression: CibElement<'_>, node: &CibNode<'_>, nodes: &[CibNode<'
     })
 }
 
-/// Pacemaker ignores upper and lower case.
-fn compared(one: &str, other: &str) -> Ordering {
+/// Compares two values as numbers if both are numeric, and otherwise as case-insensitive strings.
+fn compare_values(one: &str, other: &str) -> Ordering {
     match (one.parse::<f64>(), other.parse::<f64>()) {
         (Ok(one), Ok(other)) => one.total_cmp(&other),
         _ => one.to_ascii_lowercase().cmp(&other.to_ascii_lowercase()),

@@ -1,4 +1,5 @@
-//! Names with values, as sets of Pacemaker hold them, and which of them the new file obeys. Pure.
+//! Pacemaker's sets of name-value pairs, with a record of which settings the import has used. The unused ones
+//! are reported to the operator at the end.
 
 use std::cell::Cell;
 use std::cmp::Reverse;
@@ -15,18 +16,19 @@ struct Setting<'a> {
     is_used: Cell<bool>,
 }
 
-/// The settings of one thing.
+/// The settings of one resource, operation or node, or of the cluster. A setting's *owner* is the id of the
+/// element that defines it.
 #[derive(Debug, Default)]
 pub(super) struct CibSettings<'a> {
     settings: BTreeMap<&'a str, Setting<'a>>,
-    /// The settings of all things of this kind, which count where the thing has none of its own.
+    /// The cluster-wide defaults, which apply to settings that are missing here.
     pub(super) defaults: Option<Rc<CibSettings<'a>>>,
-    /// Those that only apply under a rule, each with its owner.
+    /// The name and owner of each setting that applies only under a rule.
     pub(super) rule_dependent: Vec<(&'a str, &'a str)>,
 }
 
 impl<'a> CibSettings<'a> {
-    /// The value, which the new file obeys.
+    /// Returns a value or its default, and records that the import has taken it into account.
     pub(super) fn get_and_mark_used(&self, name: &str) -> Option<&'a str> {
         let Some(setting) = self.settings.get(name) else {
             return self.defaults.as_ref()?.get_and_mark_used(name);
@@ -35,20 +37,21 @@ impl<'a> CibSettings<'a> {
         Some(setting.value)
     }
 
-    /// The thing's own value, which something else than the new file depends on.
+    /// Returns a value without marking it as used. Defaults are not consulted.
     pub(super) fn peek(&self, name: &str) -> Option<&'a str> {
         self.settings.get(name).map(|setting| setting.value)
     }
 
-    /// Whether the value calls for something. Only then does the setting count as obeyed.
-    pub(super) fn mark_used_if(&self, name: &str, calls: impl Fn(Option<&str>) -> bool) -> bool {
+    /// Whether the setting exists and satisfies `predicate`. It is marked as used only in that case.
+    pub(super) fn mark_used_if(&self, name: &str, predicate: impl Fn(Option<&str>) -> bool) -> bool {
         match self.settings.get(name) {
-            Some(setting) => calls(Some(setting.value)) && self.get_and_mark_used(name).is_some(),
-            None => self.defaults.as_ref().is_some_and(|defaults| defaults.mark_used_if(name, calls)),
+            Some(setting) => predicate(Some(setting.value)) && self.get_and_mark_used(name).is_some(),
+            None => self.defaults.as_ref().is_some_and(|defaults| defaults.mark_used_if(name, predicate)),
         }
     }
 
-    /// The first that is set of a setting's names.
+    /// Returns the value of the first of several alternative names that is set, and marks it as used. An
+    /// empty value yields `None`.
     pub(super) fn first_of(&self, names: &[&str]) -> Option<&'a str> {
         names.iter().find_map(|name| self.get_and_mark_used(name)).filter(|value| !value.is_empty())
     }
@@ -57,18 +60,18 @@ impl<'a> CibSettings<'a> {
         self.settings.keys().copied()
     }
 
-    /// The settings that the new file does not obey, each with its owner.
+    /// Returns the name and owner of each setting that has not been used.
     pub(super) fn unused(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
         let unused = self.settings.iter().filter(|(_, setting)| !setting.is_used.get());
         unused.map(|(name, setting)| (*name, setting.owner))
     }
 
-    /// Adds a setting, unless an earlier one has its name.
+    /// Adds a setting, unless one with this name exists already.
     pub(super) fn add(&mut self, name: &'a str, value: &'a str, owner: &'a str) {
         self.settings.entry(name).or_insert(Setting { value, owner, is_used: Cell::new(false) });
     }
 
-    /// Adds those of an owner's sets. The set with the highest score comes first, and the first value counts.
+    /// Adds the settings of several sets. As in Pacemaker, the set with the highest score takes precedence.
     pub(super) fn add_sets(
         &mut self,
         mut sets: Vec<CibElement<'a>>,
@@ -77,22 +80,22 @@ impl<'a> CibSettings<'a> {
     ) {
         sets.sort_by_key(|set| Reverse(parse_score(set.attribute("score"))));
         for set in sets {
-            let is_ruled = set.untracked_children().any(|inner| inner.tag() == "rule");
-            for written in set.children("nvpair") {
-                let pair = resolve(written);
-                let name = written.attribute("name").or_else(|| pair.attribute("name")).unwrap_or_default();
+            let has_rule = set.untracked_children().any(|child| child.tag() == "rule");
+            for element in set.children("nvpair") {
+                let pair = resolve(element);
+                let name = element.attribute("name").or_else(|| pair.attribute("name")).unwrap_or_default();
                 match pair.attribute("value") {
-                    Some(_) if is_ruled => self.rule_dependent.push((name, owner)),
+                    Some(_) if has_rule => self.rule_dependent.push((name, owner)),
                     Some(value) => self.add(name, value, owner),
                     // Without a value, Pacemaker ignores it.
                     None => {}
                 }
             }
-            // The message about the settings tells of the rule.
+            // The rule itself needs no message, because the settings that depend on it are reported.
             set.children("rule").for_each(CibElement::mark_reported);
         }
     }
 }
 
-/// Finds the element that another one refers to.
+/// Follows an element's `id-ref`, if it has one.
 pub(super) type Resolve<'f, 'a> = &'f dyn Fn(CibElement<'a>) -> CibElement<'a>;

@@ -1,4 +1,4 @@
-//! Values as `cluster.toml` has them. Pure.
+//! Formats values in the TOML syntax of `cluster.toml`.
 
 use palisade_config::quote_toml;
 
@@ -6,18 +6,23 @@ pub(super) fn format_list(texts: &[String]) -> String {
     format!("[{}]", texts.iter().map(|text| quote_toml(text)).collect::<Vec<_>>().join(", "))
 }
 
-/// A table on one line, of values that are written already.
+/// Formats an inline table. The values must already be in TOML syntax.
 pub(super) fn inline_table(settings: &[(&str, String)]) -> String {
-    let bare = |name: &str| {
+    let is_bare_key = |name: &str| {
         !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
     };
     let setting = |(name, value): &(&str, String)| {
-        if bare(name) { format!("{name} = {value}") } else { format!("{} = {value}", quote_toml(name)) }
+        if is_bare_key(name) {
+            format!("{name} = {value}")
+        } else {
+            format!("{} = {value}", quote_toml(name))
+        }
     };
     format!("{{ {} }}", settings.iter().map(setting).collect::<Vec<_>>().join(", "))
 }
 
-/// A time in its largest whole unit, and at most the longest that a setting may be. `None`: no time at all.
+/// Formats a duration as a TOML string, in the largest unit that divides it, and capped at one day. Returns
+/// `None` for zero.
 pub(super) fn format_duration(ms: u64) -> Option<String> {
     const DAY_MS: u64 = 24 * 3_600_000;
     let ms = ms.min(DAY_MS);
@@ -30,14 +35,14 @@ pub(super) fn format_duration(ms: u64) -> Option<String> {
     Some(quote_toml(&text))
 }
 
-/// A name with the letters that names in `cluster.toml` may have.
+/// Turns `text` into a valid name by replacing forbidden characters with `-` and truncating it.
 pub(super) fn sanitize_name(text: &str) -> String {
     const LABEL_MAX: usize = 64;
-    let allowed = |letter: char| letter.is_ascii_alphanumeric() || "._-".contains(letter);
-    text.chars().map(|letter| if allowed(letter) { letter } else { '-' }).take(LABEL_MAX).collect()
+    let allowed = |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
+    text.chars().map(|character| if allowed(character) { character } else { '-' }).take(LABEL_MAX).collect()
 }
 
-/// Text for a comment, which it cannot end.
+/// Removes control characters, so that `text` cannot break out of a TOML comment.
 pub(super) fn sanitize_comment(text: &str) -> String {
-    text.chars().filter(|letter| !letter.is_control()).collect()
+    text.chars().filter(|character| !character.is_control()).collect()
 }

@@ -1,14 +1,17 @@
-//! Names everything that the new file does not obey, and that no other message has named. Pure.
+//! Reports every setting and element of the Pacemaker configuration that the import has neither used nor
+//! mentioned in another message.
 //!
-//! A thing of a CIB that this module does not know gets a general message, so nothing vanishes without a word.
+//! Well-known settings get a message that explains Palisade's behaviour. Anything else gets a generic one, so
+//! nothing is dropped silently. The message constants are templates, whose syntax [`ImportMessages::add`]
+//! explains.
 
 use super::cib::{Cib, Operation, Primitive};
 use super::messages::{ImportMessages, Severity};
 use super::settings::CibSettings;
 
-/// What a setting belongs to.
+/// The kind of element that a setting belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Of {
+enum SettingScope {
     Agent,
     FenceAgent,
     Meta,
@@ -33,12 +36,12 @@ const OPTION: &str = "option<|s> {} <was|were> left out, because the part has no
 const FENCE_OPTION: &str = "option<|s> {} of fence devices <was|were> left out. `palisade check fences` shows whether the devices work without <it|them>. `deadline` and `retries` of a [[device]] limit its commands";
 const FENCE_CHECK: &str =
     "{} of fence devices <was|were> left out, because Palisade checks all fence devices regularly";
-const SAME: &str =
+const REDUNDANT_META: &str =
     "meta attribute<|s> {} <was|were> left out, because Palisade does the same without <it|them>";
 const META: &str = "meta attribute<|s> {} <was|were> left out, because Palisade has no equivalent";
 const PLACEMENT: &str = "cluster option<|s> {} <was|were> left out. Palisade starts a workload on the first of its `hosts` that can run it";
 const CLUSTER: &str = "cluster option<|s> {} <was|were> left out, because Palisade does not need <it|them>";
-const RULED: &str = "{} <was|were> left out, because <it only applies|they only apply> under a rule, and Palisade does not have rules";
+const RULE_DEPENDENT: &str = "{} <was|were> left out, because <it only applies|they only apply> under a rule, and Palisade does not have rules";
 const ALERTS: &str = "alert<|s> {} <was|were> left out. Palisade reports events by MQTT and Prometheus. See [telemetry] and [metrics] in `man 5 palisade.toml`";
 const ACLS: &str = "access rule<|s> {} <was|were> left out. With Palisade, members of the group `palisade` may read the state of the cluster, and only root may change it";
 const TAGS: &str = "tag<|s> {} <was|were> left out, because no constraint uses <it|them>";
@@ -50,34 +53,28 @@ const CONSTRAINT: &str =
 const UNKNOWN: &str = "{} <was|were> left out, because Palisade has no equivalent";
 
 pub(super) fn report(cib: &Cib<'_>, messages: &mut ImportMessages) {
-    let mut told = Reporter { messages };
-    told.settings(Of::Cluster, &cib.properties);
-    for resource in &cib.resources {
-        resource
-            .primitives
-            .iter()
-            .filter(|primitive| !primitive.is_reported_as_omitted.get())
-            .for_each(|primitive| told.primitive(primitive));
+    let mut reporter = Reporter { messages };
+    reporter.settings(SettingScope::Cluster, &cib.properties);
+    for primitive in cib.resources.iter().flat_map(|resource| &resource.primitives) {
+        if !primitive.is_reported_as_omitted.get() {
+            reporter.primitive(primitive);
+        }
     }
-    told.settings(Of::Meta, &cib.defaults.meta);
-    told.settings(Of::Action, &cib.defaults.operations);
+    reporter.settings(SettingScope::Meta, &cib.defaults.meta);
+    reporter.settings(SettingScope::Action, &cib.defaults.operations);
     for node in cib.nodes.iter().filter(|node| node.is_member) {
-        let ruled = node
-            .attributes
-            .rule_dependent
-            .iter()
-            .chain(&node.utilization.rule_dependent)
-            .map(|(name, _)| *name);
-        ruled.for_each(|name| told.add(Severity::UnsupportedSetting, RULED, name, node.name));
-        node.attributes
-            .unused()
-            .for_each(|(name, _)| told.add(Severity::UnsupportedSetting, NODE, name, node.name));
-        node.utilization
-            .unused()
-            .for_each(|(name, _)| told.add(Severity::UnsupportedSetting, UTILIZATION, name, node.name));
+        for (name, _) in node.attributes.rule_dependent.iter().chain(&node.utilization.rule_dependent) {
+            reporter.add(Severity::UnsupportedSetting, RULE_DEPENDENT, name, node.name);
+        }
+        for (name, _) in node.attributes.unused() {
+            reporter.add(Severity::UnsupportedSetting, NODE, name, node.name);
+        }
+        for (name, _) in node.utilization.unused() {
+            reporter.add(Severity::UnsupportedSetting, UTILIZATION, name, node.name);
+        }
     }
     for unread in cib.configuration.unread_items() {
-        told.unread(unread.name, unread.owner_id);
+        reporter.unread(unread.name, unread.owner_id);
     }
 }
 
@@ -88,25 +85,28 @@ struct Reporter<'m> {
 impl Reporter<'_> {
     fn primitive(&mut self, primitive: &Primitive<'_>) {
         let is_fence_device = primitive.is_fence_device();
-        self.settings(if is_fence_device { Of::FenceAgent } else { Of::Agent }, &primitive.options);
-        self.settings(Of::Meta, &primitive.meta);
+        self.settings(
+            if is_fence_device { SettingScope::FenceAgent } else { SettingScope::Agent },
+            &primitive.options,
+        );
+        self.settings(SettingScope::Meta, &primitive.meta);
         self.utilization(&primitive.utilization);
         for Operation { name, settings, options, .. } in &primitive.operations {
-            let of = match *name {
+            let scope = match *name {
                 _ if is_fence_device => {
                     self.add(Severity::UnneededSetting, FENCE_CHECK, name, primitive.id);
                     continue;
                 }
-                "monitor" => Of::Monitor,
-                _ => Of::Action,
+                "monitor" => SettingScope::Monitor,
+                _ => SettingScope::Action,
             };
-            self.settings(of, settings);
-            self.settings(of, options);
+            self.settings(scope, settings);
+            self.settings(scope, options);
         }
     }
 
-    fn add(&mut self, weight: Severity, text: &'static str, name: &str, owner: &str) {
-        self.messages.add_with_detail(weight, text, name, owner);
+    fn add(&mut self, severity: Severity, template: &'static str, name: &str, owner: &str) {
+        self.messages.add_with_detail(severity, template, name, owner);
     }
 
     fn utilization(&mut self, settings: &CibSettings<'_>) {
@@ -115,19 +115,19 @@ impl Reporter<'_> {
         }
     }
 
-    fn settings(&mut self, of: Of, settings: &CibSettings<'_>) {
+    fn settings(&mut self, scope: SettingScope, settings: &CibSettings<'_>) {
         for (name, owner) in &settings.rule_dependent {
-            self.add(Severity::UnsupportedSetting, RULED, name, owner);
+            self.add(Severity::UnsupportedSetting, RULE_DEPENDENT, name, owner);
         }
         for (name, owner) in settings.unused() {
-            let (weight, text) = why(of, name);
-            self.add(weight, text, name, owner);
+            let (severity, template) = message_for(scope, name);
+            self.add(severity, template, name, owner);
         }
     }
 
-    /// What the CIB has besides settings.
+    /// Reports an element or attribute that is not a name-value setting.
     fn unread(&mut self, name: &str, owner: &str) {
-        let (weight, text) = match name {
+        let (severity, template) = match name {
             "alert" => (Severity::UnsupportedSetting, ALERTS),
             "acl_role" | "acl_target" | "acl_group" | "acl_user" => (Severity::UnsupportedSetting, ACLS),
             "tag" => (Severity::UnneededSetting, TAGS),
@@ -137,40 +137,43 @@ impl Reporter<'_> {
             "rsc_location" | "rsc_colocation" | "rsc_order" => (Severity::UnsupportedSetting, CONSTRAINT),
             _ => return self.add(Severity::UnsupportedSetting, UNKNOWN, name, owner),
         };
-        self.messages.add(weight, text, owner);
+        self.messages.add(severity, template, owner);
     }
 }
 
-/// Why there is no equivalent of a setting, and what to do instead.
-fn why(of: Of, name: &str) -> (Severity, &'static str) {
-    match (of, name) {
+/// Returns the severity and the message template for an unused setting.
+fn message_for(scope: SettingScope, name: &str) -> (Severity, &'static str) {
+    match (scope, name) {
         (
-            Of::Meta | Of::Cluster,
+            SettingScope::Meta | SettingScope::Cluster,
             "resource-stickiness"
             | "default-resource-stickiness"
             | "migration-threshold"
             | "failure-timeout"
             | "start-failure-is-fatal",
         ) => (Severity::UnsupportedSetting, FAILURES),
-        (Of::Meta, name) if name.starts_with("remote-") => (Severity::ServiceNotImported, REMOTE),
-        // A value that calls for something else was told before.
-        (Of::Meta, "target-role" | "is-managed" | "maintenance") => (Severity::UnneededSetting, SAME),
-        (Of::Meta, _) => (Severity::UnsupportedSetting, META),
-        (Of::Action | Of::Monitor, "on-fail") => (Severity::PlacementDiffers, ON_FAIL),
-        (Of::Action | Of::Monitor, "description") => (Severity::UnneededSetting, UNKNOWN),
-        (Of::Monitor, _) => (Severity::UnsupportedSetting, MONITOR),
-        (Of::Action, _) => (Severity::UnsupportedSetting, ACTION),
-        (Of::Agent, name) if super::parts::IP_ADDRESS_OPTIONS.contains(&name) => {
+        (SettingScope::Meta, name) if name.starts_with("remote-") => (Severity::ServiceNotImported, REMOTE),
+        // Values that stop or unmanage the resource were handled earlier, so this one is the default
+        // behaviour.
+        (SettingScope::Meta, "target-role" | "is-managed" | "maintenance") => {
+            (Severity::UnneededSetting, REDUNDANT_META)
+        }
+        (SettingScope::Meta, _) => (Severity::UnsupportedSetting, META),
+        (SettingScope::Action | SettingScope::Monitor, "on-fail") => (Severity::PlacementDiffers, ON_FAIL),
+        (SettingScope::Action | SettingScope::Monitor, "description") => (Severity::UnneededSetting, UNKNOWN),
+        (SettingScope::Monitor, _) => (Severity::UnsupportedSetting, MONITOR),
+        (SettingScope::Action, _) => (Severity::UnsupportedSetting, ACTION),
+        (SettingScope::Agent, name) if super::parts::IP_ADDRESS_OPTIONS.contains(&name) => {
             (Severity::UnsupportedSetting, ADDRESS)
         }
-        (Of::Agent, name) if super::parts::MIGRATION_OPTIONS.contains(&name) => {
+        (SettingScope::Agent, name) if super::parts::MIGRATION_OPTIONS.contains(&name) => {
             (Severity::UnsupportedSetting, GUEST)
         }
-        (Of::Agent, _) => (Severity::UnsupportedSetting, OPTION),
-        (Of::FenceAgent, _) => (Severity::UnsupportedSetting, FENCE_OPTION),
-        (Of::Cluster, "placement-strategy" | "node-health-strategy") => {
+        (SettingScope::Agent, _) => (Severity::UnsupportedSetting, OPTION),
+        (SettingScope::FenceAgent, _) => (Severity::UnsupportedSetting, FENCE_OPTION),
+        (SettingScope::Cluster, "placement-strategy" | "node-health-strategy") => {
             (Severity::UnsupportedSetting, PLACEMENT)
         }
-        (Of::Cluster, _) => (Severity::UnneededSetting, CLUSTER),
+        (SettingScope::Cluster, _) => (Severity::UnneededSetting, CLUSTER),
     }
 }

@@ -1,4 +1,8 @@
-//! Holds back what `palisade check config` would reject, so that the rest of the new file can be used. Pure.
+//! Makes the imported configuration valid by commenting out each table that `palisade check config` would
+//! reject.
+//!
+//! The file is rendered and parsed repeatedly. Each round disables the tables in which the parser finds
+//! errors, until none is left or no more can be disabled.
 
 use palisade_config::{Cluster, ConfigError};
 
@@ -8,17 +12,17 @@ use super::messages::{ImportMessages, Severity, format_single};
 const WORKLOAD: &str =
     "<a workload is|workloads are> commented out, because `palisade check config` would reject <it|them>: {}";
 const DEVICE: &str = "<a fence device is|fence devices are> commented out, because `palisade check config` would reject <it|them>: {}";
-const REMAINS: &str =
+const ERROR_REMAINS: &str =
     "the new file still has <an error|errors>. Correct <it|them>, then run `palisade check config`: {}";
 
-/// The ids of workloads are one byte, and the new file counts from 1.
+/// A workload's id is one byte, and imported ids start at 1.
 const WORKLOADS_MAX: usize = 255;
 
-/// The text of the new file.
+/// Returns the text of the new file.
 pub(super) fn render_valid_config(draft: &mut ImportedConfig<'_>, messages: &mut ImportMessages) -> String {
     for index in WORKLOADS_MAX..draft.workloads.len() {
-        let why = "a cluster has at most 255 workloads. To correct this, make a second cluster, or join several workloads with `parts`";
-        draft.hold(TableKind::Workload(index), why, messages);
+        let reason = "a cluster has at most 255 workloads. To correct this, make a second cluster, or join several workloads with `parts`";
+        draft.disable_table(TableKind::Workload(index), reason, messages);
     }
     loop {
         let tables = draft.tables();
@@ -27,19 +31,23 @@ pub(super) fn render_valid_config(draft: &mut ImportedConfig<'_>, messages: &mut
             Ok(cluster) => cluster.hazards.iter().map(|hazard| hazard.error().clone()).collect(),
             Err(error) => vec![error],
         };
-        let mut is_better = false;
+        let mut has_disabled_any = false;
         for error in &errors {
             let line = error.line_column().map_or(0, |(line, _)| line);
-            is_better |= draft.hold(table_at(&tables, line), &reason(error, draft, &tables), messages);
+            has_disabled_any |= draft.disable_table(
+                table_at(&tables, line),
+                &describe_error(error, draft, &tables),
+                messages,
+            );
         }
-        if !is_better {
+        if !has_disabled_any {
             for error in &errors {
                 let line = error.line_column().map_or(0, |(line, _)| line);
                 messages.add_with_detail(
                     Severity::ServiceNotImported,
-                    REMAINS,
+                    ERROR_REMAINS,
                     &format!("line {line}"),
-                    &reason(error, draft, &tables),
+                    &describe_error(error, draft, &tables),
                 );
             }
             return text;
@@ -48,9 +56,10 @@ pub(super) fn render_valid_config(draft: &mut ImportedConfig<'_>, messages: &mut
 }
 
 impl ImportedConfig<'_> {
-    /// Whether the table was in use until now.
-    fn hold(&mut self, table: TableKind, why: &str, messages: &mut ImportMessages) -> bool {
-        let (weight, text, name, held) = match table {
+    /// Comments out a workload or device table, and reports why. Returns false if the table was already
+    /// disabled or cannot be disabled.
+    fn disable_table(&mut self, table: TableKind, reason: &str, messages: &mut ImportMessages) -> bool {
+        let (severity, text, name, disabled_reasons) = match table {
             TableKind::General => return false,
             TableKind::Device(index) => match self.devices.get_mut(index) {
                 Some(device) => {
@@ -65,11 +74,11 @@ impl ImportedConfig<'_> {
                 None => return false,
             },
         };
-        if !held.is_empty() {
+        if !disabled_reasons.is_empty() {
             return false;
         }
-        messages.add_with_detail(weight, text, name, why);
-        held.push(format_single(text, name, why));
+        messages.add_with_detail(severity, text, name, reason);
+        disabled_reasons.push(format_single(text, name, reason));
         true
     }
 
@@ -82,22 +91,23 @@ impl ImportedConfig<'_> {
     }
 }
 
-/// The table that a line of the text belongs to. Lines count from 1.
+/// Returns the table that contains `line`, counted from 1.
 fn table_at(tables: &[(TableKind, String)], line: usize) -> TableKind {
-    let mut before = 0;
+    let mut last_line = 0;
     for (table, text) in tables {
-        before += text.matches('\n').count();
-        if line <= before {
+        last_line += text.matches('\n').count();
+        if line <= last_line {
             return *table;
         }
     }
     TableKind::General
 }
 
-/// The fault and the way out. Lines change when a table is held back, so the name of the table stands for them.
-fn reason(error: &ConfigError, draft: &ImportedConfig<'_>, tables: &[(TableKind, String)]) -> String {
-    let used_twice = error.first_use().and_then(|(what, line)| {
-        Some(format!("{what} is already used in {}", draft.name(table_at(tables, line))?))
+/// Describes an error and how to fix it. A reference to another line is replaced by the name of that line's
+/// table, because line numbers change as tables are disabled.
+fn describe_error(error: &ConfigError, draft: &ImportedConfig<'_>, tables: &[(TableKind, String)]) -> String {
+    let duplicate_message = error.first_use().and_then(|(subject, line)| {
+        Some(format!("{subject} is already used in {}", draft.name(table_at(tables, line))?))
     });
-    format!("{}. To correct this, {}", used_twice.as_deref().unwrap_or(error.message()), error.help())
+    format!("{}. To correct this, {}", duplicate_message.as_deref().unwrap_or(error.message()), error.help())
 }

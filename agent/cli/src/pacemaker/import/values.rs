@@ -1,29 +1,31 @@
-//! Values as Pacemaker takes them: lists, truth, scores and times.
+//! Parses durations, lists, booleans, scores and name patterns in the way that Pacemaker does.
 
 use palisade_agent::workload::ocf;
 use regex_lite::Regex;
 
-/// The score that stands for "must", and its negative for "must not".
+/// Pacemaker's `INFINITY`, which makes a constraint mandatory. Its negative means "never".
 pub(super) const SCORE_INFINITY: i64 = 1_000_000;
 
-/// A time, which Pacemaker also takes as a duration of ISO 8601.
+/// Parses a duration such as `20s`, or an ISO 8601 duration such as `PT1H5M`.
 pub(super) fn parse_duration_ms(text: &str) -> Option<u64> {
     let Some(duration) = text.trim().strip_prefix('P') else { return ocf::parse_duration_ms(text) };
-    let (mut ms, mut number, mut is_time) = (0u64, 0u64, false);
-    for letter in duration.chars() {
-        let unit = match letter {
+    let mut ms = 0u64;
+    let mut number = 0u64;
+    let mut is_in_time_part = false;
+    for character in duration.chars() {
+        let unit = match character {
             '0'..='9' => {
-                number = number.checked_mul(10)?.checked_add(u64::from(letter.to_digit(10)?))?;
+                number = number.checked_mul(10)?.checked_add(u64::from(character.to_digit(10)?))?;
                 continue;
             }
             'T' => {
-                is_time = true;
+                is_in_time_part = true;
                 continue;
             }
             'W' => 7 * 24 * 3_600_000,
             'D' => 24 * 3_600_000,
             'H' => 3_600_000,
-            'M' if is_time => 60_000,
+            'M' if is_in_time_part => 60_000,
             'S' => 1000,
             _ => return None,
         };
@@ -33,7 +35,7 @@ pub(super) fn parse_duration_ms(text: &str) -> Option<u64> {
     Some(ms)
 }
 
-/// A list as Pacemaker takes it.
+/// Splits a list at commas, semicolons and whitespace.
 pub(super) fn parse_list(text: &str) -> Vec<String> {
     let names = text.split([',', ';', ' ', '\t', '\n']).filter(|name| !name.is_empty());
     names.map(str::to_owned).collect()
@@ -51,7 +53,7 @@ pub(super) fn is_false(value: Option<&str>) -> bool {
     value.is_some() && !is_true(value)
 }
 
-/// A score. An invalid one counts as zero.
+/// Parses a score. A missing or invalid one counts as zero.
 pub(super) fn parse_score(text: Option<&str>) -> i64 {
     match text.unwrap_or_default().trim() {
         "INFINITY" | "+INFINITY" | "infinity" | "+infinity" => SCORE_INFINITY,
@@ -60,7 +62,7 @@ pub(super) fn parse_score(text: Option<&str>) -> i64 {
     }
 }
 
-/// An extended regular expression, as Pacemaker takes it for names. One that begins with `!` matches all other names.
+/// A regular expression for names. A leading `!` inverts it.
 #[derive(Debug)]
 pub(super) struct NamePattern {
     names: Regex,

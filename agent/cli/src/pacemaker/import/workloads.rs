@@ -1,4 +1,10 @@
-//! The workloads that the resources and constraints of Pacemaker come to. Pure.
+//! Converts Pacemaker's resources into workloads, and its constraints into their settings.
+//!
+//! Location constraints become `hosts`, order constraints become `start_after`, and negative colocations
+//! become `anti_affinity`. A *unit* is a set of resources that becomes one workload (see
+//! `resource_units.rs`).
+//!
+//! The message constants are templates. [`ImportMessages::add`] explains their syntax.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,60 +34,62 @@ pub(super) struct ImportedWorkload {
     pub(super) name: String,
     pub(super) parts: Vec<ImportedPart>,
     pub(super) hosts: Vec<String>,
-    /// The workloads that have to run before this one can start, by their place in the list.
+    /// The indexes of the workloads that must be running before this one can start.
     pub(super) start_after: BTreeSet<usize>,
     pub(super) anti_affinity: Option<String>,
     pub(super) priority: i64,
-    /// The constraints that its settings come from.
     pub(super) source_constraints: SourceConstraints,
-    /// Why it is written as a comment.
+    /// If there are any reasons, the workload is written as a comment.
     pub(super) disabled_reasons: Vec<String>,
 }
 
-/// The workloads, and what is to be said of them.
 pub(super) fn convert_workloads<'a>(
     cib: &'a Cib<'a>,
     hosts: &[&str],
     messages: &mut ImportMessages,
 ) -> Result<Vec<ImportedWorkload>, String> {
     let mut units = WorkloadUnits::new(cib, messages)?;
-    let mut apart = units.apart(cib);
+    let mut anti_affinity_names = units.anti_affinity_names(cib);
     let mut preferences = units.preferences(cib, hosts);
     let mut orders = units.orders(cib);
+    // In an opt-in cluster, a resource runs only on the nodes that a location constraint allows.
     let opt_in = is_false(cib.properties.get_and_mark_used("symmetric-cluster"));
     let mut workloads = Vec::new();
     for index in 0..units.units.len() {
         let allowed = preferences.remove(&index).unwrap_or_default().allowed(hosts, opt_in);
         let mut workload = units.workload(index, allowed);
-        workload.anti_affinity = apart.remove(&index);
+        workload.anti_affinity = anti_affinity_names.remove(&index);
         workload.start_after = orders.remove(&index).unwrap_or_default();
         workloads.push(workload);
     }
     Ok(without_empty(workloads))
 }
 
-/// Without those whose parts are in another one.
+/// Removes the workloads whose parts were merged into another one, and renumbers `start_after`.
 fn without_empty(workloads: Vec<ImportedWorkload>) -> Vec<ImportedWorkload> {
-    let mut places = BTreeMap::new();
+    let mut new_indexes = BTreeMap::new();
     for (index, _) in workloads.iter().enumerate().filter(|(_, workload)| !workload.parts.is_empty()) {
-        places.insert(index, places.len());
+        new_indexes.insert(index, new_indexes.len());
     }
-    let moved = |mut workload: ImportedWorkload| {
+    let renumber = |mut workload: ImportedWorkload| {
         workload.start_after =
-            workload.start_after.iter().filter_map(|first| places.get(first)).copied().collect();
+            workload.start_after.iter().filter_map(|first| new_indexes.get(first)).copied().collect();
         workload
     };
-    workloads.into_iter().filter(|workload| !workload.parts.is_empty()).map(moved).collect()
+    workloads.into_iter().filter(|workload| !workload.parts.is_empty()).map(renumber).collect()
 }
 
 impl<'a> WorkloadUnits<'a, '_> {
-    /// The names in `anti_affinity`, by unit: all units with one name are to be kept apart from each other.
-    fn apart(&mut self, cib: &Cib<'a>) -> BTreeMap<usize, String> {
+    /// Assigns `anti_affinity` names to units. Units with the same name never share a host, so a unit may
+    /// join a name only if Pacemaker keeps it apart from every unit that has that name.
+    fn anti_affinity_names(&mut self, cib: &Cib<'a>) -> BTreeMap<usize, String> {
         let pair = |one: usize, other: usize| (one.min(other), one.max(other));
-        let (mut never, mut names) = (BTreeSet::new(), BTreeMap::<usize, String>::new());
-        let mut found = Vec::new();
+        let mut separated_pairs = BTreeSet::new();
+        let mut names = BTreeMap::<usize, String>::new();
+        let mut separations = Vec::new();
         for colocation in &cib.constraints.colocations {
-            let (id, score) = (colocation.constraint.id(), colocation.score);
+            let id = colocation.constraint.id();
+            let score = colocation.score;
             let (Some(one), Some(other)) =
                 (self.unit_index(colocation.resource), self.unit_index(colocation.with_resource))
             else {
@@ -96,20 +104,20 @@ impl<'a> WorkloadUnits<'a, '_> {
             } else if one == other {
                 self.messages.add(Severity::PlacementDiffers, ONE_UNIT, id);
             } else {
-                never.insert(pair(one, other));
-                found.push((colocation.constraint, one, other));
+                separated_pairs.insert(pair(one, other));
+                separations.push((colocation.constraint, one, other));
             }
         }
-        for (constraint, one, other) in found {
-            let joins = |new: usize, name: &String| {
-                let mut members = names.iter().filter(|(_, its)| *its == name);
-                members.all(|(member, _)| never.contains(&pair(new, *member)))
+        for (constraint, one, other) in separations {
+            let can_join = |new: usize, name: &String| {
+                let mut members = names.iter().filter(|(_, member_name)| *member_name == name);
+                members.all(|(member, _)| separated_pairs.contains(&pair(new, *member)))
             };
             let name = match (names.get(&one), names.get(&other)) {
                 (None, None) => self.units.get(other).map(|unit| sanitize_name(unit.name)),
                 (Some(a), Some(b)) if a == b => Some(a.clone()),
-                (Some(name), None) if joins(other, name) => Some(name.clone()),
-                (None, Some(name)) if joins(one, name) => Some(name.clone()),
+                (Some(name), None) if can_join(other, name) => Some(name.clone()),
+                (None, Some(name)) if can_join(one, name) => Some(name.clone()),
                 _ => None,
             };
             match name {
@@ -123,7 +131,7 @@ impl<'a> WorkloadUnits<'a, '_> {
         names
     }
 
-    /// The units that each one waits for.
+    /// Returns, for each unit, the units that must start before it.
     fn orders(&mut self, cib: &Cib<'a>) -> BTreeMap<usize, BTreeSet<usize>> {
         let mut orders: BTreeMap<usize, BTreeSet<usize>> = BTreeMap::new();
         for order in &cib.constraints.orderings {
@@ -156,9 +164,9 @@ impl<'a> WorkloadUnits<'a, '_> {
         orders
     }
 
-    /// What the location constraints say of each unit's hosts.
-    fn preferences(&mut self, cib: &'a Cib<'a>, hosts: &[&str]) -> BTreeMap<usize, Preferences<'a>> {
-        let mut preferences: BTreeMap<usize, Preferences<'_>> = BTreeMap::new();
+    /// Sums up the location constraints of each unit.
+    fn preferences(&mut self, cib: &'a Cib<'a>, hosts: &[&str]) -> BTreeMap<usize, HostPreferences<'a>> {
+        let mut preferences: BTreeMap<usize, HostPreferences<'_>> = BTreeMap::new();
         for location in &cib.constraints.locations {
             location.constraint.mark_used();
             if !location.nodes.is_empty() && !location.nodes.iter().any(|node| hosts.contains(node)) {
@@ -166,11 +174,11 @@ impl<'a> WorkloadUnits<'a, '_> {
                 location.constraint.mark_reported();
                 continue;
             }
-            let mut named = BTreeSet::new();
+            let mut affected_units = BTreeSet::new();
             for resource in &location.resources {
                 match (self.unit_index(resource), self.mapping(resource)) {
                     (Some(unit), _) => {
-                        named.insert(unit);
+                        affected_units.insert(unit);
                     }
                     (None, Some(ResourceMapping::FenceDevice)) => {
                         self.messages.add(Severity::UnneededSetting, FENCE_HOST, location.constraint.id());
@@ -179,7 +187,7 @@ impl<'a> WorkloadUnits<'a, '_> {
                     _ => self.report_dropped_constraint(location.constraint),
                 }
             }
-            for unit in named {
+            for unit in affected_units {
                 self.add_source(unit, "hosts", location.constraint);
                 preferences.entry(unit).or_default().add(location);
             }
@@ -189,21 +197,22 @@ impl<'a> WorkloadUnits<'a, '_> {
 
     fn workload(&mut self, index: usize, hosts: Vec<String>) -> ImportedWorkload {
         let Some(unit) = self.units.get_mut(index) else { return ImportedWorkload::default() };
-        let (primitives, name) = (std::mem::take(&mut unit.primitives), sanitize_name(unit.name));
+        let primitives = std::mem::take(&mut unit.primitives);
+        let name = sanitize_name(unit.name);
         let priorities =
             primitives.iter().filter_map(|primitive| primitive.meta.get_and_mark_used("priority"));
         let priority = priorities.map(|text| parse_score(Some(text)).clamp(-1000, 1000)).max().unwrap_or(0);
         let mut workload = ImportedWorkload { name, hosts, priority, ..ImportedWorkload::default() };
         for primitive in primitives.iter().copied() {
             let part = parts::convert_primitive(primitive);
-            for (weight, text, detail) in &part.remarks {
-                self.messages.add_with_detail(*weight, text, primitive.id, detail);
+            for (severity, text, detail) in &part.remarks {
+                self.messages.add_with_detail(*severity, text, primitive.id, detail);
             }
-            for (why, detail) in &part.blocking_faults {
-                self.disable_unit(index, why, &detail_of(primitive.id, detail));
+            for (reason, detail) in &part.blocking_faults {
+                self.disable_unit(index, reason, &format_detail(primitive.id, detail));
             }
-            for why in asleep(primitive) {
-                self.disable_unit(index, why, primitive.id);
+            for reason in inactive_reasons(primitive) {
+                self.disable_unit(index, reason, primitive.id);
             }
             workload.parts.push(part);
         }
@@ -221,38 +230,40 @@ impl<'a> WorkloadUnits<'a, '_> {
     }
 }
 
-fn detail_of(id: &str, detail: &str) -> String {
+fn format_detail(id: &str, detail: &str) -> String {
     if detail.is_empty() { id.to_owned() } else { format!("{id}: {detail}") }
 }
 
-/// What the location constraints say of the hosts of one unit.
+/// The combined location constraints of one unit.
 #[derive(Debug, Default)]
-struct Preferences<'a> {
+struct HostPreferences<'a> {
     scores: BTreeMap<&'a str, i64>,
-    /// If there are any, the unit runs only on these.
-    only: BTreeSet<&'a str>,
+    /// If this is not empty, the unit may run only on these hosts.
+    exclusive_hosts: BTreeSet<&'a str>,
 }
 
-impl<'a> Preferences<'a> {
+impl<'a> HostPreferences<'a> {
     fn add(&mut self, location: &LocationConstraint<'a>) {
         for node in &location.nodes {
             let score = self.scores.entry(node).or_default();
-            // "Must not" outweighs all else.
+            // As in Pacemaker, `-INFINITY` overrides any other score.
             *score = if *score <= -SCORE_INFINITY || location.score <= -SCORE_INFINITY {
                 -SCORE_INFINITY
             } else {
                 (*score + location.score).clamp(1 - SCORE_INFINITY, SCORE_INFINITY)
             };
             if location.is_exclusive {
-                self.only.insert(node);
+                self.exclusive_hosts.insert(node);
             }
         }
     }
 
-    /// The hosts on which the unit may run, the preferred one first. Pacemaker starts nothing where the scores add up to less than zero.
+    /// Returns the hosts on which the unit may run, highest score first. Like Pacemaker, this excludes hosts
+    /// with a negative total.
     fn allowed(&self, hosts: &[&str], opt_in: bool) -> Vec<String> {
-        let score = |host: &str| self.scores.get(host).copied().or((!opt_in).then_some(0));
-        let can_run = |host: &&&str| self.only.is_empty() || self.only.contains(**host);
+        let default_score = if opt_in { None } else { Some(0) };
+        let score = |host: &str| self.scores.get(host).copied().or(default_score);
+        let can_run = |host: &&&str| self.exclusive_hosts.is_empty() || self.exclusive_hosts.contains(**host);
         let scores = hosts.iter().filter(can_run).filter_map(|host| Some((score(host)?, *host)));
         let mut allowed: Vec<(i64, &str)> = scores.filter(|(score, _)| *score >= 0).collect();
         allowed.sort_by_key(|(score, _)| std::cmp::Reverse(*score));
@@ -260,12 +271,18 @@ impl<'a> Preferences<'a> {
     }
 }
 
-/// Why Pacemaker does not run it now.
-fn asleep(primitive: &Primitive<'_>) -> impl Iterator<Item = &'static str> {
+/// Returns a message template for each reason why Pacemaker would not start `primitive` now.
+fn inactive_reasons(primitive: &Primitive<'_>) -> Vec<&'static str> {
     let is_stopped = |role: Option<&str>| role.is_some_and(|role| role.eq_ignore_ascii_case("stopped"));
-    let (meta, mut why) = (&primitive.meta, Vec::new());
-    why.extend(meta.mark_used_if("target-role", is_stopped).then_some(STOPPED));
-    why.extend(meta.mark_used_if("is-managed", is_false).then_some(UNMANAGED));
-    why.extend(meta.mark_used_if("maintenance", is_true).then_some(MAINTENANCE));
-    why.into_iter()
+    let mut reasons = Vec::new();
+    if primitive.meta.mark_used_if("target-role", is_stopped) {
+        reasons.push(STOPPED);
+    }
+    if primitive.meta.mark_used_if("is-managed", is_false) {
+        reasons.push(UNMANAGED);
+    }
+    if primitive.meta.mark_used_if("maintenance", is_true) {
+        reasons.push(MAINTENANCE);
+    }
+    reasons
 }
