@@ -1,4 +1,8 @@
-//! The backups of the configuration, as commands about them need them.
+//! Support for the backup and restore commands: looks up configured backups, runs their jobs on demand, and
+//! shows a job's progress.
+//!
+//! A *job* is one task of a backup, such as saving or a restore test. Each job runs in its own systemd unit,
+//! and reports its progress and result through files ([`JobFiles`]).
 
 mod removed_guests;
 pub(crate) mod selection;
@@ -20,14 +24,15 @@ use crate::command::{CommandError, CommandResult, io_error, print};
 use crate::config_files::{CONFIG_PATH, load_config};
 use crate::{agent_socket, terminal};
 
-/// How often the progress is shown.
+/// How often a running job is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The configuration, and the state of the cluster if an agent runs here.
+/// The configuration and the cluster state that a backup command works with.
 pub(crate) struct BackupContext {
     pub(crate) cluster: Cluster,
+    /// `None` if the local agent does not answer.
     pub(crate) status: Option<Status>,
-    /// The name of this host.
+    /// Empty if this machine is not a host of the cluster.
     pub(crate) local_host_name: String,
 }
 
@@ -35,41 +40,48 @@ impl BackupContext {
     pub(crate) fn load() -> Result<Self, CommandError> {
         let cluster = load_config(Path::new(CONFIG_PATH))?;
         let status = agent_socket::status(Path::new(AGENT_SOCKET)).ok();
-        let host = match &status {
+        let local_host_name = match &status {
             Some(status) => status.host.clone(),
             None => palisade_agent::identity::find_local_host(&cluster)
                 .map_or_else(String::new, |host| host.name.clone()),
         };
-        Ok(Self { cluster, status, local_host_name: host })
+        Ok(Self { cluster, status, local_host_name })
     }
 
-    /// The backup with this name.
+    /// Returns the configured backup called `name`.
     pub(crate) fn find(&self, name: &str) -> Result<LocalBackup, CommandError> {
-        let backups = &self.cluster.backups;
-        backups.iter().find(|backup| backup.name == name).map(|backup| self.local_backup(backup)).ok_or_else(|| {
-            let known: Vec<&str> = backups.iter().map(|backup| backup.name.as_str()).collect();
-            CommandError::usage(match known.as_slice() {
-                _ if self.guest_backup().is_some_and(|table| table.settings.name == name) => format!(
-                    "backup `{name}` saves each guest under its own name. Name one of those that `palisade backup list` shows"
-                ),
-                [] => format!("there is no backup `{name}`. To add one, write a [[backup]] into {CONFIG_PATH}"),
-                known => format!("there is no backup `{name}`. Configured: {}", known.join(", ")),
-            })
-        })
+        match self.cluster.backups.iter().find(|backup| backup.name == name) {
+            Some(backup) => Ok(self.local_backup(backup)),
+            None => Err(CommandError::usage(self.unknown_backup_message(name))),
+        }
     }
 
-    /// The backup with this name. If each host saves itself, there is one for each host.
+    fn unknown_backup_message(&self, name: &str) -> String {
+        let known: Vec<&str> = self.cluster.backups.iter().map(|backup| backup.name.as_str()).collect();
+        if self.guest_backup().is_some_and(|backup| backup.settings.name == name) {
+            format!(
+                "backup `{name}` saves each guest under its own name. Name one of those that `palisade backup list` shows"
+            )
+        } else if known.is_empty() {
+            format!("there is no backup `{name}`. To add one, write a [[backup]] into {CONFIG_PATH}")
+        } else {
+            format!("there is no backup `{name}`. Configured: {}", known.join(", "))
+        }
+    }
+
+    /// Like [`Self::find`], but returns one instance per host for a backup without a workload, which every
+    /// host runs for itself.
     pub(crate) fn find_for_each_host(&self, name: &str) -> Result<Vec<LocalBackup>, CommandError> {
         let backup = self.find(name)?;
-        let of_host = |host: &Host| LocalBackup::new(&self.cluster, &backup.settings, &host.name);
-        Ok(if backup.workload.is_some() {
-            vec![backup]
-        } else {
-            self.cluster.hosts.iter().map(of_host).collect()
-        })
+        if backup.workload.is_some() {
+            return Ok(vec![backup]);
+        }
+        let instance_on = |host: &Host| LocalBackup::new(&self.cluster, &backup.settings, &host.name);
+        Ok(self.cluster.hosts.iter().map(instance_on).collect())
     }
 
-    /// The `[[backup]]` with `guests = true`.
+    /// Returns the `[[backup]]` with `guests = true`, which is the template for the backup of each guest
+    /// (VM).
     pub(crate) fn guest_backup(&self) -> Option<LocalBackup> {
         self.cluster.guest_backup.as_ref().map(|table| self.local_backup(&table.settings))
     }
@@ -78,12 +90,12 @@ impl BackupContext {
         LocalBackup::new(&self.cluster, backup, &self.local_host_name)
     }
 
-    /// Fails unless this host has to run the job.
+    /// Fails unless the job is assigned to this host.
     pub(crate) fn check_runs_locally(&self, job: &impl Job) -> Result<(), CommandError> {
         match self.status.as_ref().map(|status| job.assignment(status)) {
             Some(JobAssignment::Assigned) => Ok(()),
-            Some(JobAssignment::NotAssigned(why)) => Err(CommandError::failed(format!(
-                "{why}. Run this command on the host that runs the workload"
+            Some(JobAssignment::NotAssigned(reason)) => Err(CommandError::failed(format!(
+                "{reason}. Run this command on the host that runs the workload"
             ))),
             Some(JobAssignment::Unknown) | None => Err(CommandError::failed(
                 "the agent does not know yet what this host runs. See `palisade status`",
@@ -102,7 +114,7 @@ impl BackupContext {
     /// Runs a job of a backup now, and prints its result.
     pub(crate) fn run_now(&self, backup: &LocalBackup, task: BackupTask) -> CommandResult {
         let job = backup.job(task);
-        if !backup.settings.tasks().any(|own| own == task) {
+        if !backup.settings.tasks().any(|enabled| enabled == task) {
             let name = &backup.settings.name;
             return Err(CommandError::usage(format!(
                 "backup `{name}` has no job {}. Switch it on in its [[backup]] in {CONFIG_PATH}",
@@ -114,7 +126,8 @@ impl BackupContext {
         run_job(job.name(), || Ok(()))
     }
 
-    /// Makes a backup now, and prints its result. If it `is_routine`, `keep` treats it like a scheduled one.
+    /// Makes a backup now, and prints the result. If `is_routine` is set, the retention policy treats the
+    /// backup like a scheduled one instead of protecting it as a manual one.
     pub(crate) fn save_now(&self, backup: &LocalBackup, is_routine: bool) -> CommandResult {
         let job = backup.job(BackupTask::Save);
         self.check_can_save(backup)?;
@@ -123,15 +136,15 @@ impl BackupContext {
     }
 }
 
-/// The retention of an earlier release knows neither pins nor backups by hand.
+/// Warns about members that run release 0.4, whose retention code may delete pinned and manual backups.
 pub(crate) fn warn_of_older_releases(backup: &LocalBackup) {
     let Ok(status) = agent_socket::status(Path::new(AGENT_SOCKET)) else { return };
     if backup.settings.retention.is_none() || backup.workload.is_none() {
         return;
     }
     for host in status.view.iter().filter(|host| **host != status.host) {
-        let there = agent_socket::status_of_host(Path::new(AGENT_SOCKET), host);
-        if there.is_ok_and(|there| there.version.is_some_and(|version| version.starts_with("0.4."))) {
+        let Ok(peer_status) = agent_socket::status_of_host(Path::new(AGENT_SOCKET), host) else { continue };
+        if peer_status.version.is_some_and(|version| version.starts_with("0.4.")) {
             eprintln!(
                 "warning: {host} has release 0.4, whose next backup of this workload may delete this one. Upgrade {host} before the workload moves there"
             );
@@ -139,17 +152,17 @@ pub(crate) fn warn_of_older_releases(backup: &LocalBackup) {
     }
 }
 
-/// Pins a backup with a `note`, or unpins it without one, and prints the result.
+/// Pins a snapshot if `note` is given and unpins it otherwise, then prints the result.
 pub(crate) fn set_pin(backup: &LocalBackup, id: Option<&str>, note: Option<&str>) -> CommandResult {
     let results = backup.set_pin(id, note, &operator_reason(None));
     let state =
         if note.is_some() { "is pinned" } else { "is not pinned, and stays as long as `keep` wants it" };
-    for one in results.iter().flatten() {
+    for snapshot in results.iter().flatten() {
         print(&format!(
             "snapshot {} of {} in {} {state}\n",
-            one.stable_id(),
-            time::format_utc(one.time),
-            one.repository
+            snapshot.stable_id(),
+            time::format_utc(snapshot.time),
+            snapshot.repository
         ));
     }
     if note.is_some() {
@@ -162,19 +175,21 @@ pub(crate) fn set_pin(backup: &LocalBackup, id: Option<&str>, note: Option<&str>
         )));
     }
     let failures: Vec<String> =
-        results.iter().filter_map(|one| Some(one.as_ref().err()?.to_string())).collect();
+        results.iter().filter_map(|result| result.as_ref().err()).map(ToString::to_string).collect();
     if failures.is_empty() { Ok(ExitCode::SUCCESS) } else { Err(CommandError::failed(failures.join(". "))) }
 }
 
-/// A sentence on which guests the table with `guests = true` saves, and one on those that it leaves out.
+/// Returns one line that lists the guests saved by the backup with `guests = true`, and a second line if it
+/// leaves any guests out.
 pub(crate) fn describe_covered_guests(cluster: &Cluster) -> Vec<String> {
-    let Some(table) = &cluster.guest_backup else { return Vec::new() };
-    let name = &table.settings.name;
-    let (mut saved, mut left_out) = (Vec::new(), Vec::new());
+    let Some(template) = &cluster.guest_backup else { return Vec::new() };
+    let name = &template.settings.name;
+    let mut saved = Vec::new();
+    let mut left_out = Vec::new();
     for workload in cluster.workloads.iter().filter(|workload| workload.has_guest()) {
         match cluster.backups.iter().find(|backup| backup.workload == Some(workload.id)) {
             Some(backup) if backup.is_guest_backup() => saved.push(workload.name.clone()),
-            Some(own) => left_out.push(format!("{} (saved by backup `{}`)", workload.name, own.name)),
+            Some(other) => left_out.push(format!("{} (saved by backup `{}`)", workload.name, other.name)),
             None => left_out.push(format!("{} (not saved)", workload.name)),
         }
     }
@@ -186,113 +201,134 @@ pub(crate) fn describe_covered_guests(cluster: &Cluster) -> Vec<String> {
     lines
 }
 
-/// Creates the repositories of a backup that do not exist yet, and prints what the operator has to do about them.
-pub(crate) fn create_repositories(backup: &LocalBackup, anew: bool) -> Result<(), CommandError> {
-    let created = backup.create_repositories(anew).map_err(|why| CommandError::failed(why.to_string()))?;
+/// Creates the missing repositories of a backup, and prints the steps that are left to the operator.
+pub(crate) fn create_repositories(backup: &LocalBackup, recreate: bool) -> Result<(), CommandError> {
+    let created =
+        backup.create_repositories(recreate).map_err(|reason| CommandError::failed(reason.to_string()))?;
     let repositories = &backup.settings.repositories;
-    let is_table = backup.settings.is_guest_backup() && backup.workload.is_none();
+    let is_guest_template = backup.settings.is_guest_backup() && backup.workload.is_none();
     for repository in repositories.iter().filter(|repository| created.contains(&repository.location)) {
-        print(&match is_table {
-            true => {
-                format!("prepared {} for the repositories of the guests\n", repository.configured_location)
-            }
-            false => format!("created the repository {}\n", repository.location),
-        });
+        if is_guest_template {
+            print(&format!(
+                "prepared {} for the repositories of the guests\n",
+                repository.configured_location
+            ));
+        } else {
+            print(&format!("created the repository {}\n", repository.location));
+        }
     }
     if !created.is_empty() && repositories.iter().any(|repository| repository.password.is_some()) {
         print("Keep a copy of the password apart from the hosts: without it, no backup can be restored\n");
     }
-    if let Some(command) = backup.server_prune_command().filter(|_| !is_table) {
+    if let Some(command) = backup.server_prune_command()
+        && !is_guest_template
+    {
         print(&format!("To delete old backups, let the server run this command every day:\n  {command}\n"));
     }
     Ok(())
 }
 
-/// Who gives a command and why, for the journal.
+/// Returns "by USER" or "by USER (REASON)", for the audit log.
 pub(crate) fn operator_reason(reason: Option<&str>) -> String {
     let user = std::env::var("SUDO_USER").map_or_else(|_| "root".to_owned(), |user| to_reason_line(&user));
     format!("by {user}{}", reason.map(|reason| format!(" ({})", to_reason_line(reason))).unwrap_or_default())
 }
 
-/// An operator's words in one line that fits into the reason of an order.
+/// Shortens an operator's text to one line that fits into the reason field of a request to the agent, with
+/// room left for the text that the command adds.
 pub(crate) fn to_reason_line(text: &str) -> String {
     palisade_jobs::truncate_line(text, palisade_client::order::REASON_CHARS_MAX - 100)
 }
 
-/// Runs a job now in its unit, and prints its result. `prepare` is called when no earlier run is under way.
+/// Starts a job in its systemd unit, waits for it, and prints its result. `prepare` is called just before the
+/// start, after any earlier run has finished.
 pub(crate) fn run_job(job: &str, prepare: impl FnOnce() -> std::io::Result<()>) -> CommandResult {
     let files = JobFiles(job);
-    // A run that began earlier may lack what the operator has changed since.
-    wait_for(&files, "is already running");
-    let read = || files.read_record().map_err(|error| io_error("the result of the run", &error));
-    let before = read()?.last_started_at;
-    let (ended, end) = mpsc::channel();
+    let read_record = || files.read_record().map_err(|error| io_error("the result of the run", &error));
+
+    // A run that is already in progress may not include the operator's latest changes.
+    wait_until_finished(&files, "is already running");
+    let previous_start = read_record()?.last_started_at;
+
+    let (exit_sender, exit_receiver) = mpsc::channel();
     prepare()
         .and_then(|()| files.request_run())
-        .and_then(|()| start(job, ended))
+        .and_then(|()| start(job, exit_sender))
         .map_err(|error| io_error(format!("{} cannot start", job), &error))?;
-    show_progress(&files, &end);
-    // The scheduler may have been first.
-    wait_for(&files, "is running");
-    let (record, log) = (read()?, unit_name(job));
-    let end = record.last_outcome(files.is_running()).filter(|_| record.last_started_at != before);
-    let end = end.ok_or_else(|| {
-        CommandError::failed(format!("{} has not run to its end. `journalctl -u {log}` shows why", job))
-    })?;
-    if let Some(why) = end.failure {
-        return Err(CommandError::failed(format!("{why}. `journalctl -u {log}` shows the log")));
+    show_progress(&files, &exit_receiver);
+    // The scheduler may have started the job just before this command tried to.
+    wait_until_finished(&files, "is running");
+
+    let record = read_record()?;
+    let unit = unit_name(job);
+    let has_new_run = record.last_started_at != previous_start;
+    let outcome = match record.last_outcome(files.is_running()) {
+        Some(outcome) if has_new_run => outcome,
+        Some(_) | None => {
+            let message = format!("{} has not run to its end. `journalctl -u {unit}` shows why", job);
+            return Err(CommandError::failed(message));
+        }
+    };
+    if let Some(reason) = outcome.failure {
+        return Err(CommandError::failed(format!("{reason}. `journalctl -u {unit}` shows the log")));
     }
-    let warning = end.warning.map(|warning| format!("warning: {warning}\n"));
-    print(&format!("{}\n{}", end.result, warning.unwrap_or_default()));
+    let warning = outcome.warning.map(|warning| format!("warning: {warning}\n"));
+    print(&format!("{}\n{}", outcome.result, warning.unwrap_or_default()));
     Ok(ExitCode::SUCCESS)
 }
 
-fn wait_for(files: &JobFiles<'_>, state: &str) {
+fn wait_until_finished(files: &JobFiles<'_>, state: &str) {
     if files.is_running() {
         eprintln!("{} {state}. The command waits for its end", files.0);
     }
     wait::until_true(Duration::MAX, POLL_INTERVAL, || !files.is_running());
 }
 
-/// Waits while a host saves this workload, because a move would end the backup.
+/// Waits for any running backup of `workload`, because moving the workload would abort that backup.
 pub(crate) fn wait_for_backups(workload: &str) {
-    let Ok(backups) = BackupContext::load() else { return };
-    let id = backups.cluster.workload_named(workload).map(|workload| workload.id);
-    let mut all = backups.status.iter().flat_map(|status| &status.workloads);
-    let Some(host) = all.find(|one| one.name == workload).and_then(|one| one.busy_hosts.first()) else {
+    let Ok(context) = BackupContext::load() else { return };
+    let workload_id = context.cluster.workload_named(workload).map(|workload| workload.id);
+    let Some(status) = &context.status else { return };
+    let Some(host) = status.workload_named(workload).and_then(|workload| workload.busy_hosts.first()) else {
         return;
     };
-    for backup in backups.cluster.backups.iter().filter(|backup| backup.workload == id) {
-        let job = BackupTask::Save.job_name(&backup.name);
-        let runs = || match *host == backups.local_host_name {
-            true => JobFiles(&job).is_running(),
-            false => agent_socket::status_of_host(Path::new(AGENT_SOCKET), host)
-                .is_ok_and(|there| there.jobs.iter().any(|one| one.name == job && one.progress.is_some())),
+    for backup in context.cluster.backups.iter().filter(|backup| backup.workload == workload_id) {
+        let job_name = BackupTask::Save.job_name(&backup.name);
+        let is_running = || {
+            if *host == context.local_host_name {
+                return JobFiles(&job_name).is_running();
+            }
+            agent_socket::status_of_host(Path::new(AGENT_SOCKET), host).is_ok_and(|peer_status| {
+                peer_status.jobs.iter().any(|job| job.name == job_name && job.progress.is_some())
+            })
         };
-        if runs() {
+        if is_running() {
             eprintln!(
                 "backup {} is running on {host}, so the move waits for its end. To end the backup instead, add --no-wait",
                 backup.name
             );
         }
-        wait::until_true(Duration::MAX, POLL_INTERVAL * 5, || !runs());
+        wait::until_true(Duration::MAX, POLL_INTERVAL * 5, || !is_running());
     }
 }
 
-/// Shows the progress of a run on a terminal, until `end` receives something or is closed.
-pub(crate) fn show_progress<T>(files: &JobFiles<'_>, end: &Receiver<T>) {
-    let shows = terminal::size().is_some();
-    while matches!(end.recv_timeout(POLL_INTERVAL), Err(RecvTimeoutError::Timeout)) {
-        if let Some(progress) = files.progress().filter(|_| shows) {
+/// Blocks until `exit_receiver` gets a message or is disconnected. Meanwhile shows a progress bar if the
+/// output is a terminal.
+pub(crate) fn show_progress<T>(files: &JobFiles<'_>, exit_receiver: &Receiver<T>) {
+    let is_terminal = terminal::size().is_some();
+    while matches!(exit_receiver.recv_timeout(POLL_INTERVAL), Err(RecvTimeoutError::Timeout)) {
+        if let Some(progress) = files.progress()
+            && is_terminal
+        {
             print(&format!("\r\x1b[K{}", format_progress_bar(&progress)));
         }
     }
-    if shows {
+    if is_terminal {
         print("\r\x1b[K");
     }
 }
 
-/// The jobs that are running, for `palisade status`.
+/// Returns a line with a progress bar for each running job, for `palisade status`.
 pub(crate) fn describe_running_jobs(status: &Status) -> String {
     let line = |job: &palisade_client::jobs::JobStatus| {
         Some(format!("{}: {}\n", job.name, format_progress_bar(job.progress.as_ref()?)))
@@ -300,11 +336,11 @@ pub(crate) fn describe_running_jobs(status: &Status) -> String {
     status.jobs.iter().filter_map(line).collect()
 }
 
-/// How far a run is: `saving [######----] 60 % of 1.2 GiB`.
+/// Formats a job's progress like `saving [######----] 60 % of 1.2 GiB`.
 pub(crate) fn format_progress_bar(JobProgress { step, done_bytes, total_bytes, .. }: &JobProgress) -> String {
     const CELLS: u64 = 20;
     let step = if step.is_empty() { "beginning" } else { step };
-    // restic still counts the files while it saves the first ones.
+    // The total can still be zero, because restic starts saving before it has counted the files.
     let Some(percent) = done_bytes.saturating_mul(100).checked_div(*total_bytes) else {
         return step.to_owned();
     };
@@ -318,7 +354,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bar_shows_how_far_a_run_is() {
+    fn progress_bar_shows_percentage_and_total_size() {
         let bar = |done_bytes, total_bytes| {
             format_progress_bar(&JobProgress {
                 step: "saving".to_owned(),

@@ -1,5 +1,7 @@
-//! Tells the cluster that a command has replaced the replicated data of a workload, so that no older replica undoes that (PROTOCOL,
-//! "Generations").
+//! Announces that a command has replaced the replicated data of a workload, for example by a restore.
+//!
+//! Each replacement starts a new *generation* of the data. Members never promote a replica of an older
+//! generation, which would silently undo the replacement. See "Generations" in `witness/proto/PROTOCOL.md`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,14 +15,16 @@ use crate::command::{CommandError, print};
 use crate::{agent_socket, orders};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A member answers within a second, or is fenced within a minute. A keeper may first have to start its server.
+/// Allows for a silent member to be fenced, which takes up to a minute, and for the replica's server to
+/// start.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// The agent refuses the order while a member is silent. Within this time, such a member has usually returned or been fenced.
+/// How long to retry the request, which the agent rejects while a member is silent. Within this time, such a
+/// member has usually returned or been fenced.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Each attempt is recorded in the audit log.
+/// Retries are slow because each attempt is recorded in the audit log.
 const ORDER_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A generation that every living member knows.
+/// A new generation that has been announced, but may not be stored on disk yet.
 #[must_use]
 pub(crate) struct NewDataGeneration<'a> {
     workload: &'a str,
@@ -31,11 +35,12 @@ pub(crate) struct NewDataGeneration<'a> {
 }
 
 impl<'a> NewDataGeneration<'a> {
-    /// Declares that the data on `host` supersedes all other replicas, and waits until every living member knows that. The workload must
-    /// be stopped.
+    /// Declares that the data on `host` supersedes all other replicas, and waits until every living member
+    /// knows that. The workload must be stopped.
     pub(crate) fn begin(workload: &'a str, host: &'a str, reason: &str) -> Result<Self, CommandError> {
         let body = OrderBody { target_host: host.to_owned(), ..OrderBody::new(workload, reason) };
-        let generation = Self { workload, host, previous: read_copies(workload, host)?.data_generation };
+        let generation =
+            Self { workload, host, previous: read_replication_status(workload, host)?.data_generation };
         let mut accepted = Ok(String::new());
         wait::until_true(ORDER_TIMEOUT, ORDER_INTERVAL, || {
             accepted = agent_socket::give_order(
@@ -47,19 +52,18 @@ impl<'a> NewDataGeneration<'a> {
             accepted.is_ok()
         });
         accepted?;
-        generation
-            .wait(|copies| generation.forgotten(copies).or_else(|| generation.unaware_members(copies)))?;
+        generation.wait_until_ok(|replication| generation.check_announced(replication))?;
         Ok(generation)
     }
 
-    /// Waits until the generation is on the disk beside the new data, and names the hosts that have not heard of it.
+    /// Waits until the host with the new data has stored the generation on disk, then warns about absent
+    /// hosts.
     pub(crate) fn await_stored(self) -> Result<(), CommandError> {
-        let copies = self.wait(|copies| {
-            self.forgotten(copies)
-                .or_else(|| self.unaware_members(copies))
-                .or_else(|| self.not_stored(copies))
+        let replication = self.wait_until_ok(|replication| {
+            self.check_announced(replication)?;
+            self.check_stored(replication)
         })?;
-        for absent in copies.replicas.iter().filter(|copy| copy.state == ReplicaRole::Unknown) {
+        for absent in replication.replicas.iter().filter(|replica| replica.state == ReplicaRole::Unknown) {
             print(&format!(
                 "warning: {0} is absent, and does not know that its replica of {1} is outdated. Start {0} only while {2} is running\n",
                 absent.host, self.workload, self.host
@@ -68,45 +72,45 @@ impl<'a> NewDataGeneration<'a> {
         Ok(())
     }
 
-    fn forgotten(&self, copies: &ReplicationStatus) -> Option<String> {
-        (!copies.has_generation_after(self.previous)).then(|| {
-            format!(
+    /// Fails unless the agent still has the new generation and every living member has acknowledged it.
+    fn check_announced(&self, replication: &ReplicationStatus) -> Result<(), String> {
+        if !replication.has_generation_after(self.previous) {
+            return Err(format!(
                 "the agent on {} has restarted, and has forgotten that its data of {} is the newest. Run the command again",
                 self.host, self.workload
-            )
-        })
-    }
-
-    fn unaware_members(&self, copies: &ReplicationStatus) -> Option<String> {
-        let unaware = copies.unaware_of_generation.join(" and ");
-        (!unaware.is_empty()).then(|| {
-            format!(
+            ));
+        }
+        let unaware = replication.unaware_of_generation.join(" and ");
+        if !unaware.is_empty() {
+            return Err(format!(
                 "{unaware} has not confirmed that the data of {} on {} is the newest. See `palisade status` on {unaware}",
                 self.workload, self.host
-            )
-        })
+            ));
+        }
+        Ok(())
     }
 
-    fn not_stored(&self, copies: &ReplicationStatus) -> Option<String> {
-        let stored = copies.replica_on(self.host).and_then(|own| own.data_generation);
-        (stored.is_none() || stored != copies.data_generation).then(|| {
-            format!(
+    fn check_stored(&self, replication: &ReplicationStatus) -> Result<(), String> {
+        let stored = replication.replica_on(self.host).and_then(|replica| replica.data_generation);
+        if stored.is_none() || stored != replication.data_generation {
+            return Err(format!(
                 "{0} has not recorded on its disk that its data of {1} is the newest. See `palisade replica list {1}` on {0}",
                 self.host, self.workload
-            )
-        })
+            ));
+        }
+        Ok(())
     }
 
-    /// Reads the status of the host with the new data until `obstacle` finds none.
-    fn wait(
+    /// Polls the host with the new data until `check` passes. Returns the last error after a timeout.
+    fn wait_until_ok(
         &self,
-        obstacle: impl Fn(&ReplicationStatus) -> Option<String>,
+        check: impl Fn(&ReplicationStatus) -> Result<(), String>,
     ) -> Result<ReplicationStatus, CommandError> {
         let mut outcome = Err(CommandError::failed("the agent has not answered"));
         wait::until_true(TIMEOUT, POLL_INTERVAL, || {
-            outcome = read_copies(self.workload, self.host).and_then(|copies| match obstacle(&copies) {
-                Some(why) => Err(CommandError::failed(why)),
-                None => Ok(copies),
+            outcome = read_replication_status(self.workload, self.host).and_then(|replication| {
+                check(&replication)?;
+                Ok(replication)
             });
             outcome.is_ok()
         });
@@ -114,26 +118,31 @@ impl<'a> NewDataGeneration<'a> {
     }
 }
 
-/// The replicas of a workload, as `host` sees them.
-fn read_copies(workload: &str, host: &str) -> Result<ReplicationStatus, CommandError> {
-    let own: Status = agent_socket::status(Path::new(AGENT_SOCKET))?;
+/// Returns the state of a workload's replicas as `host` sees it.
+fn read_replication_status(workload: &str, host: &str) -> Result<ReplicationStatus, CommandError> {
+    let local: Status = agent_socket::status(Path::new(AGENT_SOCKET))?;
     let status =
-        if own.host == host { own } else { agent_socket::status_of_host(Path::new(AGENT_SOCKET), host)? };
-    let copies = status.workload_named(workload).and_then(|workload| workload.replication.clone());
-    copies.ok_or_else(|| CommandError::failed(format!("the agent on {host} no longer replicates {workload}")))
+        if local.host == host { local } else { agent_socket::status_of_host(Path::new(AGENT_SOCKET), host)? };
+    let replication = status.workload_named(workload).and_then(|workload| workload.replication.clone());
+    replication
+        .ok_or_else(|| CommandError::failed(format!("the agent on {host} no longer replicates {workload}")))
 }
 
-/// Waits until the agent has begun the generation of a new origin on `host`. `previous` is the generation before it.
+/// Waits for the generation that the agent starts after the data on `host` was chosen as the origin of all
+/// replicas. `previous` is the generation before that choice.
 pub(crate) fn await_origin_generation(
     workload: &str,
     host: &str,
     previous: Option<u64>,
 ) -> Result<(), CommandError> {
     let generation = NewDataGeneration { workload, host, previous };
-    generation.wait(|copies| {
-        (!copies.has_generation_after(previous)).then(|| {
-            format!("the agent has not accepted the data of {workload} on {host} as the origin. See `palisade replica list {workload}`")
-        })
+    generation.wait_until_ok(|replication| {
+        if replication.has_generation_after(previous) {
+            return Ok(());
+        }
+        Err(format!(
+            "the agent has not accepted the data of {workload} on {host} as the origin. See `palisade replica list {workload}`"
+        ))
     })?;
     generation.await_stored()
 }

@@ -1,4 +1,8 @@
-//! Restores data from a backup: the options and the work of `palisade restore` and `palisade backup restore`.
+//! Implements `palisade restore` and its synonym `palisade backup restore`.
+//!
+//! The data is first fetched into a staging area, while the workload keeps running. Only then is it swapped
+//! with the current data, which is renamed and kept. A *live restore* instead starts a guest (VM) directly
+//! from its backup, and copies its disks in the background.
 
 mod devices;
 mod live;
@@ -13,7 +17,7 @@ use std::sync::mpsc;
 
 use clap::Args;
 use clap::builder::ArgPredicate;
-use live::LiveWorkload;
+use live::ManagedWorkload;
 use palisade_client::jobs::JobFiles;
 use palisade_client::time;
 use palisade_guests::backup::overlay;
@@ -57,7 +61,7 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with_all = ["other", "only", "no_start"])]
     live: bool,
     /// Like --replace, but put the guest's disks and state into this directory, such as after its storage was lost.
-    #[arg(long, value_name = "DIR", conflicts_with_all = ["other", "only"], value_parser = guest_folder)]
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["other", "only"], value_parser = parse_guest_folder)]
     to: Option<PathBuf>,
     /// With --replace of a guest on block devices: the directory for the restored images, and for the previous content of the devices.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/libvirt/images")]
@@ -79,8 +83,9 @@ pub(crate) struct Options {
     yes: bool,
 }
 
-/// The directory is written into the guest's definition, which every host has to understand.
-fn guest_folder(text: &str) -> Result<PathBuf, String> {
+/// Parses `--to` into an absolute, normalised path. The path goes into the guest's definition, so it must
+/// mean the same on every host.
+fn parse_guest_folder(text: &str) -> Result<PathBuf, String> {
     let folder = std::path::absolute(text).map_err(|error| error.to_string())?;
     if folder.iter().any(|name| name == "..") {
         return Err("write a path without `..`".to_owned());
@@ -89,22 +94,22 @@ fn guest_folder(text: &str) -> Result<PathBuf, String> {
 }
 
 impl Options {
-    fn wanted<'a>(
+    fn request<'a>(
         &'a self,
         backup: &'a LocalBackup,
-        below: Option<&'a Path>,
+        target_folder: Option<&'a Path>,
     ) -> Result<RestoreRequest<'a>, CommandError> {
-        let (at, which) = self.choice.resolve(backup)?;
+        let (point_in_time, filter) = self.choice.resolve(backup)?;
         Ok(RestoreRequest {
-            point_in_time: at,
+            point_in_time,
             only_path: self.only.as_deref(),
-            target_folder: below,
+            target_folder,
             new_guest_folder: self.to.as_deref(),
             image_folder: Some(&self.images),
             is_live: self.live,
             skips_damaged_data: self.salvage,
             trusts_backup: self.trust_backup,
-            filter: which,
+            filter,
         })
     }
 }
@@ -125,85 +130,76 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     {
         return live_copy::skip_damaged_data(unfinished, options.yes);
     }
-    let live = if options.other.is_none() {
-        LiveWorkload::for_backup(&backups, &backup, options.reason.as_deref())?
+    let workload = if options.other.is_none() {
+        ManagedWorkload::for_backup(&backups, &backup, options.reason.as_deref())?
     } else {
         None
     };
-    if options.live && live.is_none() {
+    if options.live && workload.is_none() {
         return Err(CommandError::failed(
             "--live needs a virtual machine that the agent on this host can start. Use --replace",
         ));
     }
     let run = JobRun::begin(RESTORE_JOB)?;
     let run = run.ok_or_else(|| CommandError::failed("another restore is under way on this host"))?;
-    run.clean_up_interrupted()?.iter().for_each(|left| eprintln!("warning: {left}"));
-    let ended = restore(options, &backup, live.as_ref(), backups.status.is_some(), &run);
-    let cleaned = run.clean_up();
-    // Other restores may begin while the disks are copied.
+    for leftover in run.clean_up_interrupted()? {
+        eprintln!("warning: {leftover}");
+    }
+    let result = restore(options, &backup, workload.as_ref(), backups.status.is_some(), &run);
+    let cleanup_result = run.clean_up();
+    // Release the lock, so that other restores can start while a live restore copies its disks.
     drop(run);
-    match cleaned {
-        Ok(_) if options.live && ended.is_ok() => live_copy::follow(&backup.settings.name),
-        Ok(_) => ended,
-        Err(why) => Err(CommandError::failed(
-            ended.map_or_else(|failure| format!("{}. {why}", failure.message), |_| why.clone()),
+    match cleanup_result {
+        Ok(_) if options.live && result.is_ok() => live_copy::follow(&backup.settings.name),
+        Ok(_) => result,
+        Err(error) => Err(CommandError::failed(
+            result.map_or_else(|failure| format!("{}. {error}", failure.message), |_| error.clone()),
         )),
     }
 }
 
-/// Tries the repositories in turn.
+/// Restores from the first repository, and falls back to the second if planning or fetching fails.
 fn restore(
     options: &Options,
     backup: &LocalBackup,
-    live: Option<&LiveWorkload<'_>>,
+    live: Option<&ManagedWorkload<'_>>,
     has_agent: bool,
     run: &JobRun<'_>,
 ) -> CommandResult {
-    let other = options
+    let target_folder = options
         .other
         .as_deref()
         .map(std::path::absolute)
         .transpose()
         .map_err(|error| io_error("--as", &error))?;
-    let wanted = options.wanted(backup, other.as_deref())?;
-    let (mut last, mut of_first) = (String::new(), String::new());
-    for (tried, restore) in PlannedRestore::for_each_repository(backup, wanted, run).enumerate() {
-        if tried > 0 {
-            eprintln!("warning: {last}. Trying the second repository");
-            of_first = format!(". With the first repository: {last}");
+    let request = options.request(backup, target_folder.as_deref())?;
+    let mut last_error = String::new();
+    let mut first_error_suffix = String::new();
+    for (attempt, restore) in PlannedRestore::for_each_repository(backup, request, run).enumerate() {
+        if attempt > 0 {
+            eprintln!("warning: {last_error}. Trying the second repository");
+            first_error_suffix = format!(". With the first repository: {last_error}");
             run.clean_up()?;
         }
         let restore = match restore {
             Ok(restore) => restore,
-            Err(why) => {
-                last = why.to_string();
+            Err(error) => {
+                last_error = error.to_string();
                 continue;
             }
         };
         if has_agent
             && options.replace
-            && restore.paths.iter().any(|place| Path::new(JOURNAL_PATH).starts_with(&place.target))
+            && restore.paths.iter().any(|path| Path::new(JOURNAL_PATH).starts_with(&path.target))
         {
             return Err(CommandError::failed(format!(
                 "the agent is writing to {JOURNAL_PATH}. Restore other files with --only, or all of them with --as DIR, or stop the agent first"
             )));
         }
-        agree(options, &restore, live)?;
+        confirm_restore(options, &restore, live)?;
         let _announcement = crate::running_restores::RestoreAnnouncement::begin(&options.name);
-        let record = |text: String| {
-            let (BackupSnapshot { repository, .. }, id) = (&restore.snapshot, restore.snapshot.short_id());
-            let into = other
-                .as_ref()
-                .or(options.to.as_ref())
-                .map_or_else(|| "its place".to_owned(), |folder| folder.display().to_string());
-            let text = format!(
-                "the restore of backup {} (snapshot {id} in {repository}) into {into} {text}",
-                options.name
-            );
-            backup
-                .write_to_journal(&text)
-                .unwrap_or_else(|why| eprintln!("warning: this restore is not in the audit log: {why}"));
-        };
+        let record =
+            |outcome: String| write_audit_record(options, backup, &restore, target_folder.as_ref(), &outcome);
         record(format!("has begun, {}", operator_reason(options.reason.as_deref())));
         match with_progress(|| restore.fetch(run)) {
             Ok(fetched) => {
@@ -217,18 +213,41 @@ fn restore(
                 });
                 return placed;
             }
-            Err(why) => last = why.to_string(),
+            Err(error) => last_error = error.to_string(),
         }
-        record(format!("has failed: {last}"));
+        record(format!("has failed: {last_error}"));
     }
-    Err(CommandError::failed(format!("nothing was restored: {last}{of_first}")))
+    Err(CommandError::failed(format!("nothing was restored: {last_error}{first_error_suffix}")))
 }
 
+/// Records the progress of a restore in the audit log. `target_folder` is the value of `--as`.
+fn write_audit_record(
+    options: &Options,
+    backup: &LocalBackup,
+    restore: &PlannedRestore<'_>,
+    target_folder: Option<&PathBuf>,
+    outcome: &str,
+) {
+    let BackupSnapshot { repository, .. } = &restore.snapshot;
+    let id = restore.snapshot.short_id();
+    let destination = target_folder
+        .or(options.to.as_ref())
+        .map_or_else(|| "its place".to_owned(), |folder| folder.display().to_string());
+    let text = format!(
+        "the restore of backup {} (snapshot {id} in {repository}) into {destination} {outcome}",
+        options.name
+    );
+    if let Err(error) = backup.write_to_journal(&text) {
+        eprintln!("warning: this restore is not in the audit log: {error}");
+    }
+}
+
+/// Moves the fetched data to its destination, and prints the result.
 fn put_in_place(
     options: &Options,
     restore: &PlannedRestore<'_>,
     fetched: &FetchResult,
-    live: Option<&LiveWorkload<'_>>,
+    live: Option<&ManagedWorkload<'_>>,
     run: &JobRun<'_>,
 ) -> CommandResult {
     terminal::confirm_losses(fetched.gap_reason.as_ref().map(ToString::to_string).as_slice(), options.yes)?;
@@ -243,77 +262,108 @@ fn put_in_place(
         return Ok(ExitCode::SUCCESS);
     }
     print(&format!("restored the data of {data_time}\n"));
-    for place in restore.paths.iter().filter(|_| options.other.is_some()) {
-        print(&format!("the copy of {} is {}\n", place.backup_path.display(), place.target.display()));
+    if options.other.is_some() {
+        for path in &restore.paths {
+            print(&format!("the copy of {} is {}\n", path.backup_path.display(), path.target.display()));
+        }
     }
-    let of_copy = restore
+    let side_restore_advice = restore
         .prepare_side_restore(run)
-        .map_err(|why| CommandError::failed(format!("the files are restored, but {why}")))?;
-    fetched.hint.iter().chain(&of_copy).for_each(|advice| print(&format!("{advice}\n")));
+        .map_err(|error| CommandError::failed(format!("the files are restored, but {error}")))?;
+    for advice in fetched.hint.iter().chain(&side_restore_advice) {
+        print(&format!("{advice}\n"));
+    }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Says what will happen, and asks.
-fn agree(
+/// Checks that the restore is possible, shows what it will do, and asks for confirmation.
+fn confirm_restore(
     options: &Options,
     restore: &PlannedRestore<'_>,
-    live: Option<&LiveWorkload<'_>>,
+    live: Option<&ManagedWorkload<'_>>,
 ) -> Result<(), CommandError> {
-    let time = time::format_utc(restore.snapshot.time);
-    if let Some(there) =
-        restore.paths.iter().find(|place| place.set_aside_path.is_some()).filter(|_| !options.replace)
-    {
-        let there = there.target.display();
-        return Err(CommandError::failed(match options.other {
-            Some(_) => format!("{there} exists, and was not changed. Choose an empty directory"),
-            None => format!(
-                "{there} exists, and was not changed. To put the backup of {time} in its place, add --replace. To restore to another place, add --as DIR"
-            ),
-        }));
-    }
-    devices::check(restore, options.replace, live.is_some() && !options.no_start)?;
-    live.and_then(|live| live.lost_volumes.as_ref()).map_or(Ok(()), |lost| lost.check(restore))?;
-    live.map_or(Ok(()), |live| live.check_mounts(restore, !options.no_start))?;
-    match &restore.start_obstacle {
-        Some(why) if live.is_some() && !options.no_start => {
-            return Err(CommandError::failed(format!(
-                "nothing was restored, because the guest of this backup could not start here: {why}. To restore it all the same, add --no-start. To keep the present definition, restore each disk with --only"
-            )));
-        }
-        Some(why) => eprintln!("warning: the guest of this backup cannot start here: {why}"),
-        None => {}
-    }
-    let plan = restore.plan();
-    print(&format!("{}:\n", plan.headline()));
-    print(&devices::describe(restore, &options.images));
-    for place in restore.paths.iter().filter(|place| !place.is_for_device) {
-        let kept = place.set_aside_path.as_deref().map(Path::display);
-        let kept = kept.map(|kept| format!("\n    The present files are kept as {kept}"));
-        print(&format!("  {}{}\n", place.target.display(), kept.unwrap_or_default()));
-        if overlay::raw_file_of(&place.target).is_some() {
-            let raw_file = place.live_path.display();
-            print(&format!(
-                "    The guest moves from there to {raw_file}, whose present content is kept beside it\n"
-            ));
-        }
-    }
-    print(plan.describe_restore_test());
-    print(if plan.is_restore_tested { "\n" } else { " For the newest one that has, add --proven\n" });
-    restore.remarks.iter().for_each(|remark| print(&format!("{remark}\n")));
-    live.iter().flat_map(|live| &live.lost_volumes).for_each(|lost| print(&lost.describe()));
-    live.iter().for_each(|live| print(&live.describe(restore, !options.no_start)));
+    check_preconditions(options, restore, live)?;
+    print_plan(options, restore, live);
     if !options.yes && !terminal::ask_for_yes("Type yes to continue: ")? {
         return Err(CommandError::failed("nothing was restored, because you did not answer yes"));
     }
     Ok(())
 }
 
+fn check_preconditions(
+    options: &Options,
+    restore: &PlannedRestore<'_>,
+    live: Option<&ManagedWorkload<'_>>,
+) -> Result<(), CommandError> {
+    if !options.replace
+        && let Some(occupied) = restore.paths.iter().find(|path| path.set_aside_path.is_some())
+    {
+        let target = occupied.target.display();
+        let time = time::format_utc(restore.snapshot.time);
+        return Err(CommandError::failed(match options.other {
+            Some(_) => format!("{target} exists, and was not changed. Choose an empty directory"),
+            None => format!(
+                "{target} exists, and was not changed. To put the backup of {time} in its place, add --replace. To restore to another place, add --as DIR"
+            ),
+        }));
+    }
+
+    let will_start = live.is_some() && !options.no_start;
+    devices::check(restore, options.replace, will_start)?;
+    if let Some(live) = live {
+        if let Some(lost_volumes) = &live.lost_volumes {
+            lost_volumes.check(restore)?;
+        }
+        live.check_mounts(restore, will_start)?;
+    }
+
+    if let Some(obstacle) = &restore.start_obstacle {
+        if will_start {
+            return Err(CommandError::failed(format!(
+                "nothing was restored, because the guest of this backup could not start here: {obstacle}. To restore it all the same, add --no-start. To keep the present definition, restore each disk with --only"
+            )));
+        }
+        eprintln!("warning: the guest of this backup cannot start here: {obstacle}");
+    }
+    Ok(())
+}
+
+fn print_plan(options: &Options, restore: &PlannedRestore<'_>, live: Option<&ManagedWorkload<'_>>) {
+    let plan = restore.plan();
+    print(&format!("{}:\n", plan.headline()));
+    print(&devices::describe(restore, &options.images));
+    for path in restore.paths.iter().filter(|path| !path.is_for_device) {
+        let kept = path.set_aside_path.as_deref().map(Path::display);
+        let kept = kept.map(|kept| format!("\n    The present files are kept as {kept}"));
+        print(&format!("  {}{}\n", path.target.display(), kept.unwrap_or_default()));
+        if overlay::raw_file_of(&path.target).is_some() {
+            let raw_file = path.live_path.display();
+            print(&format!(
+                "    The guest moves from there to {raw_file}, whose present content is kept beside it\n"
+            ));
+        }
+    }
+
+    print(plan.describe_restore_test());
+    print(if plan.is_restore_tested { "\n" } else { " For the newest one that has, add --proven\n" });
+    for remark in &restore.remarks {
+        print(&format!("{remark}\n"));
+    }
+    if let Some(live) = live {
+        if let Some(lost_volumes) = &live.lost_volumes {
+            print(&lost_volumes.describe());
+        }
+        print(&live.describe(restore, !options.no_start));
+    }
+}
+
+/// Runs `work` while a second thread shows the restore's progress bar.
 fn with_progress<T>(work: impl FnOnce() -> T) -> T {
-    let (ended, end) = mpsc::channel::<()>();
+    let (sender, receiver) = mpsc::channel::<()>();
     std::thread::scope(|scope| {
-        scope.spawn(move || show_progress(&JobFiles(RESTORE_JOB), &end));
-        let done = work();
-        drop(ended);
-        done
+        scope.spawn(move || show_progress(&JobFiles(RESTORE_JOB), &receiver));
+        let result = work();
+        drop(sender);
+        result
     })
 }

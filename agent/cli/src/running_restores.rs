@@ -1,4 +1,7 @@
-//! Shows the restores that are under way, and lets the other hosts see the one of this command.
+//! Makes this command's restore visible to all hosts, and lists the restores that are running in the cluster.
+//!
+//! The command holds a lock file during the restore. The local job scheduler notices the lock, and publishes
+//! the restore's progress to the other hosts.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -12,7 +15,7 @@ use palisade_client::{Status, sanitize_line};
 
 use crate::backups::format_progress_bar;
 
-/// Shows a restore on all hosts until this value is dropped, or the process is killed.
+/// Keeps a restore visible on all hosts until this value is dropped or the process dies.
 #[must_use]
 pub(crate) struct RestoreAnnouncement {
     lock: Option<File>,
@@ -20,7 +23,7 @@ pub(crate) struct RestoreAnnouncement {
 
 impl RestoreAnnouncement {
     pub(crate) fn begin(backup: &str) -> Self {
-        // A restore goes on even if it cannot be shown.
+        // Errors are ignored, because a restore must not fail just because it cannot be displayed.
         let lock = JobFiles(&running_restores::lock_name(backup)).try_begin_run().ok().flatten();
         wake_scheduler();
         Self { lock }
@@ -34,7 +37,7 @@ impl Drop for RestoreAnnouncement {
     }
 }
 
-/// A scheduler that misses this request notices the change at its next poll.
+/// Asks the scheduler to publish the change now. If that fails, it notices the change at its next poll.
 fn wake_scheduler() {
     if let Ok(mut socket) = UnixStream::connect(JOBS_SOCKET)
         && let Ok(request) = serde_json::to_vec(&JobsRequest::NoteChanged)
@@ -43,13 +46,14 @@ fn wake_scheduler() {
     }
 }
 
-/// The restores of all hosts. This host's own command is read from its files, which need neither an agent nor a scheduler.
+/// Returns the restores on all hosts. For root, a local restore is read from its own files, which works
+/// without an agent or a scheduler.
 pub(crate) fn read_all(status: Option<&Status>, local_host: &str) -> Vec<RunningRestore> {
     let mut restores = status.map(running_restores::in_cluster).unwrap_or_default();
     if !geteuid().is_root() {
         return restores;
     }
-    // After a failed reading, the note still has the state of a few seconds ago.
+    // If the files cannot be read, keep the published state, which is only a few seconds old.
     let Ok(command) = running_restores::read_local_command() else { return restores };
     restores.retain(|restore| restore.is_live || restore.host != local_host);
     if let Some((backup, progress)) = command {
@@ -59,14 +63,14 @@ pub(crate) fn read_all(status: Option<&Status>, local_host: &str) -> Vec<Running
     restores
 }
 
-/// Such as `restore of backup shop on a: restoring [####----------------] 20 % of 1.2 GiB`.
+/// Describes a restore, like `restore of backup shop on a: restoring [####----------------] 20 % of 1.2 GiB`.
 pub(crate) fn describe(restore: &RunningRestore) -> String {
     let trouble = restore.trouble.as_ref().map(|trouble| format!(" {}", trouble.predicate()));
     let bar = format_progress_bar(&restore.progress);
     sanitize_line(&format!("{}{}: {bar}", restore.title(), trouble.unwrap_or_default()))
 }
 
-/// A line for each restore.
+/// Describes each restore on a line of its own.
 pub(crate) fn describe_all(restores: &[RunningRestore]) -> String {
     restores.iter().map(|restore| describe(restore) + "\n").collect()
 }

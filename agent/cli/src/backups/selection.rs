@@ -14,8 +14,8 @@ pub(crate) struct BackupSelection {
     ///
     /// Examples: "2026-12-24 15:30", "2026-12-24 15:30:01.25+01", "2026-12-24 14:30:01 UTC", "yesterday 18:00", "2h ago". A time without an
     /// offset is in this host's time zone. A day without a time means its end.
-    #[arg(long, value_name = "TIME", value_parser = moment)]
-    at: Option<At>,
+    #[arg(long, value_name = "TIME", value_parser = parse_time_or_snapshot)]
+    at: Option<TimeOrSnapshot>,
     /// Restore the backup with this id, as `palisade backup list NAME` shows it.
     #[arg(long, value_name = "ID")]
     snapshot: Option<String>,
@@ -30,59 +30,59 @@ pub(crate) struct BackupSelection {
     cluster: Option<String>,
 }
 
-/// People also copy the id of a snapshot into `--at`.
+/// A value of `--at`. Operators sometimes paste a snapshot id there, so an id is accepted as well as a time.
 #[derive(Clone, Debug)]
-enum At {
+enum TimeOrSnapshot {
     Time(SystemTime),
     Snapshot(String),
 }
 
-fn moment(text: &str) -> Result<At, String> {
-    match text.len() >= 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        true => Ok(At::Snapshot(text.to_owned())),
-        false => time::parse_user_input(text, SystemTime::now()).map(At::Time),
+fn parse_time_or_snapshot(text: &str) -> Result<TimeOrSnapshot, String> {
+    let is_snapshot_id = text.len() >= 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if is_snapshot_id {
+        return Ok(TimeOrSnapshot::Snapshot(text.to_owned()));
     }
+    time::parse_user_input(text, SystemTime::now()).map(TimeOrSnapshot::Time)
 }
 
 impl BackupSelection {
+    /// Returns the point in time to restore, if one was given, and the filter that the other options
+    /// describe.
     pub(crate) fn resolve<'a>(
         &'a self,
         backup: &'a LocalBackup,
     ) -> Result<(Option<SystemTime>, SnapshotFilter<'a>), CommandError> {
         let (at, snapshot) = match &self.at {
-            Some(At::Time(time)) => (Some(*time), self.snapshot.as_deref()),
-            Some(At::Snapshot(_)) if self.snapshot.is_some() => {
+            Some(TimeOrSnapshot::Time(time)) => (Some(*time), self.snapshot.as_deref()),
+            Some(TimeOrSnapshot::Snapshot(_)) if self.snapshot.is_some() => {
                 return Err(CommandError::usage("--at and --snapshot both name a backup. Leave one out"));
             }
-            Some(At::Snapshot(id)) => (None, Some(id.as_str())),
+            Some(TimeOrSnapshot::Snapshot(id)) => (None, Some(id.as_str())),
             None => (None, self.snapshot.as_deref()),
         };
-        let places: Vec<&str> =
-            backup.settings.repositories.iter().map(|one| one.location.as_str()).collect();
-        let place = |typed: &str| {
-            let is_it = |(word, place): &(&str, &str)| {
-                *word == typed || place.trim_end_matches('/') == typed.trim_end_matches('/')
-            };
-            ["first", "second"]
-                .into_iter()
-                .zip(places.iter().copied())
-                .find(is_it)
-                .map(|(_, place)| place)
-                .ok_or_else(|| {
-                    CommandError::usage(format!(
-                        "backup {} has no repository `{typed}`. Configured: {}",
-                        backup.settings.name,
-                        places.join(", ")
-                    ))
-                })
-        };
-        let repository = self.repository.as_deref().map(place).transpose()?;
-        let which = SnapshotFilter {
+        let repository = self.repository.as_deref().map(|name| find_repository(backup, name)).transpose()?;
+        let filter = SnapshotFilter {
             snapshot_id: snapshot,
             restore_tested_only: self.proven,
             cluster: self.cluster.as_deref(),
             repository,
         };
-        Ok((at, which))
+        Ok((at, filter))
     }
+}
+
+/// Returns the location of the repository that `name` selects. `name` is `first`, `second` or a location.
+fn find_repository<'a>(backup: &'a LocalBackup, name: &str) -> Result<&'a str, CommandError> {
+    let locations: Vec<&str> =
+        backup.settings.repositories.iter().map(|repository| repository.location.as_str()).collect();
+    for (ordinal, location) in ["first", "second"].into_iter().zip(&locations) {
+        if ordinal == name || location.trim_end_matches('/') == name.trim_end_matches('/') {
+            return Ok(location);
+        }
+    }
+    Err(CommandError::usage(format!(
+        "backup {} has no repository `{name}`. Configured: {}",
+        backup.settings.name,
+        locations.join(", ")
+    )))
 }

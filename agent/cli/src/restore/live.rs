@@ -1,5 +1,11 @@
-//! The workload whose data a restore replaces: it is stopped, started with the restored data, and asked. If it does not answer, it gets its
-//! previous data back. All of that takes the same orders as an operator gives.
+//! Replaces the data of a workload that the cluster manages.
+//!
+//! The workload is stopped, its data is swapped with the restored data, and it is started again. If it then
+//! fails its health check, the previous data is put back. All of this uses the same requests to the agent
+//! (*orders*) as an operator would.
+//!
+//! If the data is replicated, the swap also starts a new *generation* of it, which tells the other hosts that
+//! their replicas are out of date.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -29,28 +35,31 @@ use crate::order_effect::{OrderEffect, WaitOptions};
 use crate::{agent_socket, orders};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// This long after the end of its `start_timeout`, a service has answered, or the agent has given up on it.
+/// How long to wait for the health check beyond the workload's startup grace period. By then the check has
+/// passed, or the agent has given up.
 const ANSWER_MARGIN: Duration = Duration::from_secs(600);
-/// The program that keeps guests looks at them every 5 s.
-const NOTICED: Duration = Duration::from_secs(30);
-/// Without a `check`, a service that cannot read its data has to end within this time to be noticed.
+/// How long the other hosts may take to notice that only this host can start the workload. They poll every 5
+/// s.
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// A workload without a health check counts as working if it keeps running for this long.
 const SUCCESS_DELAY: Duration = Duration::from_secs(3);
 
-pub(super) struct LiveWorkload<'a> {
+pub(super) struct ManagedWorkload<'a> {
     backups: &'a BackupContext,
     backup: &'a LocalBackup,
     workload: &'a Workload,
-    /// Of the orders that stop and start it.
+    /// The reason that is recorded with each order.
     reason: String,
     was_running: bool,
-    /// No host has a usable copy of the data, so the restored one becomes the origin of all copies.
+    /// Whether no host has a usable replica, so that the restored data becomes the origin of all replicas.
     is_origin: bool,
-    /// The volumes that a copied guest needs for that.
+    /// The DRBD volumes that must be recreated first, if the data of a replicated guest becomes the origin.
     pub(super) lost_volumes: Option<LostVolumes>,
 }
 
-impl<'a> LiveWorkload<'a> {
-    /// `None` if the backup has no workload, or no agent runs here.
+impl<'a> ManagedWorkload<'a> {
+    /// Returns `None` if the backup has no workload, or if no agent runs on this host. Fails if the data must
+    /// not be replaced here.
     pub(super) fn for_backup(
         backups: &'a BackupContext,
         backup: &'a LocalBackup,
@@ -60,8 +69,11 @@ impl<'a> LiveWorkload<'a> {
             return Ok(None);
         };
         let name = &workload.name;
-        let Some(state) =
-            backups.status.iter().flat_map(|status| &status.workloads).find(|one| one.name == *name)
+        let Some(state) = backups
+            .status
+            .iter()
+            .flat_map(|status| &status.workloads)
+            .find(|workload_status| workload_status.name == *name)
         else {
             if backup.database_name().is_some() {
                 return Err(CommandError::failed(format!(
@@ -86,22 +98,25 @@ impl<'a> LiveWorkload<'a> {
         }))
     }
 
-    fn goes_on(&self, restore: &PlannedRestore<'_>, starts: bool) -> bool {
-        self.was_running && starts && restore.is_add_only()
+    /// Whether the workload can keep running, because the restore only adds missing files.
+    fn can_keep_running(&self, restore: &PlannedRestore<'_>, should_start: bool) -> bool {
+        self.was_running && should_start && restore.is_add_only()
     }
 
-    /// Data on a file system that the stop unmounts cannot be exchanged afterwards.
+    /// Fails if the data is on a file system that is unmounted when the workload stops, because it could then
+    /// not be swapped.
     pub(super) fn check_mounts(
         &self,
         restore: &PlannedRestore<'_>,
-        starts: bool,
+        should_start: bool,
     ) -> Result<(), CommandError> {
         let in_use = restore.mount_points();
         for mount in unmounts::mount_points(self.workload, &in_use) {
-            let stays = self.goes_on(restore, starts) && in_use.iter().all(|point| point.starts_with(&mount));
+            let stays_mounted = self.can_keep_running(restore, should_start)
+                && in_use.iter().all(|point| point.starts_with(&mount));
             let overlaps = |target: &&Path| target.starts_with(&mount) || mount.starts_with(target);
-            if let Some(target) =
-                restore.paths.iter().map(|place| place.target.as_path()).find(overlaps).filter(|_| !stays)
+            if let Some(target) = restore.paths.iter().map(|path| path.target.as_path()).find(overlaps)
+                && !stays_mounted
             {
                 return Err(CommandError::failed(format!(
                     "{} needs the file system {}, which is mounted only while workload {} runs. Restore with --as DIR to a directory outside of the saved paths, and copy the files that you need",
@@ -114,9 +129,9 @@ impl<'a> LiveWorkload<'a> {
         Ok(())
     }
 
-    pub(super) fn describe(&self, restore: &PlannedRestore<'_>, starts: bool) -> String {
+    pub(super) fn describe(&self, restore: &PlannedRestore<'_>, should_start: bool) -> String {
         let name = &self.workload.name;
-        if self.goes_on(restore, starts) {
+        if self.can_keep_running(restore, should_start) {
             return format!("Workload {name} keeps running, because no file is replaced.\n");
         }
         if restore.is_live() {
@@ -129,32 +144,34 @@ impl<'a> LiveWorkload<'a> {
         } else {
             String::new()
         };
-        match starts {
-            true => format!(
+        if should_start {
+            format!(
                 "{stop}Workload {name} is then started with the restored data. If it does not answer, the present data comes back.\n"
-            ),
-            false => format!(
-                "{stop}To start it afterwards, run `palisade workload start {name} --reason restored`\n"
-            ),
+            )
+        } else {
+            format!("{stop}To start it afterwards, run `palisade workload start {name} --reason restored`\n")
         }
     }
 
-    /// Puts the fetched data in the place of the present data.
+    /// Swaps the current data with the fetched data, and starts the workload if `should_start` is set. Rolls
+    /// back on failure.
     pub(super) fn replace(
         &self,
         restore: &PlannedRestore<'_>,
-        starts: bool,
+        should_start: bool,
         run: &JobRun<'_>,
     ) -> Result<(), CommandError> {
-        // Hours may have passed.
+        // Check again, because fetching the data may have taken hours.
         if check_host(self.backups, self.backup, &self.state()?)? != self.is_origin {
             return Err(CommandError::failed(
                 "the replicas of the data have changed during the restore. Run the command again",
             ));
         }
-        if self.goes_on(restore, starts) {
+        if self.can_keep_running(restore, should_start) {
             return Ok(restore.add_missing_path()?);
         }
+
+        // Stop the workload, and swap the data.
         let lost = lost_volumes(self.backups, self.workload, self.is_origin)?;
         restore.record_workload_stopped(true, run)?;
         run.report_step("stopping the workload, and exchanging its data");
@@ -175,58 +192,70 @@ impl<'a> LiveWorkload<'a> {
         };
         let replaced = match self.stop().and_then(make_volumes).and_then(&mut put_in_place) {
             Ok(Ok(in_place)) => Ok(in_place),
-            Ok(Err(PlacementError::PreviousDataIntact(why))) => Err(CommandError::failed(why)),
-            Ok(Err(PlacementError::RollbackFailed(why))) => return Err(self.stays_stopped(&why)),
+            Ok(Err(PlacementError::PreviousDataIntact(error))) => Err(CommandError::failed(error)),
+            Ok(Err(PlacementError::RollbackFailed(error))) => return Err(self.stays_stopped(&error)),
             Err(failure) => Err(failure),
         };
+
+        // Start the workload with the restored data.
         let mut devices = None;
-        let answered = replaced.as_ref().map_or(Ok(()), |in_place| {
+        let started_up = replaced.as_ref().map_or(Ok(()), |in_place| {
             generation.map_or(Ok(()), NewDataGeneration::await_stored)?;
             in_place.live_restore().map_or(Ok(()), LiveRestore::wait_until_served)?;
             let devices = devices.insert(DeviceRestore::use_restored_files(restore, self.workload)?);
             let is_tied_to_this_host = devices.has_disks() || restore.is_live();
-            if self.keep_start_here()? || (is_tied_to_this_host && drbd_resource(self.workload).is_none()) {
-                self.await_only_here();
+            if self.reserve_start_if_needed()?
+                || (is_tied_to_this_host && drbd_resource(self.workload).is_none())
+            {
+                self.await_reservation();
             }
-            if starts {
+            if should_start {
                 run.report_step("starting the workload");
-                self.start_and_ask(restore)?;
+                self.start_and_await_health_check(restore)?;
                 restore.check_not_hidden_by_mount().and_then(|()| devices.save_device_content())?;
             }
             Ok::<_, CommandError>(())
         });
-        let failure = match (replaced, answered) {
+
+        // Finish the restore, or roll it back.
+        let failure = match (replaced, started_up) {
             (Ok(_), Ok(())) => {
-                if starts {
-                    self.free_start();
+                if should_start {
+                    self.release_start_reservation();
                 }
                 restore.record_workload_stopped(false, run)?;
                 devices.map_or(Ok(()), |devices| devices.overwrite_devices(&self.backups.local_host_name))?;
-                return self.save_anew(starts, run);
+                return self.request_new_backup(should_start, run);
             }
             (Ok(in_place), Err(failure)) => {
                 eprintln!("{}. Bringing the previous data back", failure.message);
                 self.stop()?;
-                self.free_start();
-                // The other replicas may have the restored data by now.
+                self.release_start_reservation();
+                // The other replicas may already have the restored data, so the rollback needs a new
+                // generation too.
                 let generation = data.as_ref().map(|_| self.begin_generation()).transpose();
                 let generation = generation.map_err(|failure| self.stays_stopped(&failure.message))?;
-                devices.map_or(Ok(()), DeviceRestore::revert).map_err(|why| self.stays_stopped(&why))?;
-                for written in in_place.roll_back(run).map_err(|why| self.stays_stopped(&why))? {
+                devices.map_or(Ok(()), DeviceRestore::revert).map_err(|error| self.stays_stopped(&error))?;
+                for changed_files in in_place.roll_back(run).map_err(|error| self.stays_stopped(&error))? {
                     eprintln!(
                         "The restored files that the workload has changed are kept as {}",
-                        written.display()
+                        changed_files.display()
                     );
                 }
-                // Before the restore of an origin, this host may have had no usable data.
-                if let Some(generation) = generation.filter(|_| !self.is_origin) {
+                // If the restored data was to be the origin, this host may have no usable data now. It would
+                // then never store the generation, so do not wait for that.
+                if let Some(generation) = generation
+                    && !self.is_origin
+                {
                     generation.await_stored().map_err(|failure| self.stays_stopped(&failure.message))?;
                 }
                 failure
             }
             (Err(failure), _) => failure,
         };
-        // The start may mount the file system of a stage again. The caller cleans up once more, and tells what is left.
+
+        // Remove the staged data now, because starting the workload may mount a file system over it. The
+        // caller cleans up again, and reports any error.
         drop(run.clean_up());
         if self.was_running {
             self.order(OrderKind::Start)?;
@@ -240,23 +269,23 @@ impl<'a> LiveWorkload<'a> {
         )))
     }
 
-    fn stays_stopped(&self, why: &str) -> CommandError {
-        CommandError::failed(format!("{why}. Workload {} stays stopped", self.workload.name))
+    fn stays_stopped(&self, error: &str) -> CommandError {
+        CommandError::failed(format!("{error}. Workload {} stays stopped", self.workload.name))
     }
 
     fn state(&self) -> Result<WorkloadStatus, CommandError> {
         let state = agent_socket::status(Path::new(AGENT_SOCKET))?
             .workloads
             .into_iter()
-            .find(|one| one.name == self.workload.name);
+            .find(|status| status.name == self.workload.name);
         state.ok_or_else(|| {
             CommandError::failed(format!("the agent no longer knows workload {}", self.workload.name))
         })
     }
 
-    fn order(&self, verb: OrderKind) -> Result<(), CommandError> {
+    fn order(&self, kind: OrderKind) -> Result<(), CommandError> {
         let body = OrderBody::new(&self.workload.name, &self.reason);
-        agent_socket::give_order(Path::new(AGENT_SOCKET), verb, &body, |name, known| {
+        agent_socket::give_order(Path::new(AGENT_SOCKET), kind, &body, |name, known| {
             orders::unknown_name_error("workload", name, known)
         })
         .map(drop)
@@ -267,7 +296,7 @@ impl<'a> LiveWorkload<'a> {
         if state.should_run() {
             self.order(OrderKind::Stop)?;
         } else if state.busy_hosts.is_empty() && !agent_socket::status(Path::new(AGENT_SOCKET))?.quorate {
-            // The data of a stopped workload can also be restored on a host that is alone.
+            // Without quorum, waiting would never succeed. A stopped workload's data may still be restored.
             return Ok(());
         }
         WaitOptions::default().wait_for(OrderEffect::Stopped(&self.workload.name)).map(drop)
@@ -277,123 +306,131 @@ impl<'a> LiveWorkload<'a> {
         NewDataGeneration::begin(&self.workload.name, &self.backups.local_host_name, &self.reason)
     }
 
-    /// Keeps the other hosts from starting a service, if the cluster might prefer one of them. They have the restored files only if these
-    /// are on shared storage. Returns whether they were told.
-    fn keep_start_here(&self) -> Result<bool, CommandError> {
-        let here = &self.backups.local_host_name;
+    /// Reserves the next start of a service for this host, if the cluster might otherwise choose another one.
+    /// Other hosts have the restored files only if these are on shared storage. Returns whether a reservation
+    /// was made.
+    fn reserve_start_if_needed(&self) -> Result<bool, CommandError> {
+        let local_host = &self.backups.local_host_name;
         let state = self.state()?;
-        let able = state.takeover_candidates.unwrap_or_default();
+        let candidates = state.takeover_candidates.unwrap_or_default();
         let is_first = self
             .backups
             .cluster
-            .host_named(here)
+            .host_named(local_host)
             .is_some_and(|host| self.workload.hosts.first() == Some(&host.id));
         let is_healthy = agent_socket::status(Path::new(AGENT_SOCKET))?
-            .host_named(here)
+            .host_named(local_host)
             .is_some_and(|host| host.health == Some(HostHealth::Healthy));
         let is_service = state.guest.is_none() && state.replication.is_none();
         let is_preferred = is_first && is_healthy && !self.workload.prefers_free_memory;
-        if is_service && !is_preferred && able.contains(here) {
+        if is_service && !is_preferred && candidates.contains(local_host) {
             first_start::require_start_on_this_host(&self.workload.name, true)?;
             return Ok(true);
         }
-        if is_service && !able.is_empty() && !able.contains(here) {
+        if is_service && !candidates.is_empty() && !candidates.contains(local_host) {
             eprintln!(
-                "warning: {here} cannot run workload {} now, and the other hosts have the restored files only if they are on shared storage",
+                "warning: {local_host} cannot run workload {} now, and the other hosts have the restored files only if they are on shared storage",
                 self.workload.name
             );
         }
-        // An earlier restore may have been on another host.
-        self.free_start();
+        // An earlier restore may have left a reservation for another host.
+        self.release_start_reservation();
         Ok(false)
     }
 
-    fn free_start(&self) {
+    /// Removes the reservation of the workload's next start, if there is one.
+    fn release_start_reservation(&self) {
         let name = &self.workload.name;
         if agent_socket::status(Path::new(AGENT_SOCKET))
             .is_ok_and(|status| status.notes.iter().any(|head| workload_awaiting_start(head) == Some(name)))
         {
-            // `palisade-jobs` does the same when the workload runs.
+            // Errors can be ignored, because `palisade-jobs` also removes the reservation once the workload
+            // runs.
             drop(first_start::require_start_on_this_host(name, false));
         }
     }
 
-    /// Waits until the other hosts have read that the workload is restored here.
-    fn await_only_here(&self) {
+    /// Waits until no other host offers to start the workload.
+    fn await_reservation(&self) {
         let is_only_here =
             |hosts: Vec<String>| hosts.iter().all(|host| *host == self.backups.local_host_name);
-        wait::until_true(NOTICED, POLL_INTERVAL, || {
+        wait::until_true(RESERVATION_TIMEOUT, POLL_INTERVAL, || {
             self.state().is_ok_and(|state| state.takeover_candidates.is_none_or(is_only_here))
         });
     }
 
-    /// Another host starts the service if it has release 0.4.0, or if this host cannot.
-    fn bring_here(&self, restore: &PlannedRestore<'_>) -> Result<(), CommandError> {
-        let (name, here, state) = (&self.workload.name, &self.backups.local_host_name, self.state()?);
+    /// Moves the service to this host if it has started elsewhere. That happens if the other host runs
+    /// release 0.4.0, which ignores reservations, or if this host cannot run the service. In the latter case,
+    /// this fails unless the restored files are on shared storage.
+    fn ensure_running_here(&self, restore: &PlannedRestore<'_>) -> Result<(), CommandError> {
+        let name = &self.workload.name;
+        let local_host = &self.backups.local_host_name;
+        let state = self.state()?;
         let is_service = state.guest.is_none() && state.replication.is_none();
-        let Some(host) = state.running_host().filter(|host| is_service && host != here) else {
+        let Some(host) = state.running_host().filter(|host| is_service && host != local_host) else {
             return Ok(());
         };
-        if !state.takeover_candidates.iter().flatten().any(|able| able == here) {
-            let mut targets = restore.paths.iter().map(|place| place.target.as_path());
-            let own = targets.find(|target| !is_on_shared_fs(target).is_ok_and(|is_shared| is_shared));
-            return own.map_or(Ok(()), |own| {
+        if !state.takeover_candidates.iter().flatten().any(|candidate| candidate == local_host) {
+            let mut targets = restore.paths.iter().map(|path| path.target.as_path());
+            let local_path = targets.find(|target| !is_on_shared_fs(target).is_ok_and(|is_shared| is_shared));
+            return local_path.map_or(Ok(()), |local_path| {
                 Err(CommandError::failed(format!(
-                    "{here} cannot run workload {name} now, and does not share {} with {host}. Run the command on {host}",
-                    own.display()
+                    "{local_host} cannot run workload {name} now, and does not share {} with {host}. Run the command on {host}",
+                    local_path.display()
                 )))
             });
         }
-        let moved = crate::order_effect::move_effect(name, Some(here));
-        orders::give_with_target(OrderKind::Move, name, here, &self.reason)?;
-        WaitOptions::FOR_START.wait_for(moved).map(drop)
+        let effect = crate::order_effect::move_effect(name, Some(local_host));
+        orders::give_with_target(OrderKind::Move, name, local_host, &self.reason)?;
+        WaitOptions::FOR_START.wait_for(effect).map(drop)
     }
 
-    /// Starts the workload, and waits until its `check` has passed.
-    fn start_and_ask(&self, restore: &PlannedRestore<'_>) -> Result<(), CommandError> {
-        let (name, here) = (&self.workload.name, &self.backups.local_host_name);
-        let failed_before = self.state()?.last_failure;
+    /// Starts the workload, and waits until its health check passes.
+    fn start_and_await_health_check(&self, restore: &PlannedRestore<'_>) -> Result<(), CommandError> {
+        let name = &self.workload.name;
+        let local_host = &self.backups.local_host_name;
+        let earlier_failure = self.state()?.last_failure;
         self.order(OrderKind::Start)?;
         WaitOptions::FOR_START.wait_for(OrderEffect::Runs(name))?;
-        self.bring_here(restore)?;
+        self.ensure_running_here(restore)?;
         let started = Instant::now();
         let grace_ms = self.workload.checks().map(|check| check.startup_grace.0).max().unwrap_or(0);
         let limit = Duration::from_millis(grace_ms) + ANSWER_MARGIN;
         loop {
             let state = self.state()?;
-            let Some(host) = state
-                .busy_hosts
-                .first()
-                .filter(|_| state.last_failure.is_none() || state.last_failure == failed_before)
-            else {
-                return Err(CommandError::failed(format!(
-                    "workload {name} has failed with the restored data: {}",
-                    state.last_failure.unwrap_or_default()
-                )));
+            let has_new_failure = state.last_failure.is_some() && state.last_failure != earlier_failure;
+            let host = match state.busy_hosts.first() {
+                Some(host) if !has_new_failure => host,
+                Some(_) | None => {
+                    return Err(CommandError::failed(format!(
+                        "workload {name} has failed with the restored data: {}",
+                        state.last_failure.unwrap_or_default()
+                    )));
+                }
             };
-            if host != here && self.backup.database_name().is_some() {
+            if host != local_host && self.backup.database_name().is_some() {
                 return Err(CommandError::failed(format!(
                     "workload {name} has started on {host}, which does not have the restored data"
                 )));
             }
-            let there = if host == here {
+            let status_on_host = if host == local_host {
                 Some(state.clone())
             } else {
                 agent_socket::status_of_host(Path::new(AGENT_SOCKET), host)?
                     .workloads
                     .into_iter()
-                    .find(|one| one.name == *name)
+                    .find(|workload_status| workload_status.name == *name)
             };
-            let check = there.and_then(|there| there.check);
+            let check = status_on_host.and_then(|status_on_host| status_on_host.check);
             match check
                 .as_ref()
                 .map(|check| (&check.state, check.last_failure.as_deref().unwrap_or("no answer")))
             {
                 Some((CheckState::Answers, _)) => break print(&format!("workload {name} answers\n")),
                 None if self.workload.checks().next().is_none() && started.elapsed() > SUCCESS_DELAY => break,
-                Some((state, why)) if *state == CheckState::Hangs || started.elapsed() > limit => {
+                Some((state, error)) if *state == CheckState::Hangs || started.elapsed() > limit => {
                     return Err(CommandError::failed(format!(
-                        "workload {name} does not answer with the restored data: {why}"
+                        "workload {name} does not answer with the restored data: {error}"
                     )));
                 }
                 None if started.elapsed() > limit => {
@@ -407,10 +444,11 @@ impl<'a> LiveWorkload<'a> {
         Ok(())
     }
 
-    /// The earlier backups of a database may be of a history that has just been given up.
-    fn save_anew(&self, runs: bool, run: &JobRun<'_>) -> Result<(), CommandError> {
-        if runs && self.backup.settings.archives_wal() {
-            // From now on, PostgreSQL archives its log again.
+    /// Requests a new backup of a restored database. Its earlier backups may belong to the timeline that the
+    /// restore has abandoned.
+    fn request_new_backup(&self, is_running: bool, run: &JobRun<'_>) -> Result<(), CommandError> {
+        if is_running && self.backup.settings.archives_wal() {
+            // Cleaning up makes PostgreSQL archive its write-ahead log again, which the new backup needs.
             run.clean_up()?;
             let job = BackupTask::Save.job_name(&self.backup.settings.name);
             match JobFiles(&job).request_run() {
@@ -430,27 +468,30 @@ fn lost_volumes(
     workload: &Workload,
     is_origin: bool,
 ) -> Result<Option<LostVolumes>, CommandError> {
-    let resource = drbd_resource(workload).filter(|_| is_origin);
-    resource
-        .map(|resource| LostVolumes::read(&backups.cluster, &backups.local_host_name, resource))
-        .transpose()
+    match drbd_resource(workload) {
+        Some(resource) if is_origin => {
+            LostVolumes::read(&backups.cluster, &backups.local_host_name, resource).map(Some)
+        }
+        Some(_) | None => Ok(None),
+    }
 }
 
-/// Whether the data may be replaced on this host. Returns whether it becomes the origin of all copies.
+/// Fails unless the data may be replaced on this host. Returns whether the restored data will be the origin
+/// of all replicas.
 fn check_host(
     backups: &BackupContext,
     backup: &LocalBackup,
     state: &WorkloadStatus,
 ) -> Result<bool, CommandError> {
     let workload = backup.settings.workload.and_then(|id| backups.cluster.workload(id));
-    let is_copied =
+    let is_replicated =
         workload.is_some_and(|workload| ReplicatedData::for_backup(backups, backup, workload).is_some());
     match unmanaged_message(state)
-        .map_or_else(|| state.check_restore_on(&backups.local_host_name, is_copied), Err)
+        .map_or_else(|| state.check_restore_on(&backups.local_host_name, is_replicated), Err)
     {
         Ok(data) => Ok(data == RestoredDataRole::SeedsAllReplicas),
-        Err(why) => Err(CommandError::failed(format!(
-            "{why}. To leave the present data alone, restore to another place with --as DIR"
+        Err(error) => Err(CommandError::failed(format!(
+            "{error}. To leave the present data alone, restore to another place with --as DIR"
         ))),
     }
 }

@@ -1,4 +1,5 @@
-//! What `palisade restore` does about the copy of a live restore, which a job carries out in the background.
+//! Follows the second phase of a live restore. The guest (VM) already runs from its backup, and a background
+//! job copies its disks into place.
 
 use std::process::ExitCode;
 use std::sync::mpsc;
@@ -15,7 +16,7 @@ use crate::terminal;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// On a terminal, shows the progress of the copy until it ends. A script does not wait.
+/// On a terminal, shows the progress until the copy has finished. Otherwise returns at once.
 pub(super) fn follow(backup: &str) -> CommandResult {
     if terminal::size().is_none() {
         print("Its disks are being copied in the background. `palisade status` shows the progress\n");
@@ -25,17 +26,18 @@ pub(super) fn follow(backup: &str) -> CommandResult {
     let job = job_name(backup);
     let files = JobFiles(&job);
     if let Some(restore) = LiveRestore::read(backup)? {
-        let (working, ended) = mpsc::channel::<()>();
+        let (sender, receiver) = mpsc::channel::<()>();
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                let ended = ended;
-                show_progress(&files, &ended);
+                let receiver = receiver;
+                show_progress(&files, &receiver);
             });
-            // The job writes its result after it has removed the record.
+            // Also wait for the job to exit, because it writes its result only after it has removed the
+            // restore's record.
             while restore.is_unfinished() || (files.is_running() && LiveRestore::read(backup) == Ok(None)) {
                 wait::pause(POLL_INTERVAL);
             }
-            drop(working);
+            drop(sender);
         });
     }
     let result = files.status().ok().and_then(|status| status.result);
@@ -43,7 +45,7 @@ pub(super) fn follow(backup: &str) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// `--salvage` for a live restore that has already begun.
+/// Applies `--salvage` to a live restore that is already in progress.
 pub(super) fn skip_damaged_data(mut restore: LiveRestore, is_confirmed: bool) -> CommandResult {
     print(
         "The unfinished live restore goes on, with zeros in place of any data that is damaged in its backup\n",

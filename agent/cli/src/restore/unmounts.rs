@@ -1,4 +1,8 @@
-//! The file systems that a workload unmounts when it stops, as far as its parts tell. What a script does is seen only after the stop.
+//! Predicts which file systems are unmounted when a workload stops. A restore cannot swap data on such a file
+//! system.
+//!
+//! The prediction is based on the workload's configuration and on systemd's dependencies. An unmount inside a
+//! script cannot be detected in advance.
 
 use std::path::{Path, PathBuf};
 
@@ -6,32 +10,33 @@ use palisade_config::{PartKind, Workload};
 use palisade_os::program::{self, TimeLimit};
 use palisade_os::systemd::systemctl;
 
-/// By these, systemd stops a mount unit together with another unit (systemd.unit(5)).
+/// The properties that make systemd stop a mount unit together with another unit (see systemd.unit(5)).
 const STOPS_WITH: [&str; 4] = ["PartOf", "BindsTo", "Requires", "StopPropagatedFrom"];
-/// By these, other units need it. `RequiresMountsFor=` makes the first one.
+/// The properties that list the units which need a mount. `RequiresMountsFor=` results in `RequiredBy`.
 const NEEDED_BY: [&str; 3] = ["RequiredBy", "WantedBy", "BoundBy"];
 
-/// `in_use`: the mount points about which systemd is asked.
+/// Returns the mount points that stopping `workload` unmounts. `in_use` are further mount points to check
+/// against the workload's systemd units.
 pub(super) fn mount_points(workload: &Workload, in_use: &[&Path]) -> Vec<PathBuf> {
-    let (mut points, mut units) = (Vec::new(), Vec::new());
+    let mut points = Vec::new();
+    let mut units = Vec::new();
     for part in &workload.parts {
-        if let PartKind::Ocf(agent) = &part.kind {
-            points.extend(
-                agent
-                    .options
-                    .get("directory")
-                    .filter(|_| agent.agent.ends_with("Filesystem"))
-                    .map(PathBuf::from),
-            );
+        if let PartKind::Ocf(ocf) = &part.kind
+            && ocf.agent.ends_with("Filesystem")
+        {
+            points.extend(ocf.options.get("directory").map(PathBuf::from));
         } else if let PartKind::Command(programs) = &part.kind {
-            points.extend(after_umount(&programs.stop));
+            points.extend(umount_arguments(&programs.stop));
         } else if let PartKind::Systemd(part) = &part.kind {
             units.push(part.unit.as_str());
         }
     }
-    let of_units = units.iter().filter(|unit| unit.ends_with(".mount")).map(Path::new);
-    for unit in of_units.chain(in_use.iter().copied().filter(|_| !units.is_empty())) {
-        points.extend(stopped_with(&properties(unit), &units));
+
+    if !units.is_empty() {
+        let mount_units = units.iter().filter(|unit| unit.ends_with(".mount")).map(Path::new);
+        for mount in mount_units.chain(in_use.iter().copied()) {
+            points.extend(mount_point_if_stopped_with(&read_mount_properties(mount), &units));
+        }
     }
     points
         .into_iter()
@@ -40,8 +45,8 @@ pub(super) fn mount_points(workload: &Workload, in_use: &[&Path]) -> Vec<PathBuf
         .collect()
 }
 
-/// The paths that a command, or the line that it gives to a shell, hands to `umount`.
-fn after_umount(command: &[String]) -> Vec<PathBuf> {
+/// Returns the paths that `command` passes to `umount`, also within a shell one-liner.
+fn umount_arguments(command: &[String]) -> Vec<PathBuf> {
     let line = command.join(" ");
     let paths = |command: &str| -> Vec<PathBuf> {
         let words = command.split_whitespace().map(|word| word.trim_matches(['\'', '"']));
@@ -51,8 +56,9 @@ fn after_umount(command: &[String]) -> Vec<PathBuf> {
     line.split([';', '&', '|', '\n']).flat_map(paths).collect()
 }
 
-/// Of a mount unit, by its name or its mount point. Empty if systemd does not tell.
-fn properties(unit: &Path) -> String {
+/// Returns `systemctl show` output for a mount unit, given by name or mount point. Returns an empty string on
+/// failure.
+fn read_mount_properties(unit: &Path) -> String {
     let mut show = systemctl(&["show"]);
     show.arg(format!(
         "--property=Id,Where,StopWhenUnneeded,{},{}",
@@ -60,23 +66,27 @@ fn properties(unit: &Path) -> String {
         NEEDED_BY.join(",")
     ));
     program::output(show.arg("--").arg(unit), TimeLimit::QUICK_QUERY)
-        .map(|shown| shown.stdout)
+        .map(|output| output.stdout)
         .unwrap_or_default()
 }
 
-/// Its mount point, if it stops with these units. `RequiresMountsFor=` alone leaves a file system mounted.
-fn stopped_with(properties: &str, units: &[&str]) -> Option<PathBuf> {
+/// Returns the mount point of the mount unit with these `properties`, if it stops together with `units`.
+/// `RequiresMountsFor=` alone does not unmount anything.
+fn mount_point_if_stopped_with(properties: &str, units: &[&str]) -> Option<PathBuf> {
     let value = |name: &str| {
         properties.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
     };
-    let named = |names: &[&str]| -> Vec<&str> {
+    let listed_units = |names: &[&str]| -> Vec<&str> {
         names.iter().flat_map(|name| value(name).split_whitespace()).collect()
     };
-    let is_ours = |unit: &&str| units.contains(unit);
-    let (users, point) = (named(&NEEDED_BY), value("Where"));
-    let is_unneeded = value("StopWhenUnneeded") == "yes" && users.iter().any(is_ours);
-    let stops = is_ours(&value("Id")) || named(&STOPS_WITH).iter().any(is_ours) || is_unneeded;
-    (stops && !point.is_empty()).then(|| point.into())
+    let is_workload_unit = |unit: &&str| units.contains(unit);
+    let users = listed_units(&NEEDED_BY);
+    let point = value("Where");
+    let is_unneeded = value("StopWhenUnneeded") == "yes" && users.iter().any(is_workload_unit);
+    let stops = is_workload_unit(&value("Id"))
+        || listed_units(&STOPS_WITH).iter().any(is_workload_unit)
+        || is_unneeded;
+    if stops && !point.is_empty() { Some(point.into()) } else { None }
 }
 
 #[cfg(test)]
@@ -84,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_is_known_to_stop_with_a_unit_or_a_command() {
+    fn unmounts_are_detected_from_unit_dependencies_and_stop_commands() {
         for (properties, stops) in [
             ("Id=srv.mount", true),
             ("PartOf=other.service db.service", true),
@@ -93,11 +103,14 @@ mod tests {
             ("StopWhenUnneeded=no\nRequiredBy=db.service", false),
             ("StopWhenUnneeded=yes\nRequiredBy=other.service", false),
         ] {
-            let point = stopped_with(&format!("Where=/srv\n{properties}"), &["db.service", "srv.mount"]);
+            let point = mount_point_if_stopped_with(
+                &format!("Where=/srv\n{properties}"),
+                &["db.service", "srv.mount"],
+            );
             assert_eq!(point, stops.then(|| "/srv".into()), "{properties}");
         }
         let stop = ["/bin/sh", "-c", "rm /run/a; ! mountpoint /b || /bin/umount -l '/c' && rmdir /d"]
             .map(str::to_owned);
-        assert_eq!(after_umount(&stop), [Path::new("/c")]);
+        assert_eq!(umount_arguments(&stop), [Path::new("/c")]);
     }
 }

@@ -1,4 +1,4 @@
-//! Gives a copied guest empty volumes before its restore, if no host has a copy any more. A volume that a guest has used is never taken.
+//! Recreates the DRBD volumes of a replicated guest (VM) before a restore, if both hosts have lost them.
 
 use std::path::Path;
 
@@ -13,29 +13,32 @@ use crate::guests::replicated;
 use crate::hosts::{HostConnections, from_cluster};
 use crate::{agent_socket, remote_tasks};
 
-/// SAFE-14: the volumes of a resource, of which neither host has any data.
+/// The volumes of a DRBD resource for which neither host has any data.
+///
+/// SAFE-14: only [`Self::read`] constructs this type, and it fails if a guest has ever used one of the
+/// volumes. So recreating them cannot destroy data.
 pub(super) struct LostVolumes {
     hosts: HostConnections,
     layout: DrbdLayout,
-    /// What each host needs, for people.
-    room: String,
+    /// The text that tells the operator how much space each host needs.
+    space_summary: String,
 }
 
 impl LostVolumes {
-    /// Changes nothing.
-    pub(super) fn read(cluster: &Cluster, here: &str, resource: &str) -> Result<Self, CommandError> {
+    /// Checks that the volumes can be recreated, without changing anything.
+    pub(super) fn read(cluster: &Cluster, local_host: &str, resource: &str) -> Result<Self, CommandError> {
         let hosts = HostConnections::connect_available(from_cluster(cluster)?)?;
         let read = |host: &str| {
             hosts.ask(replicated::find_host(&hosts, host)?, &remote_tasks::volume_facts(resource, &None))
         };
-        let layout = read(here)?.layout.ok_or_else(|| {
+        let layout = read(local_host)?.layout.ok_or_else(|| {
             CommandError::failed(format!(
                 "no host has the volumes of {resource}, and /etc/drbd.d/{resource}.res is missing. Take that file from another host or from the backup of the cluster, or restore with --as DIR"
             ))
         })?;
         let [first, second] = layout.hosts.each_ref().map(|side| read(&side.host));
         let facts = [first?, second?];
-        let room = replicated::check_free_space(&layout, facts.each_ref())?;
+        let space_summary = replicated::check_free_space(&layout, facts.each_ref())?;
         for side in &layout.hosts {
             if !hosts.ask(
                 replicated::find_host(&hosts, &side.host)?,
@@ -48,30 +51,35 @@ impl LostVolumes {
                 )));
             }
         }
-        Ok(Self { hosts, layout, room })
+        Ok(Self { hosts, layout, space_summary })
     }
 
     pub(super) fn describe(&self) -> String {
         format!(
             "No host has a replica of {}, so its volumes are created again.\n{}",
-            self.layout.name, self.room
+            self.layout.name, self.space_summary
         )
     }
 
-    /// A backup may be from a time when the guest had other devices.
+    /// Fails if the backup has a device that the DRBD resource lacks, because the guest's disks have changed
+    /// since.
     pub(super) fn check(&self, restore: &PlannedRestore<'_>) -> Result<(), CommandError> {
         let DrbdLayout { name, volumes, .. } = &self.layout;
-        let mut devices = restore.paths.iter().filter(|place| place.is_for_device);
-        devices.find(|place| volumes.iter().all(|volume| volume.device() != place.live_path)).map_or(Ok(()), |place| {
-            Err(CommandError::failed(format!(
-                "the backup has {}, which is not a device in /etc/drbd.d/{name}.res. Choose a backup from the time of that file, or restore with --as DIR",
-                place.live_path.display()
-            )))
-        })
+        let mut devices = restore.paths.iter().filter(|path| path.is_for_device);
+        let Some(unknown) =
+            devices.find(|path| volumes.iter().all(|volume| volume.device() != path.live_path))
+        else {
+            return Ok(());
+        };
+        Err(CommandError::failed(format!(
+            "the backup has {}, which is not a device in /etc/drbd.d/{name}.res. Choose a backup from the time of that file, or restore with --as DIR",
+            unknown.live_path.display()
+        )))
     }
 
-    /// Returns when DRBD has equal volumes on both hosts. The workload must be stopped.
-    pub(super) fn recreate(&self, here: &str, workload: &str) -> Result<(), CommandError> {
+    /// Creates empty volumes on both hosts, and waits until DRBD has connected them. The workload must be
+    /// stopped.
+    pub(super) fn recreate(&self, local_host: &str, workload: &str) -> Result<(), CommandError> {
         let Self { hosts, layout, .. } = self;
         print(&format!("making the volumes of {workload}\n"));
         for side in &layout.hosts {
@@ -79,19 +87,20 @@ impl LostVolumes {
             hosts.ask(host, &remote_tasks::replace_volumes(layout, &side.host))?;
             hosts.ask(host, &remote_tasks::reload(None))?;
         }
-        // The programs that keep the copies attach the volumes, and would disturb a command that did so too.
+        // The helper process that manages the replica on each host attaches the new volumes. Wait for that,
+        // so that this command does not race with it.
         for LayoutHost { host, .. } in &layout.hosts {
-            let what =
+            let timeout_message =
                 format!("{host} does not use its new volumes. See `palisade replica list {workload}` there");
-            replicated::wait_until(&what, || {
-                // Other hosts cannot tell an empty copy from a missing one.
+            replicated::wait_until(&timeout_message, || {
+                // Ask the host itself, because the others cannot tell an empty replica from a missing one.
                 let status = agent_socket::status_of_host(Path::new(AGENT_SOCKET), host)?;
-                let copy = status
+                let replica = status
                     .workload_named(workload)
-                    .and_then(|one| one.replication.as_ref()?.replica_on(host));
-                Ok(copy.is_some_and(|copy| copy.state == ReplicaRole::Partial))
+                    .and_then(|workload| workload.replication.as_ref()?.replica_on(host));
+                Ok(replica.is_some_and(|replica| replica.state == ReplicaRole::Partial))
             })?;
         }
-        replicated::create_volumes(hosts, replicated::find_host(hosts, here)?, layout)
+        replicated::create_volumes(hosts, replicated::find_host(hosts, local_host)?, layout)
     }
 }
