@@ -1,4 +1,5 @@
-//! Runs a step of a push on another host through the agents, which encrypt it with the cluster key.
+//! Runs one step of a configuration push on another host without SSH. The local agent forwards the request to
+//! the remote agent, encrypted with the cluster key.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,37 +11,42 @@ use palisade_client::{AGENT_SOCKET, routes};
 use palisade_os::wait;
 use ring::rand::{SystemRandom, generate};
 
-/// Longer than the unit of a step may take.
+/// Longer than the time limit of the systemd unit in which the remote host runs the step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(330);
-/// A reload opens the agent's ports anew, so one question may stay without an answer.
-const SILENT: Duration = Duration::from_secs(15);
+/// How long polling may keep failing. A reload makes the agent reopen its ports, so a single request may get
+/// lost.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// `arguments` are those of `palisade`. Returns its output, or the reason why it failed.
+/// Runs `palisade` with `arguments` and `input` on `host`, and returns its standard output.
 pub(super) fn run(host: &str, arguments: &[&str], input: &[u8]) -> Result<Vec<u8>, String> {
     let id = generate(&SystemRandom::new()).map_err(|_| "the kernel provides no random bytes")?;
     let id = u64::from_le_bytes(id.expose());
-    let ask = |task| {
+    let send_task = |task| {
         routes::push(&PushRequest { id, task })
             .for_host(host)
             .send(Path::new(AGENT_SOCKET))
             .map_err(|error| error.to_string())
     };
-    let pieces = (0u64..).step_by(INPUT_CHUNK_BYTES_MAX).zip(input.chunks(INPUT_CHUNK_BYTES_MAX));
-    let pieces = pieces.map(|(from, piece)| PushTask::StdinChunk(from, BASE64_STANDARD.encode(piece)));
-    for task in pieces.chain([PushTask::Begin(arguments.iter().map(|word| (*word).to_owned()).collect())]) {
-        if let PushAnswer::Failed(why) = ask(task)? {
-            return Err(why);
+    let chunks = (0u64..).step_by(INPUT_CHUNK_BYTES_MAX).zip(input.chunks(INPUT_CHUNK_BYTES_MAX));
+    let chunks = chunks.map(|(offset, chunk)| PushTask::StdinChunk(offset, BASE64_STANDARD.encode(chunk)));
+    for task in
+        chunks.chain([PushTask::Begin(arguments.iter().map(|argument| (*argument).to_owned()).collect())])
+    {
+        if let PushAnswer::Failed(reason) = send_task(task)? {
+            return Err(reason);
         }
     }
-    let (begun, mut answered) = (Instant::now(), Instant::now());
-    while begun.elapsed() < STEP_TIMEOUT {
+
+    let started_at = Instant::now();
+    let mut last_answer_at = Instant::now();
+    while started_at.elapsed() < STEP_TIMEOUT {
         wait::pause(POLL_INTERVAL);
-        match ask(PushTask::PollResult) {
+        match send_task(PushTask::PollResult) {
             Ok(PushAnswer::Succeeded(output)) => return Ok(output.into_bytes()),
             Ok(PushAnswer::Failed(errors)) => return Err(super::error_lines(&errors).join("; ")),
-            Ok(PushAnswer::Pending) => answered = Instant::now(),
-            Err(why) if answered.elapsed() > SILENT => return Err(why),
+            Ok(PushAnswer::Pending) => last_answer_at = Instant::now(),
+            Err(reason) if last_answer_at.elapsed() > SILENCE_TIMEOUT => return Err(reason),
             Err(_) => {}
         }
     }

@@ -1,5 +1,8 @@
-//! Installs a package on a machine that lacks it, from this host's repository. Without one, a host gets a copy of this host's own package,
-//! and the witness a file of the operator.
+//! Installs the Palisade package or the witness package on a remote machine.
+//!
+//! If the local host has Palisade's package repository, the remote machine installs from the same repository.
+//! Otherwise a host gets a repackaged copy of the local installation, and the witness gets a `.deb` file that
+//! the operator has put into the current directory.
 
 use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
@@ -10,7 +13,8 @@ use super::{HostConnections, TargetHost, login};
 use crate::command::print;
 use crate::terminal;
 
-/// Where the manual puts the repository's file, and the commands that install the version `$2` of the package `$3` from it.
+/// For each package manager: the repository file that the manual tells operators to create, and a script that
+/// installs version `$2` of package `$3`.
 const REPOSITORIES: [(&str, &str); 2] = [
     (
         "/etc/apt/sources.list.d/palisade.sources",
@@ -18,16 +22,17 @@ const REPOSITORIES: [(&str, &str); 2] = [
     ),
     ("/etc/yum.repos.d/palisade.repo", r#"dnf --quiet --assumeyes install "$3-$2""#),
 ];
-/// A repository that the host has already stays as it is.
+/// Writes standard input to the repository file `$1`, unless that file exists.
 const ADD_REPOSITORY: &str =
     r#"[ -e "$1" ] || install -m 644 /dev/stdin "$1"; export DEBIAN_FRONTEND=noninteractive;"#;
-const INSTALL_COPY: &str = r#"file=$(mktemp --suffix .deb) && trap 'rm -f "$file"' EXIT && cat >"$file" && chmod 644 "$file" &&
+/// Installs the Debian package that arrives on standard input.
+const INSTALL_FROM_STDIN: &str = r#"file=$(mktemp --suffix .deb) && trap 'rm -f "$file"' EXIT && cat >"$file" && chmod 644 "$file" &&
     DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=120 --no-install-recommends install "$file""#;
 
-/// Fails with a sentence that says why the host still lacks the package.
-pub(super) fn install(hosts: &HostConnections, host: &TargetHost, yes: bool) -> Result<(), String> {
+/// Installs the package `palisade` on `host`. The error is a full sentence, to append to another message.
+pub(super) fn install(hosts: &HostConnections, host: &TargetHost, assume_yes: bool) -> Result<(), String> {
     let name = &host.name;
-    if from_repository(hosts, host, "palisade")? {
+    if install_from_repository(hosts, host, "palisade")? {
         return Ok(());
     }
     let mut status =
@@ -41,21 +46,26 @@ pub(super) fn install(hosts: &HostConnections, host: &TargetHost, yes: bool) -> 
     let question = format!(
         "{name} does not have the package palisade. Type yes to install a copy of this host's package there: "
     );
-    if !yes && !terminal::ask_for_yes(&question).unwrap_or(false) {
+    if !assume_yes && !terminal::ask_for_yes(&question).unwrap_or(false) {
         return Err("To install a copy of this host's package there, add --yes".to_owned());
     }
-    let this = TargetHost { name: String::new(), ssh_destination: None };
-    let copied = hosts.run(&this, &["sh", "-c", include_str!("own_package.sh")], b"");
+    let local_host = TargetHost { name: String::new(), ssh_destination: None };
+    let copied = hosts.run(&local_host, &["sh", "-c", include_str!("own_package.sh")], b"");
     copied
-        .and_then(|package| hosts.run(host, &["sh", "-c", INSTALL_COPY], &package))
+        .and_then(|package| hosts.run(host, &["sh", "-c", INSTALL_FROM_STDIN], &package))
         .map_err(|error| format!("The copy of this host's package has failed: {error}"))?;
     print(&format!("{name}: a copy of this host's package palisade was installed\n"));
     Ok(())
 }
 
-/// Fails with a sentence that says why the machine still lacks the witness.
-pub(crate) fn install_witness(hosts: &HostConnections, host: &TargetHost, yes: bool) -> Result<(), String> {
-    if from_repository(hosts, host, "palisade-witness")? {
+/// Installs the package `palisade-witness` on `host`. The error is a full sentence, to append to another
+/// message.
+pub(crate) fn install_witness(
+    hosts: &HostConnections,
+    host: &TargetHost,
+    assume_yes: bool,
+) -> Result<(), String> {
+    if install_from_repository(hosts, host, "palisade-witness")? {
         return Ok(());
     }
     let architecture = hosts.run(host, &["dpkg", "--print-architecture"], b"");
@@ -69,22 +79,27 @@ pub(crate) fn install_witness(hosts: &HostConnections, host: &TargetHost, yes: b
         format!("{path}: {error}. Copy this file into the current directory, then run the same command again")
     };
     let mut file = std::fs::File::open(&path).map_err(unreadable)?;
-    // Every user can write to a folder such as /tmp.
+    // The current directory may be world-writable, like `/tmp`, so another user could have planted the file.
     let owner = file.metadata().map_err(unreadable)?.uid();
     if owner != 0 && login::sudo_user().is_none_or(|operator| operator.uid.as_raw() != owner) {
         return Err(format!("{path} belongs to another user. If you trust it, run `chown root {path}`"));
     }
-    if !yes && !terminal::confirm_optional(&format!("Type yes to install {path} on {}: ", host.name))? {
+    if !assume_yes && !terminal::confirm_optional(&format!("Type yes to install {path} on {}: ", host.name))?
+    {
         return Err(format!("To install {path} there, add --yes"));
     }
     let mut package = Vec::new();
     file.read_to_end(&mut package).map_err(unreadable)?;
-    let installed = hosts.run(host, &["sh", "-c", INSTALL_COPY], &package);
+    let installed = hosts.run(host, &["sh", "-c", INSTALL_FROM_STDIN], &package);
     installed.map(drop).map_err(|error| format!("The installation of {path} has failed: {error}"))
 }
 
-/// Whether this host has a repository, and the package was installed from it.
-fn from_repository(hosts: &HostConnections, host: &TargetHost, package: &str) -> Result<bool, String> {
+/// Tries to install `package` from the repository that the local host uses. Returns whether that succeeded.
+fn install_from_repository(
+    hosts: &HostConnections,
+    host: &TargetHost,
+    package: &str,
+) -> Result<bool, String> {
     let name = &host.name;
     for (path, commands) in REPOSITORIES {
         let Some(repository) = palisade_os::file::read_if_exists(path.as_ref())? else { continue };
