@@ -1,9 +1,13 @@
-//! The steps with which a command changes `cluster.toml` on all hosts.
+//! The steps that a command takes to change `cluster.toml` on all hosts.
 //!
-//! 1. Read this host's file: [`load_config_to_push`], or [`load_config_with_text`] if the command reports earlier edits through [`confirm_changes`].
-//! 2. Edit its text and validate the result: [`apply_edit`], or [`edit_config_with_diff`] and [`edit_or_advise_manual_push`], which also word the errors.
-//! 3. Show the difference and ask: [`confirm_changes`]. A command that describes the change in its own words calls [`terminal::require_confirmation`].
-//! 4. Push the new file, and roll all hosts back if one of them fails: [`push_with_files`] and its shorthands.
+//! 1. Read the local file with [`load_config_to_push`]. Use [`load_config_with_text`] instead if
+//!    [`confirm_changes`] will report the file's pending edits.
+//! 2. Edit the text and validate the result with [`apply_edit`]. [`edit_config_with_diff`] and
+//!    [`edit_or_advise_manual_push`] do the same, and also turn errors into messages.
+//! 3. Show the diff and ask for confirmation with [`confirm_changes`]. A command that describes the change
+//!    itself calls [`terminal::require_confirmation`].
+//! 4. Push the new file with [`push_with_files`] or one of its wrappers. If any host fails, all hosts are
+//!    rolled back.
 
 pub(crate) mod outdated_hosts;
 mod push;
@@ -19,7 +23,7 @@ use crate::command::{CommandError, print};
 use crate::config_files::{CONFIG_PATH, load_config_with_text};
 use crate::terminal;
 
-/// A new `cluster.toml`, and the lines by which it differs from the present one.
+/// An edited `cluster.toml`, and its diff against the current one.
 pub(crate) struct ConfigChange {
     pub(crate) config: ConfigWithText,
     pub(crate) diff: String,
@@ -27,43 +31,47 @@ pub(crate) struct ConfigChange {
 
 /// Why an edit has not produced a valid configuration.
 pub(crate) enum EditError {
-    /// The present text cannot be parsed as TOML.
+    /// The current text cannot be parsed as TOML.
     InvalidToml,
     /// The edited text is not a valid configuration.
     InvalidResult(ConfigError),
 }
 
-/// The file that a command changes and pushes. Earlier edits go with it, so the operator hears what protection they take away.
-/// The command's own question covers these warnings too, and comes after it has checked its arguments.
+/// Loads the local `cluster.toml` for a command that will edit and push it.
+///
+/// The file may contain edits that have not been pushed yet, and they would be pushed too. This prints a
+/// warning for each protection that those edits remove, so that the operator sees it before the command asks
+/// for confirmation.
 pub(crate) fn load_config_to_push() -> Result<ConfigWithText, CommandError> {
     let file = load_config_with_text()?;
     let losses =
-        active_config().map(|used| used.cluster().protection_losses(file.cluster())).unwrap_or_default();
+        active_config().map(|active| active.cluster().protection_losses(file.cluster())).unwrap_or_default();
     for loss in losses {
         eprintln!("warning: this also pushes an earlier edit of cluster.toml, by which {loss}");
     }
     Ok(file)
 }
 
-/// Applies `change` to the text of `before`, and validates the result. Error messages call the edited text `file_name`.
+/// Applies `change` to the text of `before`, and validates the result. Error messages call the edited text
+/// `file_name`.
 pub(crate) fn apply_edit(
     before: &ConfigWithText,
     file_name: &str,
     change: impl FnOnce(&mut ConfigEditor<'_>),
 ) -> Result<ConfigChange, EditError> {
-    let mut edit = ConfigEditor::parse(before.text()).ok_or(EditError::InvalidToml)?;
-    change(&mut edit);
-    let written = ConfigWithText::parse(&edit.edited_text(), file_name).map_err(EditError::InvalidResult)?;
-    Ok(ConfigChange { config: written, diff: edit.diff() })
+    let mut editor = ConfigEditor::parse(before.text()).ok_or(EditError::InvalidToml)?;
+    change(&mut editor);
+    let config = ConfigWithText::parse(&editor.edited_text(), file_name).map_err(EditError::InvalidResult)?;
+    Ok(ConfigChange { config, diff: editor.diff() })
 }
 
-/// Returns the configuration after one change, and the lines that differ. The error is a reason for the caller's own message.
+/// Returns the edited configuration and its diff. The error is a reason to embed in the caller's own message.
 pub(crate) fn edit_config_with_diff(
     before: &ConfigWithText,
     change: impl FnOnce(&mut ConfigEditor<'_>),
 ) -> Result<(ConfigWithText, String), String> {
     match apply_edit(before, CONFIG_PATH, change) {
-        Ok(ConfigChange { config: written, diff: lines }) => Ok((written, lines)),
+        Ok(ConfigChange { config, diff }) => Ok((config, diff)),
         Err(EditError::InvalidToml) => Err("cluster.toml cannot be changed".to_owned()),
         Err(EditError::InvalidResult(error)) => Err(error.to_string()),
     }
@@ -84,40 +92,45 @@ pub(crate) fn edit_or_advise(
     change: impl FnOnce(&mut ConfigEditor<'_>),
 ) -> Result<ConfigChange, CommandError> {
     apply_edit(before, "the new cluster.toml", change).map_err(|error| {
-        let why = match error {
+        let reason = match error {
             EditError::InvalidToml => "it is not valid TOML".to_owned(),
             EditError::InvalidResult(error) => error.to_string(),
         };
-        CommandError::usage(format!("this command cannot change {CONFIG_PATH}: {why}\n{advice}"))
+        CommandError::usage(format!("this command cannot change {CONFIG_PATH}: {reason}\n{advice}"))
     })
 }
 
-/// Shows the changes and what they bring with them, and asks once. `before` is the file of this host without the changes.
+/// Shows the diff and its consequences, and asks for confirmation unless there is nothing to show. `before`
+/// is the local file without the change.
 pub(crate) fn confirm_changes(
     before: &ConfigWithText,
-    lines: &str,
+    diff: &str,
     effects: &[String],
     reports: &StagingReports,
-    yes: bool,
+    assume_yes: bool,
 ) -> Result<(), CommandError> {
-    let mut told = String::new();
-    if !lines.is_empty() {
-        told += &format!("{CONFIG_PATH} changes on every host:\n{lines}");
+    let mut summary = String::new();
+    if !diff.is_empty() {
+        summary += &format!("{CONFIG_PATH} changes on every host:\n{diff}");
     }
-    if active_config().is_some_and(|used| used.text() != before.text()) {
-        told += &format!(
+    if active_config().is_some_and(|active| active.text() != before.text()) {
+        summary += &format!(
             "{CONFIG_PATH} on this host has other changes that are not in use yet. They are copied to every host too\n"
         );
     }
-    effects.iter().for_each(|effect| told += &format!("{effect}\n"));
+    for effect in effects {
+        summary += &format!("{effect}\n");
+    }
     for (host, workload) in &reports.running_without_agent {
-        told += &format!(
+        summary += &format!(
             "{workload} runs on {host}. It will be stopped there, because only the cluster may start it\n"
         );
     }
-    reports.protection_losses.iter().for_each(|loss| told += &format!("warning: {loss}\n"));
-    print(&told);
-    if told.is_empty() || yes || terminal::ask_for_yes("Type yes to continue: ")? {
+    for loss in &reports.protection_losses {
+        summary += &format!("warning: {loss}\n");
+    }
+    print(&summary);
+    if summary.is_empty() || assume_yes || terminal::ask_for_yes("Type yes to continue: ")? {
         Ok(())
     } else {
         Err(CommandError::failed("you did not answer yes"))

@@ -1,5 +1,5 @@
-//! Checks a configuration on the host that is to use it. Finds secrets that cannot be read, devices that cannot be logged in to, parts of
-//! workloads that cannot start.
+//! Checks a configuration against the local host. Parsing alone cannot find unreadable secrets, unusable
+//! fence device settings, or workload parts that cannot start here.
 
 mod jobs;
 
@@ -13,10 +13,10 @@ use palisade_agent::workload::ocf::{self, OcfCheckError};
 use palisade_agent::{fences, identity, watchdog};
 use palisade_broker::tls;
 use palisade_config::part::Drbd;
-use palisade_config::{Cluster, Device, PartKind, SecretRef};
+use palisade_config::{Cluster, Device, PartKind, SecretRef, Workload};
 use palisade_jobs::secrets::SecretFiles;
 use palisade_os::program::{self, TimeLimit};
-use palisade_os::secret;
+use palisade_os::secret::{self, SecretError, SecretKey};
 use palisade_proto::broker::find_unicode_space;
 use zeroize::Zeroizing;
 
@@ -24,173 +24,215 @@ use super::file_bundle;
 use crate::this_host::without_other_site_parts;
 use jobs::{JobSecret, JobSecretError};
 
-/// The result of the checks on this host.
+/// The results of the checks, as messages for the operator.
+#[derive(Default)]
 pub(crate) struct ConfigFindings {
-    /// The checks that were left out, and why.
+    /// Notes, mostly about checks that could not be run.
     pub(crate) skipped: Vec<String>,
     /// Conditions that may keep a workload from starting on this host.
     pub(crate) warnings: Vec<String>,
-    /// Faults, for which the configuration is rejected.
+    /// Problems for which the configuration is rejected.
     pub(crate) errors: Vec<String>,
 }
 
-/// `files` says where the secrets of jobs are read.
+/// Runs all checks. `files` says where the secrets of backup and notification jobs are read from.
 pub(crate) fn check_config(cluster: &Cluster, files: SecretFiles) -> ConfigFindings {
-    let (mut notes, mut faults) = secrets(cluster, files);
-    let unknown = identity::machine_uuid().err();
-    notes.extend(unknown.map(|error| {
-        format!("cannot check whether the configuration has a [[host]] for this machine: {error}")
-    }));
-    faults.extend(cluster.hazards.iter().map(|hazard| hazard.error().to_string()));
-    faults.extend(unsafe_here(cluster));
-    let (mut doubts, wrong) = check_parts(cluster);
-    faults.extend(wrong);
-    doubts.extend(
-        identity::find_local_host(cluster).into_iter().flat_map(|me| jobs::missing_programs(cluster, me)),
-    );
-    ConfigFindings { skipped: notes, warnings: doubts, errors: faults }
+    let mut findings = ConfigFindings::default();
+    findings.check_secrets(cluster, files);
+    findings.errors.extend(cluster.devices.iter().filter_map(|device| check_password_length(device).err()));
+    findings.errors.extend(cluster.devices.iter().filter_map(|device| device_error(cluster, device)));
+    findings.check_broker_certificates(cluster);
+
+    if let Err(error) = identity::machine_uuid() {
+        findings
+            .skipped
+            .push(format!("cannot check whether the configuration has a [[host]] for this machine: {error}"));
+    }
+    findings.errors.extend(cluster.hazards.iter().map(|hazard| hazard.error().to_string()));
+    findings.errors.extend(unsafe_fencing_settings(cluster));
+
+    let parts = check_parts(cluster);
+    findings.warnings.extend(parts.warnings);
+    findings.errors.extend(parts.errors);
+    if let Some(local_host) = identity::find_local_host(cluster) {
+        findings.warnings.extend(jobs::missing_programs(cluster, local_host));
+    }
+    findings
 }
 
-/// Checks the parts of the workloads that this host may run. Returns doubts, and faults such as an address that is the host's own, or an
-/// option that the resource agent does not have.
-pub(crate) fn check_parts(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
-    let (mut doubts, mut wrong) = (Vec::new(), Vec::new());
-    let Some(me) = identity::find_local_host(cluster) else { return (doubts, wrong) };
-    for workload in
-        without_other_site_parts(cluster).workloads.iter().filter(|workload| workload.hosts.contains(&me.id))
-    {
-        let told = |why: String| format!("workload `{}`: {why}", workload.name);
-        for part in &workload.parts {
-            match &part.kind {
-                PartKind::Ocf(ocf) => match ocf::check(ocf, &workload.name) {
-                    Ok(()) => {}
-                    Err(OcfCheckError::Invalid(why)) => wrong.push(told(why)),
-                    Err(OcfCheckError::AgentValidationFailed(why)) => doubts.push(told(why)),
-                },
-                PartKind::Address(address) => {
-                    let Some(why) = address::foreign_address_reason(address, Path::new(RUN_DIR)).unwrap_or_else(Some) else { continue };
-                    match crate::pacemaker::manages_address(address.ip) {
-                        Ok(true) => doubts.push(told(format!("Pacemaker still holds the virtual IP {}", address.ip))),
-                        Ok(false) => wrong.push(told(why)),
-                        Err(why) => wrong.push(told(format!("this host has the address {}, which may be Pacemaker's: {why}", address.ip))),
-                    }
-                }
-                PartKind::Drbd(Drbd { resource }) if is_lost(workload, resource) => doubts.push(told(format!(
-                    "this host lacks the volumes of the guest. Run `palisade host replace {}` on its other host",
-                    me.name
-                ))),
-                PartKind::Drbd(Drbd { resource }) => {
-                    wrong.extend(palisade_replication::check_drbd(resource).err().map(told));
-                }
-                PartKind::CustomReplica(copy) => {
-                    wrong.extend(palisade_replication::check_scripted(copy).into_iter().map(told));
-                }
-                PartKind::Systemd(_)
-                | PartKind::Libvirt(_)
-                | PartKind::Podman(_)
-        | PartKind::Docker(_)
-        | PartKind::Compose(_)
-                | PartKind::Command(_)
-                | PartKind::Postgres(_) => {}
+/// Checks the parts (services, addresses, volumes and so on) of the workloads that this host may run.
+pub(crate) fn check_parts(cluster: &Cluster) -> ConfigFindings {
+    let mut findings = ConfigFindings::default();
+    let Some(local_host) = identity::find_local_host(cluster) else { return findings };
+    for workload in &without_other_site_parts(cluster).workloads {
+        if workload.hosts.contains(&local_host.id) {
+            for part in &workload.parts {
+                findings.check_part(&part.kind, workload, &local_host.name);
             }
         }
     }
-    (doubts, wrong)
+    findings
 }
 
-/// A host with new disks needs the configuration before it gets the volumes of its copied guests.
-fn is_lost(workload: &palisade_config::Workload, resource: &str) -> bool {
+impl ConfigFindings {
+    fn check_part(&mut self, part: &PartKind, workload: &Workload, local_host: &str) {
+        let in_workload = |reason: String| format!("workload `{}`: {reason}", workload.name);
+        match part {
+            PartKind::Ocf(ocf) => match ocf::check(ocf, &workload.name) {
+                Ok(()) => {}
+                Err(OcfCheckError::Invalid(reason)) => self.errors.push(in_workload(reason)),
+                Err(OcfCheckError::AgentValidationFailed(reason)) => self.warnings.push(in_workload(reason)),
+            },
+            PartKind::Address(address) => {
+                // A virtual IP must not already be on this host, except during a migration from Pacemaker.
+                let reason = match address::foreign_address_reason(address, Path::new(RUN_DIR)) {
+                    Ok(None) => return,
+                    Ok(Some(reason)) | Err(reason) => reason,
+                };
+                let ip = address.ip;
+                match crate::pacemaker::manages_address(ip) {
+                    Ok(true) => self
+                        .warnings
+                        .push(in_workload(format!("Pacemaker still holds the virtual IP {}", ip))),
+                    Ok(false) => self.errors.push(in_workload(reason)),
+                    Err(error) => self.errors.push(in_workload(format!(
+                        "this host has the address {}, which may be Pacemaker's: {error}",
+                        ip
+                    ))),
+                }
+            }
+            PartKind::Drbd(Drbd { resource }) if lacks_guest_volumes(workload, resource) => {
+                self.warnings.push(in_workload(format!(
+                    "this host lacks the volumes of the guest. Run `palisade host replace {}` on its other host",
+                    local_host
+                )));
+            }
+            PartKind::Drbd(Drbd { resource }) => {
+                self.errors.extend(palisade_replication::check_drbd(resource).err().map(in_workload));
+            }
+            PartKind::CustomReplica(replica) => {
+                self.errors
+                    .extend(palisade_replication::check_scripted(replica).into_iter().map(in_workload));
+            }
+            PartKind::Systemd(_)
+            | PartKind::Libvirt(_)
+            | PartKind::Podman(_)
+            | PartKind::Docker(_)
+            | PartKind::Compose(_)
+            | PartKind::Command(_)
+            | PartKind::Postgres(_) => {}
+        }
+    }
+
+    /// Checks that every secret can be loaded, and that no two keys are equal.
+    fn check_secrets(&mut self, cluster: &Cluster, files: SecretFiles) {
+        let mut keys = Vec::new();
+        let mut root_only_count = 0;
+        for (owner, secret, is_key) in file_bundle::all_secrets(cluster) {
+            if let Some(job_secret) = JobSecret::classify(cluster, secret) {
+                match job_secret.check(secret, files) {
+                    Ok(note) => self.skipped.extend(note.map(|note| format!("{owner}: {note}"))),
+                    Err(JobSecretError::NeedsRoot) => root_only_count += 1,
+                    Err(JobSecretError::Unusable(reason)) => self.errors.push(format!("{owner}: {reason}")),
+                }
+                continue;
+            }
+            if let SecretRef::SystemdCredential(name) = secret
+                && std::env::var_os("CREDENTIALS_DIRECTORY").is_none()
+            {
+                self.skipped.push(format!(
+                    "{owner}: not checked, because systemd gives credential `{name}` only to palisade.service"
+                ));
+                continue;
+            }
+            let result = if is_key {
+                self.check_key(&owner, secret, &mut keys)
+            } else {
+                self.check_password(&owner, secret)
+            };
+            match result {
+                Ok(()) => {}
+                Err(error) if error.needs_root() => root_only_count += 1,
+                Err(error) => self.errors.push(format!("{owner}: {error}")),
+            }
+        }
+
+        // The two repositories of a backup may share a password file.
+        self.skipped.dedup();
+        self.errors.dedup();
+        if root_only_count > 0 {
+            self.errors.push(format!(
+                "only root can read {root_only_count} of the keys and passwords that the configuration names. Run the same command with sudo"
+            ));
+        }
+    }
+
+    /// Loads a key, and adds it to `seen_keys` unless it duplicates one of them.
+    fn check_key(
+        &mut self,
+        owner: &str,
+        secret: &SecretRef,
+        seen_keys: &mut Vec<(String, SecretKey)>,
+    ) -> Result<(), SecretError> {
+        let key = secret::load_key(secret)?;
+        match seen_keys.iter().find(|(_, seen)| seen.expose() == key.expose()) {
+            Some((other_owner, _)) => self.errors.push(format!(
+                "{owner} is a copy of {other_owner}, so one theft exposes both. Make a new key with `palisade keygen`"
+            )),
+            None => seen_keys.push((owner.to_owned(), key)),
+        }
+        Ok(())
+    }
+
+    fn check_password(&mut self, owner: &str, secret: &SecretRef) -> Result<(), SecretError> {
+        let password = Zeroizing::new(secret::load(secret)?.into_bytes());
+        if let Some(mistake) = password_mistake(&password) {
+            self.skipped.push(format!("{owner}: {mistake}"));
+        }
+        Ok(())
+    }
+
+    fn check_broker_certificates(&mut self, cluster: &Cluster) {
+        for (purpose, tls) in file_bundle::broker_certificates(cluster) {
+            let mut fingerprint = ring::digest::Context::new(&ring::digest::SHA256);
+            match tls::load(tls, &mut fingerprint) {
+                // `check_secrets` reports an unreadable key.
+                Ok(_) | Err(tls::TlsError::UnreadableKey(_)) => {}
+                Err(error) => self.errors.push(format!("cannot use TLS with the {purpose} broker: {error}")),
+            }
+        }
+    }
+}
+
+/// Whether the DRBD resource of a replicated VM has not been set up on this host. This is only a warning,
+/// because a host with new disks must accept the configuration before its volumes can be recreated.
+fn lacks_guest_volumes(workload: &Workload, resource: &str) -> bool {
     crate::guests::replicated::drbd_resource(workload).is_some()
         && !Path::new(&format!("/etc/drbd.d/{resource}.res")).exists()
         && palisade_replication::check_drbd(resource).is_err()
 }
 
-/// Loads each secret and forgets it again: what was only noted, and what is wrong.
-fn secrets(cluster: &Cluster, files: SecretFiles) -> (Vec<String>, Vec<String>) {
-    let (mut notes, mut faults, mut keys) =
-        (Vec::new(), Vec::new(), Vec::<(String, secret::SecretKey)>::new());
-    let mut for_root = 0;
-    let mut check = |whose: String, secret: &SecretRef, is_key: bool| {
-        if let Some(of_job) = JobSecret::classify(cluster, secret) {
-            match of_job.check(secret, files) {
-                Ok(note) => notes.extend(note.map(|note| format!("{whose}: {note}"))),
-                Err(JobSecretError::NeedsRoot) => for_root += 1,
-                Err(JobSecretError::Unusable(why)) => faults.push(format!("{whose}: {why}")),
-            }
-            return;
-        }
-        if let (SecretRef::SystemdCredential(name), None) =
-            (secret, std::env::var_os("CREDENTIALS_DIRECTORY"))
-        {
-            notes.push(format!(
-                "{whose}: not checked, because systemd gives credential `{name}` only to palisade.service"
-            ));
-            return;
-        }
-        let key = if is_key {
-            secret::load_key(secret).map(Some)
-        } else {
-            secret::load(secret).map(|secret| {
-                let bytes = Zeroizing::new(secret.into_bytes());
-                notes.extend(password_mistake(&bytes).map(|why| format!("{whose}: {why}")));
-                None
-            })
-        };
-        match key {
-            Ok(Some(key)) => match keys.iter().find(|(_, other)| other.expose() == key.expose()) {
-                Some((other, _)) => faults.push(format!(
-                    "{whose} is a copy of {other}, so one theft exposes both. Make a new key with `palisade keygen`"
-                )),
-                None => keys.push((whose, key)),
-            },
-            Ok(None) => {}
-            Err(error) if error.needs_root() => for_root += 1,
-            Err(error) => faults.push(format!("{whose}: {error}")),
-        }
-    };
-    for (whose, secret, is_key) in file_bundle::all_secrets(cluster) {
-        check(whose, secret, is_key);
-    }
-    // Both repositories of a backup may have the same file.
-    notes.dedup();
-    faults.dedup();
-    if for_root > 0 {
-        faults.push(format!(
-            "only root can read {for_root} of the keys and passwords that the configuration names. Run the same command with sudo"
+/// Fails if the device's password is longer than the device accepts.
+fn check_password_length(device: &Device) -> Result<(), String> {
+    let Some(max) = device.kind.max_password_bytes() else { return Ok(()) };
+    let Some((setting, secret)) = device.kind.secrets().into_iter().next() else { return Ok(()) };
+    // `check_secrets` reports a password that cannot be loaded.
+    let Ok(password) = secret::load(secret) else { return Ok(()) };
+    let length = Zeroizing::new(password.into_bytes()).len();
+    if length > max {
+        return Err(format!(
+            "{setting} of device `{}` has {length} bytes, but the device accepts at most {max}. Set a shorter one on the device, then write it into the file or credential that cluster.toml names",
+            device.name
         ));
     }
-    for device in &cluster.devices {
-        let (Some(max), Some((what, password))) =
-            (device.kind.max_password_bytes(), device.kind.secrets().into_iter().next())
-        else {
-            continue;
-        };
-        // A password that cannot be loaded was reported above.
-        let password = secret::load(password).map(|password| Zeroizing::new(password.into_bytes()));
-        let bytes = password.map_or(0, |password| password.len());
-        if bytes > max {
-            faults.push(format!(
-                "{what} of device `{}` has {bytes} bytes, but the device accepts at most {max}. Set a shorter one on the device, then write it into the file or credential that cluster.toml names",
-                device.name
-            ));
-        }
-    }
-    faults.extend(cluster.devices.iter().filter_map(|device| unusable(cluster, device)));
-    for (whose, tls) in file_bundle::broker_certificates(cluster) {
-        let mut print = ring::digest::Context::new(&ring::digest::SHA256);
-        match tls::load(tls, &mut print) {
-            // The key alone was checked above.
-            Ok(_) | Err(tls::TlsError::UnreadableKey(_)) => {}
-            Err(error) => faults.push(format!("cannot use TLS with the {whose} broker: {error}")),
-        }
-    }
-    (notes, faults)
+    Ok(())
 }
 
-/// What was probably not meant as a part of a password. Keys of TLS and ssh have several lines.
+/// Describes a likely editing mistake in a password file. PEM keys are exempt, because they span several
+/// lines.
 fn password_mistake(password: &[u8]) -> Option<&'static str> {
     let text = std::str::from_utf8(password).ok().filter(|text| !text.starts_with("-----BEGIN"))?;
-    let is_quoted = |mark| text.len() > 2 && text.starts_with(mark) && text.ends_with(mark);
+    let is_quoted = text.len() > 2 && text.starts_with('"') && text.ends_with('"');
     if text.contains('\n') {
         return Some(
             "the file has several lines, which all count as the password. Leave only the line with the password",
@@ -201,15 +243,18 @@ fn password_mistake(password: &[u8]) -> Option<&'static str> {
             "the password contains a special space, which looks like an ordinary one. Type the password again",
         );
     }
-    is_quoted('"').then_some(
-        "the password begins and ends with a quotation mark. If the quotation marks are not part of the password, remove them from the file",
-    )
+    if is_quoted {
+        return Some(
+            "the password begins and ends with a quotation mark. If the quotation marks are not part of the password, remove them from the file",
+        );
+    }
+    None
 }
 
-/// Why a device cannot be used, apart from its secrets: its certificates, its ssh key or its `known_hosts`.
-fn unusable(cluster: &Cluster, device: &Device) -> Option<String> {
+/// Returns an error message if a fence device's certificate, SSH key or `known_hosts` file is unusable.
+fn device_error(cluster: &Cluster, device: &Device) -> Option<String> {
     let secrets = device.kind.secrets();
-    // Told above, or given to the service alone.
+    // `check_secrets` has already reported or skipped a secret that cannot be loaded.
     if secrets.iter().any(|(_, secret)| secret::load(secret).is_err()) {
         return None;
     }
@@ -234,37 +279,41 @@ fn unusable(cluster: &Cluster, device: &Device) -> Option<String> {
     }
     let host = ssh.known_hosts_name();
     let found = keygen(&["-F".as_ref(), host.as_ref(), "-f".as_ref(), ssh.known_hosts.as_os_str()])?;
-    (!found.status.success()).then(|| {
-        let (port, ip, known) = (ssh.address.port(), ssh.address.ip(), ssh.known_hosts.display());
-        format!(
-            "device `{name}`: {known} has no host key of {host}. Run `ssh-keyscan -p {port} {ip} >>{known}`, then compare the added key with the host key on that machine"
-        )
-    })
+    if found.status.success() {
+        return None;
+    }
+    let port = ssh.address.port();
+    let ip = ssh.address.ip();
+    let known_hosts = ssh.known_hosts.display();
+    Some(format!(
+        "device `{name}`: {known_hosts} has no host key of {host}. Run `ssh-keyscan -p {port} {ip} >>{known_hosts}`, then compare the added key with the host key on that machine"
+    ))
 }
 
-/// Settings that the agent on this host would not use: its own BMC for another host, and a watchdog that proves nothing.
-fn unsafe_here(cluster: &Cluster) -> Vec<String> {
-    let Some(me) = identity::find_local_host(cluster) else { return Vec::new() };
+/// Returns an error message for each fencing setting that the local agent would refuse: a device that fences
+/// another host through this host's own BMC, and a watchdog that would stop when this host freezes.
+fn unsafe_fencing_settings(cluster: &Cluster) -> Vec<String> {
+    let Some(local_host) = identity::find_local_host(cluster) else { return Vec::new() };
     let watchdog = cluster.watchdog.as_ref().filter(|watchdog| watchdog.runs_while_frozen);
-    let proves_nothing =
-        watchdog.and_then(|dog| watchdog::check_runs_while_frozen(&dog.device, dog.hosts_never_paused).err());
-    fences::devices_using_local_bmc(cluster, me.id)
+    let watchdog_error = watchdog.and_then(|settings| {
+        watchdog::check_runs_while_frozen(&settings.device, settings.hosts_never_paused).err()
+    });
+    fences::devices_using_local_bmc(cluster, local_host.id)
         .into_iter()
-        .chain(proves_nothing.map(|why| format!("[watchdog] {why}")))
+        .chain(watchdog_error.map(|reason| format!("[watchdog] {reason}")))
         .collect()
 }
 
-/// An agent here would not start.
+/// Returns an error message if this machine is not among the configured hosts.
 pub(crate) fn unknown_machine_message(cluster: &Cluster) -> Option<String> {
     let machine = identity::machine_uuid().ok()?;
-    identity::find_local_host(cluster)
-        .is_none()
-        .then(|| {
-            format!(
-                "no [[host]] of the configuration has this machine's UUID, {machine}, so the agent cannot start on this machine. To get its \
-                 [[host]], run `palisade describe`"
-            )
-        })
+    if identity::find_local_host(cluster).is_some() {
+        return None;
+    }
+    Some(format!(
+        "no [[host]] of the configuration has this machine's UUID, {machine}, so the agent cannot start on this machine. To get its \
+         [[host]], run `palisade describe`"
+    ))
 }
 
 #[cfg(test)]
@@ -272,14 +321,14 @@ mod tests {
     use super::password_mistake;
 
     #[test]
-    fn a_password_that_was_probably_typed_otherwise_is_noted() {
+    fn likely_mistakes_in_a_password_are_reported_without_revealing_it() {
         for (password, part) in [
             ("\"hunter2\"", "a quotation mark"),
             ("hunter2\nold: hunter1", "several lines"),
             ("hunter\u{a0}2", "a special space"),
         ] {
-            let why = password_mistake(password.as_bytes()).unwrap();
-            assert!(why.contains(part) && !why.contains("hunter"), "{why}");
+            let reason = password_mistake(password.as_bytes()).unwrap();
+            assert!(reason.contains(part) && !reason.contains("hunter"), "{reason}");
         }
         for password in
             ["hunter2", "hunter 2", "\"", "\"a", "-----BEGIN PRIVATE KEY-----\nx\n-----END PRIVATE KEY-----"]

@@ -1,27 +1,27 @@
-//! The files that commands read unless the operator names others.
+//! The default paths of the configuration and the audit log, and the ways in which commands load the
+//! configuration.
 
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 
 use clap::Args;
-/// The configuration, unless a command names another.
 pub(crate) use palisade_client::CONFIG_PATH;
 use palisade_config::{Cluster, ConfigWithText};
 use palisade_os::config_file::{self, accepted};
 
 use super::command::CommandError;
 
-/// The journal.
+/// The directory of the audit log.
 pub(crate) const JOURNAL_PATH: &str = "/var/lib/palisade/journal";
 
-/// Where every host has the CA that signed the broker's certificate.
+/// The CA certificate that signed the MQTT broker's certificate.
 pub(crate) const BROKER_CA_PATH: &str = "/etc/palisade/broker-ca.pem";
-/// Where every host has the password for the broker.
+/// The password for the MQTT broker.
 pub(crate) const BROKER_PASSWORD_PATH: &str = "/etc/palisade/broker.pass";
-/// The files for the broker that `palisade init` makes.
+/// The broker's files that `palisade init` creates on every host.
 pub(crate) const BROKER_FILES: [&str; 2] = [BROKER_CA_PATH, BROKER_PASSWORD_PATH];
 
-// The comment of a flattened struct would become the description of its command.
+// No doc comment, because clap would use it as the description of each command that flattens this struct.
 #[derive(Debug, Args)]
 pub(crate) struct ConfigOption {
     /// The cluster's configuration file.
@@ -29,7 +29,7 @@ pub(crate) struct ConfigOption {
     pub(crate) config: PathBuf,
 }
 
-// See above.
+// No doc comment, for the same reason as above.
 #[derive(Debug, Args)]
 pub(crate) struct ConfigFileArgument {
     /// The cluster's configuration file.
@@ -46,24 +46,27 @@ impl ConfigFileArgument {
     }
 }
 
-/// A configuration for a command that only reads it. While this host's `cluster.toml` is invalid, that is the last accepted one.
+/// Loads a configuration for a read-only command. If the local `cluster.toml` is invalid, this prints a
+/// warning and falls back to the last configuration that the agent accepted.
 pub(crate) fn load_config(path: &Path) -> Result<Cluster, CommandError> {
     static WARNING: Once = Once::new();
     let usable = accepted::load_usable(path).map_err(CommandError::usage)?;
-    if let Some(fault) = &usable.file_error {
-        let place = fault.lines().next().unwrap_or_default();
-        WARNING
-            .call_once(|| eprintln!("warning: {place}. This command uses the last accepted configuration"));
+    if let Some(error) = &usable.file_error {
+        let first_line = error.lines().next().unwrap_or_default();
+        WARNING.call_once(|| {
+            eprintln!("warning: {first_line}. This command uses the last accepted configuration")
+        });
     }
     Ok(Cluster::clone(usable.config.cluster()))
 }
 
-/// The configuration in exactly this file, for a command that tests it.
+/// Loads exactly the file at `path`, for a command that checks it.
 pub(crate) fn load_config_without_fallback(path: &Path) -> Result<Cluster, CommandError> {
     config_file::load(path).map_err(CommandError::usage)
 }
 
-/// This host's `cluster.toml` together with its text, for a command that changes or pushes it. An invalid file is an error.
+/// Loads the local `cluster.toml` together with its text, for a command that edits or pushes it. An invalid
+/// file is an error.
 pub(crate) fn load_config_with_text() -> Result<ConfigWithText, CommandError> {
     config_file::load_with_text(Path::new(CONFIG_PATH)).map_err(CommandError::usage)
 }

@@ -1,4 +1,5 @@
-//! The checks of the files that `palisade push` has sent from another host, before they replace those of this host.
+//! The receiving side of `palisade push`: stores the incoming files under temporary names (*staging*), and
+//! checks the new configuration against this host before any real file is replaced.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -25,62 +26,78 @@ use crate::guests::replicated::workload_status;
 use crate::protection_losses::ProtectionLosses;
 use crate::this_host;
 
-/// The answer of a host to files that have arrived.
+/// A host's reply after staging.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StagingResult {
-    /// The files that it has already, and keeps.
+    /// Notes for the operator, mainly about existing files that the host does not replace.
     #[serde(rename = "kept")]
     pub(crate) kept_files: Vec<String>,
     #[serde(rename = "losses")]
     pub(crate) protection_losses: ProtectionLosses,
-    /// The workloads that run on a host without a running agent.
+    /// The workloads that are running on the host although its agent is not.
     #[serde(rename = "running")]
     pub(crate) running_without_agent: Vec<String>,
 }
 
-/// Lays the files out, has them checked, and leaves the real ones as they were. The last file is the configuration. Returns what was not
-/// replaced, and what may keep a workload from starting here.
+/// Stages `files` and checks the configuration, which is the last of them. `config` is the path of
+/// `cluster.toml`.
+///
+/// Returns notes about files that will not be replaced, and about workloads that may be unable to start here.
 pub(crate) fn stage(files: &[BundledFile<'_>], config: &Path) -> Result<Vec<String>, CommandError> {
-    let (mut notes, mut lent) = (Vec::new(), Vec::new());
-    let named = active_config().map(|used| file_bundle::required_files(used.cluster()));
-    let is_unnamed =
-        |path: &Path| named.as_ref().is_some_and(|named| named.iter().all(|(one, _)| one != path));
+    let mut notes = Vec::new();
+    let mut temporary_links = Vec::new();
+    let referenced = active_config().map(|active| file_bundle::required_files(active.cluster()));
+    let is_unreferenced = |path: &Path| {
+        referenced
+            .as_ref()
+            .is_some_and(|referenced| referenced.iter().all(|(referenced_path, _)| referenced_path != path))
+    };
     for file in files {
         let staged = StagedFile::new(file.path);
         staged.discard_new();
-        let there = fs::read(file.path).ok().map(Zeroizing::new);
-        match fate(file, there.as_ref().map(|there| there.as_slice()), config) {
-            Fate::Same => {}
-            Fate::Kept => notes.push(format!(
+        let existing = fs::read(file.path).ok().map(Zeroizing::new);
+        match choose_action(file, existing.as_ref().map(|existing| existing.as_slice()), config) {
+            FileAction::Unchanged => {}
+            FileAction::KeepExisting => notes.push(format!(
                 "{} already exists with different content. It was kept, because only files in the directory of cluster.toml are replaced. If the new file is needed, copy it by hand",
                 file.path.display()
             )),
-            Fate::New => {
+            FileAction::Install => {
                 let mode = match fs::metadata(file.path) {
-                    Ok(there) if file.mode != file_bundle::SECRET_MODE => there.mode() & 0o7777,
+                    Ok(existing) if file.mode != file_bundle::SECRET_MODE => existing.mode() & 0o7777,
                     Ok(_) | Err(_) => file.mode,
                 };
-                let new = staged.stage(file.content, mode).map_err(|error| io_error(file.path.display(), &error))?;
-                if there.is_none() && file.path != config {
-                    lent.push((new, file.path));
-                } else if let Some(there) = there.filter(|_| file.path != config && is_unnamed(file.path)) {
-                    notes.extend(keep_copy(file.path, &there)?);
+                let staged_copy = staged.stage(file.content, mode).map_err(|error| io_error(file.path.display(), &error))?;
+                if existing.is_none() && file.path != config {
+                    temporary_links.push((staged_copy, file.path));
+                } else if let Some(existing) = existing
+                    && file.path != config
+                    && is_unreferenced(file.path)
+                {
+                    notes.extend(keep_copy(file.path, &existing)?);
                 }
             }
         }
     }
-    // The check finds secrets by their own names. Nothing uses these names yet.
-    for (new, path) in &lent {
-        fs::hard_link(new, path).map_err(|error| io_error(path.display(), &error))?;
+
+    // The checks open secrets by their final paths, so link the brand-new files there for the moment. That is
+    // safe, because nothing uses those paths yet.
+    for (staged_copy, path) in &temporary_links {
+        fs::hard_link(staged_copy, path).map_err(|error| io_error(path.display(), &error))?;
     }
-    let (doubts, faults) = files.last().map(judged).unwrap_or_default();
-    notes.extend(doubts);
-    lent.iter().for_each(|(new, path)| drop(CreatedFile::from_path(new).and_then(|made| made.remove(path))));
-    if faults.is_empty() { Ok(notes) } else { Err(CommandError::usage(faults.join("\npalisade: "))) }
+    let ConfigFindings { warnings, errors, .. } = files.last().map(check_staged_config).unwrap_or_default();
+    notes.extend(warnings);
+    for (staged_copy, path) in &temporary_links {
+        drop(CreatedFile::from_path(staged_copy).and_then(|link| link.remove(path)));
+    }
+    if errors.is_empty() { Ok(notes) } else { Err(CommandError::usage(errors.join("\npalisade: "))) }
 }
 
-/// SAFE-14: a file that the running configuration does not name may be an administrator's. Returns a note, unless a push that was rejected has
-/// kept the file already.
+/// Saves a copy of a file that the push will replace, and returns a note about it. Does nothing if an
+/// earlier, rejected push has already saved it.
+///
+/// SAFE-14: this is for files that the active configuration does not refer to, which may belong to the
+/// administrator.
 fn keep_copy(path: &Path, content: &[u8]) -> Result<Option<String>, CommandError> {
     let first = path.with_added_extension("previous");
     if fs::read(&first).map(Zeroizing::new).is_ok_and(|kept| *kept == content) {
@@ -96,77 +113,87 @@ fn keep_copy(path: &Path, content: &[u8]) -> Result<Option<String>, CommandError
     )))
 }
 
-/// The treatment of a file that another host has sent.
+/// What to do with an incoming file.
 #[derive(Debug, PartialEq, Eq)]
-enum Fate {
-    Same,
-    New,
-    Kept,
+enum FileAction {
+    /// The existing file has the same content.
+    Unchanged,
+    /// The file is created or replaced.
+    Install,
+    /// The existing file differs, but must not be replaced.
+    KeepExisting,
 }
 
-/// Files of others, such as root's own ssh key, are never replaced: only those beside the configuration.
-fn fate(sent: &BundledFile<'_>, there: Option<&[u8]>, config: &Path) -> Fate {
-    match there {
-        Some(there) if there == sent.content => Fate::Same,
-        Some(_) if config.parent().is_some_and(|folder| !sent.path.starts_with(folder)) => Fate::Kept,
-        Some(_) | None => Fate::New,
+/// Only files in the configuration's directory are ever replaced. Others, such as root's SSH key, are not
+/// Palisade's.
+fn choose_action(incoming: &BundledFile<'_>, existing: Option<&[u8]>, config: &Path) -> FileAction {
+    match existing {
+        Some(existing) if existing == incoming.content => FileAction::Unchanged,
+        Some(_) if config.parent().is_some_and(|folder| !incoming.path.starts_with(folder)) => {
+            FileAction::KeepExisting
+        }
+        Some(_) | None => FileAction::Install,
     }
 }
 
-/// Where the new version of a file lies, if one has arrived.
+/// Returns the path of the staged version of a file, if there is one.
 pub(crate) fn staged_path(path: &Path) -> Option<String> {
     StagedFile::new(path).new_version().map(|new| new.display().to_string())
 }
 
-/// The doubts about workloads on this host, and the reasons why this host rejects the configuration.
-fn judged(config: &BundledFile<'_>) -> (Vec<String>, Vec<String>) {
+/// Checks the incoming configuration against this host.
+fn check_staged_config(config: &BundledFile<'_>) -> ConfigFindings {
     let text = String::from_utf8_lossy(config.content);
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
-    match Cluster::parse(text, &config.path.display().to_string()) {
-        Ok(cluster) => {
-            let newest = SecretFiles(|path| staged_path(path).map_or_else(|| path.to_owned(), PathBuf::from));
-            let ConfigFindings { warnings: doubts, errors: mut faults, .. } =
-                config_checks::check_config(&cluster, newest);
-            faults.extend(config_checks::unknown_machine_message(&cluster));
-            faults.extend(missing_units(&cluster, is_missing_unit));
-            faults.extend(running_additions(&cluster));
-            (doubts, faults)
-        }
-        Err(error) => (Vec::new(), vec![error.to_string()]),
-    }
+    let cluster = match Cluster::parse(text, &config.path.display().to_string()) {
+        Ok(cluster) => cluster,
+        Err(error) => return ConfigFindings { errors: vec![error.to_string()], ..ConfigFindings::default() },
+    };
+    let prefer_staged = SecretFiles(|path| staged_path(path).map_or_else(|| path.to_owned(), PathBuf::from));
+    let mut findings = config_checks::check_config(&cluster, prefer_staged);
+    findings.errors.extend(config_checks::unknown_machine_message(&cluster));
+    findings.errors.extend(missing_units(&cluster, is_missing_unit));
+    findings.errors.extend(running_additions(&cluster));
+    findings
 }
 
-/// SAFE-1: the parts that are added to a workload, and already run on this host. The host of the workload starts them right after its reload.
+/// Returns an error for each part that is being added to an existing workload, but is already running on this
+/// host.
+///
+/// SAFE-1: the host that runs the workload starts a new part right after its reload, so the part would run
+/// twice.
 fn running_additions(new: &Cluster) -> Vec<String> {
     let Some(before) = active_config() else { return Vec::new() };
-    let (old, new) = (before.cluster(), this_host::without_other_site_parts(new));
+    let old = before.cluster();
+    let new = this_host::without_other_site_parts(new);
     let is_known = |part: &Part| {
         old.workloads
             .iter()
             .flat_map(|workload| &workload.parts)
-            .any(|was| was.kind.starts_same_resource(&part.kind))
+            .any(|old_part| old_part.kind.starts_same_resource(&part.kind))
     };
-    let grows =
+    let is_extended_in_place =
         |workload: &&Workload| old.workload(workload.id).is_some_and(|old| workload.can_replace_running(old));
-    let of = |workload: &Workload| -> Vec<String> {
+    let errors_for = |workload: &Workload| -> Vec<String> {
         let added = workload.parts.iter().filter(|part| {
             !is_known(part) && !part.kind.is_replicated() && !runs_on_own_volumes(&new, workload, part)
         });
         let name = &workload.name;
-        let fault = |part: HandOverInstructions| match this_host::is_part_running(&part) {
+        let error_if_running = |part: HandOverInstructions| match this_host::is_part_running(&part) {
             Ok(false) => None,
             Ok(true) => Some(format!(
                 "{} is added to workload {name}, but already runs on this host. First run `{}`",
                 part.description, part.stop_command
             )),
-            Err(why) => Some(why),
+            Err(error) => Some(error),
         };
-        added.filter_map(|part| part.kind.hand_over_instructions()).filter_map(fault).collect()
+        added.filter_map(|part| part.kind.hand_over_instructions()).filter_map(error_if_running).collect()
     };
-    new.workloads.iter().filter(grows).flat_map(of).collect()
+    new.workloads.iter().filter(is_extended_in_place).flat_map(errors_for).collect()
 }
 
-/// Whether a guest lies on the volumes of a workload that this host runs. No other host can start it then.
+/// Whether `part` is a VM on the DRBD volumes of a workload that runs on this host. No other host can start
+/// that VM, so it cannot run twice.
 fn runs_on_own_volumes(cluster: &Cluster, workload: &Workload, part: &Part) -> bool {
     let PartKind::Libvirt(guest) = &part.kind else { return false };
     let runs_here = || {
@@ -181,16 +208,16 @@ pub(crate) fn is_missing_unit(unit: &str) -> Result<bool, String> {
     Ok(unit_property(unit, "LoadState")?.as_deref() == Some("not-found"))
 }
 
-/// The workloads of this host that cannot run here, each with a reason: a part of them is missing, or rejects its settings.
+/// Returns the workloads that this host should be able to run but cannot, each with the first reason.
 pub(crate) fn unrunnable_workloads(cluster: &Cluster) -> Result<Vec<(String, String)>, CommandError> {
-    let reason = |WorkloadReadiness { workload, can_start, is_not_installed: is_absent, .. }| {
-        let mut alone = cluster.clone();
-        alone.workloads.retain(|other| other.name == workload);
-        let mut reasons = missing_units(&alone, is_missing_unit);
-        reasons.extend(config_checks::check_parts(&alone).1);
+    let reason = |WorkloadReadiness { workload, can_start, is_not_installed, .. }| {
+        let mut single_workload = cluster.clone();
+        single_workload.workloads.retain(|other| other.name == workload);
+        let mut reasons = missing_units(&single_workload, is_missing_unit);
+        reasons.extend(config_checks::check_parts(&single_workload).errors);
         reasons.extend(match can_start {
-            CanStart::No(why) => Some(why),
-            CanStart::Doubtful(why) if is_absent => Some(why),
+            CanStart::No(error) => Some(error),
+            CanStart::Doubtful(error) if is_not_installed => Some(error),
             CanStart::Doubtful(_) | CanStart::Yes => None,
         });
         Some((workload, reasons.into_iter().next()?))
@@ -198,32 +225,32 @@ pub(crate) fn unrunnable_workloads(cluster: &Cluster) -> Result<Vec<(String, Str
     Ok(crate::start_checks::read(cluster)?.into_iter().filter_map(reason).collect())
 }
 
-/// The units that this host is to run and does not have.
+/// Returns an error for each systemd unit that this host may have to run but does not have.
 fn missing_units(cluster: &Cluster, is_missing: impl Fn(&str) -> Result<bool, String>) -> Vec<String> {
-    let Some(me) = identity::find_local_host(cluster) else { return Vec::new() };
+    let Some(local_host) = identity::find_local_host(cluster) else { return Vec::new() };
     let cluster = crate::this_host::without_other_site_parts(cluster);
-    let ours = cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me.id));
-    let units = ours.flat_map(|workload| {
+    let local_workloads = cluster.workloads.iter().filter(|workload| workload.hosts.contains(&local_host.id));
+    let units = local_workloads.flat_map(|workload| {
         let units = workload.parts.iter().filter_map(|part| {
             let PartKind::Systemd(Systemd { unit }) = &part.kind else { return None };
             Some(unit.as_str())
         });
         units.map(move |unit| (&workload.name, unit))
     });
-    let fault = |(workload, unit)| match is_missing(unit) {
+    let error_if_missing = |(workload, unit)| match is_missing(unit) {
         Ok(false) => None,
         Ok(true) => Some(format!(
             "the unit {unit} of workload `{workload}` does not exist on this host. Install it, or remove `{}` from the workload's `hosts`",
-            me.name
+            local_host.name
         )),
-        Err(why) => {
-            Some(format!("the unit {unit} of workload `{workload}` cannot be checked on this host: {why}"))
+        Err(error) => {
+            Some(format!("the unit {unit} of workload `{workload}` cannot be checked on this host: {error}"))
         }
     };
-    units.filter_map(fault).collect()
+    units.filter_map(error_if_missing).collect()
 }
 
-/// Puts a secret in the place of an earlier one.
+/// Creates or atomically replaces a file that holds a secret.
 pub(crate) fn replace_secret(path: &Path, secret: &[u8]) -> Result<(), CommandError> {
     let file = StagedFile::new(path);
     file.stage(secret, file_bundle::SECRET_MODE)
@@ -242,39 +269,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_files_beside_the_configuration_are_replaced() {
+    fn only_files_in_the_config_directory_are_replaced() {
         let config = Path::new("/etc/palisade/cluster.toml");
-        for (path, there, expected) in [
-            ("/etc/palisade/a.key", None, Fate::New),
-            ("/etc/palisade/a.key", Some("new"), Fate::Same),
-            ("/etc/palisade/a.key", Some("old"), Fate::New),
-            ("/root/.ssh/id", None, Fate::New),
-            ("/root/.ssh/id", Some("new"), Fate::Same),
-            ("/root/.ssh/id", Some("old"), Fate::Kept),
+        for (path, existing, expected) in [
+            ("/etc/palisade/a.key", None, FileAction::Install),
+            ("/etc/palisade/a.key", Some("new"), FileAction::Unchanged),
+            ("/etc/palisade/a.key", Some("old"), FileAction::Install),
+            ("/root/.ssh/id", None, FileAction::Install),
+            ("/root/.ssh/id", Some("new"), FileAction::Unchanged),
+            ("/root/.ssh/id", Some("old"), FileAction::KeepExisting),
         ] {
-            let sent = BundledFile { path: Path::new(path), mode: 0o600, content: b"new" };
-            assert_eq!(fate(&sent, there.map(str::as_bytes), config), expected, "{path} {there:?}");
+            let incoming = BundledFile { path: Path::new(path), mode: 0o600, content: b"new" };
+            assert_eq!(
+                choose_action(&incoming, existing.map(str::as_bytes), config),
+                expected,
+                "{path} {existing:?}"
+            );
         }
     }
 
-    /// A configuration with one key, laid out, taken, and put back; then again after a run that ended in the middle.
+    /// Stages, installs and rolls back a configuration with one key, including after an interrupted push.
     #[test]
     #[ignore = "needs root"]
-    fn files_are_checked_before_they_are_taken_and_can_be_put_back() {
+    fn staged_files_are_checked_installed_and_rolled_back() {
         let dir = TempDir::new();
-        let at = |name: &str| dir.path().join(name);
+        let path_of = |name: &str| dir.path().join(name);
         let machine = identity::machine_uuid().expect("this test needs root");
         let text = |key: &str| {
             format!(
                 "[cluster]\nname = \"x\"\nkeys = [ {{ id = 1, file = {:?} }} ]\n[[host]]\nid = 0\nname = \"a\"\n\
                  machine = \"{machine}\"\nlinks = [\"127.0.0.1:7411\"]\n",
-                at(key)
+                path_of(key)
             )
         };
-        let (config, old, new) = (at("cluster.toml"), text("old.key"), text("new.key"));
+        let config = path_of("cluster.toml");
+        let old = text("old.key");
+        let new = text("new.key");
         fs::write(&config, &old).unwrap();
-        let (key, name) = ("5a".repeat(32), at("new.key"));
-        let sent = [
+        let key = "5a".repeat(32);
+        let name = path_of("new.key");
+        let incoming = [
             BundledFile { path: &name, mode: file_bundle::SECRET_MODE, content: key.as_bytes() },
             BundledFile { path: &config, mode: file_bundle::PUBLIC_MODE, content: new.as_bytes() },
         ];
@@ -285,44 +319,45 @@ mod tests {
             names.sort();
             names
         };
-        // The key is missing: refused, and nothing has changed.
-        let refused = stage(&sent[1..], &config).unwrap_err();
+        // Without the key, the configuration is rejected and nothing changes.
+        let refused = stage(&incoming[1..], &config).unwrap_err();
         assert!(refused.message.contains("new.key"), "{}", refused.message);
         assert_eq!(fs::read_to_string(&config).unwrap(), old);
         for _ in 0..2 {
-            assert_eq!(stage(&sent, &config).unwrap(), [""; 0]);
+            assert_eq!(stage(&incoming, &config).unwrap(), [""; 0]);
             assert_eq!(names(), [".palisade-push", "cluster.toml"]);
             assert_eq!(fs::metadata(staged_path(&name).unwrap()).unwrap().mode() & 0o7777, 0o600);
         }
-        sent.iter().for_each(|file| StagedFile::new(file.path).commit().unwrap());
+        incoming.iter().for_each(|file| StagedFile::new(file.path).commit().unwrap());
         assert_eq!(fs::read_to_string(&config).unwrap(), new);
         assert_eq!(names(), [".palisade-push", "cluster.toml", "new.key"]);
-        // That run was interrupted. The next one fails, and returns to the files that were there before both runs.
-        stage(&sent, &config).unwrap();
-        sent.iter().for_each(|file| StagedFile::new(file.path).commit().unwrap());
-        sent.iter().for_each(|file| StagedFile::new(file.path).roll_back().unwrap());
+        // That run was interrupted. The next one fails, and returns to the files that were there before both
+        // runs.
+        stage(&incoming, &config).unwrap();
+        incoming.iter().for_each(|file| StagedFile::new(file.path).commit().unwrap());
+        incoming.iter().for_each(|file| StagedFile::new(file.path).roll_back().unwrap());
         assert_eq!(fs::read_to_string(&config).unwrap(), old);
         // Modes stay as the administrator has set them, and a secret that others could read is refused.
         let set_mode = |name: &str, mode| {
-            fs::set_permissions(at(name), fs::Permissions::from_mode(mode)).unwrap();
+            fs::set_permissions(path_of(name), fs::Permissions::from_mode(mode)).unwrap();
         };
         set_mode("cluster.toml", 0o600);
         set_mode("new.key", 0o644);
-        let refused = stage(&sent, &config).unwrap_err();
+        let refused = stage(&incoming, &config).unwrap_err();
         assert!(refused.message.contains("other users can read"), "{}", refused.message);
         set_mode("new.key", 0o600);
-        stage(&sent, &config).unwrap();
-        sent.iter().for_each(|file| StagedFile::new(file.path).commit().unwrap());
+        stage(&incoming, &config).unwrap();
+        incoming.iter().for_each(|file| StagedFile::new(file.path).commit().unwrap());
         assert_eq!(fs::metadata(&config).unwrap().mode() & 0o7777, 0o600);
         assert_eq!([(); 2].map(|()| StagedFile::new(&config).keep_previous().unwrap()), [true, false]);
-        assert_eq!(fs::read_to_string(at("cluster.toml.previous")).unwrap(), old);
-        sent.iter().for_each(|file| StagedFile::new(file.path).discard_previous());
+        assert_eq!(fs::read_to_string(path_of("cluster.toml.previous")).unwrap(), old);
+        incoming.iter().for_each(|file| StagedFile::new(file.path).discard_previous());
         assert_eq!(names(), ["cluster.toml", "cluster.toml.previous", "new.key"]);
     }
 
     #[test]
     #[ignore = "needs root"]
-    fn a_unit_that_this_host_lacks_is_named() {
+    fn missing_unit_is_reported_only_for_local_workloads() {
         let machine = identity::machine_uuid().expect("this test needs root");
         let text = format!(
             "[cluster]\nname = \"x\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n\

@@ -1,7 +1,9 @@
-//! Hosts that miss a change of the configuration, because they are off.
+//! Handles hosts that miss a configuration change because they are powered off.
 //!
-//! Such a change raises `revision`, which is part of the configuration's digest. So the host can neither join nor start anything, even if
-//! only a password has changed. When it is back, the job `outdated-hosts` of the coordinator sends it the files.
+//! A change that is pushed without all hosts increments the setting `revision`, which is part of the
+//! configuration's digest. A host with the old digest can neither join the cluster nor start workloads, even
+//! if only a password file has changed. When that host is back, the coordinator's job `outdated-hosts` sends
+//! it the current files.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -17,45 +19,51 @@ use crate::config_files::{CONFIG_PATH, load_config_with_text};
 use crate::host_facts::{HostFacts, gather};
 use crate::hosts::{ConnectionPurpose, HostConnections, TargetHost, from_cluster, root_keys};
 
-/// The text to give to the hosts. Fails if this host has missed a change itself, which the text would undo.
+/// Returns `text` with the revision that this push must have.
+///
+/// Fails if another host has a higher revision. The local host has then missed a change, and the push would
+/// undo that change.
 pub(crate) fn with_next_revision<'a>(
     hosts: &HostConnections,
-    seen: &[HostFacts],
+    host_facts: &[HostFacts],
     cluster: &Cluster,
     text: &'a [u8],
 ) -> Result<Cow<'a, [u8]>, CommandError> {
-    let own = cluster.revision.max(active_config().map_or(0, |used| used.cluster().revision));
-    let all = hosts
+    let local_revision = cluster.revision.max(active_config().map_or(0, |active| active.cluster().revision));
+    let revisions = hosts
         .all()
         .iter()
-        .zip(seen)
+        .zip(host_facts)
         .filter_map(|(host, facts)| Some((revision(facts, cluster)?, &host.name)));
-    if let Some((newest, name)) = all.max().filter(|(newest, _)| *newest > own) {
+    if let Some((newest, name)) = revisions.max().filter(|(newest, _)| *newest > local_revision) {
         return Err(CommandError::failed(format!(
-            "this host has missed a change of the configuration: {name} has revision {newest}, and this host has {own}. Run `palisade push` on \
+            "this host has missed a change of the configuration: {name} has revision {newest}, and this host has {local_revision}. Run `palisade push` on \
              {name}. To undo that change instead, write `revision = {newest}` into [cluster] here, then run the same command again"
         )));
     }
-    // A file that was kept elsewhere may lack the revision, which never falls.
-    let new = if hosts.absent_hosts().is_empty() { own } else { own.wrapping_add(1) };
-    if new == cluster.revision {
+    // `text` may be an older copy, for example from version control. Its revision is raised to the local one,
+    // because the revision must never decrease.
+    let next_revision =
+        if hosts.absent_hosts().is_empty() { local_revision } else { local_revision.wrapping_add(1) };
+    if next_revision == cluster.revision {
         return Ok(text.into());
     }
     let text = String::from_utf8_lossy(text);
-    let mut edit = ConfigEditor::parse(text.trim_start_matches('\u{feff}')).ok_or_else(|| {
+    let mut editor = ConfigEditor::parse(text.trim_start_matches('\u{feff}')).ok_or_else(|| {
         CommandError::usage(format!("{CONFIG_PATH} is not valid TOML. Run `palisade check config`"))
     })?;
-    edit.set_revision(new);
-    Ok(edit.edited_text().into_bytes().into())
+    editor.set_revision(next_revision);
+    Ok(editor.edited_text().into_bytes().into())
 }
 
-/// The revision of a host's file, if that is a configuration of this cluster.
+/// Returns the revision of a host's `cluster.toml`, or `None` if the host has no valid configuration of this
+/// cluster.
 fn revision(facts: &HostFacts, cluster: &Cluster) -> Option<u32> {
-    let theirs = Cluster::parse(facts.configuration.as_deref()?, CONFIG_PATH).ok()?;
-    (theirs.name == cluster.name).then_some(theirs.revision)
+    let host_config = Cluster::parse(facts.configuration.as_deref()?, CONFIG_PATH).ok()?;
+    if host_config.name == cluster.name { Some(host_config.revision) } else { None }
 }
 
-/// Tells the operator about the hosts that a command has gone on without.
+/// Prints a note for each host that the command had to skip.
 pub(crate) fn report_absent_hosts(hosts: &HostConnections) {
     for (name, _) in hosts.absent_hosts() {
         print(&format!(
@@ -65,46 +73,49 @@ pub(crate) fn report_absent_hosts(hosts: &HostConnections) {
     }
 }
 
-/// Gives the configuration of this member to each host outside the cluster that answers and has a lower revision. Returns what was done.
+/// Sends the local configuration to each reachable host that is not a member and has a lower revision.
+/// Returns a summary.
 pub(crate) fn update_outdated_hosts() -> Result<String, CommandError> {
-    let (now, status) = (load_config_with_text()?, agent_socket::status(Path::new(AGENT_SOCKET))?);
-    if !status.quorate || active_config().is_none_or(|used| used.text() != now.text()) {
+    let config = load_config_with_text()?;
+    let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
+    if !status.quorate || active_config().is_none_or(|active| active.text() != config.text()) {
         return Err(CommandError::failed(format!(
             "nothing was sent, because this host has no quorum, or does not use its {CONFIG_PATH}. Run `palisade push`"
         )));
     }
-    let cluster = now.cluster();
+    let cluster = config.cluster();
     let is_outside = |host: &TargetHost| host.ssh_destination.is_some() && !status.view.contains(&host.name);
-    let mut told = Vec::new();
+    let mut outcomes = Vec::new();
     for host in from_cluster(cluster)?.into_iter().filter(is_outside) {
         let name = host.name.clone();
-        told.push(
-            send(host, cluster, now.text())
-                .map_or_else(|failure| failure.message, |done| format!("{name} {done}")),
-        );
+        outcomes.push(match update_if_outdated(host, cluster, config.text()) {
+            Ok(outcome) => format!("{name} {outcome}"),
+            Err(failure) => failure.message,
+        });
     }
-    Ok(told.join(". "))
+    Ok(outcomes.join(". "))
 }
 
-fn send(host: TargetHost, cluster: &Cluster, text: &str) -> Result<&'static str, CommandError> {
-    let machine = cluster.host_named(&host.name).map(|host| host.machine_id);
+fn update_if_outdated(host: TargetHost, cluster: &Cluster, text: &str) -> Result<&'static str, CommandError> {
+    let expected_machine = cluster.host_named(&host.name).map(|host| host.machine_id);
     let hosts =
         HostConnections::connect_allowing_absent(vec![host], ConnectionPurpose::for_push(cluster), |_| {
             false
         })?;
     let is_outdated = |facts: &HostFacts| {
-        // Another machine may have got its name or its address.
-        palisade_config::MachineId::parse(&facts.machine_uuid) == machine
-            && revision(facts, cluster).is_some_and(|its| its < cluster.revision)
+        // A different machine may have taken over the host's name or address.
+        palisade_config::MachineId::parse(&facts.machine_uuid) == expected_machine
+            && revision(facts, cluster).is_some_and(|host_revision| host_revision < cluster.revision)
     };
-    let seen = gather(&hosts, [])?;
-    if !seen.iter().all(is_outdated) {
+    let host_facts = gather(&hosts, [])?;
+    if !host_facts.iter().all(is_outdated) {
         return Ok("has missed no change");
     }
-    let (files, all) = (files_to_send(&hosts, &seen, cluster, &[])?, hosts.all().iter().collect::<Vec<_>>());
+    let files = files_to_send(&hosts, &host_facts, cluster, &[])?;
     let reason = Some("this host has missed a change while it was off");
     root_keys::drop_stale_keys(&hosts)?;
-    // Its file may have been edited since, so the host keeps a copy.
-    distribute(&hosts, &bundle_files(&files, text.as_bytes()), reason, &all, &|_| Ok(()))?;
+    // Someone may have edited the file on that host, so treat it as edited. The host then keeps a copy.
+    let edited_hosts: Vec<_> = hosts.all().iter().collect();
+    distribute(&hosts, &bundle_files(&files, text.as_bytes()), reason, &edited_hosts, &|_| Ok(()))?;
     Ok("has got the configuration")
 }

@@ -1,6 +1,7 @@
-//! Installs a configuration, and the files that it names, on all hosts or on none.
+//! Installs a configuration and the files that it refers to, either on all hosts or on none.
 //!
-//! Every host checks the files before any host uses them. If a host then fails to install or reload them, all hosts are rolled back.
+//! The files are first *staged*: every host stores them under temporary names and checks them. Only then are
+//! they installed and reloaded. If a host fails at that point, all hosts are rolled back.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,33 +24,33 @@ use crate::remote_tasks::{self, StagedFileAction, act_on_staged};
 use crate::staged_files::StagingResult;
 use crate::{terminal, this_host};
 
-/// The reports of the hosts about files that have arrived, before anything changes.
+/// What the hosts found when they checked the staged files.
 #[derive(Debug, Default)]
 pub(crate) struct StagingReports {
-    /// The protection that workloads lose.
+    /// A description of each protection that a workload would lose.
     pub(crate) protection_losses: Vec<String>,
-    /// The host and the name of each workload that runs where no agent runs.
+    /// Pairs of host and workload, for workloads that are running on a host without a running agent.
     pub(crate) running_without_agent: Vec<(String, String)>,
 }
 
-/// Asks the operator whether the files may be used.
+/// Asks the operator whether the staged files may be installed. An error cancels the push.
 pub(crate) type ConfirmPush<'a> = &'a dyn Fn(&StagingReports) -> Result<(), CommandError>;
 
-/// `text` is the configuration, and `cluster` what it comes to.
+/// Pushes `text`, whose parsed form is `cluster`. Asks for confirmation if a workload would lose protection.
 pub(crate) fn push(
     hosts: &HostConnections,
     cluster: &Cluster,
     text: &[u8],
     reason: Option<&str>,
-    yes: bool,
+    assume_yes: bool,
 ) -> Result<(), CommandError> {
     crate::pacemaker::reject_shared_workloads(hosts, cluster)?;
     push_with_files(hosts, cluster, text, &[], reason, &|reports| {
-        terminal::confirm_losses(&reports.protection_losses, yes)
+        terminal::confirm_losses(&reports.protection_losses, assume_yes)
     })
 }
 
-/// Pushes a configuration without asking, for a command whose own question has covered the change.
+/// Pushes a configuration for a command that has already asked for confirmation.
 pub(crate) fn push_without_asking(
     hosts: &HostConnections,
     configuration: &ConfigWithText,
@@ -65,22 +66,22 @@ pub(crate) fn push_without_asking(
     )
 }
 
-/// Pushes a configuration together with files that this host does not have yet.
+/// Pushes a configuration together with `generated`, which are new files that exist only in memory so far.
 pub(crate) fn push_with_files(
     hosts: &HostConnections,
     cluster: &Cluster,
     text: &[u8],
-    made: &[GeneratedFile],
+    generated: &[GeneratedFile],
     reason: Option<&str>,
-    agree: ConfirmPush<'_>,
+    confirm: ConfirmPush<'_>,
 ) -> Result<(), CommandError> {
-    let seen = gather(hosts, [])?;
-    let text = outdated_hosts::with_next_revision(hosts, &seen, cluster, text)?;
-    let files = files_to_send(hosts, &seen, cluster, made)?;
-    for (whose, secret, _) in file_bundle::all_secrets(cluster) {
+    let host_facts = gather(hosts, [])?;
+    let text = outdated_hosts::with_next_revision(hosts, &host_facts, cluster, text)?;
+    let files = files_to_send(hosts, &host_facts, cluster, generated)?;
+    for (owner, secret, _) in file_bundle::all_secrets(cluster) {
         if let SecretRef::SystemdCredential(name) = secret {
             print(&format!(
-                "note: {whose}: credential `{name}` was not copied. Check that systemd provides it on every host\n"
+                "note: {owner}: credential `{name}` was not copied. Check that systemd provides it on every host\n"
             ));
         }
     }
@@ -88,22 +89,23 @@ pub(crate) fn push_with_files(
         hosts,
         &bundle_files(&files, &text),
         reason,
-        &edited(hosts.all(), &seen, active_config().as_ref().map(ConfigWithText::text)),
-        agree,
+        &hosts_with_local_edits(hosts.all(), &host_facts, active_config().as_ref().map(ConfigWithText::text)),
+        confirm,
     )?;
     let absent: Vec<String> = hosts.absent_hosts().iter().map(|(name, _)| name.clone()).collect();
-    print(&in_use(&reloaded, &absent));
+    print(&push_summary(&reloaded, &absent));
     Ok(())
 }
 
-/// The files that a configuration names, of which those in `made` do not exist yet.
-pub(crate) fn named_files(
+/// Returns all files that the configuration refers to. Each is taken from `generated` if it is there, and
+/// read from disk otherwise.
+pub(crate) fn referenced_files(
     cluster: &Cluster,
-    made: &[GeneratedFile],
+    generated: &[GeneratedFile],
 ) -> Result<Vec<GeneratedFile>, CommandError> {
     let read = |(path, mode): (PathBuf, u32)| {
-        if let Some(new) = made.iter().find(|(new, ..)| *new == path) {
-            return Ok(new.clone());
+        if let Some(file) = generated.iter().find(|(file, ..)| *file == path) {
+            return Ok(file.clone());
         }
         match fs::read(&path) {
             Ok(content) => Ok((path, mode, Zeroizing::new(content))),
@@ -116,18 +118,21 @@ pub(crate) fn named_files(
     file_bundle::required_files(cluster).into_iter().map(read).collect()
 }
 
-/// The named files that these hosts get. SAFE-6: no key goes through the agents, where an earlier key would encrypt it.
+/// Returns the referenced files that are to be sent to `hosts`.
+///
+/// SAFE-6: key files are never relayed through the agents. That channel is encrypted with the previous key,
+/// so anyone who had stolen the previous key would learn the new one.
 pub(super) fn files_to_send(
     hosts: &HostConnections,
-    seen: &[HostFacts],
+    host_facts: &[HostFacts],
     cluster: &Cluster,
-    made: &[GeneratedFile],
+    generated: &[GeneratedFile],
 ) -> Result<Vec<GeneratedFile>, CommandError> {
-    let mut files = named_files(cluster, made)?;
+    let mut files = referenced_files(cluster, generated)?;
     if hosts.sends_via_agents() {
-        if let Some(why) = missing_key_message(seen, cluster) {
+        if let Some(reason) = missing_key_message(host_facts, cluster) {
             return Err(CommandError::failed(format!(
-                "{why}, which cannot go through the agents. Run `palisade push`, with ssh to all hosts"
+                "{reason}, which cannot go through the agents. Run `palisade push`, with ssh to all hosts"
             )));
         }
         let keys = file_bundle::key_file_digests(cluster);
@@ -136,15 +141,15 @@ pub(super) fn files_to_send(
     Ok(files)
 }
 
-/// Names a host that lacks a key of this host, or has another one in that file.
-pub(crate) fn missing_key_message(seen: &[HostFacts], cluster: &Cluster) -> Option<String> {
+/// Returns an error message for the first host on which a key file is missing or differs from the local one.
+pub(crate) fn missing_key_message(host_facts: &[HostFacts], cluster: &Cluster) -> Option<String> {
     file_bundle::key_file_digests(cluster).iter().find_map(|key| {
-        let host = seen.iter().find(|host| !host.key_file_digests.contains(key))?;
+        let host = host_facts.iter().find(|host| !host.key_file_digests.contains(key))?;
         Some(format!("{} lacks the key in {}", host.name, key.0.display()))
     })
 }
 
-/// The files, and the configuration as the last one.
+/// Returns `files` followed by the configuration `text`, which must be installed last.
 pub(crate) fn bundle_files<'a>(files: &'a [GeneratedFile], text: &'a [u8]) -> Vec<BundledFile<'a>> {
     let files = files.iter().map(|(path, mode, content)| BundledFile { path, mode: *mode, content });
     files
@@ -152,77 +157,94 @@ pub(crate) fn bundle_files<'a>(files: &'a [GeneratedFile], text: &'a [u8]) -> Ve
         .collect()
 }
 
-/// A host whose agent has taken the configuration, and why that agent is not armed.
+/// A host whose agent has reloaded, and the reasons why it is not armed. A host is *armed* if nothing but the
+/// agent would start its workloads.
 type Reloaded<'a> = (&'a str, Vec<String>);
 
-/// The result: on which hosts the new configuration is in use, and where fencing is not armed.
-fn in_use(reloaded: &[Reloaded<'_>], absent: &[String]) -> String {
-    let but = if absent.is_empty() { String::new() } else { format!(" but {}", join_with_and(absent)) };
-    let (armed, others): (Vec<_>, Vec<_>) = reloaded.iter().partition(|(_, not_armed)| not_armed.is_empty());
+/// Describes on which hosts the new configuration is in use, and which hosts are not armed.
+fn push_summary(reloaded: &[Reloaded<'_>], absent: &[String]) -> String {
+    let exceptions =
+        if absent.is_empty() { String::new() } else { format!(" but {}", join_with_and(absent)) };
+    let (armed, unarmed): (Vec<_>, Vec<_>) = reloaded.iter().partition(|(_, not_armed)| not_armed.is_empty());
     let names = armed.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
     let mut text = match (reloaded, armed.as_slice()) {
-        ([], _) => format!("the configuration was copied to every host{but}. No agent is running\n"),
-        (_, []) => format!("the configuration was copied to every host{but}, but no host is armed\n"),
-        _ => format!("the configuration was copied to every host{but}, and is in use on {names}\n"),
+        ([], _) => format!("the configuration was copied to every host{exceptions}. No agent is running\n"),
+        (_, []) => format!("the configuration was copied to every host{exceptions}, but no host is armed\n"),
+        _ => format!("the configuration was copied to every host{exceptions}, and is in use on {names}\n"),
     };
-    for (name, not_armed) in others {
-        let why = not_armed.join("; ");
-        text.push_str(&format!("{name}: NOT ARMED, so this host holds a workload back: {why}\n"));
+    for (name, not_armed) in unarmed {
+        let reason = not_armed.join("; ");
+        text.push_str(&format!("{name}: NOT ARMED, so this host holds a workload back: {reason}\n"));
     }
     text
 }
 
-/// The hosts whose configuration no other host has: it may have been edited there, unless it is as a program has written it, or is the
-/// text that this host's agent has `in_use`.
-fn edited<'a>(hosts: &'a [TargetHost], seen: &[HostFacts], in_use: Option<&str>) -> Vec<&'a TargetHost> {
-    let has_twin =
-        |its: &HostFacts| seen.iter().filter(|other| other.configuration == its.configuration).count() > 1;
-    let is_edited = |its: &HostFacts| {
-        !has_twin(its)
-            && its.configuration.as_deref() != in_use
-            && !is_replaceable(its.configuration.as_deref())
+/// Returns the hosts whose `cluster.toml` may have been edited by hand. That is the case if the file differs
+/// from that of every other host and from `active_text`, which the local agent is using, and is not an
+/// unmodified generated file.
+fn hosts_with_local_edits<'a>(
+    hosts: &'a [TargetHost],
+    host_facts: &[HostFacts],
+    active_text: Option<&str>,
+) -> Vec<&'a TargetHost> {
+    let is_shared = |facts: &HostFacts| {
+        host_facts.iter().filter(|other| other.configuration == facts.configuration).count() > 1
     };
-    hosts.iter().zip(seen).filter(|(_, its)| is_edited(its)).map(|(host, _)| host).collect()
+    let is_edited = |facts: &HostFacts| {
+        !is_shared(facts)
+            && facts.configuration.as_deref() != active_text
+            && !is_replaceable(facts.configuration.as_deref())
+    };
+    hosts.iter().zip(host_facts).filter(|(_, facts)| is_edited(facts)).map(|(host, _)| host).collect()
 }
 
-/// Gives the files to every host, the configuration last. Every host checks them first. If one objects, all keep the previous ones.
-/// The `edited` hosts keep a copy of their previous configuration. Before anything changes, the operator hears what the files take away.
-/// Returns the hosts whose agents use the new files.
+/// Stages, installs and reloads `files` on all hosts, and returns the hosts whose agents have reloaded.
+///
+/// `confirm` is called after every host has accepted the staged files and before any file is replaced. The
+/// hosts in `edited` keep a copy of their previous configuration.
 pub(crate) fn distribute<'a>(
     hosts: &'a HostConnections,
     files: &[BundledFile<'_>],
     reason: Option<&str>,
     edited: &[&TargetHost],
-    agree: ConfirmPush<'_>,
+    confirm: ConfirmPush<'_>,
 ) -> Result<Vec<Reloaded<'a>>, CommandError> {
-    let arrived = hosts.ask_all(&remote_tasks::stage_files(files));
-    arrived.and_then(|answers| agree(&reports(hosts, answers))).map_err(|failure| {
+    let staged = hosts.ask_all(&remote_tasks::stage_files(files));
+    if let Err(failure) = staged.and_then(|results| confirm(&collect_reports(hosts, results))) {
         hosts.ask_each(hosts.all(), &act_on_staged(StagedFileAction::DiscardStaged, files));
-        CommandError {
+        return Err(CommandError {
             message: format!("{}\npalisade: no file was changed on any host", failure.message),
             ..failure
-        }
-    })?;
-    let (mut reloaded, mut faults) = (Vec::new(), Vec::new());
-    if let Err(failure) = hosts.ask_all(&act_on_staged(StagedFileAction::Install, files)) {
-        faults.push(failure.message);
+        });
     }
-    // This host comes last: its file is the one that was edited, so there is no other to go back to.
-    let (own, others): (Vec<&TargetHost>, Vec<&TargetHost>) =
+
+    let mut errors = Vec::new();
+    if let Err(failure) = hosts.ask_all(&act_on_staged(StagedFileAction::Install, files)) {
+        errors.push(failure.message);
+    }
+
+    // The local agent reloads last. Its file was edited in place, so once it has reloaded there is no
+    // previous file to roll back to.
+    let (local, remote): (Vec<&TargetHost>, Vec<&TargetHost>) =
         hosts.all().iter().partition(|host| host.ssh_destination.is_none());
-    let by = format!("pushed on {} {}", this_host::host_name().unwrap_or_default(), operator_reason(reason));
-    for group in [others, own] {
-        if !faults.is_empty() {
+    let audit_reason =
+        format!("pushed on {} {}", this_host::host_name().unwrap_or_default(), operator_reason(reason));
+    let mut reloaded = Vec::new();
+    for group in [remote, local] {
+        if !errors.is_empty() {
             break;
         }
-        for (host, done) in hosts.ask_each(group, &remote_tasks::reload(Some(&by))) {
-            match done {
-                Ok(not_armed) => reloaded.extend(not_armed.map(|not_armed| (host, not_armed))),
-                Err(why) => faults.push(format!("{}: {why}", host.name)),
+        for (host, result) in hosts.ask_each(group, &remote_tasks::reload(Some(&audit_reason))) {
+            match result {
+                Ok(Some(not_armed)) => reloaded.push((host, not_armed)),
+                // No agent is running on this host.
+                Ok(None) => {}
+                Err(error) => errors.push(format!("{}: {error}", host.name)),
             }
         }
     }
-    if faults.is_empty() {
+
+    if errors.is_empty() {
         for host in edited {
             if hosts.ask(host, &remote_tasks::keep_previous_config())? {
                 print(&format!(
@@ -231,41 +253,48 @@ pub(crate) fn distribute<'a>(
                 ));
             }
         }
-        // A previous file that stays would come back if a later run fails.
+        // If the previous files stayed, the rollback of a later push would restore them.
         hosts.ask_all(&act_on_staged(StagedFileAction::RemovePrevious, files))?;
         return Ok(reloaded.into_iter().map(|(host, not_armed)| (host.name.as_str(), not_armed)).collect());
     }
-    let back = hosts.ask_each(hosts.all(), &act_on_staged(StagedFileAction::RollBack, files));
-    let again = hosts.ask_each(reloaded.into_iter().map(|(host, _)| host), &remote_tasks::reload(None));
-    let both = back.into_iter().chain(again.into_iter().map(|(host, done)| (host, done.map(drop))));
-    faults.push(outcome(both.filter(|(_, done)| done.is_err()).map(|(host, _)| host.name.as_str())));
-    Err(combine_errors(&faults))
+
+    let rollbacks = hosts.ask_each(hosts.all(), &act_on_staged(StagedFileAction::RollBack, files));
+    let reloads = hosts.ask_each(reloaded.into_iter().map(|(host, _)| host), &remote_tasks::reload(None));
+    let results =
+        rollbacks.into_iter().chain(reloads.into_iter().map(|(host, result)| (host, result.map(drop))));
+    let failed_hosts = results.filter(|(_, result)| result.is_err()).map(|(host, _)| host.name.as_str());
+    errors.push(rollback_summary(failed_hosts));
+    Err(combine_errors(&errors))
 }
 
-/// Prints what the hosts say of the files that have arrived, and returns what the operator has to know.
-fn reports(hosts: &HostConnections, answers: Vec<StagingResult>) -> StagingReports {
-    let (mut losses, mut running) = (Vec::new(), Vec::new());
-    for (host, staged) in hosts.all().iter().zip(answers) {
-        staged.kept_files.iter().for_each(|note| print(&format!("note: {}: {note}\n", host.name)));
+/// Prints the hosts' notes about the staged files, and merges the findings that the operator must confirm.
+fn collect_reports(hosts: &HostConnections, results: Vec<StagingResult>) -> StagingReports {
+    let mut losses = Vec::new();
+    let mut running_without_agent = Vec::new();
+    for (host, staged) in hosts.all().iter().zip(results) {
+        for note in &staged.kept_files {
+            print(&format!("note: {}: {note}\n", host.name));
+        }
         losses.push((host.name.as_str(), staged.protection_losses));
-        running
-            .extend(staged.running_without_agent.into_iter().map(|workload| (host.name.clone(), workload)));
+        for workload in staged.running_without_agent {
+            running_without_agent.push((host.name.clone(), workload));
+        }
     }
-    StagingReports { protection_losses: ProtectionLosses::merge(losses), running_without_agent: running }
+    StagingReports { protection_losses: ProtectionLosses::merge(losses), running_without_agent }
 }
 
-/// The result after the previous files were put back, except on the hosts in `missed`.
-fn outcome<'a>(missed: impl Iterator<Item = &'a str>) -> String {
-    let mut missed: Vec<&str> = missed.collect();
-    missed.sort_unstable();
-    missed.dedup();
-    let way_out = "Correct the cause, then run the same command again";
-    if missed.is_empty() {
-        return format!("every host uses the previous configuration again. {way_out}");
+/// Describes the state after a rollback that did not succeed on `failed_hosts`.
+fn rollback_summary<'a>(failed_hosts: impl Iterator<Item = &'a str>) -> String {
+    let mut failed_hosts: Vec<&str> = failed_hosts.collect();
+    failed_hosts.sort_unstable();
+    failed_hosts.dedup();
+    let hint = "Correct the cause, then run the same command again";
+    if failed_hosts.is_empty() {
+        return format!("every host uses the previous configuration again. {hint}");
     }
     format!(
-        "the other hosts use the previous configuration again, but {} may have the new one. {way_out}",
-        missed.join(", ")
+        "the other hosts use the previous configuration again, but {} may have the new one. {hint}",
+        failed_hosts.join(", ")
     )
 }
 
@@ -274,39 +303,47 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configuration_that_was_edited_on_another_host_is_found() {
+    fn config_that_no_other_host_has_counts_as_edited() {
         let host = |name: &str| TargetHost { name: name.to_owned(), ssh_destination: None };
         let hosts = ["a", "b", "c", "d"].map(host);
         let edited_of = |texts: [&str; 4]| {
-            let seen =
+            let host_facts =
                 texts.map(|text| HostFacts { configuration: Some(text.to_owned()), ..HostFacts::default() });
-            edited(&hosts, &seen, Some("used")).iter().map(|host| host.name.as_str()).collect::<String>()
+            hosts_with_local_edits(&hosts, &host_facts, Some("used"))
+                .iter()
+                .map(|host| host.name.as_str())
+                .collect::<String>()
         };
         assert_eq!(edited_of(["old"; 4]), "");
-        // The first host's file is sent, so it stays.
+        // Host a has the file that is being pushed, so its edit is not lost.
         assert_eq!(edited_of(["new", "old", "old", "old"]), "a");
         assert_eq!(edited_of(["new", "old", "other", "old"]), "ac");
         assert_eq!(edited_of(["old", "old", "other", "old"]), "c");
-        // As in a cluster of two hosts, where no file has a twin.
+        // Host b alone has the active configuration, as happens in every two-host cluster.
         assert_eq!(edited_of(["new", "used", "old", "old"]), "a");
     }
 
     #[test]
-    fn a_host_that_is_not_armed_is_never_said_to_be_fine() {
-        let (fine, not): (Vec<String>, _) = (Vec::new(), vec!["db.service is enabled".to_owned()]);
-        assert!(in_use(&[], &[]).ends_with("No agent is running\n"));
-        let some = in_use(&[("b", not.clone()), ("c", fine.clone()), ("a", fine)], &["d".to_owned()]);
+    fn summary_reports_hosts_that_are_not_armed() {
+        let armed: Vec<String> = Vec::new();
+        let not_armed = vec!["db.service is enabled".to_owned()];
+        assert!(push_summary(&[], &[]).ends_with("No agent is running\n"));
+        let summary =
+            push_summary(&[("b", not_armed.clone()), ("c", armed.clone()), ("a", armed)], &["d".to_owned()]);
         assert!(
-            some.contains("every host but d, and is in use on c, a\nb: NOT ARMED, so ")
-                && some.ends_with("db.service is enabled\n")
+            summary.contains("every host but d, and is in use on c, a\nb: NOT ARMED, so ")
+                && summary.ends_with("db.service is enabled\n")
         );
-        assert!(!in_use(&[("b", not)], &[]).contains("in use"));
+        assert!(!push_summary(&[("b", not_armed)], &[]).contains("in use"));
     }
 
     #[test]
-    fn a_host_that_could_not_go_back_is_named() {
-        assert!(outcome([].into_iter()).starts_with("every host uses the previous configuration again. "));
-        let said = outcome(["c", "b", "c"].into_iter());
-        assert!(said.contains("but b, c may have the new one. Correct the cause"), "{said}");
+    fn rollback_summary_lists_hosts_that_failed_to_roll_back() {
+        assert!(
+            rollback_summary([].into_iter())
+                .starts_with("every host uses the previous configuration again. ")
+        );
+        let message = rollback_summary(["c", "b", "c"].into_iter());
+        assert!(message.contains("but b, c may have the new one. Correct the cause"), "{message}");
     }
 }

@@ -1,4 +1,5 @@
-//! Checks what backups and notifications need on this host: their secrets, read as the jobs read them, and the administrator's own programs.
+//! Checks that backup and notification jobs can run on this host: their secrets must be readable in the way
+//! that the jobs read them, and their custom programs must exist.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -9,7 +10,7 @@ use zeroize::Zeroizing;
 
 use super::password_mistake;
 
-/// The secrets that only jobs use.
+/// A secret that is read by a job rather than by the agent.
 #[derive(Clone, Copy)]
 pub(super) enum JobSecret<'a> {
     Password(&'a Repository),
@@ -18,19 +19,24 @@ pub(super) enum JobSecret<'a> {
 }
 
 impl<'a> JobSecret<'a> {
-    /// The purpose of this entry of the configuration. One file can be named in several entries.
+    /// Returns `None` if `secret` does not belong to a job. `secret` must point into `cluster`: entries are
+    /// compared by address, because several entries can refer to the same file.
     pub(super) fn classify(cluster: &'a Cluster, secret: &SecretRef) -> Option<Self> {
-        let is_it = |other: Option<&SecretRef>| other.is_some_and(|other| std::ptr::eq(other, secret));
-        let mut repositories = cluster.backup_tables().flat_map(|backup| &backup.repositories);
-        let of_backup = repositories.find_map(|own| {
-            let password = is_it(own.password.as_ref()).then_some(Self::Password(own));
-            password.or(is_it(own.environment_file.as_ref()).then_some(Self::Environment(own)))
-        });
+        let is_same_entry =
+            |other: Option<&SecretRef>| other.is_some_and(|other| std::ptr::eq(other, secret));
+        for repository in cluster.backup_tables().flat_map(|backup| &backup.repositories) {
+            if is_same_entry(repository.password.as_ref()) {
+                return Some(Self::Password(repository));
+            }
+            if is_same_entry(repository.environment_file.as_ref()) {
+                return Some(Self::Environment(repository));
+            }
+        }
         let mut webhooks = cluster.notify_channels.iter().filter_map(|channel| channel.webhook());
-        of_backup.or(webhooks.any(|webhook| is_it(webhook.url.secret())).then_some(Self::Webhook))
+        if webhooks.any(|webhook| is_same_entry(webhook.url.secret())) { Some(Self::Webhook) } else { None }
     }
 
-    /// Reads the secret and forgets it again. Returns a note, or why a job would fail.
+    /// Checks that the job could read and use the secret. May return a note for the operator.
     pub(super) fn check(
         self,
         secret: &SecretRef,
@@ -43,7 +49,8 @@ impl<'a> JobSecret<'a> {
         };
         let bytes = match secret::load(&SecretRef::File(path)) {
             Ok(loaded) => Zeroizing::new(loaded.into_bytes()),
-            // The jobs have limits of their own.
+            // The length limit for passwords does not apply to an environment file. `read_variables` checks
+            // the file below.
             Err(SecretError::InvalidLength { .. }) if matches!(self, Self::Environment(_)) => {
                 Zeroizing::default()
             }
@@ -52,12 +59,13 @@ impl<'a> JobSecret<'a> {
         };
         let note = match self {
             Self::Password(repository) if repository.tool == "restic" => Ok(password_mistake(&bytes)),
-            Self::Password(_) => {
-                files.read_text(secret).map(Zeroizing::new).map(|text| match text.contains('\n') {
-                    true => Some("the file has several lines, and only the first one counts as the password"),
-                    false => password_mistake(&bytes),
-                })
-            }
+            Self::Password(_) => files.read_text(secret).map(Zeroizing::new).map(|text| {
+                if text.contains('\n') {
+                    Some("the file has several lines, and only the first one counts as the password")
+                } else {
+                    password_mistake(&bytes)
+                }
+            }),
             Self::Environment(repository) => files.read_variables(repository).map(|_| None),
             Self::Webhook => files.read_webhook_url(secret).map(|_| None),
         };
@@ -71,46 +79,55 @@ pub(super) enum JobSecretError {
     Unusable(String),
 }
 
-/// The programs of backups and notifications that this host may have to run, and lacks.
-pub(super) fn missing_programs(cluster: &Cluster, me: &Host) -> Vec<String> {
-    let runs_here = |backup: &&Backup| {
+/// Returns a warning for each custom program that a job on this host may need, but that is missing or not
+/// executable.
+pub(super) fn missing_programs(cluster: &Cluster, local_host: &Host) -> Vec<String> {
+    let may_run_here = |backup: &&Backup| {
         backup
             .workload
             .and_then(|id| cluster.workload(id))
-            .is_none_or(|workload| workload.hosts.contains(&me.id))
+            .is_none_or(|workload| workload.hosts.contains(&local_host.id))
     };
-    let of_backups = cluster.backup_tables().filter(runs_here).flat_map(|backup| {
-        programs(backup).map(|(setting, words)| (format!("`{setting}` of backup `{}`", backup.name), words))
+    let backup_commands = cluster.backup_tables().filter(may_run_here).flat_map(|backup| {
+        custom_commands(backup)
+            .map(|(setting, argv)| (format!("`{setting}` of backup `{}`", backup.name), argv))
     });
-    let of_channels = cluster.notify_channels.iter().filter_map(|channel| {
-        let NotifyTransport::Command(words) = &channel.transport else { return None };
-        Some((format!("`command` of channel `{}`", channel.name), words))
+    let channel_commands = cluster.notify_channels.iter().filter_map(|channel| {
+        let NotifyTransport::Command(argv) = &channel.transport else { return None };
+        Some((format!("`command` of channel `{}`", channel.name), argv))
     });
-    let missing = |(whose, words): (String, &Vec<String>)| {
-        let program = words.first()?;
-        let why = match std::fs::metadata(program) {
+    let warning_for = |(owner, argv): (String, &Vec<String>)| {
+        let program = argv.first()?;
+        let problem = match std::fs::metadata(program) {
             Ok(file) if file.is_file() && file.permissions().mode() & 0o111 != 0 => return None,
             Ok(_) => "is not an executable file",
             Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => return None,
             Err(_) => "is missing",
         };
-        Some(format!("{whose}: the program {program} {why} on this host. Install it, or correct its path"))
+        Some(format!(
+            "{owner}: the program {program} {problem} on this host. Install it, or correct its path"
+        ))
     };
-    of_backups.chain(of_channels).filter_map(missing).collect()
+    backup_commands.chain(channel_commands).filter_map(warning_for).collect()
 }
 
-fn programs(backup: &Backup) -> impl Iterator<Item = (&'static str, &Vec<String>)> {
-    let mut all = vec![
+/// Returns the custom commands of a backup, each with the name of its setting.
+fn custom_commands(backup: &Backup) -> impl Iterator<Item = (&'static str, &Vec<String>)> {
+    let mut commands = vec![
         ("before", backup.pre_command.as_ref()),
         ("after", backup.post_command.as_ref()),
-        ("check", backup.restore_test.as_ref().and_then(|prove| prove.check_command.as_ref())),
+        ("check", backup.restore_test.as_ref().and_then(|test| test.check_command.as_ref())),
     ];
-    if let Some(ScrubTool::Program(words)) = backup.scrub.as_ref().map(|scrub| &scrub.tool) {
-        all.push(("scrub", Some(words)));
+    if let Some(ScrubTool::Program(argv)) = backup.scrub.as_ref().map(|scrub| &scrub.tool) {
+        commands.push(("scrub", Some(argv)));
     }
-    if let BackupTool::Command(own) = &backup.tool {
-        all.extend([("save", Some(&own.save)), ("list", Some(&own.list)), ("restore", Some(&own.restore))]);
-        all.extend([("delete", own.delete.as_ref()), ("verify", own.verify.as_ref())]);
+    if let BackupTool::Command(tool) = &backup.tool {
+        commands.extend([
+            ("save", Some(&tool.save)),
+            ("list", Some(&tool.list)),
+            ("restore", Some(&tool.restore)),
+        ]);
+        commands.extend([("delete", tool.delete.as_ref()), ("verify", tool.verify.as_ref())]);
     }
-    all.into_iter().filter_map(|(setting, words)| Some((setting, words?)))
+    commands.into_iter().filter_map(|(setting, argv)| Some((setting, argv?)))
 }
