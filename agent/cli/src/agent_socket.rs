@@ -1,4 +1,4 @@
-//! Questions and orders to this host's agent, which listens on a socket.
+//! Sends requests to the local agent over its Unix socket, and converts failures into [`CommandError`]s.
 
 use std::path::Path;
 
@@ -9,32 +9,36 @@ use palisade_config::OrderKind;
 
 use super::command::CommandError;
 
-/// Gives the agent an order; what it says of it. `unknown` makes a sentence of a name that is not configured, and of those that are.
+/// Sends an order (a request that changes the cluster's state) and returns the agent's confirmation. If the
+/// agent does not know the name in the order, `unknown_name_error` builds the error from that name and the
+/// configured names.
 pub(crate) fn give_order(
     socket: &Path,
-    verb: OrderKind,
+    kind: OrderKind,
     body: &OrderBody,
-    unknown: impl FnOnce(&str, &[String]) -> CommandError,
+    unknown_name_error: impl FnOnce(&str, &[String]) -> CommandError,
 ) -> Result<String, CommandError> {
-    accepted(send(socket, &routes::order(verb, body))?, unknown)
+    response_to_result(send(socket, &routes::order(kind, body))?, unknown_name_error)
 }
 
-/// Has the agent read its configuration again, and returns its answer. `reason` is for its journal.
+/// Makes the agent reload its configuration, and returns its confirmation. `reason` is written to the audit
+/// log.
 pub(crate) fn reload(socket: &Path, reason: Option<&str>) -> Result<String, CommandError> {
     execute(socket, &routes::reload(reason))
 }
 
-/// The agent's words about a request that it has carried out.
+/// Sends a request that the agent either carries out or rejects, and returns the agent's confirmation.
 pub(crate) fn execute(socket: &Path, request: &AgentRequest<OrderResponse>) -> Result<String, CommandError> {
-    accepted(send(socket, request)?, |_, _| CommandError::invalid_response("unexpected content"))
+    response_to_result(send(socket, request)?, |_, _| CommandError::invalid_response("unexpected content"))
 }
 
-/// The state of the cluster, as the agent sees it.
+/// Returns the state of the cluster as the local agent sees it.
 pub(crate) fn status(socket: &Path) -> Result<Status, CommandError> {
     send(socket, &routes::status())
 }
 
-/// The verdict by what each member reports now, with the agent's JSON. An agent before 0.5.0 gives the verdict by its own status.
+/// Returns the cluster's overall health, based on a fresh report from each member, together with the agent's
+/// raw JSON. An agent older than 0.5.0 lacks that route, and judges by its own status instead.
 pub(crate) fn verdict(socket: &Path) -> Result<(StatusWithVerdict, String), CommandError> {
     match routes::verdict().send(socket) {
         Err(error) if error.is_unknown_route() => send(socket, &routes::cached_verdict()),
@@ -42,35 +46,35 @@ pub(crate) fn verdict(socket: &Path) -> Result<(StatusWithVerdict, String), Comm
     }
 }
 
-/// The state of the cluster, as the agent of another host sees it. This host's agent asks it.
+/// Returns the state of the cluster as the agent on `host` sees it. The local agent forwards the request.
 pub(crate) fn status_of_host(socket: &Path, host: &str) -> Result<Status, CommandError> {
     send(socket, &routes::status().for_host(host))
 }
 
-/// The agent's answer to one request, or the sentence that says why there is none.
+/// Sends any request and returns the agent's response.
 pub(crate) fn send<T>(socket: &Path, request: &AgentRequest<T>) -> Result<T, CommandError> {
     request.send(socket).map_err(|error| CommandError::failed(error.to_string()))
 }
 
-fn accepted(
-    outcome: OrderResponse,
-    unknown: impl FnOnce(&str, &[String]) -> CommandError,
+fn response_to_result(
+    response: OrderResponse,
+    unknown_name_error: impl FnOnce(&str, &[String]) -> CommandError,
 ) -> Result<String, CommandError> {
-    match outcome {
+    match response {
         OrderResponse::Accepted { message } => Ok(message),
         OrderResponse::Refused { message, run_on: None } => {
             Err(CommandError::failed(format!("rejected: {message}")))
         }
         OrderResponse::Refused { message, run_on: Some(host) } => Err(CommandError::failed(format!(
             "rejected: {message}. Run this command on {host}:\n  {}",
-            typed(std::env::args().skip(1))
+            format_command_line(std::env::args().skip(1))
         ))),
-        OrderResponse::UnknownHost { name, known } => Err(unknown(&name, &known)),
+        OrderResponse::UnknownHost { name, known } => Err(unknown_name_error(&name, &known)),
     }
 }
 
-/// This command as the operator can type it on another host.
-fn typed(arguments: impl Iterator<Item = String>) -> String {
+/// Formats the current command with shell quoting, so that the operator can paste it on another host.
+fn format_command_line(arguments: impl Iterator<Item = String>) -> String {
     palisade_client::format_command(
         &std::iter::once("palisade".to_owned()).chain(arguments).collect::<Vec<_>>(),
     )
@@ -81,15 +85,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_for_another_host_can_be_copied() {
+    fn command_line_is_quoted_for_the_shell() {
         let words = ["workload", "move", "db", "--to=c", "--reason", "b's new board; $HOME", ""];
         assert_eq!(
-            typed(words.map(str::to_owned).into_iter()),
+            format_command_line(words.map(str::to_owned).into_iter()),
             r"palisade workload move db --to=c --reason 'b'\''s new board; $HOME' ''"
         );
     }
 
-    /// `systemctl reload` fails with this.
+    /// `systemctl reload` relies on this exit status.
     #[test]
     #[ignore = "needs root"]
     fn a_reload_that_is_refused_fails_with_the_reason() {

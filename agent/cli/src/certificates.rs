@@ -1,4 +1,7 @@
-//! Exports a part of the audit log as a fence certificate, for an incident or a drill.
+//! Exports the audit log records of an incident or a drill as a *fence certificate*: a self-contained file
+//! that `palisade audit verify` can check on any machine.
+//!
+//! The audit log is called `journal` in the code. Its records are numbered and form a hash chain.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -14,87 +17,93 @@ use palisade_os::config_file::accepted::load_usable;
 use crate::command::{CommandError, CommandResult, print, write_new_file};
 use crate::config_files::{CONFIG_PATH, JOURNAL_PATH};
 
-/// The most records of a certificate; what is newer is named by its number alone.
+/// The maximum number of records in a certificate.
 pub(crate) const RECORDS_MAX: usize = 20_000;
 
-/// The records of a journal that a certificate must have.
+/// The audit log records that a certificate must contain.
 pub(crate) struct JournalRange<'a> {
-    /// The host, or the note of the drill.
+    /// The fenced host, or the name under which the drill is recorded.
     pub(crate) subject: &'a str,
+    /// The host that wrote the audit log.
     pub(crate) journal_host: &'a str,
     pub(crate) headline: &'a str,
     pub(crate) first_record: u64,
     pub(crate) last_record: u64,
 }
 
-/// Writes the certificate of the drill whose note has this name.
-pub(crate) fn export_drill(note: &str, out: &Path) -> CommandResult {
-    let (journal, mut first, mut end) = (Path::new(JOURNAL_PATH), None, None);
+/// Writes the certificate of the drill that is recorded under `note_name` to `output`.
+pub(crate) fn export_drill(note_name: &str, output: &Path) -> CommandResult {
+    let journal = Path::new(JOURNAL_PATH);
+    let mut first_record = None;
+    let mut final_report = None;
     let scanned = journal::scan_kind(journal, "job", |line| {
-        if let Some(job) = job_record_in(&line).filter(|job| job.note_name == note) {
-            first.get_or_insert(line.number);
-            end = job.report.map(|_| (line.number, line.host, job.text)).or(end.take());
+        if let Some(job) = job_record_in(&line).filter(|job| job.note_name == note_name) {
+            first_record.get_or_insert(line.number);
+            if job.report.is_some() {
+                final_report = Some((line.number, line.host, job.text));
+            }
         }
     });
     scanned.map_err(|error| CommandError::failed(format!("{JOURNAL_PATH}: {error}")))?;
-    let (first, (last, host, headline)) = first.zip(end).ok_or_else(|| {
-        CommandError::failed("this host's audit log does not have the end of the drill. Run this command on a host that was a member then")
-    })?;
-    write_certificate(
-        &JournalRange {
-            subject: note,
-            journal_host: &host,
-            headline: &headline,
-            first_record: first,
-            last_record: last,
-        },
-        journal,
-        Path::new(CONFIG_PATH),
-        Some(out),
-    )
+
+    let (Some(first_record), Some((last_record, host, headline))) = (first_record, final_report) else {
+        return Err(CommandError::failed(
+            "this host's audit log does not have the end of the drill. Run this command on a host that was a member then",
+        ));
+    };
+    let range = JournalRange {
+        subject: note_name,
+        journal_host: &host,
+        headline: &headline,
+        first_record,
+        last_record,
+    };
+    write_certificate(&range, journal, Path::new(CONFIG_PATH), Some(output))
 }
 
-/// Makes and verifies the certificate for `part`, and writes it to `out` or prints it.
+/// Creates and verifies the certificate for `range`. Writes it to the file `output`, or to standard output.
 pub(crate) fn write_certificate(
-    part: &JournalRange<'_>,
+    range: &JournalRange<'_>,
     journal: &Path,
     config: &Path,
-    out: Option<&Path>,
+    output: Option<&Path>,
 ) -> CommandResult {
-    let JournalRange {
-        subject: about,
-        journal_host: journal_of,
-        headline,
-        first_record: first,
-        last_record: last,
-    } = *part;
-    let copied = copy(journal, first)?;
-    let held_until = copied.newest.0.min(first + copied.lines.len() as u64 - 1);
-    if held_until < last {
+    let JournalRange { subject, journal_host, headline, first_record, last_record } = *range;
+    let copied = copy_records(journal, first_record)?;
+    let last_included = copied.newest.0.min(first_record + copied.lines.len() as u64 - 1);
+    if last_included < last_record {
         return Err(CommandError::failed(format!(
             "the incident is too long for a fence certificate, which holds at most {RECORDS_MAX} records and {BYTES_MAX} bytes. Copy \
              the audit log directory {} instead",
             journal.display()
         )));
     }
-    let made = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-    let bytes = certificate::create(about, journal_of, headline, &copied.lines, first, copied.newest, &made)
-        .map_err(|error| CommandError::failed(error.to_string()))?;
-    // A certificate that would not pass the verification is not handed out.
+    let created_at = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+    let bytes = certificate::create(
+        subject,
+        journal_host,
+        headline,
+        &copied.lines,
+        first_record,
+        copied.newest,
+        &created_at,
+    )
+    .map_err(|error| CommandError::failed(error.to_string()))?;
+    // Verify the certificate now, so that the operator does not hand out an invalid one.
     if let Err(flaw) = certificate::verify(&bytes, &configured_operators(config)) {
         return Err(CommandError::failed(format!(
             "no fence certificate was made, because the audit log was changed or damaged. Record {}: {flaw}. To check the whole audit log, run \
              `palisade audit verify {}`",
-            first + flaw.line.saturating_sub(2),
+            first_record + flaw.line.saturating_sub(2),
             journal.display()
         )));
     }
-    match out {
+    match output {
         None => print(&String::from_utf8_lossy(&bytes)),
         Some(path) => {
             write_new_file(path, &bytes)?;
             print(&format!(
-                "{headline}\nWrote the audit records {first} to {held_until} of host {journal_of} to {}. To check this file, run `palisade audit verify {}`\n",
+                "{headline}\nWrote the audit records {first_record} to {last_included} of host {journal_host} to {}. To check this file, run `palisade audit verify {}`\n",
                 path.display(),
                 path.display()
             ));
@@ -108,44 +117,50 @@ pub(crate) fn job_record_in(line: &JournalLine) -> Option<record::Job> {
     incident::parse_event(line)?.as_kind::<record::Job>().cloned()
 }
 
-/// Those of a configuration that may not be there.
+/// Returns the configured operators, whose keys verify signed commands. Returns none if the configuration
+/// cannot be loaded.
 pub(crate) fn configured_operators(config: &Path) -> Vec<Operator> {
     load_usable(config).map_or_else(|_| Vec::new(), |usable| usable.config.cluster().operators.clone())
 }
 
-struct Copied {
+struct CopiedRecords {
     lines: Vec<Vec<u8>>,
+    /// The number and hash of the newest record in the whole audit log, which need not be among `lines`.
     newest: (u64, LineHash),
 }
 
-/// The journal's lines from `first` on, as they lie there.
-fn copy(journal: &Path, first: u64) -> Result<Copied, CommandError> {
-    let mut copied = Copied { lines: Vec::new(), newest: (0, LineHash::NONE) };
+/// Copies consecutive raw lines from the audit log, starting at record `first`, until the certificate is
+/// full.
+fn copy_records(journal: &Path, first: u64) -> Result<CopiedRecords, CommandError> {
+    let mut copied = CopiedRecords { lines: Vec::new(), newest: (0, LineHash::NONE) };
     let mut bytes = 0;
     let failed = |error: std::io::Error| CommandError::failed(format!("{}: {error}", journal.display()));
-    let mut is_cut = false;
-    let scanned = journal::scan_raw(journal, first, |raw, hash, n| {
-        copied.newest = (n, hash);
-        // SAFE-12: a certificate is held in memory.
+    let mut is_truncated = false;
+    let scanned = journal::scan_raw(journal, first, |raw, hash, number| {
+        copied.newest = (number, hash);
+        // SAFE-12: the certificate is built in memory, so its size must be bounded.
         let fits = copied.lines.len() < RECORDS_MAX && bytes + raw.len() < BYTES_MAX - (1 << 20);
-        is_cut = !fits || n > first + copied.lines.len() as u64;
-        if is_cut {
+        is_truncated = !fits || number > first + copied.lines.len() as u64;
+        if is_truncated {
             return ControlFlow::Break(());
         }
-        if n == first + copied.lines.len() as u64 {
+        if number == first + copied.lines.len() as u64 {
             bytes += raw.len() + 1;
             copied.lines.push(raw.to_vec());
         }
         ControlFlow::Continue(())
     });
     scanned.map_err(failed)?;
-    if is_cut {
+    if is_truncated {
         let last = journal::read_page(journal, None, 1).map_err(failed)?.entries.pop();
-        let scanned =
-            journal::scan_raw(journal, last.map_or(copied.newest.0, |line| line.number), |_, hash, n| {
-                copied.newest = (n, hash);
+        let scanned = journal::scan_raw(
+            journal,
+            last.map_or(copied.newest.0, |line| line.number),
+            |_, hash, number| {
+                copied.newest = (number, hash);
                 ControlFlow::Continue(())
-            });
+            },
+        );
         scanned.map_err(failed)?;
     }
     Ok(copied)

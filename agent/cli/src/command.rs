@@ -1,7 +1,6 @@
-//! The common parts of all commands: the list of commands, how a command ends, and how it prints.
+//! What all commands share: the macros that declare them, their error type, and helpers for their output.
 //!
-//! Exit status 0: the command has done what it was asked, or the answer is yes. 1: it failed, or the answer is no. 2: wrong usage, or a
-//! configuration that is not valid.
+//! A command exits with 0 if it succeeded or the answer is yes, with 1 if it failed or the answer is no, and with 2 for wrong usage or an invalid configuration.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -13,8 +12,9 @@ pub(crate) use palisade_client::format_duration;
 use palisade_os::file::ReadError;
 use palisade_os::program;
 
-/// Lists the commands of a group in the order of their help. `Start(start)` is the command `start` of the file `start.rs`: `Options` are its
-/// options, whose comment is its help, and `run` is its work.
+/// Declares a group of subcommands, in the order in which the help lists them.
+///
+/// The entry `Start(start)` declares the module `start` and the subcommand `start`. The module must define a struct `Options`, whose doc comment becomes the help text, and a function `run`.
 macro_rules! commands {
     ($( $name:ident($file:ident), )+) => {
         $( pub(crate) mod $file; )+
@@ -34,35 +34,33 @@ macro_rules! commands {
     };
 }
 
-/// The end of a command's help, for `after_help`. A test parses each example.
+/// Builds the section "Examples" of a command's help, for clap's `after_help`. A test checks that each example parses.
 macro_rules! examples {
     ($( $line:literal ),+ $(,)?) => {
         concat!("Examples:" $(, "\n  palisade ", $line)+)
     };
 }
 
-/// The audit log needs a reason, and an operator in a hurry need not give one.
+/// The reason that is written to the audit log if the operator gives none.
 pub(crate) const NO_REASON: &str = "no reason given";
 
-/// The result of every command.
 pub(crate) type CommandResult = Result<ExitCode, CommandError>;
 
-/// Why a command has not done what it was asked.
+/// The failure of a command.
 #[derive(Debug)]
 pub(crate) struct CommandError {
-    /// The exit status.
     pub(crate) exit_status: u8,
-    /// One sentence or more, for standard error.
+    /// The text to print on standard error.
     pub(crate) message: String,
 }
 
 impl CommandError {
-    /// The thing asked is not so, or did not work.
+    /// The command failed, or the answer to its question is no.
     pub(crate) fn failed(message: impl Into<String>) -> Self {
         Self { exit_status: 1, message: message.into() }
     }
 
-    /// Wrong usage, or a configuration that does not check.
+    /// The command was used incorrectly, or the configuration is invalid.
     pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self { exit_status: 2, message: message.into() }
     }
@@ -74,16 +72,16 @@ impl CommandError {
         ))
     }
 
-    /// Adds a way out to the message, if `is_certificate` is true.
-    pub(crate) fn with_hint_if(mut self, is_one: bool, way_out: &str) -> Self {
-        if is_one {
-            self.message = format!("{}. {way_out}", self.message);
+    /// Appends `hint` to the message as a further sentence, if `condition` is true.
+    pub(crate) fn with_hint_if(mut self, condition: bool, hint: &str) -> Self {
+        if condition {
+            self.message = format!("{}. {hint}", self.message);
         }
         self
     }
 }
 
-/// A plain message reports work that has failed, with exit status 1. Wrong usage and an invalid configuration need [`CommandError::usage`].
+/// A plain message becomes a failure with exit status 1. Use [`CommandError::usage`] for exit status 2.
 impl From<String> for CommandError {
     fn from(message: String) -> Self {
         Self::failed(message)
@@ -102,23 +100,23 @@ impl From<program::ProgramError> for CommandError {
     }
 }
 
-/// The failure of a command that could not use a file, with the answer of the system.
-pub(crate) fn io_error(what: impl std::fmt::Display, error: &std::io::Error) -> CommandError {
-    CommandError::failed(format!("{what}: {error}"))
+/// Returns a failure with the message `context: error`.
+pub(crate) fn io_error(context: impl std::fmt::Display, error: &std::io::Error) -> CommandError {
+    CommandError::failed(format!("{context}: {error}"))
 }
 
-/// Prints to a reader that may go away (`| head`), which is no error; at once, for a question ends no line.
+/// Writes `text` to standard output, and flushes it so that a prompt without a newline appears. Errors are ignored, because the reader may have closed the pipe (`| head`).
 pub(crate) fn print(text: &str) {
     if cfg!(test) {
-        // Only this way a test's output is kept back while the test passes.
+        // The test harness captures only the output of the print macros.
         std::print!("{text}");
         return;
     }
-    let mut out = std::io::stdout();
-    drop(out.write_all(text.as_bytes()).and_then(|()| out.flush()));
+    let mut stdout = std::io::stdout();
+    drop(stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()));
 }
 
-/// Columns of text, each as wide as its widest cell, two spaces apart.
+/// Formats rows as left-aligned columns that are two spaces apart.
 pub(crate) fn format_table(rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
@@ -137,12 +135,12 @@ pub(crate) fn format_table(rows: &[Vec<String>]) -> String {
     text
 }
 
-/// How long ago something was.
+/// Formats an age in milliseconds, such as "7 ms ago". `None` becomes "never".
 pub(crate) fn format_ago(ms: Option<u64>) -> String {
     ms.map_or_else(|| "never".to_owned(), |ms| format!("{} ago", format_duration(ms)))
 }
 
-/// Never over another file: it may be the only copy of another incident.
+/// Creates a file that only its owner can read. Fails if the file exists, because it may be the only copy of an earlier export.
 pub(crate) fn write_new_file(path: &Path, bytes: &[u8]) -> Result<(), CommandError> {
     let mut options = OpenOptions::new();
     let opened = options.write(true).create_new(true).mode(0o600).open(path);
@@ -158,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_is_as_wide_as_its_cells() {
+    fn columns_fit_their_widest_cell_and_durations_use_a_suitable_unit() {
         let row = |cells: [&str; 2]| cells.map(str::to_owned).to_vec();
         assert_eq!(
             format_table(&[row(["HOST", "STATE"]), row(["hypervisor-1", "dead"])]),

@@ -1,12 +1,14 @@
-//! The command that was meant, if no command has the name that was typed. The tips of the command line's own library mislead: it offers
-//! `restore` for `stop`, and `enforce` for `fnece`.
+//! Suggests the intended command when the operator types an unknown one.
+//!
+//! clap's own suggestions can be dangerous here: it offers `restore` for `stop`, and `enforce` for `fnece`.
+//! This module replaces them, and adds tips for commands that people know from other cluster software.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Error};
 use palisade_config::closest_names;
 
-/// Commands of other cluster software, and what does their work here.
-const GUESSES: [(&str, &str); 19] = [
+/// Commands from other cluster software, separated by commas, each group with a tip on Palisade's equivalent.
+const FOREIGN_COMMAND_TIPS: [(&str, &str); 19] = [
     ("reset,teardown,uninit,deinit", "to take the cluster apart and start over, run `palisade destroy`"),
     (
         "stop,disable",
@@ -58,9 +60,9 @@ const GUESSES: [(&str, &str); 19] = [
     ),
 ];
 
-/// The error with the commands that were most likely meant. `typed` are the words after the program's name.
-pub(crate) fn add_suggestions(mut error: Error, line: Command, typed: &[String]) -> Error {
-    if let [first, name] = typed
+/// Replaces the suggestions in `error` with better ones. `arguments` excludes the program name.
+pub(crate) fn add_suggestions(mut error: Error, root: Command, arguments: &[String]) -> Error {
+    if let [first, name] = arguments
         && first == "start"
         && !name.starts_with('-')
     {
@@ -73,20 +75,25 @@ pub(crate) fn add_suggestions(mut error: Error, line: Command, typed: &[String])
         return error;
     }
     drop(error.remove(ContextKind::SuggestedSubcommand));
-    let (mut command, mut path) = (&line, String::new());
-    for word in typed.iter().filter(|word| *word != "help") {
-        let Some(inner) = command.find_subcommand(word) else { break };
-        command = inner;
-        path += &format!("{inner} ");
+
+    // Follow the valid subcommands to find the group in which the unknown name was typed.
+    let mut command = &root;
+    let mut path = String::new();
+    for word in arguments.iter().filter(|word| *word != "help") {
+        let Some(subcommand) = command.find_subcommand(word) else { break };
+        command = subcommand;
+        path += &format!("{subcommand} ");
     }
     path += &name;
-    if let Some((_, tip)) = GUESSES.iter().find(|(guesses, _)| guesses.split(',').any(|guess| guess == path))
+    if let Some((_, tip)) = FOREIGN_COMMAND_TIPS
+        .iter()
+        .find(|(foreign_commands, _)| foreign_commands.split(',').any(|foreign| foreign == path))
     {
         return with_tip(error, (*tip).to_owned());
     }
-    let near = similar(command, &name);
-    if !near.is_empty() {
-        drop(error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(near)));
+    let suggestions = similar_commands(command, &name);
+    if !suggestions.is_empty() {
+        drop(error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(suggestions)));
     }
     error
 }
@@ -96,19 +103,20 @@ fn with_tip(mut error: Error, tip: String) -> Error {
     error
 }
 
-/// The commands of this name one level down, or else those that begin with it, or else those that a slip leads to.
-fn similar(command: &Command, name: &str) -> Vec<String> {
-    let shown = || command.get_subcommands().filter(|inner| !inner.is_hide_set());
-    let names = || shown().flat_map(Command::get_name_and_visible_aliases);
-    let groups = shown().filter(|group| group.find_subcommand(name).is_some());
-    let mut near: Vec<String> = groups.map(|group| format!("{group} {name}")).collect();
-    if near.is_empty() {
-        near.extend(names().filter(|known| known.starts_with(name)).map(str::to_owned));
+/// Returns the first non-empty one of these lists: the commands called `name` one level below `command`, the
+/// subcommands that start with `name`, and the subcommands with a similar spelling.
+fn similar_commands(command: &Command, name: &str) -> Vec<String> {
+    let visible = || command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+    let names = || visible().flat_map(Command::get_name_and_visible_aliases);
+    let groups = visible().filter(|group| group.find_subcommand(name).is_some());
+    let mut suggestions: Vec<String> = groups.map(|group| format!("{group} {name}")).collect();
+    if suggestions.is_empty() {
+        suggestions.extend(names().filter(|known| known.starts_with(name)).map(str::to_owned));
     }
-    if near.is_empty() {
-        near.extend(closest_names(name, names()).into_iter().map(str::to_owned));
+    if suggestions.is_empty() {
+        suggestions.extend(closest_names(name, names()).into_iter().map(str::to_owned));
     }
-    near
+    suggestions
 }
 
 #[cfg(test)]
@@ -118,28 +126,28 @@ mod tests {
     use super::*;
     use crate::commands::CommandLine;
 
-    fn answer(typed: &str) -> String {
-        let words: Vec<String> = typed.split(' ').map(str::to_owned).collect();
+    fn error_message(arguments: &str) -> String {
+        let words: Vec<String> = arguments.split(' ').map(str::to_owned).collect();
         let line = ["palisade".to_owned()].into_iter().chain(words.clone());
         add_suggestions(CommandLine::try_parse_from(line).unwrap_err(), CommandLine::command(), &words)
             .to_string()
     }
 
     #[test]
-    fn a_guess_gets_its_tip_and_no_other() {
-        for (guesses, tip) in GUESSES {
-            for said in guesses.split(',').map(answer) {
-                assert!(said.contains(tip) && said.matches("tip:").count() == 1, "{said}");
+    fn foreign_command_gets_exactly_one_tip() {
+        for (foreign_commands, tip) in FOREIGN_COMMAND_TIPS {
+            for message in foreign_commands.split(',').map(error_message) {
+                assert!(message.contains(tip) && message.matches("tip:").count() == 1, "{message}");
             }
         }
-        assert!(answer("node standby b").contains("`palisade host drain HOST`"));
-        assert!(answer("start db").contains("`palisade workload start db`"));
-        assert!(!answer("remot").contains("'remote'"));
+        assert!(error_message("node standby b").contains("`palisade host drain HOST`"));
+        assert!(error_message("start db").contains("`palisade workload start db`"));
+        assert!(!error_message("remot").contains("'remote'"));
     }
 
     #[test]
-    fn a_slip_in_a_command_offers_the_command_that_was_meant() {
-        for (typed, meant) in [
+    fn typo_suggests_the_intended_command_first() {
+        for (arguments, intended) in [
             ("fnece b", "'fence'"),
             ("fence-b", "'fence'"),
             ("stauts", "'status'"),
@@ -158,10 +166,10 @@ mod tests {
             ("drain b", "'host drain'"),
             ("help fnece", "'fence'"),
         ] {
-            let said = answer(typed);
-            let offered = said.split("exist").nth(1).and_then(|after| after.split_once(": "));
+            let message = error_message(arguments);
+            let offered = message.split("exist").nth(1).and_then(|after| after.split_once(": "));
             let first = offered.and_then(|(_, offered)| offered.split([',', '\n']).next());
-            assert_eq!(first, Some(meant), "{typed}: {said}");
+            assert_eq!(first, Some(intended), "{arguments}: {message}");
         }
     }
 }

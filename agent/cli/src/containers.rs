@@ -1,4 +1,8 @@
-//! The containers of a host, for the commands that hand them to the cluster and back.
+//! Hands Docker and Podman containers over to the cluster, and back to the administrator.
+//!
+//! While the cluster manages a container, nothing else may start it. So its restart policy is removed and its
+//! *wrapper units* (systemd units that start it) are disabled. Both are saved as [`OriginalSettings`], so
+//! that they can be restored later.
 
 mod compose_file;
 mod engine;
@@ -18,7 +22,7 @@ pub(crate) use survey::{
     ContainerPresence, ContainerSource, ContainerSurvey, EngineFinding, WrapperUnit, survey,
 };
 
-/// The units that start these containers on this host. The enabled ones are noted, so that they can be handed back.
+/// Returns the wrapper units of these containers on this host, and saves which of them are enabled.
 pub(crate) fn record_wrapper_units(set: &ContainerSet) -> Result<Vec<String>, String> {
     let units = Vec::from_iter(container::wrapping_units(set)?);
     let mut enabled = Vec::new();
@@ -31,8 +35,9 @@ pub(crate) fn record_wrapper_units(set: &ContainerSet) -> Result<Vec<String>, St
     Ok(units)
 }
 
-/// Lets the units that start these containers run at boot, unless a restart policy or an earlier enabled unit does that already. This host
-/// may be another one than that on which the unit was enabled.
+/// Marks all wrapper units to be enabled when the containers are handed back, unless a saved restart policy
+/// or unit will already start them at boot. This is needed when they are handed back on a host other than
+/// their original one.
 pub(crate) fn enable_wrapper_units(set: &ContainerSet) -> Result<(), String> {
     let units = container::wrapping_units(set)?;
     OriginalSettings::update(set, |settings| {
@@ -49,13 +54,13 @@ pub(crate) fn take_over(set: ContainerSet) -> Result<(), String> {
     runtime.block_on(container::take_over(set, WorkloadOptions::for_command(RUN_DIR.into())))
 }
 
-/// The shell command that starts these containers on this host, and restores their restart policies and their units. It must run on one
-/// host only, after the agent has given up the workload.
+/// Returns the shell command that starts these containers, and restores their restart policies and units. The
+/// command must run on one host only, after the agent has released the workload.
 pub(crate) fn hand_back_command(set: &ContainerSet) -> String {
     match OriginalSettings::read(set) {
         Ok(original) => restoring_command(set, &original),
-        Err(why) => format!(
-            "{} # and restore the restart policies by hand: {why}",
+        Err(reason) => format!(
+            "{} # and restore the restart policies by hand: {reason}",
             restoring_command(set, &OriginalSettings::default())
         ),
     }
@@ -66,11 +71,11 @@ fn restoring_command(set: &ContainerSet, original: &OriginalSettings) -> String 
     let mut commands = match set {
         ContainerSet::Single(_, name) => vec![format!("{} start {name}", engine.command())],
         ContainerSet::Project(compose) => {
-            let words = base_arguments(engine, &compose.file, Some(&compose.project));
-            let words: Vec<String> = words.iter().map(|text| shell_quote(text)).collect();
+            let argv = base_arguments(engine, &compose.file, Some(&compose.project));
+            let argv: Vec<String> = argv.iter().map(|argument| shell_quote(argument)).collect();
             vec![
                 format!("cd {}", shell_quote(&compose.folder().to_string_lossy())),
-                format!("{} up -d", words.join(" ")),
+                format!("{} up -d", argv.join(" ")),
             ]
         }
     };
@@ -94,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_project_is_handed_back_with_its_policies_and_its_unit() {
+    fn restoring_command_restores_restart_policies_and_units() {
         let file = "/opt/my wiki/prod.yaml".into();
         let set = ContainerSet::Project(Compose {
             file,

@@ -1,4 +1,7 @@
-//! Turns the facts that the hosts report into a configuration: the obstacles, the links, and the text of `cluster.toml`. Pure.
+//! Generates the first `cluster.toml` from the facts that the hosts report, and checks whether those hosts
+//! can form a cluster. This module does no I/O.
+//!
+//! A *link* is a network path for heartbeats, and a *BMC* is a server's management controller.
 
 use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,31 +14,31 @@ use crate::file_bundle::{self, GeneratedFile};
 use crate::generated_config::{is_replaceable, timing_table, with_digest_header};
 use crate::host_facts::HostFacts;
 
-/// The most links of one host.
+/// The maximum number of links per host.
 const LINKS_MAX: usize = 4;
 
-/// A cluster to be written.
+/// The settings from which `cluster.toml` is generated.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DraftCluster {
     pub(crate) name: String,
     pub(crate) hosts: Vec<DraftHost>,
     pub(crate) workloads: Vec<DraftWorkload>,
-    /// The witness's broker, as lines of `[witness]`.
+    /// The TOML lines of `[witness]` that describe the MQTT broker. `None` if there is no witness.
     pub(crate) broker_lines: Option<String>,
-    /// For each host, the fence devices of an import.
+    /// The fence devices imported from Pacemaker, in the order of `hosts`.
     pub(crate) extra_devices: Vec<ExtraFenceDevices>,
     pub(crate) preferred_site: Option<String>,
     /// Whether the BMCs can be reached only from their own site.
     pub(crate) bmcs_only_from_own_site: bool,
-    /// Whether the owner has said that the hosts stay connected when any one switch fails.
+    /// Whether the operator has confirmed that the hosts stay connected if any one network switch fails.
     pub(crate) independent_links: bool,
 }
 
-/// The fence devices of a host beside its BMC.
+/// The fence devices of a host other than its BMC.
 #[derive(Clone, Debug)]
 pub(crate) struct ExtraFenceDevices {
     pub(crate) toml_tables: String,
-    /// The place of the BMC among them.
+    /// The BMC's `level`, which determines the order in which the devices are tried.
     pub(crate) bmc_fence_level: u8,
 }
 
@@ -48,7 +51,7 @@ pub(crate) struct DraftHost {
     pub(crate) bmc: Option<BmcAccess>,
 }
 
-/// How to reach a BMC, beside the password.
+/// The settings for logging in to a BMC, except for the password.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum BmcAccess {
     Ipmi(IpmiLogin),
@@ -77,22 +80,22 @@ pub(crate) struct IpmiLogin {
 pub(crate) struct DraftWorkload {
     pub(crate) name: String,
     pub(crate) unit: String,
-    /// The preferred host first.
+    /// The hosts that may run the workload, in order of preference.
     pub(crate) hosts: Vec<String>,
 }
 
-/// Where the password of a host's BMC lies, on every host.
+/// Returns the path of the file with the password for `host`'s BMC. The path is the same on every host.
 pub(crate) fn password_file(host: &str) -> String {
     format!("/etc/palisade/bmc-{host}.pass")
 }
 
-/// Where the certificate of a host's BMC lies, on every host.
+/// Returns the path of the file with the certificate of `host`'s BMC. The path is the same on every host.
 pub(crate) fn certificate_file(host: &str) -> String {
     format!("/etc/palisade/bmc-{host}.pem")
 }
 
 impl DraftCluster {
-    /// The file, with a line above each thing that explains it.
+    /// Renders `cluster.toml`, with an explanatory comment above each table.
     pub(crate) fn to_toml(&self) -> String {
         let sites = self.preferred_site.as_deref().map(|site| {
             format!(
@@ -125,19 +128,17 @@ impl DraftCluster {
             );
         }
         for (id, host) in self.hosts.iter().enumerate() {
-            let devices =
-                match (self.extra_devices.get(id).filter(|more| !more.toml_tables.is_empty()), &host.bmc) {
-                    (None, _) => format!("\n{}", host.device_table()),
-                    (Some(more), None) => more.toml_tables.clone(),
-                    (Some(more), Some(_)) => {
-                        format!(
-                            "\n{}level = {}\n{}",
-                            host.device_table(),
-                            more.bmc_fence_level,
-                            more.toml_tables
-                        )
-                    }
-                };
+            let extra_devices = self.extra_devices.get(id).filter(|extra| !extra.toml_tables.is_empty());
+            let devices = match (extra_devices, &host.bmc) {
+                (None, _) => format!("\n{}", host.device_table()),
+                (Some(extra), None) => extra.toml_tables.clone(),
+                (Some(extra), Some(_)) => format!(
+                    "\n{}level = {}\n{}",
+                    host.device_table(),
+                    extra.bmc_fence_level,
+                    extra.toml_tables
+                ),
+            };
             let _ = write!(text, "\n{}{devices}", host.host_table(id));
         }
         for (index, workload) in self.workloads.iter().enumerate() {
@@ -145,10 +146,10 @@ impl DraftCluster {
                 text,
                 "\n# The agents run {} on one of these hosts at a time, on the first one if possible. Leave the unit disabled.\n\
                  [[workload]]\nid = {}\nname = {}\nhosts = [{}]\nsystemd = {{ unit = {} }}\n",
-                plain(&workload.unit),
+                without_control_characters(&workload.unit),
                 index + 1,
                 quote_toml(&workload.name),
-                list(&workload.hosts),
+                quoted_list(&workload.hosts),
                 quote_toml(&workload.unit)
             );
         }
@@ -157,33 +158,34 @@ impl DraftCluster {
 }
 
 impl DraftHost {
-    /// Takes over how the other hosts log in to its BMC. Returns the files that they need for this.
-    pub(crate) fn set_bmc_login(&mut self, found: BmcCredentials) -> Vec<GeneratedFile> {
-        let Some((login, password)) = found else { return Vec::new() };
-        let mut made = vec![(password_file(&self.name).into(), file_bundle::SECRET_MODE, password)];
+    /// Stores the login for this host's BMC, and returns the password and certificate files that the other
+    /// hosts need.
+    pub(crate) fn set_bmc_login(&mut self, credentials: BmcCredentials) -> Vec<GeneratedFile> {
+        let Some((login, password)) = credentials else { return Vec::new() };
+        let mut files = vec![(password_file(&self.name).into(), file_bundle::SECRET_MODE, password)];
         if let BmcAccess::Redfish(service) = &login {
             let certificate = service.certificate.clone().into_bytes().into();
-            made.push((certificate_file(&self.name).into(), file_bundle::PUBLIC_MODE, certificate));
+            files.push((certificate_file(&self.name).into(), file_bundle::PUBLIC_MODE, certificate));
         }
         self.bmc = Some(login);
-        made
+        files
     }
 
-    /// Its `[[host]]`.
+    /// Renders the `[[host]]` table.
     pub(crate) fn host_table(&self, id: usize) -> String {
         let links: Vec<String> = self.links.iter().map(SocketAddr::to_string).collect();
         format!(
             "# Host {0}: a permanent id, the UUID of the machine, and the addresses at which the other hosts reach the agent of {0}.\n\
              [[host]]\nid = {id}\nname = {1}\nmachine = {2}\nlinks = [{3}]\n{4}",
-            plain(&self.name),
+            without_control_characters(&self.name),
             quote_toml(&self.name),
             quote_toml(&self.machine_uuid),
-            list(&links),
+            quoted_list(&links),
             self.site.as_deref().map(|site| format!("site = {}\n", quote_toml(site))).unwrap_or_default()
         )
     }
 
-    /// The `[[device]]` of its BMC.
+    /// Renders the `[[device]]` table of the BMC, or a comment if the host has none.
     pub(crate) fn device_table(&self) -> String {
         let device = |kind: &str, address: SocketAddr, user: &str| {
             format!(
@@ -199,7 +201,7 @@ impl DraftHost {
             Some(BmcAccess::Ipmi(bmc)) => format!(
                 "# The BMC of host {0}, with which the other hosts switch {0} off. The {4} makes sure that this is the right BMC.\n\
                  {1}{2}\n{3}",
-                plain(&self.name),
+                without_control_characters(&self.name),
                 device("ipmi", bmc.address, &bmc.user),
                 bmc.identity.to_toml(),
                 if bmc.cipher_suite == 3 {
@@ -213,28 +215,28 @@ impl DraftHost {
                 "# The BMC of host {0}, with which the other hosts switch {0} off. It must report the UUID in `machine`.\n\
                  {1}# The certificate of this BMC. If the BMC gets a new certificate, replace this file, then run `palisade push`.\n\
                  ca = {2}\n",
-                plain(&self.name),
+                without_control_characters(&self.name),
                 device("redfish", bmc.address, &bmc.user),
                 quote_toml(&certificate_file(&self.name)),
             ),
             None => format!(
                 "# Host {} has no BMC. A failover needs another [[device]] for it, or `palisade watchdog setup`.\n",
-                plain(&self.name)
+                without_control_characters(&self.name)
             ),
         }
     }
 }
 
-fn list(texts: &[String]) -> String {
+fn quoted_list(texts: &[String]) -> String {
     texts.iter().map(|text| quote_toml(text)).collect::<Vec<_>>().join(", ")
 }
 
-/// The typed text without control characters, so that it cannot end a comment.
-fn plain(text: &str) -> String {
-    text.chars().filter(|char| !char.is_control()).collect()
+/// Removes control characters, so that text from the operator cannot break out of a TOML comment.
+fn without_control_characters(text: &str) -> String {
+    text.chars().filter(|character| !character.is_control()).collect()
 }
 
-/// An agent would leave its cluster.
+/// Returns the error for a host whose running agent belongs to a different configuration.
 pub(crate) fn agent_running_message(host: &str) -> String {
     format!(
         "{host}: the agent is running with another configuration. To change the existing cluster, edit /etc/palisade/cluster.toml on {host}, then run \
@@ -242,49 +244,52 @@ pub(crate) fn agent_running_message(host: &str) -> String {
     )
 }
 
-/// The reasons why these hosts cannot form a cluster, a sentence each. `own` is the configuration of this host.
-pub(crate) fn obstacles(hosts: &[(&str, &HostFacts)], own: Option<&str>) -> Vec<String> {
+/// Returns a message for each reason why these hosts cannot form a cluster. `local_config` is the text of the
+/// local `cluster.toml`.
+pub(crate) fn obstacles(hosts: &[(&str, &HostFacts)], local_config: Option<&str>) -> Vec<String> {
     let mut obstacles = Vec::new();
-    for (index, (name, seen)) in hosts.iter().enumerate() {
-        let earlier = hosts.iter().take(index).find(|(_, other)| other.machine_uuid == seen.machine_uuid);
+    for (index, (name, facts)) in hosts.iter().enumerate() {
+        let earlier = hosts.iter().take(index).find(|(_, other)| other.machine_uuid == facts.machine_uuid);
         if let Some((other, _)) = earlier {
             obstacles.push(format!(
                 "{name}: the machine has the same UUID as {other}, {}. If both names belong to one machine, list the machine only once. If these are two \
                  machines, change the UUID in the firmware of one",
-                seen.machine_uuid
+                facts.machine_uuid
             ));
         }
-        if !is_replaceable(seen.configuration.as_deref()) {
+        if !is_replaceable(facts.configuration.as_deref()) {
             obstacles.push(format!(
                 "{name}: the host already has /etc/palisade/cluster.toml, which was kept. To change the existing cluster, edit the file and run \
                  `palisade push`. To start over, run `palisade destroy`, or move the file away on {name}"
             ));
-        } else if seen.is_agent_running && seen.configuration.as_deref() != own {
-            // Before anything changes: that cluster uses the accounts in the BMCs.
+        } else if facts.is_agent_running && facts.configuration.as_deref() != local_config {
+            // This must be caught early. The setup resets the BMC passwords, on which the running cluster
+            // depends for fencing.
             obstacles.push(agent_running_message(name));
         }
     }
     obstacles
 }
 
-/// For each host its address in every network that all hosts share. Empty: there is no such network.
+/// Returns, for each host, its address in every network that all hosts share. The result is empty if they
+/// share none.
 pub(crate) fn addresses_in_shared_networks(hosts: &[&HostFacts]) -> Vec<Vec<Ipv4Addr>> {
     let Some((first, others)) = hosts.split_first() else { return Vec::new() };
-    let in_network = |host: &HostFacts, network: Ipv4Addr| {
-        host.addresses.iter().find(|(_, its)| *its == network).map(|(address, _)| *address)
+    let address_in = |host: &HostFacts, network: Ipv4Addr| {
+        host.addresses.iter().find(|(_, host_network)| *host_network == network).map(|(address, _)| *address)
     };
     let mut networks: Vec<Ipv4Addr> = Vec::new();
     for (address, network) in &first.addresses {
-        // An address that two hosts have, as bridges to their own guests do, reaches neither.
-        let mut seen = vec![*address];
-        let shared = others.iter().all(|host| {
-            in_network(host, *network).is_some_and(|address| {
-                let fresh = !seen.contains(&address);
-                seen.push(address);
-                fresh
-            })
+        // A network in which two hosts have the same address does not connect them. libvirt's default bridge
+        // is an example.
+        let mut used_addresses = vec![*address];
+        let is_shared = others.iter().all(|host| {
+            let Some(address) = address_in(host, *network) else { return false };
+            let is_unique = !used_addresses.contains(&address);
+            used_addresses.push(address);
+            is_unique
         });
-        if shared && !networks.contains(network) && networks.len() < LINKS_MAX {
+        if is_shared && !networks.contains(network) && networks.len() < LINKS_MAX {
             networks.push(*network);
         }
     }
@@ -293,16 +298,17 @@ pub(crate) fn addresses_in_shared_networks(hosts: &[&HostFacts]) -> Vec<Vec<Ipv4
     }
     hosts
         .iter()
-        .map(|host| networks.iter().filter_map(|network| in_network(host, *network)).collect())
+        .map(|host| networks.iter().filter_map(|network| address_in(host, *network)).collect())
         .collect()
 }
 
-/// Whose BMC has this GUID: many boards give the BMC the UUID of the machine.
+/// Returns the host whose machine UUID equals `guid`. Many servers use the machine's UUID as their BMC's
+/// GUID.
 pub(crate) fn host_with_guid<'a>(guid: &str, hosts: &[(&'a str, &HostFacts)]) -> Option<&'a str> {
     let guid = DeviceIdentity(guid.to_owned());
     hosts
         .iter()
-        .find(|(_, seen)| guid.is_same_uuid(&DeviceIdentity(seen.machine_uuid.replace('-', ""))))
+        .find(|(_, facts)| guid.is_same_uuid(&DeviceIdentity(facts.machine_uuid.replace('-', ""))))
         .map(|(name, _)| *name)
 }
 
@@ -313,25 +319,27 @@ mod tests {
     use super::*;
     use crate::this_host::DEFAULT_AGENT_PORT;
 
-    fn host(name: &str, last: u8, bmc: Option<BmcAccess>) -> DraftHost {
-        let machine = format!("4c4c4544-0051-3510-8000-b4c04f4d31{last:02x}");
+    fn host(name: &str, last_octet: u8, bmc: Option<BmcAccess>) -> DraftHost {
+        let machine = format!("4c4c4544-0051-3510-8000-b4c04f4d31{last_octet:02x}");
         DraftHost {
             name: name.to_owned(),
             site: None,
             machine_uuid: machine,
-            links: [[10, 0, 0, last], [10, 0, 1, last]]
+            links: [[10, 0, 0, last_octet], [10, 0, 1, last_octet]]
                 .map(|link| (link, DEFAULT_AGENT_PORT).into())
                 .to_vec(),
             bmc,
         }
     }
 
-    fn login(last: u8, suite: u8) -> IpmiLogin {
-        let address = SocketAddr::from(([10, 0, 2, last], 623));
+    fn login(last_octet: u8, suite: u8) -> IpmiLogin {
+        let address = SocketAddr::from(([10, 0, 2, last_octet], 623));
         IpmiLogin {
             address,
             user: "palisade".to_owned(),
-            identity: IpmiIdentity::Guid(DeviceIdentity(format!("a123456789abcdefa123456789abcd{last:02x}"))),
+            identity: IpmiIdentity::Guid(DeviceIdentity(format!(
+                "a123456789abcdefa123456789abcd{last_octet:02x}"
+            ))),
             cipher_suite: suite,
         }
     }
@@ -361,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_is_sound_and_explains_itself() {
+    fn generated_file_is_valid_and_comments_every_table() {
         let text = draft().to_toml();
         let cluster = Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}\n{text}"));
         assert_eq!(cluster.fencing.mode, FencingMode::Shadow);
@@ -380,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_watchdog_gets_the_short_timing_only_if_the_owner_has_chosen_it() {
+    fn watchdog_added_later_gets_short_grace_only_with_independent_links() {
         for (independent_links, grace_ms) in [(false, 63_000), (true, 3_000)] {
             let text = DraftCluster { independent_links, ..draft() }.to_toml()
                 + "[watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\n";
@@ -390,9 +398,8 @@ mod tests {
         }
     }
 
-    /// Typed text never becomes another setting, whatever the shell lets through.
     #[test]
-    fn what_was_typed_stays_text() {
+    fn names_cannot_inject_settings() {
         let mut draft = draft();
         draft.hosts[2].name = "c\"\n[orders]\n#".to_owned();
         draft.workloads[0].unit = "x\n[orders]\n".to_owned();
@@ -400,30 +407,31 @@ mod tests {
         assert!(!text.lines().any(|line| line.starts_with("[orders]")), "{text}");
     }
 
-    fn seen(machine: &str, addresses: &[([u8; 4], [u8; 4])]) -> HostFacts {
+    fn host_facts(machine: &str, addresses: &[([u8; 4], [u8; 4])]) -> HostFacts {
         let addresses = addresses.iter().map(|(address, network)| ((*address).into(), (*network).into()));
         HostFacts { machine_uuid: machine.to_owned(), addresses: addresses.collect(), ..HostFacts::default() }
     }
 
     #[test]
-    fn one_machine_under_two_names_and_a_foreign_file_are_named() {
-        let (one, mut two) = (seen("1", &[]), seen("1", &[]));
-        assert_eq!(obstacles(&[("a", &one), ("b", &seen("2", &[]))], None), [""; 0]);
+    fn duplicate_machine_and_existing_config_are_obstacles() {
+        let one = host_facts("1", &[]);
+        let mut two = host_facts("1", &[]);
+        assert_eq!(obstacles(&[("a", &one), ("b", &host_facts("2", &[]))], None), [""; 0]);
         two.configuration = Some("[cluster]\nname = \"other\"\n".to_owned());
-        let told = obstacles(&[("a", &one), ("b", &two)], None);
+        let messages = obstacles(&[("a", &one), ("b", &two)], None);
         assert!(
-            told.len() == 2 && told[0].starts_with("b: the machine has the same UUID as a, 1. "),
-            "{told:?}"
+            messages.len() == 2 && messages[0].starts_with("b: the machine has the same UUID as a, 1. "),
+            "{messages:?}"
         );
-        assert!(told[1].contains("move the file away on b"), "{told:?}");
+        assert!(messages[1].contains("move the file away on b"), "{messages:?}");
     }
 
     #[test]
     fn a_new_host_does_not_take_over_the_hosts_of_a_running_cluster() {
         let text = draft().to_toml();
         let member =
-            HostFacts { is_agent_running: true, configuration: Some(text.clone()), ..seen("1", &[]) };
-        let new = seen("2", &[]);
+            HostFacts { is_agent_running: true, configuration: Some(text.clone()), ..host_facts("1", &[]) };
+        let new = host_facts("2", &[]);
         let hosts = [("a", &member), ("d", &new)];
         assert_eq!(obstacles(&hosts, None), [agent_running_message("a")]);
         assert_eq!(obstacles(&hosts, Some(&text)), [""; 0]);
@@ -431,13 +439,21 @@ mod tests {
 
     #[test]
     fn links_are_the_networks_that_all_hosts_share() {
-        let (lan, san, own) = ([10, 0, 0, 0], [10, 0, 1, 0], [192, 168, 122, 0]);
-        let a = seen(
+        let lan = [10, 0, 0, 0];
+        let san = [10, 0, 1, 0];
+        let vm_bridge = [192, 168, 122, 0];
+        let a = host_facts(
             "a",
-            &[([192, 168, 122, 1], own), ([10, 0, 0, 1], lan), ([10, 0, 0, 100], lan), ([10, 0, 1, 1], san)],
+            &[
+                ([192, 168, 122, 1], vm_bridge),
+                ([10, 0, 0, 1], lan),
+                ([10, 0, 0, 100], lan),
+                ([10, 0, 1, 1], san),
+            ],
         );
-        let b = seen("b", &[([10, 0, 1, 2], san), ([192, 168, 122, 1], own), ([10, 0, 0, 2], lan)]);
-        let c = seen("c", &[([10, 0, 0, 3], lan)]);
+        let b =
+            host_facts("b", &[([10, 0, 1, 2], san), ([192, 168, 122, 1], vm_bridge), ([10, 0, 0, 2], lan)]);
+        let c = host_facts("c", &[([10, 0, 0, 3], lan)]);
         let text = |hosts: &[&HostFacts]| {
             addresses_in_shared_networks(hosts)
                 .iter()
@@ -447,15 +463,13 @@ mod tests {
         };
         assert_eq!(text(&[&a, &b]), "[10.0.0.1, 10.0.1.1] [10.0.0.2, 10.0.1.2]");
         assert_eq!(text(&[&a, &b, &c]), "[10.0.0.1] [10.0.0.2] [10.0.0.3]");
-        assert_eq!(text(&[&c, &seen("d", &[([10, 0, 1, 4], san)])]), "");
+        assert_eq!(text(&[&c, &host_facts("d", &[([10, 0, 1, 4], san)])]), "");
     }
 
     #[test]
-    fn a_guid_names_the_host_that_has_it_as_its_uuid() {
-        let (a, b) = (
-            seen("4c4c4544-0051-3510-8000-b4c04f4d3101", &[]),
-            seen("4c4c4544-0051-3510-8000-b4c04f4d3102", &[]),
-        );
+    fn guid_is_matched_against_machine_uuids() {
+        let a = host_facts("4c4c4544-0051-3510-8000-b4c04f4d3101", &[]);
+        let b = host_facts("4c4c4544-0051-3510-8000-b4c04f4d3102", &[]);
         let hosts = [("a", &a), ("b", &b)];
         assert_eq!(host_with_guid("4c4c45440051351080000b4c04f4d31", &hosts), None);
         assert_eq!(host_with_guid("4c4c4544005135108000b4c04f4d3102", &hosts), Some("b"));

@@ -1,4 +1,9 @@
-//! What the commands that begin a drill have in common, and the report of a drill as text.
+//! Starts a drill (a deliberate fault with a measured recovery), follows its progress, and formats its
+//! report.
+//!
+//! A job runs the drill in the background, and records it in a *note*: a small document that the agents
+//! replicate to all hosts. The command only reads that note, so the drill continues if the command is
+//! interrupted.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -20,10 +25,10 @@ use crate::config_files::{CONFIG_PATH, load_config};
 use crate::{agent_socket, orders, terminal};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// An agent that restarts is back sooner.
-const SILENT: Duration = Duration::from_secs(60);
+/// How long reading the note may keep failing. An agent restarts in less time.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-// Flattened into the options of each kind of drill, whose help a comment with three slashes would replace.
+// No doc comment, because clap would use it as the description of each command that flattens this struct.
 #[derive(Debug, Args)]
 pub(crate) struct DrillOptions {
     /// The reason for the drill, which is written to its report.
@@ -43,74 +48,85 @@ pub(crate) struct DrillOptions {
     no_wait: bool,
 }
 
-pub(crate) fn begin_drill(kind: DrillKind, about: &str, options: &DrillOptions) -> CommandResult {
+/// Shows what a drill on `target` would do, asks for confirmation, starts the drill and follows it to its
+/// end.
+pub(crate) fn begin_drill(kind: DrillKind, target: &str, options: &DrillOptions) -> CommandResult {
     orders::check_reason(&options.reason)?;
-    let (socket, fault) = (Path::new(AGENT_SOCKET), DrillFault { kind, target: about.to_owned() });
+    let socket = Path::new(AGENT_SOCKET);
+    let fault = DrillFault { kind, target: target.to_owned() };
     let status = agent_socket::status(socket)?;
-    let look =
+    let run_preflight =
         || preflight::evaluate(&load_config(Path::new(CONFIG_PATH))?, &fault).map_err(CommandError::usage);
-    let mut outlook = look()?;
+
+    let mut outlook = run_preflight()?;
     let refusals = if options.wait { outlook.objections.clone() } else { outlook.refusal_reasons() };
-    outlook.effects.iter().for_each(|effect| print(&format!("{effect}\n")));
+    for effect in &outlook.effects {
+        print(&format!("{effect}\n"));
+    }
     if options.dry_run {
-        refusals.iter().for_each(|why| print(&format!("REFUSED: {why}\n")));
+        for reason in &refusals {
+            print(&format!("REFUSED: {reason}\n"));
+        }
         print("Nothing was done.\n");
         return Ok(if refusals.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
-    if kind == DrillKind::Host && status.host == about {
+    if kind == DrillKind::Host && status.host == target {
         print(
             "This is the host of the drill, so this terminal goes down. `palisade drill report` on another host shows the result\n",
         );
     }
-    outlook
-        .interrupted_backups
-        .iter()
-        .filter(|_| options.wait)
-        .for_each(|backup| print(&format!("the drill waits, because {backup}\n")));
-    // The order itself is refused with the objections, which the journal then has.
+    if options.wait {
+        for backup in &outlook.interrupted_backups {
+            print(&format!("the drill waits, because {backup}\n"));
+        }
+    }
+
+    // A drill that will be refused needs no confirmation. The request is still sent, so that the audit log
+    // records the refusal.
     if refusals.is_empty() && !options.yes && !terminal::ask_for_yes("Type yes to begin the drill: ")? {
         return Err(CommandError::failed("nothing was done, because you did not answer yes"));
     }
     while options.wait && outlook.objections.is_empty() && !outlook.interrupted_backups.is_empty() {
         wait::pause(POLL_INTERVAL * 10);
-        outlook = look()?;
+        outlook = run_preflight()?;
     }
-    orders::send(socket, kind.order_kind(), &OrderBody::new(about, &options.reason))?;
-    let Some(number) = agent_socket::status(socket)?
-        .newest_drill()
-        .and_then(NoteHead::drill_number)
-        .filter(|_| !options.no_wait)
-    else {
-        return Ok(ExitCode::SUCCESS);
-    };
-    let mut shown: Vec<DrillEvent> = Vec::new();
-    let drill = poll_note_until(&drill::note_name(number), |drill: &Drill| {
-        drill
-            .events
-            .iter()
-            .filter(|event| !shown.contains(event))
-            .for_each(|event| print(&step(drill, event)));
-        shown.clone_from(&drill.events);
+
+    orders::send(socket, kind.order_kind(), &OrderBody::new(target, &options.reason))?;
+    match agent_socket::status(socket)?.newest_drill().and_then(NoteHead::drill_number) {
+        Some(number) if !options.no_wait => follow_drill(&drill::note_name(number)),
+        Some(_) | None => Ok(ExitCode::SUCCESS),
+    }
+}
+
+/// Prints the events of a drill as they happen, and then its result.
+fn follow_drill(note: &str) -> CommandResult {
+    let mut printed_events: Vec<DrillEvent> = Vec::new();
+    let drill = poll_note_until(note, |drill: &Drill| {
+        for event in drill.events.iter().filter(|event| !printed_events.contains(event)) {
+            print(&format_event(drill, event));
+        }
+        printed_events.clone_from(&drill.events);
         drill.verdict.is_some()
     })?;
-    print(&format!("\n{}{}\n", measured(&drill), drill.summary()));
+    print(&format!("\n{}{}\n", format_measurements(&drill), drill.summary()));
+    // Verdicts are ordered from best to worst.
     Ok(if drill.verdict <= Some(DrillVerdict::NoData) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Reads a note until `is_over` says so.
+/// Polls a note until `is_finished` accepts its content, and returns that content.
 pub(crate) fn poll_note_until<T: DeserializeOwned>(
     note: &str,
-    mut is_over: impl FnMut(&T) -> bool,
+    mut is_finished: impl FnMut(&T) -> bool,
 ) -> Result<T, CommandError> {
-    let mut answered = Instant::now();
+    let mut last_read_at = Instant::now();
     loop {
         match notes::read(note)
             .and_then(|content| content.ok_or_else(|| format!("this host has no note {note}")))
         {
-            Ok(content) if is_over(&content) => return Ok(content),
-            Ok(_) => answered = Instant::now(),
-            Err(why) if answered.elapsed() > SILENT => {
-                return Err(CommandError::failed(format!("{why}. The work goes on without this command")));
+            Ok(content) if is_finished(&content) => return Ok(content),
+            Ok(_) => last_read_at = Instant::now(),
+            Err(reason) if last_read_at.elapsed() > SILENCE_TIMEOUT => {
+                return Err(CommandError::failed(format!("{reason}. The work goes on without this command")));
             }
             Err(_) => {}
         }
@@ -119,35 +135,35 @@ pub(crate) fn poll_note_until<T: DeserializeOwned>(
 }
 
 pub(crate) fn format_report(drill: &Drill) -> String {
-    let steps: String = drill.events.iter().map(|event| step(drill, event)).collect();
-    let Drill { ordered_by: by, reason, led_by, .. } = drill;
+    let events: String = drill.events.iter().map(|event| format_event(drill, event)).collect();
+    let Drill { ordered_by, reason, led_by, .. } = drill;
     let began = format_utc_ms(drill.began_ms);
     format!(
-        "{}\nBegun at {began} by {by} ({reason}), and led by host {led_by}\n\n{}{steps}",
+        "{}\nBegun at {began} by {ordered_by} ({reason}), and led by host {led_by}\n\n{}{events}",
         drill.summary(),
-        measured(drill)
+        format_measurements(drill)
     )
 }
 
-fn step(drill: &Drill, event: &DrillEvent) -> String {
+fn format_event(drill: &Drill, event: &DrillEvent) -> String {
     let after_ms = event.time_ms.saturating_sub(drill.began_ms);
     format!("{:>9}  {}\n", seconds_with_tenths(after_ms), event.text)
 }
 
-fn measured(drill: &Drill) -> String {
+fn format_measurements(drill: &Drill) -> String {
     if drill.workloads.is_empty() {
         return String::new();
     }
-    let head = ["WORKLOAD", "VERDICT", "CLIENTS BACK AFTER", "DATA LOST"].map(str::to_owned).to_vec();
+    let header = ["WORKLOAD", "VERDICT", "CLIENTS BACK AFTER", "DATA LOST"].map(str::to_owned).to_vec();
     let rows = drill
         .workloads
         .iter()
-        .map(|one| [[one.label(), one.verdict.to_string()], one.table_cells()].concat());
-    let why: String = drill
+        .map(|workload| [[workload.label(), workload.verdict.to_string()], workload.table_cells()].concat());
+    let explanations: String = drill
         .workloads
         .iter()
-        .flat_map(|one| one.request_description.iter().chain(&one.reason))
+        .flat_map(|workload| workload.request_description.iter().chain(&workload.reason))
         .map(|line| format!("{line}\n"))
         .collect();
-    format!("{}{why}\n", format_table(&[head].into_iter().chain(rows).collect::<Vec<_>>()))
+    format!("{}{explanations}\n", format_table(&[header].into_iter().chain(rows).collect::<Vec<_>>()))
 }

@@ -1,4 +1,5 @@
-//! Moves workloads back to their preferred hosts: the options and the work of `palisade failback` and `palisade workload home`.
+//! Implements `palisade failback` and its synonym `palisade workload home`, which move workloads back to
+//! their preferred hosts. A workload's preferred host is called its *home*.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,7 +18,8 @@ use crate::config_files::{CONFIG_PATH, load_config};
 use crate::order_effect::{self, WaitOptions};
 use crate::{agent_socket, backups, orders, terminal};
 
-/// After another move or the end of a drain, a host needs some heartbeats to report what it can run.
+/// How long to wait for an obstacle to disappear. After another move or the end of a drain, a host needs a
+/// few heartbeats to report which workloads it can run.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Move workloads back to their preferred host. That is the first of their `hosts`. They move one at a time, the highest priority first.
@@ -44,103 +46,128 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> CommandResult {
     crate::orders::check_reason(&options.reason)?;
-    let (cluster, status) =
-        (load_config(Path::new(CONFIG_PATH))?, agent_socket::status(Path::new(AGENT_SOCKET))?);
-    known("workload", options.workload.as_ref(), cluster.workloads.iter().map(|one| &one.name))?;
-    known("host", options.host.as_ref(), cluster.hosts.iter().map(|one| &one.name))?;
+    let cluster = load_config(Path::new(CONFIG_PATH))?;
+    let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
+    check_name(
+        "workload",
+        options.workload.as_ref(),
+        cluster.workloads.iter().map(|workload| &workload.name),
+    )?;
+    check_name("host", options.host.as_ref(), cluster.hosts.iter().map(|host| &host.name))?;
     if !status.quorate {
         return Err(CommandError::failed(
             "this host has no quorum, and cannot tell where the workloads run. See `palisade status`",
         ));
     }
-    let status = with_retries(&cluster, status);
-    let is_meant = |away: &AwayWorkload<'_>| {
-        options.workload.iter().all(|name| *name == away.workload.name)
-            && options.host.iter().all(|host| host == away.home)
+    let status = ignore_earlier_failures(&cluster, status);
+    let is_selected = |away: &AwayWorkload<'_>| {
+        options.workload.as_ref().is_none_or(|name| *name == away.workload.name)
+            && options.host.as_ref().is_none_or(|host| host == away.home)
     };
-    let all: Vec<AwayWorkload<'_>> = away_workloads(&cluster, &status).into_iter().filter(is_meant).collect();
-    if all.is_empty() {
+    let selected: Vec<AwayWorkload<'_>> =
+        away_workloads(&cluster, &status).into_iter().filter(is_selected).collect();
+    if selected.is_empty() {
         print("there is nothing to move back to a preferred host\n");
         return Ok(ExitCode::SUCCESS);
     }
-    for away in &all {
-        let stays = away
-            .obstacle(&status)
-            .map(|why| format!("{} stays on {}, because {why}", away.workload.name, away.current_host));
-        print(&format!("{}\n", stays.unwrap_or_else(|| away.describe_impact())));
-    }
-    let migrations = all.iter().filter(|away| away.obstacle(&status).is_none());
-    let migrations: Vec<_> = migrations.map(|away| (away.workload, away.current_host, away.home)).collect();
-    crate::guests::processors::compatibility_warnings(&status.host, &migrations)
-        .iter()
-        .for_each(|why| print(&format!("warning: {why}\n")));
+    print_planned_moves(&selected, &status);
     if options.dry_run {
         return Ok(ExitCode::SUCCESS);
     }
+
+    // Without a prompt, blocked workloads are tried too, because an earlier move may remove their obstacle.
     let moves: Vec<&AwayWorkload<'_>> =
-        all.iter().filter(|away| options.yes || away.obstacle(&status).is_none()).collect();
+        selected.iter().filter(|away| options.yes || away.obstacle(&status).is_none()).collect();
     if !options.yes && !moves.is_empty() && !terminal::ask_for_yes("Type yes to continue: ")? {
         return Err(CommandError::failed("nothing was done, because you did not answer yes"));
     }
     for away in moves {
-        bring_home(&cluster, &away.workload.name, &options.reason)?;
+        move_home(&cluster, &away.workload.name, &options.reason)?;
     }
     let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
-    let left: Vec<&String> = away_workloads(&cluster, &status)
+    let still_away: Vec<&String> = away_workloads(&cluster, &status)
         .into_iter()
-        .filter(is_meant)
+        .filter(is_selected)
         .map(|away| &away.workload.name)
         .collect();
-    match left.is_empty() {
-        true => Ok(ExitCode::SUCCESS),
-        false => Err(CommandError::failed(format!(
-            "not at home: {}. `palisade workload home --dry-run` shows why",
-            join_with_and(&left)
-        ))),
+    if still_away.is_empty() {
+        return Ok(ExitCode::SUCCESS);
     }
+    Err(CommandError::failed(format!(
+        "not at home: {}. `palisade workload home --dry-run` shows why",
+        join_with_and(&still_away)
+    )))
 }
 
-/// Counts a preferred host as able if it refuses a workload only for earlier failures, because a move tries again there.
-fn with_retries(cluster: &Cluster, mut status: Status) -> Status {
+/// Updates `status` so that earlier failures of a workload on its home do not count as an obstacle. An
+/// explicit move makes the host try again.
+fn ignore_earlier_failures(cluster: &Cluster, mut status: Status) -> Status {
     let blocked =
         away_workloads(cluster, &status).into_iter().filter(|away| away.obstacle(&status).is_some());
     let homes: BTreeSet<String> =
         blocked.map(|away| away.home.to_owned()).filter(|home| status.view.contains(home)).collect();
     for home in homes {
-        // A host that does not answer keeps its obstacle, which the command prints.
-        if let Ok(there) = agent_socket::status_of_host(Path::new(AGENT_SOCKET), &home) {
-            add_retry_host(&mut status, &there);
+        // If the host does not answer, the obstacle remains and is reported to the operator.
+        if let Ok(home_status) = agent_socket::status_of_host(Path::new(AGENT_SOCKET), &home) {
+            add_retry_host(&mut status, &home_status);
         }
     }
     status
 }
 
-fn known<'a>(
-    what: &str,
-    name: Option<&String>,
-    all: impl Iterator<Item = &'a String>,
-) -> Result<(), CommandError> {
-    let all: Vec<String> = all.cloned().collect();
-    name.filter(|name| !all.contains(name))
-        .map_or(Ok(()), |name| Err(orders::unknown_name_error(what, name, &all)))
+/// Prints the impact of each move, or the reason why the workload cannot move.
+fn print_planned_moves(workloads: &[AwayWorkload<'_>], status: &Status) {
+    let mut migrations = Vec::new();
+    for away in workloads {
+        let line = match away.obstacle(status) {
+            Some(reason) => {
+                format!("{} stays on {}, because {reason}", away.workload.name, away.current_host)
+            }
+            None => {
+                migrations.push((away.workload, away.current_host, away.home));
+                away.describe_impact()
+            }
+        };
+        print(&format!("{}\n", line));
+    }
+    for warning in crate::guests::processors::compatibility_warnings(&status.host, &migrations) {
+        print(&format!("warning: {warning}\n"));
+    }
 }
 
-/// Leaves a workload alone that has gone home with another one, or that cannot go home.
-fn bring_home(cluster: &Cluster, name: &str, reason: &str) -> Result<(), CommandError> {
-    let way = |status: &Status| {
-        let away = away_workloads(cluster, status).into_iter().find(|away| away.workload.name == name)?;
-        Some((away.home.to_owned(), away.obstacle(status).is_none()))
-    };
+/// Fails if `name` is given and is not among the configured names.
+fn check_name<'a>(
+    kind: &str,
+    name: Option<&String>,
+    configured: impl Iterator<Item = &'a String>,
+) -> Result<(), CommandError> {
+    let configured: Vec<String> = configured.cloned().collect();
+    match name {
+        Some(name) if !configured.contains(name) => Err(orders::unknown_name_error(kind, name, &configured)),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Moves a workload to its home and waits for it. Does nothing if the workload has already moved together
+/// with another one, or if it stays blocked.
+fn move_home(cluster: &Cluster, name: &str, reason: &str) -> Result<(), CommandError> {
     backups::wait_for_backups(name);
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let home = loop {
-        match way(&with_retries(cluster, agent_socket::status(Path::new(AGENT_SOCKET))?)) {
-            Some((home, true)) => break home,
-            Some((_, false)) if begun.elapsed() < SETTLE_TIMEOUT => wait::pause(SETTLE_TIMEOUT / 25),
-            Some((_, false)) | None => return Ok(()),
+        let status = ignore_earlier_failures(cluster, agent_socket::status(Path::new(AGENT_SOCKET))?);
+        let Some(away) = away_workloads(cluster, &status).into_iter().find(|away| away.workload.name == name)
+        else {
+            return Ok(());
+        };
+        if away.obstacle(&status).is_none() {
+            break away.home.to_owned();
         }
+        if started_at.elapsed() >= SETTLE_TIMEOUT {
+            return Ok(());
+        }
+        wait::pause(SETTLE_TIMEOUT / 25);
     };
-    let moved = order_effect::move_effect(name, Some(&home));
+    let effect = order_effect::move_effect(name, Some(&home));
     orders::give_with_target(OrderKind::Move, name, &home, reason)?;
-    WaitOptions::default().wait_for(moved).map(drop)
+    WaitOptions::default().wait_for(effect).map(drop)
 }

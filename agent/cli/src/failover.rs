@@ -1,4 +1,5 @@
-//! Moves a workload to another host: the options and the work of `palisade failover` and `palisade workload move`.
+//! Implements `palisade failover` and its synonym `palisade workload move`, which move a workload to another
+//! host.
 
 use std::path::Path;
 
@@ -40,24 +41,24 @@ pub(crate) fn run(Options { on, to, restart, waiting }: &Options) -> CommandResu
     if waiting.should_wait() {
         crate::backups::wait_for_backups(&on.workload);
     }
-    let moved = order_effect::move_effect(&on.workload, to.as_deref().filter(|to| !to.is_empty()));
-    let verb = if *restart { OrderKind::MoveOrRestart } else { OrderKind::Move };
-    orders::give_with_target(verb, &on.workload, to.as_deref().unwrap_or_default(), &on.reason)
-        .map_err(|refused| with_lacks(refused, &on.workload, to.as_deref()))?;
-    waiting.wait_for(moved)
+    let effect = order_effect::move_effect(&on.workload, to.as_deref().filter(|to| !to.is_empty()));
+    let kind = if *restart { OrderKind::MoveOrRestart } else { OrderKind::Move };
+    orders::give_with_target(kind, &on.workload, to.as_deref().unwrap_or_default(), &on.reason)
+        .map_err(|error| add_missing_prerequisites(error, &on.workload, to.as_deref()))?;
+    waiting.wait_for(effect)
 }
 
-/// Adds to a rejected move what the other hosts lack. A heartbeat only says that a host would not start the workload.
-fn with_lacks(mut refused: CommandError, workload: &str, to: Option<&str>) -> CommandError {
+/// Appends to the error of a rejected move the prerequisite that each candidate host is missing. The local
+/// agent cannot report this, because heartbeats only say that a host cannot start a workload, not why.
+fn add_missing_prerequisites(mut error: CommandError, workload: &str, to: Option<&str>) -> CommandError {
     let socket = Path::new(AGENT_SOCKET);
     let members = agent_socket::status(socket).map(|status| status.view).unwrap_or_default();
     for host in members.iter().filter(|host| to.is_none_or(|to| to == *host)) {
-        if let Some(lacks) = agent_socket::status_of_host(socket, host)
-            .ok()
-            .and_then(|there| there.workload_named(workload)?.missing_prerequisite.clone())
-        {
-            refused.message += &format!("\npalisade: {host}: {lacks}");
+        let Ok(status) = agent_socket::status_of_host(socket, host) else { continue };
+        let Some(workload_status) = status.workload_named(workload) else { continue };
+        if let Some(prerequisite) = &workload_status.missing_prerequisite {
+            error.message += &format!("\npalisade: {host}: {prerequisite}");
         }
     }
-    refused
+    error
 }

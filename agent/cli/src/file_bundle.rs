@@ -1,4 +1,7 @@
-//! The files that one host sends to the others: its configuration, and the files that the configuration names. Pure.
+//! The format in which one host sends the configuration and the files that it refers to to another host.
+//!
+//! A bundle is a sequence of files. Each consists of a header line, `MODE LENGTH PATH` with the mode in
+//! octal, followed by the content.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +11,7 @@ pub(crate) use palisade_config::referenced_files::{
     PUBLIC_MODE, SECRET_MODE, all_secrets, broker_certificates, required_files,
 };
 
-/// A new file that every host gets: its path, its mode and its content.
+/// The path, mode and content of a file that is to be installed on every host.
 pub(crate) type GeneratedFile = (PathBuf, u32, Zeroizing<Vec<u8>>);
 
 /// One file for another host.
@@ -19,42 +22,42 @@ pub(crate) struct BundledFile<'a> {
     pub(crate) content: &'a [u8],
 }
 
-/// A line with mode, length and path before each content. Nothing of it is left in memory afterwards.
+/// Serialises `files` into a buffer that is wiped when dropped, because the files contain secrets.
 pub(crate) fn pack(files: &[BundledFile<'_>]) -> Zeroizing<Vec<u8>> {
-    let heads = files
+    let headers = files
         .iter()
         .map(|file| format!("{:o} {} {}\n", file.mode, file.content.len(), file.path.display()).into_bytes());
-    let heads: Vec<Vec<u8>> = heads.collect();
-    let length = heads.iter().map(Vec::len).chain(files.iter().map(|file| file.content.len())).sum();
-    // Room for all of it at once: a growing text would leave copies behind.
-    let mut parcel = Zeroizing::new(Vec::with_capacity(length));
-    for (head, file) in heads.iter().zip(files) {
-        parcel.extend_from_slice(head);
-        parcel.extend_from_slice(file.content);
+    let headers: Vec<Vec<u8>> = headers.collect();
+    let length = headers.iter().map(Vec::len).chain(files.iter().map(|file| file.content.len())).sum();
+    // Allocate once. A reallocation would leave a copy of the secrets in freed memory.
+    let mut bundle = Zeroizing::new(Vec::with_capacity(length));
+    for (header, file) in headers.iter().zip(files) {
+        bundle.extend_from_slice(header);
+        bundle.extend_from_slice(file.content);
     }
-    parcel
+    bundle
 }
 
-/// Reads the output of [`pack`]. `None`: it did not arrive complete.
-pub(crate) fn unpack(mut parcel: &[u8]) -> Option<Vec<BundledFile<'_>>> {
+/// Parses the output of [`pack`]. Returns `None` if it is truncated or malformed.
+pub(crate) fn unpack(mut bundle: &[u8]) -> Option<Vec<BundledFile<'_>>> {
     let mut files = Vec::new();
-    while !parcel.is_empty() {
-        let end = parcel.iter().position(|byte| *byte == b'\n')?;
-        let mut head = std::str::from_utf8(parcel.get(..end)?).ok()?.splitn(3, ' ');
-        let mode = u32::from_str_radix(head.next()?, 8).ok()?;
-        let length: usize = head.next()?.parse().ok()?;
-        let path = Path::new(head.next()?);
-        let (content, rest) = parcel.get(end + 1..)?.split_at_checked(length)?;
+    while !bundle.is_empty() {
+        let end = bundle.iter().position(|byte| *byte == b'\n')?;
+        let mut header = std::str::from_utf8(bundle.get(..end)?).ok()?.splitn(3, ' ');
+        let mode = u32::from_str_radix(header.next()?, 8).ok()?;
+        let length: usize = header.next()?.parse().ok()?;
+        let path = Path::new(header.next()?);
+        let (content, rest) = bundle.get(end + 1..)?.split_at_checked(length)?;
         if !path.is_absolute() {
             return None;
         }
         files.push(BundledFile { path, mode, content });
-        parcel = rest;
+        bundle = rest;
     }
     Some(files)
 }
 
-/// The files of the keys of the cluster and of the witness that can be read, each with the SHA-256 of its content.
+/// Returns the path and SHA-256 digest of each readable key file of the cluster and the witness.
 pub(crate) fn key_file_digests(cluster: &palisade_config::Cluster) -> Vec<(std::path::PathBuf, Vec<u8>)> {
     let read = |key: &palisade_config::KeyRef| {
         let palisade_config::SecretRef::File(path) = &key.secret else { return None };
@@ -74,15 +77,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_parcel_arrives_whole_or_not_at_all() {
+    fn bundle_that_is_cut_inside_a_file_is_rejected() {
         let key = BundledFile { path: Path::new("/etc/a key"), mode: SECRET_MODE, content: b"5a\n5a\n" };
         let empty = BundledFile { path: Path::new("/x"), mode: PUBLIC_MODE, content: b"" };
-        let parcel = pack(&[key, empty, key]);
-        assert_eq!(parcel.capacity(), parcel.len());
-        assert_eq!(unpack(&parcel).unwrap(), [key, empty, key]);
-        let whole = [pack(&[key]).len(), pack(&[key, empty]).len()];
-        for cut in 1..parcel.len() {
-            assert_eq!(unpack(&parcel[..cut]).is_some(), whole.contains(&cut), "{cut}");
+        let bundle = pack(&[key, empty, key]);
+        assert_eq!(bundle.capacity(), bundle.len());
+        assert_eq!(unpack(&bundle).unwrap(), [key, empty, key]);
+        let file_boundaries = [pack(&[key]).len(), pack(&[key, empty]).len()];
+        for cut in 1..bundle.len() {
+            assert_eq!(unpack(&bundle[..cut]).is_some(), file_boundaries.contains(&cut), "{cut}");
         }
         assert_eq!(unpack(b"600 1 relative\nx"), None);
     }

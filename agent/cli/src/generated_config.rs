@@ -1,13 +1,16 @@
-//! Whether a host's `cluster.toml` may be replaced: no person has changed it since the package or `palisade init` wrote it.
+//! Marks a generated `cluster.toml` with a checksum, so that a later command can tell whether someone has
+//! edited the file. Only an unedited file may be replaced without asking.
 
 use palisade_os::config_file::is_example;
 
-/// The first words of a file of `palisade init`. The digest of the rest follows, which shows whether the file was changed since.
-const MARK: &str = "# Written by `palisade init`. Checksum of the lines below: ";
+/// The start of the first line of a generated file. A digest of the remaining lines follows.
+const HEADER_PREFIX: &str = "# Written by `palisade init`. Checksum of the lines below: ";
 
-/// The `[timing]` of each new file. The defaults of `grace` and `on_quorum_loss` follow from it, so neither is written.
+/// Returns the `[timing]` table for a new file. `grace` and `on_quorum_loss` are left out, because their
+/// defaults are derived from these settings.
 ///
-/// `independent_links` is written even for hosts with one link or without a watchdog, so that adding either later does not shorten `grace`.
+/// `independent_links` is written even if the hosts have a single link or no watchdog. Otherwise adding a
+/// link or a watchdog later could silently shorten the default `grace`.
 pub(crate) fn timing_table(independent_links: bool) -> String {
     format!(
         "\n# A lost host that is not off has this time to return before it is fenced, so that a loose cable or a switch's restart stops nothing.\n\
@@ -18,16 +21,17 @@ pub(crate) fn timing_table(independent_links: bool) -> String {
     )
 }
 
-/// The text of a new file, with its digest in the first line.
+/// Prepends the line with the checksum of `text`.
 pub(crate) fn with_digest_header(text: &str) -> String {
-    format!("{MARK}{}\n{text}", digest(text))
+    format!("{HEADER_PREFIX}{}\n{text}", digest(text))
 }
 
-/// Whether a host's `cluster.toml` may be replaced: it is the package's example, or it is as `palisade init` wrote it.
+/// Whether a host's `cluster.toml` is missing, is the package's example, or is unchanged since
+/// `palisade init` wrote it.
 pub(crate) fn is_replaceable(configuration: Option<&str>) -> bool {
     let Some(text) = configuration else { return true };
-    let marked = text.strip_prefix(MARK).and_then(|rest| rest.split_once('\n'));
-    is_example(text) || marked.is_some_and(|(mark, rest)| mark == digest(rest))
+    let header_and_body = text.strip_prefix(HEADER_PREFIX).and_then(|rest| rest.split_once('\n'));
+    is_example(text) || header_and_body.is_some_and(|(checksum, rest)| checksum == digest(rest))
 }
 
 fn digest(text: &str) -> String {
@@ -42,11 +46,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_file_that_is_not_in_use_is_replaced() {
+    fn only_missing_example_or_unedited_files_are_replaceable() {
         let text = with_digest_header("[fencing]\nmode = \"shadow\"\n");
         let edited = text.replace("shadow\"\n", "enforce\"\n");
         let example = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../cross/debian/cluster.toml"));
-        for (file, free) in [
+        for (file, expected) in [
             (None, true),
             (Some(text.as_str()), true),
             (Some(edited.as_str()), false),
@@ -55,7 +59,7 @@ mod tests {
             (Some("[cluster]\nname = \"other\"\n"), false),
             (Some(""), false),
         ] {
-            assert_eq!(is_replaceable(file), free, "{file:?}");
+            assert_eq!(is_replaceable(file), expected, "{file:?}");
         }
     }
 }

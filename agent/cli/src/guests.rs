@@ -1,4 +1,4 @@
-//! What the commands for guests have in common.
+//! Helpers for the commands that manage guests, which are virtual machines under libvirt.
 
 pub(crate) mod processors;
 pub(crate) mod rebuild;
@@ -20,44 +20,48 @@ use crate::config_files::{CONFIG_PATH, load_config};
 
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The guests of a configuration, on whichever hosts they may run.
+/// Returns all configured guests, sorted by domain.
 pub(crate) fn configured_guests(cluster: &Cluster) -> Vec<GuestSpec> {
-    let mut all: Vec<GuestSpec> = cluster.hosts.iter().flat_map(|host| guests_of(cluster, host.id)).collect();
-    all.sort_by(|one, other| one.domain.cmp(&other.domain));
-    all.dedup();
-    all
+    let mut guests: Vec<GuestSpec> =
+        cluster.hosts.iter().flat_map(|host| guests_of(cluster, host.id)).collect();
+    guests.sort_by(|one, other| one.domain.cmp(&other.domain));
+    guests.dedup();
+    guests
 }
 
-/// The guest that has this name as its setting `domain`, as the name of its workload, or in libvirt.
+/// Finds a guest by its `domain` setting, its workload's name, or its current name in libvirt, in that order.
+/// Fails if `name` is ambiguous.
 pub(crate) fn find_guest(cluster: &Cluster, name: &str) -> Result<GuestSpec, CommandError> {
-    let all = configured_guests(cluster);
-    let with_domain = |name: &str| all.iter().find(|guest| guest.domain == name);
-    let of_workload = all.iter().find(|guest| guest.workload == name);
-    if let Some((one, other)) = with_domain(name).zip(of_workload)
-        && one.workload != other.workload
-        // If the names are swapped, no name is clear, and the name in libvirt counts.
-        && with_domain(&one.workload).is_none()
+    let guests = configured_guests(cluster);
+    let with_domain = |name: &str| guests.iter().find(|guest| guest.domain == name);
+    let by_workload = guests.iter().find(|guest| guest.workload == name);
+    if let Some((first, second)) = with_domain(name).zip(by_workload)
+        && first.workload != second.workload
+        // If the first guest's workload name is also a domain, suggesting it would not help. The domain then
+        // wins.
+        && with_domain(&first.workload).is_none()
     {
         return Err(CommandError::usage(format!(
             "`{name}` is the name of one guest, and the workload of another one. Write `{}` for the first, or `{}` for the second",
-            one.workload, other.domain
+            first.workload, second.domain
         )));
     }
     let found = with_domain(name)
-        .or(of_workload)
-        .or_else(|| all.iter().find(|guest| libvirt_name(&guest.domain) == name));
-    found.cloned().ok_or_else(|| match all.as_slice() {
+        .or(by_workload)
+        .or_else(|| guests.iter().find(|guest| libvirt_name(&guest.domain) == name));
+    found.cloned().ok_or_else(|| match guests.as_slice() {
         [] => CommandError::usage(format!("there is no guest `{name}`. cluster.toml has no guests")),
-        all => crate::orders::unknown_name_error(
+        guests => crate::orders::unknown_name_error(
             "guest",
             name,
-            &all.iter().map(|guest| guest.domain.clone()).collect::<Vec<_>>(),
+            &guests.iter().map(|guest| guest.domain.clone()).collect::<Vec<_>>(),
         ),
     })
 }
 
-/// Saves the edits of a stopped guest before its start. Otherwise a script could start it on another host with the previous definition.
-/// A failure is left to the agent, which raises an alarm for it.
+/// Saves local edits to the definition of a stopped guest, before a command starts the guest. Otherwise
+/// another host could start it with the old definition. Errors are ignored, because the agent retries and
+/// raises an alarm.
 pub(crate) fn save_edits(workload: &str) {
     let Ok(cluster) = load_config(Path::new(CONFIG_PATH)) else { return };
     let mut guests = configured_guests(&cluster);
@@ -67,7 +71,8 @@ pub(crate) fn save_edits(workload: &str) {
     }
     let Ok(status) = agent_socket::status(Path::new(AGENT_SOCKET)) else { return };
     let (sender, receiver) = mpsc::channel();
-    // The storage may hang on this host alone, which must not keep the guest from starting on another one.
+    // Use a thread and a timeout, because storage that hangs on this host must not prevent a start on another
+    // host.
     std::thread::spawn(move || {
         for guest in &guests {
             drop(adoption::save_stopped_guest(&status.host, guest));

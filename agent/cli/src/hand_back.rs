@@ -1,16 +1,19 @@
-//! The commands with which a person returns the services of workloads to a host, once no agent runs them any more.
+//! Generates the shell commands that start a workload's services without Palisade.
+//!
+//! The cluster stops and disables the services that it manages. After Palisade or a workload has been
+//! removed, the administrator needs these commands to bring them back.
 
 use palisade_config::part::{Address, Command, CustomReplica, Drbd, Libvirt, Ocf, Postgres, Systemd};
 use palisade_config::{Cluster, Host, PartKind};
 
-/// What remains to be done on this host after the removal of Palisade. Empty if the host has run no workloads.
-pub(crate) fn instructions(cluster: &Cluster, me: &Host) -> String {
-    let ours = cluster.workloads.iter().filter(|workload| workload.hosts.contains(&me.id));
-    let commands = ours.map(|workload| {
+/// Returns the instructions to show after Palisade has been removed from this host, or an empty string if no
+/// workload could run here.
+pub(crate) fn instructions(cluster: &Cluster, local_host: &Host) -> String {
+    let mut commands = String::new();
+    for workload in cluster.workloads.iter().filter(|workload| workload.hosts.contains(&local_host.id)) {
         let parts = workload.parts.iter().map(|part| format!("    {}\n", start_command(&part.kind)));
-        format!("  {}:\n{}", workload.name, parts.collect::<String>())
-    });
-    let commands: String = commands.collect();
+        commands += &format!("  {}:\n{}", workload.name, parts.collect::<String>());
+    }
     if commands.is_empty() {
         return commands;
     }
@@ -20,6 +23,8 @@ pub(crate) fn instructions(cluster: &Cluster, me: &Host) -> String {
     )
 }
 
+/// Returns the shell command that starts one part of a workload, or a shell comment if that has to be done by
+/// hand.
 pub(crate) fn start_command(part: &PartKind) -> String {
     match part {
         PartKind::Systemd(Systemd { unit }) => format!("systemctl enable --now {}", shell_quote(unit)),
@@ -30,7 +35,8 @@ pub(crate) fn start_command(part: &PartKind) -> String {
             )
         }
         PartKind::Libvirt(Libvirt { domain, xml: Some(xml), .. }) => {
-            let (domain, xml) = (shell_quote(domain), shell_quote(&xml.display().to_string()));
+            let domain = shell_quote(domain);
+            let xml = shell_quote(&xml.display().to_string());
             format!("virsh define {xml} && virsh autostart {domain} && virsh start {domain}")
         }
         PartKind::Podman(_) | PartKind::Docker(_) | PartKind::Compose(_) => {
@@ -57,7 +63,7 @@ pub(crate) fn start_command(part: &PartKind) -> String {
     }
 }
 
-/// A word for the shell.
+/// Quotes `text` for the shell if it contains special characters.
 pub(crate) fn shell_quote(text: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:@%+=,".contains(&byte);
     if !text.is_empty() && text.bytes().all(is_plain) {
@@ -72,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_workload_is_returned_by_its_own_command() {
+    fn instructions_have_a_start_command_for_each_kind_of_part() {
         let host = |id: u8, name: &str| {
             format!(
                 "[[host]]\nid = {id}\nname = \"{name}\"\nmachine = \"0000000{id}-0000-0000-0000-000000000001\"\nlinks = [\"10.0.0.{id}:7411\"]\n"
@@ -101,8 +107,11 @@ mod tests {
             text += &format!("[[workload]]\nid = {id}\nname = \"w{id}\"\nhosts = [\"a\"]\n{part}\n");
             let cluster = Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}"));
             let [a, b] = ["a", "b"].map(|name| cluster.host_named(name).unwrap());
-            let told = super::instructions(&cluster, a);
-            assert!(told.contains(&format!("  w{id}:\n")) && told.contains(command), "{told}");
+            let instructions = super::instructions(&cluster, a);
+            assert!(
+                instructions.contains(&format!("  w{id}:\n")) && instructions.contains(command),
+                "{instructions}"
+            );
             assert_eq!(super::instructions(&cluster, b), "");
         }
     }

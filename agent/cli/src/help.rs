@@ -1,4 +1,5 @@
-//! `palisade --help` with its commands grouped by task. The command line's library has headings only for options.
+//! Groups the commands in `palisade --help` under headings. clap supports headings only for options, so this
+//! module renders the list of commands itself.
 
 use clap::Command;
 
@@ -8,19 +9,24 @@ use crate::terminal::wrap;
 const NAME_WIDTH: usize = 13;
 const TEXT_WIDTH: usize = 84;
 
-pub(crate) fn group_by_task(line: Command) -> Command {
+/// Replaces the help template of `root` with one that lists each command, with the first sentence of its
+/// description, under a heading from [`HELP_SECTIONS`].
+pub(crate) fn group_by_task(root: Command) -> Command {
     let mut list = String::new();
-    for command in line.get_subcommands().filter(|command| !command.is_hide_set()) {
-        if let Some((_, task)) = HELP_SECTIONS.iter().find(|(first, _)| *first == command.get_name()) {
-            list += &format!("\n{task}:\n");
+    for command in root.get_subcommands().filter(|command| !command.is_hide_set()) {
+        if let Some((_, heading)) =
+            HELP_SECTIONS.iter().find(|(first_command, _)| *first_command == command.get_name())
+        {
+            list += &format!("\n{heading}:\n");
         }
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         let mut name = command.get_name();
-        for text in wrap(about.split(". ").next().unwrap_or_default(), TEXT_WIDTH) {
-            list += &format!("  {:NAME_WIDTH$}{}\n", std::mem::take(&mut name), text.trim_start());
+        for line in wrap(about.split(". ").next().unwrap_or_default(), TEXT_WIDTH) {
+            // Only the first line of a wrapped description shows the command's name.
+            list += &format!("  {:NAME_WIDTH$}{}\n", std::mem::take(&mut name), line.trim_start());
         }
     }
-    line.help_template(format!(
+    root.help_template(format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n{list}\nOptions:\n{{options}}\n\n\
          Add --help to a command to see its options and examples. The manual is in /usr/share/doc/palisade/manual"
     ))
@@ -34,7 +40,7 @@ mod tests {
     use crate::commands::CommandLine;
 
     #[test]
-    fn each_command_stands_under_its_task() {
+    fn visible_commands_are_listed_under_their_headings() {
         let help = group_by_task(CommandLine::command()).render_help().to_string();
         for (first, task) in HELP_SECTIONS {
             assert!(help.contains(&format!("\n\n{task}:\n  {first} ")), "{task}: {help}");
@@ -60,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn the_readme_and_the_packages_say_the_same() {
+    fn readme_and_packages_contain_the_description_from_the_help() {
         let about = CommandLine::command().get_about().unwrap().to_string();
         for text in [
             include_str!("../../../README.md"),

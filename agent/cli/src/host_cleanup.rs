@@ -1,5 +1,8 @@
-//! The work of `palisade destroy` on each host. It deletes only the keys, and the files that `palisade init` names. The configuration and the
-//! records of the cluster are set aside, and the data of workloads is never touched.
+//! The part of `palisade destroy` that runs on each host.
+//!
+//! Only keys and the credential files created by `palisade init` are deleted. The configuration and the
+//! cluster's records are *set aside*, which means renamed so that they are kept but no longer used. Workload
+//! data is never touched.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -17,10 +20,11 @@ use crate::draft::{certificate_file, password_file};
 use crate::hosts::root_keys::{self, KeyRevocation};
 use crate::{file_bundle, pacemaker, this_host};
 
-const SETTINGS: &str = "/etc/palisade";
-const STATE: &str = "/var/lib/palisade";
-/// The records in [`STATE`] that belong to one cluster. A new cluster must not inherit their orders, or their ids of hosts and workloads.
-/// The results of tests of the host's own hardware stay valid.
+const CONFIG_DIR: &str = "/etc/palisade";
+const STATE_DIR: &str = "/var/lib/palisade";
+/// The entries in [`STATE_DIR`] that belong to one cluster. A new cluster must not inherit the operator
+/// commands or the host and workload ids in them. Results of hardware tests are not listed, because they stay
+/// valid.
 const CLUSTER_RECORDS: [&str; 11] = [
     "journal",
     "journal-by-hand",
@@ -34,8 +38,9 @@ const CLUSTER_RECORDS: [&str; 11] = [
     "guests",
     "workload-history.json",
 ];
-/// The records gather here, so that a repeated command adds to the same folder.
-const UNFINISHED: &str = "destroyed.unfinished";
+/// The directory in which the records are collected. The name is fixed, so that a rerun after an interruption
+/// continues in the same directory.
+const UNFINISHED_DIR_NAME: &str = "destroyed.unfinished";
 
 /// The result on one host.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -48,17 +53,19 @@ pub(crate) struct CleanupReport {
     pub(crate) running_workloads: Vec<String>,
 }
 
-/// The name of this host's cluster and the machines of its hosts. `None`: the host has no configuration.
+/// Returns the name of this host's cluster and the machine UUIDs of its hosts, or `None` if this host has no
+/// configuration.
 pub(crate) fn cluster_machines() -> Result<Option<(String, Vec<String>)>, String> {
     if accepted::is_missing(Path::new(CONFIG_PATH)) {
         return Ok(None);
     }
-    let written = accepted::load_usable(Path::new(CONFIG_PATH))?.config;
-    let cluster = written.cluster();
+    let config = accepted::load_usable(Path::new(CONFIG_PATH))?.config;
+    let cluster = config.cluster();
     Ok(Some((cluster.name.clone(), cluster.hosts.iter().map(|host| host.machine_id.to_string()).collect())))
 }
 
-/// Fails unless the agent has stopped in order, or has never run in this boot. Otherwise its workloads may run on, and its watchdog too.
+/// Fails unless the agent was stopped cleanly or has not run since boot. After a crash of the agent, its
+/// workloads and its watchdog may still be running.
 pub(crate) fn check_agent_stopped() -> Result<(), String> {
     if !is_agent_absent(Path::new(AGENT_SOCKET)) {
         return Err("the agent still runs. Stop it with `systemctl stop palisade`".to_owned());
@@ -66,44 +73,49 @@ pub(crate) fn check_agent_stopped() -> Result<(), String> {
     palisade_agent::run::check_has_left()
 }
 
-/// Removes the cluster from this host. The configuration goes last, because a repeated command needs it to find the other files.
-pub(crate) fn remove_cluster(logins: &[KeyRevocation]) -> Result<CleanupReport, String> {
+/// Removes the cluster from this host. The configuration is removed last, because a rerun needs it to find
+/// the other files.
+pub(crate) fn remove_cluster(revocations: &[KeyRevocation]) -> Result<CleanupReport, String> {
     check_agent_stopped()?;
     let config = Path::new(CONFIG_PATH);
-    let mut cleaned = CleanupReport::default();
+    let mut report = CleanupReport::default();
     palisade_replication::stop_keepers()?;
-    // Without a usable configuration, the keys are unknown. `palisade init` reuses those that it finds.
+    // Without a usable configuration the key files are unknown, so they are left in place. A later
+    // `palisade init` reuses them.
     if let Ok(usable) = accepted::load_usable(config) {
         let cluster = usable.config.cluster();
-        let here = this_host::without_other_site_parts(cluster);
-        cleaned.running_workloads =
-            this_host::running_parts(&here)?.iter().map(|(workload, _)| workload.name.clone()).collect();
-        let files = InitFiles::of(cluster);
+        let local_view = this_host::without_other_site_parts(cluster);
+        report.running_workloads = this_host::running_parts(&local_view)?
+            .iter()
+            .map(|(workload, _)| workload.name.clone())
+            .collect();
+        let files = InitFiles::from_cluster(cluster);
         for path in &files.0 {
             files.remove(path).map_err(with_path(path))?;
         }
     }
-    // The agent compares its state of this boot with the audit log, so that state is reset first.
+    // The agent checks its runtime state against the audit log, so that state must be reset before the audit
+    // log is moved.
     palisade_agent::run::forget_cluster()?;
-    cleaned.set_aside_paths.extend(set_records_aside()?);
-    root_keys::local_files::revoke_all(logins)?;
+    report.set_aside_paths.extend(set_records_aside()?);
+    root_keys::local_files::revoke_all(revocations)?;
     let imported = Path::new(pacemaker::IMPORTED_WORKLOADS_PATH);
-    cleaned.set_aside_paths.extend(destroy::set_aside(imported).map_err(with_path(imported))?);
+    report.set_aside_paths.extend(destroy::set_aside(imported).map_err(with_path(imported))?);
     if !accepted::is_missing(config) {
-        cleaned.set_aside_paths.extend(destroy::set_aside(config).map_err(with_path(config))?);
-        file::sync_folder(Path::new(SETTINGS)).map_err(with_path(Path::new(SETTINGS)))?;
+        report.set_aside_paths.extend(destroy::set_aside(config).map_err(with_path(config))?);
+        file::sync_folder(Path::new(CONFIG_DIR)).map_err(with_path(Path::new(CONFIG_DIR)))?;
     }
     accepted::delete().map_err(with_path(Path::new(accepted::ACCEPTED_CONFIG_PATH)))?;
-    Ok(cleaned)
+    Ok(report)
 }
 
 /// Moves the records into one folder, and returns that folder if there were any.
 fn set_records_aside() -> Result<Option<PathBuf>, String> {
-    let state = Path::new(STATE);
-    let unfinished = state.join(UNFINISHED);
+    let state = Path::new(STATE_DIR);
+    let unfinished = state.join(UNFINISHED_DIR_NAME);
     for name in CLUSTER_RECORDS {
         let path = state.join(name);
-        // The package makes an empty folder for the audit log.
+        // The package creates an empty directory for the audit log, which can stay.
         if !file::exists(&path)? || (path.is_dir() && file::list(&path)?.is_empty()) {
             continue;
         }
@@ -119,39 +131,41 @@ fn set_records_aside() -> Result<Option<PathBuf>, String> {
     Ok(Some(finished))
 }
 
-/// SAFE-14: owns the files of a cluster that Palisade has made in its own folder: the keys, and the logins under the names of
-/// `palisade init`. A file that a backup needs is never among them.
+/// The files that `palisade destroy` may delete (SAFE-14): the keys, and the credentials with the file names
+/// that `palisade init` uses. Only files directly in `/etc/palisade` qualify, and never one that a backup
+/// needs.
 struct InitFiles(Vec<PathBuf>);
 
 impl InitFiles {
-    fn of(cluster: &Cluster) -> Self {
+    fn from_cluster(cluster: &Cluster) -> Self {
         let mut paths: Vec<PathBuf> = Vec::new();
         for (_, secret, is_key) in file_bundle::all_secrets(cluster) {
-            if let (SecretRef::File(path), true) = (secret, is_key) {
+            if is_key && let SecretRef::File(path) = secret {
                 paths.push(path.clone());
             }
         }
-        let of_bmcs =
+        let bmc_files =
             cluster.hosts.iter().flat_map(|host| [password_file(&host.name), certificate_file(&host.name)]);
-        let named = file_bundle::required_files(cluster);
-        let reserved = of_bmcs.map(PathBuf::from).chain(BROKER_FILES.map(PathBuf::from));
-        paths.extend(reserved.filter(|path| named.iter().any(|(named, _)| named == path)));
+        let referenced = file_bundle::required_files(cluster);
+        let reserved = bmc_files.map(PathBuf::from).chain(BROKER_FILES.map(PathBuf::from));
+        paths.extend(reserved.filter(|path| referenced.iter().any(|(referenced, _)| referenced == path)));
         // `palisade keygen witness` writes this copy of the witness key.
-        paths.push(Path::new(SETTINGS).join(format!("{}.witness.toml", cluster.name)));
+        paths.push(Path::new(CONFIG_DIR).join(format!("{}.witness.toml", cluster.name)));
 
         let repositories = || cluster.backup_tables().flat_map(|backup| &backup.repositories);
         let is_for_backup = |path: &PathBuf| {
-            let mut secrets = repositories().flat_map(|one| one.password.iter().chain(&one.environment_file));
+            let mut secrets = repositories()
+                .flat_map(|repository| repository.password.iter().chain(&repository.environment_file));
             secrets.any(|secret| matches!(secret, SecretRef::File(file) if file == path))
         };
-        paths.retain(|path| path.parent() == Some(Path::new(SETTINGS)) && !is_for_backup(path));
+        paths.retain(|path| path.parent() == Some(Path::new(CONFIG_DIR)) && !is_for_backup(path));
         Self(paths)
     }
 }
 
 impl OwnershipCheck for InitFiles {
     fn owns(&self, path: &Path) -> bool {
-        self.0.iter().any(|own| own == path)
+        self.0.iter().any(|owned| owned == path)
     }
 }
 
@@ -177,6 +191,6 @@ mod tests {
         "#;
         let cluster = Cluster::parse(text, "x").unwrap_or_else(|error| panic!("{error}"));
         let expected = ["/etc/palisade/cluster.key", "/etc/palisade/x.witness.toml"].map(PathBuf::from);
-        assert_eq!(InitFiles::of(&cluster).0, expected);
+        assert_eq!(InitFiles::from_cluster(&cluster).0, expected);
     }
 }

@@ -1,4 +1,5 @@
-//! The facts that the hosts of a cluster report to the host on which a command runs.
+//! Collects facts about each host, such as its addresses and its BMC, for the commands that set up or change
+//! a cluster.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -17,39 +18,38 @@ pub(crate) struct HostFacts {
     pub(crate) name: String,
     #[serde(rename = "machine")]
     pub(crate) machine_uuid: String,
-    /// Addresses that other machines could reach, each with the first address of its network.
+    /// The addresses that other machines could reach, each paired with its network address.
     pub(crate) addresses: Vec<(Ipv4Addr, Ipv4Addr)>,
     pub(crate) bmc: Option<BmcFacts>,
-    /// Its watchdog that can prove that it is off.
+    /// The host's watchdog device, if it has one that is reliable enough for fencing.
     #[serde(default)]
     pub(crate) watchdog: Option<PathBuf>,
-    /// The text of its `cluster.toml`.
+    /// The text of the host's `cluster.toml`.
     pub(crate) configuration: Option<String>,
-    /// The key files that this text names, each with the SHA-256 of its content.
+    /// The key files that this configuration refers to, each with the SHA-256 digest of its content.
     #[serde(default)]
     #[serde(rename = "keys")]
     pub(crate) key_file_digests: Vec<(PathBuf, Vec<u8>)>,
-    /// Whether its agent runs.
     #[serde(rename = "agent")]
     pub(crate) is_agent_running: bool,
-    /// Whether it has the agent's unit.
+    /// Whether `palisade.service` is installed.
     #[serde(rename = "unit")]
     pub(crate) has_agent_unit: bool,
-    /// The units that run, of those that were asked for.
+    /// The requested units that are running.
     #[serde(rename = "running")]
     pub(crate) running_units: Vec<String>,
-    /// Those of them that do not exist here.
+    /// The requested units that do not exist on the host.
     #[serde(rename = "missing")]
     pub(crate) missing_units: Vec<String>,
-    /// Those of them that keep data on the disks of this host, each with the folder.
+    /// The requested units that store data on the host's own disks, each with its data directory.
     #[serde(rename = "own_data")]
     pub(crate) units_with_local_data: Vec<(String, PathBuf)>,
-    /// Only `workload add` fills this in, from a task of its own.
+    /// Filled in only by `palisade workload add`, with a separate request.
     #[serde(skip)]
     pub(crate) containers: ContainerSurvey,
 }
 
-/// A host's own BMC, as it tells the host.
+/// The settings that a host reads from its own BMC (management controller).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BmcFacts {
     pub(crate) address: Ipv4Addr,
@@ -68,30 +68,31 @@ pub(crate) fn gather<'a>(
     hosts.ask_all(&remote_tasks::read_facts(&units.into_iter().collect::<Vec<_>>()))
 }
 
-/// Fails with the hosts on which systemd cannot start an agent. No workload must be stopped for an agent that does not start.
-pub(crate) fn require_agent_units(seen: &[HostFacts]) -> Result<(), CommandError> {
-    let without: Vec<String> = seen
+/// Fails if systemd could not start the agent on some host. Commands check this before they stop a service
+/// for the agent to take over.
+pub(crate) fn require_agent_units(facts: &[HostFacts]) -> Result<(), CommandError> {
+    let errors: Vec<String> = facts
         .iter()
         .filter(|host| !host.has_agent_unit && !host.is_agent_running)
         .map(|host| format!("{}: {NO_UNIT_HINT}", host.name))
         .collect();
-    if without.is_empty() { Ok(()) } else { Err(combine_errors(&without)) }
+    if errors.is_empty() { Ok(()) } else { Err(combine_errors(&errors)) }
 }
 
-/// Fails with the hosts whose `cluster.toml` has another text.
+/// Fails if the `cluster.toml` of any host differs from `text`.
 pub(crate) fn require_same_config(
     hosts: &HostConnections,
-    seen: &[HostFacts],
+    facts: &[HostFacts],
     text: &str,
 ) -> Result<(), CommandError> {
     let different =
-        hosts.all().iter().zip(seen).filter(|(_, seen)| seen.configuration.as_deref() != Some(text));
-    let faults: Vec<String> = different
+        hosts.all().iter().zip(facts).filter(|(_, facts)| facts.configuration.as_deref() != Some(text));
+    let errors: Vec<String> = different
         .map(|(host, _)| {
             format!("{}: {CONFIG_PATH} differs from the file on this host. Run `palisade push`", host.name)
         })
         .collect();
-    if faults.is_empty() { Ok(()) } else { Err(combine_errors(&faults)) }
+    if errors.is_empty() { Ok(()) } else { Err(combine_errors(&errors)) }
 }
 
 #[cfg(test)]
@@ -99,11 +100,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_agent_is_started_where_its_unit_is_missing() {
-        let host = |name: &str, unit, agent| HostFacts {
+    fn host_without_agent_unit_or_running_agent_is_rejected() {
+        let host = |name: &str, has_unit, is_running| HostFacts {
             name: name.to_owned(),
-            has_agent_unit: unit,
-            is_agent_running: agent,
+            has_agent_unit: has_unit,
+            is_agent_running: is_running,
             ..HostFacts::default()
         };
         assert!(require_agent_units(&[host("a", true, false), host("b", false, true)]).is_ok());

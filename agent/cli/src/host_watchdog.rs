@@ -1,4 +1,5 @@
-//! Finds, describes and prepares the hardware watchdog of this host.
+//! The steps of `palisade watchdog setup` that run on each host: finding the hardware watchdog, reporting its
+//! state, and preparing the kernel.
 
 pub(crate) mod trial;
 
@@ -13,8 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::config_files::CONFIG_PATH;
 
-/// The unit in which a host goes on with the command of another one.
+/// The systemd unit in which another host continues the setup, while the host that started it is reset for
+/// its own test.
 pub(crate) const CONTINUATION_UNIT: &str = "palisade-watchdog-setup";
+/// Keeps the watchdog running during a reboot, so that it also resets a host that hangs while shutting down.
 pub(crate) const KERNEL_PARAMETER: &str = "watchdog.stop_on_reboot=0";
 const GRUB_FOLDER: &str = "/etc/default/grub.d";
 
@@ -24,7 +27,7 @@ pub(crate) struct WatchdogFacts {
     pub(crate) boot_id: String,
     #[serde(rename = "test")]
     pub(crate) last_test: WatchdogTestResult,
-    /// Why the running kernel would stop the watchdog.
+    /// Why the watchdog cannot be relied on with the running kernel, if it cannot.
     #[serde(rename = "obstacle")]
     pub(crate) kernel_obstacle: Option<String>,
     /// Whether [`CONTINUATION_UNIT`] runs.
@@ -37,7 +40,8 @@ pub(crate) enum WatchdogTestResult {
     #[serde(rename = "Missing")]
     NotTested,
     Failed,
-    /// The host was reset. A late reset counts only with a longer `margin`.
+    /// The watchdog reset the host. If the reset came too late, `needs_margin_s` is the value to which the
+    /// setting `margin` must be raised.
     #[serde(rename = "Reset")]
     HostWasReset {
         after_ms: u64,
@@ -51,35 +55,38 @@ impl WatchdogFacts {
     }
 }
 
+/// Returns the watchdog device to use. `never_paused` is the operator's promise that a virtual machine is
+/// never paused or migrated.
 pub(crate) fn find_device(never_paused: bool) -> Result<PathBuf, String> {
     watchdog::find_usable(never_paused).ok_or_else(|| {
         if watchdog::find_usable(true).is_some() {
             return "this host is a virtual machine, whose watchdog stops while it is paused or migrated. If that never happens, add --never-paused".to_owned();
         }
         let obstacle = watchdog::list_watchdogs(never_paused).into_iter().find_map(|device| device.unusable_reason);
-        obstacle.map_or_else(|| trial::NO_WATCHDOG_MESSAGE.to_owned(), |why| why.to_string())
+        obstacle.map_or_else(|| trial::NO_WATCHDOG_MESSAGE.to_owned(), |reason| reason.to_string())
     })
 }
 
+/// Reports the state of the watchdog that the configuration text selects.
 pub(crate) fn read_facts(configuration: &str) -> Result<WatchdogFacts, String> {
     let settings = settings(configuration)?;
-    let (boot, last) = trial::last_test().map_err(|failure| failure.message)?;
-    let test = last.map_or(WatchdogTestResult::NotTested, |last| match last.verdict(&settings) {
+    let (boot_id, record) = trial::last_test().map_err(|failure| failure.message)?;
+    let last_test = record.map_or(WatchdogTestResult::NotTested, |record| match record.verdict(&settings) {
         TrialVerdict::NotTested => WatchdogTestResult::NotTested,
         TrialVerdict::Failed => WatchdogTestResult::Failed,
         TrialVerdict::NeedsMarginSecs(margin_s) => WatchdogTestResult::HostWasReset {
-            after_ms: last.ran_after_start_ms,
+            after_ms: record.ran_after_start_ms,
             needs_margin_s: Some(margin_s),
         },
         TrialVerdict::Passed(_) | TrialVerdict::PassedOnlyShortTimeout(_) => {
-            WatchdogTestResult::HostWasReset { after_ms: last.ran_after_start_ms, needs_margin_s: None }
+            WatchdogTestResult::HostWasReset { after_ms: record.ran_after_start_ms, needs_margin_s: None }
         }
     });
-    let obstacle = watchdog::check_runs_while_frozen(&settings.device, settings.hosts_never_paused)
+    let kernel_obstacle = watchdog::check_runs_while_frozen(&settings.device, settings.hosts_never_paused)
         .err()
-        .map(|why| why.to_string());
+        .map(|reason| reason.to_string());
     let is_setting_up = unit_property(CONTINUATION_UNIT, "ActiveState")?.as_deref() == Some("active");
-    Ok(WatchdogFacts { boot_id: boot, last_test: test, kernel_obstacle: obstacle, is_setting_up })
+    Ok(WatchdogFacts { boot_id, last_test, kernel_obstacle, is_setting_up })
 }
 
 /// Adds [`KERNEL_PARAMETER`] to the kernel's command line, from the next boot on.
@@ -106,7 +113,8 @@ pub(crate) fn add_kernel_parameter() -> Result<(), String> {
     Ok(())
 }
 
-/// By libvirt's files, which also tell it on a host where libvirt is stopped or missing.
+/// Returns the names of the running VMs. This reads libvirt's status files, so it also works if libvirt's
+/// daemon is stopped or not installed.
 pub(crate) fn running_guests() -> Result<Vec<String>, String> {
     let files = file::list_names(Path::new(palisade_libvirt::STATUS_FOLDER))?;
     Ok(files.iter().filter_map(|name| name.strip_suffix(".xml")).map(str::to_owned).collect())

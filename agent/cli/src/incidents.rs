@@ -1,4 +1,5 @@
-//! Reads audit logs, and finds the incident that concerns a host, a workload, a site or a record.
+//! Reads one or more audit logs, and finds the incident that concerns a given host, workload, site or record.
+//! The audit log is called `journal` in the code.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,18 +16,18 @@ use palisade_os::config_file::accepted::load_usable;
 
 use crate::command::CommandError;
 
-/// The subject of the question.
+/// What the operator is asking about.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum IncidentSubject<'a> {
     Everything,
-    /// By its name, or a workload or a site.
+    /// The name of a host, a workload or a site.
     Named(&'a str),
-    /// A record's number, and whose journal.
+    /// A record number, and optionally the host whose audit log it refers to.
     Record(u64, Option<&'a str>),
 }
 
 impl<'a> IncidentSubject<'a> {
-    /// The name of the host or workload.
+    /// Returns the name, or an empty string if the subject is not a name.
     pub(crate) fn name(&self) -> &str {
         match self {
             Self::Named(name) => name,
@@ -34,38 +35,45 @@ impl<'a> IncidentSubject<'a> {
         }
     }
 
-    /// `b`, `17`, `b:17`. A host may be named by digits alone.
-    fn parse(word: Option<&'a str>, hosts: &[String]) -> Self {
-        let Some(word) = word else { return Self::Everything };
-        let known = |name: &str| hosts.iter().any(|host| host == name);
-        let split = word.rsplit_once(':').and_then(|(host, n)| Some((host, n.parse().ok()?)));
-        match (word.parse(), split) {
-            (Ok(n), _) if !known(word) => Self::Record(n, None),
-            (Err(_), Some((host, n))) if !known(word) => Self::Record(n, Some(host)),
-            _ => Self::Named(word),
+    /// Parses `NAME`, `NUMBER` or `HOST:NUMBER`. A known host name takes precedence, even if it consists of
+    /// digits.
+    fn parse(argument: Option<&'a str>, hosts: &[String]) -> Self {
+        let Some(argument) = argument else { return Self::Everything };
+        if hosts.iter().any(|host| host == argument) {
+            return Self::Named(argument);
         }
+        if let Ok(number) = argument.parse() {
+            return Self::Record(number, None);
+        }
+        if let Some((host, number)) = argument.rsplit_once(':')
+            && let Ok(number) = number.parse()
+        {
+            return Self::Record(number, Some(host));
+        }
+        Self::Named(argument)
     }
 }
 
-/// The records of every journal named, and how many older ones were not looked at.
+/// The merged records of one or more audit logs, and the number of older records that were not read.
 pub(crate) struct JournalRecords {
     pub(crate) records: Vec<TimedRecord>,
     pub(crate) skipped_older_count: u64,
 }
 
-/// The incident that is asked about, of one journal, and that journal's records.
+/// Returns the incident that `argument` selects in one audit log, together with the records that were read.
 pub(crate) fn read_incident(
     journal: &Path,
     config: &Path,
-    about: &str,
+    argument: &str,
 ) -> Result<(IncidentReport, Vec<JournalLine>), CommandError> {
     let names = load_cluster_names(config);
-    let (records, about) = read_for_subject(&[journal.to_owned()], &names, Some(about))?;
-    let account = find(&records, &names, &about)?;
-    Ok((account, records.records.into_iter().map(|moment| moment.line).collect()))
+    let (records, subject) = read_for_subject(&[journal.to_owned()], &names, Some(argument))?;
+    let report = find(&records, &names, &subject)?;
+    Ok((report, records.records.into_iter().map(|record| record.line).collect()))
 }
 
-fn hosts(records: &JournalRecords, names: &ClusterNames) -> Vec<String> {
+/// Returns the hosts that are configured or appear in `records`.
+fn known_hosts(records: &JournalRecords, names: &ClusterNames) -> Vec<String> {
     let mut hosts = names.hosts.clone();
     hosts.extend(incident::mentioned_hosts(&records.records));
     hosts.sort();
@@ -73,14 +81,14 @@ fn hosts(records: &JournalRecords, names: &ClusterNames) -> Vec<String> {
     hosts
 }
 
-/// Explains the incident that `about` selects among `records`.
+/// Builds the report of the incident that `subject` selects among `records`.
 pub(crate) fn find(
     records: &JournalRecords,
     names: &ClusterNames,
-    about: &IncidentSubject<'_>,
+    subject: &IncidentSubject<'_>,
 ) -> Result<IncidentReport, CommandError> {
-    let known = hosts(records, names);
-    match about {
+    let known = known_hosts(records, names);
+    match subject {
         IncidentSubject::Named(host) if known.iter().any(|known| known == host) => {
             Ok(incident::report_for_host(&records.records, host, names))
         }
@@ -91,9 +99,9 @@ pub(crate) fn find(
                 workloads.extend(names.workloads.keys().cloned());
                 CommandError::failed(unknown_name(name, &known, &workloads))
             }),
-        IncidentSubject::Record(n, writer) => {
-            incident::report_for_record(&records.records, *n, *writer, names)
-                .ok_or_else(|| CommandError::failed(unknown_record(*n)))
+        IncidentSubject::Record(number, writer) => {
+            incident::report_for_record(&records.records, *number, *writer, names)
+                .ok_or_else(|| CommandError::failed(unknown_record(*number)))
         }
         IncidentSubject::Everything => {
             Err(CommandError::usage("give the name of a host or the number of an audit record"))
@@ -101,38 +109,42 @@ pub(crate) fn find(
     }
 }
 
-/// The records that tell of the subject `word`, or else of the newest incidents.
+/// Parses `argument`, and reads the records that are relevant to it. Without an argument, reads the newest
+/// records.
 pub(crate) fn read_for_subject<'a>(
     journals: &[PathBuf],
     names: &ClusterNames,
-    word: Option<&'a str>,
+    argument: Option<&'a str>,
 ) -> Result<(JournalRecords, IncidentSubject<'a>), CommandError> {
-    // A number may be the name of a host that only the records know.
+    // The argument is parsed twice. What looks like a record number may turn out to be the name of a host
+    // that appears only in the records.
     let is_name = matches!(
-        IncidentSubject::parse(word, &names.hosts),
+        IncidentSubject::parse(argument, &names.hosts),
         IncidentSubject::Named(_) | IncidentSubject::Everything
     );
     let records = read(journals, |dir| {
         let newest = dir.read_page(
             None,
-            if is_name && word.is_some() { NEWEST_RECORD_COUNT_FOR_NAME } else { NEWEST_RECORD_COUNT },
+            if is_name && argument.is_some() { NEWEST_RECORD_COUNT_FOR_NAME } else { NEWEST_RECORD_COUNT },
         )?;
-        if is_name { read_excerpt(dir, newest, word, names) } else { Ok(newest) }
+        if is_name { read_excerpt(dir, newest, argument, names) } else { Ok(newest) }
     })?;
-    let about = IncidentSubject::parse(word, &hosts(&records, names));
-    match about {
-        IncidentSubject::Record(n, _) if !records.records.iter().any(|moment| moment.line.number == n) => {
-            let before = n.saturating_add(NEWEST_RECORD_COUNT as u64 / 2 + 1);
-            Ok((read(journals, |dir| dir.read_page(Some(before), NEWEST_RECORD_COUNT))?, about))
+    let subject = IncidentSubject::parse(argument, &known_hosts(&records, names));
+    match subject {
+        IncidentSubject::Record(number, _)
+            if !records.records.iter().any(|record| record.line.number == number) =>
+        {
+            let before = number.saturating_add(NEWEST_RECORD_COUNT as u64 / 2 + 1);
+            Ok((read(journals, |dir| dir.read_page(Some(before), NEWEST_RECORD_COUNT))?, subject))
         }
         IncidentSubject::Named(name) if !is_name => {
             let read_one = |dir: &Path| {
                 read_excerpt(dir, dir.read_page(None, NEWEST_RECORD_COUNT_FOR_NAME)?, Some(name), names)
             };
-            Ok((read(journals, read_one)?, about))
+            Ok((read(journals, read_one)?, subject))
         }
         IncidentSubject::Record(..) | IncidentSubject::Named(_) | IncidentSubject::Everything => {
-            Ok((records, about))
+            Ok((records, subject))
         }
     }
 }
@@ -142,16 +154,18 @@ pub(crate) fn read(
     journals: &[PathBuf],
     read_one: impl Fn(&Path) -> io::Result<JournalExcerpt>,
 ) -> Result<JournalRecords, CommandError> {
-    let (mut all, mut left_out) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut skipped_count = 0;
     for dir in journals {
-        let story = read_one(dir).map_err(|error| CommandError::failed(unreadable_journal(dir, &error)))?;
-        left_out = story.omitted_count.saturating_add(left_out);
-        all.push(story.entries);
+        let excerpt = read_one(dir).map_err(|error| CommandError::failed(unreadable_journal(dir, &error)))?;
+        skipped_count = excerpt.omitted_count.saturating_add(skipped_count);
+        entries.push(excerpt.entries);
     }
-    Ok(JournalRecords { records: incident::merge_journals(all), skipped_older_count: left_out })
+    Ok(JournalRecords { records: incident::merge_journals(entries), skipped_older_count: skipped_count })
 }
 
-/// Which host each device fences and what each workload needs, if the configuration can be read. The journal can be explained without it.
+/// Extracts the names and relations that help to explain an incident. Returns empty ones if the configuration
+/// cannot be loaded, because the audit log can be read without them.
 pub(crate) fn load_cluster_names(config: &Path) -> ClusterNames {
     let Ok(usable) = load_usable(config) else { return ClusterNames::default() };
     let cluster = usable.config.cluster();
@@ -160,11 +174,12 @@ pub(crate) fn load_cluster_names(config: &Path) -> ClusterNames {
     };
     let workload = |workload: &Workload| {
         let hosts = workload.hosts.iter().filter_map(|id| Some(cluster.host(*id)?.name.clone()));
-        let earlier = workload.start_after.iter().filter_map(|id| Some(cluster.workload(*id)?.name.clone()));
+        let dependencies =
+            workload.start_after.iter().filter_map(|id| Some(cluster.workload(*id)?.name.clone()));
         let needs = WorkloadNeeds {
             hosts: hosts.collect(),
             storages: workload.required_storages.clone(),
-            start_after: earlier.collect(),
+            start_after: dependencies.collect(),
         };
         (workload.name.clone(), needs)
     };
@@ -189,17 +204,17 @@ fn unknown_name(name: &str, hosts: &[String], workloads: &BTreeSet<String>) -> S
     )
 }
 
-fn unknown_record(n: u64) -> String {
-    format!("there is no record with the number {n}. To list the incidents, run `palisade why`")
+fn unknown_record(number: u64) -> String {
+    format!("there is no record with the number {number}. To list the incidents, run `palisade why`")
 }
 
 fn unreadable_journal(dir: &Path, error: &std::io::Error) -> String {
-    let way_out = if error.kind() == std::io::ErrorKind::PermissionDenied {
+    let hint = if error.kind() == std::io::ErrorKind::PermissionDenied {
         "only root may read the audit log: try sudo"
     } else {
         "the agent on this host writes its audit log into this directory. To read a copy of another host's audit log, use --journal DIR"
     };
-    format!("{}: {error}; {way_out}", dir.display())
+    format!("{}: {error}; {hint}", dir.display())
 }
 
 #[cfg(test)]
@@ -207,9 +222,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_about_is_a_host_or_a_record() {
+    fn subject_is_parsed_as_a_name_or_a_record_number() {
         let hosts = ["b".to_owned(), "7".to_owned()];
-        for (word, about) in [
+        for (argument, subject) in [
             (None, IncidentSubject::Everything),
             (Some("b"), IncidentSubject::Named("b")),
             (Some("7"), IncidentSubject::Named("7")),
@@ -217,7 +232,7 @@ mod tests {
             (Some("b:17"), IncidentSubject::Record(17, Some("b"))),
             (Some("b:x"), IncidentSubject::Named("b:x")),
         ] {
-            assert_eq!(IncidentSubject::parse(word, &hosts), about);
+            assert_eq!(IncidentSubject::parse(argument, &hosts), subject);
         }
     }
 }

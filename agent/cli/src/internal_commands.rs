@@ -1,7 +1,9 @@
-//! The commands that only the agent runs. They run often or stay in memory, so they bypass the parser of all other commands.
+//! Dispatches the hidden commands that only the agent starts. They run often or for a long time, so they skip
+//! the cost of building clap's parser.
 //!
-//! A keeper that stays in memory continues in the program `palisade-jobs`, whose pages are in memory on every host anyway. Running from the
-//! much larger command line would cost each host several megabytes more.
+//! A *keeper* is a long-running helper that manages a replica or the VMs of a host. Keepers re-execute
+//! themselves as `palisade-jobs`, which is in memory on every host anyway. Keeping this much larger binary in
+//! memory would cost several megabytes per host.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -9,7 +11,7 @@ use std::process::{Command, ExitCode};
 
 use crate::keepers;
 
-/// Returns `None` if the arguments are those of another command.
+/// Runs an internal command, or returns `None` if `arguments` do not select one.
 pub(crate) fn run(arguments: &[OsString]) -> Option<Result<ExitCode, String>> {
     let arguments: Vec<&str> = arguments.iter().map(|argument| argument.to_str()).collect::<Option<_>>()?;
     match arguments[..] {
@@ -22,11 +24,11 @@ pub(crate) fn run(arguments: &[OsString]) -> Option<Result<ExitCode, String>> {
     keepers::run(&arguments)
 }
 
-/// Returns only if `palisade-jobs` cannot be executed. The keeper then runs in this program, because failovers depend on it.
+/// Returns only if `palisade-jobs` cannot be executed. The keeper then runs in this program, because
+/// failovers depend on it.
 fn continue_in_jobs_program(arguments: &[&str]) {
-    let Ok(command_line) = std::env::current_exe() else { return };
-    // The process keeps its arguments, by which administrators and the package's scripts find it.
-    drop(
-        Command::new(command_line.with_file_name("palisade-jobs")).arg0(&command_line).args(arguments).exec(),
-    );
+    let Ok(current_exe) = std::env::current_exe() else { return };
+    // Keep the original `argv[0]`, because administrators and the package's scripts find the process by its
+    // command line.
+    drop(Command::new(current_exe.with_file_name("palisade-jobs")).arg0(&current_exe).args(arguments).exec());
 }

@@ -1,4 +1,5 @@
-//! The program `palisade-jobs`, which the systemd unit of the same name starts. The keepers run in this program too.
+//! The entry point of `palisade-jobs`, which runs background jobs such as backups. The long-running helpers
+//! in [`keepers`] use this binary too.
 
 mod keepers;
 

@@ -1,13 +1,14 @@
-//! The keepers `palisade keep-copy STEP KIND NAME SOCKET` and `palisade keep-guests`, which only the agent starts.
+//! Dispatches `palisade keep-copy STEP KIND NAME SOCKET` and `palisade keep-guests`, which only the agent
+//! starts. Each runs a *keeper*: a long-running helper that manages one replica, or the VMs of a host.
 //!
-//! This file is part of both `palisade` and `palisade-jobs`. See `internal_commands` for the reason.
+//! This file is compiled into both `palisade` and `palisade-jobs`. `internal_commands.rs` explains why.
 
 use std::path::Path;
 use std::process::ExitCode;
 
 use palisade_replication::KeeperAction;
 
-/// Returns `None` if the arguments are those of another command.
+/// Runs a keeper command, or returns `None` if `arguments` do not select one.
 pub(crate) fn run(arguments: &[&str]) -> Option<Result<ExitCode, String>> {
     match *arguments {
         ["keep-guests"] => {

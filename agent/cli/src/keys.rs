@@ -18,7 +18,7 @@ pub(crate) fn create_key_file(path: &Path) -> io::Result<()> {
     write(path, generate_key()?.as_bytes())
 }
 
-/// The text of a new key's file.
+/// Generates a random key in the text format of a key file.
 pub(crate) fn generate_key() -> io::Result<Zeroizing<String>> {
     let mut key = Zeroizing::new([0; KEY_BYTES]);
     SystemRandom::new()
@@ -27,31 +27,32 @@ pub(crate) fn generate_key() -> io::Result<Zeroizing<String>> {
     Ok(secret::format_key(*key))
 }
 
-/// Frees the name of a new file, and tells the operator.
+/// Moves an existing file at `path` out of the way, and tells the operator its new name.
 pub(crate) fn rename_existing_file(path: &Path) -> Result<(), CommandError> {
-    if let Some(aside) =
+    if let Some(new_path) =
         destroy::set_aside(path).map_err(|error| crate::command::io_error(path.display(), &error))?
     {
-        eprintln!("note: {} existed already, and is kept as {}", path.display(), aside.display());
+        eprintln!("note: {} existed already, and is kept as {}", path.display(), new_path.display());
     }
     Ok(())
 }
 
-/// Never over a file that is there, never readable by others, and on the disk before we say so.
+/// Creates a file that only its owner can read, and syncs it and its directory to disk. Fails if the file
+/// exists.
 pub(crate) fn write(path: &Path, text: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    let made = CreatedFile::from_path(path)?;
+    let created = CreatedFile::from_path(path)?;
     let written = file.write_all(text).and_then(|()| file.sync_all());
     if let Err(error) = written {
         // An incomplete key is useless.
-        drop(made.remove(path));
+        drop(created.remove(path));
         return Err(error);
     }
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
 }
 
-/// Removes the previous key. False: the file has another content, and stays.
+/// Deletes a key file if its content has the given SHA-256 digest. Returns whether the file was deleted.
 pub(crate) fn remove_key(path: &Path, sha256: &[u8]) -> Result<bool, String> {
     let Ok(key) = KnownContent(|key: &[u8]| digest(&SHA256, key).as_ref() == sha256).claim(path) else {
         return Ok(false);

@@ -65,25 +65,31 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches};
 
-/// Runs the command that was typed.
+/// Runs the command that the process's arguments select, and returns its exit status.
 #[must_use]
 pub fn main() -> ExitCode {
     palisade_os::disable_core_dumps();
-    let internal = internal_commands::run(&std::env::args_os().skip(1).collect::<Vec<_>>());
-    internal.map_or_else(run_command, |result| Ok(result?)).unwrap_or_else(|failure| {
-        // Nobody may be left to read it, as when the agent that started this program has ended.
-        drop(writeln!(std::io::stderr(), "palisade: {}", failure.message));
-        ExitCode::from(failure.exit_status)
+
+    let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+    let result = match internal_commands::run(&arguments) {
+        Some(result) => result.map_err(command::CommandError::from),
+        None => run_command(),
+    };
+    result.unwrap_or_else(|error| {
+        // `eprintln!` would panic if standard error is closed, for example because the agent that started
+        // this process has exited.
+        drop(writeln!(std::io::stderr(), "palisade: {}", error.message));
+        ExitCode::from(error.exit_status)
     })
 }
 
 fn run_command() -> command::CommandResult {
-    let parsed = help::group_by_task(commands::CommandLine::command()).try_get_matches();
-    let line = parsed.and_then(|matches| commands::CommandLine::from_arg_matches(&matches)).unwrap_or_else(
-        |error| {
-            let typed: Vec<String> = std::env::args().skip(1).collect();
-            command_suggestion::add_suggestions(error, commands::CommandLine::command(), &typed).exit()
-        },
-    );
-    line.command.run()
+    let matches = help::group_by_task(commands::CommandLine::command()).try_get_matches();
+    match matches.and_then(|matches| commands::CommandLine::from_arg_matches(&matches)) {
+        Ok(command_line) => command_line.command.run(),
+        Err(error) => {
+            let arguments: Vec<String> = std::env::args().skip(1).collect();
+            command_suggestion::add_suggestions(error, commands::CommandLine::command(), &arguments).exit()
+        }
+    }
 }

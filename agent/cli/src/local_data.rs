@@ -1,4 +1,5 @@
-//! Finds the data that a systemd service keeps on the disks of its host. Another host has other data, or none.
+//! Finds data that a workload stores on its host's own disks. Such data does not follow the workload in a
+//! failover, so commands warn about it.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,11 +12,12 @@ use palisade_os::systemd::unit_property;
 
 use crate::containers::{ContainerSource, survey};
 
-/// The place of the data behind a unit that starts containers.
+/// Stands in for the data location of a unit that starts containers, whose volumes are not examined.
 pub(crate) const UNKNOWN_VOLUMES_LABEL: &str = "any local volumes of its containers";
 
-/// Services that keep data, and where their packages put them. The part of the unit's name before `@`, `-` or `.` counts.
-const FOLDERS: [(&str, &str); 35] = [
+/// Well-known stateful services and their default data directories. A service is matched by the part of the
+/// unit's name before the first `@`, `-` or `.`.
+const KNOWN_DATA_FOLDERS: [(&str, &str); 35] = [
     ("beanstalkd", "/var/lib/beanstalkd"),
     ("cassandra", "/var/lib/cassandra"),
     ("clickhouse", "/var/lib/clickhouse"),
@@ -53,61 +55,67 @@ const FOLDERS: [(&str, &str); 35] = [
     ("vsftpd", "/srv/ftp"),
 ];
 
-/// The places on this host with data of a workload that would not move with it.
+/// Returns the locations on this host of data that would not move with `workload`.
 ///
-/// A workload that replicates its data, or mounts a file system, brings its data along. On a spare host, its directories only look local.
+/// A workload that replicates its data or mounts a file system is assumed to have none. While it runs
+/// elsewhere, its mount points on this host would be mistaken for local directories.
 pub(crate) fn find_for_workload(workload: &Workload) -> Result<Vec<String>, String> {
-    let mounts = workload
+    let mounts_file_system = workload
         .parts
         .iter()
         .any(|part| matches!(&part.kind, PartKind::Ocf(ocf) if ocf.agent == "Filesystem"));
-    if workload.is_replicated() || mounts {
+    if workload.is_replicated() || mounts_file_system {
         return Ok(Vec::new());
     }
-    let mut places = Vec::new();
+    let mut locations = Vec::new();
     for part in &workload.parts {
         if let PartKind::Systemd(Systemd { unit }) = &part.kind {
-            places.extend(unit_data_folder(unit)?.map(|folder| folder.display().to_string()));
+            locations.extend(unit_data_folder(unit)?.map(|folder| folder.display().to_string()));
             if !survey(&[], std::slice::from_ref(unit))?.wrapper_units.is_empty() {
-                places.push(UNKNOWN_VOLUMES_LABEL.to_owned());
+                locations.push(UNKNOWN_VOLUMES_LABEL.to_owned());
             }
         } else if let Some(containers) = part.kind.containers() {
-            places.extend(container_volumes(&containers)?);
+            locations.extend(container_volumes(&containers)?);
         }
     }
-    Ok(places)
+    Ok(locations)
 }
 
-/// The folders and volumes of these containers that only this host has.
+/// Returns the directories and volumes of these containers that exist only on this host.
 pub(crate) fn container_volumes(containers: &ContainerSet) -> Result<BTreeSet<String>, String> {
-    let subject = match containers {
+    let source = match containers {
         ContainerSet::Single(_, name) => ContainerSource::Container(name.clone()),
         ContainerSet::Project(compose) => ContainerSource::ComposeFile(compose.file.clone()),
     };
     let finding =
-        survey(&[subject], &[])?.findings.into_iter().find(|finding| finding.engine == containers.engine());
+        survey(&[source], &[])?.findings.into_iter().find(|finding| finding.engine == containers.engine());
     let finding = finding.ok_or_else(|| format!("{} is not installed", containers.engine()))?;
     finding.obstacle.map_or(Ok(finding.local_data), Err)
 }
 
-/// The first folder with data of this unit that lies on a file system of this host alone.
+/// Returns the first data directory of `unit` that is on a local file system.
 pub(crate) fn unit_data_folder(unit: &str) -> Result<Option<PathBuf>, String> {
-    let state = unit_property(unit, "StateDirectory")?.unwrap_or_default();
-    // A user other than root may ask too.
+    let state_directory = unit_property(unit, "StateDirectory")?.unwrap_or_default();
+    // Unprivileged users can run this check too, so a file that they may not read counts as empty.
     let read = |path: &str| file::read_text_or_empty(Path::new(path)).or_else(ReadError::default_if_denied);
-    let folders = folders(unit, &state, &read("/etc/exports")?, &read("/etc/samba/smb.conf")?);
+    let folders =
+        candidate_folders(unit, &state_directory, &read("/etc/exports")?, &read("/etc/samba/smb.conf")?);
     Ok(folders
         .into_iter()
         .find(|folder| folder.is_dir() && host::is_on_shared_fs(folder).is_ok_and(|is_shared| !is_shared)))
 }
 
-/// Where a unit may have data. `state` is its `StateDirectory`; `exports` and `shares` are the files of the NFS and the Samba server.
-fn folders(unit: &str, state: &str, exports: &str, shares: &str) -> Vec<PathBuf> {
+/// Returns the directories in which `unit` may store data. The other arguments are its `StateDirectory`, and
+/// the contents of `/etc/exports` and `smb.conf`.
+fn candidate_folders(unit: &str, state_directory: &str, exports: &str, samba_config: &str) -> Vec<PathBuf> {
     let service = unit.trim_end_matches(".service");
     let name = service.split(['@', '-', '.']).next().unwrap_or(service);
-    let known = FOLDERS.iter().filter(|(known, _)| *known == name).map(|(_, folder)| PathBuf::from(folder));
+    let known = KNOWN_DATA_FOLDERS
+        .iter()
+        .filter(|(known, _)| *known == name)
+        .map(|(_, folder)| PathBuf::from(folder));
     let mut folders: Vec<PathBuf> = known.collect();
-    folders.extend(state.split_whitespace().map(|folder| Path::new("/var/lib").join(folder)));
+    folders.extend(state_directory.split_whitespace().map(|folder| Path::new("/var/lib").join(folder)));
     match name {
         "nfs" => folders.extend(
             exports
@@ -121,7 +129,7 @@ fn folders(unit: &str, state: &str, exports: &str, shares: &str) -> Vec<PathBuf>
                 let (key, value) = line.split_once('=')?;
                 Some(PathBuf::from(value.trim())).filter(|path| key.trim() == "path" && path.is_absolute())
             };
-            folders.extend(shares.lines().filter_map(path));
+            folders.extend(samba_config.lines().filter_map(path));
         }
         _ => {}
     }
@@ -133,10 +141,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_data_of_a_service_are_found() {
-        let (exports, shares) =
-            ("# NFS\n/srv/nfs 10.0.0.0/8(rw)\n", "[global]\n  workgroup = X\n[a]\n  path = /srv/smb\n");
-        for (unit, state, folder) in [
+    fn data_folders_come_from_known_services_state_directories_and_shares() {
+        let exports = "# NFS\n/srv/nfs 10.0.0.0/8(rw)\n";
+        let samba_config = "[global]\n  workgroup = X\n[a]\n  path = /srv/smb\n";
+        for (unit, state_directory, folder) in [
             ("postgresql.service", "", "/var/lib/postgresql"),
             ("postgresql@15-main.service", "", "/var/lib/postgresql"),
             ("mariadb.service", "", "/var/lib/mysql"),
@@ -146,9 +154,9 @@ mod tests {
             ("nfs-server.service", "", "/srv/nfs"),
             ("smbd.service", "", "/srv/smb"),
         ] {
-            let found = folders(unit, state, exports, shares);
+            let found = candidate_folders(unit, state_directory, exports, samba_config);
             assert!(found.contains(&PathBuf::from(folder)), "{unit}: {found:?}");
         }
-        assert!(folders("nginx.service", "", exports, shares).is_empty());
+        assert!(candidate_folders("nginx.service", "", exports, samba_config).is_empty());
     }
 }

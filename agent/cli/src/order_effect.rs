@@ -1,4 +1,7 @@
-//! Waits until an order has taken effect, so that a command says "is stopped" only about a workload that is stopped.
+//! Waits until an *order* (a request to the agent, such as "stop this workload") has taken effect.
+//!
+//! The agent replies as soon as it has accepted an order. This module then polls the cluster's status and
+//! shows progress, so that a command reports "is stopped" only when the workload really is.
 
 mod evacuation;
 
@@ -17,14 +20,15 @@ use palisade_os::wait;
 use crate::command::{CommandError, CommandResult, print};
 use crate::{agent_socket, terminal};
 
-/// Between two readings of the status.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Between two readings during a live migration. The agent reads its progress no more often, and each reading takes the processor from libvirt.
+/// The agent updates the progress of a live migration only this often, and polling faster would take CPU time
+/// from libvirt.
 const MIGRATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A command that is silent for longer seems to hang.
-const SILENT: Duration = Duration::from_secs(10);
+/// After this time the command says what it is waiting for, so that it does not appear to hang. From then on,
+/// a blocked order also counts as failed.
+const SLOW_THRESHOLD: Duration = Duration::from_secs(10);
 
-// Flattened into the options of orders, whose help a comment with three slashes would replace.
+// No doc comment, because clap would use it as the description of each command that flattens this struct.
 #[derive(Debug, Default, Args)]
 pub(crate) struct WaitOptions {
     /// Return as soon as the command is accepted. By default, it waits for the result.
@@ -36,7 +40,7 @@ pub(crate) struct WaitOptions {
 }
 
 impl WaitOptions {
-    /// Waits only until a host runs the workload.
+    /// Waits only until a host runs the workload, and not until its health check passes.
     pub(crate) const FOR_START: Self = Self { no_wait: false, ignores_answers: true };
 
     pub(crate) fn should_wait(&self) -> bool {
@@ -48,76 +52,85 @@ impl WaitOptions {
         self.wait_for_since(effect, Instant::now())
     }
 
-    /// Waits for the effect of an accepted order that was sent at `sent`.
-    pub(crate) fn wait_for_since(&self, mut effect: OrderEffect<'_>, sent: Instant) -> CommandResult {
+    /// Like [`Self::wait_for`], for an order that was sent at `sent_at`.
+    pub(crate) fn wait_for_since(&self, mut effect: OrderEffect<'_>, sent_at: Instant) -> CommandResult {
         if self.no_wait {
             return Ok(ExitCode::SUCCESS);
         }
-        let ended = self.follow(&mut effect, sent);
-        warn_of_kills(&effect, sent);
-        ended
+        let result = self.follow(&mut effect, sent_at);
+        warn_of_kills(&effect, sent_at);
+        result
     }
 
-    fn follow(&self, effect: &mut OrderEffect<'_>, sent: Instant) -> CommandResult {
-        let mut begun = Instant::now();
-        let (mut last, mut told, mut migrates) = (String::new(), false, false);
-        let (mut evacuation, mut line) = (EvacuationProgress::default(), ProgressLine::new());
+    fn progress(&self, effect: &mut OrderEffect<'_>, status: &Status) -> EffectProgress {
+        if self.ignores_answers {
+            return effect.progress(status);
+        }
+        effect
+            .overall_progress(status, |host| agent_socket::status_of_host(Path::new(AGENT_SOCKET), host).ok())
+    }
+
+    /// Polls the status until the order has taken effect, has failed, or has timed out.
+    fn follow(&self, effect: &mut OrderEffect<'_>, sent_at: Instant) -> CommandResult {
+        let mut timeout_start = Instant::now();
+        let mut last_state = String::new();
+        let mut has_announced_wait = false;
+        let mut is_migrating = false;
+        let mut evacuation = EvacuationProgress::default();
+        let mut line = ProgressLine::new();
         loop {
-            let waited = begun.elapsed();
-            // Asking early leaves time for the effect to show after the transition has ended.
+            let waited = timeout_start.elapsed();
+            // A slow start or stop extends the timeout. Checking from half-time on leaves enough time for the
+            // effect to appear in the status after the start or stop has finished.
             if waited >= EFFECT_TIMEOUT / 2 && is_in_transition(effect) {
-                begun = Instant::now();
+                timeout_start = Instant::now();
             } else if waited >= EFFECT_TIMEOUT {
                 break;
             }
-            let late = waited >= SILENT;
-            effect.set_age(sent.elapsed());
-            if let Some(status) = poll(effect, late) {
-                effect.set_age(sent.elapsed());
-                let bars = bars(effect, &status);
-                migrates = !bars.is_empty();
-                // A migration has its own time limit, and each workload of a drain gets the whole time.
-                if evacuation.update(effect, &status) || migrates {
-                    begun = Instant::now();
+            let is_slow = waited >= SLOW_THRESHOLD;
+            effect.set_age(sent_at.elapsed());
+            if let Some(status) = read_status_for(effect, is_slow) {
+                effect.set_age(sent_at.elapsed());
+                let bars = migration_bars(effect, &status);
+                is_migrating = !bars.is_empty();
+                // Restart the timeout on progress. A migration has its own time limit, and in a drain each
+                // workload gets the full timeout.
+                if evacuation.update(effect, &status) || is_migrating {
+                    timeout_start = Instant::now();
                 }
                 line.show(evacuation.describe(), bars);
-                let progress = match self.ignores_answers {
-                    true => effect.progress(&status),
-                    false => effect.overall_progress(&status, |host| {
-                        agent_socket::status_of_host(Path::new(AGENT_SOCKET), host).ok()
-                    }),
-                };
-                match progress {
-                    EffectProgress::Done(done) => {
+                match self.progress(effect, &status) {
+                    EffectProgress::Done(message) => {
                         line.clear();
-                        print(&format!("{done}\n{}", left_behind(effect, &status)));
+                        print(&format!("{message}\n{}", unprotected_guest_notes(effect, &status)));
                         return Ok(ExitCode::SUCCESS);
                     }
-                    EffectProgress::Stuck(state) if !late => last = state,
-                    EffectProgress::Failed(why) | EffectProgress::Stuck(why) => {
-                        return Err(CommandError::failed(why));
+                    EffectProgress::Stuck(state) if !is_slow => last_state = state,
+                    EffectProgress::Failed(reason) | EffectProgress::Stuck(reason) => {
+                        return Err(CommandError::failed(reason));
                     }
-                    EffectProgress::Pending(state) => last = state,
+                    EffectProgress::Pending(state) => last_state = state,
                 }
-                if let Some(alarm) = effect.start_failure(&status).filter(|_| late) {
+                if is_slow && let Some(alarm) = effect.start_failure(&status) {
                     return Err(CommandError::failed(format!("the command was accepted, but {alarm}")));
                 }
             }
-            if late && !std::mem::replace(&mut told, true) {
+            if is_slow && !has_announced_wait {
+                has_announced_wait = true;
                 line.clear();
-                let state = evacuation.describe().unwrap_or_else(|| last.clone());
+                let state = evacuation.describe().unwrap_or_else(|| last_state.clone());
                 eprintln!("{state}. The command waits. Ctrl-C ends the command, and not the action");
             }
-            wait::pause(if migrates { MIGRATION_POLL_INTERVAL } else { POLL_INTERVAL });
+            wait::pause(if is_migrating { MIGRATION_POLL_INTERVAL } else { POLL_INTERVAL });
         }
         let minutes = EFFECT_TIMEOUT.as_secs() / 60;
         Err(CommandError::failed(format!(
-            "the command was accepted, but after {minutes} min it has not taken effect: {last}. The command remains valid. To see the cause, run `palisade status`"
+            "the command was accepted, but after {minutes} min it has not taken effect: {last_state}. The command remains valid. To see the cause, run `palisade status`"
         )))
     }
 }
 
-/// Whether a host is starting or stopping the workload of an order. The workload's own time limits apply to that.
+/// Whether a host is starting or stopping the order's workload. The workload's own timeouts limit that phase.
 fn is_in_transition(effect: &OrderEffect<'_>) -> bool {
     let socket = Path::new(AGENT_SOCKET);
     agent_socket::status(socket).is_ok_and(|status| {
@@ -125,29 +138,32 @@ fn is_in_transition(effect: &OrderEffect<'_>) -> bool {
     })
 }
 
-/// One line that a terminal rewrites. A log gets the count now and then.
+/// A progress line that is rewritten in place on a terminal. If the output is not a terminal, only the number
+/// of moved workloads is printed, and at most once per [`SLOW_THRESHOLD`].
 struct ProgressLine {
     is_shown: bool,
-    /// The last count in the log, and its time.
-    logged: (String, Instant),
+    last_logged: String,
+    last_logged_at: Instant,
 }
 
 impl ProgressLine {
     fn new() -> Self {
-        Self { is_shown: false, logged: (String::new(), Instant::now()) }
+        Self { is_shown: false, last_logged: String::new(), last_logged_at: Instant::now() }
     }
 
     fn show(&mut self, count: Option<String>, bars: Vec<String>) {
         if let Some((columns, _)) = terminal::size() {
-            let words: Vec<String> = count.into_iter().chain(bars).collect();
+            let segments: Vec<String> = count.into_iter().chain(bars).collect();
             self.clear();
-            self.is_shown = !words.is_empty();
-            print(&terminal::truncate(&words.join("  "), columns));
-        } else if let Some(count) =
-            count.filter(|count| *count != self.logged.0 && self.logged.1.elapsed() >= SILENT)
+            self.is_shown = !segments.is_empty();
+            print(&terminal::truncate(&segments.join("  "), columns));
+        } else if let Some(count) = count
+            && count != self.last_logged
+            && self.last_logged_at.elapsed() >= SLOW_THRESHOLD
         {
             eprintln!("{count}");
-            self.logged = (count, Instant::now());
+            self.last_logged = count;
+            self.last_logged_at = Instant::now();
         }
     }
 
@@ -158,15 +174,16 @@ impl ProgressLine {
     }
 }
 
-/// An error begins on an empty line.
+/// Erases the line, so that an error message starts on an empty one.
 impl Drop for ProgressLine {
     fn drop(&mut self) {
         self.clear();
     }
 }
 
-/// A line for each emptied host that still runs unprotected guests. The operator was warned before the order, so a failed reading adds nothing.
-fn left_behind(effect: &OrderEffect<'_>, status: &Status) -> String {
+/// Returns a note for each drained host that still runs VMs which the cluster does not manage. A host that
+/// does not answer is skipped, because the operator was already warned before the order.
+fn unprotected_guest_notes(effect: &OrderEffect<'_>, status: &Status) -> String {
     let note = |host| {
         agent_socket::status_of_host(Path::new(AGENT_SOCKET), host).ok()?.unprotected_on(host).warning(None)
     };
@@ -177,22 +194,23 @@ fn left_behind(effect: &OrderEffect<'_>, status: &Status) -> String {
         .collect()
 }
 
-/// Names the workloads that were killed for an order that was sent at `sent`. Without an agent, only the audit log has them.
-pub(crate) fn warn_of_kills(effect: &OrderEffect<'_>, sent: Instant) {
+/// Warns about workloads that had to be killed to carry out an order sent at `sent_at`. Prints nothing if the
+/// agent does not answer.
+pub(crate) fn warn_of_kills(effect: &OrderEffect<'_>, sent_at: Instant) {
     let socket = Path::new(AGENT_SOCKET);
     let Ok(status) = agent_socket::status(socket) else { return };
-    for kill in
-        effect.kill_warnings(&status, sent.elapsed(), |host| agent_socket::status_of_host(socket, host).ok())
+    for kill in effect
+        .kill_warnings(&status, sent_at.elapsed(), |host| agent_socket::status_of_host(socket, host).ok())
     {
         eprintln!("warning: {kill}");
     }
 }
 
-/// A bar for each live migration that the order has begun.
-fn bars(effect: &OrderEffect<'_>, status: &Status) -> Vec<String> {
+/// Returns a progress bar for each live migration that the order has started.
+fn migration_bars(effect: &OrderEffect<'_>, status: &Status) -> Vec<String> {
     let bar = |(name, migration): (&str, &MigrationStatus)| {
-        let (step, total_bytes) =
-            (format!("{name} migrates to {}", migration.target_host), migration.total_bytes);
+        let step = format!("{name} migrates to {}", migration.target_host);
+        let total_bytes = migration.total_bytes;
         let done_bytes = total_bytes.saturating_sub(migration.remaining_bytes);
         crate::backups::format_progress_bar(&jobs::JobProgress {
             step,
@@ -204,22 +222,27 @@ fn bars(effect: &OrderEffect<'_>, status: &Status) -> Vec<String> {
     effect.migrations(status).into_iter().map(bar).collect()
 }
 
-/// `None`: an agent that leaves the cluster starts anew, and does not answer meanwhile.
-fn poll(effect: &OrderEffect<'_>, late: bool) -> Option<Status> {
+/// Reads the status by which to judge `effect`. Returns `None` if the agent does not answer, which is normal
+/// while it restarts after leaving the cluster.
+fn read_status_for(effect: &OrderEffect<'_>, is_slow: bool) -> Option<Status> {
     let socket = Path::new(AGENT_SOCKET);
     let status = effect.read_status(socket).ok()?;
-    // The coordinator raises the alarm about a workload that no host can run.
-    let has_own_host = matches!(
+    // Only the coordinator raises the alarm that no host can run a workload. So a slow order is judged by the
+    // coordinator's status, unless it needs the status of a particular host.
+    let needs_particular_host = matches!(
         effect,
         OrderEffect::SiteCanTakeOver { .. } | OrderEffect::Unmanaged(_) | OrderEffect::Managed(_)
     ) || effect.migration_source(&status).is_some()
         || effect.fence_order().is_some_and(|order| order.is_handled_by(&status));
-    let coordinator =
-        status.coordinator.as_deref().filter(|name| late && !has_own_host && *name != status.host);
+    let coordinator = status
+        .coordinator
+        .as_deref()
+        .filter(|name| is_slow && !needs_particular_host && *name != status.host);
     coordinator.and_then(|name| agent_socket::status_of_host(socket, name).ok()).or(Some(status))
 }
 
-/// The effect of a move that is about to be ordered.
+/// Returns the expected effect of a move. Call this before sending the order, because it records where the
+/// workload runs now.
 pub(crate) fn move_effect<'a>(workload: &'a str, to: Option<&'a str>) -> OrderEffect<'a> {
     OrderEffect::for_move(workload, to, agent_socket::status(Path::new(AGENT_SOCKET)).ok().as_ref())
 }

@@ -1,4 +1,8 @@
-//! Operators' orders to this host's agent. Before a dangerous one, the operator reads what it does, and types the host's name.
+//! Sends *orders* to the local agent. An order is an operator's request that changes the cluster's state,
+//! such as draining a host or stopping a workload.
+//!
+//! Before an order that reduces protection or can lose data, the operator is shown the consequences and has
+//! to confirm. To confirm a fence, the operator types the host's name.
 
 use std::io::{BufRead, IsTerminal};
 use std::path::Path;
@@ -18,7 +22,8 @@ use super::order_effect::WaitOptions;
 use super::time::parse_duration_ms;
 use super::{agent_socket, terminal};
 
-// Flattened into the options of dangerous orders, whose help a comment with three slashes would replace.
+// These structs have no doc comments, because clap would use one as the description of each command that
+// flattens the struct.
 #[derive(Debug, Args)]
 pub(crate) struct FenceOrderOptions {
     /// The host's name in the configuration.
@@ -31,7 +36,7 @@ pub(crate) struct FenceOrderOptions {
     pub(crate) yes: bool,
 }
 
-// The options of an order about one workload. A doc comment would replace the help of the commands that flatten them.
+// The options of an order about one workload.
 #[derive(Debug, Args)]
 pub(crate) struct WorkloadOrderOptions {
     /// The workload's name in the configuration.
@@ -51,78 +56,85 @@ pub(crate) struct ResumeHostOptions {
     pub(crate) reason: String,
 }
 
-/// Gives an order about a host or a workload, or about all hosts if `name` is empty. The operator first hears what the order takes away.
-pub(crate) fn give(verb: OrderKind, name: &str, reason: &str, yes: bool) -> CommandResult {
-    send_accepted(Path::new(AGENT_SOCKET), verb, &OrderBody::new(name, reason), yes)
+/// Sends an order about the host or workload `name`, or about the whole cluster if `name` is empty. Asks for
+/// confirmation if the order reduces protection.
+pub(crate) fn give(kind: OrderKind, name: &str, reason: &str, yes: bool) -> CommandResult {
+    confirm_and_send(Path::new(AGENT_SOCKET), kind, &OrderBody::new(name, reason), yes)
 }
 
-/// Gives an order that lasts for a time.
+/// Like [`give`], for an order that expires after `duration`.
 pub(crate) fn give_with_duration(
-    verb: OrderKind,
+    kind: OrderKind,
     name: &str,
-    length: &str,
+    duration: &str,
     reason: &str,
     yes: bool,
 ) -> CommandResult {
-    let body = OrderBody { duration_ms: parse_duration_ms(length)?, ..OrderBody::new(name, reason) };
-    send_accepted(Path::new(AGENT_SOCKET), verb, &body, yes)
+    let body = OrderBody { duration_ms: parse_duration_ms(duration)?, ..OrderBody::new(name, reason) };
+    confirm_and_send(Path::new(AGENT_SOCKET), kind, &body, yes)
 }
 
-/// Gives an order that names the host to which a workload moves.
-pub(crate) fn give_with_target(verb: OrderKind, name: &str, to: &str, reason: &str) -> CommandResult {
+/// Sends an order about a workload and a target host, without asking for confirmation.
+pub(crate) fn give_with_target(kind: OrderKind, name: &str, to: &str, reason: &str) -> CommandResult {
     send(
         Path::new(AGENT_SOCKET),
-        verb,
+        kind,
         &OrderBody { target_host: to.to_owned(), ..OrderBody::new(name, reason) },
     )
 }
 
-/// An order that can lose data. The operator reads what is lost, and has to agree, by `yes` or on a terminal.
-pub(crate) fn give_data_loss_order(verb: OrderKind, body: &OrderBody, yes: bool) -> CommandResult {
+/// Sends an order that can lose data, after showing what would be lost and asking for confirmation.
+pub(crate) fn give_data_loss_order(kind: OrderKind, body: &OrderBody, yes: bool) -> CommandResult {
     check_reason(&body.reason)?;
     let socket = Path::new(AGENT_SOCKET);
-    let losses = protection_losses(socket, verb, body);
-    losses.iter().for_each(|loss| print(&format!("warning: {loss}\n")));
-    // If nothing is lost, the agent says why it rejects the order.
+    let losses = protection_losses(socket, kind, body);
+    for loss in &losses {
+        print(&format!("warning: {loss}\n"));
+    }
+    // If nothing would be lost, the order is pointless. The agent then rejects it and explains why.
     if !losses.is_empty() && !yes && !terminal::ask_for_yes("Type yes to continue: ")? {
         return Err(CommandError::failed("nothing was done, because you did not answer yes"));
     }
-    send(socket, verb, body)
+    send(socket, kind, body)
 }
 
-fn send_accepted(socket: &Path, verb: OrderKind, body: &OrderBody, yes: bool) -> CommandResult {
+fn confirm_and_send(socket: &Path, kind: OrderKind, body: &OrderBody, yes: bool) -> CommandResult {
     check_reason(&body.reason)?;
-    terminal::confirm_losses(&protection_losses(socket, verb, body), yes)?;
-    send(socket, verb, body)
+    terminal::confirm_losses(&protection_losses(socket, kind, body), yes)?;
+    send(socket, kind, body)
 }
 
-/// Rejects a reason as the agent would. A command calls this before its question, so that the operator does not answer in vain.
+/// Validates a reason by the agent's rules. Commands call this before prompting, so that the operator does
+/// not confirm an order that will be rejected anyway.
 pub(crate) fn check_reason(reason: &str) -> Result<(), CommandError> {
     palisade_client::order::check_reason(reason)
         .map(drop)
-        .map_err(|why| CommandError::failed(format!("rejected: {why}")))
+        .map_err(|error| CommandError::failed(format!("rejected: {error}")))
 }
 
-/// The protection that the order would take away.
-pub(crate) fn protection_losses(socket: &Path, verb: OrderKind, body: &OrderBody) -> Vec<String> {
-    routes::protection_losses(verb, body)
+/// Asks the agent which protection the order would remove.
+pub(crate) fn protection_losses(socket: &Path, kind: OrderKind, body: &OrderBody) -> Vec<String> {
+    routes::protection_losses(kind, body)
         .send(socket)
         .map_or_else(|error| unknown_losses(&error), |answer| answer.losses)
 }
 
-/// An agent that does not run, or rejects the question, also rejects the order, and says why then. An agent of an earlier release rejects
-/// only the question.
+/// Returns the warnings to show if the query for protection losses has failed.
+///
+/// No warning is needed if the agent is not running or has rejected the query: either the order will fail
+/// with its own error, or the agent is too old to support the query.
 fn unknown_losses(error: &AgentError) -> Vec<String> {
-    error
-        .may_have_taken_effect()
-        .then(|| format!("what this command takes away is unknown: {error}"))
-        .into_iter()
-        .collect()
+    if error.may_have_taken_effect() {
+        vec![format!("what this command takes away is unknown: {error}")]
+    } else {
+        Vec::new()
+    }
 }
 
-pub(crate) fn send(socket: &Path, verb: OrderKind, body: &OrderBody) -> CommandResult {
-    send_quietly(socket, verb, body)?;
-    if verb.warning.is_some() && !verb.is_for_jobs() {
+/// Sends an order without asking for confirmation, and prints the agent's response.
+pub(crate) fn send(socket: &Path, kind: OrderKind, body: &OrderBody) -> CommandResult {
+    send_quietly(socket, kind, body)?;
+    if kind.warning.is_some() && !kind.is_for_jobs() {
         print_progress_hint(&body.subject);
     }
     Ok(ExitCode::SUCCESS)
@@ -132,10 +144,10 @@ pub(crate) fn print_progress_hint(name: &str) {
     print(&format!("To follow what happens, run `palisade why {name}`\n"));
 }
 
-/// Prints only the agent's answer.
-fn send_quietly(socket: &Path, verb: OrderKind, body: &OrderBody) -> Result<(), CommandError> {
+/// Like [`send`], but without the hint on following the order's progress.
+fn send_quietly(socket: &Path, kind: OrderKind, body: &OrderBody) -> Result<(), CommandError> {
     let OrderBody { subject: name, target_host: to, .. } = body;
-    let message = agent_socket::give_order(socket, verb, body, |missing, known| match verb.subject_kind() {
+    let message = agent_socket::give_order(socket, kind, body, |missing, known| match kind.subject_kind() {
         SubjectKind::Workload if to.is_empty() || missing != to => {
             unknown_name_error("workload", name, known)
         }
@@ -149,75 +161,77 @@ fn send_quietly(socket: &Path, verb: OrderKind, body: &OrderBody) -> Result<(), 
     Ok(())
 }
 
-/// Gives the order `fence` or `unfence`, for which the operator types the host's name, and follows it to its end.
+/// Sends the order `fence` or `unfence` after the operator has typed the host's name, and waits for its
+/// effect.
 pub(crate) fn give_fence_order(
-    verb: OrderKind,
+    kind: OrderKind,
     options: &FenceOrderOptions,
     waiting: &WaitOptions,
 ) -> CommandResult {
-    let (order, sent) = typed_on(Path::new(AGENT_SOCKET), verb, options)?;
+    let (order, sent_at) = confirm_and_send_fence_order(Path::new(AGENT_SOCKET), kind, options)?;
     if !waiting.should_wait() {
         print_progress_hint(&options.host);
     }
     waiting.wait_for_since(
-        if verb == OrderKind::Fence { OrderEffect::Fenced(order) } else { OrderEffect::PoweredOn(order) },
-        sent,
+        if kind == OrderKind::Fence { OrderEffect::Fenced(order) } else { OrderEffect::PoweredOn(order) },
+        sent_at,
     )
 }
 
-/// The accepted order, and when it was sent.
-fn typed_on<'a>(
+/// Confirms and sends a fence order. Returns the accepted order and the time at which it was sent.
+fn confirm_and_send_fence_order<'a>(
     socket: &Path,
-    verb: OrderKind,
+    kind: OrderKind,
     options: &'a FenceOrderOptions,
 ) -> Result<(AcceptedFenceOrder<'a>, Instant), CommandError> {
     let FenceOrderOptions { host, reason, yes } = options;
     check_reason(reason)?;
-    let fences = verb == OrderKind::Fence;
-    let status = look(socket, verb, options).map_err(|failure| {
-        let no_agent = fences && palisade_client::is_agent_absent(socket);
+    let is_fence = kind == OrderKind::Fence;
+    let status = show_effects(socket, kind, options).map_err(|failure| {
+        let no_agent = is_fence && palisade_client::is_agent_absent(socket);
         failure.with_hint_if(no_agent, "To fence the host without an agent, add --direct. The command first explains the risk, and how to accept it")
     })?;
     let body = OrderBody::new(host, reason);
-    terminal::confirm_losses(&protection_losses(socket, verb, &body), true)?;
+    terminal::confirm_losses(&protection_losses(socket, kind, &body), true)?;
     if !yes {
         confirm_by_name("host", host)?;
     }
-    let sent = Instant::now();
-    send_quietly(socket, verb, &body).map_err(|failure| {
-        // A host does not fence itself, with or without a quorum.
-        let no_quorum = fences && !status.quorate && status.host != *host;
+    let sent_at = Instant::now();
+    send_quietly(socket, kind, &body).map_err(|failure| {
+        // The hint does not apply to the local host, which can never fence itself.
+        let no_quorum = is_fence && !status.quorate && status.host != *host;
         failure.with_hint_if(
             no_quorum,
             "If no host has a quorum, add --direct. The command first explains the risk",
         )
     })?;
-    Ok((AcceptedFenceOrder::new(host, AcceptedFenceOrder::incarnation_of(&status, host)), sent))
+    Ok((AcceptedFenceOrder::new(host, AcceptedFenceOrder::incarnation_of(&status, host)), sent_at))
 }
 
-/// Shows the operator the effects of an order before it is given. A wrong name or a missing agent is reported at once.
-fn look(socket: &Path, verb: OrderKind, options: &FenceOrderOptions) -> Result<Status, CommandError> {
+/// Reads the status and shows the effects of the order. A wrong host name or a stopped agent is thus reported
+/// before the prompt.
+fn show_effects(socket: &Path, kind: OrderKind, options: &FenceOrderOptions) -> Result<Status, CommandError> {
     let status = agent_socket::status(socket)?;
-    warn_of_effects(&status, verb, &options.host, options.yes)?;
+    warn_of_effects(&status, kind, &options.host, options.yes)?;
     Ok(status)
 }
 
-/// Shows the operator the effects of an order, by a status that was read already.
+/// Checks that `host` exists, and shows the effects of the order unless the operator has passed `--yes`.
 pub(crate) fn warn_of_effects(
     status: &Status,
-    verb: OrderKind,
+    kind: OrderKind,
     host: &str,
     yes: bool,
 ) -> Result<(), CommandError> {
     require_known_host(status, host)?;
     if !yes {
-        let warning = verb.warning.unwrap_or_default().replace("{}", host);
-        print(&format!("{warning}\n{}", blast_radius(status, host)));
+        let warning = kind.warning.unwrap_or_default().replace("{}", host);
+        print(&format!("{warning}\n{}", describe_affected_workloads(status, host)));
     }
     Ok(())
 }
 
-/// Whoever runs this, for the record.
+/// Returns the user who runs this command, for the audit log.
 pub(crate) fn operator_name() -> String {
     let uid = nix::unistd::getuid();
     if uid.is_root() { "root".to_owned() } else { format!("uid {uid}") }
@@ -230,10 +244,12 @@ pub(crate) fn require_known_host(status: &Status, host: &str) -> Result<(), Comm
 
 pub(crate) fn require_known_site(status: &Status, site: &str) -> Result<(), CommandError> {
     let names: Vec<String> = status.sites.iter().map(|site| site.name.clone()).collect();
-    match () {
-        () if names.is_empty() => Err(no_sites_error()),
-        () if names.iter().any(|name| name == site) => Ok(()),
-        () => Err(unknown_name_error("site", site, &names)),
+    if names.is_empty() {
+        Err(no_sites_error())
+    } else if names.iter().any(|name| name == site) {
+        Ok(())
+    } else {
+        Err(unknown_name_error("site", site, &names))
     }
 }
 
@@ -247,19 +263,23 @@ pub(crate) fn unknown_host_error(host: &str, known: &[String]) -> CommandError {
     unknown_name_error("host", host, known)
 }
 
-pub(crate) fn unknown_name_error(what: &str, name: &str, known: &[String]) -> CommandError {
-    let near = closest_names(name, known.iter().map(String::as_str));
-    let meant =
-        if near.is_empty() { String::new() } else { format!(" Did you mean `{}`?", near.join("` or `")) };
-    CommandError::usage(format!("there is no {what} `{name}`.{meant} Configured: {}", known.join(", ")))
+pub(crate) fn unknown_name_error(noun: &str, name: &str, known: &[String]) -> CommandError {
+    let similar = closest_names(name, known.iter().map(String::as_str));
+    let suggestion = if similar.is_empty() {
+        String::new()
+    } else {
+        format!(" Did you mean `{}`?", similar.join("` or `"))
+    };
+    CommandError::usage(format!("there is no {noun} `{name}`.{suggestion} Configured: {}", known.join(", ")))
 }
 
-/// The workloads that may run on a silent host: they are to run, and no other host reports that it runs them.
-pub(crate) fn may_run_there<'a>(status: &'a Status, host: &str) -> Vec<&'a WorkloadStatus> {
-    if !status
+/// If `host` is unreachable, returns the workloads that might be running on it: those that should run, but
+/// that no reachable host reports.
+pub(crate) fn possibly_running_on<'a>(status: &'a Status, host: &str) -> Vec<&'a WorkloadStatus> {
+    let is_unreachable = status
         .host_named(host)
-        .is_some_and(|known| known.state.is_lost() || known.state == HostState::Unheard)
-    {
+        .is_some_and(|known| known.state.is_lost() || known.state == HostState::Unheard);
+    if !is_unreachable {
         return Vec::new();
     }
     status
@@ -269,42 +289,42 @@ pub(crate) fn may_run_there<'a>(status: &'a Status, host: &str) -> Vec<&'a Workl
         .collect()
 }
 
-/// The workloads that a host runs by its own word, or ran by its last one.
-pub(crate) fn last_ran<'a>(status: &'a Status, host: &str) -> Vec<&'a str> {
-    let said =
+/// Returns the workloads that `host` reports now, or reported in its last heartbeat.
+pub(crate) fn last_known_workloads<'a>(status: &'a Status, host: &str) -> Vec<&'a str> {
+    let last_reported =
         status.hosts.iter().find(|known| known.name == host).map_or(&[][..], |known| &known.last_workloads);
     let runs = |workload: &&WorkloadStatus| {
-        workload.busy_hosts.iter().any(|name| name == host) || said.contains(&workload.name)
+        workload.busy_hosts.iter().any(|name| name == host) || last_reported.contains(&workload.name)
     };
     status.workloads.iter().filter(runs).map(|workload| workload.name.as_str()).collect()
 }
 
-/// The workloads that stop with the host, as far as this agent knows.
-fn blast_radius(status: &Status, host: &str) -> String {
-    let there = last_ran(status, host);
+/// Describes the host's state and the workloads that would stop with it, as far as the local agent knows.
+fn describe_affected_workloads(status: &Status, host: &str) -> String {
+    let last_known = last_known_workloads(status, host);
     let state =
         status.hosts.iter().find(|known| known.name == host).map_or("unknown", |known| known.state.name());
-    let maybe: Vec<&str> =
-        may_run_there(status, host).iter().map(|workload| workload.name.as_str()).collect();
-    if there.is_empty() && !maybe.is_empty() {
+    let possible: Vec<&str> =
+        possibly_running_on(status, host).iter().map(|workload| workload.name.as_str()).collect();
+    if last_known.is_empty() && !possible.is_empty() {
         return format!(
             "The host's state is `{state}`, and it does not answer. Workloads that are possibly running on it: {}.\n",
-            maybe.join(", ")
+            possible.join(", ")
         );
     }
-    let workloads = if there.is_empty() { "none".to_owned() } else { there.join(", ") };
+    let workloads = if last_known.is_empty() { "none".to_owned() } else { last_known.join(", ") };
     format!("The host's state is `{state}`. Workloads last known to run on it: {workloads}.\n")
 }
 
-/// Has the operator type the name of a host, or of a site.
-pub(crate) fn confirm_by_name(what: &str, name: &str) -> Result<(), CommandError> {
+/// Makes the operator type `name` to confirm. `noun` is "host" or "site".
+pub(crate) fn confirm_by_name(noun: &str, name: &str) -> Result<(), CommandError> {
     let input = std::io::stdin();
     if !input.is_terminal() {
         return Err(CommandError::usage(format!(
-            "without a terminal you cannot type the {what}'s name to confirm. Add --yes"
+            "without a terminal you cannot type the {noun}'s name to confirm. Add --yes"
         )));
     }
-    print(&format!("Type the {what}'s name to continue: "));
+    print(&format!("Type the {noun}'s name to continue: "));
     let mut line = String::new();
     input.lock().read_line(&mut line).map_err(|error| CommandError::failed(error.to_string()))?;
     if line.trim() == name {
@@ -320,39 +340,41 @@ mod tests {
     use palisade_agent::testing::TempDir;
     use palisade_agent::testing::agent::spawn_fake_agent;
 
-    fn order(verb: OrderKind, host: &str) -> CommandResult {
+    fn order(kind: OrderKind, host: &str) -> CommandResult {
         let options =
             FenceOrderOptions { host: host.to_owned(), reason: "disk on fire".to_owned(), yes: true };
-        typed_on(&spawn_fake_agent(&TempDir::new()), verb, &options).map(|_| ExitCode::SUCCESS)
+        confirm_and_send_fence_order(&spawn_fake_agent(&TempDir::new()), kind, &options)
+            .map(|_| ExitCode::SUCCESS)
     }
 
     #[test]
     #[ignore = "needs root"]
-    fn an_order_is_taken_refused_or_about_nobody() {
+    fn fence_order_is_accepted_or_fails_with_the_agents_reason() {
         assert_eq!(order(OrderKind::Fence, "b").unwrap(), ExitCode::SUCCESS);
-        for (verb, host, status, message) in [
+        for (kind, host, status, message) in [
             (OrderKind::Fence, "c", 1, "rejected: c is healthy"),
             (OrderKind::Fence, "q", 2, "there is no host `q`. Configured: a, b, c"),
             (OrderKind::Unfence, "b", 1, "the agent is stopping"),
         ] {
-            let failure = order(verb, host).unwrap_err();
+            let failure = order(kind, host).unwrap_err();
             assert_eq!((failure.exit_status, failure.message.as_str()), (status, message));
         }
     }
 
     #[test]
     #[ignore = "needs root"]
-    fn an_order_without_danger_is_given_at_once() {
+    fn harmless_orders_need_no_confirmation() {
         let dir = TempDir::new();
         let socket = spawn_fake_agent(&dir);
-        let run = |verb, name: &str| send_accepted(&socket, verb, &OrderBody::new(name, "a new disk"), false);
-        for (verb, name) in [
+        let run =
+            |kind, name: &str| confirm_and_send(&socket, kind, &OrderBody::new(name, "a new disk"), false);
+        for (kind, name) in [
             (OrderKind::Drain, "b"),
             (OrderKind::MaintenanceOff, "b"),
             (OrderKind::Arm, ""),
             (OrderKind::Stop, "db"),
         ] {
-            assert_eq!(run(verb, name).unwrap(), ExitCode::SUCCESS);
+            assert_eq!(run(kind, name).unwrap(), ExitCode::SUCCESS);
         }
         let unknown = run(OrderKind::Stop, "q").unwrap_err();
         assert_eq!(
@@ -360,21 +382,21 @@ mod tests {
             (2, "there is no workload `q`. Configured: db")
         );
         assert_eq!(run(OrderKind::Drain, "q").unwrap_err().exit_status, 2);
-        for (verb, name) in [(OrderKind::MaintenanceOn, "b"), (OrderKind::Disarm, "")] {
+        for (kind, name) in [(OrderKind::MaintenanceOn, "b"), (OrderKind::Disarm, "")] {
             let body = OrderBody { duration_ms: 14_400_000, ..OrderBody::new(name, "a new board") };
-            assert_eq!(send_accepted(&socket, verb, &body, false).unwrap(), ExitCode::SUCCESS);
-            for length in ["", "30", "min", "-1h", "0h", "soon"] {
+            assert_eq!(confirm_and_send(&socket, kind, &body, false).unwrap(), ExitCode::SUCCESS);
+            for duration in ["", "30", "min", "-1h", "0h", "soon"] {
                 assert_eq!(
-                    give_with_duration(verb, name, length, "x", false).unwrap_err().exit_status,
+                    give_with_duration(kind, name, duration, "x", false).unwrap_err().exit_status,
                     2,
-                    "{length}"
+                    "{duration}"
                 );
             }
         }
     }
 
     #[test]
-    fn a_host_that_cannot_be_asked_does_not_mean_that_nothing_is_lost() {
+    fn failed_loss_query_produces_a_warning() {
         let losses =
             |status| unknown_losses(&AgentError::Refused { status, reason: "b cannot be asked".to_owned() });
         assert_eq!(losses(502), ["what this command takes away is unknown: b cannot be asked"]);
@@ -382,10 +404,12 @@ mod tests {
     }
 
     #[test]
-    fn without_an_agent_nothing_is_typed() {
+    fn missing_agent_is_reported_before_the_prompt() {
         let dir = TempDir::new();
         let options = FenceOrderOptions { host: "b".to_owned(), reason: "x".to_owned(), yes: false };
-        let failure = typed_on(&dir.path().join("agent.sock"), OrderKind::Fence, &options).unwrap_err();
+        let failure =
+            confirm_and_send_fence_order(&dir.path().join("agent.sock"), OrderKind::Fence, &options)
+                .unwrap_err();
         assert!(
             failure.exit_status == 1 && failure.message.contains("no agent runs on this host"),
             "{}",
@@ -394,13 +418,13 @@ mod tests {
     }
 
     #[test]
-    fn the_blast_radius_names_what_runs_there() {
-        let status = |on: &[&str], last_ran: &[&str]| -> Status {
+    fn affected_workloads_include_last_known_and_possible_ones() {
+        let status = |on: &[&str], last_workloads: &[&str]| -> Status {
             serde_json::from_value(serde_json::json!({
                 "cluster": "x", "host": "a", "incarnation": "", "admitted": true, "quorate": true, "found": null,
                 "coordinator": null, "view": [], "electorate": [], "dead": [],
                 "hosts": [{ "name": "b", "id": 1, "state": "suspect", "incarnation": null, "heard_ms": 1, "health": null,
-                            "last_ran": last_ran }],
+                            "last_ran": last_workloads }],
                 "workloads": [{ "name": "db", "id": 1, "desired": "running", "on": on, "here": "stopped" }],
                 "witness": { "configured": false, "proven_ms": null, "granting": false }, "fence_paths": [],
                 "not_armed": [], "journal": { "ok": true, "error": null }, "alarms": [],
@@ -408,21 +432,21 @@ mod tests {
             .unwrap()
         };
         assert_eq!(
-            blast_radius(&status(&["b"], &[]), "b"),
+            describe_affected_workloads(&status(&["b"], &[]), "b"),
             "The host's state is `suspect`. Workloads last known to run on it: db.\n"
         );
         // Another host has claimed it since.
         assert_eq!(
-            blast_radius(&status(&["a"], &["db"]), "b"),
+            describe_affected_workloads(&status(&["a"], &["db"]), "b"),
             "The host's state is `suspect`. Workloads last known to run on it: db.\n"
         );
         assert_eq!(
-            blast_radius(&status(&["a"], &[]), "b"),
+            describe_affected_workloads(&status(&["a"], &[]), "b"),
             "The host's state is `suspect`. Workloads last known to run on it: none.\n"
         );
         // Nobody reports the workloads of a silent host any more.
         assert_eq!(
-            blast_radius(&status(&[], &[]), "b"),
+            describe_affected_workloads(&status(&[], &[]), "b"),
             "The host's state is `suspect`, and it does not answer. Workloads that are possibly running on it: db.\n"
         );
     }

@@ -1,4 +1,8 @@
-//! What the commands about plans have in common.
+//! Helpers for the commands that start, follow and stop *plans*: runbooks that the cluster executes step by
+//! step.
+//!
+//! A plan runs in the background, and records its progress in a *note*, a small document that the agents
+//! replicate to all hosts. Commands follow a plan by polling that note.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -14,12 +18,13 @@ use crate::command::{CommandError, CommandResult, print};
 use crate::config_files::{CONFIG_PATH, load_config};
 use crate::{agent_socket, drills, orders, terminal};
 
-/// How often a terminal is asked for the time. Then the plan keeps waiting for `palisade plan answer`.
-const ATTEMPTS: usize = 5;
-/// How long the program of a step may take to end.
-const ENDS: Duration = Duration::from_secs(60);
+/// How many times the operator is prompted for a restore point. After that, the plan keeps waiting for
+/// `palisade plan answer`.
+const PROMPT_ATTEMPTS: usize = 5;
+/// How long to wait for the current step's program to exit after a plan was stopped.
+const STEP_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-// Flattened into the options of orders, whose help a comment with three slashes would replace.
+// No doc comment, because clap would use it as the description of each command that flattens this struct.
 #[derive(Debug, Args)]
 pub(crate) struct FollowOptions {
     /// Return as soon as the command is accepted. The plan does not depend on this command.
@@ -27,7 +32,7 @@ pub(crate) struct FollowOptions {
     no_wait: bool,
 }
 
-// Flattened into the options of commands, whose help a comment with three slashes would replace.
+// No doc comment, for the same reason as above.
 #[derive(Debug, Default, Args)]
 pub(crate) struct RestorePointOption {
     /// For a plan `restore-BACKUP`: restore the data of this time, such as "2026-12-24 15:30" or "10 min ago", or `newest`. A time without
@@ -40,20 +45,22 @@ pub(crate) struct RestorePointOption {
 }
 
 impl RestorePointOption {
-    /// The chosen data, by the present time and the time zone of this command.
+    /// Parses the chosen restore point. Relative and local times are resolved here, by this machine's clock
+    /// and time zone.
     pub(crate) fn restore_point(&self) -> Result<Option<RestorePoint>, CommandError> {
         let snapshot = self.snapshot.as_ref().map(|id| format!("{} {id}", RestorePoint::SNAPSHOT_PREFIX));
-        let typed = snapshot.as_ref().or(self.at.as_ref());
-        typed
+        let input = snapshot.as_ref().or(self.at.as_ref());
+        input
             .map(|text| palisade_client::time::restore_point::parse_user_input(text, SystemTime::now()))
             .transpose()
             .map_err(CommandError::usage)
     }
 }
 
-/// Gives an order about a plan, with the data that the plan restores, and the question that the order answers.
+/// Sends an order about a plan, optionally with a restore point and the id of the question that the order
+/// answers.
 pub(crate) fn give_order(
-    verb: OrderKind,
+    kind: OrderKind,
     name: &str,
     at: Option<RestorePoint>,
     question: Option<QuestionId>,
@@ -61,20 +68,20 @@ pub(crate) fn give_order(
 ) -> CommandResult {
     orders::send(
         Path::new(AGENT_SOCKET),
-        verb,
+        kind,
         &OrderBody { restore_point: at, question, ..OrderBody::new(name, reason) },
     )
 }
 
-/// Ends a plan, and waits until no program of its step is left.
+/// Stops a plan, and waits until the program of its current step has exited.
 pub(crate) fn stop(name: &str, question: Option<QuestionId>, reason: &str) -> CommandResult {
     let body = OrderBody { question, ..OrderBody::new(name, reason) };
     agent_socket::give_order(Path::new(AGENT_SOCKET), OrderKind::PlanStop, &body, |_, known| {
         orders::unknown_host_error(name, known)
     })?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let run = drills::poll_note_until(&plan::note_name(name), |run: &PlanRun| {
-        run.step_may_run_on.is_none() || begun.elapsed() > ENDS
+        run.step_may_run_on.is_none() || started_at.elapsed() > STEP_EXIT_TIMEOUT
     })?;
     if let Some(host) = &run.step_may_run_on {
         let unit = palisade_jobs::start::unit_name(&plan::note_name(name));
@@ -87,35 +94,36 @@ pub(crate) fn stop(name: &str, question: Option<QuestionId>, reason: &str) -> Co
     Ok(ExitCode::SUCCESS)
 }
 
-/// Asks the terminal which data to restore. `None`: the operator has not decided.
-fn ask_time(question: &str) -> Result<Option<RestorePoint>, CommandError> {
+/// Prompts for the point in time to restore. Returns `None` if the operator does not choose one.
+fn prompt_for_restore_point(question: &str) -> Result<Option<RestorePoint>, CommandError> {
     print(&format!("{question} The newest data also has the last mistake, such as a DELETE.\n"));
-    for _ in 0..ATTEMPTS {
-        let typed = terminal::prompt("Type a time, `snapshot ID` or `newest`, or nothing to answer later: ")?;
-        if typed.is_empty() {
+    for _ in 0..PROMPT_ATTEMPTS {
+        let input = terminal::prompt("Type a time, `snapshot ID` or `newest`, or nothing to answer later: ")?;
+        if input.is_empty() {
             break;
         }
-        match palisade_client::time::restore_point::parse_user_input(&typed, SystemTime::now()) {
+        match palisade_client::time::restore_point::parse_user_input(&input, SystemTime::now()) {
             Ok(point) if terminal::ask_for_yes(&format!("Type yes to restore {}: ", point.describe()))? => {
                 return Ok(Some(point));
             }
             Ok(_) => {}
-            Err(why) => print(&format!("{why}\n")),
+            Err(error) => print(&format!("{error}\n")),
         }
     }
     Ok(None)
 }
 
-/// The plan of this name in this host's configuration.
+/// Loads the local configuration, and returns it together with the plan `name`.
 pub(crate) fn find_plan(name: &str) -> Result<(Cluster, Plan), CommandError> {
     let cluster = load_config(Path::new(CONFIG_PATH))?;
     let plan = plan::find_plan(&cluster, name).map_err(CommandError::usage)?;
     Ok((cluster, plan))
 }
 
-/// One line about a step of a run.
-pub(crate) fn format_step(at: usize, StepRun { description: words, state, result, .. }: &StepRun) -> String {
-    format!("{:>3}. {words}: {state}{}{result}\n", at + 1, if result.is_empty() { "" } else { ", " })
+/// Formats the step with the zero-based `index` as one line.
+pub(crate) fn format_step(index: usize, step: &StepRun) -> String {
+    let StepRun { description, state, result, .. } = step;
+    format!("{:>3}. {description}: {state}{}{result}\n", index + 1, if result.is_empty() { "" } else { ", " })
 }
 
 impl FollowOptions {
@@ -124,23 +132,23 @@ impl FollowOptions {
         if self.no_wait {
             return Ok(ExitCode::SUCCESS);
         }
-        let mut shown: Vec<StepRun> = Vec::new();
+        let mut printed_steps: Vec<StepRun> = Vec::new();
         loop {
             let run = drills::poll_note_until(&plan::note_name(name), |run: &PlanRun| {
-                let news = run
-                    .steps
-                    .iter()
-                    .enumerate()
-                    .filter(|(at, one)| one.state != StepState::Pending && shown.get(*at) != Some(one));
-                news.for_each(|(at, one)| print(&format_step(at, one)));
-                shown.clone_from(&run.steps);
+                for (index, step) in run.steps.iter().enumerate() {
+                    if step.state != StepState::Pending && printed_steps.get(index) != Some(step) {
+                        print(&format_step(index, step));
+                    }
+                }
+                printed_steps.clone_from(&run.steps);
                 run.state != PlanRunState::Running
             })?;
             match &run.state {
                 PlanRunState::AwaitsAnswer(question)
                     if run.asks_restore_time() && terminal::is_interactive() =>
                 {
-                    let point = ask_time(question)?.ok_or_else(|| CommandError::failed(run.summary()))?;
+                    let point = prompt_for_restore_point(question)?
+                        .ok_or_else(|| CommandError::failed(run.summary()))?;
                     give_order(OrderKind::PlanNext, name, Some(point), run.question(), &run.reason)?;
                 }
                 PlanRunState::AwaitsAnswer(question)

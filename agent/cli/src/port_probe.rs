@@ -1,4 +1,7 @@
-//! Tries the ports of the agents before any agent runs: one host stands in for its agent, and another one asks it.
+//! Checks that the hosts can reach each other's agent ports before any agent runs, so that a firewall is
+//! noticed during setup.
+//!
+//! One host runs a temporary *responder* on the agent's TCP and UDP ports, and the others probe it.
 
 use std::fmt;
 use std::io;
@@ -10,15 +13,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::this_host;
 
-/// A stand-in whose command was interrupted frees its ports after this time.
-const STAND_IN_LIMIT: Duration = Duration::from_secs(60);
+/// A responder exits after this time, so that it frees the ports even if the command was interrupted.
+const RESPONDER_LIFETIME: Duration = Duration::from_secs(60);
 /// Longer than a round trip between two sites.
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
-const RETRY_EVERY: Duration = Duration::from_millis(100);
-const QUESTION: &[u8] = b"palisade init?";
-/// Not the question, so that two stand-ins never keep each other busy.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const REQUEST: &[u8] = b"palisade init?";
+/// Differs from the request, so that two responders cannot bounce packets between each other forever.
 const REPLY: &[u8] = b"palisade init!";
-const END: &[u8] = b"palisade init.";
+const STOP: &[u8] = b"palisade init.";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Protocol {
@@ -27,8 +30,8 @@ pub(crate) enum Protocol {
 }
 
 impl fmt::Display for Protocol {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        to.write_str(match self {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
             Self::Tcp => "tcp",
             Self::Udp => "udp",
         })
@@ -37,60 +40,68 @@ impl fmt::Display for Protocol {
 
 pub(crate) type ProbeTarget = (SocketAddr, Protocol);
 
-/// Answers at these addresses of this host until [`stop_responder`].
+/// Runs a responder on each of these local addresses. Blocks until [`stop_responder`] is called or the
+/// responders time out.
 pub(crate) fn start_responder(links: &[SocketAddr]) -> Result<(), String> {
-    at_once(links, |link| answer(*link).map_err(|error| format!("cannot listen at {link}: {error}")))?
-        .into_iter()
-        .collect()
+    map_in_parallel(links, |link| {
+        respond(*link).map_err(|error| format!("cannot listen at {link}: {error}"))
+    })?
+    .into_iter()
+    .collect()
 }
 
 pub(crate) fn stop_responder(links: &[SocketAddr]) -> Result<(), String> {
-    links.iter().try_for_each(|link| send(*link, END).map(drop).map_err(|error| format!("{link}: {error}")))
+    links.iter().try_for_each(|link| send(*link, STOP).map(drop).map_err(|error| format!("{link}: {error}")))
 }
 
-/// The ports that do not answer this host within the limit.
-pub(crate) fn unreachable_ports(ports: &[ProbeTarget], limit: Duration) -> Result<Vec<ProbeTarget>, String> {
-    let answered = at_once(ports, |port| wait::until_true(limit, RETRY_EVERY, || ask(*port).is_ok()))?;
+/// Returns the ports that do not answer this host within `timeout`.
+pub(crate) fn unreachable_ports(
+    ports: &[ProbeTarget],
+    timeout: Duration,
+) -> Result<Vec<ProbeTarget>, String> {
+    let answered =
+        map_in_parallel(ports, |port| wait::until_true(timeout, RETRY_INTERVAL, || probe(*port).is_ok()))?;
     Ok(ports.iter().zip(answered).filter(|(_, answered)| !answered).map(|(port, _)| *port).collect())
 }
 
-fn answer(link: SocketAddr) -> io::Result<()> {
-    // The kernel completes the connections.
+fn respond(link: SocketAddr) -> io::Result<()> {
+    // There is no need to accept connections, because the kernel completes the handshake.
     let _listener = TcpListener::bind(link)?;
     let socket = UdpSocket::bind(link)?;
-    socket.set_read_timeout(Some(ANSWER_LIMIT))?;
-    let began = Instant::now();
-    while began.elapsed() < STAND_IN_LIMIT {
-        let mut packet = [0; QUESTION.len()];
+    socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    let started_at = Instant::now();
+    while started_at.elapsed() < RESPONDER_LIFETIME {
+        let mut packet = [0; REQUEST.len()];
         match socket.recv_from(&mut packet) {
-            Ok((_, from)) if packet == END && from.ip() == link.ip() => break,
-            // The other host reports a reply that is lost.
-            Ok((_, from)) if packet == QUESTION => drop(socket.send_to(REPLY, from)),
+            Ok((_, from)) if packet == STOP && from.ip() == link.ip() => break,
+            // A failure to reply is ignored here. The probing host reports the port as unreachable.
+            Ok((_, from)) if packet == REQUEST => drop(socket.send_to(REPLY, from)),
             Ok(_) | Err(_) => {}
         }
     }
     Ok(())
 }
 
-fn ask((address, protocol): ProbeTarget) -> io::Result<()> {
+fn probe((address, protocol): ProbeTarget) -> io::Result<()> {
     match protocol {
-        Protocol::Tcp => TcpStream::connect_timeout(&address, ANSWER_LIMIT).map(drop),
-        Protocol::Udp => send(address, QUESTION)?.recv(&mut [0; REPLY.len()]).map(drop),
+        Protocol::Tcp => TcpStream::connect_timeout(&address, REPLY_TIMEOUT).map(drop),
+        Protocol::Udp => send(address, REQUEST)?.recv(&mut [0; REPLY.len()]).map(drop),
     }
 }
 
-/// From any port: a firewall would let the packets between two equal ports pass as replies.
-fn send(to: SocketAddr, packet: &[u8]) -> io::Result<UdpSocket> {
-    let socket = UdpSocket::bind((this_host::source_address_for(to.ip())?, 0))?;
-    socket.set_read_timeout(Some(ANSWER_LIMIT))?;
-    socket.connect(to)?;
+/// Sends `packet` from an ephemeral port. If both hosts used the agent's port, a stateful firewall could
+/// mistake the probe for a reply and let it pass.
+fn send(destination: SocketAddr, packet: &[u8]) -> io::Result<UdpSocket> {
+    let socket = UdpSocket::bind((this_host::source_address_for(destination.ip())?, 0))?;
+    socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    socket.connect(destination)?;
     socket.send(packet)?;
     Ok(socket)
 }
 
-fn at_once<T: Sync, A: Send>(all: &[T], work: impl Fn(&T) -> A + Sync) -> Result<Vec<A>, String> {
+fn map_in_parallel<T: Sync, A: Send>(items: &[T], work: impl Fn(&T) -> A + Sync) -> Result<Vec<A>, String> {
     std::thread::scope(|scope| {
-        let threads: Vec<_> = all.iter().map(|one| scope.spawn(|| work(one))).collect();
+        let threads: Vec<_> = items.iter().map(|item| scope.spawn(|| work(item))).collect();
         threads
             .into_iter()
             .map(|thread| thread.join().map_err(|_| "internal error: a port was not tried".to_owned()))

@@ -1,4 +1,6 @@
-//! The protection that workloads would lose with a new configuration, from the view of a host that is to use it.
+//! Finds the *protection losses* of a new configuration: changes after which a workload would no longer fail
+//! over, or a host could no longer be fenced. Each host checks for itself, and the operator sees the result
+//! before confirming a push.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -12,24 +14,26 @@ use serde::{Deserialize, Serialize};
 use crate::command::CommandError;
 use crate::{fence_path_checks, file_bundle, start_checks};
 
-/// An agent has asked how each workload starts within this time after a reload.
-const JUDGED: Duration = Duration::from_secs(5);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How long after a reload the agent may take to check whether each workload can start.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The losses that a host has found in a new configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProtectionLosses {
-    /// The losses of the whole cluster.
+    /// Losses that affect the whole cluster.
     pub(crate) all: Vec<String>,
-    /// The losses of this host alone.
+    /// Losses that affect only the reporting host.
     pub(crate) here: Vec<String>,
 }
 
 impl ProtectionLosses {
-    /// Of all hosts, each with its name: what all of them lose is said once.
-    pub(crate) fn merge<'a>(told: impl IntoIterator<Item = (&'a str, Self)>) -> Vec<String> {
-        let (mut all, mut here) = (Vec::new(), Vec::new());
-        for (host, losses) in told {
+    /// Merges the reports of several hosts. Cluster-wide losses are listed once, and the others with their
+    /// host's name.
+    pub(crate) fn merge<'a>(reports: impl IntoIterator<Item = (&'a str, Self)>) -> Vec<String> {
+        let mut all = Vec::new();
+        let mut here = Vec::new();
+        for (host, losses) in reports {
             all.extend(losses.all);
             here.extend(losses.here.into_iter().map(|loss| format!("{host}: {loss}")));
         }
@@ -40,7 +44,7 @@ impl ProtectionLosses {
     }
 }
 
-/// Of the file that this host's agent is to read again.
+/// Returns the losses that reloading the file `config` would cause.
 pub(crate) fn for_config_file(config: &Path) -> Vec<String> {
     let text = palisade_os::config_file::read_text(config).unwrap_or_default();
     let ProtectionLosses { mut all, here } = for_config_text(&text, |_| None);
@@ -48,9 +52,12 @@ pub(crate) fn for_config_file(config: &Path) -> Vec<String> {
     all
 }
 
-/// Of a configuration that is not in use yet. `arrived` has the new version of a file that it names, if there is one. A host whose agent
-/// does not run has nothing to lose, and a text that is not valid is rejected anyway.
-pub(crate) fn for_config_text(text: &str, arrived: impl Fn(&Path) -> Option<String>) -> ProtectionLosses {
+/// Returns the losses that the configuration `text` would cause. `staged_path` maps a file that the
+/// configuration refers to to its new version, if the push includes one.
+///
+/// There are none if the agent is not running, because then nothing is protected. There are also none for an
+/// invalid text, which is rejected elsewhere.
+pub(crate) fn for_config_text(text: &str, staged_path: impl Fn(&Path) -> Option<String>) -> ProtectionLosses {
     let Ok(new) = Cluster::parse(text, "the new configuration") else { return ProtectionLosses::default() };
     let (Ok(status), Some(before)) = (status(), active_config()) else {
         return ProtectionLosses::default();
@@ -61,43 +68,48 @@ pub(crate) fn for_config_text(text: &str, arrived: impl Fn(&Path) -> Option<Stri
         Vec::new()
     });
     for reading in readings {
-        here.extend(reading.must_not_start_reason.iter().map(|why| {
-            format!("this host will not be armed for one workload, and will not start it: {why}")
+        here.extend(reading.must_not_start_reason.iter().map(|reason| {
+            format!("this host will not be armed for one workload, and will not start it: {reason}")
         }));
-        let known = status
+        // An obstacle that the agent already reports is not caused by the new configuration.
+        let known_obstacle = status
             .workload_named(&reading.workload)
-            .and_then(|one| one.missing_prerequisite.as_ref().or(one.start_warning.as_ref()));
+            .and_then(|workload| workload.missing_prerequisite.as_ref().or(workload.start_warning.as_ref()));
         here.extend(
-            start_checks::describe_obstacle(&reading)
-                .filter(|why| known.is_none_or(|known| !why.contains(known))),
+            start_checks::describe_obstacle(&reading).filter(|reason| {
+                known_obstacle.is_none_or(|known_obstacle| !reason.contains(known_obstacle))
+            }),
         );
     }
-    let unfenced =
-        fence_path_checks::find_fencing_gaps(&new, &changed(before.cluster(), &new, text, arrived));
-    let unfenced = unfenced.unwrap_or_default().into_iter();
-    here.extend(unfenced.map(|why| format!("this host cannot use a changed fence device: {why}")));
+    let device_errors = fence_path_checks::find_fencing_gaps(
+        &new,
+        &changed_devices(before.cluster(), &new, text, staged_path),
+    );
+    let device_errors = device_errors.unwrap_or_default().into_iter();
+    here.extend(device_errors.map(|reason| format!("this host cannot use a changed fence device: {reason}")));
     ProtectionLosses { all: before.cluster().protection_losses(&new), here }
 }
 
-/// The devices that are reached in another way than before, or by another password.
-fn changed(
+/// Returns the fence devices whose settings or secret files differ from those in `before`.
+fn changed_devices(
     before: &Cluster,
     new: &Cluster,
     text: &str,
-    arrived: impl Fn(&Path) -> Option<String>,
+    staged_path: impl Fn(&Path) -> Option<String>,
 ) -> Vec<Device> {
-    // Files that have arrived do not have their own names yet.
+    // Point the configuration at the staged files, which are not installed yet. A device with a new password
+    // file then also compares as changed.
     let mut text = text.to_owned();
     for (path, _) in file_bundle::required_files(new) {
-        if let Some(arrived) = arrived(&path) {
+        if let Some(new_path) = staged_path(&path) {
             for quote in ['"', '\''] {
                 let quoted = |path: &str| format!("{quote}{path}{quote}");
-                text = text.replace(&quoted(&path.display().to_string()), &quoted(&arrived));
+                text = text.replace(&quoted(&path.display().to_string()), &quoted(&new_path));
             }
         }
     }
-    let reached = Cluster::parse(&text, "the new configuration");
-    let devices = reached.as_ref().unwrap_or(new).devices.iter();
+    let with_staged_files = Cluster::parse(&text, "the new configuration");
+    let devices = with_staged_files.as_ref().unwrap_or(new).devices.iter();
     devices.filter(|device| !before.devices.contains(device)).cloned().collect()
 }
 
@@ -105,22 +117,27 @@ fn status() -> Result<Status, CommandError> {
     crate::agent_socket::status(Path::new(palisade_client::AGENT_SOCKET))
 }
 
-/// Why this host's agent is not armed, as the agent itself says once it has judged the configuration that it was just given. `None`: no
-/// agent runs.
+/// Returns the reasons why the local agent is not armed after a reload, or `None` if no agent runs. An agent
+/// is *armed* if nothing else would start its workloads.
+///
+/// The agent needs a moment to examine the new configuration. So this polls until the agent agrees with this
+/// command's own check, or until the timeout.
 pub(crate) fn not_armed_reasons(cluster: &Cluster) -> Option<Vec<String>> {
     if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
         return None;
     }
-    let expected = start_checks::read(cluster)
-        .is_ok_and(|readings| readings.iter().any(|one| one.must_not_start_reason.is_some()));
-    let end = Instant::now() + JUDGED;
+    let expects_reasons = start_checks::read(cluster)
+        .is_ok_and(|readings| readings.iter().any(|workload| workload.must_not_start_reason.is_some()));
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
     loop {
-        // The agent has taken the configuration, so this is no reason to put the previous one back.
-        let said = status().map_or_else(|failure| vec![failure.message], |status| status.not_armed_reasons);
-        if said.is_empty() != expected || Instant::now() > end {
-            return Some(said);
+        // An error is returned as a reason. The agent has already accepted the configuration, so it must not
+        // cause a rollback.
+        let reasons =
+            status().map_or_else(|failure| vec![failure.message], |status| status.not_armed_reasons);
+        if reasons.is_empty() != expects_reasons || Instant::now() > deadline {
+            return Some(reasons);
         }
-        wait::pause(LOOK_EVERY);
+        wait::pause(POLL_INTERVAL);
     }
 }
 
@@ -129,13 +146,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_all_hosts_lose_is_said_once() {
-        let told = |here: &str| ProtectionLosses {
+    fn cluster_wide_losses_are_listed_once() {
+        let reports = |here: &str| ProtectionLosses {
             all: vec!["shadow mode".to_owned()],
             here: vec![here.to_owned()],
         };
         assert_eq!(
-            ProtectionLosses::merge([("a", told("x")), ("b", told("y"))]),
+            ProtectionLosses::merge([("a", reports("x")), ("b", reports("y"))]),
             ["shadow mode", "a: x", "b: y"]
         );
     }

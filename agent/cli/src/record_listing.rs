@@ -1,39 +1,40 @@
-//! Records as they are, one line each, with the time between them.
+//! Lists audit log records without interpreting them, one per line, with relative timestamps.
 
 use palisade_client::duration::decimal_seconds;
 use palisade_journal::JournalLine;
 use palisade_journal::incident::selection::JournalExcerpt;
 
-/// After such a gap the clock starts anew: another incident.
-const NEW_STORY_MS: u64 = 60_000;
+/// A gap of this length between two records starts a new group.
+const GROUP_GAP_MS: u64 = 60_000;
 
-/// Each incident under its date, its lines with the time since its first.
-pub(crate) fn render(story: &JournalExcerpt) -> String {
+/// Renders the records in groups. Each group has a heading with the time and host, and each line shows the
+/// time since the group's first record.
+pub(crate) fn render(excerpt: &JournalExcerpt) -> String {
     let mut text = String::new();
-    if story.omitted_count > 0 {
-        text.push_str(&format!("({} older records are not shown)\n", story.omitted_count));
+    if excerpt.omitted_count > 0 {
+        text.push_str(&format!("({} older records are not shown)\n", excerpt.omitted_count));
     }
-    let mut start: Option<&JournalLine> = None;
-    let mut last: Option<&JournalLine> = None;
-    for entry in &story.entries {
-        let goes_on = last.is_some_and(|last| {
-            last.host == entry.host
-                && last.boot_ms <= entry.boot_ms
-                && entry.boot_ms - last.boot_ms < NEW_STORY_MS
+    let mut group_start: Option<&JournalLine> = None;
+    let mut previous: Option<&JournalLine> = None;
+    for entry in &excerpt.entries {
+        let continues_group = previous.is_some_and(|previous| {
+            previous.host == entry.host
+                && previous.boot_ms <= entry.boot_ms
+                && entry.boot_ms - previous.boot_ms < GROUP_GAP_MS
         });
-        let first = match start {
-            Some(first) if goes_on => first,
+        let first = match group_start {
+            Some(first) if continues_group => first,
             Some(_) | None => {
                 let gap = if text.is_empty() { "" } else { "\n" };
                 text.push_str(&format!("{gap}{} on host {}\n", entry.time, entry.host));
                 entry
             }
         };
-        start = Some(first);
-        last = Some(entry);
-        let since = entry.boot_ms.saturating_sub(first.boot_ms);
-        let at = format!("+{} s", decimal_seconds(since));
-        text.push_str(&format!("{at:>12}  {}\n", entry.describe()));
+        group_start = Some(first);
+        previous = Some(entry);
+        let elapsed_ms = entry.boot_ms.saturating_sub(first.boot_ms);
+        let offset = format!("+{} s", decimal_seconds(elapsed_ms));
+        text.push_str(&format!("{offset:>12}  {}\n", entry.describe()));
     }
     text
 }
@@ -44,10 +45,10 @@ mod tests {
 
     use super::*;
 
-    fn entry(n: u64, boot_ms: u64, text: &str) -> JournalLine {
+    fn entry(number: u64, boot_ms: u64, text: &str) -> JournalLine {
         JournalLine {
-            number: n,
-            time: format!("2026-11-20T14:00:00.{n:03}Z"),
+            number,
+            time: format!("2026-11-20T14:00:00.{number:03}Z"),
             boot_ms,
             host: "a".into(),
             incarnation: "0123456789abcdef".into(),
@@ -56,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn each_incident_has_its_own_clock() {
+    fn long_gap_or_reboot_starts_a_new_group() {
         let entries = vec![
             entry(1, 5_000, "one"),
             entry(2, 6_234, "two"),

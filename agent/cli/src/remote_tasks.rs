@@ -1,5 +1,7 @@
-//! The work that a command has another host do, with one function for each task and the type of its answer. [`HostConnections::ask`] sends a task,
-//! and `palisade remote` carries it out.
+//! Typed remote procedure calls between hosts.
+//!
+//! Each function here builds a [`RemoteTask`]: the arguments and standard input for `palisade remote` on
+//! another host, and a parser for its output. [`HostConnections::ask`] runs it.
 //!
 //! [`HostConnections::ask`]: crate::hosts::HostConnections::ask
 
@@ -17,38 +19,40 @@ use crate::hosts::PROGRAM_NAME;
 use crate::staged_files::StagingResult;
 use crate::support_report::{self, ReportFile};
 
-/// A task whose answer is an `A`.
+/// A task whose result has the type `A`.
 pub(crate) struct RemoteTask<A> {
-    words: Vec<String>,
-    /// The error: it cannot be written as JSON.
+    argv: Vec<String>,
+    /// The task's standard input, or the error from serialising it.
     input: Result<Zeroizing<Vec<u8>>, String>,
-    read: fn(Vec<u8>) -> Result<A, String>,
+    parse: fn(Vec<u8>) -> Result<A, String>,
 }
 
 impl<A> RemoteTask<A> {
-    fn read_by(words: &[&str], read: fn(Vec<u8>) -> Result<A, String>) -> Self {
-        let words = [PROGRAM_NAME, "remote"].iter().chain(words).map(|word| (*word).to_owned()).collect();
-        Self { words, input: Ok(Zeroizing::default()), read }
+    fn with_parser(argv: &[&str], parse: fn(Vec<u8>) -> Result<A, String>) -> Self {
+        let argv =
+            [PROGRAM_NAME, "remote"].iter().chain(argv).map(|argument| (*argument).to_owned()).collect();
+        Self { argv, input: Ok(Zeroizing::default()), parse }
     }
 
-    fn with(self, input: Zeroizing<Vec<u8>>) -> Self {
+    fn with_input(self, input: Zeroizing<Vec<u8>>) -> Self {
         Self { input: Ok(input), ..self }
     }
 
-    /// `run` runs a command with a standard input, and returns its output.
+    /// Runs the task and parses its result. `run` executes a command line with the given standard input, and
+    /// returns its output.
     pub(crate) fn run_with(
         &self,
         run: impl FnOnce(&[&str], &[u8]) -> Result<Vec<u8>, String>,
     ) -> Result<A, String> {
-        let words: Vec<&str> = self.words.iter().map(String::as_str).collect();
-        run(&words, self.input.as_ref()?).and_then(self.read)
+        let argv: Vec<&str> = self.argv.iter().map(String::as_str).collect();
+        run(&argv, self.input.as_ref()?).and_then(self.parse)
     }
 }
 
 impl<A: DeserializeOwned> RemoteTask<A> {
-    fn new(words: &[&str]) -> Self {
-        Self::read_by(words, |output| {
-            // A step without an answer prints nothing.
+    fn new(argv: &[&str]) -> Self {
+        Self::with_parser(argv, |output| {
+            // A task without a result prints nothing.
             let json = if output.is_empty() { b"null" } else { output.as_slice() };
             serde_json::from_slice(json)
                 .map_err(|error| crate::command::CommandError::invalid_response(error).message)
@@ -56,19 +60,20 @@ impl<A: DeserializeOwned> RemoteTask<A> {
     }
 }
 
-// The Ansible role, the package or `push_by = "agents"` use the words of the following tasks, so the words stay.
+// The subcommand names of the following tasks must not change. The Ansible role, the package's scripts and
+// `push_by = "agents"` depend on them.
 
-/// Also asks for the state of these units.
+/// Collects the host's facts, including the state of `units`.
 pub(crate) fn read_facts(units: &[&str]) -> RemoteTask<HostFacts> {
     RemoteTask::new(&[&["look", "--"], units].concat())
 }
 
-/// The last file is the configuration.
+/// Stores `files` under temporary names and checks them. The last file must be the configuration.
 pub(crate) fn stage_files(files: &[BundledFile<'_>]) -> RemoteTask<StagingResult> {
-    RemoteTask::new(&["stage"]).with(file_bundle::pack(files))
+    RemoteTask::new(&["stage"]).with_input(file_bundle::pack(files))
 }
 
-/// What becomes of the files that have been staged.
+/// The next step for files that have been staged.
 #[derive(Clone, Copy)]
 pub(crate) enum StagedFileAction {
     Install,
@@ -77,66 +82,68 @@ pub(crate) enum StagedFileAction {
     RemovePrevious,
 }
 
-pub(crate) fn act_on_staged(step: StagedFileAction, files: &[BundledFile<'_>]) -> RemoteTask<()> {
-    let step = match step {
+pub(crate) fn act_on_staged(action: StagedFileAction, files: &[BundledFile<'_>]) -> RemoteTask<()> {
+    let action = match action {
         StagedFileAction::Install => "take",
         StagedFileAction::RollBack => "back",
         StagedFileAction::DiscardStaged => "clear",
         StagedFileAction::RemovePrevious => "finish",
     };
-    let mut task = RemoteTask::new(&[step, "--"]);
-    task.words.extend(files.iter().map(|file| Path::display(file.path).to_string()));
+    let mut task = RemoteTask::new(&[action, "--"]);
+    task.argv.extend(files.iter().map(|file| Path::display(file.path).to_string()));
     task
 }
 
-/// The answer says whether the host had a previous configuration to keep.
+/// Keeps the replaced configuration as `cluster.toml.previous`. The result says whether there was one.
 pub(crate) fn keep_previous_config() -> RemoteTask<bool> {
     RemoteTask::new(&["keep"])
 }
 
-/// The answer says why the agent is not armed. `None`: no agent runs.
+/// Reloads the agent. The result lists the reasons why it is not armed, or is `None` if no agent runs.
 pub(crate) fn reload(reason: Option<&str>) -> RemoteTask<Option<Vec<String>>> {
     let mut task = RemoteTask::new(&["reload"]);
-    task.words.extend(reason.map(|reason| format!("--reason={reason}")));
+    task.argv.extend(reason.map(|reason| format!("--reason={reason}")));
     task
 }
 
-/// The answer has the workloads that run without an agent.
+/// Lists the workloads that are running although no agent manages them.
 pub(crate) fn running_workloads() -> RemoteTask<Vec<String>> {
     RemoteTask::new(&["running"])
 }
 
+/// Stops and disables the workloads' services, so that only the cluster starts them.
 pub(crate) fn release_workloads() -> RemoteTask<()> {
     RemoteTask::new(&["release"])
 }
 
-/// Fails unless the host can fence this host, or all others.
+/// Fails unless the remote host can fence `host`, or every other host if that is `None`.
 pub(crate) fn check_can_fence(host: Option<&str>) -> RemoteTask<()> {
     RemoteTask::new(&[&["fences"], host.as_slice()].concat())
 }
 
-/// The answer has the workloads of this configuration that cannot run on the host, each with the reason.
+/// Lists the workloads of `configuration` that cannot run on the host, each with the reason.
 pub(crate) fn unrunnable_workloads(configuration: &str) -> RemoteTask<Vec<(String, String)>> {
-    RemoteTask::new(&["unable"]).with(Zeroizing::new(configuration.into()))
+    RemoteTask::new(&["unable"]).with_input(Zeroizing::new(configuration.into()))
 }
 
-/// A host of another release answers this too.
+/// Collects the host's files for a support bundle. This also works with other versions of Palisade.
 pub(crate) fn collect_report() -> RemoteTask<Vec<ReportFile>> {
-    RemoteTask::read_by(&["report"], |sent| {
-        support_report::unpack(&sent).ok_or_else(|| "its files did not arrive completely".to_owned())
+    RemoteTask::with_parser(&["report"], |output| {
+        support_report::unpack(&output).ok_or_else(|| "its files did not arrive completely".to_owned())
     })
 }
 
-// SAFE-6: the following tasks carry secrets, of which JSON would leave copies in memory.
+// SAFE-6: the following tasks carry secrets. They avoid JSON, because the serialiser would leave copies in
+// memory that is not wiped.
 
-/// The answer is the password of a new account in the host's BMC.
+/// Creates an account in the host's BMC. The result is its password.
 pub(crate) fn create_bmc_account() -> RemoteTask<Zeroizing<Vec<u8>>> {
-    RemoteTask::read_by(&["login"], |password| Ok(Zeroizing::new(password)))
+    RemoteTask::with_parser(&["login"], |password| Ok(Zeroizing::new(password)))
 }
 
 pub(crate) fn receive_database(
     cluster: &palisade_postgres::PgCluster,
     files: &[BundledFile<'_>],
 ) -> RemoteTask<()> {
-    RemoteTask::new(&["database-receive", &cluster.to_string()]).with(file_bundle::pack(files))
+    RemoteTask::new(&["database-receive", &cluster.to_string()]).with_input(file_bundle::pack(files))
 }

@@ -1,4 +1,5 @@
-//! Returns the units and containers of a workload to this host, after a failed trial or the removal of the workload.
+//! Starts a workload's units and containers on this host outside the cluster's control. This is needed after
+//! the workload has been removed, or when `palisade workload add` has to undo a failed trial run.
 
 use std::process::Command;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::config_files::CONFIG_PATH;
 use crate::{containers, hand_back, local_data, this_host};
 
-/// systemd and the container engines have limits of their own. This one only ends a command that hangs.
+/// A last resort against a command that hangs. systemd and the container engines enforce their own timeouts.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A unit has to stay active for this long after its start.
@@ -23,33 +24,34 @@ const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// Which services of a workload run on a host without the cluster, and which of them start at boot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ServiceStates {
-    /// These units, and the sockets and timers that trigger them, start at boot.
+    /// The units that start at boot, including sockets and timers that trigger a service.
     enabled_units: Vec<String>,
-    /// In the order in which they start.
+    /// The running units, in start order.
     active_units: Vec<String>,
-    /// The positions of the other parts that run.
+    /// The indexes of the workload's running container parts.
     running_parts: Vec<usize>,
 }
 
 impl ServiceStates {
-    /// Every service runs, and every unit starts at boot.
+    /// Returns the state in which every service is running and every unit starts at boot.
     pub(crate) fn all_running(workload: &Workload) -> Self {
         let mut states = Self::default();
-        for (position, part) in workload.parts.iter().enumerate() {
+        for (index, part) in workload.parts.iter().enumerate() {
             if let PartKind::Systemd(Systemd { unit }) = &part.kind {
                 states.enabled_units.push(unit.clone());
                 states.active_units.push(unit.clone());
             } else if part.kind.containers().is_some() {
-                states.running_parts.push(position);
+                states.running_parts.push(index);
             }
         }
         states
     }
 
-    /// Reads the states on this host.
+    /// Reads the current state of workload `name` on this host. `configuration` is the text of
+    /// `cluster.toml`.
     pub(crate) fn read(configuration: &str, name: &str) -> Result<Self, String> {
         let mut states = Self::default();
-        for (position, part) in workload_in(configuration, name)?.parts.iter().enumerate() {
+        for (index, part) in workload_in(configuration, name)?.parts.iter().enumerate() {
             if let PartKind::Systemd(Systemd { unit }) = &part.kind {
                 let triggers = unit_property(unit, "TriggeredBy")?.unwrap_or_default();
                 for unit in triggers.split_whitespace().chain([unit.as_str()]) {
@@ -62,7 +64,7 @@ impl ServiceStates {
                     }
                 }
                 if is_running(&part.kind)? {
-                    states.running_parts.push(position);
+                    states.running_parts.push(index);
                 }
             }
         }
@@ -79,19 +81,21 @@ impl ServiceStates {
         Ok(())
     }
 
-    /// Enables and starts the services on this host, and checks that they run. The cluster must no longer have the workload.
+    /// Enables and starts the services on this host, and checks that they run. The cluster must no longer
+    /// manage the workload.
     pub(crate) fn apply(&self, configuration: &str, name: &str) -> Result<(), String> {
         let workload = workload_in(configuration, name)?;
         for unit in &self.enabled_units {
             run(&mut systemctl(&["enable", "--", unit]))?;
         }
         for unit in &self.active_units {
-            // Failed starts during a trial may have used up the unit's start limit. This fails for a unit that is not loaded.
+            // Failed starts during a trial may have exhausted the unit's start limit. The error for a unit
+            // that is not loaded is harmless.
             drop(run(&mut systemctl(&["reset-failed", "--", unit])));
             run(&mut systemctl(&["start", "--", unit]))?;
         }
         self.check_units_stay_active()?;
-        for part in self.running_parts.iter().filter_map(|position| workload.parts.get(*position)) {
+        for part in self.running_parts.iter().filter_map(|index| workload.parts.get(*index)) {
             let start = hand_back::start_command(&part.kind);
             run(Command::new("sh").args(["-c", &start]))?;
             if !is_running(&part.kind)? {
@@ -101,7 +105,8 @@ impl ServiceStates {
         Ok(())
     }
 
-    /// systemd calls a simple service active before it has read its configuration, or bound to its address.
+    /// Watches the units for [`SETTLE_TIME`]. systemd reports a simple service as active before it has read
+    /// its configuration or opened its port, so it may still fail.
     fn check_units_stay_active(&self) -> Result<(), String> {
         let check = || {
             for unit in &self.active_units {
@@ -122,16 +127,18 @@ impl ServiceStates {
     }
 }
 
-/// Prepares this host to run the containers of a workload without the cluster. Fails if their files or their engine would not start them.
+/// Prepares this host to run a workload's containers without the cluster. Fails if they could not start here.
 pub(crate) fn prepare_containers(configuration: &str, name: &str) -> Result<(), String> {
     for set in workload_in(configuration, name)?.parts.iter().filter_map(|part| part.kind.containers()) {
+        // Called only for its checks of the engine and the Compose file.
         local_data::container_volumes(&set)?;
         containers::enable_wrapper_units(&set)?;
     }
     Ok(())
 }
 
-/// Forgets the settings that the containers of a removed workload had, so that a later workload does not restore them.
+/// Forgets the settings that the containers of a removed workload had, so that a later workload does not
+/// restore them.
 pub(crate) fn forget_container_settings(configuration: &str, name: &str) -> Result<(), String> {
     for set in workload_in(configuration, name)?.parts.iter().filter_map(|part| part.kind.containers()) {
         OriginalSettings::update(&set, |settings| *settings = OriginalSettings::default())?;

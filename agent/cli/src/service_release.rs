@@ -1,4 +1,5 @@
-//! Stops the services of workloads on this host, and keeps them from starting by themselves, so that only the cluster starts them.
+//! Stops a workload's services on this host and disables their automatic start, so that from now on only the
+//! cluster starts them.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -14,10 +15,10 @@ use crate::config_files::CONFIG_PATH;
 use crate::staged_files::is_missing_unit;
 use crate::{containers, this_host};
 
-/// How long a guest may take for its shutdown, as under libvirt-guests.
-const SHUTDOWN: Duration = Duration::from_secs(300);
+/// How long a VM may take to shut down. This matches the default of `libvirt-guests`.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Stops and disables the services of one workload that this configuration adds.
+/// Stops and disables the services of the workload `name` in the text `configuration`.
 pub(crate) fn stop_and_disable_workload(configuration: &str, name: &str) -> Result<(), String> {
     let mut cluster = Cluster::parse(configuration, CONFIG_PATH).map_err(|error| error.to_string())?;
     cluster.workloads.retain(|workload| workload.name == name);
@@ -38,47 +39,49 @@ pub(crate) fn stop_and_disable_all(cluster: &Cluster) -> Result<(), String> {
             containers::take_over(set)?;
             continue;
         }
-        // If libvirt does not answer, the agent reports the setting.
+        // Errors are ignored. If autostart stays enabled, the agent reports that later.
         if let PartKind::Libvirt(Libvirt { domain, .. }) = &part.kind
-            && let Ok(all) =
+            && let Ok(domain_list) =
                 program::stdout(&mut program::command("virsh", &LIST_ALL_ARGS), TimeLimit::QUICK_QUERY)
             && let Some(domain) =
-                DomainRef::find_in_list(&all, &palisade_client::guest_identity::libvirt_name(domain))
+                DomainRef::find_in_list(&domain_list, &palisade_client::guest_identity::libvirt_name(domain))
         {
-            quietly("virsh", &domain.command_args(&["autostart", "--disable"]));
+            run_quietly("virsh", &domain.command_args(&["autostart", "--disable"]));
         }
-        let Some(running) = part.kind.hand_over_instructions() else { continue };
-        if !this_host::is_part_running(&running)? {
+        let Some(hand_over) = part.kind.hand_over_instructions() else { continue };
+        if !this_host::is_part_running(&hand_over)? {
             continue;
         }
-        quietly("sh", &["-c", &running.stop_command]);
-        let HandOverInstructions { description: what, stop_command: end, .. } = &running;
-        let read = || match this_host::is_part_running(&running) {
+        run_quietly("sh", &["-c", &hand_over.stop_command]);
+        let HandOverInstructions { description, stop_command, .. } = &hand_over;
+        let poll = || match this_host::is_part_running(&hand_over) {
             Ok(false) => PollResult::Done(()),
             Ok(true) => PollResult::Pending(format!(
-                "{what} is still running after `{end}`. Stop it, then run the same command again"
+                "{description} is still running after `{stop_command}`. Stop it, then run the same command again"
             )),
-            Err(why) => PollResult::Pending(why),
+            Err(reason) => PollResult::Pending(reason),
         };
-        wait::until(SHUTDOWN, Duration::from_millis(500), read)
-            .map_err(|(WaitError::Failed(why) | WaitError::TimedOut(why))| why)?;
+        wait::until(SHUTDOWN_TIMEOUT, Duration::from_millis(500), poll)
+            .map_err(|(WaitError::Failed(reason) | WaitError::TimedOut(reason))| reason)?;
     }
     Ok(())
 }
 
 fn release_unit(unit: &str) -> Result<(), String> {
-    // A socket or a timer would start it again.
+    // Include sockets and timers, which would otherwise start the unit again.
     let triggers = unit_property(unit, "TriggeredBy")?.unwrap_or_default();
     let units: Vec<&str> = triggers.split_whitespace().chain([unit]).collect();
-    // A unit without an [Install] section cannot be disabled and need not be. The agent reports what still starts it.
-    quietly(SYSTEMCTL, &[&["disable"][..], &units].concat());
-    if !is_missing_unit(unit)? && !quietly(SYSTEMCTL, &[&["stop"][..], &units].concat()) {
+    // Errors are ignored: a unit without an `[Install]` section cannot be disabled and does not need to be.
+    // The agent reports anything that would still start the unit.
+    run_quietly(SYSTEMCTL, &[&["disable"][..], &units].concat());
+    if !is_missing_unit(unit)? && !run_quietly(SYSTEMCTL, &[&["stop"][..], &units].concat()) {
         return Err(format!("{unit} cannot be stopped. `systemctl status {unit}` shows why"));
     }
     Ok(())
 }
 
-fn quietly(program: &str, arguments: &[&str]) -> bool {
+/// Runs a program with its output discarded, and returns whether it succeeded.
+fn run_quietly(program: &str, arguments: &[&str]) -> bool {
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.status().is_ok_and(|status| status.success())

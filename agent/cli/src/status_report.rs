@@ -1,4 +1,5 @@
-//! The status of the cluster as text for operators: the verdict, and the tables of hosts, workloads and fence devices.
+//! Renders the output of `palisade status`: first the *verdict*, which is the cluster's overall condition
+//! with its problems, and then the tables of hosts, workloads and fence devices.
 
 pub(crate) mod replicas;
 pub(crate) mod sites;
@@ -17,14 +18,15 @@ use palisade_client::verdict::{
     describe_unhealthy_probe, no_watchdog_note,
 };
 use palisade_client::versions;
-use palisade_core::health::ProbeVerdict as Grade;
+use palisade_core::health::ProbeVerdict;
 
 use crate::command::{CommandError, CommandResult, format_ago, format_duration, format_table, print};
 use crate::{agent_socket, running_restores};
 
-/// In an incident, the versions of the other hosts are not worth a longer wait.
+/// How long to wait for the other members. Their replies only add notes, which must not delay the status
+/// during an incident.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
-/// After a day, a time of day alone would mislead.
+/// For a problem older than this, the date is shown instead of the time of day.
 const DAY_MS: u64 = 86_400_000;
 
 /// Prints the status, as `palisade status` does.
@@ -47,48 +49,56 @@ pub(crate) fn show_and_return_verdict(socket: &Path, json: bool) -> Result<Clust
         let statuses: Vec<&Status> = members.iter().chain([&status]).collect();
         let mut notes = summary::unchecked_notes(statuses.iter().copied());
         notes.extend(versions::mismatch_notes(versions::VERSION, &statuses));
-        notes.iter().for_each(|note| print(&format!("Note: {note}\n")));
+        for note in notes {
+            print(&format!("Note: {note}\n"));
+        }
     }
     Ok(verdict)
 }
 
-/// Asks all other members at once. The iterator has the answers that arrive in time.
+/// Requests the status of all other members in parallel. The iterator yields the replies that arrive in time.
 fn ask_members(socket: &Path, status: &Status) -> impl Iterator<Item = Status> + use<> {
-    let (deadline, (answers, received)) = (Instant::now() + MEMBERS_TIMEOUT, channel());
+    let deadline = Instant::now() + MEMBERS_TIMEOUT;
+    let (sender, receiver) = channel();
     for host in status.view.iter().filter(|host| **host != status.host) {
-        let (socket, host, answers) = (socket.to_owned(), host.clone(), answers.clone());
+        let socket = socket.to_owned();
+        let host = host.clone();
+        let sender = sender.clone();
         std::thread::spawn(move || {
-            agent_socket::status_of_host(&socket, &host).map(|there| drop(answers.send(there)))
+            if let Ok(member_status) = agent_socket::status_of_host(&socket, &host) {
+                drop(sender.send(member_status));
+            }
         });
     }
-    std::iter::from_fn(move || received.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok())
+    std::iter::from_fn(move || receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok())
 }
 
 fn render(status: &Status, verdict: &ClusterVerdict, now: SystemTime) -> String {
-    let yes_no =
-        |yes: bool, yes_text: &str, no_text: &str| if yes { yes_text.to_owned() } else { no_text.to_owned() };
     let mut text = format!(
         "{}\n\ncluster `{}`, seen by host `{}`\n{}, {}; coordinator {}\n",
         verdict_lines(status, verdict, now, usize::MAX).join("\n"),
         status.cluster,
         status.host,
-        yes_no(status.quorate, "quorate", "NOT quorate"),
-        yes_no(status.admitted, "member", "NOT a member"),
+        if status.quorate { "quorate" } else { "NOT quorate" },
+        if status.admitted { "member" } else { "NOT a member" },
         status.coordinator.as_deref().unwrap_or("none"),
     );
     text.push_str(&format!(
         "connected hosts: {} ({} hosts count towards the quorum)\n\n",
-        list(&status.view),
+        list_or_none(&status.view),
         status.electorate.len(),
     ));
     text.push_str(&sites::format_sites(status));
     text.push_str(&format_hosts(status));
     text.push_str(&format_workloads(status));
     text.push_str(&replicas::format_replicas(status));
-    text.push_str(&paths(status));
-    text.push_str(&witness(status));
+    text.push_str(&format_fence_devices(status));
+    text.push_str(&format_witness(status));
     text.extend(
-        status.outage_tolerance.as_ref().map(|bears| format!("this cluster bears {}\n", bears.description)),
+        status
+            .outage_tolerance
+            .as_ref()
+            .map(|tolerance| format!("this cluster bears {}\n", tolerance.description)),
     );
     text.extend(no_watchdog_note(status).map(|note| format!("Note: {note}\n")));
     text.extend(
@@ -96,71 +106,91 @@ fn render(status: &Status, verdict: &ClusterVerdict, now: SystemTime) -> String 
     );
     text.extend(status.untested_notes().iter().map(|note| format!("Note: {note}\n")));
     text.push_str(&crate::backups::describe_running_jobs(status));
-    // The verdict tells of the others.
-    let unconfirmed = status.unhealthy_probes.iter().filter(|unhealthy| unhealthy.verdict == Grade::Healthy);
-    unconfirmed.for_each(|unhealthy| text.push_str(&format!("{}\n", describe_unhealthy_probe(unhealthy))));
+    // The verdict lists the probes whose failure is confirmed. These are failing, but still count as healthy.
+    for probe in status.unhealthy_probes.iter().filter(|probe| probe.verdict == ProbeVerdict::Healthy) {
+        text.push_str(&format!("{}\n", describe_unhealthy_probe(probe)));
+    }
     text
 }
 
-/// The verdict, and the lines about each problem. Where these are more than `most`, only the first one about each.
+/// Returns the verdict's title followed by the lines about each problem. If those would not fit into
+/// `max_lines`, each problem gets only its first line.
 pub(crate) fn verdict_lines(
     status: &Status,
     verdict: &ClusterVerdict,
     now: SystemTime,
-    most: usize,
+    max_lines: usize,
 ) -> Vec<String> {
     let ClusterVerdict { condition, title, problems } = verdict;
-    let told: Vec<Vec<String>> = problems.iter().map(|problem| in_words(problem, now)).collect();
-    let lines = if told.iter().map(Vec::len).sum::<usize>() < most { usize::MAX } else { 1 };
-    let told = told.into_iter().flat_map(|told| told.into_iter().take(lines));
-    let outlook = (*condition == ClusterCondition::Well).then(|| describe_coverage(status));
-    [title.clone()].into_iter().chain(outlook).chain(told).collect()
-}
+    let descriptions: Vec<Vec<String>> =
+        problems.iter().map(|problem| describe_problem(problem, now)).collect();
+    let fits = descriptions.iter().map(Vec::len).sum::<usize>() < max_lines;
+    let lines_per_problem = if fits { usize::MAX } else { 1 };
 
-fn in_words(problem: &Problem, now: SystemTime) -> Vec<String> {
-    let Problem {
-        condition,
-        planned,
-        description: what,
-        duration_ms: for_ms,
-        reason: why,
-        cluster_response: does,
-        remedy,
-        consequences: follows,
-        ..
-    } = problem;
-    let (lasts, code) = (for_ms.map(|ms| lasting(ms, now)), code_of(problem));
-    let more = [why, does, remedy].into_iter().flatten();
-    let mut lines = match condition {
-        ClusterCondition::Down => {
-            let first = format!("{what}{}{code}", lasts.map(|lasts| format!(" {lasts}")).unwrap_or_default());
-            [first].into_iter().chain(more.map(|line| format!("  {line}"))).collect()
-        }
-        ClusterCondition::Alarm | ClusterCondition::Well => {
-            let lasts = lasts.map(|lasts| format!(" ({lasts})")).unwrap_or_default();
-            let more: String = more.map(|sentence| format!(". {sentence}")).collect();
-            vec![format!("{}: {what}{more}{lasts}{code}", if *planned { "PLANNED" } else { "ALARM" })]
-        }
-    };
-    lines.extend(follows.iter().map(|one| format!("  As a result: {}{}", one.description, code_of(one))));
+    let mut lines = vec![title.clone()];
+    if *condition == ClusterCondition::Well {
+        lines.push(describe_coverage(status));
+    }
+    for description in descriptions {
+        lines.extend(description.into_iter().take(lines_per_problem));
+    }
     lines
 }
 
-/// ` [host_drained]`, by which an alarm is found in the manual. It ends the line, because scripts look for `ALARM: ` and the first words.
-fn code_of(problem: &Problem) -> String {
+fn describe_problem(problem: &Problem, now: SystemTime) -> Vec<String> {
+    let Problem {
+        condition,
+        planned,
+        description,
+        duration_ms,
+        reason,
+        cluster_response,
+        remedy,
+        consequences,
+        ..
+    } = problem;
+    let duration = duration_ms.map(|ms| format_duration_and_start(ms, now));
+    let code = format_code(problem);
+    let details = [reason, cluster_response, remedy].into_iter().flatten();
+    let mut lines = match condition {
+        ClusterCondition::Down => {
+            let first = format!(
+                "{description}{}{code}",
+                duration.map(|duration| format!(" {duration}")).unwrap_or_default()
+            );
+            [first].into_iter().chain(details.map(|line| format!("  {line}"))).collect()
+        }
+        ClusterCondition::Alarm | ClusterCondition::Well => {
+            let duration = duration.map(|duration| format!(" ({duration})")).unwrap_or_default();
+            let details: String = details.map(|sentence| format!(". {sentence}")).collect();
+            vec![format!(
+                "{}: {description}{details}{duration}{code}",
+                if *planned { "PLANNED" } else { "ALARM" }
+            )]
+        }
+    };
+    lines.extend(consequences.iter().map(|consequence| {
+        format!("  As a result: {}{}", consequence.description, format_code(consequence))
+    }));
+    lines
+}
+
+/// Returns the alarm's code, like ` [host_drained]`, under which the manual explains it. The code goes at the
+/// end of the line, because scripts match on `ALARM: ` and the words that follow.
+fn format_code(problem: &Problem) -> String {
     let name = problem.code.and_then(|code| serde_json::to_string(&code).ok());
     name.map(|name| format!(" [{}]", name.trim_matches('"'))).unwrap_or_default()
 }
 
-/// `for 6 min, since 13:57:01 UTC`.
-fn lasting(ms: u64, now: SystemTime) -> String {
+/// Formats how long a problem has lasted, like `for 6 min, since 13:57:01 UTC`.
+fn format_duration_and_start(ms: u64, now: SystemTime) -> String {
     let began = now.checked_sub(Duration::from_millis(ms)).unwrap_or(now);
     let began = humantime::format_rfc3339_seconds(began).to_string();
     let shown = if ms < DAY_MS { began.get(11..19) } else { began.get(..10) };
     format!("for {}, since {} UTC", format_duration(ms), shown.unwrap_or_default())
 }
 
-/// The table of hosts.
+/// Renders the table of hosts.
 pub(crate) fn format_hosts(status: &Status) -> String {
     let mut rows = vec![["ID", "HOST", "STATE", "LAST SEEN", "HEALTH"].map(str::to_owned).to_vec()];
     rows.extend(status.hosts.iter().map(|host| {
@@ -175,23 +205,23 @@ pub(crate) fn format_hosts(status: &Status) -> String {
     format!("{}\n", format_table(&rows))
 }
 
-/// Where it stands, and what operators want of it.
+/// Describes a host's membership, and any maintenance or drain.
 pub(crate) fn describe_host_state(host: &HostStatus) -> String {
     let state = host.describe_state();
-    let out = host.state == HostState::Maintenance;
+    let is_in_maintenance = host.state == HostState::Maintenance;
     match host.maintenance_remaining_ms {
-        Some(0) if out => format!("{state}, overdue"),
-        Some(left) if out => format!("{state}, {} left", format_duration(left)),
+        Some(0) if is_in_maintenance => format!("{state}, overdue"),
+        Some(remaining_ms) if is_in_maintenance => format!("{state}, {} left", format_duration(remaining_ms)),
         Some(_) => format!("{state}, entering maintenance"),
         None if host.drained => {
-            let lasts = host.drained_for_ms.map(|ms| format!(" for {}", format_duration(ms)));
-            format!("{state}, drained{}", lasts.unwrap_or_default())
+            let duration = host.drained_for_ms.map(|ms| format!(" for {}", format_duration(ms)));
+            format!("{state}, drained{}", duration.unwrap_or_default())
         }
         None => state.to_owned(),
     }
 }
 
-/// The table of workloads, and their last failures on this host. Empty if there are no workloads.
+/// Renders the table of workloads and their last failures on this host, or nothing if there are no workloads.
 pub(crate) fn format_workloads(status: &Status) -> String {
     if status.workloads.is_empty() {
         return String::new();
@@ -205,71 +235,85 @@ pub(crate) fn format_workloads(status: &Status) -> String {
             workload.name.clone(),
             describe_desired_state(workload),
             describe_placement(status, workload),
-            also_on(workload),
+            describe_failover_targets(workload),
             describe_local_state(workload),
         ]
     }));
     let failed = |workload: &WorkloadStatus| {
-        let why = workload.last_failure.as_ref()?;
-        let next =
-            workload.retry_in_ms.map(|left| format!(". This host tries again in {}", format_duration(left)));
-        Some(format!("last failure of {} on this host: {why}{}\n", workload.name, next.unwrap_or_default()))
+        let reason = workload.last_failure.as_ref()?;
+        let next = workload
+            .retry_in_ms
+            .map(|remaining_ms| format!(". This host tries again in {}", format_duration(remaining_ms)));
+        Some(format!(
+            "last failure of {} on this host: {reason}{}\n",
+            workload.name,
+            next.unwrap_or_default()
+        ))
     };
     let failures: String = status.workloads.iter().filter_map(failed).collect();
     format!("{}{failures}\n", format_table(&rows))
 }
 
-/// What operators want of a workload.
+/// Describes the state that the operator has requested for a workload.
 pub(crate) fn describe_desired_state(workload: &WorkloadStatus) -> String {
     match workload.unmanaged_remaining_ms {
         Some(0) => "unmanaged, overdue".to_owned(),
-        Some(left) => format!("unmanaged, {} left", format_duration(left)),
+        Some(remaining_ms) => format!("unmanaged, {} left", format_duration(remaining_ms)),
         None => workload.desired.to_string(),
     }
 }
 
-/// The state of a workload on this host.
+/// Describes the state of a workload on this host, including its health check.
 pub(crate) fn describe_local_state(workload: &WorkloadStatus) -> String {
-    let WorkloadStatus { local_state: here, starting_part: part, check, .. } = workload;
+    let WorkloadStatus { local_state, starting_part: part, check, .. } = workload;
     match (part, check.as_ref().map(|check| &check.state)) {
-        (Some(part), _) => format!("{here} {part}"),
-        (None, Some(CheckState::Answers)) => format!("{here}, answers"),
-        (None, Some(CheckState::Waiting)) => format!("{here}, no answer yet"),
-        (None, Some(CheckState::Failing | CheckState::Hangs)) => format!("{here}, does not answer"),
-        (None, Some(CheckState::Unknown | CheckState::Other(_)) | None) => here.to_string(),
+        (Some(part), _) => format!("{local_state} {part}"),
+        (None, Some(CheckState::Answers)) => format!("{local_state}, answers"),
+        (None, Some(CheckState::Waiting)) => format!("{local_state}, no answer yet"),
+        (None, Some(CheckState::Failing | CheckState::Hangs)) => format!("{local_state}, does not answer"),
+        (None, Some(CheckState::Unknown | CheckState::Other(_)) | None) => local_state.to_string(),
     }
 }
 
-/// The other hosts that could run it now.
-pub(crate) fn also_on(workload: &WorkloadStatus) -> String {
+/// Lists the other hosts that could take the workload over now.
+pub(crate) fn describe_failover_targets(workload: &WorkloadStatus) -> String {
     if workload.unmanaged_remaining_ms.is_some() {
-        return list(&[]);
+        return list_or_none(&[]);
     }
-    candidate_hosts(workload).map_or_else(|| "unknown".to_owned(), |hosts| list(&hosts))
+    candidate_hosts(workload).map_or_else(|| "unknown".to_owned(), |hosts| list_or_none(&hosts))
 }
 
-/// Which hosts run it. Those that only have claimed it, or are stopping it, are marked.
+/// Lists the hosts that run the workload, and marks those on which it is starting or stopping.
 pub(crate) fn describe_placement(status: &Status, workload: &WorkloadStatus) -> String {
     if !workload.awaits_fencing_of.is_empty() {
-        // Nothing starts before these hosts are confirmed off, whichever host has claimed it.
+        // The workload cannot start until these hosts are confirmed off, so a host that has claimed it is not
+        // shown.
         let lost = status.hosts.iter().filter(|host| workload.awaits_fencing_of.contains(&host.name));
         let ran = lost.filter(|host| host.last_workloads.contains(&workload.name));
         let ran: Vec<String> = ran.map(|host| host.name.clone()).collect();
-        return if ran.is_empty() { list(&ran) } else { format!("perhaps still on {}", ran.join(", ")) };
+        return if ran.is_empty() {
+            list_or_none(&ran)
+        } else {
+            format!("perhaps still on {}", ran.join(", "))
+        };
     }
-    let marked = |host: &String| match host {
-        host if workload.claimed_on.contains(host) => format!("{host} (starting)"),
-        host if workload.transitioning_hosts.contains(host) => format!("{host} (not running)"),
-        host => host.clone(),
+    let marked = |host: &String| {
+        if workload.claimed_on.contains(host) {
+            format!("{host} (starting)")
+        } else if workload.transitioning_hosts.contains(host) {
+            format!("{host} (not running)")
+        } else {
+            host.clone()
+        }
     };
-    let mut places: Vec<String> = workload.busy_hosts.iter().map(marked).collect();
+    let mut locations: Vec<String> = workload.busy_hosts.iter().map(marked).collect();
     if !workload.possibly_running_on.is_empty() {
-        places.push(format!("may still be running on {}", join_with_or(&workload.possibly_running_on)));
+        locations.push(format!("may still be running on {}", join_with_or(&workload.possibly_running_on)));
     }
-    list(&places)
+    list_or_none(&locations)
 }
 
-fn paths(status: &Status) -> String {
+fn format_fence_devices(status: &Status) -> String {
     if status.fence_paths.is_empty() {
         return String::new();
     }
@@ -278,14 +322,14 @@ fn paths(status: &Status) -> String {
     format!("{}\n", format_table(&rows))
 }
 
-/// A row of the table of fence devices.
+/// Returns one row of the table of fence devices.
 pub(crate) fn fence_path_row(path: &FencePathStatus) -> Vec<String> {
     let tested = path.tested_ago_ms.map(|ms| format!(" ({} ago)", format_duration(ms))).unwrap_or_default();
     let error = path.error.as_ref().map_or_else(|| "-".to_owned(), |error| format!("{error}{tested}"));
     vec![path.device.clone(), path.fenced_host.clone(), format_ago(path.verified_ago_ms), error]
 }
 
-fn witness(status: &Status) -> String {
+fn format_witness(status: &Status) -> String {
     let witness = &status.witness;
     if !witness.configured {
         return "witness: none\n".to_owned();
@@ -297,12 +341,12 @@ fn witness(status: &Status) -> String {
             format!("witness: NO ANSWER for {}\n", format_duration(waited))
         }
         (None, Some(_)) => "witness: no answer yet\n".to_owned(),
-        // It is asked by hosts that have a quorum, or need its vote for one.
+        // A host contacts the witness only if it has quorum, or needs the witness's vote to get it.
         (None, None) => "witness: not asked yet\n".to_owned(),
     }
 }
 
-fn list(names: &[String]) -> String {
+fn list_or_none(names: &[String]) -> String {
     if names.is_empty() { "none".to_owned() } else { names.join(", ") }
 }
 
@@ -317,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_reads_well_and_shows_what_is_wrong() {
+    fn status_with_many_problems_renders_as_expected() {
         let status = read(json!({
             "cluster": "edge-a", "host": "a", "incarnation": "0123456789abcdef", "admitted": true, "quorate": true,
             "found": null, "coordinator": "a", "view": ["a", "c", "d"], "electorate": ["a", "b", "c", "d"], "dead": [],
@@ -408,11 +452,11 @@ Note: No hardware watchdog is armed on a, c and d. If such a host and its fence 
         assert_eq!(describe_placement(&Status::default(), &workload), "may still be running on a or c");
     }
 
-    /// The first line is what an administrator reads every day, on every host, whichever is asked.
+    /// The verdict is the first line of `palisade status`, so each kind of problem must change it.
     #[test]
     fn all_is_well_only_if_nothing_is_wrong() {
         let host = |name: &str, id: u8| json!({ "name": name, "id": id, "state": "member", "incarnation": null, "heard_ms": 9, "health": "healthy" });
-        let well = json!({
+        let healthy = json!({
             "cluster": "edge-a", "host": "a", "incarnation": "0123456789abcdef", "admitted": true, "quorate": true,
             "found": null, "coordinator": "b", "view": ["a", "b"], "electorate": ["a", "b"], "dead": [],
             "hosts": [host("a", 0), host("b", 1)],
@@ -422,9 +466,9 @@ Note: No hardware watchdog is armed on a, c and d. If such a host and its fence 
             "not_armed": [], "journal": { "ok": true, "error": null }, "ills": [], "alarms": [],
         });
         let condition = |status: &Value| ClusterVerdict::from_status(&read(status.clone())).condition;
-        assert_eq!(condition(&well), ClusterCondition::Well);
+        assert_eq!(condition(&healthy), ClusterCondition::Well);
         let unhealthy = json!({ "probe": "gateway", "level": "l2", "verdict": "degraded", "policy": "drain", "why": "no echo" });
-        for (at, value, expected) in [
+        for (pointer, value, expected) in [
             ("/quorate", json!(false), ClusterCondition::Down),
             ("/journal/ok", json!(false), ClusterCondition::Alarm),
             ("/not_armed", json!(["an enabled unit"]), ClusterCondition::Alarm),
@@ -437,9 +481,9 @@ Note: No hardware watchdog is armed on a, c and d. If such a host and its fence 
             ("/workloads/0/on", json!([]), ClusterCondition::Down),
             ("/witness/awaited_ms", json!(31_000), ClusterCondition::Alarm),
         ] {
-            let mut spoilt = well.clone();
-            *spoilt.pointer_mut(at).unwrap() = value;
-            assert_eq!(condition(&spoilt), expected, "{at}");
+            let mut modified = healthy.clone();
+            *modified.pointer_mut(pointer).unwrap() = value;
+            assert_eq!(condition(&modified), expected, "{pointer}");
         }
     }
 }

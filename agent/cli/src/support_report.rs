@@ -1,4 +1,7 @@
-//! The files of one host for `palisade report`. Only what is listed here is taken, and each host removes its own secrets from it.
+//! Collects one host's files for the support bundle that `palisade report` creates.
+//!
+//! Only the files and command outputs listed here are included. Each host removes its secrets before the
+//! files leave it.
 
 mod redaction;
 mod secrets;
@@ -13,16 +16,19 @@ use palisade_os::file;
 use palisade_os::program::{self, TimeLimit};
 use zeroize::Zeroizing;
 
+use self::redaction::Redactor;
 use crate::file_bundle::{self, BundledFile};
 
-/// A file with its name in the archive, below the folder of its host.
+/// A file's path relative to its host's directory in the archive, and its content.
 pub(crate) type ReportFile = (PathBuf, Vec<u8>);
 
-const STATE: &str = "/var/lib/palisade";
+const STATE_DIR: &str = "/var/lib/palisade";
+/// The directories below [`STATE_DIR`] that are included. `journal` is the audit log.
 const FOLDERS: [&str; 5] = ["journal", "journal/recording", "journal-by-hand", "notes", "jobs"];
-/// SAFE-12: of each of these folders, the newest files up to this size are taken.
-const FOLDER_MAX: u64 = 64 << 20;
-/// The files that are the output of shell commands. `$0` is this program.
+/// SAFE-12: the bundle is built in memory, so each directory contributes only its newest files, up to this
+/// total size.
+const FOLDER_BYTES_MAX: u64 = 64 << 20;
+/// File names, each with the shell script whose output it gets. In a script, `$0` is this program.
 const OUTPUTS: [(&str, &str); 8] = [
     (
         "versions.txt",
@@ -31,7 +37,8 @@ const OUTPUTS: [(&str, &str); 8] = [
             dpkg-query --show "$name" || rpm -qa "$name"
         done 2>/dev/null"#,
     ),
-    // An error quotes its line.
+    // Standard error is discarded, because an error message quotes the faulty line, which may contain a
+    // secret.
     ("check-config.txt", r#""$0" check config 2>/dev/null; echo "exit status $?""#),
     ("status.txt", r#""$0" status"#),
     ("status.json", r#""$0" status --json"#),
@@ -47,54 +54,66 @@ const OUTPUTS: [(&str, &str); 8] = [
     ),
 ];
 
-/// The files of this host.
+/// Returns this host's files, with secrets removed.
 pub(crate) fn collect() -> Vec<ReportFile> {
-    let own = std::env::current_exe().unwrap_or_else(|_| "palisade".into());
-    let output = |(name, script): (&str, &str)| {
+    let program_path = std::env::current_exe().unwrap_or_else(|_| "palisade".into());
+    let run_script = |(name, script): (&str, &str)| {
         let mut shell = Command::new("sh");
-        shell.args(["-c", &format!("exec 2>&1; {script}")]).arg(&own);
+        shell.args(["-c", &format!("exec 2>&1; {script}")]).arg(&program_path);
         let output = program::output(&mut shell, TimeLimit::QUICK_QUERY);
         (name.into(), output.map_or_else(|error| error.to_string(), |output| output.stdout).into_bytes())
     };
-    let mut files: Vec<ReportFile> = OUTPUTS.into_iter().map(output).collect();
-    let (mut notes, redaction) = (String::new(), secrets::collect());
+    let mut files: Vec<ReportFile> = OUTPUTS.into_iter().map(run_script).collect();
+    let mut notes = String::new();
+    let redactor = secrets::collect();
+
     for path in secrets::SETTINGS_FILES.map(Path::new) {
-        match secrets::read_settings(path).map(|text| Some(RedactedConfig::parse(&text)?.display_text())) {
-            Some(Some(text)) => files.extend(path.file_name().map(|name| (name.into(), text.into_bytes()))),
-            Some(None) => notes += &format!("{} is left out: it is not valid TOML\n", path.display()),
-            None => {}
+        let Some(text) = secrets::read_settings(path) else { continue };
+        match RedactedConfig::parse(&text) {
+            Some(config) => {
+                files.extend(path.file_name().map(|name| (name.into(), config.display_text().into_bytes())))
+            }
+            None => notes += &format!("{} is left out: it is not valid TOML\n", path.display()),
         }
     }
+
     for folder in FOLDERS {
-        let mut room = FOLDER_MAX;
-        for (path, size) in newest_first(&Path::new(STATE).join(folder)) {
-            let content = room.checked_sub(size).ok_or_else(|| "it is too old".to_owned());
-            let content = content.and_then(|_| fs::read(&path).map_err(|error| error.to_string()));
-            let is_recording = path.extension().is_some_and(|end| end == "seg");
-            let content = content.and_then(|bytes| match is_recording {
-                true => {
-                    redact_segment(bytes).filter(|bytes| redaction.redact(bytes).is_none()).ok_or_else(|| {
-                        "it contains a secret, or cannot be replayed without the settings that are withheld"
-                            .to_owned()
-                    })
-                }
-                false => Ok(bytes),
-            });
-            match (content, path.strip_prefix(STATE)) {
+        let mut remaining_bytes = FOLDER_BYTES_MAX;
+        for (path, size) in newest_first(&Path::new(STATE_DIR).join(folder)) {
+            let content = if size <= remaining_bytes {
+                read_state_file(&path, &redactor)
+            } else {
+                Err("it is too old".to_owned())
+            };
+            match (content, path.strip_prefix(STATE_DIR)) {
                 (Ok(content), Ok(name)) => files.push((name.to_owned(), content)),
                 (Ok(_), Err(_)) => {}
-                (Err(why), _) => notes += &format!("{} is left out: {why}\n", path.display()),
+                (Err(reason), _) => notes += &format!("{} is left out: {reason}\n", path.display()),
             }
-            room = room.saturating_sub(size);
+            remaining_bytes = remaining_bytes.saturating_sub(size);
         }
     }
     files.push(("notes.txt".into(), notes.into_bytes()));
     without_secrets(files)
 }
 
-/// The regular files of a folder with their sizes.
+/// Reads a file for the bundle, or returns the reason for leaving it out.
+fn read_state_file(path: &Path, redactor: &Redactor) -> Result<Vec<u8>, String> {
+    let bytes = fs::read(path).map_err(|error| error.to_string())?;
+    let is_recording = path.extension().is_some_and(|extension| extension == "seg");
+    if !is_recording {
+        return Ok(bytes);
+    }
+    // A recording of the agent's inputs is binary. Replacing a secret in it would corrupt it, so it is left
+    // out instead.
+    redact_segment(bytes).filter(|bytes| redactor.redact(bytes).is_none()).ok_or_else(|| {
+        "it contains a secret, or cannot be replayed without the settings that are withheld".to_owned()
+    })
+}
+
+/// Returns the regular files in `folder` with their sizes, newest first.
 fn newest_first(folder: &Path) -> Vec<(PathBuf, u64)> {
-    // A report is needed most when a disk fails, and has what can still be read.
+    // Unreadable entries are skipped, because a report is needed most when a disk is failing.
     let entries = file::entries(folder).flatten();
     let mut files: Vec<_> = entries
         .filter_map(|entry| Some((entry.path(), entry.metadata().ok().filter(fs::Metadata::is_file)?)))
@@ -105,11 +124,11 @@ fn newest_first(folder: &Path) -> Vec<(PathBuf, u64)> {
 
 /// Removes the secrets that this host knows.
 pub(crate) fn without_secrets(files: Vec<ReportFile>) -> Vec<ReportFile> {
-    let redaction = secrets::collect();
-    files.into_iter().map(|(name, content)| (name, redaction.redact(&content).unwrap_or(content))).collect()
+    let redactor = secrets::collect();
+    files.into_iter().map(|(name, content)| (name, redactor.redact(&content).unwrap_or(content))).collect()
 }
 
-/// The files on their way to another host.
+/// Serialises the files for the transfer to another host.
 pub(crate) fn pack(files: &[ReportFile]) -> Zeroizing<Vec<u8>> {
     let paths: Vec<PathBuf> = files.iter().map(|(name, _)| Path::new("/").join(name)).collect();
     file_bundle::pack(
@@ -121,10 +140,14 @@ pub(crate) fn pack(files: &[ReportFile]) -> Zeroizing<Vec<u8>> {
     )
 }
 
-/// No name leads out of the folder of its host.
-pub(crate) fn unpack(sent: &[u8]) -> Option<Vec<ReportFile>> {
+/// Parses the output of [`pack`]. Components such as `..` are dropped, so that no path can escape the host's
+/// directory.
+pub(crate) fn unpack(bundle: &[u8]) -> Option<Vec<ReportFile>> {
     let name = |path: &Path| path.components().filter(|part| matches!(part, Component::Normal(_))).collect();
     Some(
-        file_bundle::unpack(sent)?.into_iter().map(|file| (name(file.path), file.content.to_vec())).collect(),
+        file_bundle::unpack(bundle)?
+            .into_iter()
+            .map(|file| (name(file.path), file.content.to_vec()))
+            .collect(),
     )
 }

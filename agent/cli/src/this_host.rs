@@ -1,4 +1,5 @@
-//! The facts that commands find out about the host on which they run.
+//! Queries about the host on which the command runs: its name, its addresses, and which workload parts are
+//! running on it.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -16,12 +17,13 @@ use palisade_os::systemd::{self, SYSTEMCTL};
 
 use super::command::CommandError;
 
-/// Where agents listen by default.
+/// The port on which agents listen by default.
 pub(crate) const DEFAULT_AGENT_PORT: u16 = 7411;
-/// Where BMCs do (IPMI 2.0, 13.1.2).
+/// The port for IPMI over LAN (IPMI 2.0, section 13.1.2).
 pub(crate) const BMC_PORT: u16 = 623;
-/// Interfaces between a host and its own guests and containers.
-const INNER: [&str; 8] = ["docker", "virbr", "veth", "cni", "podman", "lxc", "tap", "br-"];
+/// Name prefixes of interfaces that only connect a host to its own VMs and containers.
+const INTERNAL_INTERFACE_PREFIXES: [&str; 8] =
+    ["docker", "virbr", "veth", "cni", "podman", "lxc", "tap", "br-"];
 
 /// This host's name, without its domain.
 pub(crate) fn host_name() -> Result<String, CommandError> {
@@ -31,16 +33,16 @@ pub(crate) fn host_name() -> Result<String, CommandError> {
     })
 }
 
-/// The addresses that other machines could reach, each with the first address of its network. Those of workloads are left out, because they
-/// move on to other hosts.
+/// Returns the addresses that other machines could reach, each with its network address. Virtual IPs are
+/// excluded, because they move between hosts.
 pub(crate) fn addresses_with_networks() -> Result<Vec<(Ipv4Addr, Ipv4Addr)>, CommandError> {
-    let found = getifaddrs().map_err(|error| CommandError::failed(format!("no interfaces: {error}")))?;
-    let outer = found.filter(|interface| {
+    let interfaces = getifaddrs().map_err(|error| CommandError::failed(format!("no interfaces: {error}")))?;
+    let external = interfaces.filter(|interface| {
         interface.flags.contains(InterfaceFlags::IFF_UP)
             && !interface.flags.contains(InterfaceFlags::IFF_LOOPBACK)
-            && !INNER.iter().any(|inner| interface.interface_name.starts_with(inner))
+            && !INTERNAL_INTERFACE_PREFIXES.iter().any(|prefix| interface.interface_name.starts_with(prefix))
     });
-    let addresses = outer.filter_map(|interface| {
+    let addresses = external.filter_map(|interface| {
         let address = interface.address.as_ref()?.as_sockaddr_in()?.ip();
         let mask = interface.netmask.as_ref().and_then(|mask| mask.as_sockaddr_in()).map(|mask| mask.ip());
         Some((
@@ -50,22 +52,22 @@ pub(crate) fn addresses_with_networks() -> Result<Vec<(Ipv4Addr, Ipv4Addr)>, Com
     });
     let usable = config_file::accepted::load_usable(Path::new(config_file::CONFIG_PATH));
     let workloads = usable.iter().flat_map(|usable| &usable.config.cluster().workloads);
-    let moving: Vec<_> = workloads.flat_map(Workload::addresses).collect();
-    Ok(addresses.filter(|(address, _)| !moving.contains(&IpAddr::V4(*address))).collect())
+    let virtual_ips: Vec<_> = workloads.flat_map(Workload::addresses).collect();
+    Ok(addresses.filter(|(address, _)| !virtual_ips.contains(&IpAddr::V4(*address))).collect())
 }
 
-/// The own address from which this host reaches another one.
+/// Returns the source address that this host would use to reach `peer`.
 pub(crate) fn source_address_for(peer: IpAddr) -> io::Result<IpAddr> {
     let any: IpAddr =
         if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    // Nothing is sent: the kernel chooses the address that it would send from.
+    // Connecting a UDP socket sends nothing, but makes the kernel choose the source address.
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect((peer, DEFAULT_AGENT_PORT))?;
     Ok(socket.local_addr()?.ip())
 }
 
-/// Asks a program a question, in English. `None`: the program is not installed.
-fn ask(program: &str, arguments: &[&str]) -> Result<Option<ProgramOutput>, String> {
+/// Runs a program in the C locale, so that its output can be parsed. Returns `None` if it is not installed.
+fn run_query(program: &str, arguments: &[&str]) -> Result<Option<ProgramOutput>, String> {
     match program::output(Command::new(program).args(arguments).env("LC_ALL", "C"), TimeLimit::QUICK_QUERY) {
         Err(program::ProgramError { kind: ProgramErrorKind::NotStarted(error), .. })
             if error.kind() == io::ErrorKind::NotFound =>
@@ -76,14 +78,15 @@ fn ask(program: &str, arguments: &[&str]) -> Result<Option<ProgramOutput>, Strin
     }
 }
 
-/// The configuration without the parts of workloads that exist only at the other site.
+/// Returns the configuration without the workload parts that exist only at the other site.
 pub(crate) fn without_other_site_parts(cluster: &Cluster) -> Arc<Cluster> {
     let whole = Arc::new(cluster.clone());
     palisade_agent::identity::find_local_host(cluster)
-        .map_or_else(|| Arc::clone(&whole), |me| whole.with_parts_at_site_of(me.id))
+        .map_or_else(|| Arc::clone(&whole), |local_host| whole.with_parts_at_site_of(local_host.id))
 }
 
-/// The parts of workloads that run on this host, each with its workload and how it is ended.
+/// Returns the parts that are running on this host, each with its workload and the instructions for stopping
+/// it.
 pub(crate) fn running_parts(cluster: &Cluster) -> Result<Vec<(&Workload, HandOverInstructions)>, String> {
     let mut running = Vec::new();
     for workload in &cluster.workloads {
@@ -96,22 +99,16 @@ pub(crate) fn running_parts(cluster: &Cluster) -> Result<Vec<(&Workload, HandOve
     Ok(running)
 }
 
-/// Whether a part runs on this host now. A program that is not installed runs nothing.
-pub(crate) fn is_part_running(
-    HandOverInstructions {
-        description: what,
-        status_command: question,
-        running_output: runs,
-        running_file: file,
-        ..
-    }: &HandOverInstructions,
-) -> Result<bool, String> {
-    let question: Vec<&str> = question.iter().map(String::as_str).collect();
-    let Some((program, arguments)) = question.split_first() else { return Ok(false) };
-    let unknown = |why| format!("this host cannot tell whether {what} runs: {why}");
-    let Some(output) = ask(program, arguments).map_err(unknown)? else { return Ok(false) };
-    // `systemctl is-active` also fails for a unit that does not run, but then prints its state.
+/// Whether a part is running on this host. A part whose status program is not installed counts as stopped.
+pub(crate) fn is_part_running(part: &HandOverInstructions) -> Result<bool, String> {
+    let HandOverInstructions { description, status_command, running_output, running_file, .. } = part;
+    let argv: Vec<&str> = status_command.iter().map(String::as_str).collect();
+    let Some((program, arguments)) = argv.split_first() else { return Ok(false) };
+    let unknown = |reason| format!("this host cannot tell whether {description} runs: {reason}");
+    let Some(output) = run_query(program, arguments).map_err(unknown)? else { return Ok(false) };
+
     let has_failed = match *program {
+        // `systemctl is-active` also exits with an error for a stopped unit, but then it prints the state.
         SYSTEMCTL => output.stdout.trim().is_empty() && systemd::is_booted(),
         "podman" => !output.status.success(),
         _ => false,
@@ -119,18 +116,22 @@ pub(crate) fn is_part_running(
     if has_failed || output.status.code().is_none() {
         return Err(unknown(format!("{program}: {}", output.status)));
     }
-    let has_file = || file.as_ref().is_some_and(|file| Path::new(file).exists());
-    Ok(output.stdout.lines().any(|line| line.trim() == runs) || (!output.status.success() && has_file()))
+
+    // If the program fails, for example because its daemon is down, a state file can still show that the part
+    // runs.
+    let has_file = || running_file.as_ref().is_some_and(|file| Path::new(file).exists());
+    Ok(output.stdout.lines().any(|line| line.trim() == running_output)
+        || (!output.status.success() && has_file()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// `virsh` translates the state of a domain.
+    /// `virsh` would otherwise translate the state of a domain.
     #[test]
-    fn programs_answer_in_english() {
-        assert_eq!(ask("sh", &["-c", "echo $LC_ALL"]).unwrap().unwrap().stdout, "C\n");
+    fn queries_run_in_the_c_locale() {
+        assert_eq!(run_query("sh", &["-c", "echo $LC_ALL"]).unwrap().unwrap().stdout, "C\n");
     }
 
     #[test]
@@ -142,12 +143,11 @@ mod tests {
             ("exit 1", "/", Some(true)),
             ("kill -9 $$", "/missing", None),
         ] {
-            let (ask, file) = (["sh", "-c", script].map(str::to_owned).to_vec(), Some(file.to_owned()));
             let part = HandOverInstructions {
                 description: String::new(),
-                status_command: ask,
+                status_command: ["sh", "-c", script].map(str::to_owned).to_vec(),
                 running_output: "db".to_owned(),
-                running_file: file,
+                running_file: Some(file.to_owned()),
                 stop_command: String::new(),
             };
             assert_eq!(is_part_running(&part).ok(), expected, "{script}");

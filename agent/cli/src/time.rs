@@ -1,33 +1,34 @@
-//! Lengths of time, as operators type them.
+//! Parses durations on the command line.
 
 use std::time::Duration;
 
 use super::command::CommandError;
 
-/// How often a screen asks: no more often than a person sees, nor than an agent should be asked.
+/// Parses the refresh interval of a live display. The lower limit protects the agent from being polled too
+/// often.
 pub(crate) fn parse_interval(text: &str) -> Result<Duration, String> {
-    let (least, most) = (Duration::from_millis(100), Duration::from_secs(3600));
+    let allowed = Duration::from_millis(100)..=Duration::from_secs(3600);
     match length(text).map(Duration::from_millis) {
-        Some(time) if (least..=most).contains(&time) => Ok(time),
+        Some(interval) if allowed.contains(&interval) => Ok(interval),
         Some(_) => Err("from 100ms to 1h".to_owned()),
         None => Err("write a whole number with its unit, such as 500ms or 5s".to_owned()),
     }
 }
 
-/// A length of time in ms, as the configuration takes it, or in the longer units that the command line has always known.
+/// Parses a duration into milliseconds. Accepts the syntax of `cluster.toml`, and also that of `humantime`,
+/// which has longer units such as weeks.
 pub(crate) fn length(text: &str) -> Option<u64> {
-    let longer = || {
-        let units = text.split(|letter: char| !letter.is_ascii_alphabetic());
-        let sound = units.into_iter().all(|unit| unit != "M");
-        humantime::parse_duration(text).ok().filter(|_| sound)
-    };
-    match palisade_config::parse_duration(text) {
-        Some(length) => Some(length.0),
-        None => longer().and_then(|length| u64::try_from(length.as_millis()).ok()),
+    if let Some(duration) = palisade_config::parse_duration(text) {
+        return Some(duration.0);
     }
+    // `humantime` reads `M` as months, but an operator probably means minutes.
+    if text.split(|character: char| !character.is_ascii_alphabetic()).any(|unit| unit == "M") {
+        return None;
+    }
+    u64::try_from(humantime::parse_duration(text).ok()?.as_millis()).ok()
 }
 
-/// A length of time in ms, from an argument that must not be zero.
+/// Parses a non-zero duration into milliseconds.
 pub(crate) fn parse_duration_ms(text: &str) -> Result<u64, CommandError> {
     length(text).filter(|ms| *ms > 0).ok_or_else(|| {
         CommandError::usage(format!(
@@ -41,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_length_of_time_is_spelled_as_in_the_configuration() {
+    fn durations_need_an_unambiguous_unit() {
         for (text, ms) in
             [("90min", 5_400_000), ("1h 30m", 5_400_000), ("2days", 172_800_000), ("1week", 604_800_000)]
         {

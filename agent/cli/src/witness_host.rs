@@ -1,4 +1,5 @@
-//! The witness host: logs in to it, and generates and installs the file from which it serves a cluster.
+//! Configures the *witness*, the tie-breaker that runs on a machine outside the cluster. The witness has one
+//! configuration file for each cluster that it serves.
 
 use palisade_config::Cluster;
 use palisade_os::secret;
@@ -8,31 +9,36 @@ use zeroize::Zeroizing;
 use crate::command::CommandError;
 use crate::hosts::{HostConnections, TargetHost, from_cluster};
 
-/// Where the witness's machine has the file of a cluster.
+/// Returns the path of a cluster's file on the witness machine.
 pub(crate) fn witness_config_path(cluster: &str) -> String {
     format!("/etc/palisade-witness/clusters.d/{cluster}.toml")
 }
 
-/// Logs in to all hosts and to the witness's machine, and changes nothing.
+/// Connects to all hosts, and to the witness if the cluster has one. The witness is assumed to run on the
+/// broker's machine unless `machine` is given.
 pub(crate) fn connect_all(
     cluster: &Cluster,
     machine: Option<&str>,
 ) -> Result<(HostConnections, Option<TargetHost>), CommandError> {
     let hosts = HostConnections::connect_available(from_cluster(cluster)?)?;
     let Some(witness) = &cluster.witness else { return Ok((hosts, None)) };
-    let at = machine.unwrap_or(&witness.broker.host);
-    let board = TargetHost { name: "the witness".to_owned(), ssh_destination: Some(at.to_owned()) };
+    let destination = machine.unwrap_or(&witness.broker.host);
+    let witness_host =
+        TargetHost { name: "the witness".to_owned(), ssh_destination: Some(destination.to_owned()) };
     let file = witness_config_path(&cluster.name);
-    hosts.open_connection(&board, &["sh", "-c", "test -e \"$1\" || { echo \"$1 is missing\" >&2; exit 1; }", "sh", &file]).map_err(|why| {
-        CommandError::failed(format!("witness {at}: {why}. If the witness runs on another machine, run `palisade rotate-keys --witness MACHINE`"))
+    let check_file = ["sh", "-c", "test -e \"$1\" || { echo \"$1 is missing\" >&2; exit 1; }", "sh", &file];
+    hosts.open_connection(&witness_host, &check_file).map_err(|reason| {
+        CommandError::failed(format!(
+            "witness {destination}: {reason}. If the witness runs on another machine, run `palisade rotate-keys --witness MACHINE`"
+        ))
     })?;
-    Ok((hosts, Some(board)))
+    Ok((hosts, Some(witness_host)))
 }
 
-/// Installs the cluster's file on the witness's machine, and has the witness read it.
+/// Installs the cluster's file on the witness machine, and reloads the witness.
 pub(crate) fn install_on_witness(
     hosts: &HostConnections,
-    board: &TargetHost,
+    witness_host: &TargetHost,
     cluster: &Cluster,
 ) -> Result<(), CommandError> {
     let text = witness_config_text(cluster).map_err(|error| CommandError::failed(error.to_string()))?;
@@ -41,27 +47,28 @@ pub(crate) fn install_on_witness(
          systemctl reload-or-restart palisade-witness",
         witness_config_path(&cluster.name)
     );
-    let done = hosts.run(board, &["sh", "-c", &install], text.as_bytes());
-    done.map(drop).map_err(|why| {
-        CommandError::failed(format!("the witness was not set up: {why}. Run the same command again"))
+    let result = hosts.run(witness_host, &["sh", "-c", &install], text.as_bytes());
+    result.map(drop).map_err(|reason| {
+        CommandError::failed(format!("the witness was not set up: {reason}. Run the same command again"))
     })
 }
 
-/// The configuration of the witness for a cluster. Reads the keys that the configuration of the cluster names.
+/// Generates the witness's file for `cluster`. The text contains the witness keys, which are read from their
+/// files.
 pub(crate) fn witness_config_text(cluster: &Cluster) -> Result<Zeroizing<String>, secret::SecretError> {
-    let (name, timing) = (&cluster.name, &cluster.timing);
-    let head = format!(
+    let Cluster { name, timing, .. } = cluster;
+    let header = format!(
         "# Cluster {name}, for the witness only: this file contains the key that the cluster and the witness share.\n\
          name = \"{name}\"\nlease = \"{}ms\"\ndrift = \"{}\"\nhosts = {}\nkeys = [\n",
         timing.lease.0,
-        percent(timing.clock_drift),
-        // The witness of the first release knows no cluster of one.
+        format_percent(timing.clock_drift),
+        // The first release of the witness rejects a cluster with a single host.
         cluster.hosts.len().max(2),
     );
     let keys = cluster.witness.as_ref().map(|witness| witness.keys.as_slice()).unwrap_or_default();
-    // Room for all of it at once: a growing text would leave copies of the keys behind.
-    let mut text = Zeroizing::new(String::with_capacity(head.len() + keys.len() * 128 + 2));
-    text.push_str(&head);
+    // Allocate once. A reallocation would leave a copy of the keys in freed memory.
+    let mut text = Zeroizing::new(String::with_capacity(header.len() + keys.len() * 128 + 2));
+    text.push_str(&header);
     for key in keys {
         let digits = secret::format_key(*secret::load_key(&key.secret)?.expose());
         for part in ["  { id = ", &key.id.to_string(), ", key = \"", digits.trim_end(), "\" },\n"] {
@@ -72,8 +79,8 @@ pub(crate) fn witness_config_text(cluster: &Cluster) -> Result<Zeroizing<String>
     Ok(text)
 }
 
-/// `1%`, `0.5%`.
-fn percent(drift: ClockDrift) -> String {
+/// Formats a clock drift as a percentage without trailing zeros, such as `1%` or `0.5%`.
+fn format_percent(drift: ClockDrift) -> String {
     let text = format!("{}.{:04}", drift.ppm / 10_000, drift.ppm % 10_000);
     format!("{}%", text.trim_end_matches('0').trim_end_matches('.'))
 }
@@ -83,9 +90,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drift_is_written_as_it_is_read() {
+    fn formatted_drift_parses_back_to_the_same_value() {
         for ppm in [0, 1, 5000, 10_000, 12_300, 200_000] {
-            assert_eq!(percent(ClockDrift { ppm }).parse(), Ok(ClockDrift { ppm }));
+            assert_eq!(format_percent(ClockDrift { ppm }).parse(), Ok(ClockDrift { ppm }));
         }
     }
 }

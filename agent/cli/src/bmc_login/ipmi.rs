@@ -1,4 +1,7 @@
-//! Finds the settings of an IPMI login that only the BMC knows: its cipher suite, and an identity that binds it to its host (SAFE-4).
+//! Discovers the cipher suite and the identity (GUID or MAC address) for an IPMI login by trying logins.
+//!
+//! The fence driver checks the identity before every action, so that it never reports or changes the power
+//! state of the wrong machine (SAFE-4).
 
 use palisade_config::IpmiIdentity;
 use palisade_ladder::{DeviceError, DeviceIdentity};
@@ -7,10 +10,10 @@ use super::BmcLoginError;
 use crate::draft::IpmiLogin;
 use crate::host_facts::BmcFacts;
 
-/// Logs in with these settings, and reads identity, privilege and power.
+/// Logs in with the given settings, and checks the BMC's identity and the account's privilege.
 type TryLogin<'a> = &'a dyn Fn(&IpmiLogin) -> Result<(), BmcLoginError>;
 
-/// A GUID that no BMC has. The BMC's rejection names the right one.
+/// Returns a GUID that no BMC has. A login with it fails with an error that contains the real GUID.
 pub(crate) fn placeholder_guid() -> IpmiIdentity {
     IpmiIdentity::Guid(DeviceIdentity("0000000000000000000000000000000a".to_owned()))
 }
@@ -26,7 +29,8 @@ pub(crate) fn identity_name(identity: &IpmiIdentity) -> &'static str {
     }
 }
 
-/// The identity that a host has read from its own BMC: the GUID, unless it is blank or one of the `others` has it too.
+/// Chooses an identity from what a host has read from its own BMC. The GUID is preferred, unless it is
+/// missing or one of the `others` has the same GUID.
 pub(super) fn reported_identity(own: &BmcFacts, others: &[&BmcFacts]) -> Option<IpmiIdentity> {
     let guid_of = |bmc: &BmcFacts| bmc.guid.clone().map(DeviceIdentity);
     let mac = own.mac.clone().map(|mac| IpmiIdentity::Mac(DeviceIdentity(mac)));
@@ -35,7 +39,10 @@ pub(super) fn reported_identity(own: &BmcFacts, others: &[&BmcFacts]) -> Option<
     if is_shared && mac.is_some() { mac } else { Some(IpmiIdentity::Guid(guid)) }
 }
 
-/// Corrects `login` until it works. `is_reported`: the host itself has reported the identity, so a BMC with another one is not this host's.
+/// Adjusts the cipher suite and the identity of `login` until it works.
+///
+/// If `is_reported` is set, the host has read the identity from its own BMC. The identity is then never
+/// adjusted, because a mismatch means that the address belongs to another host's BMC.
 pub(super) fn find_working_login(
     login: &IpmiLogin,
     is_reported: bool,
@@ -45,10 +52,11 @@ pub(super) fn find_working_login(
         Ok(login) => return Ok(login),
         Err(error) => error,
     };
-    // BMCs reject cipher suite 17 with all kinds of codes, with silence, and with a proof that looks like that of a wrong password.
-    let is_unrelated =
+    // A BMC without cipher suite 17 may answer with any error code, stay silent, or behave as if the password
+    // were wrong. So almost every failure is worth a retry with suite 3.
+    let is_unrelated_to_cipher =
         matches!(first_error.0, DeviceError::WrongIdentity { .. } | DeviceError::Unreachable { .. });
-    if login.cipher_suite == 3 || is_unrelated {
+    if login.cipher_suite == 3 || is_unrelated_to_cipher {
         return Err(first_error);
     }
     match find_identity(&IpmiLogin { cipher_suite: 3, ..login.clone() }, is_reported, try_login) {
@@ -86,7 +94,8 @@ fn find_identity(
     Ok(login)
 }
 
-/// How far a login has got. If both cipher suites fail, the one that got further explains more.
+/// Ranks errors by how far the login got. If both cipher suites fail, the error with the higher rank is
+/// reported.
 fn progress(error: &DeviceError) -> u8 {
     match error {
         DeviceError::NoAnswer { .. }
@@ -122,7 +131,7 @@ mod tests {
     }
 
     /// A fake BMC, which may reject suite 17 and may have no GUID.
-    fn answer(
+    fn fake_bmc_login(
         login: &IpmiLogin,
         with_suite_17: Option<&DeviceError>,
         has_guid: bool,
@@ -147,12 +156,13 @@ mod tests {
             DeviceError::PrivilegeTooLow { detail: String::new() },
         ] {
             for (has_guid, identity) in [(true, guid()), (false, mac())] {
-                let bmc = |login: &IpmiLogin| answer(login, Some(&error), has_guid);
+                let bmc = |login: &IpmiLogin| fake_bmc_login(login, Some(&error), has_guid);
                 let found = find_working_login(&login(placeholder_guid()), false, &bmc).unwrap();
                 assert_eq!((found.cipher_suite, found.identity), (3, identity), "{error:?}");
             }
         }
-        let found = find_working_login(&login(placeholder_guid()), false, &|login| answer(login, None, true));
+        let found =
+            find_working_login(&login(placeholder_guid()), false, &|login| fake_bmc_login(login, None, true));
         assert_eq!(found, Ok(login(guid())));
     }
 
@@ -160,7 +170,7 @@ mod tests {
     fn safe_4_an_identity_that_the_host_has_reported_is_never_corrected() {
         for reported in [placeholder_guid(), placeholder_mac()] {
             for has_guid in [true, false] {
-                let bmc = |login: &IpmiLogin| answer(login, None, has_guid);
+                let bmc = |login: &IpmiLogin| fake_bmc_login(login, None, has_guid);
                 assert!(find_working_login(&login(reported.clone()), true, &bmc).is_err());
             }
         }
@@ -180,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blank_or_shared_guid_gives_way_to_the_mac_address() {
+    fn mac_address_replaces_a_blank_or_shared_guid() {
         let facts = |guid: Option<&str>| BmcFacts {
             address: [192, 0, 2, 1].into(),
             guid: guid.map(str::to_owned),

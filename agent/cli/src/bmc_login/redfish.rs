@@ -1,11 +1,14 @@
-//! A BMC by Redfish: the operator compares its certificate, and from then on only this certificate is accepted.
+//! Sets up the login to a BMC that speaks Redfish.
+//!
+//! BMCs usually have self-signed certificates. The operator confirms the fingerprint once, and the
+//! certificate is then pinned in the configuration.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use palisade_config::MachineId;
 use palisade_devices::redfish::ServerCertificate;
-use palisade_ladder::DeviceError as DeviceFailure;
+use palisade_ladder::DeviceError;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -15,8 +18,8 @@ use crate::command::print;
 use crate::draft::{self, BmcAccess, DraftHost, RedfishLogin};
 use crate::{remote_tasks, terminal};
 
-/// The slowest BMCs take seconds for TLS.
-const LIMIT: Duration = Duration::from_secs(10);
+/// A slow BMC needs several seconds for the TLS handshake.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The certificate of a BMC, as PEM, and its SHA-256 fingerprint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,14 +28,14 @@ pub(crate) struct BmcCertificate {
     fingerprint: String,
 }
 
-/// Asks the BMC at `address` for its certificate. Fails with the reason.
+/// Connects to the BMC at `address`, and returns the certificate that it presents.
 pub(crate) fn fetch_certificate(address: SocketAddr) -> Result<BmcCertificate, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
-    let shown =
-        runtime.block_on(async { tokio::time::timeout(LIMIT, ServerCertificate::fetch(address)).await });
-    let shown = shown.map_err(|_| format!("no answer within {} s", LIMIT.as_secs()))?;
-    let certificate = shown.map_err(|failure| failure.to_string())?;
+    let response = runtime
+        .block_on(async { tokio::time::timeout(FETCH_TIMEOUT, ServerCertificate::fetch(address)).await });
+    let response = response.map_err(|_| format!("no answer within {} s", FETCH_TIMEOUT.as_secs()))?;
+    let certificate = response.map_err(|failure| failure.to_string())?;
     Ok(BmcCertificate { pem: certificate.pem(), fingerprint: certificate.to_string() })
 }
 
@@ -43,40 +46,44 @@ pub(super) fn log_in(
     password: Option<super::PasswordProvider<'_>>,
 ) -> Result<(BmcAccess, Password), String> {
     let name = &target.draft.name;
-    let at = |why: String| format!("BMC {address}: {why}");
-    let here = fetch_certificate(address);
-    let is_reached = here.is_ok();
-    let shown = here.or_else(|why| {
-        elsewhere(target, address).ok_or_else(|| {
-            at(format!("{why}. Check that the address is correct and Redfish is enabled in the BMC"))
+    let with_address = |reason: String| format!("BMC {address}: {reason}");
+    let direct_fetch = fetch_certificate(address);
+    let is_reachable = direct_fetch.is_ok();
+    let certificate = direct_fetch.or_else(|reason| {
+        fetch_via_other_hosts(target, address).ok_or_else(|| {
+            with_address(format!(
+                "{reason}. Check that the address is correct and Redfish is enabled in the BMC"
+            ))
         })
     })?;
-    let known = std::fs::read(draft::certificate_file(name));
-    let is_known = known.is_ok_and(|known| known == shown.pem.as_bytes());
-    if !is_known {
-        compare(name, address, &shown.fingerprint).map_err(at)?;
+    let pinned = std::fs::read(draft::certificate_file(name));
+    let is_pinned = pinned.is_ok_and(|pinned| pinned == certificate.pem.as_bytes());
+    if !is_pinned {
+        confirm_fingerprint(name, address, &certificate.fingerprint).map_err(with_address)?;
     }
-    let bmc = BmcAccess::Redfish(RedfishLogin { address, user: user.to_owned(), certificate: shown.pem });
+    let bmc =
+        BmcAccess::Redfish(RedfishLogin { address, user: user.to_owned(), certificate: certificate.pem });
     let log_in = |password: &[u8]| {
-        if !is_reached {
+        if !is_reachable {
             return Ok(());
         }
         let host = DraftHost { bmc: Some(bmc.clone()), ..target.draft.clone() };
-        verify_login(host, password).map_err(|refusal| named(target, refusal))
+        verify_login(host, password).map_err(|error| explain_wrong_identity(target, error))
     };
-    // Without an earlier run that used this service, the stored password is that of another account. Each wrong one may lock the account.
-    let earlier = Some(draft::password_file(name)).filter(|_| is_known);
-    let ((), password) =
-        log_in_with_any_password(name, user, address, earlier, password, &log_in).map_err(at)?;
-    if !is_reached {
+    // Unless an earlier run has used this Redfish service, a saved password belongs to a different account.
+    // Trying it could trigger the BMC's lockout.
+    let password_file = if is_pinned { Some(draft::password_file(name)) } else { None };
+    let ((), password) = log_in_with_any_password(name, user, address, password_file, password, &log_in)
+        .map_err(with_address)?;
+    if !is_reachable {
         print(&super::own_bmc_note(name));
     }
     Ok((bmc, password))
 }
 
-/// The certificate as another host sees it, if this is the BMC of the host that runs the command: many boards share a port with their BMC,
-/// and do not reach it.
-fn elsewhere(target: &BmcTarget<'_>, address: SocketAddr) -> Option<BmcCertificate> {
+/// Asks the other hosts to fetch the certificate of the local host's BMC. A host that shares its network port
+/// with its BMC often cannot reach that BMC. Returns `None` for the BMC of a remote host.
+fn fetch_via_other_hosts(target: &BmcTarget<'_>, address: SocketAddr) -> Option<BmcCertificate> {
     if target.host.ssh_destination.is_some() {
         return None;
     }
@@ -89,30 +96,30 @@ fn elsewhere(target: &BmcTarget<'_>, address: SocketAddr) -> Option<BmcCertifica
 }
 
 /// Asks the operator whether the certificate is the BMC's own.
-fn compare(name: &str, address: SocketAddr, fingerprint: &str) -> Result<(), String> {
+fn confirm_fingerprint(name: &str, address: SocketAddr, fingerprint: &str) -> Result<(), String> {
     let port = if address.port() == REDFISH_PORT { String::new() } else { format!(":{}", address.port()) };
-    let shown = |space: &str| {
+    let instructions = |separator: &str| {
         format!(
-            "{name}: the certificate of the BMC at {address} has the SHA-256 fingerprint{space}{fingerprint}.{space}Compare this fingerprint \
+            "{name}: the certificate of the BMC at {address} has the SHA-256 fingerprint{separator}{fingerprint}.{separator}Compare this fingerprint \
              with the certificate that a browser shows for the BMC's web page, https://{}{port}",
             url_host(address.ip())
         )
     };
     if !terminal::is_interactive() {
-        print(&format!("note: {}\n", shown(" ")));
+        print(&format!("note: {}\n", instructions(" ")));
         return Ok(());
     }
-    let same = terminal::ask_for_yes(&format!("{}\nType yes if both are the same: ", shown("\n")));
-    match same.map_err(|failure| failure.message)? {
-        true => Ok(()),
-        false => Err("the certificate of the BMC was not confirmed, so no password was sent. Run the same command again to compare the certificate".to_owned()),
+    let answer = terminal::ask_for_yes(&format!("{}\nType yes if both are the same: ", instructions("\n")));
+    if answer.map_err(|failure| failure.message)? {
+        return Ok(());
     }
+    Err("the certificate of the BMC was not confirmed, so no password was sent. Run the same command again to compare the certificate".to_owned())
 }
 
-/// Says whose BMC it is, if it is not that of the host.
-fn named(target: &BmcTarget<'_>, (failure, why): BmcLoginError) -> BmcLoginError {
-    let DeviceFailure::WrongIdentity { found, .. } = &failure else { return (failure, why) };
-    let why = match draft::host_with_guid(&found.0, target.all_hosts) {
+/// If the BMC belongs to a different machine, replaces the error's message with one that says which.
+fn explain_wrong_identity(target: &BmcTarget<'_>, (failure, reason): BmcLoginError) -> BmcLoginError {
+    let DeviceError::WrongIdentity { found, .. } = &failure else { return (failure, reason) };
+    let reason = match draft::host_with_guid(&found.0, target.all_hosts) {
         Some(other) => format!("this address belongs to the BMC of {other}. Correct the address in --bmc"),
         None => format!(
             "the BMC reports the system UUID {}, but the UUID of {} is {}. Correct the address in --bmc. If the address is right, run the same \
@@ -122,5 +129,5 @@ fn named(target: &BmcTarget<'_>, (failure, why): BmcLoginError) -> BmcLoginError
             target.draft.machine_uuid
         ),
     };
-    (failure, why)
+    (failure, reason)
 }

@@ -1,5 +1,8 @@
-//! Reads the output of `compose config`, in which Compose has merged the files of a project and replaced the variables. Docker prints the long
-//! syntax with absolute paths, and podman-compose prints what the administrator has written.
+//! Parses the output of `compose config`, which is a project's Compose files merged and with variables
+//! substituted.
+//!
+//! Docker prints mounts in the long syntax with absolute paths, while podman-compose prints them as they were
+//! written. Both forms are supported.
 
 use std::path::Path;
 
@@ -14,12 +17,12 @@ pub(super) struct Service<'a> {
     pub(super) image: Option<&'a str>,
     /// The writable mounts.
     pub(super) mounts: Vec<ContainerMount>,
-    /// The paths in the container of all mounts.
+    /// The paths inside the container of all mounts, including read-only ones.
     pub(super) mount_targets: Vec<&'a str>,
 }
 
 /// One entry of a service's `volumes`.
-struct Entry<'a> {
+struct VolumeEntry<'a> {
     source: Option<&'a str>,
     target: &'a str,
     holds_data: bool,
@@ -27,13 +30,13 @@ struct Entry<'a> {
 
 impl ComposeFile {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let unreadable = |why: &str| format!("the output of `compose config` cannot be read: {why}");
+        let unreadable = |reason: &str| format!("the output of `compose config` cannot be read: {reason}");
         let documents = YamlLoader::load_from_str(text).map_err(|error| unreadable(&error.to_string()))?;
         let document = documents.into_iter().find(|document| document["services"].as_hash().is_some());
         document.map(Self).ok_or_else(|| unreadable("it has no services"))
     }
 
-    /// The name of the project. `environment` is the content of `.env`.
+    /// Returns the project name that Compose would choose. `environment` is the content of `.env`.
     pub(super) fn project_name(&self, folder: &Path, environment: &str) -> String {
         if let Some(name) = self.0["name"].as_str() {
             return name.to_owned();
@@ -45,7 +48,9 @@ impl ComposeFile {
             Some(name) => name.to_owned(),
             None => folder.file_name().unwrap_or_default().to_string_lossy().to_lowercase(),
         };
-        name.retain(|letter| letter.is_ascii_lowercase() || letter.is_ascii_digit() || "-_".contains(letter));
+        name.retain(|character| {
+            character.is_ascii_lowercase() || character.is_ascii_digit() || "-_".contains(character)
+        });
         name
     }
 
@@ -53,8 +58,8 @@ impl ComposeFile {
         let mut services = Vec::new();
         for (name, service) in self.0["services"].as_hash().into_iter().flatten() {
             let name = name.as_str().unwrap_or_default();
-            let entries: Vec<Entry<'_>> =
-                service["volumes"].as_vec().into_iter().flatten().map(Entry::of).collect();
+            let entries: Vec<VolumeEntry<'_>> =
+                service["volumes"].as_vec().into_iter().flatten().map(VolumeEntry::parse).collect();
             let writable = entries.iter().filter(|entry| entry.holds_data);
             services.push(Service {
                 name,
@@ -66,7 +71,7 @@ impl ComposeFile {
         services
     }
 
-    fn mount(&self, entry: &Entry<'_>, service: &str, folder: &Path, project: &str) -> ContainerMount {
+    fn mount(&self, entry: &VolumeEntry<'_>, service: &str, folder: &Path, project: &str) -> ContainerMount {
         let Some(source) = entry.source else {
             return ContainerMount::Anonymous {
                 container: service.to_owned(),
@@ -94,8 +99,8 @@ impl ComposeFile {
     }
 }
 
-impl<'a> Entry<'a> {
-    fn of(entry: &'a Yaml) -> Self {
+impl<'a> VolumeEntry<'a> {
+    fn parse(entry: &'a Yaml) -> Self {
         let Some(short) = entry.as_str() else {
             let is_storage = matches!(entry["type"].as_str(), Some("bind" | "volume") | None);
             return Self {
@@ -120,7 +125,7 @@ impl<'a> Entry<'a> {
 mod tests {
     use super::*;
 
-    const DOCKER: &str = "
+    const DOCKER_OUTPUT: &str = "
 name: wiki
 services:
   db:
@@ -135,7 +140,7 @@ volumes:
   uploads: { name: wiki_uploads }
   nas: { name: wiki_nas, driver_opts: { type: nfs, device: ':/export' } }
 ";
-    const PODMAN: &str = "
+    const PODMAN_OUTPUT: &str = "
 services:
   db:
     volumes: ['./data:/data', '/opt/site:/site:z,ro', 'uploads:/uploads:rw', 'nas:/nas', /cache]
@@ -160,13 +165,13 @@ volumes:
             volume("wiki_nas", "nfs", ":/export"),
             ContainerMount::Anonymous { container: "db".into(), target: "/cache".into() },
         ];
-        for text in [DOCKER, PODMAN] {
+        for text in [DOCKER_OUTPUT, PODMAN_OUTPUT] {
             let file = ComposeFile::parse(text).unwrap();
             assert_eq!(file.project_name(folder, ""), "wiki");
             assert_eq!(file.services(folder, "wiki")[0].mounts, expected);
         }
         assert_eq!(
-            ComposeFile::parse(PODMAN)
+            ComposeFile::parse(PODMAN_OUTPUT)
                 .unwrap()
                 .project_name(folder, "A=1\r\nCOMPOSE_PROJECT_NAME=\"docs\"\r\n"),
             "docs"

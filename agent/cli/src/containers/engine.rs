@@ -1,4 +1,4 @@
-//! Questions to the command of Docker or Podman. Nothing is changed here.
+//! Runs read-only queries through the `docker` or `podman` command.
 
 use std::path::Path;
 
@@ -9,7 +9,8 @@ use serde_json::Value;
 
 pub(super) fn query(engine: ContainerEngine, arguments: &[&str]) -> Result<String, String> {
     let mut command = program::command(engine.command(), arguments);
-    // The agent uses the local engine, whatever the administrator's session points to.
+    // The agent always uses the local engine, so ignore a remote engine that the administrator's environment
+    // selects.
     command.env("DOCKER_HOST", "unix:///run/docker.sock").env_remove("DOCKER_CONTEXT");
     command.env_remove("CONTAINER_HOST").env_remove("CONTAINER_CONNECTION");
     Ok(program::stdout(&mut command, TimeLimit::QUICK_QUERY)?)
@@ -25,13 +26,20 @@ pub(super) fn query_compose(
     if output.status.success() {
         return Ok(output.stdout);
     }
-    // Docker follows "compose is not a docker command" with its whole help.
+    // The last line usually has the error. But if Compose is missing, Docker prints its whole help after the
+    // error.
     let lines: Vec<&str> = output.stderr.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    let why = lines.iter().find(|line| line.contains("not a docker command")).or(lines.last()).unwrap_or(&"");
-    Err(format!("`{} compose {}` fails for {}: {why}", engine.command(), arguments.join(" "), file.display()))
+    let reason =
+        lines.iter().find(|line| line.contains("not a docker command")).or(lines.last()).unwrap_or(&"");
+    Err(format!(
+        "`{} compose {}` fails for {}: {reason}",
+        engine.command(),
+        arguments.join(" "),
+        file.display()
+    ))
 }
 
-/// The descriptions of these objects, which are containers, images or volumes.
+/// Runs `inspect` on the named objects. `kind` is `container`, `image` or `volume`.
 pub(super) fn inspect(engine: ContainerEngine, kind: &str, names: &[&str]) -> Result<Vec<Value>, String> {
     if names.is_empty() {
         return Ok(Vec::new());
@@ -41,13 +49,13 @@ pub(super) fn inspect(engine: ContainerEngine, kind: &str, names: &[&str]) -> Re
         .map_err(|error| format!("{engine}'s description of a {kind} cannot be read: {error}"))
 }
 
-/// The descriptions of all containers that match this filter of `ps`.
+/// Runs `inspect` on all containers that match `ps --filter`.
 pub(super) fn inspect_matching(engine: ContainerEngine, filter: &str) -> Result<Vec<Value>, String> {
     let ids = query(engine, &["ps", "--all", "--quiet", "--no-trunc", "--filter", filter])?;
     inspect(engine, "container", &ids.lines().collect::<Vec<_>>())
 }
 
-/// The text at this JSON pointer, or an empty one.
+/// Returns the string at a JSON pointer, or an empty string if there is none.
 pub(super) fn string_at<'a>(description: &'a Value, pointer: &str) -> &'a str {
     description.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }

@@ -1,4 +1,5 @@
-//! Decides which writable mounts of a container hold data that only this host has.
+//! Decides which writable mounts of a container hold data that exists only on this host. After a failover,
+//! the container would start without that data.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -8,16 +9,16 @@ use palisade_os::host;
 /// Containers mount these paths to talk to their host, not to keep data.
 const HOST_INTERFACES: [&str; 8] =
     ["/dev", "/proc", "/sys", "/run", "/var/run", "/lib/modules", "/etc/localtime", "/etc/timezone"];
-/// A volume of one of these types lies on another machine, or only in memory.
+/// File system types that store their data on another machine or in memory.
 const NOT_ON_DISK: [&str; 7] = ["nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs", "tmpfs"];
-/// The major number of DRBD's devices (the kernel's devices.txt).
+/// The major device number of DRBD (see the kernel's `devices.txt`).
 const DRBD_MAJOR: u64 = 147;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ContainerMount {
     Path(PathBuf),
     Volume(ContainerVolume),
-    /// A volume without a name, which the engine makes for one container.
+    /// An unnamed volume, which the engine creates for a single container.
     Anonymous {
         container: String,
         target: String,
@@ -34,11 +35,18 @@ pub(super) struct ContainerVolume {
 }
 
 impl ContainerMount {
-    /// The name of this mount for an operator, if its data would stay behind.
+    /// Describes this mount for a warning, or returns `None` if it holds no local data.
     pub(super) fn local_data_name(&self) -> Option<String> {
         match self {
-            Self::Path(path) => is_local_data(path).then(|| path.display().to_string()),
+            Self::Path(path) => {
+                if is_local_data(path) {
+                    Some(path.display().to_string())
+                } else {
+                    None
+                }
+            }
             Self::Volume(ContainerVolume { name, file_system, device }) => {
+                // A volume of type `none` is a bind mount of `device`.
                 let is_elsewhere = NOT_ON_DISK.contains(&file_system.as_str())
                     || (file_system == "none" && !is_local_data(Path::new(device)));
                 if is_elsewhere { None } else { Some(format!("volume {name}")) }
@@ -48,12 +56,13 @@ impl ContainerMount {
     }
 }
 
-/// A path that cannot be examined counts as local, because a missing warning does more harm than a needless one.
+/// Whether `path` is a file or directory on this host's own disks. A path that cannot be examined counts as
+/// local, because a missing warning does more harm than a needless one.
 fn is_local_data(path: &Path) -> bool {
     if HOST_INTERFACES.iter().any(|interface| path.starts_with(interface)) {
         return false;
     }
-    // The engine creates a folder that does not exist yet.
+    // The engine creates a missing directory, so examine the nearest ancestor that exists.
     let Some((existing, metadata)) = path.ancestors().find_map(|path| Some((path, path.metadata().ok()?)))
     else {
         return true;
@@ -70,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_data_on_this_host_stays_behind() {
+    fn sockets_and_network_volumes_are_not_local_data() {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("socket");
         let _listener = UnixListener::bind(&socket).unwrap();

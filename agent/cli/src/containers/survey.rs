@@ -1,4 +1,8 @@
-//! Examines the containers that an operator wants to protect, on one host and with each installed engine. Nothing is changed here.
+//! Checks whether containers or Compose projects on this host can be managed by the cluster. Nothing is
+//! modified.
+//!
+//! Each source is examined with every installed engine (Docker and Podman), because the operator does not
+//! have to say which engine it belongs to. A *wrapper unit* is a systemd unit that starts containers.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,13 +15,13 @@ use palisade_os::systemd::unit_text;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::compose_file::ComposeFile;
+use super::compose_file::{ComposeFile, Service};
 use super::engine::{self, is_true_at, string_at};
 use super::local_mounts::{ContainerMount, ContainerVolume};
 use super::unit_settings;
 use crate::hand_back::shell_quote;
 
-/// The length of the name that an engine gives to an anonymous volume.
+/// The length of the random name that an engine gives to an anonymous volume.
 const ANONYMOUS_NAME_LENGTH: usize = 64;
 
 /// A value of `--container` or `--compose`.
@@ -38,13 +42,13 @@ impl fmt::Display for ContainerSource {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ContainerSurvey {
-    /// One for each subject and each installed engine.
+    /// One finding for each combination of source and installed engine.
     pub(crate) findings: Vec<EngineFinding>,
     #[serde(rename = "wrappers")]
     pub(crate) wrapper_units: Vec<WrapperUnit>,
 }
 
-/// Whether an engine has containers of a subject.
+/// Whether an engine has containers for a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum ContainerPresence {
     NotFound,
@@ -60,7 +64,7 @@ pub(crate) struct EngineFinding {
     pub(crate) presence: ContainerPresence,
     /// The name of a Compose project.
     pub(crate) project: Option<String>,
-    /// Why this engine cannot run the subject as a workload on this host.
+    /// Why this engine cannot run the source as a workload on this host.
     pub(crate) obstacle: Option<String>,
     /// The folders and volumes that only this host has.
     pub(crate) local_data: BTreeSet<String>,
@@ -75,16 +79,18 @@ pub(crate) struct EngineFinding {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WrapperUnit {
     pub(crate) unit: String,
-    /// The options of `workload add` that protect the containers themselves. `None` if the unit is the better way.
+    /// The options of `palisade workload add` that would manage the containers directly. `None` if managing
+    /// the unit works just as well.
     #[serde(rename = "better_options")]
     pub(crate) suggested_add_options: Option<String>,
 }
 
-pub(crate) fn survey(subjects: &[ContainerSource], units: &[String]) -> Result<ContainerSurvey, String> {
+/// Examines `sources`, and finds those among `units` that are wrapper units.
+pub(crate) fn survey(sources: &[ContainerSource], units: &[String]) -> Result<ContainerSurvey, String> {
     let mut survey = ContainerSurvey::default();
     for engine in [ContainerEngine::Docker, ContainerEngine::Podman] {
         if container::is_installed(engine) {
-            survey.findings.extend(subjects.iter().map(|subject| EngineFinding::examine(subject, engine)));
+            survey.findings.extend(sources.iter().map(|source| EngineFinding::examine(source, engine)));
         }
     }
     for unit in units {
@@ -92,17 +98,16 @@ pub(crate) fn survey(subjects: &[ContainerSource], units: &[String]) -> Result<C
         let wrapped = container::parse_unit(unit, &text);
         if !wrapped.is_empty() {
             // Quadlet runs the container inside the unit's own cgroup, where the agent sees and kills it.
-            let better_options =
-                if text.contains("--cgroups=split") { None } else { Some(options_for(&wrapped)) };
-            survey
-                .wrapper_units
-                .push(WrapperUnit { unit: unit.clone(), suggested_add_options: better_options });
+            let suggested_add_options =
+                if text.contains("--cgroups=split") { None } else { Some(add_options_for(&wrapped)) };
+            survey.wrapper_units.push(WrapperUnit { unit: unit.clone(), suggested_add_options });
         }
     }
     Ok(survey)
 }
 
-/// Fails if a unit gives Compose a setting that the agent would not.
+/// Fails if a unit passes a setting to Compose that would be lost when the agent runs Compose without the
+/// unit.
 fn check_unit_settings(unit: &str, file: &Path) -> Result<(), String> {
     let folder = file.parent().unwrap_or(file);
     let mut project_text = file::read_text_or_empty(file)?;
@@ -120,7 +125,8 @@ fn check_unit_settings(unit: &str, file: &Path) -> Result<(), String> {
     }
 }
 
-/// Fails if a running container was started with `--profile` or `--env-file`, because the agent would drop or change it.
+/// Fails if a running container was started with `--profile` or `--env-file`. The agent uses neither option,
+/// so it would leave the container out or start it with different variables.
 fn check_start_options<'a>(
     container: &Value,
     folder: &Path,
@@ -135,7 +141,7 @@ fn check_start_options<'a>(
             folder.join(".env").display()
         ));
     }
-    let mut files = label(container, ".environment_file").split(',').filter(|path| !path.is_empty());
+    let mut files = project_label(container, ".environment_file").split(',').filter(|path| !path.is_empty());
     match files.find(|path| folder.join(path) != folder.join(".env")) {
         Some(path) => Err(format!(
             "container {name} was started with the variables in {path}, which the cluster would not use. {}",
@@ -152,7 +158,7 @@ fn env_file_remedy(folder: &Path) -> String {
     )
 }
 
-fn options_for(wrapped: &[WrappedContainers]) -> String {
+fn add_options_for(wrapped: &[WrappedContainers]) -> String {
     let option = |wrapped: &WrappedContainers| match wrapped {
         WrappedContainers::ComposeProject { folder, file, .. } => {
             let file = file.clone().or_else(|| default_file(folder));
@@ -169,15 +175,15 @@ fn options_for(wrapped: &[WrappedContainers]) -> String {
     options.join(" ")
 }
 
-/// The file that Compose uses in this folder.
+/// Returns the file that Compose reads in `folder` by default.
 fn default_file(folder: &Path) -> Option<PathBuf> {
     DEFAULT_FILES.iter().map(|name| folder.join(name)).find(|file| file.exists())
 }
 
 impl EngineFinding {
-    pub(crate) fn new(subject: ContainerSource, engine: ContainerEngine) -> Self {
+    pub(crate) fn new(source: ContainerSource, engine: ContainerEngine) -> Self {
         Self {
-            source: subject,
+            source,
             engine,
             presence: ContainerPresence::NotFound,
             project: None,
@@ -188,9 +194,9 @@ impl EngineFinding {
         }
     }
 
-    fn examine(subject: &ContainerSource, engine: ContainerEngine) -> Self {
-        let mut finding = Self::new(subject.clone(), engine);
-        let result = match subject {
+    fn examine(source: &ContainerSource, engine: ContainerEngine) -> Self {
+        let mut finding = Self::new(source.clone(), engine);
+        let result = match source {
             ContainerSource::Container(name) => finding.examine_container(name),
             ContainerSource::ComposeFile(file) => finding.examine_project(file),
         };
@@ -201,7 +207,7 @@ impl EngineFinding {
     fn examine_container(&mut self, name: &str) -> Result<(), String> {
         let mut containers = engine::inspect_matching(self.engine, &format!("name={name}"))?;
         containers.retain(|container| string_at(container, "/Name").trim_start_matches('/') == name);
-        self.note_presence(&containers);
+        self.record_presence(&containers);
         let container =
             containers.first().ok_or_else(|| format!("{} has no container {name}", self.engine))?;
         if is_true_at(container, "/HostConfig/AutoRemove") {
@@ -212,25 +218,27 @@ impl EngineFinding {
         }
         self.wrapper_units = container::wrapping_units(&ContainerSet::Single(self.engine, name.to_owned()))?;
         let mounts = container.pointer("/Mounts").and_then(Value::as_array).into_iter().flatten();
-        self.note_data(mounts.filter_map(|mount| writable_mount(name, mount)).collect())
+        self.record_local_data(mounts.filter_map(|mount| writable_mount(name, mount)).collect())
     }
 
     fn examine_project(&mut self, file: &Path) -> Result<(), String> {
         let folder = file.parent().unwrap_or(file);
-        let all = engine::inspect_matching(self.engine, &format!("label={}", Compose::PROJECT_LABEL))?;
-        let from_file: Vec<Value> = all
+        let compose_containers =
+            engine::inspect_matching(self.engine, &format!("label={}", Compose::PROJECT_LABEL))?;
+        let from_file: Vec<Value> = compose_containers
             .iter()
-            .filter(|container| files_of(container).iter().any(|own| own == file))
+            .filter(|container| compose_files_of(container).iter().any(|path| path == file))
             .cloned()
             .collect();
-        self.note_presence(&from_file);
+        self.record_presence(&from_file);
         check_file(file)?;
         let config = ComposeFile::parse(&engine::query_compose(self.engine, file, &["config"])?)?;
-        // Unlike `config`, this needs the engine.
+        // Check that Compose can reach the engine, which `compose config` does not need.
         engine::query_compose(self.engine, file, &["ps", "-q"])?;
         let environment = file::read_text_or_empty(&folder.join(".env"))?;
         let project = project_name(&from_file, config.project_name(folder, &environment), file)?;
-        for container in all.iter().filter(|container| label(container, "") == project) {
+        for container in compose_containers.iter().filter(|container| project_label(container, "") == project)
+        {
             check_origin(container, file, &environment)?;
         }
         self.check_policy_can_be_removed("Use Docker on these hosts")?;
@@ -243,6 +251,13 @@ impl EngineFinding {
         for container in from_file.iter().filter(|container| is_true_at(container, "/State/Running")) {
             check_start_options(container, folder, services.iter().map(|service| service.name))?;
         }
+        let mounts = self.examine_services(services);
+        self.project = Some(project);
+        self.record_local_data(mounts)
+    }
+
+    /// Returns the writable mounts of all services, and records the images that are missing on this host.
+    fn examine_services(&mut self, services: Vec<Service<'_>>) -> Vec<ContainerMount> {
         let mut mounts = Vec::new();
         for service in services {
             mounts.extend(service.mounts);
@@ -251,11 +266,11 @@ impl EngineFinding {
                 self.missing_images.insert(image.to_owned());
                 continue;
             };
-            // The engine makes an anonymous volume for each `VOLUME` of the image that the file leaves out.
+            // The engine creates an anonymous volume for each `VOLUME` of the image that has no mount.
             let declared =
                 descriptions.iter().filter_map(|image| image.pointer("/Config/Volumes")?.as_object());
             for target in declared.flat_map(serde_json::Map::keys) {
-                if !service.mount_targets.iter().any(|own| Path::new(own) == Path::new(target)) {
+                if !service.mount_targets.iter().any(|mounted| Path::new(mounted) == Path::new(target)) {
                     mounts.push(ContainerMount::Anonymous {
                         container: service.name.to_owned(),
                         target: target.clone(),
@@ -263,11 +278,10 @@ impl EngineFinding {
                 }
             }
         }
-        self.project = Some(project);
-        self.note_data(mounts)
+        mounts
     }
 
-    fn note_presence(&mut self, containers: &[Value]) {
+    fn record_presence(&mut self, containers: &[Value]) {
         if containers.iter().any(|container| is_true_at(container, "/State/Running")) {
             self.presence = ContainerPresence::Running;
         } else if !containers.is_empty() {
@@ -284,8 +298,9 @@ impl EngineFinding {
         ))
     }
 
-    /// A volume that exists has the options that it was created with, whatever a file says now.
-    fn note_data(&mut self, mounts: Vec<ContainerMount>) -> Result<(), String> {
+    /// Records the mounts that hold local data. For an existing volume, the engine's options count, because a
+    /// volume keeps the options it was created with even if the Compose file has changed since.
+    fn record_local_data(&mut self, mounts: Vec<ContainerMount>) -> Result<(), String> {
         let existing = engine::query(self.engine, &["volume", "ls", "--quiet"])?;
         for mut mount in mounts {
             if let ContainerMount::Volume(volume) = &mut mount
@@ -322,27 +337,28 @@ fn writable_mount(container: &str, mount: &Value) -> Option<ContainerMount> {
 }
 
 fn check_file(file: &Path) -> Result<(), String> {
-    let shown = file.display();
+    let path = file.display();
     if !file::exists(file)? {
-        return Err(format!("{shown} does not exist. Copy the project's folder to this host"));
+        return Err(format!("{path} does not exist. Copy the project's folder to this host"));
     }
     if file.is_dir() {
-        return Err(format!("{shown} is a folder. Name the Compose file in it"));
+        return Err(format!("{path} is a folder. Name the Compose file in it"));
     }
     if file.starts_with("/tmp") || file.starts_with("/var/tmp") {
-        return Err(format!("{shown} is in a temporary folder. Move the project, for example to /opt"));
+        return Err(format!("{path} is in a temporary folder. Move the project, for example to /opt"));
     }
     match file.parent().and_then(default_file) {
         Some(preferred) if has_default_name(file) && preferred != file => {
-            Err(format!("Compose prefers {} to {shown}. Rename one of them", preferred.display()))
+            Err(format!("Compose prefers {} to {path}. Rename one of them", preferred.display()))
         }
         Some(_) | None => Ok(()),
     }
 }
 
-/// Containers that were started with `--project-name` keep that name, and with it their volumes.
+/// Returns the project name of the existing containers, or `default` if there are none. A project that was
+/// started with `--project-name` must keep that name, because its volumes are named after it.
 fn project_name(containers: &[Value], default: String, file: &Path) -> Result<String, String> {
-    let names: BTreeSet<&str> = containers.iter().map(|container| label(container, "")).collect();
+    let names: BTreeSet<&str> = containers.iter().map(|container| project_label(container, "")).collect();
     match Vec::from_iter(names).as_slice() {
         [] => Ok(default),
         [name] => Ok((*name).to_owned()),
@@ -354,19 +370,20 @@ fn project_name(containers: &[Value], default: String, file: &Path) -> Result<St
     }
 }
 
-/// Fails if a container was made from a file that the agent would not read, because its next start would then replace the container.
+/// Fails if a container was created from a Compose file that the agent would not read. The agent's next start
+/// would recreate such a container with different settings.
 fn check_origin(container: &Value, file: &Path, environment: &str) -> Result<(), String> {
-    let is_read = |other: &PathBuf| {
+    let would_be_read = |other: &PathBuf| {
         let name = other.file_name().unwrap_or_default().to_string_lossy();
         let is_listed =
             environment.lines().any(|line| line.contains("COMPOSE_FILE=") && line.contains(&*name));
         let is_override = other.parent() == file.parent() && name.contains("compose.override.");
         other == file || (has_default_name(file) && (is_override || is_listed))
     };
-    match files_of(container).into_iter().find(|other| !is_read(other)) {
+    match compose_files_of(container).into_iter().find(|other| !would_be_read(other)) {
         Some(other) => Err(format!(
             "the containers of project {} were made from {}, which Compose does not read with {}. Merge the files, or remove these containers",
-            label(container, ""),
+            project_label(container, ""),
             other.display(),
             file.display()
         )),
@@ -374,15 +391,16 @@ fn check_origin(container: &Value, file: &Path, environment: &str) -> Result<(),
     }
 }
 
-/// The Compose files from which a container was made. podman-compose notes relative paths.
-fn files_of(container: &Value) -> Vec<PathBuf> {
-    let folder = Path::new(label(container, ".working_dir"));
-    let files = label(container, ".config_files").split(',').filter(|file| !file.is_empty());
+/// Returns the Compose files from which a container was created. podman-compose records them as relative
+/// paths.
+fn compose_files_of(container: &Value) -> Vec<PathBuf> {
+    let folder = Path::new(project_label(container, ".working_dir"));
+    let files = project_label(container, ".config_files").split(',').filter(|file| !file.is_empty());
     files.map(|file| folder.join(file)).collect()
 }
 
-/// The label `com.docker.compose.project` with this suffix.
-fn label<'a>(container: &'a Value, suffix: &str) -> &'a str {
+/// Returns the value of the label `com.docker.compose.project` followed by `suffix`.
+fn project_label<'a>(container: &'a Value, suffix: &str) -> &'a str {
     string_at(container, &format!("/Config/Labels/{}{suffix}", Compose::PROJECT_LABEL))
 }
 
@@ -399,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_from_other_files_are_not_replaced() {
+    fn containers_created_from_other_compose_files_are_rejected() {
         let file = Path::new("/opt/wiki/compose.yaml");
         for (files, environment, is_accepted) in [
             ("compose.yaml,compose.override.yaml", "", true),

@@ -1,11 +1,13 @@
-//! Finds the settings that a unit gives to Compose. The agent runs Compose without the unit, so the project would change without them.
+//! Finds settings that a systemd unit passes to Compose. The agent runs Compose directly, so such a setting
+//! would be lost when the cluster takes the project over.
 
 use std::path::Path;
 
 /// These variables choose the files or the services of a project.
 const COMPOSE_VARIABLES: [&str; 3] = ["COMPOSE_FILE", "COMPOSE_PROFILES", "COMPOSE_ENV_FILES"];
 
-/// The first setting in the text of a unit that changes the project in `folder`. `project_text` is the text of the project's files.
+/// Describes the first setting in `unit_text` that affects the project in `folder`. `project_text` is the
+/// content of the project's Compose files, which shows the variables that the project uses.
 pub(super) fn first_lost_setting(unit_text: &str, folder: &Path, project_text: &str) -> Option<String> {
     let is_default_file = |path: &str| folder.join(path.trim_start_matches('-')) == folder.join(".env");
     for line in unit_text.replace("\\\n", " ").lines() {
@@ -44,7 +46,7 @@ pub(super) fn first_lost_setting(unit_text: &str, folder: &Path, project_text: &
 fn has_word(text: &str, word: &str) -> bool {
     !word.is_empty()
         && text
-            .split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
+            .split(|character: char| !character.is_ascii_alphanumeric() && character != '_')
             .any(|other| other == word)
 }
 

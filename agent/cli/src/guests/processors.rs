@@ -1,4 +1,5 @@
-//! Whether the processors allow a live migration, for the commands that promise one.
+//! Warns when a guest (VM) cannot migrate live because the target host's CPU lacks features that the guest
+//! uses.
 
 use std::collections::BTreeMap;
 
@@ -7,39 +8,40 @@ use palisade_config::Workload;
 use palisade_guests::cpu_compatibility::{self, CpuMismatches, libvirt_uri};
 use palisade_libvirt::SYSTEM_URI;
 
-/// Follows the sentences about processors that do not fit.
+/// The advice at the end of each warning about an incompatible CPU.
 const REMEDY: &str = "To migrate live, give such a guest a processor model that all its hosts have, as `virsh hypervisor-cpu-baseline` finds it";
 
-/// What libvirt has answered about the processor of one other host.
+/// The result of libvirt's comparison of guests with the CPU of one target host.
 pub(crate) struct ProcessorComparison {
     pub(crate) target_host: String,
     pub(crate) incompatibilities: Result<CpuMismatches, String>,
 }
 
 impl ProcessorComparison {
-    /// Whether the processor is known not to fit this guest.
+    /// Whether the target's CPU is known to be incompatible with `guest`.
     pub(crate) fn is_incompatible_with(&self, guest: &str) -> bool {
-        self.incompatibilities.as_ref().is_ok_and(|misfits| misfits.contains_key(guest))
+        self.incompatibilities.as_ref().is_ok_and(|mismatches| mismatches.contains_key(guest))
     }
 
-    /// The sentences about the guests that `is_meant` accepts. Guests that lack the same share one.
-    pub(crate) fn warnings(&self, is_meant: impl Fn(&str) -> bool) -> Vec<String> {
+    /// Returns warnings for the guests that `is_selected` accepts. Guests with the same mismatch share a
+    /// warning.
+    pub(crate) fn warnings(&self, is_selected: impl Fn(&str) -> bool) -> Vec<String> {
         let to = &self.target_host;
-        let misfits = match &self.incompatibilities {
-            Ok(misfits) => misfits,
-            Err(why) => {
+        let mismatches = match &self.incompatibilities {
+            Ok(mismatches) => mismatches,
+            Err(reason) => {
                 return vec![format!(
-                    "a live migration to {to} may fail, because the processors could not be compared: {why}"
+                    "a live migration to {to} may fail, because the processors could not be compared: {reason}"
                 )];
             }
         };
         let mut by_reason: BTreeMap<&String, Vec<&String>> = BTreeMap::new();
-        for (guest, why) in misfits.iter().filter(|(guest, _)| is_meant(guest)) {
-            by_reason.entry(why).or_default().push(guest);
+        for (guest, reason) in mismatches.iter().filter(|(guest, _)| is_selected(guest)) {
+            by_reason.entry(reason).or_default().push(guest);
         }
-        let warning = |(why, guests): (&String, Vec<&String>)| {
+        let warning = |(reason, guests): (&String, Vec<&String>)| {
             format!(
-                "{} cannot migrate live to {to}, because the processor there does not fit: {why}. {REMEDY}",
+                "{} cannot migrate live to {to}, because the processor there does not fit: {reason}. {REMEDY}",
                 join_with_and(&guests)
             )
         };
@@ -47,13 +49,13 @@ impl ProcessorComparison {
     }
 }
 
-/// The warnings about these moves, each of a workload from one host to another. `me` is this host.
-pub(crate) fn compatibility_warnings(me: &str, moves: &[(&Workload, &str, &str)]) -> Vec<String> {
+/// Returns warnings for planned moves, each given as the workload, its source host and its target host.
+pub(crate) fn compatibility_warnings(local_host: &str, moves: &[(&Workload, &str, &str)]) -> Vec<String> {
     let mut by_hosts: BTreeMap<(&str, &str), Vec<String>> = BTreeMap::new();
     for (workload, from, to) in moves.iter().filter(|(workload, ..)| workload.can_migrate()) {
         by_hosts.entry((from, to)).or_default().extend(workload.guests().map(|guest| guest.domain.clone()));
     }
-    let uri = |host: &str| if host == me { SYSTEM_URI.to_owned() } else { libvirt_uri(host) };
+    let uri = |host: &str| if host == local_host { SYSTEM_URI.to_owned() } else { libvirt_uri(host) };
     let compare = |((from, to), guests): ((&str, &str), Vec<String>)| {
         ProcessorComparison {
             target_host: to.to_owned(),
@@ -69,9 +71,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn guests_that_lack_the_same_share_a_warning_and_a_failed_comparison_rules_nothing_out() {
+    fn equal_mismatches_share_a_warning_and_a_failed_comparison_only_warns() {
         let lacking = [("erp", "avx2"), ("mail", "avx2"), ("web", "aes")]
-            .map(|(guest, why)| (guest.to_owned(), why.to_owned()));
+            .map(|(guest, reason)| (guest.to_owned(), reason.to_owned()));
         let known =
             ProcessorComparison { target_host: "b".to_owned(), incompatibilities: Ok(lacking.into()) };
         let expected = format!(

@@ -1,4 +1,5 @@
-//! Gives a host the copies of guests' disks again that it has lost with its own disks. The guests go on running on their other hosts.
+//! Recreates the DRBD replicas of guests (VMs) on a host whose disks were replaced. Meanwhile each guest
+//! keeps running on its *peer*, the other host of its DRBD pair.
 
 use std::path::Path;
 use std::time::Instant;
@@ -13,82 +14,95 @@ use crate::command::{CommandError, print};
 use crate::hosts::{HostConnections, TargetHost};
 use crate::{agent_socket, remote_tasks};
 
+/// The plan for rebuilding the replicas on one host.
 pub(crate) struct ReplicaRebuild<'a> {
     hosts: &'a HostConnections,
     host: &'a TargetHost,
-    /// An empty disk for a new volume group.
+    /// An empty disk on which to create a new LVM volume group.
     disk: Option<&'a str>,
-    /// Each copied guest of the host: its workload, its other host, the layout there, and whether this host has lost its volumes.
-    guests: Vec<(String, &'a TargetHost, DrbdLayout, bool)>,
+    guests: Vec<GuestReplica<'a>>,
+}
+
+/// A guest that should have a replica on the host that is being rebuilt.
+struct GuestReplica<'a> {
+    workload: String,
+    peer: &'a TargetHost,
+    /// The DRBD layout as the peer has it.
+    layout: DrbdLayout,
+    /// Whether the volumes are missing on the host that is being rebuilt.
+    is_lost: bool,
 }
 
 impl<'a> ReplicaRebuild<'a> {
-    /// Changes nothing.
+    /// Finds out which replicas `host` has lost, without changing anything.
     pub(crate) fn read(
         hosts: &'a HostConnections,
         cluster: &Cluster,
         host: &'a TargetHost,
         disk: Option<&'a str>,
     ) -> Result<Self, CommandError> {
-        let (id, mut guests) = (cluster.host_named(&host.name).map(|host| host.id), Vec::new());
+        let host_id = cluster.host_named(&host.name).map(|host| host.id);
+        let mut guests = Vec::new();
         for workload in
-            cluster.workloads.iter().filter(|workload| id.is_some_and(|id| workload.hosts.contains(&id)))
+            cluster.workloads.iter().filter(|workload| host_id.is_some_and(|id| workload.hosts.contains(&id)))
         {
-            let other = workload
+            let peer = workload
                 .hosts
                 .iter()
-                .find(|other| Some(**other) != id)
-                .and_then(|other| cluster.host(*other));
-            let Some((resource, other)) = replicated::drbd_resource(workload).zip(other) else { continue };
-            if hosts.is_absent(&other.name) {
+                .find(|peer| Some(**peer) != host_id)
+                .and_then(|peer| cluster.host(*peer));
+            let Some((resource, peer)) = replicated::drbd_resource(workload).zip(peer) else { continue };
+            if hosts.is_absent(&peer.name) {
                 print(&format!(
                     "note: the volumes of {} are not checked, because {} is away\n",
-                    workload.name, other.name
+                    workload.name, peer.name
                 ));
                 continue;
             }
-            let (other, ask) =
-                (replicated::find_host(hosts, &other.name)?, remote_tasks::volume_facts(resource, &None));
-            // The reading also fails for a resource that an administrator has made.
-            let no_file = || format!("{} has no file for that resource", other.name);
-            let read = hosts.ask(other, &ask).map_err(|failure| failure.message);
+            let peer = replicated::find_host(hosts, &peer.name)?;
+            let task = remote_tasks::volume_facts(resource, &None);
+            // This is only a warning, because it also happens for a resource that an administrator has set up
+            // by hand.
+            let no_file = || format!("{} has no file for that resource", peer.name);
+            let read = hosts.ask(peer, &task).map_err(|failure| failure.message);
             let layout = match read.and_then(|facts| facts.layout.ok_or_else(no_file)) {
                 Ok(layout) => layout,
-                Err(why) => {
-                    eprintln!("warning: the volumes of {} are not checked or made: {why}", workload.name);
+                Err(reason) => {
+                    eprintln!("warning: the volumes of {} are not checked or made: {reason}", workload.name);
                     continue;
                 }
             };
-            let is_lost = layout.is_replica_lost_on(&host.name, &hosts.ask(host, &ask)?, disk.is_some());
-            guests.push((workload.name.clone(), other, layout, is_lost));
+            let is_lost = layout.is_replica_lost_on(&host.name, &hosts.ask(host, &task)?, disk.is_some());
+            guests.push(GuestReplica { workload: workload.name.clone(), peer, layout, is_lost });
         }
-        let refill = Self { hosts, host, disk, guests };
+        let rebuild = Self { hosts, host, disk, guests };
         if disk.is_none() {
-            refill.layouts(None)?;
+            rebuild.plan_layouts(None)?;
         }
-        Ok(refill)
+        Ok(rebuild)
     }
 
-    fn lost(&self) -> impl Iterator<Item = (&String, &'a TargetHost, &DrbdLayout)> {
-        self.guests
-            .iter()
-            .filter(|(.., is_lost)| *is_lost)
-            .map(|(name, other, layout, _)| (name, *other, layout))
+    fn lost(&self) -> impl Iterator<Item = &GuestReplica<'a>> {
+        self.guests.iter().filter(|guest| guest.is_lost)
     }
 
-    /// The new layout of each lost guest, if the host has room for all of them.
-    fn layouts(&self, group: Option<&str>) -> Result<Vec<DrbdLayout>, CommandError> {
-        let (name, mut all) = (&self.host.name, Vec::<DrbdLayout>::new());
-        for (_, _, old) in self.lost() {
+    /// Returns the new layout for each lost replica. Fails unless the host has room for all of them.
+    fn plan_layouts(&self, group: Option<&str>) -> Result<Vec<DrbdLayout>, CommandError> {
+        let name = &self.host.name;
+        let mut planned = Vec::<DrbdLayout>::new();
+        for GuestReplica { layout: old, .. } in self.lost() {
             let mut facts = self.hosts.ask(self.host, &remote_tasks::volume_facts(&old.name, &None))?;
-            all.iter().for_each(|earlier| earlier.reserve(name, &mut facts));
-            let new = old
-                .with_new_disks(name, &facts, group)
-                .map_err(|why| CommandError::failed(format!("{why}. Or name an empty disk with --disk")))?;
+            for earlier in &planned {
+                earlier.reserve(name, &mut facts);
+            }
+            let new = old.with_new_disks(name, &facts, group).map_err(|reason| {
+                CommandError::failed(format!("{reason}. Or name an empty disk with --disk"))
+            })?;
             for side in new.hosts.iter().filter(|side| side.host == *name) {
                 let (needed, free) = new.needed_and_free_bytes(side, &facts)?;
                 if needed > free {
-                    let (guest, group) = (&new.name, &side.volume_group);
+                    let guest = &new.name;
+                    let group = &side.volume_group;
                     return Err(CommandError::failed(format!(
                         "{name} needs {} for {guest} in its volume group {group}, which has only {} left. Enlarge it with `vgextend`",
                         format_size(needed),
@@ -96,78 +110,88 @@ impl<'a> ReplicaRebuild<'a> {
                     )));
                 }
             }
-            all.push(new);
+            planned.push(new);
         }
-        Ok(all)
+        Ok(planned)
     }
 
-    /// What the operator agrees to.
+    /// Returns one line for each planned change, for the confirmation prompt.
     pub(crate) fn describe(&self) -> Vec<String> {
         let name = &self.host.name;
-        let disk = self
-            .disk
-            .filter(|_| self.lost().next().is_some())
-            .map(|disk| format!("{disk} on {name} gets a volume group of LVM"));
-        let guests = self.lost().map(|(guest, other, layout)| {
-            format!(
-                "{name} gets the volumes of {guest}, and up to {} from {}",
-                format_size(bytes(layout)),
-                other.name
-            )
-        });
-        disk.into_iter().chain(guests).collect()
+        let mut lines = Vec::new();
+        if let Some(disk) = self.disk
+            && self.lost().next().is_some()
+        {
+            lines.push(format!("{disk} on {name} gets a volume group of LVM"));
+        }
+        for GuestReplica { workload, peer, layout, .. } in self.lost() {
+            lines.push(format!(
+                "{name} gets the volumes of {workload}, and up to {} from {}",
+                format_size(total_bytes(layout)),
+                peer.name
+            ));
+        }
+        lines
     }
 
-    /// Makes the volumes, and returns when they have all data.
+    /// Creates the missing volumes, and waits until all replicas are in sync.
     pub(crate) fn run(&self) -> Result<(), CommandError> {
-        let (hosts, host) = (self.hosts, self.host);
-        let before = self.lost().flat_map(|(.., layout)| &layout.hosts).find(|side| side.host == host.name);
+        let Self { hosts, host, .. } = *self;
+        let old_side = self.lost().flat_map(|guest| &guest.layout.hosts).find(|side| side.host == host.name);
         let group = self
             .disk
-            .zip(before)
-            .map(|(disk, before)| hosts.ask(host, &remote_tasks::group_on_disk(disk, &before.volume_group)))
+            .zip(old_side)
+            .map(|(disk, old_side)| {
+                hosts.ask(host, &remote_tasks::group_on_disk(disk, &old_side.volume_group))
+            })
             .transpose()?;
-        for ((guest, other, _), layout) in self.lost().zip(self.layouts(group.as_deref())?) {
+        for (GuestReplica { workload: guest, peer, .. }, layout) in
+            self.lost().zip(self.plan_layouts(group.as_deref())?)
+        {
             print(&format!("making the volumes of {guest} on {}\n", host.name));
-            hosts.ask(other, &remote_tasks::configure_volumes(&layout))?;
+            hosts.ask(peer, &remote_tasks::configure_volumes(&layout))?;
             hosts.ask(host, &remote_tasks::replace_volumes(&layout, &host.name))?;
         }
-        if before.is_some() {
+        if old_side.is_some() {
             hosts.ask(host, &remote_tasks::reload(None))?;
         }
-        self.guests.iter().try_for_each(|(guest, other, layout, _)| self.await_copy(guest, other, layout))
+        self.guests.iter().try_for_each(|guest| self.await_sync(&guest.workload, guest.peer, &guest.layout))
     }
 
-    /// It waits for as long as the copy makes progress.
-    fn await_copy(&self, guest: &str, other: &TargetHost, layout: &DrbdLayout) -> Result<(), CommandError> {
-        let (name, total, mut least, mut since) = (&self.host.name, bytes(layout), u64::MAX, Instant::now());
+    /// Waits until a replica is in sync. Fails if the synchronisation makes no progress for [`STEP_TIMEOUT`].
+    fn await_sync(&self, guest: &str, peer: &TargetHost, layout: &DrbdLayout) -> Result<(), CommandError> {
+        let name = &self.host.name;
+        let total = total_bytes(layout);
+        let mut least_behind = u64::MAX;
+        let mut last_progress_at = Instant::now();
         loop {
-            let status = agent_socket::status_of_host(Path::new(AGENT_SOCKET), &other.name)?;
+            let status = agent_socket::status_of_host(Path::new(AGENT_SOCKET), &peer.name)?;
             let Some(workload) = status.workload_named(guest).filter(|workload| workload.should_run()) else {
                 print(&format!("{guest} is stopped. Its replica on {name} is filled when it starts\n"));
                 return Ok(());
             };
-            let has_ended = replicated::is_in_sync(workload);
+            let is_in_sync = replicated::is_in_sync(workload);
             let behind = workload
                 .replication
                 .as_ref()
-                .and_then(|copies| copies.replica_on(name)?.behind_bytes)
+                .and_then(|replication| replication.replica_on(name)?.behind_bytes)
                 .unwrap_or(total);
             replicated::show_progress_bar(
                 format!("filling the replica of {guest}"),
                 DiskCopyProgress {
                     copied_bytes: total.saturating_sub(behind),
                     total_bytes: total,
-                    has_switched_disks: has_ended,
+                    has_switched_disks: is_in_sync,
                 },
             );
-            if has_ended {
+            if is_in_sync {
                 print(&format!("{name} has an in-sync replica of {guest}\n"));
                 return Ok(());
             }
-            if behind < least {
-                (least, since) = (behind, Instant::now());
-            } else if since.elapsed() > STEP_TIMEOUT {
+            if behind < least_behind {
+                least_behind = behind;
+                last_progress_at = Instant::now();
+            } else if last_progress_at.elapsed() > STEP_TIMEOUT {
                 return Err(CommandError::failed(format!(
                     "the replica of {guest} on {name} makes no progress. To see the cause, run `palisade replica list {guest}`"
                 )));
@@ -177,6 +201,6 @@ impl<'a> ReplicaRebuild<'a> {
     }
 }
 
-fn bytes(layout: &DrbdLayout) -> u64 {
+fn total_bytes(layout: &DrbdLayout) -> u64 {
     layout.volumes.iter().map(|volume| volume.bytes).sum()
 }

@@ -1,4 +1,4 @@
-//! What the commands for guests on DRBD have in common.
+//! Helpers for the commands that manage guests (VMs) whose disks are replicated between two hosts with DRBD.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::hosts::{HostConnections, TargetHost};
 use crate::{agent_socket, backups, remote_tasks, terminal};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// For so long a command waits until the hosts or the agents have done their part of a step.
+/// How long a command waits for the hosts or the agents to complete one step.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn find_host<'a>(hosts: &'a HostConnections, name: &str) -> Result<&'a TargetHost, CommandError> {
@@ -27,7 +27,8 @@ pub(crate) fn find_host<'a>(hosts: &'a HostConnections, name: &str) -> Result<&'
         .ok_or_else(|| CommandError::failed(format!("cluster.toml has no host {name}")))
 }
 
-/// The DRBD resource of a workload whose guest has its state there, as `palisade guest add --copy` sets it up.
+/// Returns the DRBD resource of a workload that `palisade guest add --copy` has set up. Such a workload is
+/// recognised by a guest whose state is stored on a DRBD volume.
 pub(crate) fn drbd_resource(workload: &Workload) -> Option<&str> {
     workload.guests().find(|guest| guest.state_path.as_deref().is_some_and(is_drbd_volume))?;
     workload.parts.iter().find_map(|part| {
@@ -35,77 +36,78 @@ pub(crate) fn drbd_resource(workload: &Workload) -> Option<&str> {
     })
 }
 
-/// Shows how far a step is, or removes the bar.
-pub(crate) fn show_progress_bar(
-    step: String,
-    DiskCopyProgress { copied_bytes: done, total_bytes: total, has_switched_disks: has_ended }: DiskCopyProgress,
-) {
-    if let Some((columns, _)) = terminal::size() {
-        let progress = jobs::JobProgress { step, done_bytes: done, total_bytes: total, unchanged_ms: None };
-        let bar = if has_ended { String::new() } else { backups::format_progress_bar(&progress) };
-        print(&format!("\r\x1b[K{}", terminal::truncate(&bar, columns)));
-    }
+/// Updates the progress bar on a terminal, or erases it once the copy has finished.
+pub(crate) fn show_progress_bar(step: String, progress: DiskCopyProgress) {
+    let Some((columns, _)) = terminal::size() else { return };
+    let DiskCopyProgress { copied_bytes, total_bytes, has_switched_disks } = progress;
+    let progress = jobs::JobProgress { step, done_bytes: copied_bytes, total_bytes, unchanged_ms: None };
+    let bar = if has_switched_disks { String::new() } else { backups::format_progress_bar(&progress) };
+    print(&format!("\r\x1b[K{}", terminal::truncate(&bar, columns)));
 }
 
-/// Waits until `is_done` says so. `what` is the failure otherwise.
+/// Polls `is_done` until it returns true or fails. Fails with `timeout_message` after [`STEP_TIMEOUT`].
 pub(crate) fn wait_until(
-    what: &str,
+    timeout_message: &str,
     mut is_done: impl FnMut() -> Result<bool, CommandError>,
 ) -> Result<(), CommandError> {
     let read = || match is_done() {
         Ok(true) => PollResult::Done(()),
-        Ok(false) => PollResult::Pending(format!("{what}. Then run the command again")),
+        Ok(false) => PollResult::Pending(format!("{timeout_message}. Then run the command again")),
         Err(failure) => PollResult::Failed(failure.message),
     };
     wait::until(STEP_TIMEOUT, POLL_INTERVAL, read)
-        .map_err(|(WaitError::Failed(why) | WaitError::TimedOut(why))| CommandError::failed(why))
+        .map_err(|(WaitError::Failed(reason) | WaitError::TimedOut(reason))| CommandError::failed(reason))
 }
 
 pub(crate) fn workload_status(workload: &str) -> Result<Option<WorkloadStatus>, CommandError> {
     Ok(agent_socket::status(Path::new(AGENT_SOCKET))?.workload_named(workload).cloned())
 }
 
-/// Whether both hosts have all data.
+/// Whether both replicas are in sync.
 pub(crate) fn is_in_sync(workload: &WorkloadStatus) -> bool {
-    workload
-        .replication
-        .as_ref()
-        .is_some_and(|copies| copies.replicas.iter().filter(|copy| copy.is_in_sync).count() == 2)
+    workload.replication.as_ref().is_some_and(|replication| {
+        replication.replicas.iter().filter(|replica| replica.is_in_sync).count() == 2
+    })
 }
 
-/// A line for each host about the room that the layout needs there, or the host that lacks it.
+/// Returns a line for each host with the space that `layout` needs there. Fails if a host has too little.
 pub(crate) fn check_free_space(layout: &DrbdLayout, facts: [&HostStorageFacts; 2]) -> Result<String, String> {
-    let line = |(side, facts)| {
+    let mut summary = String::new();
+    for (side, facts) in layout.hosts.iter().zip(facts) {
         let (needed, free) = layout.needed_and_free_bytes(side, facts)?;
-        let (host, group, bytes) = (&side.host, &side.volume_group, (format_size(needed), format_size(free)));
-        match needed <= free {
-            true => Ok(format!(
-                "{host} needs {} in its volume group {group}, which has {} free.\n",
-                bytes.0, bytes.1
-            )),
-            false => Err(format!(
+        let host = &side.host;
+        let group = &side.volume_group;
+        if needed > free {
+            return Err(format!(
                 "{host} needs {} in its volume group {group}, which has only {} free. Enlarge it with `vgextend`",
-                bytes.0, bytes.1
-            )),
+                format_size(needed),
+                format_size(free)
+            ));
         }
-    };
-    layout.hosts.iter().zip(facts).map(line).collect()
+        summary += &format!(
+            "{host} needs {} in its volume group {group}, which has {} free.\n",
+            format_size(needed),
+            format_size(free)
+        );
+    }
+    Ok(summary)
 }
 
-/// Makes the volumes on both hosts, waits until DRBD keeps them, and writes the resource into its configuration.
+/// Creates the volumes on both hosts, waits until DRBD has connected them, and then writes DRBD's
+/// configuration file.
 pub(crate) fn create_volumes(
     hosts: &HostConnections,
-    on: &TargetHost,
+    active_host: &TargetHost,
     layout: &DrbdLayout,
 ) -> Result<(), CommandError> {
     for side in &layout.hosts {
         hosts.ask(find_host(hosts, &side.host)?, &remote_tasks::make_volumes(layout, &side.host))?;
     }
-    let what = format!(
+    let timeout_message = format!(
         "DRBD does not have all volumes on both hosts. Open TCP port {} between them, and see `cat /proc/drbd`",
         layout.port
     );
-    wait_until(&what, || hosts.ask(on, &remote_tasks::connect_volumes(layout)))?;
+    wait_until(&timeout_message, || hosts.ask(active_host, &remote_tasks::connect_volumes(layout)))?;
     configure_volumes(hosts, layout)
 }
 
@@ -115,17 +117,18 @@ pub(crate) fn configure_volumes(hosts: &HostConnections, layout: &DrbdLayout) ->
     })
 }
 
-/// Moves the disks of a running guest to these places, with a bar.
+/// Copies the disks of a running guest to `destinations` and switches the guest over to them, with a progress
+/// bar. Each destination pairs a disk's name with its new path.
 pub(crate) fn move_disks(
     hosts: &HostConnections,
-    on: &TargetHost,
+    active_host: &TargetHost,
     name: &str,
-    places: &[(String, PathBuf)],
+    destinations: &[(String, PathBuf)],
 ) -> Result<(), CommandError> {
-    let mut begins = true;
+    let mut is_first_call = true;
     loop {
-        let task = remote_tasks::copy_disks(name, places, &std::mem::take(&mut begins));
-        let progress = hosts.ask(on, &task)?;
+        let task = remote_tasks::copy_disks(name, destinations, &std::mem::take(&mut is_first_call));
+        let progress = hosts.ask(active_host, &task)?;
         show_progress_bar(format!("copying the disks of {name}"), progress);
         if progress.has_switched_disks {
             return Ok(());
@@ -136,12 +139,12 @@ pub(crate) fn move_disks(
 
 /// A guest that `palisade guest add --copy` has added.
 pub(crate) struct ReplicatedGuest<'a> {
-    /// The host that runs it, or has run it last.
+    /// The host that runs the guest, or that ran it last.
     pub(crate) host: &'a TargetHost,
     pub(crate) status: WorkloadStatus,
-    /// Of both hosts, the one with the most volumes and bytes: a command may have been interrupted.
+    /// The more advanced of the two hosts' layouts. They differ if an earlier command was interrupted.
     pub(crate) layout: DrbdLayout,
-    /// In the order of the layout's hosts.
+    /// The storage of each host, in the order of `layout.hosts`.
     facts: [HostStorageFacts; 2],
 }
 
@@ -152,42 +155,50 @@ impl<'a> ReplicatedGuest<'a> {
         name: &str,
     ) -> Result<Self, CommandError> {
         let guest = super::find_guest(cluster, name)?;
-        let not_ours = || {
+        let not_replicated = || {
             CommandError::failed(format!(
                 "guest {name} was not added with --copy. Change its disks with virsh"
             ))
         };
-        let status = workload_status(&guest.workload)?.ok_or_else(not_ours)?;
-        let last = status.replication.as_ref().ok_or_else(not_ours)?.last_primary.as_ref();
-        let on = find_host(hosts, status.running_host().or(last.map(String::as_str)).ok_or_else(not_ours)?)?;
-        let workload = cluster.workload_named(&guest.workload).ok_or_else(not_ours)?;
+        let status = workload_status(&guest.workload)?.ok_or_else(not_replicated)?;
+        let last_primary = status.replication.as_ref().ok_or_else(not_replicated)?.last_primary.as_ref();
+        let active_host = find_host(
+            hosts,
+            status.running_host().or(last_primary.map(String::as_str)).ok_or_else(not_replicated)?,
+        )?;
+        let workload = cluster.workload_named(&guest.workload).ok_or_else(not_replicated)?;
         let resource = drbd_resource(workload);
-        let read = |host| hosts.ask(host, &remote_tasks::volume_facts(resource.ok_or_else(not_ours)?, &None));
-        let known = read(on)?.layout.ok_or_else(not_ours)?;
-        let [first, second] = known.hosts.each_ref().map(|side| match hosts.is_absent(&side.host) {
-            true => Ok(HostStorageFacts::default()),
-            false => read(find_host(hosts, &side.host)?),
+        let read =
+            |host| hosts.ask(host, &remote_tasks::volume_facts(resource.ok_or_else(not_replicated)?, &None));
+        let known = read(active_host)?.layout.ok_or_else(not_replicated)?;
+        let [first, second] = known.hosts.each_ref().map(|side| {
+            if hosts.is_absent(&side.host) {
+                Ok(HostStorageFacts::default())
+            } else {
+                read(find_host(hosts, &side.host)?)
+            }
         });
         let facts = [first?, second?];
-        let bytes = |layout: &&DrbdLayout| {
-            // A disk that the guest has got no longer counts as unused.
-            let all: u64 = layout.volumes.iter().map(|volume| volume.bytes).sum();
-            (all, layout.unattached_disk.is_none(), layout.zeroed_bytes)
+        // Adding a disk first grows the layout, then zeroes the disk, and finally attaches it to the guest.
+        let progress = |layout: &&DrbdLayout| {
+            let total_bytes: u64 = layout.volumes.iter().map(|volume| volume.bytes).sum();
+            (total_bytes, layout.unattached_disk.is_none(), layout.zeroed_bytes)
         };
         let layout = facts
             .iter()
             .filter_map(|facts| facts.layout.as_ref())
-            .max_by_key(bytes)
+            .max_by_key(progress)
             .cloned()
             .unwrap_or(known);
-        Ok(Self { host: on, status, layout, facts })
+        Ok(Self { host: active_host, status, layout, facts })
     }
 
     pub(crate) fn facts(&self) -> [&HostStorageFacts; 2] {
         self.facts.each_ref()
     }
 
-    /// The guest, if its disks can be changed now.
+    /// Returns the guest's facts. Fails unless it is running with both replicas in sync, which a change to
+    /// its disks requires.
     pub(crate) fn require_running(&self, hosts: &HostConnections) -> Result<GuestFacts, CommandError> {
         let name = &self.status.name;
         if self.status.running_host().is_none() || !is_in_sync(&self.status) {
@@ -198,20 +209,21 @@ impl<'a> ReplicatedGuest<'a> {
         hosts.ask(self.host, &remote_tasks::guest_facts(self.layout.domain()))
     }
 
-    /// Says how much room the changed layout needs, lets the operator `agree`, and gives the guest this disk of it. Returns the
-    /// disk's name in the guest.
+    /// Prints the space that the changed layout needs, calls `confirm`, and then creates and attaches `disk`.
+    /// Returns the disk's name in the guest.
     pub(crate) fn attach_disk_after_confirmation(
         &mut self,
         hosts: &HostConnections,
         disk: &str,
-        agree: impl FnOnce() -> Result<(), CommandError>,
+        confirm: impl FnOnce() -> Result<(), CommandError>,
     ) -> Result<String, CommandError> {
         print(&check_free_space(&self.layout, self.facts())?);
-        agree()?;
+        confirm()?;
         create_volumes(hosts, self.host, &self.layout)?;
         hosts.ask(self.host, &remote_tasks::zero_new_blocks(&self.layout, disk))?;
         if self.layout.unattached_disk.as_deref() == Some(disk) {
-            // SAFE-14: if the command is interrupted, the next one must not zero what the guest has written meanwhile.
+            // SAFE-14: record how much was zeroed before the guest gets the disk. If this command is
+            // interrupted, the next run must not zero data that the guest has written since.
             let volume = self.layout.volumes.iter().find(|volume| volume.disk == disk);
             self.layout.zeroed_bytes = volume.map(|volume| volume.bytes);
             configure_volumes(hosts, &self.layout)?;
@@ -220,17 +232,17 @@ impl<'a> ReplicatedGuest<'a> {
     }
 }
 
-/// A size as LVM and QEMU read it, such as `40G`.
+/// Parses a size with a binary unit, such as `40G`, as LVM and QEMU do.
 pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     let upper = text.to_ascii_uppercase();
     let (number, unit) =
-        upper.split_at(upper.find(|digit: char| !digit.is_ascii_digit()).unwrap_or(upper.len()));
+        upper.split_at(upper.find(|character: char| !character.is_ascii_digit()).unwrap_or(upper.len()));
     let shift = [("M", 20), ("G", 30), ("T", 40)]
         .into_iter()
         .find(|(name, _)| matches!(unit.strip_prefix(name), Some("" | "IB")));
     let bytes =
         number.parse::<u64>().ok().zip(shift).and_then(|(number, (_, shift))| number.checked_mul(1 << shift));
-    // DRBD 8.4 keeps at most 1 PiB.
+    // DRBD 8.4 supports at most 1 PiB.
     bytes
         .filter(|bytes| (1..1 << 50).contains(bytes))
         .ok_or_else(|| "write a whole number with M, G or T, such as 40G, and less than 1024T".to_owned())
@@ -243,8 +255,8 @@ mod tests {
     #[test]
     fn a_size_has_a_binary_unit() {
         assert_eq!(["40G", "512m", "2TiB"].map(parse_size), [Ok(40 << 30), Ok(512 << 20), Ok(2 << 40)]);
-        for wrong in ["40", "G", "0G", "1.5G", "+5G", "40GB", "1024T", "99999999999999T", "4ä"] {
-            assert!(parse_size(wrong).is_err(), "{wrong}");
+        for invalid in ["40", "G", "0G", "1.5G", "+5G", "40GB", "1024T", "99999999999999T", "4ä"] {
+            assert!(parse_size(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -1,4 +1,7 @@
-//! Tests the hardware watchdog by letting it reset this host, and keeps the record of that test.
+//! Tests the hardware watchdog by letting it reset this host.
+//!
+//! The test starts the watchdog without feeding it, and keeps writing the elapsed time to a record on disk.
+//! After the reboot, the last value in that record shows how long the reset took.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -12,33 +15,35 @@ use palisade_os::{time, wait};
 use crate::command::{CommandError, CommandResult, io_error, print};
 use crate::terminal;
 
-const NOTE: &str = WatchdogTrial::FILE;
-/// As `[watchdog]` has `timeout`, `device_timeout` and `margin` by default.
-const LONG_TIMEOUT: Duration = Duration::from_secs(10);
-const TIMEOUT: Duration = Duration::from_secs(3);
-const MARGIN: Duration = Duration::from_secs(2);
-/// How long the command waits beyond both, before it calls the watchdog useless.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Why there is nothing to test.
+const RECORD_PATH: &str = WatchdogTrial::FILE;
+/// The default of `timeout` in `[watchdog]`.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The default of `device_timeout` in `[watchdog]`.
+const DEFAULT_DEVICE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The default of `margin` in `[watchdog]`.
+const DEFAULT_MARGIN: Duration = Duration::from_secs(2);
+/// How long the test waits beyond the timeout and the margin before it declares the watchdog broken.
+const EXTRA_WAIT: Duration = Duration::from_secs(10);
 pub(crate) const NO_WATCHDOG_MESSAGE: &str = "this host has no watchdog that keeps running while the host is frozen, or its driver is not loaded. /usr/share/doc/palisade/manual/reference/watchdogs.md#drivers lists the \
     drivers, and says how to load them";
 
-/// The id of this boot, and the record of the last test.
+/// Returns the current boot id, and the record of the last test.
 pub(crate) fn last_test() -> Result<(String, Option<WatchdogTrial>), CommandError> {
-    let boot = identity::boot_id().map_err(|error| CommandError::failed(error.to_string()))?.to_string();
-    let last = WATCHDOG_TEST
-        .read_if_intact(Path::new(NOTE))
+    let boot_id = identity::boot_id().map_err(|error| CommandError::failed(error.to_string()))?.to_string();
+    let previous = WATCHDOG_TEST
+        .read_if_intact(Path::new(RECORD_PATH))
         .map_err(|error| CommandError::failed(error.to_string()))?;
-    Ok((boot, last))
+    Ok((boot_id, previous))
 }
 
-/// Returns only if the watchdog does not reset this host.
+/// Runs the test, with default settings if `configured` is `None`. A successful test never returns, because
+/// the host is reset.
 pub(crate) fn run_reset_test(
     configured: Option<&palisade_config::WatchdogSettings>,
-    yes: bool,
+    assume_yes: bool,
 ) -> CommandResult {
-    let (boot, last) = last_test()?;
-    let (device, timeout, long, margin) = match configured {
+    let (boot_id, previous) = last_test()?;
+    let (device, timeout, fallback_timeout, margin) = match configured {
         Some(configured) => {
             let ms = |length: palisade_proto::Duration| Duration::from_millis(length.0);
             let timeout = configured.short_timeout().unwrap_or(configured.timeout);
@@ -46,9 +51,9 @@ pub(crate) fn run_reset_test(
         }
         None => (
             watchdog::find_usable(false).ok_or_else(|| CommandError::failed(NO_WATCHDOG_MESSAGE))?,
-            TIMEOUT,
-            LONG_TIMEOUT,
-            MARGIN,
+            DEFAULT_DEVICE_TIMEOUT,
+            DEFAULT_TIMEOUT,
+            DEFAULT_MARGIN,
         ),
     };
     if !palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
@@ -62,53 +67,67 @@ pub(crate) fn run_reset_test(
         device.display(),
         timeout.as_secs()
     );
-    if !yes && !terminal::ask_for_yes(&question)? {
+    if !assume_yes && !terminal::ask_for_yes(&question)? {
         return Err(CommandError::failed("nothing was done"));
     }
-    let (hardware, timeout_ms, margin_ms) =
-        (WatchdogTrial::hardware_id(&device), time::duration_ms(timeout), time::duration_ms(margin));
-    let has_failed = last.as_ref().is_some_and(|last| last.has_failed_on(&hardware, margin_ms, &boot));
-    let others_failed =
-        last.as_ref().map(|last| last.other_failed_hardware(&hardware, margin_ms, &boot)).unwrap_or_default();
+    let hardware_id = WatchdogTrial::hardware_id(&device);
+    let timeout_ms = time::duration_ms(timeout);
+    let margin_ms = time::duration_ms(margin);
+    let has_failed =
+        previous.as_ref().is_some_and(|previous| previous.has_failed_on(&hardware_id, margin_ms, &boot_id));
+    let others_failed = previous
+        .as_ref()
+        .map(|previous| previous.other_failed_hardware(&hardware_id, margin_ms, &boot_id))
+        .unwrap_or_default();
     let mut test = WatchdogTrial {
-        boot_id: boot,
+        boot_id,
         device,
         timeout_ms,
         margin_ms,
         ran_after_start_ms: 0,
-        hardware_id: hardware,
+        hardware_id,
         was_shown_to_operator: false,
         has_failed,
         other_failed_hardware_ids: others_failed,
     };
-    bite(&mut test, long, last.as_ref())
+    wait_for_reset(&mut test, fallback_timeout, previous.as_ref())
 }
 
-/// Starts the watchdog and does not feed it. Returns only if the watchdog fails. A device that refuses a short time-out gets the `long` one.
-/// If the device cannot be started, the `last` test stands.
-fn bite(test: &mut WatchdogTrial, long: Duration, last: Option<&WatchdogTrial>) -> CommandResult {
-    // A record that an interrupted command has left would pass for a reset in time.
-    let ends = terminal::interrupt_signals();
-    ends.thread_block().map_err(|error| CommandError::failed(format!("cannot block signals: {error}")))?;
+/// Starts the watchdog and waits for the reset. Returns only if the test fails.
+///
+/// If the device rejects the test's timeout, `fallback_timeout` is used. If it cannot be started at all, the
+/// record of the `previous` test is restored.
+fn wait_for_reset(
+    test: &mut WatchdogTrial,
+    fallback_timeout: Duration,
+    previous: Option<&WatchdogTrial>,
+) -> CommandResult {
+    // Block Ctrl-C and similar signals. The record of an interrupted test would look like that of a timely
+    // reset.
+    let signals = terminal::interrupt_signals();
+    signals.thread_block().map_err(|error| CommandError::failed(format!("cannot block signals: {error}")))?;
     store_test_record(test)?;
     nix::unistd::sync();
     let mut timeout = Duration::from_millis(test.timeout_ms);
     let watchdog = OpenWatchdog::open(&test.device, timeout).or_else(|error| {
-        let (refused, watchdog) = (timeout.as_secs(), OpenWatchdog::open(&test.device, long)?);
-        (timeout, test.timeout_ms) = (long, time::duration_ms(long));
+        let rejected_secs = timeout.as_secs();
+        let watchdog = OpenWatchdog::open(&test.device, fallback_timeout)?;
+        timeout = fallback_timeout;
+        test.timeout_ms = time::duration_ms(fallback_timeout);
         print(&format!(
-            "{error}. So this test uses {} s. For a quicker recovery, raise `device_timeout` under [watchdog] above {refused} s, and test again\n",
-            long.as_secs()
+            "{error}. So this test uses {} s. For a quicker recovery, raise `device_timeout` under [watchdog] above {rejected_secs} s, and test again\n",
+            fallback_timeout.as_secs()
         ));
         Ok(watchdog)
     });
     let watchdog = watchdog.map_err(|error: watchdog::WatchdogError| {
-        // The record of this test proves nothing either, and has kept a failure.
-        drop(last.map_or_else(|| PrivateFiles.remove(NOTE.as_ref()), WatchdogTrial::store));
+        // The test never started, so its record must not count. Errors can be ignored, because the new record
+        // carries over any earlier failure and does not show a successful reset.
+        drop(previous.map_or_else(|| PrivateFiles.remove(RECORD_PATH.as_ref()), WatchdogTrial::store));
         CommandError::failed(error.to_string())
     })?;
     let start = Instant::now();
-    let limit = timeout + Duration::from_millis(test.margin_ms) + PATIENCE;
+    let limit = timeout + Duration::from_millis(test.margin_ms) + EXTRA_WAIT;
     print(
         "the watchdog was started. After the reset, run `palisade check watchdog` again to see the result\n",
     );
@@ -117,16 +136,17 @@ fn bite(test: &mut WatchdogTrial, long: Duration, last: Option<&WatchdogTrial>) 
         test.ran_after_start_ms = time::duration_ms(start.elapsed());
         store_test_record(test)?;
     }
-    // SAFE-4: the agent reads this. If it cannot be written, the last record shows the failure too.
+    // SAFE-4: this record stops the agent from relying on the watchdog. If it cannot be written, the elapsed
+    // time in the last written record also shows the failure.
     drop(WatchdogTrial { has_failed: true, ..test.ended_without_reset() }.store());
-    let stopped = match watchdog.disarm() {
+    let disarm_warning = match watchdog.disarm() {
         Ok(()) => String::new(),
         Err((_, error)) => {
             format!(". The watchdog cannot be stopped either ({error}), so it may still reset this host")
         }
     };
     Err(CommandError::failed(format!(
-        "{} has not reset this host within {} s, so this watchdog does not work, and the agent will not rely on it. Enable it in the firmware's settings, or use another one{stopped}",
+        "{} has not reset this host within {} s, so this watchdog does not work, and the agent will not rely on it. Enable it in the firmware's settings, or use another one{disarm_warning}",
         test.device.display(),
         limit.as_secs()
     )))
@@ -134,5 +154,5 @@ fn bite(test: &mut WatchdogTrial, long: Duration, last: Option<&WatchdogTrial>) 
 
 /// Stores the record of a test, so that it survives the reset.
 pub(crate) fn store_test_record(test: &WatchdogTrial) -> Result<(), CommandError> {
-    test.store().map_err(|error| io_error(NOTE, &error))
+    test.store().map_err(|error| io_error(RECORD_PATH, &error))
 }

@@ -1,4 +1,8 @@
-//! Removes a host or a whole site: moves the workloads away, and takes the hosts out of the cluster.
+//! Removes a host or a whole site from the cluster.
+//!
+//! The leaving hosts are drained and their agents stopped before the remaining hosts install the new
+//! configuration. The leaving hosts then lose their root SSH access to the cluster, and the cluster loses its
+//! access to them.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -20,129 +24,165 @@ use crate::hosts::root_keys::{self, KeyRevocation};
 use crate::hosts::{HostConnections, TargetHost, combine_errors, from_cluster};
 use crate::{agent_socket, file_bundle, orders, remote_tasks};
 
-/// For the journal.
+/// The reason that is written to the audit log.
 const REASON: &str = "the host is removed from the cluster";
-/// The workloads may have long stop time-outs, or move with their memory.
-const MOVE_LIMIT: Duration = Duration::from_secs(600);
-/// How soon the others hear that a host has left, once its agent has stopped.
-const LEAVE_LIMIT: Duration = Duration::from_secs(30);
+/// How long to wait for a drain. Workloads may have long stop timeouts, or migrate live.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long the other hosts may take to notice that a stopped agent has left.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Removes the hosts `gone`, which are one host or a whole site. With the last host of a site, the cluster has no sites any more.
+/// Removes `removed_hosts`, which are the hosts that `target` refers to. If that empties a site, the cluster
+/// no longer has sites.
 pub(crate) fn remove(
     before: &ConfigWithText,
-    going: HostsToLose<'_>,
-    gone: &[&ConfiguredHost],
-    yes: bool,
+    target: HostsToLose<'_>,
+    removed_hosts: &[&ConfiguredHost],
+    assume_yes: bool,
 ) -> CommandResult {
     let cluster = before.cluster();
-    let names: Vec<&str> = gone.iter().map(|host| host.name.as_str()).collect();
+    let names: Vec<&str> = removed_hosts.iter().map(|host| host.name.as_str()).collect();
     let (leaving, others): (Vec<TargetHost>, Vec<TargetHost>) =
         from_cluster(cluster)?.into_iter().partition(|host| names.contains(&host.name.as_str()));
-    if let Some(own) = leaving.iter().find(|host| host.ssh_destination.is_none()) {
+    if let Some(local_host) = leaving.iter().find(|host| host.ssh_destination.is_none()) {
         return Err(CommandError::usage(format!(
             "{} is this host. Run the same command on another host of the cluster, which stays",
-            own.name
+            local_host.name
         )));
     }
-    needed(cluster, gone)?;
+    check_hosts_are_dispensable(cluster, removed_hosts)?;
     let hosts = HostConnections::connect_available(others)?;
     let status = super::cluster_status(&gather(&hosts, [])?)?;
-    let see = |host: TargetHost| {
-        let state =
-            status.as_ref().map(|status| may_go(status, &host.name)).transpose()?.unwrap_or(State::Out);
-        match (state, hosts.open_connection(&host, &["true"]).err()) {
-            (State::Member, Some(why)) => Err(CommandError::failed(format!("{}: {why}", host.name))),
-            (state, unreached) => Ok(Leaving { host, state, unreached }),
-        }
-    };
-    let leaving = leaving.into_iter().map(see).collect::<Result<Vec<_>, _>>()?;
+    let leaving = leaving
+        .into_iter()
+        .map(|host| LeavingHost::examine(host, &hosts, status.as_ref()))
+        .collect::<Result<Vec<_>, _>>()?;
+
     let is_emptied = |site: &&Site| cluster.hosts_at(site).all(|host| names.contains(&host.name.as_str()));
     let emptied = cluster.sites.iter().find(is_emptied);
     let changed = edit_or_advise_manual_push(before, |edit| {
         edit.remove_hosts(&names);
-        emptied.iter().for_each(|site| edit.remove_sites(&site.name));
+        if let Some(site) = emptied {
+            edit.remove_sites(&site.name);
+        }
     })?;
-    let has_member = leaving.iter().any(|one| one.state == State::Member);
-    let mut effects = if has_member { moving(going)? } else { Vec::new() };
+    let has_member = leaving.iter().any(|leaver| leaver.state == Membership::Member);
+    let mut effects = if has_member { describe_moves(target)? } else { Vec::new() };
     effects
         .extend(emptied.map(|site| {
             format!("Site {} has no host then, so the cluster has no sites any more", site.name)
         }));
-    let reason = format!("{} was removed", in_words(going));
+
+    let reason = format!("{} was removed", describe_target(target));
     let text = changed.config.text().as_bytes();
-    let reached = || leaving.iter().filter(|one| one.unreached.is_none());
+    let reachable = || leaving.iter().filter(|leaver| leaver.connection_error.is_none());
     push_with_files(&hosts, changed.config.cluster(), text, &[], Some(&reason), &|reports| {
-        confirm_changes(before, &changed.diff, &effects, reports, yes)?;
+        confirm_changes(before, &changed.diff, &effects, reports, assume_yes)?;
         if let Some(status) = &status {
             drain(&leaving)?;
-            reached().try_for_each(|one| stop_agent(&hosts, &one.host))?;
-            leaving.iter().try_for_each(|one| forget_orders(status, &one.host.name, one.state))?;
+            reachable().try_for_each(|leaver| stop_agent(&hosts, &leaver.host))?;
+            leaving.iter().try_for_each(|leaver| {
+                clear_drain_and_maintenance(status, &leaver.host.name, leaver.state)
+            })?;
         }
-        leaving.iter().try_for_each(|one| one.lock_out(&hosts))
+        leaving.iter().try_for_each(|leaver| leaver.lock_out(&hosts))
     })?;
-    // This comes last, because a repeated command has to log in to these hosts.
-    let logins = root_keys::revocations_for_all(&hosts, Some(cluster))?;
-    for one in reached() {
-        if let Err(failure) = hosts.ask(&one.host, &remote_tasks::revoke_all_root_logins(&logins)) {
+
+    // Revoke the cluster's access to the leaving hosts last, because a rerun after an error needs that
+    // access.
+    let revocations = root_keys::revocations_for_all(&hosts, Some(cluster))?;
+    for leaver in reachable() {
+        if let Err(failure) = hosts.ask(&leaver.host, &remote_tasks::revoke_all_root_logins(&revocations)) {
             print(&format!("warning: the cluster may still log in as root on {}\n", failure.message));
         }
     }
-    names.iter().for_each(|name| print(&format!("{name} is no longer in the cluster\n")));
-    let mut left: Vec<String> = leaving.iter().flat_map(Leaving::left_to_do).collect();
-    let unused = unused(cluster, changed.config.cluster());
-    if !unused.is_empty() {
-        left.push(format!("the other hosts no longer need {}. You can delete this there", unused.join(", ")));
+
+    for name in &names {
+        print(&format!("{name} is no longer in the cluster\n"));
     }
-    left.iter().for_each(|left| print(&format!("note: {left}\n")));
+    print_remaining_steps(&leaving, &unused_files(cluster, changed.config.cluster()));
     outdated_hosts::report_absent_hosts(&hosts);
     Ok(ExitCode::SUCCESS)
 }
 
-fn in_words(going: HostsToLose<'_>) -> String {
-    match going {
+fn print_remaining_steps(leaving: &[LeavingHost], unused_files: &[String]) {
+    let mut steps: Vec<String> = leaving.iter().flat_map(LeavingHost::remaining_steps).collect();
+    if !unused_files.is_empty() {
+        steps.push(format!(
+            "the other hosts no longer need {}. You can delete this there",
+            unused_files.join(", ")
+        ));
+    }
+    for step in steps {
+        print(&format!("note: {step}\n"));
+    }
+}
+
+fn describe_target(target: HostsToLose<'_>) -> String {
+    match target {
         HostsToLose::Host(name) => format!("host {name}"),
         HostsToLose::Site(name) => format!("site {name}"),
     }
 }
 
-/// Fails if a workload can run only on these hosts.
-fn needed(cluster: &Cluster, gone: &[&ConfiguredHost]) -> Result<(), CommandError> {
-    let goes = |id: &HostId| gone.iter().any(|host| host.id == *id);
-    let only = cluster.workloads.iter().filter(|workload| workload.hosts.iter().all(goes));
-    let only: Vec<&str> = only.map(|workload| workload.name.as_str()).collect();
+/// Fails if the removal would leave the cluster or one of its workloads without a host.
+fn check_hosts_are_dispensable(
+    cluster: &Cluster,
+    removed_hosts: &[&ConfiguredHost],
+) -> Result<(), CommandError> {
+    let is_removed = |id: &HostId| removed_hosts.iter().any(|host| host.id == *id);
+    let stranded = cluster.workloads.iter().filter(|workload| workload.hosts.iter().all(is_removed));
+    let stranded: Vec<&str> = stranded.map(|workload| workload.name.as_str()).collect();
     if cluster.hosts.len() == 1 {
         return Err(CommandError::usage(
             "this is the only host of the cluster. To end the cluster, run `palisade destroy`",
         ));
     }
-    if only.is_empty() {
+    if stranded.is_empty() {
         return Ok(());
     }
     Err(CommandError::failed(format!(
         "these workloads may run only on {}: {}. Add another host to their `hosts` in cluster.toml, or stop and remove them, and run `palisade push`. Then run the same command again",
-        gone.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(", "),
-        only.join(", ")
+        removed_hosts.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(", "),
+        stranded.join(", ")
     )))
 }
 
 /// A host that is being removed.
-struct Leaving {
+struct LeavingHost {
     host: TargetHost,
-    state: State,
-    /// Why ssh does not reach it.
-    unreached: Option<String>,
+    state: Membership,
+    /// The error from connecting to the host, if it is unreachable.
+    connection_error: Option<String>,
 }
 
-impl Leaving {
-    /// Takes the host's root login away, and deletes the copy with which it could start after a mistake in its `cluster.toml`.
+impl LeavingHost {
+    /// Checks that `host` may be removed. A member must be reachable, because its agent has to be stopped.
+    fn examine(
+        host: TargetHost,
+        hosts: &HostConnections,
+        status: Option<&Status>,
+    ) -> Result<Self, CommandError> {
+        let state = match status {
+            Some(status) => check_may_leave(status, &host.name)?,
+            None => Membership::Out,
+        };
+        match (state, hosts.open_connection(&host, &["true"]).err()) {
+            (Membership::Member, Some(error)) => Err(CommandError::failed(format!("{}: {error}", host.name))),
+            (state, connection_error) => Ok(Self { host, state, connection_error }),
+        }
+    }
+
+    /// Revokes the host's root login on the remaining hosts. Also deletes its last accepted configuration,
+    /// which its agent would otherwise fall back to if its `cluster.toml` became invalid.
     fn lock_out(&self, hosts: &HostConnections) -> Result<(), CommandError> {
         let mut revocation = KeyRevocation { host: self.host.name.clone(), ..KeyRevocation::default() };
-        if self.unreached.is_none() {
-            // The host may have another release or a broken disk, which must not keep it in the cluster.
-            let asked = hosts
+        if self.connection_error.is_none() {
+            // A failure is only a warning. A different version or a broken disk on that host must not prevent
+            // its removal.
+            let result = hosts
                 .ask(&self.host, &remote_tasks::delete_accepted_configuration())
                 .and_then(|()| hosts.ask(&self.host, &remote_tasks::root_public_key()));
-            match asked {
+            match result {
                 Ok(key) => revocation.public_key = key,
                 Err(failure) => print(&format!(
                     "warning: {}. Delete {} there\n",
@@ -154,12 +194,12 @@ impl Leaving {
         root_keys::revoke(hosts, &revocation)
     }
 
-    /// The work that this command leaves to the operator.
-    fn left_to_do(&self) -> Vec<String> {
+    /// Returns the steps that are left to the operator.
+    fn remaining_steps(&self) -> Vec<String> {
         let name = &self.host.name;
-        let unreached = self.unreached.iter().map(|why| {
+        let connection_error = self.connection_error.iter().map(|reason| {
             format!(
-                "{name} was not changed, because it cannot be reached: {why}. Its agent still has the old configuration. Unplug its network before you boot it, then run `systemctl disable palisade` there"
+                "{name} was not changed, because it cannot be reached: {reason}. Its agent still has the old configuration. Unplug its network before you boot it, then run `systemctl disable palisade` there"
             )
         });
         let always = [
@@ -170,67 +210,72 @@ impl Leaving {
                 "the services of the workloads stay disabled on {name}, because they run on the other hosts"
             ),
         ];
-        unreached.chain(always).collect()
+        connection_error.chain(always).collect()
     }
 }
 
-/// Whether a host still takes part.
+/// Whether a host still takes part in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum Membership {
     Member,
-    /// It has left, or is confirmed off.
+    /// The host has left, is in maintenance or is confirmed off, or the cluster is not running.
     Out,
 }
 
-/// Fails if the host may still run workloads unseen, or if the others would have no quorum without it.
-fn may_go(status: &Status, name: &str) -> Result<State, CommandError> {
+/// Returns the host's membership. Fails if the host is unreachable but may still run workloads, or if the
+/// others would lose quorum without it.
+fn check_may_leave(status: &Status, name: &str) -> Result<Membership, CommandError> {
     if status.host_named(name).is_none_or(HostStatus::is_out_of_cluster) {
-        return Ok(State::Out);
+        return Ok(Membership::Out);
     }
     let prediction = forecast(HostsToLose::Host(name), DepartureKind::Leave)?;
-    let mut told: Vec<String> = prediction.quorum_objection().into_iter().collect();
-    let unseen = prediction.describe_concerns(|concern| matches!(concern, ClusterConcern::NotMember(_)));
-    told.extend(unseen.map(|why| {
-        format!("{why}. Remove the host when its state is `member`, `left` or `dead`. If you have checked that it is off, first run `palisade confirm`")
+    let mut objections: Vec<String> = prediction.quorum_objection().into_iter().collect();
+    let unknown_state =
+        prediction.describe_concerns(|concern| matches!(concern, ClusterConcern::NotMember(_)));
+    objections.extend(unknown_state.map(|reason| {
+        format!("{reason}. Remove the host when its state is `member`, `left` or `dead`. If you have checked that it is off, first run `palisade confirm`")
     }));
-    if told.is_empty() { Ok(State::Member) } else { Err(combine_errors(&told)) }
+    if objections.is_empty() { Ok(Membership::Member) } else { Err(combine_errors(&objections)) }
 }
 
-/// The workloads that members give away. Fails if no other host can take one of them now.
-fn moving(going: HostsToLose<'_>) -> Result<Vec<String>, CommandError> {
-    let prediction = forecast(going, DepartureKind::Drain)?;
+/// Returns a line about the workloads that will move, if there are any. Fails if one of them has no other
+/// host to go to.
+fn describe_moves(target: HostsToLose<'_>) -> Result<Vec<String>, CommandError> {
+    let prediction = forecast(target, DepartureKind::Drain)?;
     let staying = prediction.workload_objections();
     if !staying.is_empty() {
         return Err(combine_errors(&staying));
     }
-    let there: Vec<&str> = prediction.workloads.iter().map(|workload| workload.name.as_str()).collect();
-    let (HostsToLose::Host(name) | HostsToLose::Site(name)) = going;
-    let moved = format!("These workloads move from {name} to other hosts: {}", there.join(", "));
-    Ok(Some(moved).filter(|_| !there.is_empty()).into_iter().collect())
+    let moving_workloads: Vec<&str> =
+        prediction.workloads.iter().map(|workload| workload.name.as_str()).collect();
+    let (HostsToLose::Host(name) | HostsToLose::Site(name)) = target;
+    let description =
+        format!("These workloads move from {name} to other hosts: {}", moving_workloads.join(", "));
+    Ok(if moving_workloads.is_empty() { Vec::new() } else { vec![description] })
 }
 
-fn forecast(going: HostsToLose<'_>, departure: DepartureKind) -> Result<Forecast, CommandError> {
-    Ok(request_forecast(Path::new(AGENT_SOCKET), going, departure)?)
+fn forecast(target: HostsToLose<'_>, departure: DepartureKind) -> Result<Forecast, CommandError> {
+    Ok(request_forecast(Path::new(AGENT_SOCKET), target, departure)?)
 }
 
-fn order(verb: OrderKind, name: &str) -> Result<String, CommandError> {
+fn order(kind: OrderKind, name: &str) -> Result<String, CommandError> {
     agent_socket::give_order(
         Path::new(AGENT_SOCKET),
-        verb,
+        kind,
         &OrderBody::new(name, REASON),
         orders::unknown_host_error,
     )
 }
 
-/// Moves the workloads away from the members.
-fn drain(leaving: &[Leaving]) -> Result<(), CommandError> {
-    let members = leaving.iter().filter(|one| one.state == State::Member);
-    let names: Vec<&String> = members.map(|one| &one.host.name).collect();
-    let order_all = |verb| names.iter().try_for_each(|name| order(verb, name).map(drop));
+/// Moves all workloads off the leaving members. Cancels the drain if that times out.
+fn drain(leaving: &[LeavingHost]) -> Result<(), CommandError> {
+    let members = leaving.iter().filter(|leaver| leaver.state == Membership::Member);
+    let names: Vec<&String> = members.map(|leaver| &leaver.host.name).collect();
+    let order_all = |kind| names.iter().try_for_each(|name| order(kind, name).map(drop));
     order_all(OrderKind::Drain)?;
     for name in &names {
         let runs = |workload: &WorkloadStatus| workload.busy_hosts.contains(name);
-        if await_status(MOVE_LIMIT, |status| !status.workloads.iter().any(runs)).is_err() {
+        if await_status(DRAIN_TIMEOUT, |status| !status.workloads.iter().any(runs)).is_err() {
             order_all(OrderKind::Undrain)?;
             return Err(CommandError::failed(format!(
                 "{name}: its workloads have not moved away. `palisade status` shows why they stay"
@@ -241,24 +286,25 @@ fn drain(leaving: &[Leaving]) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Ends the part that the host takes in the cluster.
+/// Stops and disables the host's agent, and waits until the other hosts know that it has left.
 fn stop_agent(hosts: &HostConnections, host: &TargetHost) -> Result<(), CommandError> {
     let name = host.name.as_str();
-    let failed = |why: String| CommandError::failed(format!("{name}: {why}"));
+    let failed = |reason: String| CommandError::failed(format!("{name}: {reason}"));
     hosts.run(host, &systemctl_argv(&["disable", "--quiet", "--now", "palisade"]), b"").map_err(failed)?;
     let is_out = |status: &Status| {
         let mut hosts = status.hosts.iter().filter(|host| host.name == name);
         hosts.any(|host| host.is_out_of_cluster())
     };
-    await_status(LEAVE_LIMIT, is_out).map_err(|states| {
+    await_status(LEAVE_TIMEOUT, is_out).map_err(|states| {
         failed(format!("its agent has stopped, but the other hosts have not heard this: {states}"))
     })
 }
 
-/// Ends the drain and the maintenance of the host, since the agents would remember them for its id.
-fn forget_orders(status: &Status, name: &str, state: State) -> Result<(), CommandError> {
+/// Ends the host's drain and maintenance. The agents store these by host id, so a future host with the same
+/// id would inherit them.
+fn clear_drain_and_maintenance(status: &Status, name: &str, state: Membership) -> Result<(), CommandError> {
     let Some(host) = status.hosts.iter().find(|host| host.name == name) else { return Ok(()) };
-    if state == State::Member || host.drained {
+    if state == Membership::Member || host.drained {
         order(OrderKind::Undrain, name)?;
     }
     if host.maintenance_remaining_ms.is_some() {
@@ -267,10 +313,10 @@ fn forget_orders(status: &Status, name: &str, state: State) -> Result<(), Comman
     Ok(())
 }
 
-/// The files that only the removed host's devices needed.
-fn unused(before: &Cluster, after: &Cluster) -> Vec<String> {
-    let needed = file_bundle::required_files(after);
-    let files = file_bundle::required_files(before).into_iter().filter(|file| !needed.contains(file));
+/// Returns the files that only the old configuration refers to.
+fn unused_files(before: &Cluster, after: &Cluster) -> Vec<String> {
+    let still_required = file_bundle::required_files(after);
+    let files = file_bundle::required_files(before).into_iter().filter(|file| !still_required.contains(file));
     files.map(|(path, _)| path.display().to_string()).collect()
 }
 
@@ -291,17 +337,18 @@ mod tests {
                 "[[workload]]\nid = 1\nname = \"db\"\nhosts = [{hosts}]\nsystemd = {{ unit = \"db.service\" }}\n"
             )
         };
-        for (hosts, workload, told) in [
+        for (hosts, workload, expected) in [
             (host(1, "a") + &host(2, "b"), workload("\"a\", \"b\""), None),
             (host(1, "a") + &host(2, "b"), workload("\"b\""), Some("only on b: db")),
             (host(2, "b"), String::new(), Some("the only host")),
         ] {
             let cluster = Cluster::parse(&format!("{head}{hosts}{workload}"), "x")
                 .unwrap_or_else(|error| panic!("{error}"));
-            let answer =
-                needed(&cluster, &[cluster.host_named("b").unwrap()]).err().map(|failure| failure.message);
-            assert_eq!(answer.is_some(), told.is_some(), "{answer:?}");
-            assert!(answer.unwrap_or_default().contains(told.unwrap_or_default()));
+            let error = check_hosts_are_dispensable(&cluster, &[cluster.host_named("b").unwrap()])
+                .err()
+                .map(|failure| failure.message);
+            assert_eq!(error.is_some(), expected.is_some(), "{error:?}");
+            assert!(error.unwrap_or_default().contains(expected.unwrap_or_default()));
         }
     }
 }

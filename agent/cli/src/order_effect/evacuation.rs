@@ -6,38 +6,44 @@ use palisade_client::status::Status;
 
 use super::OrderEffect;
 
-/// How far a drain, a maintenance or `site away` is.
+/// The progress of an order that moves all workloads off some hosts: a drain, maintenance, or
+/// `palisade site away`.
 #[derive(Default)]
 pub(super) struct EvacuationProgress {
-    /// The workloads that were seen on its hosts.
-    all: BTreeSet<String>,
-    /// The most of them that were gone at one time. A workload that returns and leaves again is no progress.
-    gone: usize,
+    /// Every workload that has been seen on those hosts.
+    seen_workloads: BTreeSet<String>,
+    /// The highest number of workloads that had left at any one time. Using the maximum means that a workload
+    /// which returns and leaves again does not count as new progress.
+    left_count: usize,
 }
 
 impl EvacuationProgress {
-    /// Takes a status. The result is whether another workload has left.
+    /// Processes a new status, and returns whether another workload has left.
     pub(super) fn update(&mut self, effect: &OrderEffect<'_>, status: &Status) -> bool {
         let hosts = evacuated_hosts(effect, status);
-        let there = status
+        let still_there = status
             .workloads
             .iter()
-            .filter(|one| one.busy_hosts.iter().any(|host| hosts.contains(&host.as_str())));
-        let there: Vec<String> = there.map(|one| one.name.clone()).collect();
-        let (before, remaining) = (self.gone, there.len());
-        self.all.extend(there);
-        self.gone = before.max(self.all.len().saturating_sub(remaining));
-        self.gone > before
+            .filter(|workload| workload.busy_hosts.iter().any(|host| hosts.contains(&host.as_str())));
+        let still_there: Vec<String> = still_there.map(|workload| workload.name.clone()).collect();
+        let previous_count = self.left_count;
+        let remaining = still_there.len();
+        self.seen_workloads.extend(still_there);
+        self.left_count = previous_count.max(self.seen_workloads.len().saturating_sub(remaining));
+        self.left_count > previous_count
     }
 
-    /// `None`: there is nothing to count, or all workloads have left.
+    /// Describes the progress. Returns `None` if there is at most one workload, or if all have left.
     pub(super) fn describe(&self) -> Option<String> {
-        let all = self.all.len();
-        (all > 1 && self.gone < all).then(|| format!("{} of {all} workloads have left", self.gone))
+        let total = self.seen_workloads.len();
+        if total <= 1 || self.left_count >= total {
+            return None;
+        }
+        Some(format!("{} of {total} workloads have left", self.left_count))
     }
 }
 
-/// The hosts that the order empties.
+/// Returns the hosts that the order moves all workloads off.
 pub(super) fn evacuated_hosts<'a>(effect: &OrderEffect<'a>, status: &'a Status) -> Vec<&'a str> {
     if let OrderEffect::Drained(host) | OrderEffect::OutOfCluster(host) = effect {
         return vec![host];
@@ -55,8 +61,8 @@ mod tests {
     #[test]
     fn a_workload_has_left_when_the_drained_host_no_longer_has_it() {
         let mut evacuation = EvacuationProgress::default();
-        // Each word has the hosts of one workload.
-        for (places, has_advanced, count) in [
+        // Each word stands for one workload, and its letters are the hosts that the workload is on.
+        for (placement, has_advanced, count) in [
             ("a a a b", false, Some("0 of 3 workloads have left")),
             ("ab a a b", false, Some("0 of 3 workloads have left")),
             ("b a a b", true, Some("1 of 3 workloads have left")),
@@ -70,11 +76,11 @@ mod tests {
                 ..WorkloadStatus::default()
             };
             let status = Status {
-                workloads: places.split(' ').enumerate().map(workload).collect(),
+                workloads: placement.split(' ').enumerate().map(workload).collect(),
                 ..Status::default()
             };
-            assert_eq!(evacuation.update(&OrderEffect::Drained("a"), &status), has_advanced, "{places}");
-            assert_eq!(evacuation.describe().as_deref(), count, "{places}");
+            assert_eq!(evacuation.update(&OrderEffect::Drained("a"), &status), has_advanced, "{placement}");
+            assert_eq!(evacuation.describe().as_deref(), count, "{placement}");
         }
     }
 }

@@ -1,4 +1,6 @@
-//! The tasks of `palisade remote task NAME`, which only a host of the same release sends. Their arguments and answers travel as JSON.
+//! The tasks that run through `palisade remote task NAME`, with arguments and results in JSON.
+//!
+//! Both hosts must have the same version of Palisade. A function's name is the `NAME` that is sent.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -31,7 +33,8 @@ use crate::port_probe::{self, ProbeTarget};
 use crate::service_hand_back::{self, ServiceStates};
 use crate::{host_cleanup, keys, local_data, service_release, this_host};
 
-/// Each function here makes a [`RemoteTask`]. Its body runs on the host that is asked.
+/// Defines remote tasks. Each entry generates a function that builds a [`RemoteTask`] on the calling host,
+/// and an arm of `carry_out` that runs the entry's body on the remote host.
 macro_rules! tasks {
     ($($(#[$doc:meta])* fn $name:ident($($argument:ident: &$type:ty),*) -> $answer:ty $body:block)*) => {
         $($(#[$doc])* pub(crate) fn $name($($argument: &$type),*) -> RemoteTask<$answer> {
@@ -39,7 +42,7 @@ macro_rules! tasks {
             RemoteTask { input, ..RemoteTask::new(&["task", stringify!($name)]) }
         })*
 
-        /// Carries a task out on this host, and returns its answer.
+        /// Runs the task `name` on this host, and returns its result as JSON.
         pub(crate) fn carry_out(name: &str, input: &[u8]) -> Result<String, String> {
             let answer = match name {
                 $(stringify!($name) => {
@@ -56,7 +59,7 @@ macro_rules! tasks {
 }
 
 tasks! {
-    /// The host's own address from which it reaches each of these.
+    /// Returns the source address that the host would use to reach each of `peers`.
     fn links(peers: &[IpAddr]) -> Vec<Option<IpAddr>> { Ok(peers.iter().map(|peer| this_host::source_address_for(*peer).ok()).collect()) }
     fn stand_in_for_agent(links: &[SocketAddr]) -> () { port_probe::start_responder(links) }
     fn end_stand_in(links: &[SocketAddr]) -> () { port_probe::stop_responder(links) }
@@ -66,7 +69,8 @@ tasks! {
         let hosts = load_config(Path::new(CONFIG_PATH)).and_then(|cluster| crate::hosts::from_cluster(&cluster));
         hosts.and_then(crate::hosts::HostConnections::connect_all).map(drop).map_err(|failure| failure.message)
     }
-    /// Fails if the host would take over no workloads with this configuration, such as for a unit that starts at boot.
+    /// Fails if the host could not take over workloads with this configuration, for example because one of
+    /// their units starts at boot.
     fn check_armed(configuration: &str) -> () { crate::start_checks::check_would_be_armed(configuration) }
     fn has_import() -> bool { palisade_os::file::exists(crate::pacemaker::IMPORTED_WORKLOADS_PATH.as_ref()).map_err(String::from) }
     fn runs_pacemaker() -> bool { crate::pacemaker::is_running() }
@@ -74,19 +78,19 @@ tasks! {
     fn watchdog_facts(configuration: &str) -> WatchdogFacts { host_watchdog::read_facts(configuration) }
     fn keep_watchdog_on_reboot() -> () { host_watchdog::add_kernel_parameter() }
     fn running_guests() -> Vec<String> { host_watchdog::running_guests() }
-    /// It answers only if the watchdog fails.
+    /// Returns only if the watchdog fails to reset the host.
     fn test_watchdog(configuration: &str) -> () { host_watchdog::run_reset_test(configuration) }
-    /// For a BMC that its own host cannot reach.
+    /// Fetches the certificate of a BMC that the calling host cannot reach.
     fn certificate(address: &SocketAddr) -> redfish::BmcCertificate { redfish::fetch_certificate(*address) }
     fn remove_key(path: &Path, digest: &[u8]) -> bool { keys::remove_key(path, digest) }
 
     fn survey_containers(subjects: &[ContainerSource], units: &[String]) -> ContainerSurvey { containers::survey(subjects, units) }
     fn root_public_key() -> Option<String> { root_keys::local_files::public_key() }
-    /// The answer has the hosts that another line may still let in.
+    /// Returns the hosts that a line written by an administrator may still let in.
     fn revoke_root_logins(revocations: &[KeyRevocation]) -> Vec<String> { root_keys::local_files::revoke(revocations) }
     fn revoke_all_root_logins(hosts: &[KeyRevocation]) -> () { root_keys::local_files::revoke_all(hosts) }
     fn delete_accepted_configuration() -> () { accepted::delete().map_err(|error| format!("{}: {error}", accepted::ACCEPTED_CONFIG_PATH)) }
-    /// The name of the host's cluster, and the machines of its hosts.
+    /// Returns the name of the host's cluster, and the machine UUIDs of its hosts.
     fn cluster_machines() -> Option<(String, Vec<String>)> { host_cleanup::cluster_machines() }
     fn check_agent_has_left() -> () { host_cleanup::check_agent_stopped() }
     fn clean_host(logins: &[KeyRevocation]) -> host_cleanup::CleanupReport { host_cleanup::remove_cluster(logins) }
@@ -118,34 +122,34 @@ tasks! {
         }
         upgrade.check_folders()
     }
-    fn create_upgrade(upgrade: &MajorUpgrade) -> () { me(upgrade).and_then(|_| upgrade.create_cluster()) }
+    fn create_upgrade(upgrade: &MajorUpgrade) -> () { local_host_id(upgrade).and_then(|_| upgrade.create_cluster()) }
     fn rehearse_upgrade(upgrade: &MajorUpgrade) -> Option<String> { upgrade.run_upgrade_check() }
-    fn reserve_upgrade(upgrade: &MajorUpgrade) -> () { upgrade.reserve_new_cluster(me(upgrade)?) }
+    fn reserve_upgrade(upgrade: &MajorUpgrade) -> () { upgrade.reserve_new_cluster(local_host_id(upgrade)?) }
     fn await_database_end(cluster: &PgCluster) -> () { upgrade::wait_until_stopped(cluster) }
-    fn convert_data(upgrade: &MajorUpgrade) -> Option<String> { upgrade.convert_data(me(upgrade)?) }
+    fn convert_data(upgrade: &MajorUpgrade) -> Option<String> { upgrade.convert_data(local_host_id(upgrade)?) }
     fn analyze_data(cluster: &PgCluster) -> () { upgrade::analyze(cluster) }
-    fn may_have_writes(upgrade: &MajorUpgrade) -> bool { upgrade.may_have_writes(me(upgrade)?) }
+    fn may_have_writes(upgrade: &MajorUpgrade) -> bool { upgrade.may_have_writes(local_host_id(upgrade)?) }
     fn release_upgrade(upgrade: &MajorUpgrade) -> () { upgrade.release_new_cluster() }
     fn remove_upgrade(upgrade: &MajorUpgrade) -> () { upgrade.remove_cluster() }
     fn forget_upgrade(upgrade: &MajorUpgrade) -> () { upgrade.remove_record() }
 
     fn survey_guests() -> Vec<DiscoveredGuest> { adoption::discover_guests() }
     fn identify_guest(domain: &str, identity: &GuestIdentity) -> () { adoption::record_identity(domain, identity) }
-    fn examine_guests(guests: &[GuestSpec]) -> Vec<AdoptionCandidate> { each(guests, adoption::examine_candidate) }
+    fn examine_guests(guests: &[GuestSpec]) -> Vec<AdoptionCandidate> { map_guests(guests, adoption::examine_candidate) }
     fn judge_guests(there: &str, candidates: &[AdoptionCandidate], same_disks: &[PathBuf]) -> Vec<HostFitness> { adoption::check_host_fitness(there, candidates, same_disks) }
     fn unmark_guests(candidates: &[AdoptionCandidate]) -> () {
         candidates.iter().for_each(adoption::remove_markers);
         Ok(())
     }
     fn adopt_guests(host: &str, guests: &[GuestSpec], same_disks: &[PathBuf]) -> Vec<GuestStateLocation> {
-        each(guests, |guest| adoption::adopt(host, guest, same_disks))
+        map_guests(guests, |guest| adoption::adopt(host, guest, same_disks))
     }
     fn learn_places(places: &[GuestStateLocation]) -> () { places.iter().try_for_each(adoption::record_state_location) }
-    fn hand_guests_back(host: &str, guests: &[GuestSpec]) -> Vec<Option<bool>> { each(guests, |guest| adoption::unprotect(host, guest)) }
+    fn hand_guests_back(host: &str, guests: &[GuestSpec]) -> Vec<Option<bool>> { map_guests(guests, |guest| adoption::unprotect(host, guest)) }
     fn ignore_guest(name: &str, is_ignored: &bool) -> () { adoption::set_marked_unprotected(name, *is_ignored) }
-    fn remains_of_guests(guests: &[GuestSpec]) -> Vec<GuestLeftovers> { each(guests, deletion::find_leftovers) }
+    fn remains_of_guests(guests: &[GuestSpec]) -> Vec<GuestLeftovers> { map_guests(guests, deletion::find_leftovers) }
     fn discard_guest(deleted: &DeletedGuest) -> () { deleted.discard() }
-    /// The inner error says why the processors were not compared.
+    /// A failed comparison is the inner error, so that the caller can treat it as a warning.
     fn compare_processors(guests: &[String], to: &str) -> Result<CpuMismatches, String> {
         Ok(cpu_compatibility::find_cpu_mismatches(palisade_libvirt::SYSTEM_URI, &cpu_compatibility::libvirt_uri(to), guests))
     }
@@ -166,15 +170,21 @@ tasks! {
     fn start_guest(name: &str) -> () { disk_replication::start_guest(name) }
 }
 
-/// This host's id, if it has the workload of the upgrade.
-fn me(upgrade: &MajorUpgrade) -> Result<HostId, String> {
+/// Returns this host's id. Fails unless the configuration has the workload that is being upgraded.
+fn local_host_id(upgrade: &MajorUpgrade) -> Result<HostId, String> {
     let cluster = load_config(Path::new(CONFIG_PATH)).map_err(|failure| failure.message)?;
     cluster.workload_named(&upgrade.workload).ok_or("cluster.toml does not have the workload")?;
     Ok(palisade_agent::identity::find_local_host(&cluster).ok_or("this host is not in the configuration")?.id)
 }
 
-fn each<T>(guests: &[GuestSpec], step: impl Fn(&GuestSpec) -> Result<T, String>) -> Result<Vec<T>, String> {
-    guests.iter().map(|guest| step(guest).map_err(|why| format!("guest {}: {why}", guest.domain))).collect()
+fn map_guests<T>(
+    guests: &[GuestSpec],
+    step: impl Fn(&GuestSpec) -> Result<T, String>,
+) -> Result<Vec<T>, String> {
+    guests
+        .iter()
+        .map(|guest| step(guest).map_err(|reason| format!("guest {}: {reason}", guest.domain)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -182,12 +192,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_and_its_answer_arrive_as_their_types() {
-        let here = |words: &[&str], input: &[u8]| carry_out(words[3], input).map(String::into_bytes);
+    fn arguments_and_results_survive_the_round_trip() {
+        let run_locally = |argv: &[&str], input: &[u8]| carry_out(argv[3], input).map(String::into_bytes);
         let loopback = IpAddr::from([127, 0, 0, 1]);
-        assert_eq!(links(&[loopback]).run_with(here), Ok(vec![Some(loopback)]));
-        assert_eq!(unmark_guests(&[]).run_with(here), Ok(()));
-        // No answer, or one of another type, is never a `false`.
+        assert_eq!(links(&[loopback]).run_with(run_locally), Ok(vec![Some(loopback)]));
+        assert_eq!(unmark_guests(&[]).run_with(run_locally), Ok(()));
+        // An empty or malformed result must be an error, and never be read as `false`.
         for answer in ["", "\"PostgreSQL has been started\""] {
             assert!(remove_key(Path::new("/k"), &[]).run_with(|_, _| Ok(answer.into())).is_err());
         }

@@ -1,11 +1,11 @@
-//! The table of sites in the status.
+//! Renders the table of sites in `palisade status`.
 
 use palisade_client::status::{SiteStatus, Status};
 use serde::Serialize;
 
 use crate::command::format_table;
 
-/// A site with its hosts, its members and its workloads.
+/// A site with its hosts, those of them that are connected, and its workloads.
 #[derive(Serialize)]
 pub(crate) struct SiteRow<'a> {
     #[serde(flatten)]
@@ -27,23 +27,28 @@ impl<'a> SiteRow<'a> {
     }
 }
 
-/// The sites as a table. Empty if there are none.
+/// Renders the sites as a table, or nothing if the cluster has none.
 pub(crate) fn format_sites(status: &Status) -> String {
     if status.sites.is_empty() {
         return String::new();
     }
     let row = |site: &SiteStatus| {
         let SiteRow { hosts, members, .. } = SiteRow::new(status, site);
-        let runs: Vec<String> =
-            status.workloads_at(&site.name).map(|one| one.name_with_foreign_home(&site.name)).collect();
+        let workloads: Vec<String> = status
+            .workloads_at(&site.name)
+            .map(|workload| workload.name_with_foreign_home(&site.name))
+            .collect();
         vec![
             format!("{}{}", site.name, if site.preferred { " (preferred)" } else { "" }),
             site.state.name().to_owned(),
             hosts.join(", "),
             format!("{} of {}", members.len(), hosts.len()),
-            if runs.is_empty() { "nothing".to_owned() } else { runs.join(", ") },
+            if workloads.is_empty() { "nothing".to_owned() } else { workloads.join(", ") },
         ]
     };
-    let head = ["SITE", "STATE", "HOSTS", "CONNECTED", "RUNS"].map(str::to_owned).to_vec();
-    format!("{}\n", format_table(&[head].into_iter().chain(status.sites.iter().map(row)).collect::<Vec<_>>()))
+    let header = ["SITE", "STATE", "HOSTS", "CONNECTED", "RUNS"].map(str::to_owned).to_vec();
+    format!(
+        "{}\n",
+        format_table(&[header].into_iter().chain(status.sites.iter().map(row)).collect::<Vec<_>>())
+    )
 }

@@ -1,4 +1,7 @@
-//! Removes secrets from a file, in each encoding that Palisade or its tools may have given them (SAFE-6). Pure.
+//! Removes known secrets from the files of a support bundle (SAFE-6).
+//!
+//! A secret may appear in a log in another encoding, so each one is also searched for as hexadecimal, base64,
+//! URL-encoded, escaped, and as a list of bytes.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -9,95 +12,114 @@ use memchr::memmem;
 use palisade_config::is_secret_name;
 
 const REMOVED: &[u8] = b"[removed]";
-/// A shorter secret cannot be told from other text.
-const SECRET_MIN: usize = 4;
-/// A shorter part of a line, whose meaning is not known, cannot be told from other text.
-const PART_MIN: usize = 8;
-/// A token of the page is six groups of four letters, with hyphens between them. The hosts keep only its hash.
-const TOKEN: &[u8] = b"xxxx-xxxx-xxxx-xxxx-xxxx-xxxx";
+/// Shorter secrets are not searched for, because they would match ordinary text.
+const SECRET_LENGTH_MIN: usize = 4;
+/// The minimum length of a fragment that is only suspected to be secret.
+const FRAGMENT_LENGTH_MIN: usize = 8;
+/// The shape of an access token for the web interface. Hosts store only hashes of tokens, so they can only be
+/// found by their shape.
+const TOKEN_SHAPE: &[u8] = b"xxxx-xxxx-xxxx-xxxx-xxxx-xxxx";
 
 /// The byte sequences that must not leave this host.
 #[derive(Default)]
 pub(super) struct Redactor(BTreeSet<Vec<u8>>);
 
 impl Redactor {
-    /// The content of a file with a password, a key, variables, headers or a URL.
+    /// Adds the secrets in a file that holds a password, a key, environment variables, HTTP headers or a URL.
     pub(super) fn add_file(&mut self, content: &[u8]) {
         self.add(content.trim_ascii());
         let text = String::from_utf8_lossy(content);
-        let lines = text
-            .trim_start_matches('\u{feff}')
-            .lines()
-            .map(str::trim)
-            .filter(|line| !line.starts_with("-----"));
-        for line in lines {
-            self.add(line.as_bytes());
-            let (name, value) = line.split_once('=').unwrap_or(("", line));
-            let value = value.trim().trim_matches(['"', '\'']);
-            let parts =
-                [Some(value), value.rsplit_once([' ', ':']).map(|(_, last)| last)].into_iter().flatten();
-            // A path, or the rest of a URL, is not secret by itself.
-            let parts = parts
-                .filter(|part| (part.len() >= PART_MIN || is_secret_name(name)) && !part.starts_with('/'));
-            parts.for_each(|part| self.add(part.as_bytes()));
-            let (server, path) =
-                value.split_once("://").and_then(|(_, rest)| rest.split_once('/')).unwrap_or_default();
-            let password =
-                server.rsplit_once('@').map(|(login, _)| login.split_once(':').map_or(login, |(_, its)| its));
-            password
-                .into_iter()
-                .chain(Some(path).filter(|path| path.len() >= PART_MIN))
-                .for_each(|part| self.add(part.as_bytes()));
+        for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
+            let is_pem_delimiter = line.starts_with("-----");
+            if !is_pem_delimiter {
+                self.add_line(line);
+            }
         }
     }
 
-    /// A text that the configuration withholds. A path or a plain word would be found everywhere, and tells nothing without its place.
-    pub(super) fn add_withheld_setting(&mut self, (text, is_of_url): (&str, bool)) {
-        let is_word = !is_of_url
+    /// Adds a line, the value in `NAME=VALUE`, and the value's last field, as in `Bearer TOKEN` or
+    /// `user:password`.
+    fn add_line(&mut self, line: &str) {
+        self.add(line.as_bytes());
+        let (name, value) = line.split_once('=').unwrap_or(("", line));
+        let value = value.trim().trim_matches(['"', '\'']);
+        let last_field = value.rsplit_once([' ', ':']).map(|(_, last)| last);
+        for part in [Some(value), last_field].into_iter().flatten() {
+            // A file path, or the `//host/path` of a URL, is not a secret by itself.
+            if (part.len() >= FRAGMENT_LENGTH_MIN || is_secret_name(name)) && !part.starts_with('/') {
+                self.add(part.as_bytes());
+            }
+        }
+        self.add_url(value);
+    }
+
+    /// Adds the password and the path of a URL. The path of a webhook is often a token.
+    fn add_url(&mut self, url: &str) {
+        let Some((authority, path)) = url.split_once("://").and_then(|(_, rest)| rest.split_once('/')) else {
+            return;
+        };
+        if let Some((login, _)) = authority.rsplit_once('@') {
+            let password = login.split_once(':').map_or(login, |(_, password)| password);
+            self.add(password.as_bytes());
+        }
+        if path.len() >= FRAGMENT_LENGTH_MIN {
+            self.add(path.as_bytes());
+        }
+    }
+
+    /// Adds a value that was redacted from the configuration. Paths and plain words are skipped: they would
+    /// match all over the logs, and reveal nothing out of context.
+    pub(super) fn add_withheld_setting(&mut self, (text, is_from_url): (&str, bool)) {
+        let is_word = !is_from_url
             && text.trim_start_matches('-').bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'.');
-        if text.len() >= PART_MIN && !is_word && !text.starts_with('/') {
+        if text.len() >= FRAGMENT_LENGTH_MIN && !is_word && !text.starts_with('/') {
             self.add(text.as_bytes());
         }
     }
 
     pub(super) fn add(&mut self, secret: &[u8]) {
-        if secret.len() < SECRET_MIN {
+        if secret.len() < SECRET_LENGTH_MIN {
             return;
         }
         for bytes in [Some(secret.to_vec()), key_bytes(secret)].into_iter().flatten() {
             self.0.extend(
                 encodings(&bytes)
                     .into_iter()
-                    .filter(|text| text.len() >= SECRET_MIN + 2)
+                    .filter(|text| text.len() >= SECRET_LENGTH_MIN + 2)
                     .map(String::into_bytes),
             );
             self.0.insert(bytes);
         }
     }
 
-    /// The content without the secrets. `None`: it has none.
+    /// Returns `content` with each secret replaced, or `None` if it contains no secret.
     pub(super) fn redact(&self, content: &[u8]) -> Option<Vec<u8>> {
         let known = self
             .0
             .iter()
-            .flat_map(|secret| memmem::find_iter(content, secret).map(|at| at..at + secret.len()));
-        let mut found: Vec<Range<usize>> = known.chain(tokens(content)).collect();
-        found.first()?;
-        found.sort_by_key(|range| range.start);
-        let (mut cleaned, mut done) = (Vec::with_capacity(content.len()), 0);
-        for Range { start, end } in found {
-            if let Some(before) = content.get(done..start) {
+            .flat_map(|secret| memmem::find_iter(content, secret).map(|start| start..start + secret.len()));
+        let mut matches: Vec<Range<usize>> = known.chain(tokens(content)).collect();
+        if matches.is_empty() {
+            return None;
+        }
+        matches.sort_by_key(|range| range.start);
+
+        let mut cleaned = Vec::with_capacity(content.len());
+        let mut consumed = 0;
+        for Range { start, end } in matches {
+            // This is `None` if the match overlaps the previous one, whose placeholder then covers both.
+            if let Some(before) = content.get(consumed..start) {
                 cleaned.extend_from_slice(before);
                 cleaned.extend_from_slice(REMOVED);
             }
-            done = done.max(end);
+            consumed = consumed.max(end);
         }
-        cleaned.extend_from_slice(content.get(done..).unwrap_or_default());
+        cleaned.extend_from_slice(content.get(consumed..).unwrap_or_default());
         Some(cleaned)
     }
 }
 
-/// The bytes of a key that is written in hexadecimal digits.
+/// Decodes a key that is written in hexadecimal.
 fn key_bytes(text: &[u8]) -> Option<Vec<u8>> {
     let digits = std::str::from_utf8(text).ok().filter(|digits| digits.len() >= 32)?;
     hex::decode(digits).ok()
@@ -105,42 +127,52 @@ fn key_bytes(text: &[u8]) -> Option<Vec<u8>> {
 
 fn encodings(bytes: &[u8]) -> Vec<String> {
     let hex = hex::encode(bytes);
-    let in_url = |byte: &u8| match byte.is_ascii_alphanumeric() || b"-._~".contains(byte) {
-        true => char::from(*byte).to_string(),
-        false => format!("%{byte:02X}"),
+    let percent_encode = |byte: &u8| {
+        if byte.is_ascii_alphanumeric() || b"-._~".contains(byte) {
+            char::from(*byte).to_string()
+        } else {
+            format!("%{byte:02X}")
+        }
     };
-    let list = format!("{bytes:?}").trim_matches(['[', ']']).to_owned();
-    let mut all =
-        vec![hex.to_uppercase(), hex, bytes.iter().map(in_url).collect(), list.replace(' ', ""), list];
+    let byte_list = format!("{bytes:?}").trim_matches(['[', ']']).to_owned();
+    let mut encoded = vec![
+        hex.to_uppercase(),
+        hex,
+        bytes.iter().map(percent_encode).collect(),
+        byte_list.replace(' ', ""),
+        byte_list,
+    ];
     if let Ok(text) = std::str::from_utf8(bytes) {
         let quoted = [serde_json::Value::from(text).to_string(), format!("{text:?}")];
-        all.extend(
+        encoded.extend(
             quoted.iter().filter_map(|quoted| Some(quoted.strip_prefix('"')?.strip_suffix('"')?.to_owned())),
         );
     }
-    // In base64, the secret may follow a user name. The letters at its ends then depend on what stands beside it.
-    for before in 0..3 {
-        let shifted = [&vec![0; before], bytes].concat();
+    // In base64, the secret may be embedded at any of three alignments, for example after a user name. The
+    // characters at both ends depend on the neighbouring bytes, so they are cut off.
+    for offset in 0..3 {
+        let shifted = [&vec![0; offset], bytes].concat();
         for engine in [BASE64_STANDARD_NO_PAD, BASE64_URL_SAFE_NO_PAD] {
-            all.extend(
+            encoded.extend(
                 engine
                     .encode(&shifted)
-                    .get((before * 4).div_ceil(3)..shifted.len() * 4 / 3)
+                    .get((offset * 4).div_ceil(3)..shifted.len() * 4 / 3)
                     .map(str::to_owned),
             );
         }
     }
-    all
+    encoded
 }
 
-/// The places of all that looks like a token, such as one that an operator has pasted into a reason.
+/// Finds everything that has the shape of an access token, such as one that an operator has pasted into a
+/// command's `--reason`.
 fn tokens(content: &[u8]) -> impl Iterator<Item = Range<usize>> {
     let fits =
-        |(byte, form): (&u8, &u8)| if *form == b'-' { *byte == b'-' } else { byte.is_ascii_alphanumeric() };
+        |(byte, shape): (&u8, &u8)| if *shape == b'-' { *byte == b'-' } else { byte.is_ascii_alphanumeric() };
     let starts = memchr::memchr_iter(b'-', content).filter_map(|hyphen| hyphen.checked_sub(4));
-    starts
-        .map(|at| at..at + TOKEN.len())
-        .filter(move |range| content.get(range.clone()).is_some_and(|text| text.iter().zip(TOKEN).all(fits)))
+    starts.map(|start| start..start + TOKEN_SHAPE.len()).filter(move |range| {
+        content.get(range.clone()).is_some_and(|text| text.iter().zip(TOKEN_SHAPE).all(fits))
+    })
 }
 
 #[cfg(test)]
@@ -151,7 +183,7 @@ mod tests {
 
     #[test]
     fn a_secret_is_removed_in_each_encoding() {
-        let mut redaction = Redactor::default();
+        let mut redactor = Redactor::default();
         for file in [
             "\u{feff}pa\"ss/wörd\r\n",
             "000102030405060708090a0b0c0d0e0f\n",
@@ -161,10 +193,10 @@ mod tests {
             "https://hooks.example.org/T1/geheim-4",
             "-----BEGIN PRIVATE KEY-----\nMIGHAgEAMBMG\nByqGSM49AgEG\n-----END PRIVATE KEY-----\n",
         ] {
-            redaction.add_file(file.as_bytes());
+            redactor.add_file(file.as_bytes());
         }
         let cleaned =
-            |text: &str| redaction.redact(text.as_bytes()).map(|bytes| String::from_utf8(bytes).unwrap());
+            |text: &str| redactor.redact(text.as_bytes()).map(|bytes| String::from_utf8(bytes).unwrap());
         let token = palisade_client::tokens::new_secret().unwrap();
         for secret in [
             "pa\"ss/wörd",
