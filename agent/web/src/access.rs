@@ -1,4 +1,9 @@
-//! Who asks: by a token, or by the session that a login with a token has begun.
+//! Authenticates requests, and checks which orders a user may give. An *order* is an operator's command to
+//! the cluster, such as "drain this host".
+//!
+//! An API client sends its token with every request. A browser sends the token once, to log in, and then uses
+//! a session cookie. Both are checked against the current token file, so a revoked token stops working at
+//! once.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -13,138 +18,182 @@ use crate::request_error::{RequestError, RequestErrorKind};
 use crate::server::ClientAddress;
 use crate::sessions::Sessions;
 
-/// The length of a session that can only read: a shift.
-const SESSION_TO_READ: Duration = Duration::from_secs(8 * 3600);
-/// The length of a session that can act.
-const SESSION_TO_ACT: Duration = Duration::from_secs(3600);
-/// A client that has shown so many wrong tokens is told to wait for the end of [`AUTH_FAILURE_PERIOD`]. A valid token still counts, because
-/// all clients behind a proxy have one address.
+/// How long the session of a read-only user lasts: one work shift.
+const READ_ONLY_SESSION_LIFETIME: Duration = Duration::from_secs(8 * 3600);
+/// How long the session of a user who may give orders lasts.
+const OPERATOR_SESSION_LIFETIME: Duration = Duration::from_secs(3600);
+/// After this many invalid tokens within [`AUTH_FAILURE_PERIOD`], a client is told to wait. Valid tokens are
+/// still accepted, because all users behind a proxy share one address and must not lock each other out.
 pub(crate) const MAX_AUTH_FAILURES: u32 = 10;
 pub(crate) const AUTH_FAILURE_PERIOD: Duration = Duration::from_secs(60);
-/// Clients whose failures are remembered. A token cannot be guessed anyway.
-const CLIENTS_MAX: usize = 4096;
+/// Limits the memory used for counting failures. Further clients are not rate-limited, which is acceptable
+/// because tokens are too long to guess.
+const MAX_TRACKED_CLIENTS: usize = 4096;
 
 /// The holder of a valid token.
 #[derive(Clone)]
 pub(crate) struct AuthenticatedUser {
     pub(crate) name: String,
     pub(crate) role: TokenRole,
-    /// The agent checks it again before it carries out an order.
+    /// Sent along with each order, because the agent checks the token again.
     pub(crate) token: Zeroizing<String>,
-    /// The value of the cookie. It is empty for a program.
+    /// The value of the session cookie. Empty for an API client, which has no session.
     pub(crate) session_cookie: String,
 }
 
 impl AuthenticatedUser {
-    /// Whether the visitor may give any order at all.
+    /// Fails for a read-only user.
     pub(crate) fn check_may_order(&self) -> Result<(), RequestError> {
-        if self.role == TokenRole::View { self.check_may_give(OrderKind::Fence) } else { Ok(()) }
+        if self.role == TokenRole::View {
+            // This role may give no order, so the error for an ordinary order such as a fence applies.
+            return self.check_may_give(OrderKind::Fence);
+        }
+        Ok(())
     }
 
-    pub(crate) fn check_may_give(&self, verb: OrderKind) -> Result<(), RequestError> {
+    /// Fails unless the user's role permits this kind of order.
+    pub(crate) fn check_may_give(&self, kind: OrderKind) -> Result<(), RequestError> {
         let Self { name, role, .. } = self;
-        if role.can_give(verb) {
+        if role.can_give(kind) {
             return Ok(());
         }
-        let needed = if verb.is_drill() {
+        let requirement = if kind.is_drill() {
             "drills need the role drill or operate"
-        } else if verb == OrderKind::Confirm {
+        } else if kind == OrderKind::Confirm {
             "only the role admin may confirm that a host is off"
         } else {
             "actions need the role operate"
         };
         Err(RequestErrorKind::WrongRole
-            .with_detail(format!("the token of {name} has the role {role}, and {needed}")))
+            .with_detail(format!("the token of {name} has the role {role}, and {requirement}")))
     }
 }
 
+/// File metadata that changes whenever the token file is modified or replaced.
+#[derive(PartialEq, Eq)]
+struct FileVersion {
+    inode: u64,
+    size: u64,
+    ctime: i64,
+    ctime_nsec: i64,
+}
+
+impl FileVersion {
+    fn read(path: &Path) -> Option<Self> {
+        let metadata = std::fs::metadata(path).ok()?;
+        Some(Self {
+            inode: metadata.ino(),
+            size: metadata.size(),
+            ctime: metadata.ctime(),
+            ctime_nsec: metadata.ctime_nsec(),
+        })
+    }
+}
+
+/// The invalid tokens that one client has sent in the current [`AUTH_FAILURE_PERIOD`].
+struct AuthFailures {
+    first_at: Instant,
+    count: u32,
+}
+
 pub(crate) struct Authenticator {
-    file: PathBuf,
-    /// The inode, the size and the time of the last change of the file when it was read.
-    version: Option<(u64, u64, i64, i64)>,
+    token_file: PathBuf,
+    /// The version of `token_file` from which `tokens` was read.
+    loaded_version: Option<FileVersion>,
     tokens: TokenStore,
     pub(crate) sessions: Sessions,
-    /// When the first failure of a client was, and how many there were.
-    failures: BTreeMap<ClientAddress, (Instant, u32)>,
+    failures: BTreeMap<ClientAddress, AuthFailures>,
 }
 
 impl Authenticator {
-    pub(crate) fn new(file: PathBuf, kept: &Path) -> Self {
+    pub(crate) fn new(token_file: PathBuf, runtime_dir: &Path) -> Self {
         Self {
-            file,
-            version: None,
+            token_file,
+            loaded_version: None,
             tokens: TokenStore::default(),
-            sessions: Sessions::load(kept),
+            sessions: Sessions::load(runtime_dir),
             failures: BTreeMap::new(),
         }
     }
 
+    /// Returns the holder of `token`. An invalid token counts towards the rate limit of `client`.
     pub(crate) fn authenticate_token(
         &mut self,
         token: &str,
         client: ClientAddress,
         now: Instant,
     ) -> Result<AuthenticatedUser, RequestError> {
-        self.holder(token).map_err(|wrong| {
-            self.failures.retain(|_, (first, _)| now.duration_since(*first) < AUTH_FAILURE_PERIOD);
-            if self.failures.len() >= CLIENTS_MAX && !self.failures.contains_key(&client) {
-                return wrong;
-            }
-            let (_, count) = self.failures.entry(client).or_insert((now, 0));
-            *count = count.saturating_add(1);
-            if *count <= MAX_AUTH_FAILURES {
-                wrong
-            } else {
-                RequestErrorKind::TooManyLogins
-                    .with_detail(format!("{}. This address has sent many wrong tokens", wrong.detail))
-            }
-        })
+        let error = match self.look_up_token(token) {
+            Ok(user) => return Ok(user),
+            Err(error) => error,
+        };
+        let failure_count = self.record_failure(client, now);
+        if failure_count.is_some_and(|count| count > MAX_AUTH_FAILURES) {
+            return Err(RequestErrorKind::TooManyLogins
+                .with_detail(format!("{}. This address has sent many wrong tokens", error.detail)));
+        }
+        Err(error)
     }
 
-    /// Begins a session. Returns the value of its cookie, and its length.
+    /// Counts a failure, and returns the client's total in the current period. Returns `None` if there is no
+    /// room to track another client.
+    fn record_failure(&mut self, client: ClientAddress, now: Instant) -> Option<u32> {
+        self.failures.retain(|_, failures| now.duration_since(failures.first_at) < AUTH_FAILURE_PERIOD);
+        if self.failures.len() >= MAX_TRACKED_CLIENTS && !self.failures.contains_key(&client) {
+            return None;
+        }
+        let failures = self.failures.entry(client).or_insert(AuthFailures { first_at: now, count: 0 });
+        failures.count = failures.count.saturating_add(1);
+        Some(failures.count)
+    }
+
+    /// Starts a session. Returns the value of the session cookie and the session's lifetime.
     pub(crate) fn log_in(
         &mut self,
-        visitor: &AuthenticatedUser,
+        user: &AuthenticatedUser,
         now: SystemTime,
     ) -> Result<(String, Duration), RequestError> {
-        let length = if visitor.role == TokenRole::View { SESSION_TO_READ } else { SESSION_TO_ACT };
-        Ok((self.sessions.begin(&visitor.token, length, now)?, length))
+        let lifetime =
+            if user.role == TokenRole::View { READ_ONLY_SESSION_LIFETIME } else { OPERATOR_SESSION_LIFETIME };
+        let cookie = self.sessions.begin(&user.token, lifetime, now)?;
+        Ok((cookie, lifetime))
     }
 
-    /// A session ends at once when its token is revoked.
+    /// Returns the user of a session. Fails if the session has expired or its token is no longer valid.
     pub(crate) fn authenticate_session(
         &mut self,
         cookie: &str,
         now: SystemTime,
     ) -> Result<AuthenticatedUser, RequestError> {
-        let token = self
-            .sessions
-            .token(cookie, now)
-            .ok_or_else(|| RequestErrorKind::Expired.with_detail("the session has ended"))?;
-        Ok(AuthenticatedUser { session_cookie: cookie.to_owned(), ..self.holder(&token)? })
+        let Some(token) = self.sessions.token(cookie, now) else {
+            return Err(RequestErrorKind::Expired.with_detail("the session has ended"));
+        };
+        Ok(AuthenticatedUser { session_cookie: cookie.to_owned(), ..self.look_up_token(&token)? })
     }
 
-    fn holder(&mut self, token: &str) -> Result<AuthenticatedUser, RequestError> {
-        let file = std::fs::metadata(&self.file).ok();
-        let version = file.map(|file| (file.ino(), file.size(), file.ctime(), file.ctime_nsec()));
-        if version != self.version {
-            self.version = version;
-            self.tokens = TokenStore::read(&self.file).unwrap_or_else(|why| {
-                tracing::error!("no token is accepted: {why}");
-                TokenStore::default()
-            });
-        }
-        let found =
-            self.tokens.authenticate(token, SystemTime::now()).map_err(|rejected| match rejected {
-                TokenError::Unknown => RequestErrorKind::WrongToken.with_detail(rejected.to_string()),
-                TokenError::Expired { .. } => RequestErrorKind::Expired.with_detail(rejected.to_string()),
-            })?;
-        let token = Zeroizing::new(token.to_owned());
+    fn look_up_token(&mut self, token: &str) -> Result<AuthenticatedUser, RequestError> {
+        self.reload_tokens_if_changed();
+        let entry = self.tokens.authenticate(token, SystemTime::now()).map_err(|error| match error {
+            TokenError::Unknown => RequestErrorKind::WrongToken.with_detail(error.to_string()),
+            TokenError::Expired { .. } => RequestErrorKind::Expired.with_detail(error.to_string()),
+        })?;
         Ok(AuthenticatedUser {
-            name: found.name.clone(),
-            role: found.role,
-            token,
+            name: entry.name.clone(),
+            role: entry.role,
+            token: Zeroizing::new(token.to_owned()),
             session_cookie: String::new(),
         })
+    }
+
+    fn reload_tokens_if_changed(&mut self) {
+        let version = FileVersion::read(&self.token_file);
+        if version == self.loaded_version {
+            return;
+        }
+        self.loaded_version = version;
+        self.tokens = TokenStore::read(&self.token_file).unwrap_or_else(|error| {
+            tracing::error!("no token is accepted: {error}");
+            TokenStore::default()
+        });
     }
 }

@@ -1,4 +1,7 @@
-//! The HTTP API, which `openapi.yaml` describes.
+//! The routes and handlers of the JSON API, which is specified in `openapi.yaml`.
+//!
+//! The middleware authenticates each request before it gets here. Most handlers return a part of a
+//! [`ClusterView`]. The others submit or change *orders*, which are operators' commands to the cluster.
 
 mod details;
 
@@ -19,23 +22,22 @@ use serde_json::{Value, json};
 use crate::access::AuthenticatedUser;
 use crate::orders::{self, NewOrder, OrderStage, TrackedOrder};
 use crate::request_error::{RequestError, RequestErrorKind};
-use crate::view::{self, ClusterView, ViewScope};
+use crate::view::{ClusterView, ViewScope};
 use crate::{App, middleware};
 
-/// The longest `Idempotency-Key`.
-const KEY_MAX: usize = 128;
+const MAX_IDEMPOTENCY_KEY_LEN: usize = 128;
 
 type AppState = State<Arc<App>>;
 type ApiResult = Result<Json<Value>, RequestError>;
 
-/// The query of an address that is about one cluster.
+/// The query parameter that selects a cluster. Optional if the server knows only one cluster.
 #[derive(Deserialize)]
 pub(crate) struct ClusterQuery {
     pub(crate) cluster: Option<String>,
 }
 
 #[derive(Deserialize)]
-struct Filter {
+struct ClusterNameFilter {
     #[serde(default)]
     name: String,
 }
@@ -46,22 +48,22 @@ pub(crate) fn is_api_path(path: &str) -> bool {
 
 pub(crate) fn routes() -> Router<Arc<App>> {
     Router::new()
-        .route("/v1/clusters", get(clusters))
-        .route("/v1/status", get(status))
+        .route("/v1/clusters", get(list_clusters))
+        .route("/v1/status", get(get_status))
         .route("/v1/hosts/{id}", get(details::host))
         .route("/v1/workloads/{id}", get(details::workload))
-        .route("/v1/incidents", get(incidents))
-        .route("/v1/incidents/{id}", get(incident))
-        .route("/v1/backups", get(backups))
-        .route("/v1/drills", get(drills))
-        .route("/v1/drills/{id}", get(drill))
-        .route("/v1/plans", get(plans))
-        .route("/v1/plans/{id}", get(plan))
-        .route("/v1/notifications", get(notifications))
-        .route("/v1/orders", get(all_orders).post(give))
-        .route("/v1/orders/{id}", get(one_order).delete(withdraw))
-        .route("/v1/previews", post(preview))
-        .route("/v1/orders/{id}/approvals", post(approve))
+        .route("/v1/incidents", get(list_incidents))
+        .route("/v1/incidents/{id}", get(get_incident))
+        .route("/v1/backups", get(list_backups))
+        .route("/v1/drills", get(list_drills))
+        .route("/v1/drills/{id}", get(get_drill))
+        .route("/v1/plans", get(list_plans))
+        .route("/v1/plans/{id}", get(get_plan))
+        .route("/v1/notifications", get(list_notifications))
+        .route("/v1/orders", get(list_orders).post(submit_order))
+        .route("/v1/orders/{id}", get(get_order).delete(withdraw_order))
+        .route("/v1/previews", post(preview_order))
+        .route("/v1/orders/{id}/approvals", post(approve_order))
         .route(
             "/v1/openapi.yaml",
             get(([(header::CONTENT_TYPE, "application/yaml")], include_str!("../openapi.yaml"))),
@@ -69,12 +71,13 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/metrics", get(async |State(app): AppState| lock(&app.error_counts).to_prometheus()))
 }
 
+/// Responds with the JSON that `to_json` builds from the selected cluster.
 fn respond_for_cluster(
     app: &App,
-    which: &ClusterQuery,
-    answer: impl FnOnce(&ClusterView<'_>) -> Result<Value, RequestError>,
+    query: &ClusterQuery,
+    to_json: impl FnOnce(&ClusterView<'_>) -> Result<Value, RequestError>,
 ) -> ApiResult {
-    answer(&lock(&app.clusters).view(which.cluster.as_deref(), Instant::now())?).map(Json)
+    to_json(&lock(&app.clusters).view(query.cluster.as_deref(), Instant::now())?).map(Json)
 }
 
 fn cluster_summary(view: &ClusterView<'_>) -> Value {
@@ -88,174 +91,184 @@ fn cluster_summary(view: &ClusterView<'_>) -> Value {
     })
 }
 
-async fn clusters(State(app): AppState, Query(filter): Query<Filter>) -> Json<Value> {
+async fn list_clusters(State(app): AppState, Query(filter): Query<ClusterNameFilter>) -> Json<Value> {
     let clusters = lock(&app.clusters);
-    let all: Vec<Value> =
+    let summaries: Vec<Value> =
         clusters.matching_views(&filter.name, Instant::now()).iter().map(cluster_summary).collect();
-    Json(
-        json!({ "clusters": all, "trouble": clusters.source_error.as_ref().or(clusters.omission_reason.as_ref()) }),
-    )
+    let problem = clusters.source_error.as_ref().or(clusters.omission_reason.as_ref());
+    Json(json!({ "clusters": summaries, "trouble": problem }))
 }
 
-async fn status(State(app): AppState, Query(which): Query<ClusterQuery>) -> ApiResult {
-    respond_for_cluster(&app, &which, |view| {
-        // A program must not take an old report for the present state.
-        let status = view
-            .deciding_report
-            .filter(|_| view.state != view::HealthState::Unknown)
-            .map(|report| report.status());
+async fn get_status(State(app): AppState, Query(query): Query<ClusterQuery>) -> ApiResult {
+    respond_for_cluster(&app, &query, |view| {
+        // A stale status is left out, so that a client cannot mistake it for the current state.
+        let status = view.current_report().map(|report| report.status());
         Ok(json!({
             "cluster": cluster_summary(view),
             "problems": view.findings,
             "readiness": status.map(Readiness::from_status),
-            "status": status.map(|status| view.with_unprotected_guests(status)),
+            "status": status.map(|status| view.status_with_unprotected_guests(status)),
         }))
     })
 }
 
-async fn incidents(State(app): AppState, Query(which): Query<ClusterQuery>) -> ApiResult {
-    respond_for_cluster(&app, &which, |view| Ok(json!({ "incidents": view.incidents() })))
+async fn list_incidents(State(app): AppState, Query(query): Query<ClusterQuery>) -> ApiResult {
+    respond_for_cluster(&app, &query, |view| Ok(json!({ "incidents": view.incidents() })))
 }
 
-async fn incident(
+async fn get_incident(
     State(app): AppState,
     Path(id): Path<String>,
-    Query(which): Query<ClusterQuery>,
+    Query(query): Query<ClusterQuery>,
 ) -> ApiResult {
-    respond_for_cluster(&app, &which, |view| Ok(json!(view.incident(&id)?)))
+    respond_for_cluster(&app, &query, |view| Ok(json!(view.incident(&id)?)))
 }
 
-async fn backups(State(app): AppState, Query(which): Query<ClusterQuery>) -> ApiResult {
-    respond_for_cluster(&app, &which, |view| Ok(json!({ "backups": details::backups(view, ViewScope::All) })))
+async fn list_backups(State(app): AppState, Query(query): Query<ClusterQuery>) -> ApiResult {
+    respond_for_cluster(&app, &query, |view| Ok(json!({ "backups": details::backups(view, ViewScope::All) })))
 }
 
-async fn drills(State(app): AppState, Query(which): Query<ClusterQuery>) -> ApiResult {
-    respond_for_cluster(&app, &which, |view| {
+async fn list_drills(State(app): AppState, Query(query): Query<ClusterQuery>) -> ApiResult {
+    respond_for_cluster(&app, &query, |view| {
         Ok(json!({ "drills": view.cluster.notes.drills.values().rev().collect::<Vec<_>>() }))
     })
 }
 
-async fn drill(
+async fn get_drill(
     State(app): AppState,
     Path(number): Path<String>,
-    Query(which): Query<ClusterQuery>,
+    Query(query): Query<ClusterQuery>,
 ) -> ApiResult {
-    respond_for_cluster(&app, &which, |view| Ok(json!(view.drill(&number)?)))
+    respond_for_cluster(&app, &query, |view| Ok(json!(view.drill(&number)?)))
 }
 
-fn with_run(plan: &PrintablePlan, view: &ClusterView<'_>) -> Value {
+fn plan_json(plan: &PrintablePlan, view: &ClusterView<'_>) -> Value {
     let run = view.cluster.notes.plan_runs.get(&plan.name);
-    json!({ "name": plan.name, "about": plan.purpose, "steps": plan.steps, "asks_time": plan.asks_restore_time, "question": run.and_then(|run| run.question()), "last_run": run })
-}
-
-async fn plans(State(app): AppState, Query(which): Query<ClusterQuery>) -> ApiResult {
-    respond_for_cluster(&app, &which, |view| {
-        Ok(
-            json!({ "plans": view.cluster.notes.plans.iter().map(|plan| with_run(plan, view)).collect::<Vec<_>>() }),
-        )
+    json!({
+        "name": plan.name,
+        "about": plan.purpose,
+        "steps": plan.steps,
+        "asks_time": plan.asks_restore_time,
+        "question": run.and_then(|run| run.question()),
+        "last_run": run,
     })
 }
 
-async fn plan(
-    State(app): AppState,
-    Path(name): Path<String>,
-    Query(which): Query<ClusterQuery>,
-) -> ApiResult {
-    respond_for_cluster(&app, &which, |view| Ok(with_run(view.plan(&name)?, view)))
+async fn list_plans(State(app): AppState, Query(query): Query<ClusterQuery>) -> ApiResult {
+    respond_for_cluster(&app, &query, |view| {
+        let plans: Vec<Value> = view.cluster.notes.plans.iter().map(|plan| plan_json(plan, view)).collect();
+        Ok(json!({ "plans": plans }))
+    })
 }
 
-async fn notifications(State(app): AppState, Query(which): Query<ClusterQuery>) -> ApiResult {
-    respond_for_cluster(&app, &which, |view| {
+async fn get_plan(
+    State(app): AppState,
+    Path(name): Path<String>,
+    Query(query): Query<ClusterQuery>,
+) -> ApiResult {
+    respond_for_cluster(&app, &query, |view| Ok(plan_json(view.plan(&name)?, view)))
+}
+
+async fn list_notifications(State(app): AppState, Query(query): Query<ClusterQuery>) -> ApiResult {
+    respond_for_cluster(&app, &query, |view| {
         Ok(json!({ "notifications": view.cluster.notes.notices.all.iter().rev().collect::<Vec<_>>() }))
     })
 }
 
-fn described(order: &TrackedOrder) -> Value {
+fn order_json(tracked: &TrackedOrder) -> Value {
     json!({
-        "id": order.id,
-        "cluster": order.cluster,
-        "order": order.order.kind.name,
-        "about": order.order.subject,
-        "to": order.order.target_host,
-        "length_ms": order.order.duration_ms,
-        "at": order.order.restore_point,
-        "question": order.order.question,
-        "reason": order.order.reason,
-        "by": order.ordered_by,
-        "time": humantime::format_rfc3339_seconds(order.created_at).to_string(),
-        "state": order.stage,
-        "message": order.agent_answer,
-        "result": order.outcome,
-        "reading": order.effect_description,
-        "progress": order.byte_progress,
+        "id": tracked.id,
+        "cluster": tracked.cluster,
+        "order": tracked.order.kind.name,
+        "about": tracked.order.subject,
+        "to": tracked.order.target_host,
+        "length_ms": tracked.order.duration_ms,
+        "at": tracked.order.restore_point,
+        "question": tracked.order.question,
+        "reason": tracked.order.reason,
+        "by": tracked.ordered_by,
+        "time": humantime::format_rfc3339_seconds(tracked.created_at).to_string(),
+        "state": tracked.stage,
+        "message": tracked.agent_answer,
+        "result": tracked.outcome,
+        "reading": tracked.effect_description,
+        "progress": tracked.byte_progress,
     })
 }
 
-async fn all_orders(State(app): AppState, Query(which): Query<ClusterQuery>) -> Json<Value> {
+async fn list_orders(State(app): AppState, Query(query): Query<ClusterQuery>) -> Json<Value> {
     let mut orders = lock(&app.orders);
-    let wanted =
-        orders.iter_mut().filter(|order| which.cluster.as_ref().is_none_or(|name| *name == order.cluster));
-    Json(json!({ "orders": wanted.map(|order| described(order)).collect::<Vec<_>>() }))
+    let matching =
+        orders.iter_mut().filter(|order| query.cluster.as_ref().is_none_or(|name| *name == order.cluster));
+    Json(json!({ "orders": matching.map(|order| order_json(order)).collect::<Vec<_>>() }))
 }
 
-async fn one_order(State(app): AppState, Path(id): Path<String>) -> ApiResult {
+async fn get_order(State(app): AppState, Path(id): Path<String>) -> ApiResult {
     let order = lock(&app.orders).find(&id)?.clone();
-    let mut answer = described(&order);
-    if let Some(fields) = answer.as_object_mut() {
+    let mut body = order_json(&order);
+    if let Some(fields) = body.as_object_mut() {
         fields.insert("steps".to_owned(), json!(orders::follow_up_records(&app, &order)));
     }
-    Ok(Json(answer))
+    Ok(Json(body))
 }
 
-async fn give(
+async fn submit_order(
     State(app): AppState,
-    Extension(visitor): Extension<AuthenticatedUser>,
+    Extension(user): Extension<AuthenticatedUser>,
     headers: HeaderMap,
-    Json(new): Json<NewOrder>,
+    Json(new_order): Json<NewOrder>,
 ) -> Result<Response, RequestError> {
     let key = middleware::header_str(&headers, "idempotency-key").filter(|key| !key.is_empty());
-    if key.is_some_and(|key| key.len() > KEY_MAX) {
-        return Err(RequestErrorKind::NotValid
-            .with_detail(format!("`Idempotency-Key` may have at most {KEY_MAX} characters")));
+    if key.is_some_and(|key| key.len() > MAX_IDEMPOTENCY_KEY_LEN) {
+        return Err(RequestErrorKind::NotValid.with_detail(format!(
+            "`Idempotency-Key` may have at most {MAX_IDEMPOTENCY_KEY_LEN} characters"
+        )));
     }
-    let key = key.map(|key| format!("{} {key}", visitor.name));
-    taken(&app, &orders::submit(&app, &visitor, new, key).await?)
+    // The user's name is prepended, so that the keys of different users cannot collide.
+    let key = key.map(|key| format!("{} {key}", user.name));
+    let id = orders::submit(&app, &user, new_order, key).await?;
+    accepted_response(&app, &id)
 }
 
-async fn approve(
+async fn approve_order(
     State(app): AppState,
-    Extension(visitor): Extension<AuthenticatedUser>,
+    Extension(user): Extension<AuthenticatedUser>,
     Path(id): Path<String>,
 ) -> Result<Response, RequestError> {
-    orders::approve(&app, &visitor, &id).await?;
-    taken(&app, &id)
+    orders::approve(&app, &user, &id).await?;
+    accepted_response(&app, &id)
 }
 
-async fn withdraw(
+async fn withdraw_order(
     State(app): AppState,
-    Extension(visitor): Extension<AuthenticatedUser>,
+    Extension(user): Extension<AuthenticatedUser>,
     Path(id): Path<String>,
 ) -> ApiResult {
-    orders::withdraw(&app, &visitor, &id).await?;
-    Ok(Json(described(lock(&app.orders).find(&id)?)))
+    orders::withdraw(&app, &user, &id).await?;
+    Ok(Json(order_json(lock(&app.orders).find(&id)?)))
 }
 
-async fn preview(
+async fn preview_order(
     State(app): AppState,
-    Extension(visitor): Extension<AuthenticatedUser>,
-    Query(which): Query<ClusterQuery>,
-    Json(new): Json<NewOrder>,
+    Extension(user): Extension<AuthenticatedUser>,
+    Query(query): Query<ClusterQuery>,
+    Json(new_order): Json<NewOrder>,
 ) -> ApiResult {
-    visitor.check_may_order()?;
-    let wanted = orders::parse_order(&app, &visitor, NewOrder { reason: "a question".to_owned(), ..new })?;
-    Ok(Json(json!(orders::preview(&app, &visitor, which.cluster.as_deref(), &wanted).await?)))
+    user.check_may_order()?;
+    let order = orders::parse_order(
+        &app,
+        &user,
+        NewOrder { reason: orders::PREVIEW_REASON.to_owned(), ..new_order },
+    )?;
+    Ok(Json(json!(orders::preview(&app, &user, query.cluster.as_deref(), &order).await?)))
 }
 
-fn taken(app: &App, id: &str) -> Result<Response, RequestError> {
+/// Responds with `202 Accepted` and the order, or with an error if the agent has already rejected the order.
+fn accepted_response(app: &App, id: &str) -> Result<Response, RequestError> {
     let order = lock(&app.orders).find(id)?.clone();
     if order.stage == OrderStage::Rejected {
         return Err(RequestErrorKind::Rejected.with_detail(order.agent_answer));
     }
-    let place = [(header::LOCATION, format!("/v1/orders/{id}"))];
-    Ok((StatusCode::ACCEPTED, place, Json(described(&order))).into_response())
+    let location = [(header::LOCATION, format!("/v1/orders/{id}"))];
+    Ok((StatusCode::ACCEPTED, location, Json(order_json(&order))).into_response())
 }

@@ -1,4 +1,8 @@
-//! The last report of each host, and the newest records of each cluster.
+//! The in-memory store of everything that this server knows about its clusters.
+//!
+//! The report source fills the store, and request handlers read it through a [`ClusterView`]. The source is
+//! either the local agent, which provides every detail of one cluster, or the telemetry broker, which
+//! provides only status reports and new journal records, but for many clusters.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -19,47 +23,49 @@ use crate::view::ClusterView;
 
 #[derive(Default)]
 pub(crate) struct ClusterData {
-    /// By the name of the host.
+    /// The latest report of each host, by host name.
     pub(crate) reports: BTreeMap<String, Box<HostReport>>,
+    /// The most recent journal records of all hosts.
     pub(crate) records: RecordBuffer,
-    /// Only the agent's socket tells it.
+
+    // The remaining fields stay empty if the source is the broker.
     pub(crate) journal_history: JournalHistory,
     pub(crate) notes: ClusterNotes,
-    /// What the crash of each member would lead to. Only the agent's socket tells it.
+    /// For each member, a prediction of what would happen if it crashed now.
     pub(crate) forecasts: Vec<Forecast>,
-    /// Only the agent's socket tells these two.
     pub(crate) inventory: Inventory,
+    /// The resource usage of each host, by host name.
     pub(crate) loads: BTreeMap<String, HostLoad>,
 }
 
-/// The drills, plans, notifications and backups of a cluster. Only the agent's socket tells them. The broker has just the heads in the reports.
+/// A cluster's drills, plans, notifications and backup listings. Apart from the plans, the cluster keeps
+/// these in small replicated documents called *notes*.
 #[derive(Default)]
 pub(crate) struct ClusterNotes {
     pub(crate) drills: BTreeMap<u32, Drill>,
     pub(crate) plans: Vec<PrintablePlan>,
-    /// The last run of each plan.
+    /// The last run of each plan, by plan name.
     pub(crate) plan_runs: BTreeMap<String, PlanRun>,
     pub(crate) notices: Notices,
-    /// By the name of the backup.
+    /// The snapshots of each backup, by backup name.
     pub(crate) backup_listings: BTreeMap<String, BackupListing>,
 }
 
 #[derive(Default)]
 pub(crate) struct ClusterStore {
-    /// By their names.
     pub(crate) by_name: BTreeMap<String, Box<ClusterData>>,
-    /// The host whose agent is asked.
+    /// The host on which this server runs, if the source is the local agent.
     pub(crate) local_host: Option<String>,
-    /// Why no reports arrive, or not all.
+    /// Why the source cannot be reached at the moment.
     pub(crate) source_error: Option<String>,
-    /// Why clusters are missing.
+    /// Why some clusters had to be left out of the store.
     pub(crate) omission_reason: Option<String>,
 }
 
 impl ClusterStore {
-    /// The cluster of this name. Without a name, it is the only one.
+    /// Returns a view of the named cluster. The name may be omitted if there is only one cluster.
     pub(crate) fn view(&self, name: Option<&str>, now: Instant) -> Result<ClusterView<'_>, RequestError> {
-        let found = match name {
+        let entry = match name {
             Some(name) => self.by_name.get_key_value(name).ok_or_else(|| {
                 RequestErrorKind::NotFound
                     .with_detail(format!("no host has reported a cluster with the name `{name}`"))
@@ -71,15 +77,16 @@ impl ClusterStore {
                     .with_detail(self.source_error.as_deref().unwrap_or("no host has reported yet"))
             }),
         };
-        found.map(|(name, cluster)| ClusterView::new(name, cluster, now))
+        entry.map(|(name, cluster)| ClusterView::new(name, cluster, now))
     }
 
-    /// The clusters whose name contains `part`, the worst first.
-    pub(crate) fn matching_views(&self, part: &str, now: Instant) -> Vec<ClusterView<'_>> {
-        let part = part.trim().to_lowercase();
-        let wanted = self.by_name.iter().filter(|(name, _)| name.to_lowercase().contains(&part));
+    /// Returns views of the clusters whose name contains `search_text`, ignoring case. The worst state comes
+    /// first.
+    pub(crate) fn matching_views(&self, search_text: &str, now: Instant) -> Vec<ClusterView<'_>> {
+        let search_text = search_text.trim().to_lowercase();
+        let matching = self.by_name.iter().filter(|(name, _)| name.to_lowercase().contains(&search_text));
         let mut views: Vec<ClusterView<'_>> =
-            wanted.map(|(name, cluster)| ClusterView::new(name, cluster, now)).collect();
+            matching.map(|(name, cluster)| ClusterView::new(name, cluster, now)).collect();
         views.sort_by_key(|view| std::cmp::Reverse(view.state));
         views
     }

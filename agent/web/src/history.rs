@@ -1,8 +1,12 @@
-//! What the whole journals of all hosts tell: old incidents and orders, and the outages of each workload.
+//! The long-term history of a cluster: past incidents, operators' orders, and the outages of each workload.
+//!
+//! Each host has a journal (its audit log) of consecutively numbered records. The journals are read from the
+//! beginning in chunks, and the relevant records are kept here. A [`HistorySummary`] is derived from them.
 
 mod availability;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use palisade_client::Status;
 use palisade_core::record::Operator;
@@ -13,80 +17,100 @@ use crate::incidents::{self, IncidentTimeline};
 use crate::records::{RawRecords, RecordBuffer};
 pub(crate) use availability::{Availability, DAY_MS, PERIODS_DAYS};
 
-/// The records that are kept: about 40,000, which twelve rounds of updates of 256 workloads make.
-const RECORD_BYTES: usize = 12 << 20;
-/// The most incidents without planned work, and the most orders.
-const LISTED_MAX: usize = 200;
+/// Room for about 40,000 records, which is enough for twelve rolling updates of 256 workloads.
+const MAX_RECORD_BYTES: usize = 12 << 20;
+/// The maximum number of unplanned incidents in the summary, and also the maximum number of orders.
+const MAX_SUMMARY_ENTRIES: usize = 200;
 
 #[derive(Default)]
 pub(crate) struct JournalHistory {
     pub(crate) records: RecordBuffer,
-    /// The number of the next record of each host.
-    next: BTreeMap<String, u64>,
-    /// The hosts whose journal was once read to its end.
-    read: BTreeSet<String>,
+    /// For each host, the number of the first record that has not been read yet.
+    next_record_numbers: BTreeMap<String, u64>,
+    /// The hosts whose journal has been read to the end at least once.
+    fully_read_hosts: BTreeSet<String>,
     pub(crate) summary: HistorySummary,
 }
 
-/// What the records mean. It takes long to make, so it may be some seconds old.
+/// The result of analysing the records. The analysis is slow, so the summary may lag by some seconds.
 #[derive(Default)]
 pub(crate) struct HistorySummary {
     pub(crate) incidents: Vec<IncidentTimeline>,
-    /// The newest first, each with its time.
+    /// Each order with its timestamp, newest first.
     pub(crate) operator_orders: Vec<(String, Operator)>,
     workload_histories: BTreeMap<String, OutageHistory>,
 }
 
 impl JournalHistory {
-    /// The number from which a host's journal has to be read, if its newest record has the number `newest`. `None`: nothing is missing.
-    pub(crate) fn first_missing_record(&self, host: &str, newest: u64) -> Option<u64> {
-        let next = self.next.get(host).copied().unwrap_or(0);
-        (next <= newest || !self.read.contains(host)).then_some(next)
+    /// Returns the record number at which to continue reading a host's journal, or `None` if nothing is
+    /// missing.
+    pub(crate) fn first_missing_record(&self, host: &str, newest_number: u64) -> Option<u64> {
+        let next_number = self.next_record_numbers.get(host).copied().unwrap_or(0);
+        let is_complete = next_number > newest_number && self.fully_read_hosts.contains(host);
+        if is_complete { None } else { Some(next_number) }
     }
 
-    /// Takes the records from the number `from` to the one before `next`, unless there would be a gap.
-    pub(crate) fn add(&mut self, host: &str, lines: &[JournalLine], (from, next): (u64, u64), is_last: bool) {
-        let known = self.next.entry(host.to_owned()).or_default();
-        if from > *known {
+    /// Adds a chunk of a host's journal that covers the record numbers in `numbers`. The chunk is ignored if
+    /// earlier records are still missing.
+    pub(crate) fn add(
+        &mut self,
+        host: &str,
+        lines: &[JournalLine],
+        numbers: Range<u64>,
+        is_last_chunk: bool,
+    ) {
+        let next_number = self.next_record_numbers.entry(host.to_owned()).or_default();
+        if numbers.start > *next_number {
             return;
         }
-        let new = lines.iter().filter(|line| line.number >= *known && history::is_in_history(line));
-        new.for_each(|line| self.records.add(line, RECORD_BYTES));
-        *known = next.max(*known);
-        self.read.extend(is_last.then(|| host.to_owned()));
+        for line in lines {
+            if line.number >= *next_number && history::is_in_history(line) {
+                self.records.add(line, MAX_RECORD_BYTES);
+            }
+        }
+        *next_number = numbers.end.max(*next_number);
+        if is_last_chunk {
+            self.fully_read_hosts.insert(host.to_owned());
+        }
     }
 
-    /// The host was installed anew. What its previous journal told stays true.
+    /// Starts reading a host's journal from the beginning, because the host was reinstalled. The records of
+    /// the previous journal are kept, since they are still part of the cluster's history.
     pub(crate) fn restart_journal(&mut self, host: &str) {
-        self.next.remove(host);
+        self.next_record_numbers.remove(host);
     }
 
-    /// The hosts whose past is missing.
+    /// Returns the hosts whose journal has not been read completely yet.
     pub(crate) fn unread_hosts<'a>(&self, status: &'a Status) -> Vec<&'a str> {
-        status.hosts.iter().map(|host| host.name.as_str()).filter(|name| !self.read.contains(*name)).collect()
+        status
+            .hosts
+            .iter()
+            .map(|host| host.name.as_str())
+            .filter(|name| !self.fully_read_hosts.contains(*name))
+            .collect()
     }
 }
 
 impl HistorySummary {
     pub(crate) fn from_records(records: &RawRecords, status: Option<&Status>) -> Self {
-        let moments = records.parse();
-        let orders = moments.iter().rev().filter_map(|moment| {
-            Some((moment.line.time.clone(), moment.event()?.as_kind::<Operator>()?.clone()))
+        let parsed_records = records.parse();
+        let orders = parsed_records.iter().rev().filter_map(|record| {
+            Some((record.line.time.clone(), record.event()?.as_kind::<Operator>()?.clone()))
         });
         Self {
             incidents: incidents::from_records(
                 incident::newest_unplanned_reports,
-                &moments,
+                &parsed_records,
                 status,
-                LISTED_MAX,
+                MAX_SUMMARY_ENTRIES,
             ),
-            operator_orders: orders.take(LISTED_MAX).collect(),
-            workload_histories: outages::by_workload(&moments),
+            operator_orders: orders.take(MAX_SUMMARY_ENTRIES).collect(),
+            workload_histories: outages::by_workload(&parsed_records),
         }
     }
 }
 
-/// The present time, in ms since 1970.
+/// Returns the current Unix time in milliseconds.
 pub(crate) fn now_ms() -> i64 {
     i64::try_from(palisade_os::time::now_ms()).unwrap_or(0)
 }

@@ -1,26 +1,26 @@
-//! How busy a host is, from two readings of it.
+//! The resource usage of a host. CPU utilization is calculated from two consecutive samples.
 
 use std::time::{Duration, Instant};
 
 use palisade_client::inventory::{HostUsage, Utilization};
 
-/// A host is read every two seconds for a visitor.
-const FRESH_TIMEOUT: Duration = Duration::from_secs(6);
+/// Older samples are stale. While the web UI is in use, each host is sampled every two seconds.
+const MAX_SAMPLE_AGE: Duration = Duration::from_secs(6);
 
 pub(crate) struct HostLoad {
     pub(crate) usage: HostUsage,
-    /// Between the last two readings.
+    /// The utilization between the last two samples.
     pub(crate) cpu_utilization: Option<Utilization>,
-    read: Instant,
+    sampled_at: Instant,
 }
 
 impl HostLoad {
-    pub(crate) fn new(usage: HostUsage, before: Option<&Self>, read: Instant) -> Self {
-        let processor = usage.cpu_ticks.and_then(|now| now.since(before?.usage.cpu_ticks?));
-        Self { usage, cpu_utilization: processor, read }
+    pub(crate) fn new(usage: HostUsage, previous: Option<&Self>, sampled_at: Instant) -> Self {
+        let cpu_utilization = usage.cpu_ticks.and_then(|ticks| ticks.since(previous?.usage.cpu_ticks?));
+        Self { usage, cpu_utilization, sampled_at }
     }
 
     pub(crate) fn is_fresh(&self, now: Instant) -> bool {
-        now.duration_since(self.read) < FRESH_TIMEOUT
+        now.duration_since(self.sampled_at) < MAX_SAMPLE_AGE
     }
 }

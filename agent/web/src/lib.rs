@@ -1,10 +1,12 @@
-//! The program `palisade-web`: the page and the HTTP API, for one cluster by the agent's socket, or for many by the telemetry broker.
+//! `palisade-web`, the server for Palisade's web UI and HTTP API.
 //!
-//! It runs without privileges, and no other program waits for it. It cannot give an order by itself: the agent checks the operator's token or
-//! signature again.
+//! The server shows either one cluster, by polling the local agent's socket, or a *fleet* of many clusters,
+//! by subscribing to the telemetry broker. It runs without privileges, and no other part of Palisade depends
+//! on it. The server has no authority of its own to give *orders* (commands such as "drain this host"): the
+//! agent checks the operator's token or signature again.
 //!
-//! A `report_source` puts what hosts report into `clusters`. `view`, `incidents` and `history` say what that means, and `page` and `api` show it. Each request
-//! passes `server` and `middleware` first.
+//! `report_source` stores the hosts' reports in `clusters`. `view`, `incidents` and `history` interpret them,
+//! and `page` and `api` present the results. Each request first passes through `server` and `middleware`.
 
 mod access;
 mod api;
@@ -50,17 +52,17 @@ use report_source::pacer::PollPacer;
 use report_source::{ReportReader, ReportSource};
 use request_error::{RequestError, RequestErrorCounts, RequestErrorKind};
 
-/// The settings.
+/// The path of the server's settings file.
 pub const SETTINGS_PATH: &str = "/etc/palisade/web/web.toml";
 /// The user that the program runs as.
 pub const USER: &str = "palisade-web";
-/// The option with which the program only finds out whether it could serve.
+/// The command-line option that only checks whether the server could start.
 pub const CHECK_OPTION: &str = "--check";
-/// Its exit status if only the login to the broker has failed.
+/// The exit status of [`CHECK_OPTION`] if everything works except the login to the broker.
 pub const EXIT_NO_BROKER: u8 = 3;
-const NOT_SET_UP: &str = "the web UI is not set up. Run `palisade web`";
+const NOT_SET_UP_MESSAGE: &str = "the web UI is not set up. Run `palisade web`";
 
-/// The data that all requests share. No lock is held while another one is taken, or while a task waits.
+/// The state that all requests share. Never hold two of these locks at once, or hold one across an `await`.
 struct App {
     source: ReportSource,
     pacer: PollPacer,
@@ -71,20 +73,20 @@ struct App {
 }
 
 impl App {
-    fn new(source: ReportSource, tokens: PathBuf, kept: &Path) -> Arc<Self> {
-        let access = Mutex::new(Authenticator::new(tokens, kept));
+    fn new(source: ReportSource, token_file: PathBuf, runtime_dir: &Path) -> Arc<Self> {
+        let authenticator = Mutex::new(Authenticator::new(token_file, runtime_dir));
         Arc::new(Self {
             source,
             pacer: PollPacer::default(),
             clusters: Mutex::default(),
-            orders: Mutex::new(OrderStore::load(kept)),
-            authenticator: access,
+            orders: Mutex::new(OrderStore::load(runtime_dir)),
+            authenticator,
             error_counts: Mutex::default(),
         })
     }
 }
 
-/// 128 random bits, as hexadecimal digits.
+/// Returns 128 random bits as hexadecimal digits.
 fn random_id() -> Result<String, RequestError> {
     let mut bytes = [0; 16];
     let filled = SystemRandom::new().fill(&mut bytes);
@@ -92,14 +94,14 @@ fn random_id() -> Result<String, RequestError> {
     Ok(hex::encode(bytes))
 }
 
-/// The time in UTC that begins with the digits `YYYYMMDDhhmmss`.
+/// Parses a UTC time from a string that starts with `YYYYMMDDhhmmss`.
 fn parse_compact_time(digits: &str) -> Option<std::time::SystemTime> {
     let [year, month, day, hour, minute, second] =
-        [0..4, 4..6, 6..8, 8..10, 10..12, 12..14].map(|part| digits.get(part).unwrap_or_default());
+        [0..4, 4..6, 6..8, 8..10, 10..12, 12..14].map(|range| digits.get(range).unwrap_or_default());
     humantime::parse_rfc3339(&format!("{year}-{month}-{day}T{hour}:{minute}:{second}Z")).ok()
 }
 
-/// Serves until the process is ended.
+/// The entry point of `palisade-web`. Serves requests until the process is terminated.
 #[must_use]
 pub fn main() -> ExitCode {
     let options: Vec<_> = std::env::args_os().skip(1).collect();
@@ -111,24 +113,25 @@ pub fn main() -> ExitCode {
     }
     tracing_subscriber::fmt().without_time().with_target(false).with_writer(std::io::stderr).init();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let ended = runtime.map_err(|error| error.to_string()).and_then(|runtime| match options.is_empty() {
-        true => runtime.block_on(serve()),
-        false => runtime.block_on(check()),
-    });
-    ended.unwrap_or_else(|why| {
-        eprintln!("palisade-web: {why}");
+    let result = match runtime {
+        Ok(runtime) if options.is_empty() => runtime.block_on(serve()),
+        Ok(runtime) => runtime.block_on(check()),
+        Err(error) => Err(error.to_string()),
+    };
+    result.unwrap_or_else(|error| {
+        eprintln!("palisade-web: {error}");
         ExitCode::FAILURE
     })
 }
 
 async fn serve() -> Result<ExitCode, String> {
-    let WebSettings { listen, telemetry, .. } = load_settings()?.ok_or(NOT_SET_UP)?;
+    let WebSettings { listen, telemetry, .. } = load_settings()?.ok_or(NOT_SET_UP_MESSAGE)?;
     let listener = TcpListener::bind(listen).await.map_err(|error| {
         format!(
             "cannot listen on {listen}: {error}. To choose another address, run `palisade web` with --listen"
         )
     })?;
-    give_up_root()?;
+    drop_privileges()?;
     let tls = certificate::load()?;
     let (source, reader) = ReportSource::new(telemetry.as_ref(), Path::new(palisade_client::AGENT_SOCKET))?;
     // The program also runs without systemd, so a failure does not matter.
@@ -143,23 +146,23 @@ async fn serve() -> Result<ExitCode, String> {
     Err("the server has ended unexpectedly".to_owned())
 }
 
-/// Reads all that a start reads, as the same user, and logs in to the broker.
+/// Checks that the server could start: reads the same files as the same user, and logs in to the broker.
 async fn check() -> Result<ExitCode, String> {
-    give_up_root()?;
-    let WebSettings { telemetry, .. } = load_settings()?.ok_or(NOT_SET_UP)?;
+    drop_privileges()?;
+    let WebSettings { telemetry, .. } = load_settings()?.ok_or(NOT_SET_UP_MESSAGE)?;
     certificate::load()?;
     let (_, ReportReader::Broker(broker, _)) =
         ReportSource::new(telemetry.as_ref(), Path::new(palisade_client::AGENT_SOCKET))?
     else {
         return Ok(ExitCode::SUCCESS);
     };
-    // The connection has a time limit of its own.
-    let Err(why) = broker.test_login().await else { return Ok(ExitCode::SUCCESS) };
-    eprintln!("palisade-web: cannot log in to the broker {}: {why}", broker.broker);
+    // `test_login` has its own timeout.
+    let Err(error) = broker.test_login().await else { return Ok(ExitCode::SUCCESS) };
+    eprintln!("palisade-web: cannot log in to the broker {}: {error}", broker.broker);
     Ok(ExitCode::from(EXIT_NO_BROKER))
 }
 
-/// The settings. `None`: the page is not set up.
+/// Loads the settings. Returns `None` if the web UI has not been set up.
 ///
 /// # Errors
 /// The file cannot be read, or is not valid.
@@ -171,7 +174,7 @@ pub fn load_settings() -> Result<Option<WebSettings>, String> {
     WebSettings::parse(&text, SETTINGS_PATH).map(Some).map_err(|error| error.to_string())
 }
 
-/// The user that the program runs as.
+/// Looks up the user that the server runs as.
 ///
 /// # Errors
 /// This machine has no such user.
@@ -183,8 +186,9 @@ pub fn service_user() -> Result<User, String> {
     })
 }
 
-/// The unit starts the program as its user. Another service manager may start it as root.
-fn give_up_root() -> Result<(), String> {
+/// Switches to the service user if the process runs as root, and disables core dumps. systemd already starts
+/// the server as the service user, but another service manager may not.
+fn drop_privileges() -> Result<(), String> {
     if unistd::geteuid().is_root() {
         let user = service_user()?;
         let name = CString::new(USER).map_err(|error| error.to_string())?;
@@ -194,7 +198,7 @@ fn give_up_root() -> Result<(), String> {
             .and_then(|()| unistd::setuid(user.uid))
             .map_err(|error| format!("cannot become the user {USER}: {error}"))?;
     }
-    // A change of the user resets this.
+    // This comes last, because changing the user resets the setting.
     palisade_os::disable_core_dumps();
     Ok(())
 }

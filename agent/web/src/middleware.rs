@@ -1,6 +1,8 @@
-//! The rules for every request: who may ask, how large a request may be, and how a refusal looks.
+//! The middleware for all requests. It authenticates the user, limits the size of the body, and gives error
+//! responses their content.
 //!
-//! The API knows only tokens, and the page only its cookie. So another site cannot use the API in the name of a browser's user.
+//! The API accepts only bearer tokens, and the web UI only session cookies. Because the API ignores cookies,
+//! another website cannot call it on behalf of a user who is logged in.
 
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
@@ -19,65 +21,73 @@ use crate::request_error::{RequestError, RequestErrorKind};
 use crate::server::{AuthenticatedMarker, ClientAddress, READ_TIMEOUT};
 use crate::{App, api, page};
 
-/// The body of a request. A signed order has at most 6 KiB, and a form triples some characters.
+/// The maximum size of a request body. The largest input is a signed order of up to 6 KiB, and form encoding
+/// turns some of its characters into three bytes.
 pub(crate) const MAX_BODY_BYTES: usize = 16 * 1024;
 
-/// The headers of every answer.
-const HEADERS: [(&str, &str); 6] = [
+const COMMON_RESPONSE_HEADERS: [(&str, &str); 6] = [
     (
         "content-security-policy",
         "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src data:; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
     ),
     ("cache-control", "no-store"),
-    // Otherwise nginx holds the updates of a page back. It removes this header.
+    // Keeps nginx from buffering the live updates of a page. nginx does not pass this header on.
     ("x-accel-buffering", "no"),
     ("x-content-type-options", "nosniff"),
-    // With `no-referrer`, browsers would not tell the origin of a form either.
+    // With `no-referrer`, browsers would also hide the `Origin` of a form, which `is_same_origin` needs.
     ("referrer-policy", "same-origin"),
     ("cross-origin-resource-policy", "same-origin"),
 ];
 
+/// Returns all routes of the web UI and the API, wrapped in this middleware.
 pub(crate) fn routes(app: &Arc<App>) -> Router {
     page::routes()
         .merge(api::routes())
         .fallback(async || RequestErrorKind::NotFound.with_detail("there is nothing at this address"))
-        .layer(middleware::from_fn_with_state(Arc::clone(app), pass))
+        .layer(middleware::from_fn_with_state(Arc::clone(app), handle_request))
         .with_state(Arc::clone(app))
 }
 
-async fn pass(
+async fn handle_request(
     State(app): State<Arc<App>>,
     Extension(client): Extension<ClientAddress>,
     request: Request,
     next: Next,
 ) -> Response {
     let is_api = api::is_api_path(request.uri().path());
-    let (address, mut is_known) = (page::PageAddress::from_request(request.method(), request.uri()), false);
-    let mut response = match admit(&app, client, is_api, request).await {
+    let address = page::PageAddress::from_request(request.method(), request.uri());
+
+    let mut is_authenticated = false;
+    let mut response = match validate_request(&app, client, is_api, request).await {
         Ok(request) => {
-            is_known = request.extensions().get::<AuthenticatedUser>().is_some();
-            if is_known {
+            is_authenticated = request.extensions().get::<AuthenticatedUser>().is_some();
+            if is_authenticated {
                 app.pacer.await_fresh_data().await;
             }
             next.run(request).await
         }
-        Err(refusal) => refusal.into_response(),
+        Err(error) => error.into_response(),
     };
+
     if response.status().is_client_error() || response.status().is_server_error() {
-        let refusal = refusal_of(response).await;
-        lock(&app.error_counts).record(client, &refusal);
-        response = refuse(&refusal, Some(&address).filter(|_| !is_api));
+        let error = extract_error(response).await;
+        lock(&app.error_counts).record(client, &error);
+        let body = if is_api { problem_details(&error) } else { page::error_page(&error, &address) };
+        response = with_error_status(body, error.kind);
     }
-    if is_known {
+
+    if is_authenticated {
         response.extensions_mut().insert(AuthenticatedMarker);
     }
-    let headers =
-        HEADERS.map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
+    let headers = COMMON_RESPONSE_HEADERS
+        .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
     response.headers_mut().extend(headers);
     response
 }
 
-async fn admit(
+/// Authenticates the request and reads its body. The returned request has an [`AuthenticatedUser`] among its
+/// extensions, unless its path is public.
+async fn validate_request(
     app: &App,
     client: ClientAddress,
     is_api: bool,
@@ -85,21 +95,23 @@ async fn admit(
 ) -> Result<Request, RequestError> {
     let (mut head, body) = request.into_parts();
     if is_api {
-        head.extensions.insert(by_token(app, client, &head.headers)?);
+        head.extensions.insert(authenticate_bearer_token(app, client, &head.headers)?);
     } else {
-        if ![Method::GET, Method::HEAD].contains(&head.method) && !is_from_own_page(&head.headers) {
+        let is_read_only = [Method::GET, Method::HEAD].contains(&head.method);
+        if !is_read_only && !is_same_origin(&head.headers) {
             return Err(RequestErrorKind::CrossSite.with_detail("this form was not sent from this page"));
         }
         if !page::PUBLIC_PATHS.contains(&head.uri.path()) {
-            head.extensions.insert(by_cookie(app, &head.headers)?);
+            head.extensions.insert(authenticate_cookie(app, &head.headers)?);
         }
     }
+
     let too_large = || {
         RequestErrorKind::TooLarge.with_detail(format!("a request may have at most {MAX_BODY_BYTES} bytes"))
     };
-    let announced =
+    let content_length =
         header_str(&head.headers, "content-length").and_then(|length| length.parse::<usize>().ok());
-    if announced.is_some_and(|length| length > MAX_BODY_BYTES) {
+    if content_length.is_some_and(|length| length > MAX_BODY_BYTES) {
         return Err(too_large());
     }
     let body = tokio::time::timeout(READ_TIMEOUT, to_bytes(body, MAX_BODY_BYTES)).await;
@@ -112,35 +124,39 @@ pub(crate) fn header_str<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a s
     headers.get(name)?.to_str().ok()
 }
 
-fn by_token(
+fn authenticate_bearer_token(
     app: &App,
     client: ClientAddress,
     headers: &HeaderMap,
 ) -> Result<AuthenticatedUser, RequestError> {
-    let given = header_str(headers, "authorization").and_then(|value| value.split_once(' '));
-    let (_, token) = given.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).ok_or_else(|| {
-        RequestErrorKind::NoToken.with_detail("send a token in the header `Authorization: Bearer TOKEN`")
-    })?;
+    let credentials = header_str(headers, "authorization").and_then(|value| value.split_once(' '));
+    let (_, token) =
+        credentials.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).ok_or_else(|| {
+            RequestErrorKind::NoToken.with_detail("send a token in the header `Authorization: Bearer TOKEN`")
+        })?;
     lock(&app.authenticator).authenticate_token(token, client, Instant::now())
 }
 
-fn by_cookie(app: &App, headers: &HeaderMap) -> Result<AuthenticatedUser, RequestError> {
-    let mut access = lock(&app.authenticator);
-    // The cookies of other programs on this host may have any bytes.
+fn authenticate_cookie(app: &App, headers: &HeaderMap) -> Result<AuthenticatedUser, RequestError> {
+    let mut authenticator = lock(&app.authenticator);
+    // The header is split as bytes, because other applications on this host may set cookies that are not
+    // UTF-8.
     let cookies =
-        headers.get_all(header::COOKIE).iter().flat_map(|all| all.as_bytes().split(|byte| *byte == b';'));
-    let name = &access.sessions.cookie_name;
+        headers.get_all(header::COOKIE).iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b';'));
+    let name = &authenticator.sessions.cookie_name;
     let cookie = cookies
         .filter_map(|cookie| std::str::from_utf8(cookie).ok()?.trim().strip_prefix(name)?.strip_prefix('='))
         .next();
     let cookie =
         cookie.ok_or_else(|| RequestErrorKind::NoToken.with_detail("the browser has not logged in"))?;
-    access.authenticate_session(cookie, SystemTime::now())
+    authenticator.authenticate_session(cookie, SystemTime::now())
 }
 
-/// The cookie is not sent with the forms of other sites, but another port of this host is the same site. Browsers since 2023 send `Sec-Fetch-Site`, and older
-/// ones `Origin`.
-fn is_from_own_page(headers: &HeaderMap) -> bool {
+/// Whether the request comes from one of our own pages. This protects against cross-site request forgery.
+///
+/// The cookie's `SameSite` attribute is not enough, because another port of this host counts as the same
+/// site. Browsers have sent `Sec-Fetch-Site` since 2023. For older ones, `Origin` is compared with `Host`.
+fn is_same_origin(headers: &HeaderMap) -> bool {
     match (header_str(headers, "sec-fetch-site"), header_str(headers, "origin"), header_str(headers, "host"))
     {
         (Some(site), ..) => site == "same-origin",
@@ -149,10 +165,11 @@ fn is_from_own_page(headers: &HeaderMap) -> bool {
     }
 }
 
-/// The framework refuses some requests by itself, with a sentence as the body.
-async fn refusal_of(mut response: Response) -> RequestError {
-    if let Some(refusal) = response.extensions_mut().remove::<RequestError>() {
-        return refusal;
+/// Returns the error that a handler has attached to the response. If axum itself has rejected the request,
+/// builds an error from the response's status and plain-text body.
+async fn extract_error(mut response: Response) -> RequestError {
+    if let Some(error) = response.extensions_mut().remove::<RequestError>() {
+        return error;
     }
     if response.status() == StatusCode::METHOD_NOT_ALLOWED {
         return RequestErrorKind::WrongMethod.with_detail("this address does not accept this method");
@@ -161,11 +178,9 @@ async fn refusal_of(mut response: Response) -> RequestError {
     RequestErrorKind::NotValid.with_detail(String::from_utf8_lossy(&body))
 }
 
-/// `page` is absent for the API.
-fn refuse(refusal: &RequestError, page: Option<&page::PageAddress>) -> Response {
-    let status = refusal.kind.status();
-    let mut response =
-        page.map_or_else(|| problem_details(refusal), |address| page::error_page(refusal, address));
+/// Sets the status code of an error response, and the headers that this status requires.
+fn with_error_status(mut response: Response, kind: RequestErrorKind) -> Response {
+    let status = kind.status();
     *response.status_mut() = status;
     if status == StatusCode::UNAUTHORIZED {
         response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
@@ -176,15 +191,15 @@ fn refuse(refusal: &RequestError, page: Option<&page::PageAddress>) -> Response 
     response
 }
 
-/// RFC 9457.
-fn problem_details(refusal: &RequestError) -> Response {
-    let status = refusal.kind.status();
+/// Formats an error as "problem details" (RFC 9457).
+fn problem_details(error: &RequestError) -> Response {
+    let status = error.kind.status();
     let body = json!({
         "type": "about:blank",
         "title": status.canonical_reason(),
         "status": status.as_u16(),
-        "code": refusal.kind.code(),
-        "detail": refusal.detail,
+        "code": error.kind.code(),
+        "detail": error.detail,
     });
     ([(header::CONTENT_TYPE, "application/problem+json")], body.to_string()).into_response()
 }

@@ -1,4 +1,7 @@
-//! The orders that make sense now for a host, a workload or the cluster. The agent decides whether it carries one out.
+//! Chooses the orders (operator commands) to offer for a host, a workload or the whole cluster.
+//!
+//! The web UI shows each offer as a button, and the API lists them. An offer only means that the order makes
+//! sense in the current state. The agent still decides whether to carry it out.
 
 use palisade_client::home_host;
 use palisade_client::order::is_valid_name;
@@ -7,14 +10,15 @@ use palisade_client::verdict::Problem;
 use palisade_config::OrderKind;
 use palisade_config::order::SubjectKind;
 
-use crate::view::{ClusterView, ReportedBackup, ViewScope};
+use crate::view::{ClusterView, ViewScope};
 
-/// A host that was heard more recently may only be joining.
+/// A host must have been silent for longer than this before an operator may confirm that it is off. Otherwise
+/// it may just be joining the cluster.
 pub(crate) const MIN_SILENCE_TO_CONFIRM_MS: u64 = 1000;
-/// The failbacks that a page offers at once. The next ones follow when these are done.
+/// The maximum number of failbacks (moves of a workload back to its home host) that one page offers.
 pub(crate) const MAX_FAILBACKS: usize = 4;
-/// The commands that have an order of the same effect, with the words of its button.
-const COMMANDS: [(&str, OrderKind, &str); 19] = [
+/// The CLI commands that have an equivalent order, each with a button label. `{}` stands for the subject.
+const COMMAND_BUTTONS: [(&str, OrderKind, &str); 19] = [
     ("fence", OrderKind::Fence, "Fence {}"),
     ("unfence", OrderKind::Unfence, "Unfence {}"),
     ("host drain", OrderKind::Drain, "Drain {}"),
@@ -36,202 +40,249 @@ const COMMANDS: [(&str, OrderKind, &str); 19] = [
     ("backup prove", OrderKind::Prove, "Test the restore of {}"),
 ];
 
-/// An order that is offered.
 #[derive(PartialEq, Eq)]
 pub(crate) struct OfferedOrder {
     pub(crate) kind: OrderKind,
+    /// The name of the host, workload, site, plan or backup. Empty for an order about the whole cluster.
     pub(crate) subject: String,
-    /// The host to which a workload moves, or which makes a backup.
+    /// The host to which a workload moves, or which makes a backup. Empty for other orders.
     pub(crate) target_host: String,
-    /// For a link.
+    /// The text of the button.
     pub(crate) label: String,
 }
 
 impl OfferedOrder {
-    pub(crate) fn new(verb: OrderKind, about: &str, words: impl Into<String>) -> Self {
-        Self { kind: verb, subject: about.to_owned(), target_host: String::new(), label: words.into() }
+    pub(crate) fn new(kind: OrderKind, subject: &str, label: impl Into<String>) -> Self {
+        Self { kind, subject: subject.to_owned(), target_host: String::new(), label: label.into() }
+    }
+
+    fn with_target_host(self, host: &str) -> Self {
+        Self { target_host: host.to_owned(), ..self }
     }
 }
 
-/// Those of the offers whose condition holds.
-fn offered(about: &str, offers: &[(bool, OrderKind, &str)]) -> Vec<OfferedOrder> {
-    offers
-        .iter()
-        .filter(|(holds, ..)| *holds)
-        .map(|(_, verb, words)| OfferedOrder::new(*verb, about, *words))
-        .collect()
-}
-
 pub(crate) fn for_host(view: &ClusterView<'_>, host: &HostStatus) -> Vec<OfferedOrder> {
-    let (is_member, is_in) = (host.state == HostState::Member, host.maintenance_remaining_ms.is_none());
-    // The loss of its only link would have the host fenced.
-    let has_one_link = view.cluster.inventory.link_counts.get(&host.name) == Some(&1);
-    let others = offered(
-        &host.name,
-        &[
-            (is_in && !host.drained, OrderKind::Drain, "Drain"),
-            (host.drained, OrderKind::Undrain, "Undrain"),
-            (is_in, OrderKind::MaintenanceOn, "Begin maintenance"),
-            (!is_in, OrderKind::MaintenanceOff, "End maintenance"),
-            (is_in && !is_member, OrderKind::Unfence, "Unfence"),
-            // A host that has left may hang in its shutdown.
-            (is_in && (host.has_left || !host.is_out_of_cluster()), OrderKind::Fence, "Fence"),
-            (is_member, OrderKind::DrillHost, "Drill its loss"),
-            (is_member && !has_one_link, OrderKind::DrillLink, "Drill its links"),
-        ],
-    );
-    let coming_home = failback_orders(view).into_iter().filter(|failback| failback.target_host == host.name);
-    confirm_off_order(view, host).into_iter().chain(coming_home.take(MAX_FAILBACKS)).chain(others).collect()
+    let is_member = host.state == HostState::Member;
+    let is_in_maintenance = host.maintenance_remaining_ms.is_some();
+    let has_single_link = view.cluster.inventory.link_counts.get(&host.name) == Some(&1);
+
+    let mut offers = Vec::from_iter(confirm_off_order(view, host));
+    let failbacks = failback_orders(view).into_iter().filter(|failback| failback.target_host == host.name);
+    offers.extend(failbacks.take(MAX_FAILBACKS));
+
+    let mut offer = |kind, label| offers.push(OfferedOrder::new(kind, &host.name, label));
+    if host.drained {
+        offer(OrderKind::Undrain, "Undrain");
+    } else if !is_in_maintenance {
+        offer(OrderKind::Drain, "Drain");
+    }
+    if is_in_maintenance {
+        offer(OrderKind::MaintenanceOff, "End maintenance");
+    } else {
+        offer(OrderKind::MaintenanceOn, "Begin maintenance");
+        if !is_member {
+            offer(OrderKind::Unfence, "Unfence");
+        }
+        // A host that has left the cluster may still need fencing, because its shutdown can hang.
+        if host.has_left || !host.is_out_of_cluster() {
+            offer(OrderKind::Fence, "Fence");
+        }
+    }
+    if is_member {
+        offer(OrderKind::DrillHost, "Drill its loss");
+        // Cutting a host's only link would get the host fenced.
+        if !has_single_link {
+            offer(OrderKind::DrillLink, "Drill its links");
+        }
+    }
+    offers
 }
 
-/// Offered for a silent host of which it is not known whether it is off. A signature can be made only where the key is.
+/// Offers to confirm that a silent host is off, if the cluster does not know that yet. Nothing is offered if
+/// the cluster requires a signed confirmation, because this server has no signing key.
 pub(crate) fn confirm_off_order(view: &ClusterView<'_>, host: &HostStatus) -> Option<OfferedOrder> {
     let is_silent = view.deciding_report?.host != host.name
         && host.heard_ago_ms.is_none_or(|ms| ms > MIN_SILENCE_TO_CONFIRM_MS);
-    (is_silent
-        && host.state != HostState::Member
-        && !host.is_out_of_cluster()
-        && !view.cluster.inventory.confirm_needs_key)
-        .then(|| {
-            OfferedOrder::new(OrderKind::Confirm, &host.name, format!("Confirm that {} is off…", host.name))
-        })
+    let is_fate_unknown = host.state != HostState::Member && !host.is_out_of_cluster();
+    if !is_silent || !is_fate_unknown || view.cluster.inventory.confirm_needs_key {
+        return None;
+    }
+    Some(OfferedOrder::new(OrderKind::Confirm, &host.name, format!("Confirm that {} is off…", host.name)))
 }
 
-/// The orders for the commands that a problem suggests.
+/// Returns an offer for each CLI command that the texts of a problem suggest in backticks.
 pub(crate) fn for_problem(view: &ClusterView<'_>, problem: &Problem) -> Vec<OfferedOrder> {
     let texts = [&problem.reason, &problem.cluster_response, &problem.remedy]
         .into_iter()
         .flatten()
         .chain([&problem.description]);
-    let mut all: Vec<OfferedOrder> = Vec::new();
-    for command in texts.flat_map(|text| text.split('`').skip(1).step_by(2)) {
-        let hosts = view
-            .deciding_report
-            .iter()
-            .filter(|_| command.starts_with("palisade confirm"))
-            .flat_map(|report| &report.status().hosts);
-        for action in hosts.filter_map(|host| confirm_off_order(view, host)).chain(of_command(command)) {
-            if !all.contains(&action) {
-                all.push(action);
+    let commands = texts.flat_map(|text| text.split('`').skip(1).step_by(2));
+
+    let mut offers = Vec::new();
+    let mut offer_once = |offer: OfferedOrder| {
+        if !offers.contains(&offer) {
+            offers.push(offer);
+        }
+    };
+    for command in commands {
+        if command.starts_with("palisade confirm")
+            && let Some(report) = view.deciding_report
+        {
+            for offer in report.status().hosts.iter().filter_map(|host| confirm_off_order(view, host)) {
+                offer_once(offer);
             }
         }
+        if let Some(offer) = from_command(command) {
+            offer_once(offer);
+        }
     }
-    all
+    offers
 }
 
-/// `None` also for a command with an option that changes its meaning, or with a placeholder for its name.
-fn of_command(command: &str) -> Option<OfferedOrder> {
-    let mut options = command.strip_prefix("palisade ")?.split(" --");
-    let words =
-        options.next().filter(|_| options.all(|one| one.starts_with("reason") || one.starts_with("for ")))?;
-    COMMANDS.iter().find_map(|(begin, verb, button)| {
-        let name = match (words.strip_prefix(begin)?, verb.subject_kind() == SubjectKind::Nothing) {
-            (rest, true) => Some(rest).filter(|rest| rest.is_empty())?,
-            (rest, false) => rest
-                .strip_prefix(' ')
-                .filter(|name| is_valid_name(name) && !["HOST", "NAME", "SITE"].contains(name))?,
-        };
-        Some(OfferedOrder::new(*verb, name, button.replace("{}", name)))
+/// Returns the order that is equivalent to a CLI command. There is none if the command has an option other
+/// than `--reason` and `--for`, or a placeholder instead of a name.
+fn from_command(command: &str) -> Option<OfferedOrder> {
+    let mut segments = command.strip_prefix("palisade ")?.split(" --");
+    let without_options = segments.next()?;
+    if !segments.all(|option| option.starts_with("reason") || option.starts_with("for ")) {
+        return None;
+    }
+    COMMAND_BUTTONS.iter().find_map(|(subcommand, kind, label)| {
+        let subject = parse_subject(*kind, without_options.strip_prefix(subcommand)?)?;
+        Some(OfferedOrder::new(*kind, subject, label.replace("{}", subject)))
     })
 }
 
-/// The moves of all workloads that can return to their homes now.
-pub(crate) fn failback_orders(view: &ClusterView<'_>) -> Vec<OfferedOrder> {
-    let workloads = view.deciding_report.iter().flat_map(|report| &report.status().workloads);
-    workloads.filter_map(|workload| failback(view, workload)).collect()
+/// Extracts the subject of an order from the text that follows the subcommand.
+fn parse_subject(kind: OrderKind, arguments: &str) -> Option<&str> {
+    if kind.subject_kind() == SubjectKind::Nothing {
+        return if arguments.is_empty() { Some(arguments) } else { None };
+    }
+    let is_placeholder = |name: &str| ["HOST", "NAME", "SITE"].contains(&name);
+    arguments.strip_prefix(' ').filter(|name| is_valid_name(name) && !is_placeholder(name))
 }
 
-fn failback(view: &ClusterView<'_>, workload: &WorkloadStatus) -> Option<OfferedOrder> {
+/// Returns a move for each workload that can go back to its home host now.
+pub(crate) fn failback_orders(view: &ClusterView<'_>) -> Vec<OfferedOrder> {
+    let workloads = view.deciding_report.iter().flat_map(|report| &report.status().workloads);
+    workloads.filter_map(|workload| failback_order(view, workload)).collect()
+}
+
+fn failback_order(view: &ClusterView<'_>, workload: &WorkloadStatus) -> Option<OfferedOrder> {
     let name = &workload.name;
     let home = view.cluster.inventory.workloads.get(name)?.home.as_ref()?;
     let is_away = workload.should_run() && workload.running_host()? != home;
     if !is_away || home_host::failback_obstacle(view.deciding_report?.status(), workload, home).is_some() {
         return None;
     }
-    Some(OfferedOrder {
-        target_host: home.clone(),
-        ..OfferedOrder::new(OrderKind::Move, name, format!("Fail back {name} to {home}"))
-    })
+    Some(
+        OfferedOrder::new(OrderKind::Move, name, format!("Fail back {name} to {home}"))
+            .with_target_host(home),
+    )
 }
 
 pub(crate) fn for_workload(view: &ClusterView<'_>, workload: &WorkloadStatus) -> Vec<OfferedOrder> {
-    let (name, runs) = (&workload.name, workload.running_host().is_some());
+    let name = &workload.name;
     if workload.unmanaged_remaining_ms.is_some() {
         return vec![OfferedOrder::new(OrderKind::Manage, name, "Manage again")];
     }
-    let retries = view.hosts_to_retry(workload);
-    let others = workload.takeover_candidates.iter().flatten().chain(&retries).filter(|_| runs);
-    let moves = others.map(|to| match failback(view, workload) {
-        Some(failback) if failback.target_host == *to => failback,
-        Some(_) | None => OfferedOrder {
-            target_host: to.clone(),
-            ..OfferedOrder::new(OrderKind::Move, name, format!("Move to {to}"))
-        },
-    });
-    // The agent never hands over a server that replicates its own data.
-    let inventory = view.cluster.inventory.workloads.get(name);
-    let is_on_drbd = inventory.is_some_and(|found| found.parts.iter().any(|(kind, _)| kind == "drbd"));
-    let may_be_unmanaged = workload.replication.is_none() || is_on_drbd;
-    let offers = [
-        (!runs, OrderKind::Start, "Start"),
-        (workload.should_run(), OrderKind::Stop, "Stop"),
-        (runs && may_be_unmanaged, OrderKind::Unmanage, "Unmanage"),
-        (runs, OrderKind::DrillWorkload, "Drill its crash"),
-    ];
-    moves.chain(offered(name, &offers)).collect()
-}
 
-/// The orders of the backups of a host or a workload.
-pub(crate) fn for_backups(view: &ClusterView<'_>, part: ViewScope<'_>) -> Vec<OfferedOrder> {
-    let of = |ReportedBackup { name, report, restore_test_job: prove, is_assigned: is_here, .. }: &ReportedBackup<'_>| {
-        let (is_made, plan) = (*is_here, format!("restore-{name}"));
-        let offers = [
-            (is_made, OrderKind::BackUp, &*format!("Back up {name} now")),
-            (is_made && prove.is_some(), OrderKind::Prove, &*format!("Test the restore of {name}")),
-        ];
-        let jobs = offered(name, &offers).into_iter().map(|job| OfferedOrder { target_host: report.host.clone(), ..job });
-        let is_restored = matches!(part, ViewScope::Workload(_)) && view.plan(&plan).is_ok();
-        jobs.chain(offered(&plan, &[(is_restored, OrderKind::PlanRun, &format!("Restore {name} to a time"))]))
-            .collect::<Vec<_>>()
+    let is_running = workload.running_host().is_some();
+    let mut offers = if is_running {
+        move_orders(view, workload)
+    } else {
+        vec![OfferedOrder::new(OrderKind::Start, name, "Start")]
     };
-    view.backups().iter().filter(|backup| part.contains_backup(backup)).flat_map(of).collect()
+    if workload.should_run() {
+        offers.push(OfferedOrder::new(OrderKind::Stop, name, "Stop"));
+    }
+    if is_running {
+        if can_be_unmanaged(view, workload) {
+            offers.push(OfferedOrder::new(OrderKind::Unmanage, name, "Unmanage"));
+        }
+        offers.push(OfferedOrder::new(OrderKind::DrillWorkload, name, "Drill its crash"));
+    }
+    offers
 }
 
-pub(crate) fn for_cluster(status: &Status) -> Vec<OfferedOrder> {
-    let is_muted = status.notes.iter().any(|head| head.state == NoteState::Muted);
-    let mut all = offered(
-        "",
-        &[
-            (true, OrderKind::Disarm, "Disarm fencing"),
-            (status.disarmed_remaining_ms.is_some(), OrderKind::Arm, "Arm fencing"),
-            (true, OrderKind::Mute, "Mute notifications"),
-            (is_muted, OrderKind::Unmute, "Unmute notifications"),
-            (
-                status.newest_drill().is_some_and(|drill| drill.runs_on.is_some() || drill.alarm.is_some()),
-                OrderKind::DrillStop,
-                "End the drill",
-            ),
-        ],
-    );
-    for name in status.sites.iter().map(|site| &site.name) {
-        let is_away = status.hosts_at(name).any(|host| host.drained);
-        all.extend(offered(
-            name,
-            &[
-                (true, OrderKind::SiteAway, &format!("Move away from site {name}")),
-                (is_away, OrderKind::SiteBack, &format!("Let site {name} run workloads")),
-                (true, OrderKind::DrillSite, &format!("Drill a failover from site {name}")),
-                (true, OrderKind::DrillSiteCut, &format!("Drill the loss of the link to site {name}")),
-            ],
-        ));
+/// Returns a move to each host that could take over a running workload.
+fn move_orders(view: &ClusterView<'_>, workload: &WorkloadStatus) -> Vec<OfferedOrder> {
+    let hosts_to_retry = view.hosts_to_retry(workload);
+    let targets = workload.takeover_candidates.iter().flatten().chain(&hosts_to_retry);
+    targets
+        .map(|target| match failback_order(view, workload) {
+            Some(failback) if failback.target_host == *target => failback,
+            Some(_) | None => OfferedOrder::new(OrderKind::Move, &workload.name, format!("Move to {target}"))
+                .with_target_host(target),
+        })
+        .collect()
+}
+
+/// The agent refuses to stop managing a server that replicates its own data, such as PostgreSQL. This does
+/// not apply to DRBD, which replicates the disk underneath the workload.
+fn can_be_unmanaged(view: &ClusterView<'_>, workload: &WorkloadStatus) -> bool {
+    let inventory = view.cluster.inventory.workloads.get(&workload.name);
+    let uses_drbd = inventory.is_some_and(|inventory| inventory.parts.iter().any(|(kind, _)| kind == "drbd"));
+    workload.replication.is_none() || uses_drbd
+}
+
+/// Returns the orders for the backups of a host or a workload.
+pub(crate) fn for_backups(view: &ClusterView<'_>, scope: ViewScope<'_>) -> Vec<OfferedOrder> {
+    let mut offers = Vec::new();
+    for backup in view.backups().iter().filter(|backup| scope.contains_backup(backup)) {
+        let name = backup.name;
+        if backup.is_assigned {
+            let job_order =
+                |kind, label| OfferedOrder::new(kind, name, label).with_target_host(&backup.report.host);
+            offers.push(job_order(OrderKind::BackUp, format!("Back up {name} now")));
+            if backup.restore_test_job.is_some() {
+                offers.push(job_order(OrderKind::Prove, format!("Test the restore of {name}")));
+            }
+        }
+        let restore_plan = format!("restore-{name}");
+        if matches!(scope, ViewScope::Workload(_)) && view.plan(&restore_plan).is_ok() {
+            offers.push(OfferedOrder::new(
+                OrderKind::PlanRun,
+                &restore_plan,
+                format!("Restore {name} to a time"),
+            ));
+        }
     }
-    all
+    offers
+}
+
+/// Returns the orders for the cluster as a whole and for each of its sites.
+pub(crate) fn for_cluster(status: &Status) -> Vec<OfferedOrder> {
+    let mut offers = Vec::new();
+    let mut offer = |kind, label| offers.push(OfferedOrder::new(kind, "", label));
+    offer(OrderKind::Disarm, "Disarm fencing");
+    if status.disarmed_remaining_ms.is_some() {
+        offer(OrderKind::Arm, "Arm fencing");
+    }
+    offer(OrderKind::Mute, "Mute notifications");
+    if status.notes.iter().any(|note| note.state == NoteState::Muted) {
+        offer(OrderKind::Unmute, "Unmute notifications");
+    }
+    if status.newest_drill().is_some_and(|drill| drill.runs_on.is_some() || drill.alarm.is_some()) {
+        offer(OrderKind::DrillStop, "End the drill");
+    }
+
+    for site in status.sites.iter().map(|site| &site.name) {
+        let mut offer = |kind, label| offers.push(OfferedOrder::new(kind, site, label));
+        offer(OrderKind::SiteAway, format!("Move away from site {site}"));
+        if status.hosts_at(site).any(|host| host.drained) {
+            offer(OrderKind::SiteBack, format!("Let site {site} run workloads"));
+        }
+        offer(OrderKind::DrillSite, format!("Drill a failover from site {site}"));
+        offer(OrderKind::DrillSiteCut, format!("Drill the loss of the link to site {site}"));
+    }
+    offers
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn only_a_command_that_an_order_does_alike_gets_a_button() {
+    fn only_commands_with_an_equivalent_order_get_a_button() {
         for (command, expected) in [
             ("palisade host undrain b", Some("Undrain b")),
             ("palisade maintenance on b --for 1h --reason TEXT", Some("Begin maintenance of b")),
@@ -244,7 +295,7 @@ mod tests {
             ("fence a", None),
         ] {
             assert_eq!(
-                super::of_command(command).map(|action| action.label).as_deref(),
+                super::from_command(command).map(|offer| offer.label).as_deref(),
                 expected,
                 "{command}"
             );

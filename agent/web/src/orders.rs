@@ -1,7 +1,11 @@
-//! The orders that were given here, and those that wait for a second operator on any host.
+//! Keeps track of *orders*, which are operators' commands to a cluster. The web UI calls them actions.
 //!
-//! `submission` sends an order, `preview` says what it would do, `result` whether it has done that, and `tracking` asks until each order has ended.
-//! The agent checks the tokens or the signatures, and how many operators an order needs. Its journal is the record.
+//! The store has the orders that were submitted through this server, and those that an agent on any host is
+//! *holding* until a second operator approves them. It exists only to show progress: the agent authorises
+//! each order, and the agent's journal is the authoritative record.
+//!
+//! `preview` predicts what an order would do, and `submission` sends it. `tracking` then polls until the
+//! order has finished, and uses `result` to decide whether it has taken effect.
 
 mod preview;
 mod result;
@@ -20,32 +24,39 @@ use serde::{Deserialize, Serialize};
 
 use crate::request_error::{RequestError, RequestErrorKind};
 use crate::storage;
-pub(crate) use preview::{OrderPreview, preview};
+pub(crate) use preview::{OrderPreview, PREVIEW_REASON, preview};
 use result::OrderBaseline;
 pub(crate) use result::{ByteProgress, OrderOutcome};
 pub(crate) use submission::{NewOrder, approve, parse_order, parse_order_kind, submit, withdraw};
 pub(crate) use tracking::{follow_up_records, track_orders};
 
-/// The most orders that are kept. One that is younger than [`VALIDITY_MAX`] is never dropped.
-const ORDERS_MAX: usize = 200;
-/// A host answers an order within this time, if it has received it.
-const ANSWER_TIME: Duration = Duration::from_secs(15);
+/// The capacity of the store. Orders younger than [`VALIDITY_MAX`] are never evicted to make room.
+const MAX_ORDERS: usize = 200;
+/// A host that has received an order answers within this time.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// How far an order has got on its way to being accepted by an agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum OrderStage {
-    /// A second operator has to approve it.
+    /// A second operator has to approve the order.
     #[serde(rename = "waiting")]
     AwaitingApproval,
     Sent,
     Accepted,
     Rejected,
-    /// No second operator has approved it in time.
+    /// No second operator approved the order in time.
     Expired,
-    /// An operator has taken it back while it waited.
+    /// An operator withdrew the order while it was awaiting approval.
     Withdrawn,
-    /// No answer came, so it may have been carried out.
+    /// No answer arrived, so the order may or may not have been carried out.
     Unknown,
+}
+
+impl OrderStage {
+    fn is_unanswered(self) -> bool {
+        matches!(self, Self::Sent | Self::Unknown)
+    }
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -54,34 +65,34 @@ pub(crate) struct TrackedOrder {
     pub(crate) cluster: String,
     #[serde(rename = "wanted")]
     pub(crate) order: UnresolvedOrder,
-    /// The names of the tokens.
+    /// The names of the operators who gave or approved the order.
     #[serde(rename = "by")]
     pub(crate) ordered_by: Vec<String>,
     #[serde(rename = "time")]
     pub(crate) created_at: SystemTime,
     pub(crate) stage: OrderStage,
-    /// The answer of the agent.
     #[serde(rename = "message")]
     pub(crate) agent_answer: String,
     #[serde(rename = "ending")]
     pub(crate) outcome: OrderOutcome,
-    /// The last reading of its effect, in words.
+    /// Describes the most recently observed effect of the order.
     #[serde(rename = "reading")]
     pub(crate) effect_description: String,
-    /// How far a migration or a backup is.
+    /// The progress of a migration, backup or restore.
     #[serde(skip)]
     pub(crate) byte_progress: Option<ByteProgress>,
-    /// No agent has carried it out before this time.
+    /// The earliest time at which an agent can have carried out the order.
     #[serde(rename = "sent")]
     sent_at: SystemTime,
     #[serde(rename = "ended")]
     ended_at: Option<SystemTime>,
+    /// The state of the cluster before the order, for detecting the order's effect.
     #[serde(rename = "before")]
     baseline: OrderBaseline,
-    /// The host whose agent keeps it for a second operator.
+    /// The host whose agent holds the order for approval.
     #[serde(rename = "kept_by")]
     held_by_host: Option<String>,
-    /// The records that have followed it, once it has ended.
+    /// The related journal records. Set shortly after the order has ended, which completes its tracking.
     #[serde(rename = "steps")]
     follow_up_records: Option<Vec<OrderFollowUpRecord>>,
     /// The nonce of a signed order, or the `Idempotency-Key` of a request.
@@ -89,7 +100,7 @@ pub(crate) struct TrackedOrder {
     idempotency_key: Option<String>,
 }
 
-/// A journal record that has followed an order.
+/// A journal record that was written after an order and concerns the same subject.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct OrderFollowUpRecord {
     pub(crate) time: String,
@@ -98,35 +109,36 @@ pub(crate) struct OrderFollowUpRecord {
 }
 
 pub(crate) struct OrderStore {
-    /// The newest first.
-    all: VecDeque<TrackedOrder>,
+    /// Newest first.
+    orders: VecDeque<TrackedOrder>,
     file: PathBuf,
 }
 
 impl OrderStore {
-    pub(crate) fn load(folder: &Path) -> Self {
-        let file = folder.join("orders.json");
-        Self { all: storage::read(&file).unwrap_or_default(), file }
+    pub(crate) fn load(runtime_dir: &Path) -> Self {
+        let file = runtime_dir.join("orders.json");
+        Self { orders: storage::read(&file).unwrap_or_default(), file }
     }
 
     fn save(&self) {
-        storage::write(&self.file, &self.all);
+        storage::write(&self.file, &self.orders);
     }
 
+    /// Iterates over the orders, newest first, after updating the stage of those that have timed out.
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut TrackedOrder> {
-        for order in &mut self.all {
+        for order in &mut self.orders {
             if order.stage == OrderStage::AwaitingApproval
                 && order.created_at.elapsed().is_ok_and(|age| age > VALIDITY_MAX)
             {
                 order.set_stage(OrderStage::Expired, "no second operator has approved the action in time");
-            } else if order.stage == OrderStage::Sent && order.age() > ANSWER_TIME {
+            } else if order.stage == OrderStage::Sent && order.age() > ANSWER_TIMEOUT {
                 order.set_stage(
                     OrderStage::Unknown,
                     "the host has not answered. It may be down, or its cluster.toml may have no [orders]",
                 );
             }
         }
-        self.all.iter_mut()
+        self.orders.iter_mut()
     }
 
     pub(crate) fn find(&mut self, id: &str) -> Result<&mut TrackedOrder, RequestError> {
@@ -137,95 +149,103 @@ impl OrderStore {
         })
     }
 
-    /// Only the first answer counts, because a host rejects an order that arrives twice.
+    /// Records a host's answer to a signed order. Only the first answer counts: if the broker delivers the
+    /// order twice, the host rejects the duplicate although it has accepted the original.
     pub(crate) fn record_answer(&mut self, cluster: &str, answer: OrderAnswer) {
-        let is_asked = |order: &&mut TrackedOrder| {
-            order.cluster == cluster && order.idempotency_key.as_ref() == Some(&answer.nonce)
-        };
-        let is_open =
-            |order: &&mut TrackedOrder| [OrderStage::Sent, OrderStage::Unknown].contains(&order.stage);
-        if let Some(order) = self.iter_mut().filter(is_open).find(is_asked) {
-            order.set_stage(
-                if answer.accepted { OrderStage::Accepted } else { OrderStage::Rejected },
-                answer.message,
-            );
+        let order = self.iter_mut().find(|order| {
+            order.stage.is_unanswered()
+                && order.cluster == cluster
+                && order.idempotency_key.as_ref() == Some(&answer.nonce)
+        });
+        if let Some(order) = order {
+            let stage = if answer.accepted { OrderStage::Accepted } else { OrderStage::Rejected };
+            order.set_stage(stage, answer.message);
         }
     }
 
-    /// Takes the orders that the agent of `host` has kept at the time `asked`.
+    /// Updates the store from the list of orders that the agent of `host` was holding at `queried_at`.
     pub(crate) fn merge_held_orders(
         &mut self,
         cluster: &str,
         host: &str,
-        held: Vec<HeldOrder>,
-        asked: SystemTime,
+        held_orders: Vec<HeldOrder>,
+        queried_at: SystemTime,
     ) {
-        let is_there = |order: &&mut TrackedOrder| {
-            order.stage == OrderStage::AwaitingApproval && order.held_by_host.as_deref() == Some(host)
-        };
-        for order in self.iter_mut().filter(is_there).filter(|order| order.sent_at < asked) {
-            if held.iter().all(|held| held.id != order.id) {
+        for order in self.iter_mut() {
+            let should_be_listed = order.stage == OrderStage::AwaitingApproval
+                && order.held_by_host.as_deref() == Some(host)
+                && order.sent_at < queried_at;
+            if should_be_listed && held_orders.iter().all(|held| held.id != order.id) {
                 order.set_stage(
                     OrderStage::Expired,
                     format!("the action has expired, or {host} has rebooted"),
                 );
             }
         }
-        for held in held {
+
+        for held in held_orders {
             if held.state == HeldOrderState::Waiting && self.find(&held.id).is_err() {
-                let time = asked.checked_sub(Duration::from_millis(held.age_ms)).unwrap_or(asked);
-                let new = TrackedOrder::new(held.id.clone(), cluster, held.order.clone(), Vec::new());
-                drop(self.add(TrackedOrder { created_at: time, stage: OrderStage::AwaitingApproval, ..new }));
+                let order = TrackedOrder {
+                    created_at: queried_at
+                        .checked_sub(Duration::from_millis(held.age_ms))
+                        .unwrap_or(queried_at),
+                    stage: OrderStage::AwaitingApproval,
+                    ..TrackedOrder::new(held.id.clone(), cluster, held.order.clone(), Vec::new())
+                };
+                // If the store is full, the next poll tries again.
+                drop(self.add(order));
             }
             if let Ok(order) = self.find(&held.id) {
-                order.update_from_held(host, held, asked);
+                order.update_from_held(host, held, queried_at);
             }
         }
     }
 
+    /// Adds an order. Fails if the order is a duplicate or the store is full.
     fn add(&mut self, order: TrackedOrder) -> Result<(), RequestError> {
-        // An operator may sign a rejected order too, and send it again.
-        let is_same = |known: &&mut TrackedOrder| {
-            known.idempotency_key == order.idempotency_key && known.stage != OrderStage::Rejected
-        };
-        if let Some(first) = self.iter_mut().filter(|known| known.idempotency_key.is_some()).find(is_same) {
+        // A rejected order may be sent again, because a second operator may have added a signature to it.
+        let duplicate = self.iter_mut().find(|existing| {
+            existing.idempotency_key.is_some()
+                && existing.idempotency_key == order.idempotency_key
+                && existing.stage != OrderStage::Rejected
+        });
+        if let Some(duplicate) = duplicate {
             return Err(RequestErrorKind::Replayed
-                .with_detail(format!("this action was sent before, and has the id {}", first.id)));
+                .with_detail(format!("this action was sent before, and has the id {}", duplicate.id)));
         }
-        if self.all.len() >= ORDERS_MAX
-            && self.all.pop_back_if(|oldest| oldest.age() > VALIDITY_MAX).is_none()
-        {
-            return Err(RequestErrorKind::TooManyOrders
-                .with_detail("too many actions. Wait, or use the command line of a host"));
+        if self.orders.len() >= MAX_ORDERS {
+            let evicted = self.orders.pop_back_if(|oldest| oldest.age() > VALIDITY_MAX);
+            if evicted.is_none() {
+                return Err(RequestErrorKind::TooManyOrders
+                    .with_detail("too many actions. Wait, or use the command line of a host"));
+            }
         }
-        self.all.push_front(order);
+        self.orders.push_front(order);
         self.save();
         Ok(())
     }
 }
 
 impl TrackedOrder {
-    fn new(id: String, cluster: &str, wanted: UnresolvedOrder, by: Vec<String>) -> Self {
-        let (message, reading, share, ended, before, kept_by, steps, key) = Default::default();
-        let (cluster, time, stage, ending) =
-            (cluster.to_owned(), SystemTime::now(), OrderStage::Sent, OrderOutcome::Pending);
+    fn new(id: String, cluster: &str, order: UnresolvedOrder, ordered_by: Vec<String>) -> Self {
+        let now = SystemTime::now();
         Self {
             id,
-            cluster,
-            order: wanted,
-            ordered_by: by,
-            created_at: time,
-            stage,
-            agent_answer: message,
-            outcome: ending,
-            effect_description: reading,
-            byte_progress: share,
-            sent_at: time,
-            ended_at: ended,
-            baseline: before,
-            held_by_host: kept_by,
-            follow_up_records: steps,
-            idempotency_key: key,
+            cluster: cluster.to_owned(),
+            order,
+            ordered_by,
+            created_at: now,
+            stage: OrderStage::Sent,
+            agent_answer: String::new(),
+            outcome: OrderOutcome::Pending,
+            effect_description: String::new(),
+            byte_progress: None,
+            sent_at: now,
+            ended_at: None,
+            baseline: OrderBaseline::default(),
+            held_by_host: None,
+            follow_up_records: None,
+            idempotency_key: None,
         }
     }
 
@@ -234,55 +254,57 @@ impl TrackedOrder {
     }
 
     fn set_stage(&mut self, stage: OrderStage, message: impl Into<String>) {
-        (self.stage, self.agent_answer) = (stage, message.into());
+        self.stage = stage;
+        self.agent_answer = message.into();
         if [OrderStage::Rejected, OrderStage::Expired, OrderStage::Withdrawn].contains(&stage) {
-            (self.outcome, self.effect_description) = (OrderOutcome::Failed, "nothing was done".to_owned());
-            (self.ended_at, self.follow_up_records) = (Some(SystemTime::now()), Some(Vec::new()));
+            self.outcome = OrderOutcome::Failed;
+            self.effect_description = "nothing was done".to_owned();
+            self.ended_at = Some(SystemTime::now());
+            self.follow_up_records = Some(Vec::new());
         }
     }
 
-    /// Takes the word of the agent that keeps it, unless this server knows more already.
-    fn update_from_held(
-        &mut self,
-        host: &str,
-        HeldOrder { given_by: by, state, .. }: HeldOrder,
-        asked: SystemTime,
-    ) {
-        let is_unanswered = [OrderStage::Sent, OrderStage::Unknown].contains(&self.stage);
-        match state {
-            HeldOrderState::Waiting if self.stage == OrderStage::AwaitingApproval => {
-                self.sent_at = self.sent_at.max(asked);
+    /// Adopts the state that the agent holding this order reports, unless our own state is further along.
+    fn update_from_held(&mut self, host: &str, held: HeldOrder, queried_at: SystemTime) {
+        let is_awaiting_approval = self.stage == OrderStage::AwaitingApproval;
+        if !is_awaiting_approval && !self.stage.is_unanswered() {
+            return;
+        }
+        match held.state {
+            HeldOrderState::Waiting | HeldOrderState::Approved if !is_awaiting_approval => return,
+            HeldOrderState::Waiting => {
+                self.sent_at = self.sent_at.max(queried_at);
                 self.agent_answer = format!("`{}` needs two operators", self.order.kind.name);
             }
-            HeldOrderState::Approved if self.stage == OrderStage::AwaitingApproval => {
-                self.set_stage(OrderStage::Sent, "")
-            }
-            _ if !is_unanswered && self.stage != OrderStage::AwaitingApproval => return,
-            HeldOrderState::Waiting | HeldOrderState::Approved => return,
-            HeldOrderState::Accepted(words) => self.set_stage(OrderStage::Accepted, words),
-            HeldOrderState::Rejected(words) => self.set_stage(OrderStage::Rejected, words),
-            HeldOrderState::Withdrawn(by) => {
-                self.set_stage(OrderStage::Withdrawn, format!("{by} has withdrawn the action"))
+            HeldOrderState::Approved => self.set_stage(OrderStage::Sent, ""),
+            HeldOrderState::Accepted(message) => self.set_stage(OrderStage::Accepted, message),
+            HeldOrderState::Rejected(message) => self.set_stage(OrderStage::Rejected, message),
+            HeldOrderState::Withdrawn(operator) => {
+                self.set_stage(OrderStage::Withdrawn, format!("{operator} has withdrawn the action"))
             }
         }
-        (self.ordered_by, self.held_by_host) = (by, Some(host.to_owned()));
+        self.ordered_by = held.given_by;
+        self.held_by_host = Some(host.to_owned());
     }
 
-    /// The order in words, such as `fence b`.
     pub(crate) fn describe(&self) -> String {
         describe_order(&self.order)
     }
 }
 
-/// An order in words, such as `fence b`.
-pub(crate) fn describe_order(wanted: &UnresolvedOrder) -> String {
+/// Describes an order in a few words, such as `fence b`.
+pub(crate) fn describe_order(order: &UnresolvedOrder) -> String {
     if let (OrderKind::PlanRun, Some(backup), Some(point)) =
-        (wanted.kind, crate::restore::backup_name(&wanted.subject), &wanted.restore_point)
+        (order.kind, crate::restore::backup_name(&order.subject), &order.restore_point)
     {
         return format!("restore {backup} with {}", point.describe());
     }
-    let own = [(OrderKind::Confirm, "confirm that {} is off"), (OrderKind::Prove, "test the restore of {}")];
-    own.iter()
-        .find(|(verb, _)| *verb == wanted.kind)
-        .map_or_else(|| wanted.describe(), |(_, words)| words.replace("{}", &wanted.subject))
+    let template = if order.kind == OrderKind::Confirm {
+        "confirm that {} is off"
+    } else if order.kind == OrderKind::Prove {
+        "test the restore of {}"
+    } else {
+        return order.describe();
+    };
+    template.replace("{}", &order.subject)
 }

@@ -1,6 +1,7 @@
-//! The page: its addresses, and the frame around each of them. `DESIGN.md` has the rules of its look.
+//! The routes of the web UI, and the layout that all pages share. `DESIGN.md` describes the visual design.
 //!
-//! The templates escape every value, so names and the texts of devices stay text.
+//! Pages are rendered on the server. The templates escape every value, so a name or a device's error message
+//! cannot inject HTML. An *order* is an operator's command to the cluster, which the pages call an action.
 
 mod address;
 mod backups;
@@ -43,7 +44,7 @@ use crate::access::AuthenticatedUser;
 use crate::api::ClusterQuery;
 use crate::offered_orders::OfferedOrder;
 use crate::request_error::{RequestError, RequestErrorKind};
-use crate::view::{ClusterView, HealthState};
+use crate::view::ClusterView;
 use crate::{App, middleware};
 pub(crate) use address::PageAddress;
 use address::url_encode;
@@ -51,11 +52,12 @@ pub(crate) use time::rfc3339;
 use time::time_of_day_ago;
 use widgets::prose_with_commands;
 
-/// The addresses that need no login. None of them tells anything about a cluster.
+/// The paths that need no login. None of them reveals anything about a cluster.
 pub(crate) const PUBLIC_PATHS: [&str; 5] = ["/login", "/login.js", "/page.css", "/page.js", "/time.js"];
 
 pub(crate) fn routes() -> Router<Arc<App>> {
-    let file = |kind: &'static str, text: &'static str| get(([(header::CONTENT_TYPE, kind)], text));
+    let asset =
+        |content_type: &'static str, text: &'static str| get(([(header::CONTENT_TYPE, content_type)], text));
     Router::new()
         .route("/", get(home))
         .route("/hosts/{name}", get(host::show))
@@ -73,20 +75,20 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/orders/{id}/withdrawal", post(order::withdraw))
         .route("/login", get(login::show).post(login::log_in))
         .route("/logout", post(login::log_out))
-        .route("/page.css", file("text/css; charset=utf-8", include_str!("../assets/page.css")))
-        .route("/login.js", file("text/javascript; charset=utf-8", include_str!("../assets/login.js")))
-        .route("/page.js", file("text/javascript; charset=utf-8", include_str!("../assets/page.js")))
-        .route("/time.js", file("text/javascript; charset=utf-8", include_str!("../assets/time.js")))
+        .route("/page.css", asset("text/css; charset=utf-8", include_str!("../assets/page.css")))
+        .route("/login.js", asset("text/javascript; charset=utf-8", include_str!("../assets/login.js")))
+        .route("/page.js", asset("text/javascript; charset=utf-8", include_str!("../assets/page.js")))
+        .route("/time.js", asset("text/javascript; charset=utf-8", include_str!("../assets/time.js")))
 }
 
-/// One request of a browser that has logged in.
+/// A request from a browser whose user is logged in.
 struct PageRequest {
     app: Arc<App>,
     user: AuthenticatedUser,
     address: PageAddress,
-    /// The cluster that the address names.
+    /// The cluster that the URL's query selects.
     cluster: Option<String>,
-    /// The script of a page asks for its updates.
+    /// Whether the page's script is requesting a stream of live updates instead of the page itself.
     wants_updates: bool,
 }
 
@@ -94,19 +96,17 @@ impl FromRequestParts<Arc<App>> for PageRequest {
     type Rejection = RequestError;
 
     async fn from_request_parts(head: &mut Parts, app: &Arc<App>) -> Result<Self, RequestError> {
-        let visitor = head
+        let user = head
             .extensions
             .get::<AuthenticatedUser>()
             .ok_or_else(|| RequestErrorKind::NoToken.with_detail("log in"))?;
-        let which = Query::<ClusterQuery>::try_from_uri(&head.uri);
+        let Query(query) = Query::<ClusterQuery>::try_from_uri(&head.uri)
+            .map_err(|error| RequestErrorKind::NotValid.with_detail(error.body_text()))?;
         Ok(Self {
             app: Arc::clone(app),
-            user: visitor.clone(),
+            user: user.clone(),
             address: PageAddress::from_request(&head.method, &head.uri),
-            cluster: which
-                .map_err(|error| RequestErrorKind::NotValid.with_detail(error.body_text()))?
-                .0
-                .cluster,
+            cluster: query.cluster,
             wants_updates: middleware::header_str(&head.headers, "accept") == Some("text/event-stream"),
         })
     }
@@ -115,7 +115,7 @@ impl FromRequestParts<Arc<App>> for PageRequest {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Tab {
     Overview,
-    /// A host or a workload.
+    /// A page that has no entry in the navigation bar.
     HostOrWorkload,
     Incidents,
     Backups,
@@ -125,28 +125,34 @@ enum Tab {
 }
 
 struct Page {
-    /// It begins with the verdict, for browser tabs.
+    /// The title for the browser tab. On status pages it starts with the state, which stays visible in a
+    /// narrow tab.
     title: String,
-    /// The line at the top: where the reader is, and whose word this is.
+    /// The bar at the top, with the navigation and the source of the data.
     header: Markup,
     main: Markup,
 }
 
+/// Shows the list of all clusters if the server monitors a fleet and none is selected, and otherwise one
+/// cluster.
 async fn home(
-    visit: PageRequest,
+    request: PageRequest,
     Query(filter): Query<fleet::FleetFilter>,
 ) -> Result<Response, RequestError> {
-    if visit.app.source.is_fleet() && visit.cluster.is_none() {
-        live_updates::respond(visit, live_updates::FLEET_REFRESH_INTERVAL, move |visit| {
-            Ok(fleet::page(visit, &filter))
+    if request.app.source.is_fleet() && request.cluster.is_none() {
+        live_updates::respond(request, live_updates::FLEET_REFRESH_INTERVAL, move |request| {
+            Ok(fleet::page(request, &filter))
         })
     } else {
-        live_updates::respond(visit, live_updates::CLUSTER_REFRESH_INTERVAL, cluster::page)
+        live_updates::respond(request, live_updates::CLUSTER_REFRESH_INTERVAL, cluster::page)
     }
 }
 
 impl PageRequest {
-    /// A page about one cluster. `content` gives the beginning of its title, and its main part.
+    /// Builds a page about one cluster.
+    ///
+    /// `content` receives the cluster's view and the reason why the report source is unreachable, if it is.
+    /// It returns the start of the title and the main part of the page.
     fn page(
         &self,
         tab: Tab,
@@ -163,29 +169,33 @@ impl PageRequest {
             (Tab::Plans, "/plans", "Plans"),
             (Tab::Orders, "/orders", "Actions"),
         ];
-        let top = html! {
-            @if self.app.source.is_fleet() { a href=(self.address.link_to("/")) { "All clusters" } " " span.quiet { "/" } " " }
+        let header = html! {
+            @if self.app.source.is_fleet() {
+                a href=(self.address.link_to("/")) { "All clusters" } " " span.quiet { "/" } " "
+            }
             strong { @if !self.app.source.is_fleet() { "Palisade · " } (view.name) }
             nav aria-label=(view.name) {
-                @for (each, path, name) in tabs { a href=(self.link(path)) aria-current=[(each == tab).then_some("page")] { (name) } }
+                @for (linked_tab, path, label) in tabs {
+                    a href=(self.link(path)) aria-current=[(linked_tab == tab).then_some("page")] { (label) }
+                }
             }
             span.quiet {
                 @if let Some(report) = view.deciding_report {
-                    @if view.state == HealthState::Unknown { "last seen by host " (report.host) }
+                    @if !view.is_fresh() { "last seen by host " (report.host) }
                     @else { "seen by host " (report.host) @if !report.is_quorate { ", which has no quorum" } }
                     " · " (time_of_day_ago(report.age_ms(view.now)))
                 }
             }
         };
-        Ok(Page { title: format!("{title} · {}", view.name), header: top, main })
+        Ok(Page { title: format!("{title} · {}", view.name), header, main })
     }
 
-    /// A link to a page of this cluster.
+    /// Returns the relative URL of `path`, keeping the selected cluster in the query.
     fn link(&self, path: &str) -> String {
-        let (link, joint) = (self.address.link_to(path), if path.contains('?') { '&' } else { '?' });
-        self.cluster
-            .as_ref()
-            .map_or_else(|| link.clone(), |name| format!("{link}{joint}cluster={}", url_encode(name)))
+        let url = self.address.link_to(path);
+        let Some(cluster) = &self.cluster else { return url };
+        let separator = if path.contains('?') { '&' } else { '?' };
+        format!("{url}{separator}cluster={}", url_encode(cluster))
     }
 
     fn host_link(&self, name: &str) -> Markup {
@@ -196,29 +206,39 @@ impl PageRequest {
         html! { a href=(self.link(&format!("/workloads/{}", url_encode(name)))) { (name) } }
     }
 
-    fn may_give(&self, verb: OrderKind) -> bool {
-        self.user.role.can_give(verb) && self.app.source.can_give(verb)
+    /// Whether the user's role permits this kind of order, and this server can submit it.
+    fn may_give(&self, kind: OrderKind) -> bool {
+        self.user.role.can_give(kind) && self.app.source.can_give(kind)
     }
 
-    /// A link to the page that asks before an order, if the visitor may give it. `about` is a name, and may go on with the query.
-    fn order_link(&self, verb: OrderKind, about: &str, words: &str) -> Markup {
-        html! { @if self.may_give(verb) { a.danger[[OrderKind::Confirm, OrderKind::Fence].contains(&verb)] href=(self.link(&format!("/orders/new?order={}+{about}", verb.name))) { (words) } } }
+    /// Renders a link to the confirmation page of an order, or nothing if the user may not give the order.
+    ///
+    /// `arguments` is the order's URL-encoded subject, optionally followed by more query parameters.
+    fn order_link(&self, kind: OrderKind, arguments: &str, label: &str) -> Markup {
+        let is_dangerous = [OrderKind::Confirm, OrderKind::Fence].contains(&kind);
+        html! {
+            @if self.may_give(kind) {
+                a.danger[is_dangerous] href=(self.link(&format!("/orders/new?order={}+{arguments}", kind.name))) { (label) }
+            }
+        }
     }
 
-    fn action_links(&self, all: &[OfferedOrder]) -> Markup {
-        html! { p.act.offers { (self.action_buttons(all)) } }
+    fn order_button_row(&self, offers: &[OfferedOrder]) -> Markup {
+        html! { p.act.offers { (self.order_buttons(offers)) } }
     }
 
-    fn action_buttons(&self, all: &[OfferedOrder]) -> Markup {
-        let about = |OfferedOrder { subject: about, target_host: to, .. }: &OfferedOrder| match to.is_empty()
-        {
-            true => url_encode(about),
-            false => format!("{}&to={}", url_encode(about), url_encode(to)),
+    fn order_buttons(&self, offers: &[OfferedOrder]) -> Markup {
+        let arguments = |offer: &OfferedOrder| {
+            if offer.target_host.is_empty() {
+                url_encode(&offer.subject)
+            } else {
+                format!("{}&to={}", url_encode(&offer.subject), url_encode(&offer.target_host))
+            }
         };
-        html! { @for action in all { (self.order_link(action.kind, &about(action), &action.label)) } }
+        html! { @for offer in offers { (self.order_link(offer.kind, &arguments(offer), &offer.label)) } }
     }
 
-    fn body(&self, page: &Page, is_live: bool) -> Markup {
+    fn body(&self, page: &Page, refresh: Refresh) -> Markup {
         html! {
             header.top { a.skip href="#main" { "Skip to the content" } (page.header) }
             main #main { (page.main) }
@@ -227,18 +247,29 @@ impl PageRequest {
                     "Logged in as " (self.user.name) ", with the role " (self.user.role) "." button { "Log out" }
                 }
             }
-            @if is_live { div.beat role="alert" { p { "No update for 30 s. All that this page shows is unknown now." } } }
+            // The stylesheet hides this notice until the page stops receiving updates.
+            @if refresh == Refresh::Live {
+                div.beat role="alert" { p { "No update for 30 s. All that this page shows is unknown now." } }
+            }
         }
     }
 
-    /// A page that does not change while it is read.
+    /// Responds with a page that gets no live updates.
     fn static_response(&self, page: &Page) -> Response {
-        document(&self.address, &page.title, &self.body(page, false), false)
+        document(&self.address, &page.title, &self.body(page, Refresh::Never), Refresh::Never)
     }
 }
 
-fn document(address: &PageAddress, title: &str, body: &Markup, is_live: bool) -> Response {
-    let whole = html! {
+/// Whether a page keeps itself up to date in the browser.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Refresh {
+    Live,
+    Never,
+}
+
+/// Wraps `body` in a complete HTML document.
+fn document(address: &PageAddress, title: &str, body: &Markup, refresh: Refresh) -> Response {
+    let markup = html! {
         (DOCTYPE)
         html lang="en" {
             head {
@@ -248,7 +279,7 @@ fn document(address: &PageAddress, title: &str, body: &Markup, is_live: bool) ->
                 link rel="icon" href="data:,";
                 link rel="stylesheet" href=(address.link_to("/page.css"));
                 script src=(address.link_to("/time.js")) defer {}
-                @if is_live {
+                @if refresh == Refresh::Live {
                     script src=(address.link_to("/page.js")) defer {}
                     noscript { meta http-equiv="refresh" content="10"; }
                 }
@@ -256,29 +287,32 @@ fn document(address: &PageAddress, title: &str, body: &Markup, is_live: bool) ->
             body { (body) }
         }
     };
-    Html(whole.into_string()).into_response()
+    Html(markup.into_string()).into_response()
 }
 
-/// The page for a refusal. Its reader may be a stranger.
-pub(crate) fn error_page(refusal: &RequestError, address: &PageAddress) -> Response {
-    let RequestError { kind: reason, detail } = refusal;
-    if *reason == RequestErrorKind::NoToken {
+/// Renders an error, or the login form for an authentication error. The user may not be logged in, so this
+/// page shows nothing but the error itself.
+pub(crate) fn error_page(error: &RequestError, address: &PageAddress) -> Response {
+    let RequestError { kind, detail } = error;
+    if *kind == RequestErrorKind::NoToken {
         return login::form(address, None);
     }
-    if [RequestErrorKind::WrongToken, RequestErrorKind::Expired, RequestErrorKind::TooManyLogins]
-        .contains(reason)
-    {
+    if matches!(
+        kind,
+        RequestErrorKind::WrongToken | RequestErrorKind::Expired | RequestErrorKind::TooManyLogins
+    ) {
         return login::form(address, Some(detail));
     }
-    let title = reason.status().canonical_reason().unwrap_or("Refused");
+    let title = kind.status().canonical_reason().unwrap_or("Refused");
     let body = html! {
         header.top { a href=(address.link_to("/")) { "To the start page" } }
         main { section.verdict { h1 { (title) } p { (prose_with_commands(detail)) } } }
     };
-    document(address, title, &body, false)
+    document(address, title, &body, Refresh::Never)
 }
 
-/// The time since a moment by another host's clock.
+/// Returns the milliseconds since `time`. Returns 0 for a future time, which another host's clock can
+/// produce.
 fn ms_since(time: SystemTime) -> u64 {
     time.elapsed().map_or(0, duration_ms)
 }

@@ -1,4 +1,5 @@
-//! Pages to print: one file of HTML each, which needs no server.
+//! Renders drill reports and plans as self-contained HTML files, which can be printed or read without a
+//! server.
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use palisade_client::drills::Drill;
@@ -6,26 +7,36 @@ use palisade_client::plans::PrintablePlan;
 
 use crate::page::{drill, plan};
 
-/// The reports of these drills, the newest first. `made` is the present time.
+/// Renders the reports of `drills`, in the given order. `generated_at` is the current time, already
+/// formatted.
 #[must_use]
-pub fn render_drills(cluster: &str, drills: &[&Drill], made: &str) -> String {
+pub fn render_drills(cluster: &str, drills: &[&Drill], generated_at: &str) -> String {
     let main = html! {
-        @if drills.len() != 1 { section.verdict { h1 { "Drills of " (cluster) } } (drill::drill_table(drills, |_| None)) }
-        @for one in drills { article.sheet { (drill::report(one, cluster, None)) } }
+        @if drills.len() != 1 {
+            section.verdict { h1 { "Drills of " (cluster) } }
+            (drill::drill_table(drills, |_| None))
+        }
+        @for drill in drills { article.sheet { (drill::report(drill, cluster, None)) } }
         div.sign { p { "Checked by" } p { "Date" } }
     };
-    document(&format!("Drill report of {cluster}"), made, &main)
+    document(&format!("Drill report of {cluster}"), generated_at, &main)
 }
 
-/// A plan with its commands.
+/// Renders a plan with the commands for performing its steps by hand.
 #[must_use]
-pub fn render_plan(cluster: &str, text: &PrintablePlan, made: &str) -> String {
-    let now = html! { p { "While the cluster works, this command does all steps: " code { "palisade plan run " (text.name) } } };
-    document(&format!("Plan {} of {cluster}", text.name), made, &plan::steps(text, cluster, None, &now))
+pub fn render_plan(cluster: &str, plan: &PrintablePlan, generated_at: &str) -> String {
+    let introduction = html! {
+        p { "While the cluster works, this command does all steps: " code { "palisade plan run " (plan.name) } }
+    };
+    document(
+        &format!("Plan {} of {cluster}", plan.name),
+        generated_at,
+        &plan::steps(plan, cluster, None, &introduction),
+    )
 }
 
-fn document(title: &str, made: &str, main: &Markup) -> String {
-    let whole = html! {
+fn document(title: &str, generated_at: &str, main: &Markup) -> String {
+    let markup = html! {
         (DOCTYPE)
         html lang="en" {
             head {
@@ -34,8 +45,8 @@ fn document(title: &str, made: &str, main: &Markup) -> String {
                 title { (title) }
                 style { (PreEscaped(include_str!("../assets/page.css"))) }
             }
-            body { header.top { strong { (title) } span.quiet { "made at " (made) } } main { (main) } }
+            body { header.top { strong { (title) } span.quiet { "made at " (generated_at) } } main { (main) } }
         }
     };
-    whole.into_string()
+    markup.into_string()
 }

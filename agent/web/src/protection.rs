@@ -1,10 +1,12 @@
-//! What protects each workload and each host, in a few words.
+//! Rates hosts, fence devices, replicas and workloads. A [`Rating`] is a health state with a short
+//! description.
 //!
-//! Decides: how heavy each of these looks. Never: calls something well without a reading that is newer than the trouble.
+//! All pages take their ratings from here, so that they cannot contradict each other. Something is rated as
+//! healthy only on evidence that is newer than the last sign of trouble.
 
 use palisade_client::status::{
-    CheckState, ClusterConcern, FencePathStatus, HostState, HostStatus, ReplicaRole, ReplicaStatus, Status,
-    TakeoverReadiness, WorkloadFate, WorkloadStatus, join_with_or,
+    CheckState, ClusterConcern, FencePathStatus, Forecast, HostState, HostStatus, ReplicaRole, ReplicaStatus,
+    Status, TakeoverReadiness, WorkloadFate, WorkloadStatus, join_with_or,
 };
 use palisade_client::{format_duration, join_with_and};
 use palisade_core::record::AlarmCode;
@@ -12,14 +14,18 @@ use palisade_core::record::AlarmCode;
 use crate::offered_orders::MIN_SILENCE_TO_CONFIRM_MS;
 use crate::view::{ClusterView, HealthState};
 
-/// A few words, and how heavy they look.
-pub(crate) type Rating = (HealthState, String);
-
-pub(crate) fn rating(state: HealthState, words: impl Into<String>) -> Rating {
-    (state, words.into())
+/// Ratings are ordered by state first, so the worst rating is the greatest.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Rating {
+    pub(crate) state: HealthState,
+    pub(crate) text: String,
 }
 
-/// Whether the host is silent, and may still be running.
+pub(crate) fn rating(state: HealthState, text: impl Into<String>) -> Rating {
+    Rating { state, text: text.into() }
+}
+
+/// Whether the cluster has lost contact with the host, and has not confirmed that the host is off.
 pub(crate) fn is_unreachable(host: &HostStatus) -> bool {
     matches!(host.state, HostState::Suspect | HostState::Fencing | HostState::Isolated | HostState::Unheard)
 }
@@ -47,9 +53,9 @@ pub(crate) fn rate_host(host: &HostStatus) -> Rating {
     }
 }
 
-pub(crate) fn rate_replica(copy: &ReplicaStatus) -> Rating {
-    match copy.takeover_readiness() {
-        _ if copy.state == ReplicaRole::Unknown => rating(HealthState::Unknown, "unknown"),
+pub(crate) fn rate_replica(replica: &ReplicaStatus) -> Rating {
+    match replica.takeover_readiness() {
+        _ if replica.state == ReplicaRole::Unknown => rating(HealthState::Unknown, "unknown"),
         TakeoverReadiness::Ready => rating(HealthState::Healthy, "in sync"),
         TakeoverReadiness::Slow(ms) => {
             rating(HealthState::Healthy, format!("in sync, {} to fail over", format_duration(ms)))
@@ -61,7 +67,7 @@ pub(crate) fn rate_replica(copy: &ReplicaStatus) -> Rating {
 }
 
 impl ClusterView<'_> {
-    /// The words of this alarm about `host`, if a host that reports has it.
+    /// Returns the message of the alarm with this code about `host`, if any fresh report contains one.
     pub(crate) fn alarm_message(&self, code: AlarmCode, host: &str) -> Option<&str> {
         let mut alarms = self.fresh_statuses().flat_map(Status::active_alarms);
         alarms
@@ -69,13 +75,14 @@ impl ClusterView<'_> {
             .map(|alarm| alarm.message)
     }
 
-    /// Whether only an operator can say that `name` is off: its fence has failed, no watchdog is about to reset it, and it is silent.
+    /// Whether an operator has to confirm that the host `name` is off. This is the case if fencing has
+    /// failed, no watchdog is about to reset the host, and the host is silent.
     pub(crate) fn needs_confirmation(&self, name: &str) -> bool {
         self.fresh_statuses().any(|status| {
-            let has_failed = status.active_alarms().any(|alarm| {
+            let has_fencing_failed = status.active_alarms().any(|alarm| {
                 alarm.code == AlarmCode::FenceFailed && alarm.subject.host.as_deref() == Some(name)
             });
-            has_failed
+            has_fencing_failed
                 && status.host_named(name).is_some_and(|host| {
                     host.watchdog_proof_in_ms.is_none()
                         && host.heard_ago_ms.is_none_or(|ms| ms > MIN_SILENCE_TO_CONFIRM_MS)
@@ -84,83 +91,101 @@ impl ClusterView<'_> {
     }
 
     fn fresh_statuses(&self) -> impl Iterator<Item = &Status> {
-        self.cluster.reports.values().filter(|report| report.is_fresh(self.now)).map(|report| report.status())
+        self.fresh_reports().map(|report| report.status())
     }
 
-    /// Each fence device of a host, by the worst test of the other hosts. A test from before the loss of the host says nothing about now.
+    /// Returns each fence device of `host` with its rating. Several hosts test each device. A failed test
+    /// takes precedence, and otherwise the most recent successful test counts.
     pub(crate) fn fence_devices(&self, host: &HostStatus) -> Vec<(Rating, &FencePathStatus)> {
-        let has_failed =
-            is_unreachable(host) && self.alarm_message(AlarmCode::FenceFailed, &host.name).is_some();
-        let rate = |path: &FencePathStatus| match (&path.error, path.verified_ago_ms) {
-            (Some(_), _) if host.state == HostState::Maintenance => rating(HealthState::Planned, "fails"),
-            (Some(_), _) => rating(HealthState::Alarm, "fails"),
-            (None, _) if has_failed => rating(HealthState::Alarm, "has not confirmed"),
-            (None, Some(ms))
-                if is_unreachable(host) || (host.is_out_of_cluster() && Some(ms) >= host.heard_ago_ms) =>
-            {
-                rating(HealthState::Unknown, "unknown")
-            }
-            (None, Some(_)) => rating(HealthState::Healthy, "answers"),
-            (None, None) => rating(HealthState::Unknown, "not tested"),
-        };
-        let paths = self
-            .fresh_statuses()
-            .flat_map(|status| {
+        let mut paths: Vec<&FencePathStatus> = Vec::new();
+        for status in self.fresh_statuses() {
+            // A host's successful test of its own device does not show that other hosts can fence it.
+            let is_own_report = status.host == host.name;
+            paths.extend(
                 status
                     .fence_paths
                     .iter()
-                    .filter(|path| path.fenced_host != status.host || path.error.is_some())
-            })
-            .filter(|path| path.fenced_host == host.name);
-        let mut paths: Vec<&FencePathStatus> = paths.collect();
+                    .filter(|path| path.fenced_host == host.name && (!is_own_report || path.error.is_some())),
+            );
+        }
         paths.sort_by_key(|path| {
             (&path.device, path.error.is_none(), path.verified_ago_ms.unwrap_or(u64::MAX))
         });
         paths.dedup_by_key(|path| &path.device);
-        paths.into_iter().map(|path| (rate(path), path)).collect()
+        paths.into_iter().map(|path| (self.rate_fence_path(host, path), path)).collect()
     }
 
-    /// What the fence devices of a host have answered, if its fence has failed. Their states stand in until the records have arrived.
+    fn rate_fence_path(&self, host: &HostStatus, path: &FencePathStatus) -> Rating {
+        if path.error.is_some() {
+            let state =
+                if host.state == HostState::Maintenance { HealthState::Planned } else { HealthState::Alarm };
+            return rating(state, "fails");
+        }
+        if is_unreachable(host) && self.alarm_message(AlarmCode::FenceFailed, &host.name).is_some() {
+            return rating(HealthState::Alarm, "has not confirmed");
+        }
+        let Some(verified_ago_ms) = path.verified_ago_ms else {
+            return rating(HealthState::Unknown, "not tested");
+        };
+        // The device may have failed together with its host, so a test from before the loss proves nothing.
+        let predates_loss = host.is_out_of_cluster()
+            && host.heard_ago_ms.is_none_or(|heard_ago_ms| verified_ago_ms >= heard_ago_ms);
+        if is_unreachable(host) || predates_loss {
+            rating(HealthState::Unknown, "unknown")
+        } else {
+            rating(HealthState::Healthy, "answers")
+        }
+    }
+
+    /// Returns the responses of a host's fence devices, or `None` unless fencing the host has failed. Until
+    /// the journal record with the responses has arrived, the devices' current states are returned instead.
     pub(crate) fn fence_answers(&self, host: &HostStatus) -> Option<String> {
         self.alarm_message(AlarmCode::FenceFailed, &host.name)?;
-        let incident = self
-            .incidents()
-            .into_iter()
-            .find(|one| one.report.host == host.name && one.report.incarnation == host.incarnation);
-        if let Some(answers) = incident.and_then(|one| one.fence_answers.clone()) {
+        let incident = self.incidents().into_iter().find(|incident| {
+            incident.report.host == host.name && incident.report.incarnation == host.incarnation
+        });
+        if let Some(answers) = incident.and_then(|incident| incident.fence_answers.clone()) {
             return Some(answers);
         }
-        let states = self.fence_devices(host).into_iter();
-        let states: Vec<String> = states
-            .map(|((_, state), path)| format!("{}: {}", path.device, path.error.as_ref().unwrap_or(&state)))
+        let states: Vec<String> = self
+            .fence_devices(host)
+            .into_iter()
+            .map(|(rating, path)| format!("{}: {}", path.device, path.error.as_ref().unwrap_or(&rating.text)))
             .collect();
         Some(if states.is_empty() { "no fence device has answered".to_owned() } else { states.join("; ") })
     }
 
-    /// What a workload is, such as `VM`.
+    /// Returns a noun for the type of a workload, such as `VM` or `container`.
     pub(crate) fn workload_kind(&self, workload: &WorkloadStatus) -> &'static str {
-        let parts = self.cluster.inventory.workloads.get(&workload.name).map(|one| &one.parts);
-        let has = |kind: &str| parts.into_iter().flatten().any(|(own, _)| own == kind);
-        match () {
-            () if workload.guest.is_some() => "VM",
-            () if has("postgres") => "PostgreSQL",
-            () if has("podman") || has("docker") || has("compose") => "container",
-            () if parts.is_some() => "service",
-            () => "workload",
+        if workload.guest.is_some() {
+            return "VM";
+        }
+        let Some(inventory) = self.cluster.inventory.workloads.get(&workload.name) else { return "workload" };
+        let has_part = |kind: &str| inventory.parts.iter().any(|(part_kind, _)| part_kind == kind);
+        if has_part("postgres") {
+            "PostgreSQL"
+        } else if has_part("podman") || has_part("docker") || has_part("compose") {
+            "container"
+        } else {
+            "service"
         }
     }
 
-    /// The state of a workload that does not serve. `None`: it does.
+    /// Rates a workload that is not serving its clients. Returns `None` if it is serving them.
     pub(crate) fn outage_rating(&self, workload: &WorkloadStatus) -> Option<Rating> {
         let is_down = self.down_names.contains(&workload.name.as_str());
-        let hangs = |host| {
-            let there =
+        let hangs_on = |host| {
+            let own_status =
                 self.fresh_report(host).and_then(|report| report.status().workload_named(&workload.name));
-            there.and_then(|there| there.check.as_ref()).is_some_and(|check| check.state == CheckState::Hangs)
+            own_status
+                .and_then(|status| status.check.as_ref())
+                .is_some_and(|check| check.state == CheckState::Hangs)
         };
         Some(match workload.running_host() {
             Some(_) if !is_down => return None,
-            Some(host) => rating(HealthState::Down, if hangs(host) { "does not answer" } else { "paused" }),
+            Some(host) => {
+                rating(HealthState::Down, if hangs_on(host) { "does not answer" } else { "paused" })
+            }
             None if !workload.possibly_running_on.is_empty() => rating(
                 HealthState::Unknown,
                 format!("may still be running on {}", join_with_or(&workload.possibly_running_on)),
@@ -168,51 +193,53 @@ impl ClusterView<'_> {
             None if !workload.should_run() => rating(HealthState::Planned, "stopped"),
             None if workload.unmanaged_remaining_ms.is_some() => rating(HealthState::Planned, "unmanaged"),
             None if is_down => rating(HealthState::Down, "down"),
-            // A host without a quorum may be the one that is cut off.
+            // For example, the reporting host has no quorum, and the workload may be running on hosts that it
+            // cannot reach.
             None => rating(HealthState::Unknown, "unknown"),
         })
     }
 
-    /// What happens to a running workload if its host crashes now, by the forecast.
+    /// Rates what would happen to a running workload if its host crashed now, according to the agent's
+    /// forecast.
     pub(crate) fn failover_rating(&self, workload: &WorkloadStatus) -> Rating {
-        let of_host = self
-            .cluster
-            .forecasts
-            .iter()
-            .find(|one| one.departing_hosts.first().map(String::as_str) == workload.running_host());
-        let found =
-            of_host.and_then(|all| Some((all, all.workloads.iter().find(|one| one.name == workload.name)?)));
-        let Some((prediction, own)) = found else {
+        let forecast =
+            self.cluster.forecasts.iter().find(|forecast| {
+                forecast.departing_hosts.first().map(String::as_str) == workload.running_host()
+            });
+        let outcome = forecast
+            .and_then(|forecast| forecast.workloads.iter().find(|outcome| outcome.name == workload.name));
+        let Some((forecast, outcome)) = forecast.zip(outcome) else {
             return match workload.takeover_candidates.as_deref() {
                 Some([]) => rating(HealthState::Alarm, "no other host can run it"),
                 Some(_) | None => rating(HealthState::Unknown, "not known yet"),
             };
         };
-        let is_doubt = |concern: &ClusterConcern| {
-            let is_of_other = matches!(concern, ClusterConcern::WorkloadDown(name) | ClusterConcern::WritesWouldBlock(name) if *name != workload.name);
-            concern.is_blocking(prediction.departure) && !is_of_other
+        let Some(target) = &outcome.starts_on else {
+            return rating(HealthState::Alarm, "no other host can run it");
         };
-        let Some(to) = &own.starts_on else { return rating(HealthState::Alarm, "no other host can run it") };
-        match &own.fate {
-            _ if !prediction.quorum.is_quorate() || !prediction.would_get_proof() => {
-                rating(HealthState::Alarm, "waits for an operator")
-            }
+        // An automatic failover needs both a quorum and proof that the crashed host is off.
+        if !forecast.quorum.is_quorate() || !forecast.would_get_proof() {
+            return rating(HealthState::Alarm, "waits for an operator");
+        }
+
+        match &outcome.fate {
             WorkloadFate::Starts | WorkloadFate::StartsWithLoss(_)
-                if prediction.concerns.iter().any(is_doubt) =>
+                if has_blocking_concern(forecast, &workload.name) =>
             {
                 rating(HealthState::Alarm, "failover is not certain")
             }
-            WorkloadFate::Starts if self.host(to).is_ok_and(|(_, to)| to.drained) => {
-                rating(HealthState::Planned, format!("fails over late, to the drained {to}"))
+            WorkloadFate::Starts if self.host(target).is_ok_and(|(_, host)| host.drained) => {
+                rating(HealthState::Planned, format!("fails over late, to the drained {target}"))
             }
-            WorkloadFate::Starts => rating(HealthState::Healthy, format!("fails over to {to}")),
-            WorkloadFate::StartsWithLoss(ms) => {
-                rating(HealthState::Planned, format!("fails over to {to}, may lose {}", format_duration(*ms)))
-            }
-            WorkloadFate::LacksMemory => rating(HealthState::Alarm, format!("{to} lacks the memory")),
-            WorkloadFate::StartMayFail(_) => rating(HealthState::Alarm, format!("may not start on {to}")),
-            WorkloadFate::WaitsForDependency(other) => {
-                rating(HealthState::Alarm, format!("waits for {other}"))
+            WorkloadFate::Starts => rating(HealthState::Healthy, format!("fails over to {target}")),
+            WorkloadFate::StartsWithLoss(ms) => rating(
+                HealthState::Planned,
+                format!("fails over to {target}, may lose {}", format_duration(*ms)),
+            ),
+            WorkloadFate::LacksMemory => rating(HealthState::Alarm, format!("{target} lacks the memory")),
+            WorkloadFate::StartMayFail(_) => rating(HealthState::Alarm, format!("may not start on {target}")),
+            WorkloadFate::WaitsForDependency(dependency) => {
+                rating(HealthState::Alarm, format!("waits for {dependency}"))
             }
             WorkloadFate::AntiAffinityConflict(_) | WorkloadFate::Stranded(_) => {
                 rating(HealthState::Alarm, "no other host may run it")
@@ -220,28 +247,47 @@ impl ClusterView<'_> {
         }
     }
 
-    /// Where the data of a workload is. `None`: the configuration names none.
+    /// Rates the storage or the replicas of a workload. Returns `None` if the workload has no data that we
+    /// know of.
     pub(crate) fn data_rating(&self, workload: &WorkloadStatus) -> Option<Rating> {
-        let Some(copies) = &workload.replication else {
-            let storage = self.cluster.inventory.workloads.get(&workload.name).map(|one| &one.storage);
-            return match storage.filter(|storage| !storage.is_empty()) {
-                Some(storage) => {
-                    Some(rating(HealthState::Healthy, format!("shared storage {}", join_with_and(storage))))
-                }
-                None => workload.guest.as_ref().map(|_| rating(HealthState::Healthy, "its disks")),
-            };
-        };
-        let replicas = || copies.replicas.iter().filter(|copy| copy.state != ReplicaRole::Primary);
-        Some(match replicas().map(|copy| (rate_replica(copy), &copy.host)).max() {
-            None => rating(HealthState::Alarm, "no replica"),
-            Some(((HealthState::Healthy, _), _)) => rating(
+        if let Some(replication) = &workload.replication {
+            return Some(rate_standbys(&replication.replicas));
+        }
+        if let Some(inventory) = self.cluster.inventory.workloads.get(&workload.name)
+            && !inventory.storage.is_empty()
+        {
+            return Some(rating(
                 HealthState::Healthy,
-                format!(
-                    "replica on {}",
-                    join_with_and(&replicas().map(|copy| &copy.host).collect::<Vec<_>>())
-                ),
-            ),
-            Some(((state, words), host)) => rating(state, format!("replica on {host}: {words}")),
-        })
+                format!("shared storage {}", join_with_and(&inventory.storage)),
+            ));
+        }
+        if workload.guest.is_some() {
+            return Some(rating(HealthState::Healthy, "its disks"));
+        }
+        None
     }
+}
+
+/// Whether the forecast has a concern that could prevent the failover of `workload`.
+fn has_blocking_concern(forecast: &Forecast, workload: &str) -> bool {
+    forecast.concerns.iter().any(|concern| {
+        let is_about_other_workload = matches!(
+            concern,
+            ClusterConcern::WorkloadDown(name) | ClusterConcern::WritesWouldBlock(name) if name != workload
+        );
+        concern.is_blocking(forecast.departure) && !is_about_other_workload
+    })
+}
+
+/// Describes the standby replica in the worst state, or lists all standbys if they are healthy.
+fn rate_standbys(replicas: &[ReplicaStatus]) -> Rating {
+    let standbys = || replicas.iter().filter(|replica| replica.state != ReplicaRole::Primary);
+    let Some((worst, host)) = standbys().map(|replica| (rate_replica(replica), &replica.host)).max() else {
+        return rating(HealthState::Alarm, "no replica");
+    };
+    if worst.state != HealthState::Healthy {
+        return rating(worst.state, format!("replica on {host}: {}", worst.text));
+    }
+    let hosts: Vec<_> = standbys().map(|replica| &replica.host).collect();
+    rating(HealthState::Healthy, format!("replica on {}", join_with_and(&hosts)))
 }

@@ -1,4 +1,6 @@
-//! Where reports come from, and where orders go.
+//! The two ways in which this server can be connected to clusters: through the local agent's socket, or
+//! through the telemetry broker (MQTT). Either one delivers the hosts' status reports, and carries operators'
+//! orders.
 
 pub(crate) mod agent;
 pub(crate) mod broker;
@@ -15,43 +17,44 @@ use tokio::sync::mpsc;
 
 use crate::App;
 
-/// Signed orders that may wait for the connection to the broker.
-const OUTBOX: usize = 8;
+/// The number of signed orders that can be queued for the broker.
+const OUTBOX_CAPACITY: usize = 8;
 
+/// The side of the connection that request handlers use to send orders.
 pub(crate) enum ReportSource {
-    /// The socket of this host's agent.
+    /// The path of the local agent's socket.
     Agent(PathBuf),
-    /// The telemetry broker.
+    /// The queue of orders for the telemetry broker.
     Broker(mpsc::Sender<broker::OutgoingOrder>),
 }
 
-/// Reads the reports of a source.
+/// The side of the connection that a background task uses to receive reports.
 pub(crate) enum ReportReader {
     Agent(PathBuf),
     Broker(Box<SessionSettings>, mpsc::Receiver<broker::OutgoingOrder>),
 }
 
 impl ReportSource {
+    /// Uses the broker if `telemetry` is configured, and otherwise the agent at `socket`.
     pub(crate) fn new(telemetry: Option<&Telemetry>, socket: &Path) -> Result<(Self, ReportReader), String> {
         let Some(telemetry) = telemetry else {
             return Ok((Self::Agent(socket.to_owned()), ReportReader::Agent(socket.to_owned())));
         };
-        let (orders, outbox) = mpsc::channel(OUTBOX);
-        Ok((
-            Self::Broker(orders),
-            ReportReader::Broker(Box::new(broker::session_settings(telemetry)?), outbox),
-        ))
+        let (sender, receiver) = mpsc::channel(OUTBOX_CAPACITY);
+        let settings = Box::new(broker::session_settings(telemetry)?);
+        Ok((Self::Broker(sender), ReportReader::Broker(settings, receiver)))
     }
 
-    /// Whether this order can be given from here, by any role.
-    pub(crate) fn can_give(&self, verb: OrderKind) -> bool {
+    /// Whether this source can carry this kind of order, provided that the user has a sufficient role.
+    pub(crate) fn can_give(&self, kind: OrderKind) -> bool {
         if self.is_fleet() {
-            verb.access == OrderAccess::Broker
+            kind.access == OrderAccess::Broker
         } else {
-            TokenRole::needed_for(verb).is_some()
+            TokenRole::needed_for(kind).is_some()
         }
     }
 
+    /// Whether this server monitors a fleet of clusters through the broker.
     pub(crate) fn is_fleet(&self) -> bool {
         matches!(self, Self::Broker(_))
     }

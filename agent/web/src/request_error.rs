@@ -1,4 +1,5 @@
-//! Requests that are refused: why, with which status, and how they are counted and logged.
+//! The errors with which the server refuses a request, their HTTP status codes, and their metrics and
+//! logging.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,36 +11,36 @@ use palisade_client::sanitize_line;
 
 use crate::server::ClientAddress;
 
-/// Refusals of one kind that are logged in one [`LOG_PERIOD`]. A stranger must not fill the disk. All are counted.
-const LOGGED_MAX: u64 = 10;
+/// The number of errors of each kind that are logged per [`LOG_PERIOD`], so that an unauthenticated client
+/// cannot fill the disk. The metrics still count every error.
+const MAX_LOGGED_PER_PERIOD: u64 = 10;
 const LOG_PERIOD: Duration = Duration::from_secs(60);
-/// The most characters of a refusal that are logged. Its text may quote the request.
-const LOGGED_CHARS: usize = 300;
+/// Logged details are truncated to this length, because they may quote the request.
+const MAX_LOGGED_CHARS: usize = 300;
 
-macro_rules! reasons {
-    ($( $reason:ident $code:literal $status:ident, )+) => {
-        /// The kind of a refusal.
+macro_rules! define_error_kinds {
+    ($( $kind:ident $code:literal $status:ident, )+) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub(crate) enum RequestErrorKind {
-            $( $reason, )+
+            $( $kind, )+
         }
 
         impl RequestErrorKind {
-            const ALL: &[Self] = &[$( Self::$reason, )+];
+            const ALL: &[Self] = &[$( Self::$kind, )+];
 
-            /// Its name in problem details and in metrics.
+/// Returns the identifier that API responses and metrics use for this kind of error.
             pub(crate) fn code(self) -> &'static str {
-                match self { $( Self::$reason => $code, )+ }
+                match self { $( Self::$kind => $code, )+ }
             }
 
             pub(crate) fn status(self) -> StatusCode {
-                match self { $( Self::$reason => StatusCode::$status, )+ }
+                match self { $( Self::$kind => StatusCode::$status, )+ }
             }
         }
     };
 }
 
-reasons! {
+define_error_kinds! {
     NoToken "no_token" UNAUTHORIZED,
     WrongToken "wrong_token" UNAUTHORIZED,
     Expired "expired" UNAUTHORIZED,
@@ -64,15 +65,16 @@ impl RequestErrorKind {
     }
 }
 
-/// A request that is refused.
+/// The reason why a request was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RequestError {
     pub(crate) kind: RequestErrorKind,
-    /// What is wrong, and the way out.
+    /// Tells the user what is wrong and how to fix it.
     pub(crate) detail: String,
 }
 
-/// The gate gives the response its body, as a page or as problem details.
+/// The response has no body yet. The middleware finds the error among the response's extensions, and renders
+/// it as HTML or JSON.
 impl IntoResponse for RequestError {
     fn into_response(self) -> Response {
         let mut response = self.kind.status().into_response();
@@ -81,29 +83,36 @@ impl IntoResponse for RequestError {
     }
 }
 
-/// All refusals since the start.
+/// The number of errors of each kind since the server started.
 #[derive(Default)]
-pub(crate) struct RequestErrorCounts(BTreeMap<RequestErrorKind, Count>);
+pub(crate) struct RequestErrorCounts(BTreeMap<RequestErrorKind, ErrorCount>);
 
-struct Count {
+struct ErrorCount {
     total: u64,
-    period_began: Instant,
+    period_started_at: Instant,
     in_period: u64,
 }
 
 impl RequestErrorCounts {
-    pub(crate) fn record(&mut self, client: ClientAddress, refusal: &RequestError) {
+    /// Counts an error, and logs it unless too many of its kind have been logged recently.
+    pub(crate) fn record(&mut self, client: ClientAddress, error: &RequestError) {
         let now = Instant::now();
-        let count = self.0.entry(refusal.kind).or_insert(Count { total: 0, period_began: now, in_period: 0 });
-        if now.duration_since(count.period_began) >= LOG_PERIOD {
-            (count.period_began, count.in_period) = (now, 0);
+        let count =
+            self.0.entry(error.kind).or_insert(ErrorCount { total: 0, period_started_at: now, in_period: 0 });
+        if now.duration_since(count.period_started_at) >= LOG_PERIOD {
+            count.period_started_at = now;
+            count.in_period = 0;
         }
         count.total += 1;
         count.in_period += 1;
-        if count.in_period <= LOGGED_MAX {
-            let detail: String = sanitize_line(&refusal.detail).chars().take(LOGGED_CHARS).collect();
-            let (code, total) = (refusal.kind.code(), count.total);
-            tracing::warn!("refused {} ({code}, {total} since the start): {detail}", client.0);
+        if count.in_period <= MAX_LOGGED_PER_PERIOD {
+            let detail: String = sanitize_line(&error.detail).chars().take(MAX_LOGGED_CHARS).collect();
+            tracing::warn!(
+                "refused {} ({}, {} since the start): {detail}",
+                client.0,
+                error.kind.code(),
+                count.total
+            );
         }
     }
 
@@ -111,9 +120,9 @@ impl RequestErrorCounts {
         const NAME: &str = "palisade_web_refused_total";
         let mut text =
             format!("# HELP {NAME} Requests and connections that were refused.\n# TYPE {NAME} counter\n");
-        for reason in RequestErrorKind::ALL {
-            let total = self.0.get(reason).map_or(0, |count| count.total);
-            let _ = writeln!(text, "{NAME}{{reason=\"{}\"}} {total}", reason.code());
+        for kind in RequestErrorKind::ALL {
+            let total = self.0.get(kind).map_or(0, |count| count.total);
+            let _ = writeln!(text, "{NAME}{{reason=\"{}\"}} {total}", kind.code());
         }
         text
     }

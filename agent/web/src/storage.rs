@@ -1,4 +1,7 @@
-//! What outlasts a restart of this program. If it cannot be kept, a restart only ends the logins, and empties the lists of orders and hosts.
+//! Reads and writes the JSON files that keep sessions, orders and known hosts across a restart of the server.
+//!
+//! Errors are not fatal. If a file is lost, users have to log in again, and the lists of orders and hosts
+//! start out empty.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::{DirBuilderExt as _, lchown};
@@ -9,12 +12,13 @@ use palisade_os::file::{self, Durability, FileAccess};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The `RuntimeDirectory` of the unit.
+/// The `RuntimeDirectory` of the systemd unit, which is cleared by a reboot.
 pub(crate) const RUNTIME_DIR: &str = "/run/palisade-web";
-/// The `StateDirectory` of the unit, which also outlasts a reboot.
+/// The `StateDirectory` of the systemd unit, which survives a reboot.
 pub(crate) const STATE_DIR: &str = "/var/lib/palisade-web";
 
-/// For a start without systemd. [`write()`] reports what follows from a failure.
+/// Creates the directories when systemd has not. A failure is ignored here, because [`write()`] logs it
+/// later.
 pub(crate) fn create_folders(user: &User) {
     for folder in [RUNTIME_DIR, STATE_DIR] {
         if DirBuilder::new().mode(0o700).create(folder).is_ok() {
@@ -23,6 +27,7 @@ pub(crate) fn create_folders(user: &User) {
     }
 }
 
+/// Returns `None` if the file is missing, unreadable or invalid.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
     serde_json::from_slice(&std::fs::read(path).ok()?).ok()
 }

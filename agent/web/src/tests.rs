@@ -1,4 +1,5 @@
-//! The server as its clients meet it, over TLS on loopback. The scenarios `web-page` and `web-fleet` add real agents and a browser.
+//! Tests the server from a client's point of view, over TLS on the loopback interface. This file has the
+//! shared helpers. The end-to-end scenarios `web-page` and `web-fleet` add real agents and a browser.
 
 mod fleet;
 mod guards;
@@ -23,8 +24,9 @@ use crate::certificate::TlsIdentity;
 use crate::host_report::HostReport;
 use crate::report_source::ReportSource;
 
-/// The report of one of the hosts a, b and c, while all is well.
-pub(crate) fn well(cluster: &str, host: &str) -> Status {
+/// Returns the status that `host` reports in a healthy cluster. The hosts are a, b and c, and b runs the
+/// workload db.
+pub(crate) fn healthy_status(cluster: &str, host: &str) -> Status {
     let names = || ["a", "b", "c"].map(str::to_owned).to_vec();
     let member = |name| HostStatus {
         name,
@@ -33,7 +35,6 @@ pub(crate) fn well(cluster: &str, host: &str) -> Status {
         health: Some("healthy".into()),
         ..HostStatus::default()
     };
-    let (desired, here) = ("running".into(), "stopped".into());
     Status {
         cluster: cluster.to_owned(),
         host: host.to_owned(),
@@ -45,8 +46,8 @@ pub(crate) fn well(cluster: &str, host: &str) -> Status {
         hosts: names().into_iter().map(member).collect(),
         workloads: vec![WorkloadStatus {
             name: "db".into(),
-            desired,
-            local_state: here,
+            desired: "running".into(),
+            local_state: "stopped".into(),
             busy_hosts: vec!["b".into()],
             ..Default::default()
         }],
@@ -60,7 +61,8 @@ pub(crate) fn well(cluster: &str, host: &str) -> Status {
     }
 }
 
-/// Each token is its own name.
+/// Writes a token file in which each token's secret is the same as its name. The token `viewer` is read-only,
+/// and `old` has expired.
 fn write_tokens(dir: &TempDir, names: &[&str]) {
     let token = |name: &&str| Token {
         name: (*name).to_owned(),
@@ -72,114 +74,132 @@ fn write_tokens(dir: &TempDir, names: &[&str]) {
     std::fs::write(dir.path().join("tokens.json"), serde_json::to_vec(&tokens).unwrap()).unwrap();
 }
 
-struct Server {
+struct TestServer {
     dir: TempDir,
     app: Arc<App>,
     address: SocketAddr,
     tls: TlsConnector,
 }
 
-struct Answer {
+struct RawResponse {
     status: u16,
-    /// With the head.
+    /// The whole response, including the status line and the headers.
     text: String,
 }
 
-impl Server {
-    /// No reports arrive by themselves.
+impl TestServer {
+    /// Starts a server that does not poll its source, so it has only the reports that the test inserts.
     async fn start(source: ReportSource) -> Self {
         let dir = TempDir::new();
         write_tokens(&dir, &["viewer", "anna", "old"]);
         let identity = TlsIdentity::self_signed(&["127.0.0.1".to_owned()]).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, app) =
-            (listener.local_addr().unwrap(), App::new(source, dir.path().join("tokens.json"), dir.path()));
+        let address = listener.local_addr().unwrap();
+        let app = App::new(source, dir.path().join("tokens.json"), dir.path());
         tokio::spawn(crate::server::serve(listener, identity.server_config().unwrap(), Arc::clone(&app)));
         let tls = TlsConnector::from(palisade_broker::tls::from_ca_pem(&identity.certificate).unwrap());
         Self { dir, app, address, tls }
     }
 
-    /// A server whose agent has reported once, and is gone.
-    async fn with(status: Status) -> Self {
+    /// Starts a server that has one report, and whose agent cannot be reached.
+    async fn with_status(status: Status) -> Self {
         let server = Self::start(ReportSource::Agent("/nonexistent".into())).await;
-        let (cluster, host) = (status.cluster.clone(), status.host.clone());
+        let cluster = status.cluster.clone();
+        let host = status.host.clone();
         let report = HostReport::new(status, Duration::from_secs(600), Instant::now());
         lock(&server.app.clusters).by_name.entry(cluster).or_default().reports.insert(host, report);
         server
     }
 
-    async fn connect(&self, from: [u8; 4]) -> TcpStream {
+    async fn connect(&self, source_ip: [u8; 4]) -> TcpStream {
         let socket = TcpSocket::new_v4().unwrap();
-        socket.bind((from, 0).into()).unwrap();
+        socket.bind((source_ip, 0).into()).unwrap();
         socket.connect(self.address).await.unwrap()
     }
 
-    /// `line` is the method and the path.
-    async fn ask_from(&self, from: [u8; 4], line: &str, headers: &[&str], body: &str) -> Answer {
-        let mut stream = self.tls.connect(self.address.ip().into(), self.connect(from).await).await.unwrap();
+    /// Sends one request. `request_line` is the method and the path, such as `GET /`.
+    async fn request_from(
+        &self,
+        source_ip: [u8; 4],
+        request_line: &str,
+        headers: &[&str],
+        body: &str,
+    ) -> RawResponse {
+        let mut stream =
+            self.tls.connect(self.address.ip().into(), self.connect(source_ip).await).await.unwrap();
         let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();
-        let head =
-            format!("{line} HTTP/1.1\r\nhost: here\r\nconnection: close\r\ncontent-length: {}", body.len());
+        let head = format!(
+            "{request_line} HTTP/1.1\r\nhost: here\r\nconnection: close\r\ncontent-length: {}",
+            body.len()
+        );
         stream.write_all(format!("{head}\r\n{headers}\r\n{body}").as_bytes()).await.unwrap();
-        let mut whole = Vec::new();
-        // The server does not read the rest of a request that is too large.
-        drop(stream.read_to_end(&mut whole).await);
-        let text = String::from_utf8(whole).unwrap();
-        Answer {
-            status: text.get(9..12).unwrap_or_else(|| panic!("{line}: no answer")).parse().unwrap(),
+        let mut bytes = Vec::new();
+        // The server may reset the connection, because it does not read the rest of an oversized request.
+        drop(stream.read_to_end(&mut bytes).await);
+        let text = String::from_utf8(bytes).unwrap();
+        RawResponse {
+            status: text.get(9..12).unwrap_or_else(|| panic!("{request_line}: no answer")).parse().unwrap(),
             text,
         }
     }
 
-    async fn ask(&self, line: &str, headers: &[&str], body: &str) -> Answer {
-        self.ask_from([127, 0, 0, 1], line, headers, body).await
+    async fn request(&self, request_line: &str, headers: &[&str], body: &str) -> RawResponse {
+        self.request_from([127, 0, 0, 1], request_line, headers, body).await
     }
 
-    /// The header with the cookie of a new session.
+    /// Logs in, and returns a `Cookie` header for the session. The header also has an unrelated, non-ASCII
+    /// cookie.
     async fn log_in(&self, token: &str) -> String {
-        let answer = self.ask("POST /login", &[FORM, OWN], &format!("token={token}")).await;
-        let cookie = between(&answer.text, "set-cookie: ", "\r\n");
+        let response =
+            self.request("POST /login", &[FORM_CONTENT, SAME_ORIGIN], &format!("token={token}")).await;
+        let cookie = between(&response.text, "set-cookie: ", "\r\n");
         assert!(cookie.ends_with("; Path=/; Secure; HttpOnly; SameSite=Lax"), "{cookie}");
         format!("cookie: name=Jürgen; {}", between(cookie, "", ";"))
     }
 
-    async fn refused(&self, reason: &str) -> usize {
-        let metrics = self.ask_from([127, 0, 0, 9], "GET /metrics", &[VIEWER], "").await.text;
+    /// Returns how many requests the server has refused for this reason, according to its metrics.
+    async fn error_count(&self, reason: &str) -> usize {
+        let metrics = self.request_from([127, 0, 0, 9], "GET /metrics", &[VIEWER_TOKEN], "").await.text;
         between(&metrics, &format!("{{reason=\"{reason}\"}} "), "\n").parse().unwrap()
     }
 }
 
-const FORM: &str = "content-type: application/x-www-form-urlencoded";
-const JSON: &str = "content-type: application/json";
-const OWN: &str = "sec-fetch-site: same-origin";
-const VIEWER: &str = "authorization: Bearer viewer";
-const ANNA: &str = "authorization: bearer anna";
+// Request headers.
+const FORM_CONTENT: &str = "content-type: application/x-www-form-urlencoded";
+const JSON_CONTENT: &str = "content-type: application/json";
+const SAME_ORIGIN: &str = "sec-fetch-site: same-origin";
+const VIEWER_TOKEN: &str = "authorization: Bearer viewer";
+const OPERATOR_TOKEN: &str = "authorization: bearer anna";
 
+/// Returns the text between the first `before` and the following `after`.
 fn between<'a>(text: &'a str, before: &str, after: &str) -> &'a str {
     let found = text.split_once(before).and_then(|(_, rest)| rest.split_once(after));
     found.unwrap_or_else(|| panic!("no `{before}` in {text}")).0
 }
 
-/// The scenarios of the page have neither copies nor backups.
+/// The end-to-end scenarios do not cover this, because their clusters have neither replicas nor backups.
 #[test]
-fn copies_and_backups_are_shown() {
+fn the_workload_page_shows_replicas_and_backups() {
     palisade_testing::run_async(async {
         let mut status = palisade_testing::sample_status();
         status.jobs[0].workload = Some("db".into());
-        let server = Server::with(status).await;
-        let page = server.ask("GET /workloads/db", &[&server.log_in("viewer").await], "").await.text;
-        let words = |table: &str| {
+        let server = TestServer::with_status(status).await;
+        let page = server.request("GET /workloads/db", &[&server.log_in("viewer").await], "").await.text;
+        let cell_texts = |table: &str| {
             let rows =
                 between(between(&page, &format!("aria-label=\"{table}\""), "</table>"), "<tbody", "</tbody>");
             let texts = rows.split('<').filter_map(|part| Some(part.split_once('>')?.1.trim()));
             texts.filter(|text| !text.is_empty()).collect::<Vec<_>>().join("|")
         };
-        assert_eq!(words("Replication"), "a|primary|c|not in sync|3 MiB");
+        assert_eq!(cell_texts("Replication"), "a|primary|c|not in sync|3 MiB");
         assert_eq!(
-            words("Backups"),
+            cell_texts("Backups"),
             "db|db|60 min ago|24 h ago|48.3 s|alarm|old backups were not deleted: the repository is locked by process 812 on c"
         );
-        let answer = server.ask("GET /v1/backups", &[VIEWER], "").await.text;
-        assert!(answer.contains(r#""name":"db""#) && answer.contains(r#""recovery_ms":48300"#), "{answer}");
+        let response = server.request("GET /v1/backups", &[VIEWER_TOKEN], "").await.text;
+        assert!(
+            response.contains(r#""name":"db""#) && response.contains(r#""recovery_ms":48300"#),
+            "{response}"
+        );
     });
 }

@@ -1,6 +1,11 @@
-//! How a cluster is, by the reports of all of its hosts. The worst part decides, and an old report never says that all is well.
+//! Combines the status reports of a cluster's hosts into one view of the cluster's health.
 //!
-//! Decides: which host's report counts, and which reports are too old. Never: reads a clock, or judges a report.
+//! Hosts can disagree, and the last report of a failed host may still say that all is well. So one fresh
+//! report is chosen as the *deciding report*, which describes the cluster as a whole. The other members
+//! contribute only their local problems, and the worst problem determines the state. Without a fresh report,
+//! the state is unknown.
+//!
+//! This module does not read the clock. The caller passes in the current time.
 
 use std::time::Instant;
 
@@ -20,22 +25,22 @@ use crate::host_report::{HostReport, ReportedProblems};
 use crate::incidents::IncidentTimeline;
 use crate::request_error::{RequestError, RequestErrorKind};
 
-/// The worst comes last.
+/// Ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum HealthState {
     #[serde(rename = "well")]
     Healthy,
-    /// An operator wanted it.
+    /// An operator has caused the condition on purpose, as with maintenance.
     Planned,
-    /// It works, but needs a person.
+    /// The service works, but needs attention.
     Alarm,
     Unknown,
     Down,
 }
 
 impl HealthState {
-    fn of(problem: &Problem) -> Self {
+    fn from_problem(problem: &Problem) -> Self {
         match problem.condition {
             ClusterCondition::Down => Self::Down,
             _ if problem.planned => Self::Planned,
@@ -44,7 +49,7 @@ impl HealthState {
     }
 }
 
-/// One thing that is not well.
+/// A problem, with its severity and the hosts that report it.
 #[derive(Debug, Serialize)]
 pub(crate) struct ClusterFinding<'a> {
     pub(crate) state: HealthState,
@@ -58,17 +63,18 @@ pub(crate) struct ClusterView<'a> {
     pub(crate) cluster: &'a ClusterData,
     pub(crate) now: Instant,
     pub(crate) state: HealthState,
-    /// The verdict in a few words.
+    /// The state in a few words, such as `DOWN: db`.
     pub(crate) verdict_title: String,
-    /// The report that counts. If the state is unknown, it is the last one.
+    /// The report that describes the cluster as a whole. If the state is unknown, this is the newest stale
+    /// report.
     pub(crate) deciding_report: Option<&'a HostReport>,
-    /// The worst first.
+    /// Worst first.
     pub(crate) findings: Vec<ClusterFinding<'a>>,
-    /// The workloads that are down, or `quorum`.
+    /// The names of the workloads that are down, or the word `quorum` if the quorum is lost.
     pub(crate) down_names: Vec<&'a str>,
 }
 
-/// The part of a cluster that a page or an answer is about.
+/// The part of a cluster that a page or an API response is about.
 #[derive(Clone, Copy)]
 pub(crate) enum ViewScope<'a> {
     All,
@@ -77,7 +83,7 @@ pub(crate) enum ViewScope<'a> {
 }
 
 impl ViewScope<'_> {
-    /// Whether it has something that belongs to these hosts, and to this workload.
+    /// Whether this scope includes an item that belongs to the given hosts and workload.
     pub(crate) fn contains<'n>(
         self,
         hosts: impl IntoIterator<Item = &'n String>,
@@ -90,31 +96,40 @@ impl ViewScope<'_> {
         }
     }
 
-    pub(crate) fn contains_finding(
-        self,
-        ClusterFinding { problem, reported_by, .. }: &ClusterFinding<'_>,
-    ) -> bool {
-        let has_topic = |problem: &Problem| match &problem.topic {
-            ProblemTopic::Down(names) => names.iter().any(|name| self.contains(None, Some(name))),
+    pub(crate) fn contains_finding(self, finding: &ClusterFinding<'_>) -> bool {
+        let is_in_scope = |problem: &Problem| self.contains_problem(problem, &finding.reported_by);
+        match self {
+            Self::All => true,
+            Self::Host(_) => is_in_scope(&finding.problem),
+            Self::Workload(_) => {
+                is_in_scope(&finding.problem) || finding.problem.consequences.iter().any(is_in_scope)
+            }
+        }
+    }
+
+    fn contains_problem(self, problem: &Problem, reported_by: &[&str]) -> bool {
+        // Every member reports planned work, so reporting it does not make a host affected by it.
+        let is_reporting_host =
+            !problem.planned && matches!(self, Self::Host(name) if reported_by.contains(&name));
+        match &problem.topic {
+            ProblemTopic::Down(workloads) => workloads.iter().any(|name| self.contains(None, Some(name))),
+            ProblemTopic::CoverageGap(_, workloads) => {
+                workloads.iter().any(|name| self.contains(None, Some(name)))
+            }
             ProblemTopic::HostMissing(host) => self.contains([host], None),
-            ProblemTopic::CoverageGap(_, names) => names.iter().any(|name| self.contains(None, Some(name))),
-            ProblemTopic::Alarm(_, about) if let Some(host) = &about.host => {
-                // Hosts that say the same, each about itself, share one finding.
-                let is_shared = !problem.planned && reported_by.contains(&host.as_str());
-                self.contains([host], about.workload.as_ref())
-                    || matches!(self, Self::Host(name) if is_shared && reported_by.contains(&name))
+            ProblemTopic::Alarm(_, subject) => {
+                // If several hosts raise the same alarm about themselves, the alarms are merged into one
+                // finding whose subject is only one of those hosts. Such a finding concerns every host that
+                // reported it.
+                let concerns_reporters =
+                    subject.host.as_ref().is_none_or(|host| reported_by.contains(&host.as_str()));
+                self.contains(&subject.host, subject.workload.as_ref())
+                    || (concerns_reporters && is_reporting_host)
             }
-            ProblemTopic::Alarm(_, about) if self.contains(None, about.workload.as_ref()) => true,
-            ProblemTopic::Alarm(..)
-            | ProblemTopic::FailingProbe(_)
-            | ProblemTopic::NamedState(_)
-            | ProblemTopic::Other => {
-                matches!(self, Self::Host(name) if !problem.planned && reported_by.contains(&name))
+            ProblemTopic::FailingProbe(_) | ProblemTopic::NamedState(_) | ProblemTopic::Other => {
+                is_reporting_host
             }
-        };
-        matches!(self, Self::All)
-            || has_topic(problem)
-            || (matches!(self, Self::Workload(_)) && problem.consequences.iter().any(has_topic))
+        }
     }
 
     pub(crate) fn contains_incident(self, incident: &IncidentTimeline) -> bool {
@@ -130,95 +145,125 @@ impl ViewScope<'_> {
     }
 }
 
-/// A backup, as the host that makes it reports it.
+/// A configured backup, as one host reports it.
 pub(crate) struct ReportedBackup<'a> {
     pub(crate) name: &'a str,
     pub(crate) report: &'a HostReport,
     pub(crate) backup_job: &'a JobStatus,
     pub(crate) restore_test_job: Option<&'a JobStatus>,
-    /// Whether this host makes it now. The state of a job is up to a minute older than the report.
+    /// Whether this host is currently responsible for making the backup.
     pub(crate) is_assigned: bool,
 }
 
 impl<'a> ClusterView<'a> {
     pub(crate) fn new(name: &'a str, cluster: &'a ClusterData, now: Instant) -> Self {
-        let last = cluster.reports.values().map(Box::as_ref).min_by_key(|report| report.age(now));
-        let (title, (findings, down)) = ("Unknown".to_owned(), Default::default());
+        let newest_report = cluster.reports.values().map(Box::as_ref).min_by_key(|report| report.age(now));
         let mut view = Self {
             name,
             cluster,
             now,
             state: HealthState::Unknown,
-            verdict_title: title,
-            deciding_report: last,
-            findings,
-            down_names: down,
+            verdict_title: "Unknown".to_owned(),
+            deciding_report: newest_report,
+            findings: Vec::new(),
+            down_names: Vec::new(),
         };
-        let Some(report) = view.best_report() else { return view };
-        let mut reports = vec![(report, &report.cluster_problems)];
-        let mut silences = Vec::new();
-        for member in
-            report.connected_hosts.iter().filter(|member| report.is_quorate && **member != report.host)
-        {
-            match view.fresh_report(member) {
-                Some(own) => reports.push((own, &own.host_problems)),
-                None => silences.push((member.as_str(), vec![view.silence(member)])),
-            }
+        if let Some(report) = view.choose_deciding_report() {
+            view.assess_health(report);
         }
-        let parts = reports
-            .iter()
-            .map(|(report, problems)| (report.host.as_str(), aged(problems, report.age_ms(now))));
-        let ClusterVerdict { title, problems, .. } =
-            ClusterVerdict::from_problems(&report.host, parts.chain(silences));
-        for name in reports.iter().flat_map(|&(_, problems)| &problems.down_names) {
-            view.down_names.extend((!view.down_names.contains(&name.as_str())).then_some(name.as_str()));
-        }
-        let finding = |problem: Problem| {
-            let hosts = reports.iter().map(|&(report, _)| report.host.as_str());
-            let reported_by =
-                hosts.filter(|host| problem.reported_by.iter().any(|name| name == host)).collect();
-            ClusterFinding { state: HealthState::of(&problem), problem, reported_by }
-        };
-        view.findings = problems.into_iter().map(finding).collect();
-        view.state = view.findings.first().map_or(HealthState::Healthy, |worst| worst.state);
-        (view.verdict_title, view.deciding_report) = (title, Some(report));
         view
     }
 
-    /// The report of this host, unless it is too old.
+    /// Fills in the state and the findings from the deciding report and the reports of the other members.
+    fn assess_health(&mut self, deciding_report: &'a HostReport) {
+        let mut reports = vec![(deciding_report, &deciding_report.cluster_problems)];
+        let mut silent_members = Vec::new();
+        if deciding_report.is_quorate {
+            for member in deciding_report.connected_hosts.iter().filter(|host| **host != deciding_report.host)
+            {
+                match self.fresh_report(member) {
+                    Some(report) => reports.push((report, &report.host_problems)),
+                    None => silent_members.push((member.as_str(), vec![self.missing_report_problem(member)])),
+                }
+            }
+        }
+
+        let problems_by_host = reports.iter().map(|(report, problems)| {
+            (report.host.as_str(), with_age_added(problems, report.age_ms(self.now)))
+        });
+        let ClusterVerdict { title, problems, .. } =
+            ClusterVerdict::from_problems(&deciding_report.host, problems_by_host.chain(silent_members));
+
+        for name in reports.iter().flat_map(|&(_, problems)| &problems.down_names) {
+            if !self.down_names.contains(&name.as_str()) {
+                self.down_names.push(name);
+            }
+        }
+        for problem in problems {
+            let hosts = reports.iter().map(|&(report, _)| report.host.as_str());
+            let reported_by =
+                hosts.filter(|host| problem.reported_by.iter().any(|name| name == host)).collect();
+            self.findings.push(ClusterFinding {
+                state: HealthState::from_problem(&problem),
+                problem,
+                reported_by,
+            });
+        }
+        self.state = self.findings.first().map_or(HealthState::Healthy, |worst| worst.state);
+        self.verdict_title = title;
+        self.deciding_report = Some(deciding_report);
+    }
+
+    /// Whether the view is based on a fresh report, so that it describes the cluster's current state.
+    pub(crate) fn is_fresh(&self) -> bool {
+        self.state != HealthState::Unknown
+    }
+
+    /// Returns the deciding report, unless it is stale.
+    pub(crate) fn current_report(&self) -> Option<&'a HostReport> {
+        if self.is_fresh() { self.deciding_report } else { None }
+    }
+
+    pub(crate) fn fresh_reports(&self) -> impl Iterator<Item = &'a HostReport> {
+        self.cluster.reports.values().map(Box::as_ref).filter(|report| report.is_fresh(self.now))
+    }
+
+    /// Returns the report of `host`, unless it is stale.
     pub(crate) fn fresh_report(&self, host: &str) -> Option<&'a HostReport> {
         self.cluster.reports.get(host).map(Box::as_ref).filter(|report| report.is_fresh(self.now))
     }
 
-    /// The load of this host, unless it is too old.
+    /// Returns the resource usage of `host`, unless it is stale.
     pub(crate) fn fresh_load(&self, host: &str) -> Option<&'a HostLoad> {
         self.cluster.loads.get(host).filter(|load| load.is_fresh(self.now))
     }
 
-    /// The newest report of a host with a quorum, because an older one may be the last word of a dead host. The coordinator knows more about
-    /// a fence, so its report counts if it agrees.
-    fn best_report(&self) -> Option<&'a HostReport> {
+    /// Chooses the newest report of a host that has quorum, because an older one may come from a host that
+    /// has failed since. The coordinator knows more about fencing, so its report is preferred if the two
+    /// agree. If no host has quorum, any fresh report of a host without quorum is chosen.
+    fn choose_deciding_report(&self) -> Option<&'a HostReport> {
         let now = self.now;
-        let fresh =
-            || self.cluster.reports.values().map(Box::as_ref).filter(move |report| report.is_fresh(now));
-        let lost_quorum_ms =
-            |report: &HostReport| Some(report.without_quorum_for_ms?.saturating_add(report.age_ms(now)));
-        // If a member has lost its quorum, earlier reports of a quorum say nothing about the present.
-        let last_loss_ms = fresh().filter_map(lost_quorum_ms).min().unwrap_or(u64::MAX);
-        let has_quorum = |report: &&HostReport| report.is_quorate && report.age_ms(now) < last_loss_ms;
-        let Some(newest) = fresh().filter(has_quorum).min_by_key(|report| report.age(now)) else {
-            return fresh().find(|report| !report.is_quorate);
+        // Once a member has lost quorum, earlier reports that claim a quorum may no longer be true.
+        let quorum_lost_ago_ms = self
+            .fresh_reports()
+            .filter_map(|report| Some(report.without_quorum_for_ms?.saturating_add(report.age_ms(now))))
+            .min()
+            .unwrap_or(u64::MAX);
+        let has_quorum = |report: &&HostReport| report.is_quorate && report.age_ms(now) < quorum_lost_ago_ms;
+        let Some(newest) = self.fresh_reports().filter(has_quorum).min_by_key(|report| report.age(now))
+        else {
+            return self.fresh_reports().find(|report| !report.is_quorate);
         };
-        let coordinator =
-            newest.coordinator.as_ref().and_then(|host| self.fresh_report(host)).filter(has_quorum);
-        let agrees = |other: &&HostReport| {
-            other.cluster_problems.down_names == newest.cluster_problems.down_names
-                && other.connected_hosts == newest.connected_hosts
+
+        let agrees_with_newest = |report: &&HostReport| {
+            report.cluster_problems.down_names == newest.cluster_problems.down_names
+                && report.connected_hosts == newest.connected_hosts
         };
-        coordinator.filter(agrees).or(Some(newest))
+        let coordinator_report = newest.coordinator.as_ref().and_then(|host| self.fresh_report(host));
+        Some(coordinator_report.filter(has_quorum).filter(agrees_with_newest).unwrap_or(newest))
     }
 
-    fn silence(&self, member: &str) -> Problem {
+    fn missing_report_problem(&self, member: &str) -> Problem {
         Problem {
             duration_ms: self.cluster.reports.get(member).map(|report| report.age_ms(self.now)),
             remedy: Some(format!("Run `palisade status` on {member}")),
@@ -227,27 +272,30 @@ impl<'a> ClusterView<'a> {
         }
     }
 
-    /// For how long the cluster has been in this state, as far as this is known.
+    /// Returns how long the cluster has been in its current state, if that is known.
     pub(crate) fn state_duration_ms(&self) -> Option<u64> {
         if self.state == HealthState::Unknown {
-            return self.deciding_report.map(|last| last.age_ms(self.now));
+            return self.deciding_report.map(|report| report.age_ms(self.now));
         }
-        let worst = self.findings.iter().filter(|finding| finding.state == self.state);
-        worst.filter_map(|finding| finding.problem.duration_ms).max()
+        let worst_findings = self.findings.iter().filter(|finding| finding.state == self.state);
+        worst_findings.filter_map(|finding| finding.problem.duration_ms).max()
     }
 
-    /// What the last report of a cluster said, whose state is unknown now.
+    /// Describes the age and the content of the last report, for a cluster whose state is unknown.
     pub(crate) fn describe_last_report(&self) -> String {
-        let Some(last) = self.deciding_report else { return "No report is known".to_owned() };
-        let said = last.cluster_problems.all.first().map_or("all was well", |problem| &problem.description);
-        format!("The last report is {} old: {said}", format_duration(last.age_ms(self.now)))
+        let Some(report) = self.deciding_report else { return "No report is known".to_owned() };
+        let summary =
+            report.cluster_problems.all.first().map_or("all was well", |problem| &problem.description);
+        format!("The last report is {} old: {summary}", format_duration(report.age_ms(self.now)))
     }
 
-    /// The heads of the notes in the report that counts.
+    /// Returns the headers of the cluster's *notes*, the replicated documents about drills, plans and
+    /// notifications.
     pub(crate) fn note_heads(&self) -> &'a [NoteHead] {
         self.deciding_report.map_or(&[], |report| &report.status().notes)
     }
 
+    /// Returns the status of the named host, together with the deciding report that contains it.
     pub(crate) fn host(&self, name: &str) -> Result<(&'a HostReport, &'a HostStatus), RequestError> {
         let found = self.deciding_report.and_then(|report| Some((report, report.status().host_named(name)?)));
         found.ok_or_else(|| {
@@ -255,6 +303,7 @@ impl<'a> ClusterView<'a> {
         })
     }
 
+    /// Returns the status of the named workload, together with the deciding report that contains it.
     pub(crate) fn workload(&self, name: &str) -> Result<(&'a HostReport, &'a WorkloadStatus), RequestError> {
         let found =
             self.deciding_report.and_then(|report| Some((report, report.status().workload_named(name)?)));
@@ -279,88 +328,86 @@ impl<'a> ClusterView<'a> {
         })
     }
 
-    /// This status with what only the other hosts know about the copies of workloads' data, and about their guests.
-    pub(crate) fn with_replicas(&self, status: &Status) -> Status {
-        let mut all = self.with_unprotected_guests(status);
-        for report in self.cluster.reports.values().filter(|report| report.is_fresh(self.now)) {
-            all.merge_replicas_from(report.status());
-            all.merge_guests_from(report.status());
+    /// Like [`Self::status_with_unprotected_guests`], but also merges in what each host reports about its
+    /// replicas and the VMs of its workloads.
+    pub(crate) fn status_with_replicas(&self, status: &Status) -> Status {
+        let mut merged = self.status_with_unprotected_guests(status);
+        for report in self.fresh_reports() {
+            merged.merge_replicas_from(report.status());
+            merged.merge_guests_from(report.status());
         }
-        all
+        merged
     }
 
-    /// This status with the unprotected guests of the other hosts.
-    pub(crate) fn with_unprotected_guests(&self, status: &Status) -> Status {
-        let mut all = status.clone();
-        for report in self.cluster.reports.values().filter(|report| report.is_fresh(self.now)) {
-            all.merge_unprotected_from(report.status());
-            all.merge_test_results_from(report.status());
+    /// Returns a copy of `status` that includes every host's test results and unprotected guests (VMs that
+    /// belong to no workload).
+    pub(crate) fn status_with_unprotected_guests(&self, status: &Status) -> Status {
+        let mut merged = status.clone();
+        for report in self.fresh_reports() {
+            merged.merge_unprotected_from(report.status());
+            merged.merge_test_results_from(report.status());
         }
-        all
+        merged
     }
 
-    /// The notes about the parts that the hosts do not check.
+    /// Returns remarks about the hardware parts whose health the hosts cannot check.
     pub(crate) fn unchecked_parts_notes(&self) -> Vec<String> {
-        let fresh = self.cluster.reports.values().filter(|report| report.is_fresh(self.now));
-        palisade_client::health::summary::unchecked_notes(fresh.map(|report| report.status()))
+        palisade_client::health::summary::unchecked_notes(self.fresh_reports().map(|report| report.status()))
     }
 
-    /// The hosts that refuse a workload only for its earlier failures. An operator's move tries them again.
+    /// Returns the hosts that refuse `workload` only because it has failed there before. An operator can
+    /// still move the workload to such a host, which makes the host try again.
     pub(crate) fn hosts_to_retry(&self, workload: &WorkloadStatus) -> Vec<String> {
-        let is_offered = |host: &String| {
+        let is_current_or_candidate = |host: &String| {
             workload.busy_hosts.contains(host)
-                || workload.takeover_candidates.iter().flatten().any(|able| able == host)
+                || workload.takeover_candidates.iter().flatten().any(|candidate| candidate == host)
         };
-        let members =
-            self.cluster.reports.values().filter(|report| report.is_fresh(self.now) && report.is_quorate);
-        members
-            .filter(|report| {
-                !is_offered(&report.host) && refuses_only_for_failures(report.status(), &workload.name)
-            })
+        self.fresh_reports()
+            .filter(|report| report.is_quorate && !is_current_or_candidate(&report.host))
+            .filter(|report| refuses_only_for_failures(report.status(), &workload.name))
             .map(|report| report.host.clone())
             .collect()
     }
 
-    /// The backups by their names. One that no host makes at present is listed with the reason.
+    /// Returns the backups, sorted by name. Each is listed once for every host that currently makes it. A
+    /// backup that no host makes is listed once, so that the reason can be shown.
     pub(crate) fn backups(&self) -> Vec<ReportedBackup<'a>> {
-        let prefix = BackupTask::Save.job_name("");
-        let mut all = Vec::new();
-        for report in self.cluster.reports.values() {
-            for save in &report.status().jobs {
-                let Some(name) = save.name.strip_prefix(&prefix) else { continue };
-                let prove = report
-                    .status()
-                    .jobs
-                    .iter()
-                    .find(|job| job.name == BackupTask::RestoreTest.job_name(name));
-                let workload = save.workload.as_ref().and_then(|name| report.status().workload_named(name));
-                let is_here = workload.map_or(save.not_run_here_reason.is_none(), |one| {
-                    one.running_host() == Some(&report.host)
-                });
-                all.push(ReportedBackup {
-                    name,
-                    report,
-                    backup_job: save,
-                    restore_test_job: prove,
-                    is_assigned: is_here,
-                });
-            }
-        }
-        let is_made = |backup: &ReportedBackup<'_>| backup.is_assigned && backup.report.is_fresh(self.now);
-        // After a failover, the report of the dead host still says that it makes the backup.
-        all.sort_by_key(|backup| (backup.name, !is_made(backup), !backup.is_assigned));
-        all.dedup_by(|later, first| later.name == first.name && !is_made(later));
-        all
+        let mut backups: Vec<_> =
+            self.cluster.reports.values().flat_map(|report| backups_in(report)).collect();
+        // After a failover, the stale report of the failed host still says that this host makes the backup.
+        let is_active = |backup: &ReportedBackup<'_>| backup.is_assigned && backup.report.is_fresh(self.now);
+        backups.sort_by_key(|backup| (backup.name, !is_active(backup), !backup.is_assigned));
+        backups.dedup_by(|backup, previous| backup.name == previous.name && !is_active(backup));
+        backups
     }
 }
 
-/// The problems of a report that is so old.
-fn aged(problems: &ReportedProblems, age_ms: u64) -> Vec<Problem> {
-    let aged = |problem: &Problem| Problem {
+/// Returns a backup for each backup job in one host's report.
+fn backups_in(report: &HostReport) -> Vec<ReportedBackup<'_>> {
+    let status = report.status();
+    let job_name_prefix = BackupTask::Save.job_name("");
+    let mut backups = Vec::new();
+    for backup_job in &status.jobs {
+        let Some(name) = backup_job.name.strip_prefix(&job_name_prefix) else { continue };
+        let restore_test_job =
+            status.jobs.iter().find(|job| job.name == BackupTask::RestoreTest.job_name(name));
+        // A job's state can be a minute older than the report, so the workload's location is more reliable.
+        let is_assigned = match backup_job.workload.as_ref().and_then(|name| status.workload_named(name)) {
+            Some(workload) => workload.running_host() == Some(&report.host),
+            None => backup_job.not_run_here_reason.is_none(),
+        };
+        backups.push(ReportedBackup { name, report, backup_job, restore_test_job, is_assigned });
+    }
+    backups
+}
+
+/// Returns a report's problems with their durations extended by the report's age.
+fn with_age_added(problems: &ReportedProblems, age_ms: u64) -> Vec<Problem> {
+    let add_age = |problem: &Problem| Problem {
         duration_ms: problem.duration_ms.map(|ms| ms.saturating_add(age_ms)),
         ..problem.clone()
     };
-    problems.all.iter().map(aged).collect()
+    problems.all.iter().map(add_age).collect()
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! One host or one workload, with all that its page shows.
+//! The API's responses about a single host or workload. Each has the same information as the corresponding
+//! web page, including the orders (operator commands) that are currently available.
 
 use axum::extract::{Path, Query, State};
 use palisade_client::backups::BackupListing;
@@ -8,91 +9,113 @@ use super::{ApiResult, AppState, ClusterQuery, cluster_summary, respond_for_clus
 use crate::history::{Availability, DAY_MS, PERIODS_DAYS, now_ms};
 use crate::offered_orders::{self, OfferedOrder};
 use crate::report_source::ReportSource;
-use crate::view::{self, ClusterView, ViewScope};
+use crate::view::{ClusterView, ViewScope};
 
 pub(super) async fn host(
     State(app): AppState,
     Path(name): Path<String>,
-    Query(which): Query<ClusterQuery>,
+    Query(query): Query<ClusterQuery>,
 ) -> ApiResult {
-    respond_for_cluster(&app, &which, |view| {
+    respond_for_cluster(&app, &query, |view| {
         let (report, host) = view.host(&name)?;
-        let runs = report.status().workloads.iter().filter(|one| one.running_host() == Some(&name));
-        let all = view.with_unprotected_guests(report.status());
-        let own = json!({ "host": present(view, all.host_named(&name)), "runs": present(view, runs.map(|one| &one.name).collect::<Vec<_>>()) });
-        Ok(with_common(own, view, ViewScope::Host(&name), offered_orders::for_host(view, host), &app.source))
+        let workloads = &report.status().workloads;
+        let running_here: Vec<&String> = workloads
+            .iter()
+            .filter(|workload| workload.running_host() == Some(&name))
+            .map(|workload| &workload.name)
+            .collect();
+        let status = view.status_with_unprotected_guests(report.status());
+        let body = json!({
+            "host": unless_stale(view, status.host_named(&name)),
+            "runs": unless_stale(view, running_here),
+        });
+        let offers = offered_orders::for_host(view, host);
+        Ok(with_common_fields(body, view, ViewScope::Host(&name), offers, &app.source))
     })
 }
 
 pub(super) async fn workload(
     State(app): AppState,
     Path(name): Path<String>,
-    Query(which): Query<ClusterQuery>,
+    Query(query): Query<ClusterQuery>,
 ) -> ApiResult {
-    respond_for_cluster(&app, &which, |view| {
-        let ((report, workload), now_ms) = (view.workload(&name)?, now_ms());
-        let past = view.workload_history(workload, now_ms);
-        let periods = PERIODS_DAYS.map(|days| {
-            (format!("days_{days}"), json!(Availability::for_period(&past, now_ms - days * DAY_MS, now_ms)))
+    respond_for_cluster(&app, &query, |view| {
+        let (report, workload) = view.workload(&name)?;
+        let now_ms = now_ms();
+        let history = view.workload_history(workload, now_ms);
+        let availability_by_period = PERIODS_DAYS.map(|days| {
+            let availability = Availability::for_period(&history, now_ms - days * DAY_MS, now_ms);
+            (format!("days_{days}"), json!(availability))
         });
-        let own = json!({
-            "workload": present(view, view.with_replicas(report.status()).workload_named(&name)),
-            "outages": past.outages,
-            "availability": Value::Object(periods.into_iter().collect()),
+        let status = view.status_with_replicas(report.status());
+        let body = json!({
+            "workload": unless_stale(view, status.workload_named(&name)),
+            "outages": history.outages,
+            "availability": Value::Object(availability_by_period.into_iter().collect()),
             "unread_journals": view.cluster.journal_history.unread_hosts(report.status()),
         });
-        Ok(with_common(
-            own,
-            view,
-            ViewScope::Workload(&name),
-            offered_orders::for_workload(view, workload),
-            &app.source,
-        ))
+        let offers = offered_orders::for_workload(view, workload);
+        Ok(with_common_fields(body, view, ViewScope::Workload(&name), offers, &app.source))
     })
 }
 
-/// A program must not take an old report for the present state.
-fn present<T>(view: &ClusterView<'_>, value: T) -> Option<T> {
-    (view.state != view::HealthState::Unknown).then_some(value)
+/// Returns `None` if all reports are stale, so that a client cannot mistake `value` for the current state.
+fn unless_stale<T>(view: &ClusterView<'_>, value: T) -> Option<T> {
+    if view.is_fresh() { Some(value) } else { None }
 }
 
-fn with_common(
-    mut own: Value,
+/// Adds the fields that hosts and workloads have in common to the JSON object `body`.
+fn with_common_fields(
+    mut body: Value,
     view: &ClusterView<'_>,
-    part: ViewScope<'_>,
-    actions: Vec<OfferedOrder>,
+    scope: ViewScope<'_>,
+    offers: Vec<OfferedOrder>,
     source: &ReportSource,
 ) -> Value {
-    let actions = actions
+    let problems: Vec<_> = view.findings.iter().filter(|finding| scope.contains_finding(finding)).collect();
+    let incidents =
+        view.incidents().into_iter().filter(|incident| scope.contains_incident(incident)).map(|incident| {
+            json!({
+                "id": incident.id,
+                "since": incident.report.started_at,
+                "planned": incident.planned,
+                "headline": incident.report.headline,
+            })
+        });
+    let orders = offers
         .into_iter()
-        .chain(offered_orders::for_backups(view, part))
-        .filter(|action| source.can_give(action.kind));
-    let incidents = view.incidents().into_iter().filter(|one| part.contains_incident(one));
-    let common = [
+        .chain(offered_orders::for_backups(view, scope))
+        .filter(|offer| source.can_give(offer.kind))
+        .map(|offer| json!({ "order": offer.kind.name, "about": offer.subject, "to": offer.target_host }));
+
+    let common_fields = [
         ("cluster", cluster_summary(view)),
-        ("problems", json!(view.findings.iter().filter(|one| part.contains_finding(one)).collect::<Vec<_>>())),
-        ("backups", backups(view, part)),
-        ("incidents", incidents.map(|one| json!({ "id": one.id, "since": one.report.started_at, "planned": one.planned, "headline": one.report.headline })).collect()),
-        ("orders", actions.map(|OfferedOrder { kind: verb, subject: about, target_host: to, .. }| json!({ "order": verb.name, "about": about, "to": to })).collect()),
+        ("problems", json!(problems)),
+        ("backups", backups(view, scope)),
+        ("incidents", incidents.collect()),
+        ("orders", orders.collect()),
     ];
-    if let Some(fields) = own.as_object_mut() {
-        fields.extend(common.map(|(name, value)| (name.to_owned(), value)));
+    if let Some(fields) = body.as_object_mut() {
+        fields.extend(common_fields.map(|(name, value)| (name.to_owned(), value)));
     }
-    own
+    body
 }
 
-pub(super) fn backups(view: &ClusterView<'_>, part: ViewScope<'_>) -> Value {
-    let all = view.backups().into_iter().filter(|backup| part.contains_backup(backup));
-    all.map(|backup| {
-        json!({
-            "name": backup.name,
-            "host": backup.report.host,
-            "fresh": backup.report.is_fresh(view.now),
-            "age_ms": backup.report.age_ms(view.now),
-            "backup": backup.backup_job,
-            "prove": backup.restore_test_job,
-            "snapshots": view.cluster.notes.backup_listings.get(backup.name).map(BackupListing::newest_first).unwrap_or_default(),
+/// Returns the backups in `scope` as a JSON array.
+pub(super) fn backups(view: &ClusterView<'_>, scope: ViewScope<'_>) -> Value {
+    let backups = view.backups().into_iter().filter(|backup| scope.contains_backup(backup));
+    backups
+        .map(|backup| {
+            let listing = view.cluster.notes.backup_listings.get(backup.name);
+            json!({
+                "name": backup.name,
+                "host": backup.report.host,
+                "fresh": backup.report.is_fresh(view.now),
+                "age_ms": backup.report.age_ms(view.now),
+                "backup": backup.backup_job,
+                "prove": backup.restore_test_job,
+                "snapshots": listing.map(BackupListing::newest_first).unwrap_or_default(),
+            })
         })
-    })
-    .collect()
+        .collect()
 }

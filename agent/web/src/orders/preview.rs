@@ -1,4 +1,9 @@
-//! What an order would do, for the operator who is about to give or approve it.
+//! Predicts what an order (an operator's command) would do, so that the operator can read the consequences
+//! before giving or approving it.
+//!
+//! The local agent supplies the protection that would be lost, and a forecast if the order takes hosts out of
+//! service. The rest is derived here from the cluster's status. A server that uses the telemetry broker
+//! cannot query an agent, so its previews are less detailed.
 
 use std::time::{Duration, Instant};
 
@@ -25,26 +30,32 @@ use crate::request_error::RequestError;
 use crate::view::{ClusterView, ViewScope};
 use crate::{App, restore};
 
-const UNITS: [&str; 9] = ["ms", "s", "min", "h", "days", "KiB", "MiB", "GiB", "TiB"];
+/// A placeholder for an order that is only previewed. Every order needs a reason to be valid.
+pub(crate) const PREVIEW_REASON: &str = "a question";
 
-/// Each entry is a sentence. Commands stand in backticks.
+/// The units of durations and sizes, whose values drift from one preview to the next.
+const VOLATILE_UNITS: [&str; 9] = ["ms", "s", "min", "h", "days", "KiB", "MiB", "GiB", "TiB"];
+
+/// The predicted effects of an order, as sentences in which commands are enclosed in backticks.
 #[derive(Default, Serialize)]
 pub(crate) struct OrderPreview {
     /// What the order stops or destroys.
     pub(crate) warnings: Vec<String>,
-    /// The protection that it takes away.
+    /// The protection against failures that the order removes.
     #[serde(rename = "losses")]
     pub(crate) protection_losses: Vec<String>,
-    /// What happens.
+    /// Everything else that will happen.
     pub(crate) consequences: Vec<String>,
-    /// Why it cannot work.
+    /// Why the order cannot succeed.
     pub(crate) obstacle: Option<String>,
-    /// What the fence devices of a host that is to be confirmed off have answered. Its words change with each attempt.
+    /// The responses of the fence devices of a host that is to be confirmed off. Not part of the digest,
+    /// because the text changes with every attempt to fence.
     #[serde(rename = "evidence")]
     pub(crate) fence_answers: Option<String>,
-    /// The life of the host that is to be powered off, or confirmed off. After a reboot, the operator has to look again.
+    /// Identifies the current run of the host that is to be fenced or confirmed off. Part of the digest, so
+    /// that the operator has to read the preview again if the host reboots.
     #[serde(skip)]
-    life: Option<String>,
+    host_incarnation: Option<String>,
 }
 
 impl OrderPreview {
@@ -52,136 +63,166 @@ impl OrderPreview {
         !self.warnings.is_empty() || !self.protection_losses.is_empty()
     }
 
-    /// Changes with the consequences, but not with a time or a size in them that keeps its unit, because these change by themselves.
+    /// Returns a hash for detecting that the consequences have changed since the operator read them.
+    ///
+    /// The numbers in durations and sizes are left out, because they change all the time. Their units are
+    /// included.
     pub(crate) fn digest(&self) -> String {
-        let all = self
+        let sentences = self
             .warnings
             .iter()
             .chain(&self.protection_losses)
             .chain(&self.consequences)
             .chain(&self.obstacle)
-            .chain(&self.life);
-        let mut kept: Vec<&str> = Vec::new();
-        for word in all.flat_map(|sentence| sentence.split(' ')) {
-            let is_unit =
-                UNITS.contains(&word.trim_end_matches(|letter: char| letter.is_ascii_punctuation()));
-            kept.pop_if(|last| is_unit && last.trim_start_matches('(').parse::<f64>().is_ok());
-            kept.push(word);
+            .chain(&self.host_incarnation);
+        let mut words: Vec<&str> = Vec::new();
+        for word in sentences.flat_map(|sentence| sentence.split(' ')) {
+            let is_unit = VOLATILE_UNITS
+                .contains(&word.trim_end_matches(|character: char| character.is_ascii_punctuation()));
+            if is_unit {
+                words.pop_if(|previous| previous.trim_start_matches('(').parse::<f64>().is_ok());
+            }
+            words.push(word);
         }
-        palisade_client::tokens::hash_secret(&kept.join("/"))
+        palisade_client::tokens::hash_secret(&words.join("/"))
     }
 
-    fn say(&mut self, sentence: impl Into<String>) {
+    fn add_consequence(&mut self, sentence: impl Into<String>) {
         self.consequences.push(sentence.into());
     }
 }
 
 pub(crate) async fn preview(
     app: &App,
-    visitor: &AuthenticatedUser,
+    user: &AuthenticatedUser,
     cluster: Option<&str>,
-    wanted: &UnresolvedOrder,
+    order: &UnresolvedOrder,
 ) -> Result<OrderPreview, RequestError> {
-    let (mut preview, mut prediction) = (OrderPreview::default(), None);
-    let mut present = None;
+    let mut preview = OrderPreview::default();
+    let mut forecast = None;
+    let mut latest_status = None;
     if let ReportSource::Agent(socket) = &app.source {
-        match agent::send(socket, build_request(routes::protection_losses, wanted, None, visitor)).await {
-            Ok(answer) if wanted.kind.is_for_jobs() => preview.consequences = answer.losses,
+        match agent::send(socket, build_request(routes::protection_losses, order, None, user)).await {
+            // For orders about backups, plans and drills, the agent lists ordinary consequences here.
+            Ok(answer) if order.kind.is_for_jobs() => preview.consequences = answer.losses,
             Ok(answer) => preview.protection_losses = answer.losses,
-            Err(why) => {
-                preview.protection_losses.push(format!("what this action takes away is unknown: {why}"))
+            Err(error) => {
+                preview.protection_losses.push(format!("what this action takes away is unknown: {error}"))
             }
         }
-        if let Some((going, how)) = departure(wanted) {
-            prediction = agent::send(socket, routes::forecast(going, how)).await.ok();
+        if let Some((hosts, departure_kind)) = departure(order) {
+            forecast = agent::send(socket, routes::forecast(hosts, departure_kind)).await.ok();
         }
-        // The last report can be older than a colleague's order. If the agent does not answer, the losses above say so.
-        present = agent::send(socket, routes::status()).await.ok();
+        // The cached report may predate another operator's order. A failure can be ignored here, because the
+        // first request has already added a sentence if the agent is unreachable.
+        latest_status = agent::send(socket, routes::status()).await.ok();
     }
-    preview.warnings.extend(wanted.kind.warning.map(|warning| warning.replace("{}", &wanted.subject)));
+
+    preview.warnings.extend(order.kind.warning.map(|warning| warning.replace("{}", &order.subject)));
     let clusters = lock(&app.clusters);
     let view = clusters.view(cluster, Instant::now())?;
     if let Some(report) = view.deciding_report {
-        let status = present.as_ref().unwrap_or(report.status());
-        preview.add_own(wanted, &view, status);
-        preview.add_departure(wanted, prediction.as_ref(), status);
+        let status = latest_status.as_ref().unwrap_or(report.status());
+        preview.add_kind_specific_effects(order, &view, status);
+        preview.add_departure(order, forecast.as_ref(), status);
     }
     Ok(preview)
 }
 
-/// The hosts that an order takes away. A fence brings its proof at once, as if the host had left.
-fn departure(
-    UnresolvedOrder { kind: verb, subject: name, .. }: &UnresolvedOrder,
-) -> Option<(HostsToLose<'_>, DepartureKind)> {
-    let all = [
-        (OrderKind::Drain, HostsToLose::Host(name), DepartureKind::Drain),
-        (OrderKind::MaintenanceOn, HostsToLose::Host(name), DepartureKind::Leave),
-        (OrderKind::Fence, HostsToLose::Host(name), DepartureKind::Leave),
-        (OrderKind::SiteAway, HostsToLose::Site(name), DepartureKind::Drain),
-    ];
-    all.into_iter().find_map(|(known, going, how)| (known == *verb).then_some((going, how)))
+/// Returns the hosts that an order takes out of service and how they depart, for requesting a forecast.
+fn departure(order: &UnresolvedOrder) -> Option<(HostsToLose<'_>, DepartureKind)> {
+    let name = &order.subject;
+    if order.kind == OrderKind::Drain {
+        Some((HostsToLose::Host(name), DepartureKind::Drain))
+    } else if matches!(order.kind, OrderKind::MaintenanceOn | OrderKind::Fence) {
+        // Unlike after a crash, the cluster knows at once that a fenced host is off, as if the host had left.
+        Some((HostsToLose::Host(name), DepartureKind::Leave))
+    } else if order.kind == OrderKind::SiteAway {
+        Some((HostsToLose::Site(name), DepartureKind::Drain))
+    } else {
+        None
+    }
 }
 
 impl OrderPreview {
-    fn add_departure(&mut self, wanted: &UnresolvedOrder, prediction: Option<&Forecast>, status: &Status) {
-        if let Some(prediction) = prediction {
-            for workload in &prediction.workloads {
-                let to = workload.starts_on.as_ref().and_then(|to| status.host_named(to));
-                self.protection_losses.extend(to.filter(|to| to.drained).map(|HostStatus { name: to, .. }| {
-                    format!("{} is down for a while, because {to} is drained and takes it only as a last resort. Undrain {to} first", workload.name)
-                }));
-            }
-            let findings = prediction.findings().into_iter();
-            self.consequences
-                .extend(findings.map(|finding| format!("{}: {}", finding.topic, finding.detail)));
-            self.consequences
-                .extend(prediction.unprotected_guests.iter().filter_map(|on| on.note(prediction.departure)));
-        } else if departure(wanted).is_some() {
-            // The broker has no forecast.
-            let is_meant =
-                |host: &String| *host == wanted.subject || status.site_of(host) == Some(&wanted.subject);
-            for workload in
-                status.workloads.iter().filter(|workload| workload.busy_hosts.iter().any(is_meant))
-            {
-                self.say(format!("workload {}: {}", workload.name, could_start(workload)));
+    /// Describes what happens to the workloads of the hosts that the order takes out of service.
+    fn add_departure(&mut self, order: &UnresolvedOrder, forecast: Option<&Forecast>, status: &Status) {
+        if let Some(forecast) = forecast {
+            self.add_forecast(forecast, status);
+        } else if departure(order).is_some() {
+            // Without a forecast, list the hosts on which each affected workload could start.
+            let is_departing =
+                |host: &String| *host == order.subject || status.site_of(host) == Some(&order.subject);
+            for workload in &status.workloads {
+                if workload.busy_hosts.iter().any(is_departing) {
+                    self.add_consequence(format!(
+                        "workload {}: {}",
+                        workload.name,
+                        describe_start_candidates(workload)
+                    ));
+                }
             }
         }
     }
 
-    fn add_own(&mut self, wanted: &UnresolvedOrder, view: &ClusterView<'_>, status: &Status) {
-        let UnresolvedOrder { kind: verb, subject: name, .. } = wanted;
-        if [OrderKind::Fence, OrderKind::Confirm].contains(verb) {
-            self.life = status.host_named(name).and_then(|host| host.incarnation.clone());
+    fn add_forecast(&mut self, forecast: &Forecast, status: &Status) {
+        for workload in &forecast.workloads {
+            let target = workload.starts_on.as_ref().and_then(|name| status.host_named(name));
+            if let Some(HostStatus { name: target_name, drained: true, .. }) = target {
+                self.protection_losses.push(format!(
+                    "{} is down for a while, because {target_name} is drained and takes it only as a last resort. Undrain {target_name} first",
+                    workload.name
+                ));
+            }
         }
-        match (verb, status.workload_named(name)) {
+        for finding in forecast.findings() {
+            self.add_consequence(format!("{}: {}", finding.topic, finding.detail));
+        }
+        self.consequences
+            .extend(forecast.unprotected_guests.iter().filter_map(|guests| guests.note(forecast.departure)));
+    }
+
+    fn add_kind_specific_effects(
+        &mut self,
+        order: &UnresolvedOrder,
+        view: &ClusterView<'_>,
+        status: &Status,
+    ) {
+        let UnresolvedOrder { kind, subject: name, .. } = order;
+        if [OrderKind::Fence, OrderKind::Confirm].contains(kind) {
+            self.host_incarnation = status.host_named(name).and_then(|host| host.incarnation.clone());
+        }
+        match (kind, status.workload_named(name)) {
             (OrderKind::Confirm, _) => self.add_confirm(name, view, status),
-            (OrderKind::Move | OrderKind::MoveOrRestart, Some(workload)) => self.add_move(wanted, workload, view),
+            (OrderKind::Move | OrderKind::MoveOrRestart, Some(workload)) => {
+                self.add_move(order, workload, view)
+            }
             (OrderKind::Stop, Some(workload)) => {
-                let on = workload.running_host().map(|host| format!(" on {host}")).unwrap_or_default();
-                self.warnings.push(format!("This stops {name}{on}. It stays stopped, also after reboots, until an operator starts it."));
+                let location = workload.running_host().map(|host| format!(" on {host}")).unwrap_or_default();
+                self.warnings.push(format!(
+                    "This stops {name}{location}. It stays stopped, also after reboots, until an operator starts it."
+                ));
             }
-            (OrderKind::Start, Some(workload)) => self.say(format!("workload {name}: {}", could_start(workload))),
-            (OrderKind::Drain, _) => self.say(format!("{name} stays a member, and takes no workload until an operator undrains it")),
-            (OrderKind::MaintenanceOn, _) => self.say(format!("{name} leaves the cluster, and is neither fenced nor powered on")),
-            (OrderKind::Undrain | OrderKind::SiteBack, _) => self.say(format!("{name} may run workloads again. Running workloads stay where they are")),
-            (OrderKind::MaintenanceOff, _) => self.say(format!("{name} joins the cluster when its agent runs, and can be fenced again")),
-            (OrderKind::Unmanage, _) => self.say(format!("{name} stays on its host, and is neither checked, restarted, moved nor failed over, until an operator lets the cluster manage it again")),
-            (OrderKind::Manage, _) => self.say(format!("{name} is checked again, and is restarted or moved if it fails")),
+            (OrderKind::Start, Some(workload)) => {
+                self.add_consequence(format!("workload {name}: {}", describe_start_candidates(workload)))
+            }
             (OrderKind::Disarm, _) => {
-                self.say("once all hosts have acknowledged it, they keep their workloads running without a quorum, and their watchdogs are stopped");
-                self.say("no workload is restarted or moved for a failed check or probe");
+                self.add_consequence("once all hosts have acknowledged it, they keep their workloads running without a quorum, and their watchdogs are stopped");
+                self.add_consequence("no workload is restarted or moved for a failed check or probe");
             }
-            (OrderKind::Arm, _) => self.say("unreachable hosts are fenced again, also those that are unreachable now"),
-            (OrderKind::Acknowledge, _) => self.say("the open incidents are no longer repeated. A new outage is still sent"),
-            (OrderKind::Unmute, _) => self.say("the incidents that are still open are sent now"),
-            (OrderKind::DrillStop, _) => self.say("a running drill takes its fault back. The alarm about a failed one ends"),
-            (OrderKind::BackUp, _) => self.say("a backup is made now, and backups that are too old are deleted. The workload goes on running"),
-            (OrderKind::Prove, _) => self.say("the newest backup is restored into a scratch folder, tried, and removed. The live data is not touched"),
-            (OrderKind::PlanRun | OrderKind::PlanNext | OrderKind::PlanAgain | OrderKind::PlanUndo | OrderKind::PlanStop, _) => self.add_plan(wanted, view),
-            _ => {}
+            (
+                OrderKind::PlanRun
+                | OrderKind::PlanNext
+                | OrderKind::PlanAgain
+                | OrderKind::PlanUndo
+                | OrderKind::PlanStop,
+                _,
+            ) => self.add_plan(order, view),
+            _ => self.consequences.extend(fixed_consequence(*kind, name)),
         }
     }
 
+    /// Describes an operator's confirmation that the host `name` is off.
     fn add_confirm(&mut self, name: &String, view: &ClusterView<'_>, status: &Status) {
         self.warnings = vec![
             format!("Go on only if {name} has no power and cannot get any, as when its power cords are out."),
@@ -195,26 +236,27 @@ impl OrderPreview {
             self.warnings.push(format!(
                 "Host {host} has no quorum, so it may be the one that is cut off while {name} runs the workloads. Try to reach {name} by another way first."
             ));
-            self.say(format!(
+            self.add_consequence(format!(
                 "{host} may get a quorum by this, and then starts every workload that it can run"
             ));
         }
+
         self.fence_answers = status.host_named(name).and_then(|host| view.fence_answers(host));
-        for workload in status
-            .workloads
-            .iter()
-            .filter(|workload| workload.should_run() && workload.awaits_fencing_of.contains(name))
-        {
-            let others: Vec<&String> =
+        for workload in &status.workloads {
+            if !workload.should_run() || !workload.awaits_fencing_of.contains(name) {
+                continue;
+            }
+            let other_awaited_hosts: Vec<&String> =
                 workload.awaits_fencing_of.iter().filter(|other| *other != name).collect();
-            let fate = if others.is_empty() {
-                could_start(workload)
+            let outlook = if other_awaited_hosts.is_empty() {
+                describe_start_candidates(workload)
             } else {
-                format!("it still waits for {}", join_with_and(&others))
+                format!("it still waits for {}", join_with_and(&other_awaited_hosts))
             };
-            self.say(format!("workload {}: {fate}", workload.name));
+            self.add_consequence(format!("workload {}: {outlook}", workload.name));
         }
-        self.say(format!("Palisade does not power {name} on again"));
+        self.add_consequence(format!("Palisade does not power {name} on again"));
+
         if view.cluster.inventory.confirm_needs_key {
             self.obstacle = Some(format!(
                 "This cluster needs a signature for that. On a host, run `palisade confirm {name} --checked TEXT --key FILE`"
@@ -228,97 +270,139 @@ impl OrderPreview {
         }
     }
 
-    fn add_move(
-        &mut self,
-        UnresolvedOrder { kind: verb, subject: name, target_host: to, .. }: &UnresolvedOrder,
-        workload: &WorkloadStatus,
-        view: &ClusterView<'_>,
-    ) {
-        let from = workload.running_host().unwrap_or("no host");
-        let mut others = candidate_hosts(workload).unwrap_or_default();
-        if others.is_empty() || !to.is_empty() {
-            others.extend(view.hosts_to_retry(workload));
+    fn add_move(&mut self, order: &UnresolvedOrder, workload: &WorkloadStatus, view: &ClusterView<'_>) {
+        let name = &order.subject;
+        let has_explicit_target = !order.target_host.is_empty();
+        let mut candidates = candidate_hosts(workload).unwrap_or_default();
+        if candidates.is_empty() || has_explicit_target {
+            candidates.extend(view.hosts_to_retry(workload));
         }
-        if others.is_empty() || !(to.is_empty() || others.contains(to)) {
-            let why = format!("the move would be rejected: {}", could_start(workload));
-            self.obstacle = Some(why.clone());
-            return self.say(why);
+        if candidates.is_empty() || (has_explicit_target && !candidates.contains(&order.target_host)) {
+            let obstacle = format!("the move would be rejected: {}", describe_start_candidates(workload));
+            self.obstacle = Some(obstacle.clone());
+            self.add_consequence(obstacle);
+            return;
         }
-        let to = if to.is_empty() { join_with_or(&others) } else { to.clone() };
+
+        let source = workload.running_host().unwrap_or("no host");
+        let target = if has_explicit_target { order.target_host.clone() } else { join_with_or(&candidates) };
         if workload.guest.is_some() {
-            let otherwise = if *verb == OrderKind::Move {
-                format!("it goes on running on {from}")
+            let fallback = if order.kind == OrderKind::Move {
+                format!("it goes on running on {source}")
             } else {
                 "it is restarted there".to_owned()
             };
-            self.say(format!(
-                "a VM that is set to migrate moves live from {from} to {to}, if the processor there fits it. If that fails, {otherwise}"
-            ));
-            self.say(format!("any other VM is shut down on {from}, and starts on {to}"));
+            self.add_consequence(format!(
+                "a VM that is set to migrate moves live from {source} to {target}, if the processor there fits it. If that fails, {fallback}"
+        ));
+            self.add_consequence(format!("any other VM is shut down on {source}, and starts on {target}"));
         } else {
-            self.say(format!(
-                "{name} stops on {from}, and starts on {to}. Its clients lose their connections"
+            self.add_consequence(format!(
+                "{name} stops on {source}, and starts on {target}. Its clients lose their connections"
             ));
         }
         if workload.replication.is_some() {
-            self.say(format!("the replica on {to} is in sync before the switchover"));
+            self.add_consequence(format!("the replica on {target} is in sync before the switchover"));
         }
-        let running = view.backups().into_iter().filter(|backup| {
-            ViewScope::Workload(name).contains_backup(backup) && backup.backup_job.progress.is_some()
-        });
-        self.protection_losses.extend(
-            running.map(|backup| format!("the backup {} is running, and the move ends it", backup.name)),
-        );
+
+        for backup in view.backups() {
+            if ViewScope::Workload(name).contains_backup(&backup) && backup.backup_job.progress.is_some() {
+                self.protection_losses
+                    .push(format!("the backup {} is running, and the move ends it", backup.name));
+            }
+        }
     }
 
-    fn add_restore(&mut self, view: &ClusterView<'_>, name: &str, point: &RestorePoint) {
-        let Some(plan) = restore::restore_plan(view, name, point) else {
+    fn add_restore(&mut self, view: &ClusterView<'_>, plan_name: &str, point: &RestorePoint) {
+        let Some(plan) = restore::restore_plan(view, plan_name, point) else {
             if point.time().is_some() {
                 self.warnings.push("No backup of that time is listed here. Without a WAL, you get the last backup before it.".to_owned());
             }
             return;
         };
-        self.say(format!("{}. {}", plan.headline(), plan.describe_restore_test()));
+        self.add_consequence(format!("{}. {}", plan.headline(), plan.describe_restore_test()));
         let paths: Vec<String> = plan.paths.iter().map(|path| path.display().to_string()).collect();
-        self.say(format!("The restore replaces {}.", join_with_and(&paths)));
-        self.say("The workload is stopped only when the data is ready. If it does not answer afterwards, the present data comes back.");
+        self.add_consequence(format!("The restore replaces {}.", join_with_and(&paths)));
+        self.add_consequence("The workload is stopped only when the data is ready. If it does not answer afterwards, the present data comes back.");
     }
 
-    fn add_plan(&mut self, wanted: &UnresolvedOrder, view: &ClusterView<'_>) {
+    /// Describes an order that starts a plan (a runbook), or that continues, undoes or ends the plan's
+    /// current run.
+    fn add_plan(&mut self, order: &UnresolvedOrder, view: &ClusterView<'_>) {
+        let plan_name = &order.subject;
         let run =
-            view.cluster.notes.plan_runs.get(&wanted.subject).filter(|_| wanted.kind != OrderKind::PlanRun);
-        self.consequences.extend(run.and_then(|run| answered(run, wanted)));
-        if let Some(point) = &wanted.restore_point {
-            self.add_restore(view, &wanted.subject, point);
+            if order.kind == OrderKind::PlanRun { None } else { view.cluster.notes.plan_runs.get(plan_name) };
+        self.consequences.extend(run.and_then(|run| describe_answered_question(run, order)));
+
+        if let Some(point) = &order.restore_point {
+            self.add_restore(view, plan_name, point);
+            if predates_all_backups(view, plan_name, point) {
+                self.obstacle = Some("No backup is that old. Choose a later time. For a backup of another cluster, run `palisade restore` on a host".to_owned());
+            }
         }
-        let listing = restore::backup_listing(view, &wanted.subject);
-        if let (Some(time), Some(oldest_ms)) = (
-            wanted.restore_point.as_ref().and_then(RestorePoint::time),
-            listing.and_then(BackupListing::oldest_ms),
-        ) && time + Duration::from_secs(1) <= from_unix_ms(oldest_ms)
-        {
-            self.obstacle = Some("No backup is that old. Choose a later time. For a backup of another cluster, run `palisade restore` on a host".to_owned());
-        }
-        let Ok(plan) = view.plan(&wanted.subject) else {
-            return self.warnings.push(format!("The steps of the plan are not known here. To read them, run `palisade plan show {}` on a host.", wanted.subject));
+
+        let Ok(plan) = view.plan(plan_name) else {
+            self.warnings.push(format!(
+                "The steps of the plan are not known here. To read them, run `palisade plan show {}` on a host.",
+                order.subject
+            ));
+            return;
         };
-        if wanted.kind == OrderKind::PlanStop {
-            return self.say("the plan ends. The steps that are done are not taken back");
-        } else if wanted.kind == OrderKind::PlanUndo {
-            return self
-                .say("the steps that are done are taken back, the last one first, as far as they can be");
-        }
-        let first = run.map_or(0, |run| {
-            run.step_index + usize::from(wanted.kind == OrderKind::PlanNext && wanted.restore_point.is_none())
-        });
-        for (at, step) in plan.steps.iter().enumerate().skip(first) {
-            self.warnings.extend(step.warning.clone());
-            self.say(format!("step {}: {}", at + 1, step.description));
+        if order.kind == OrderKind::PlanStop {
+            self.add_consequence("the plan ends. The steps that are done are not taken back");
+        } else if order.kind == OrderKind::PlanUndo {
+            self.add_consequence(
+                "the steps that are done are taken back, the last one first, as far as they can be",
+            );
+        } else {
+            let first_index = run.map_or(0, |run| run.step_index + usize::from(advances_to_next_step(order)));
+            for (index, step) in plan.steps.iter().enumerate().skip(first_index) {
+                self.warnings.extend(step.warning.clone());
+                self.add_consequence(format!("step {}: {}", index + 1, step.description));
+            }
         }
     }
 }
 
-fn could_start(workload: &WorkloadStatus) -> String {
+/// Returns the consequence of an order whose effect does not depend on the state of the cluster.
+#[allow(clippy::wildcard_enum_match_arm, reason = "most kinds of order have no fixed consequence")]
+fn fixed_consequence(kind: OrderKind, name: &str) -> Option<String> {
+    let sentence = match kind {
+        OrderKind::Drain => format!("{name} stays a member, and takes no workload until an operator undrains it"),
+        OrderKind::MaintenanceOn => format!("{name} leaves the cluster, and is neither fenced nor powered on"),
+        OrderKind::Undrain | OrderKind::SiteBack => format!("{name} may run workloads again. Running workloads stay where they are"),
+        OrderKind::MaintenanceOff => format!("{name} joins the cluster when its agent runs, and can be fenced again"),
+        OrderKind::Unmanage => format!(
+            "{name} stays on its host, and is neither checked, restarted, moved nor failed over, until an operator lets the cluster manage it again"
+        ),
+        OrderKind::Manage => format!("{name} is checked again, and is restarted or moved if it fails"),
+        OrderKind::Arm => "unreachable hosts are fenced again, also those that are unreachable now".to_owned(),
+        OrderKind::Acknowledge => "the open incidents are no longer repeated. A new outage is still sent".to_owned(),
+        OrderKind::Unmute => "the incidents that are still open are sent now".to_owned(),
+        OrderKind::DrillStop => "a running drill takes its fault back. The alarm about a failed one ends".to_owned(),
+        OrderKind::BackUp => "a backup is made now, and backups that are too old are deleted. The workload goes on running".to_owned(),
+        OrderKind::Prove => {
+            "the newest backup is restored into a scratch folder, tried, and removed. The live data is not touched".to_owned()
+        }
+        _ => return None,
+    };
+    Some(sentence)
+}
+
+/// Whether the order moves a plan past its current step. With a restore point, `PlanNext` instead supplies
+/// the input that the current step is waiting for.
+fn advances_to_next_step(order: &UnresolvedOrder) -> bool {
+    order.kind == OrderKind::PlanNext && order.restore_point.is_none()
+}
+
+fn predates_all_backups(view: &ClusterView<'_>, plan_name: &str, point: &RestorePoint) -> bool {
+    let Some(time) = point.time() else { return false };
+    let oldest_ms = restore::backup_listing(view, plan_name).and_then(BackupListing::oldest_ms);
+    // A restore point has whole seconds, so it includes a backup that was made later within the same second.
+    oldest_ms.is_some_and(|oldest_ms| time + Duration::from_secs(1) <= from_unix_ms(oldest_ms))
+}
+
+fn describe_start_candidates(workload: &WorkloadStatus) -> String {
     match candidate_hosts(workload) {
         None => "it is unknown which host can start it".to_owned(),
         Some(hosts) if hosts.is_empty() => "no other host can start it now".to_owned(),
@@ -326,17 +410,17 @@ fn could_start(workload: &WorkloadStatus) -> String {
     }
 }
 
-/// What an order to a plan answers.
-fn answered(run: &PlanRun, wanted: &UnresolvedOrder) -> Option<String> {
+/// Describes the question of a waiting plan that `order` answers. Returns `None` if the order is not an
+/// answer.
+fn describe_answered_question(run: &PlanRun, order: &UnresolvedOrder) -> Option<String> {
+    let is_still_asked = run.question() == Some(order.question?);
     let step = run.describe_step();
-    Some(match (&run.state, run.question() == Some(wanted.question?)) {
-        (PlanRunState::AwaitsAnswer(text), true) => format!("The plan asks: {text}"),
-        (PlanRunState::Halted(why), true)
-            if wanted.kind == OrderKind::PlanNext && wanted.restore_point.is_none() =>
-        {
-            format!("This skips {step}, which has failed: {why}")
+    Some(match (&run.state, is_still_asked) {
+        (PlanRunState::AwaitsAnswer(question), true) => format!("The plan asks: {question}"),
+        (PlanRunState::Halted(reason), true) if advances_to_next_step(order) => {
+            format!("This skips {step}, which has failed: {reason}")
         }
-        (PlanRunState::Halted(why), true) => format!("The plan waits at {step}: {why}"),
+        (PlanRunState::Halted(reason), true) => format!("The plan waits at {step}: {reason}"),
         _ => format!("This answer will be rejected, because the plan has gone on. Now {}", run.summary()),
     })
 }
@@ -346,14 +430,14 @@ mod tests {
     use super::OrderPreview;
 
     #[test]
-    fn a_forecast_changes_with_its_hosts_and_counts_and_not_with_its_times() {
+    fn the_digest_covers_hosts_counts_and_units_but_not_exact_durations() {
         let digest = |sentence: &str| {
             OrderPreview { consequences: vec![sentence.to_owned()], ..OrderPreview::default() }.digest()
         };
-        let read = digest("db starts on node1 after 59.5 s, with 2 votes");
-        assert_eq!(read, digest("db starts on node1 after 41 s, with 2 votes"));
-        assert_ne!(read, digest("db starts on node1 after 3 h, with 2 votes"));
-        assert_ne!(read, digest("db starts on node2 after 59.5 s, with 2 votes"));
-        assert_ne!(read, digest("db starts on node1 after 59.5 s, with 1 votes"));
+        let original = digest("db starts on node1 after 59.5 s, with 2 votes");
+        assert_eq!(original, digest("db starts on node1 after 41 s, with 2 votes"));
+        assert_ne!(original, digest("db starts on node1 after 3 h, with 2 votes"));
+        assert_ne!(original, digest("db starts on node2 after 59.5 s, with 2 votes"));
+        assert_ne!(original, digest("db starts on node1 after 59.5 s, with 1 votes"));
     }
 }

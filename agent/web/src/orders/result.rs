@@ -1,4 +1,10 @@
-//! Whether an order has done what it says. Only a reading that is newer than the order counts.
+//! Determines whether an order (an operator's command) has taken effect.
+//!
+//! An agent accepts an order before carrying it out. So an [`OrderBaseline`] is captured when the order is
+//! sent, and compared with later status reports. Reports that are older than the order are ignored.
+//!
+//! Orders about drills, plans and notifications show their effect in a *note*, a small document that the
+//! cluster replicates. The status has a header for each note, with its version, state and summary.
 
 use std::time::Duration;
 
@@ -8,16 +14,19 @@ use palisade_client::notices::NOTICES_NOTE;
 use palisade_client::order::UnresolvedOrder;
 use palisade_client::order_effect::{AcceptedFenceOrder, EFFECT_TIMEOUT, EffectProgress, OrderEffect};
 use palisade_client::plans::PlanRunState;
-use palisade_client::status::{NoteState, Status};
+use palisade_client::status::{MigrationStatus, NoteState, Status};
 use palisade_config::OrderKind;
+use palisade_config::job::JobProgress;
 use palisade_config::order::SubjectKind;
 use palisade_os::time::duration_ms;
 use serde::{Deserialize, Serialize};
 
 use crate::view::ClusterView;
 
-/// A run that an order has started has begun by then.
-const BEGIN_TIME: Duration = Duration::from_secs(60);
+/// A job that an order has triggered must start within this time.
+const JOB_START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Orders that wait for a host to join get this multiple of the usual timeout, because servers boot slowly.
+const BOOT_TIMEOUT_FACTOR: u32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -28,32 +37,50 @@ pub(crate) enum OrderOutcome {
     Failed,
 }
 
-/// How far a migration or a backup is.
+/// The progress of a migration, backup or restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct ByteProgress {
     pub(crate) done_bytes: u64,
     pub(crate) total_bytes: u64,
 }
 
-/// What the readings are compared with.
+impl ByteProgress {
+    pub(crate) fn from_job(progress: &JobProgress) -> Self {
+        Self { done_bytes: progress.done_bytes, total_bytes: progress.total_bytes }
+    }
+
+    pub(crate) fn from_migration(migration: &MigrationStatus) -> Self {
+        Self {
+            done_bytes: migration.total_bytes.saturating_sub(migration.remaining_bytes),
+            total_bytes: migration.total_bytes,
+        }
+    }
+}
+
+/// The state of the cluster at the time when an order was sent.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct OrderBaseline {
-    /// The host that ran the workload, or the life of the host.
-    place: Option<String>,
-    /// The number of the newest drill, or the version of the note that the order changes.
-    number: u64,
-    /// Whether the workload was seen nowhere since.
-    has_left: bool,
-    /// How many records of the cluster had arrived.
+    /// For an order about a workload, the host that ran it. For an order about a host, the host's
+    /// incarnation, which changes when the host reboots.
+    #[serde(rename = "place")]
+    host_or_incarnation: Option<String>,
+    /// The revision of the note that the order changes. See [`affected_note`].
+    #[serde(rename = "number")]
+    note_revision: u64,
+    /// For a move: whether a report since the order has shown that the workload left its original host.
+    #[serde(rename = "has_left")]
+    has_left_source: bool,
+    /// How many journal records had arrived. Later records may be consequences of the order.
     #[serde(skip)]
     pub(super) record_count: u64,
 }
 
-/// One look at an order.
+/// One observation of an order's progress.
 pub(super) struct OrderEffectReading {
     pub(super) progress: EffectProgress,
     pub(super) byte_progress: Option<ByteProgress>,
-    /// For how long after the order it may stay without its effect. `None`: the work goes on, and has limits of its own.
+    /// The order has failed if it is still pending at this age. `None` while a job or migration is in
+    /// progress, because those have their own timeouts.
     pub(super) timeout: Option<Duration>,
 }
 
@@ -62,175 +89,193 @@ impl OrderEffectReading {
         Self { progress, byte_progress: None, timeout: Some(EFFECT_TIMEOUT) }
     }
 
-    pub(super) fn in_progress(words: String, share: Option<ByteProgress>) -> Self {
+    pub(super) fn in_progress(description: String, byte_progress: Option<ByteProgress>) -> Self {
         Self {
-            progress: EffectProgress::Pending(words),
-            byte_progress: share.filter(|share| share.total_bytes > 0),
+            progress: EffectProgress::Pending(description),
+            byte_progress: byte_progress.filter(|byte_progress| byte_progress.total_bytes > 0),
             timeout: None,
         }
     }
 
-    /// Of an order that is so old, and has started a job.
-    pub(super) fn from_job_run(
-        LastRun { started_ago_ms: begun_ms, progress, outcome: end }: LastRun,
-        age: Duration,
-    ) -> Self {
-        match (end, progress) {
-            _ if begun_ms.is_none_or(|begun_ms| begun_ms > duration_ms(age)) => Self {
-                timeout: Some(BEGIN_TIME),
+    /// Interprets the last run of the job that an order has triggered.
+    pub(super) fn from_job_run(run: LastRun, order_age: Duration) -> Self {
+        let has_started_since_order = run.started_ago_ms.is_some_and(|ms| ms <= duration_ms(order_age));
+        if !has_started_since_order {
+            return Self {
+                timeout: Some(JOB_START_TIMEOUT),
                 ..Self::new(EffectProgress::Pending("the run has not begun".to_owned()))
-            },
-            (Some(end), _) => Self::new(match (end.failure, end.warning) {
-                (Some(why), _) => EffectProgress::Failed(why),
-                (None, Some(warning)) => EffectProgress::Done(format!("{}. Warning: {warning}", end.result)),
-                (None, None) => EffectProgress::Done(end.result),
-            }),
-            (None, progress) => {
-                let progress = progress.unwrap_or_default();
-                Self::in_progress(
-                    progress.step,
-                    Some(ByteProgress { done_bytes: progress.done_bytes, total_bytes: progress.total_bytes }),
-                )
-            }
+            };
         }
+        let Some(outcome) = run.outcome else {
+            let progress = run.progress.unwrap_or_default();
+            let byte_progress = ByteProgress::from_job(&progress);
+            return Self::in_progress(progress.step, Some(byte_progress));
+        };
+        Self::new(match (outcome.failure, outcome.warning) {
+            (Some(failure), _) => EffectProgress::Failed(failure),
+            (None, Some(warning)) => EffectProgress::Done(format!("{}. Warning: {warning}", outcome.result)),
+            (None, None) => EffectProgress::Done(outcome.result),
+        })
     }
 }
 
-/// The head of the note that an order for `palisade-jobs` changes, and its number.
-fn note<'a>(wanted: &UnresolvedOrder, status: &'a Status) -> Option<(&'a NoteHead, u64)> {
-    if wanted.kind.is_drill() {
-        return status.newest_drill().and_then(|head| Some((head, head.drill_number()?.into())));
+/// Returns the header of the note that the order changes, and a revision that increases with the change. Each
+/// drill creates a new note, so its revision is the drill's number. Other notes use their version.
+fn affected_note<'a>(order: &UnresolvedOrder, status: &'a Status) -> Option<(&'a NoteHead, u64)> {
+    if order.kind.is_drill() {
+        let note = status.newest_drill()?;
+        return Some((note, note.drill_number()?.into()));
     }
-    let is_meant = |head: &&NoteHead| match wanted.kind.subject_kind() == SubjectKind::Plan {
-        true => head.plan_name() == Some(&wanted.subject),
-        false => head.name == NOTICES_NOTE,
+    let note = if order.kind.subject_kind() == SubjectKind::Plan {
+        status.notes.iter().find(|note| note.plan_name() == Some(&order.subject))?
+    } else {
+        status.notes.iter().find(|note| note.name == NOTICES_NOTE)?
     };
-    status.notes.iter().find(is_meant).map(|head| (head, head.version))
+    Some((note, note.version))
 }
 
 impl OrderBaseline {
-    pub(super) fn capture(wanted: &UnresolvedOrder, view: &ClusterView<'_>) -> Self {
+    pub(super) fn capture(order: &UnresolvedOrder, view: &ClusterView<'_>) -> Self {
         let Some(status) = view.deciding_report.map(|report| report.status()) else { return Self::default() };
-        let place = match wanted.kind.subject_kind() == SubjectKind::Host {
-            true => AcceptedFenceOrder::incarnation_of(status, &wanted.subject),
-            false => {
-                status.workload_named(&wanted.subject).and_then(|one| one.running_host()).map(str::to_owned)
-            }
+        let host_or_incarnation = if order.kind.subject_kind() == SubjectKind::Host {
+            AcceptedFenceOrder::incarnation_of(status, &order.subject)
+        } else {
+            status
+                .workload_named(&order.subject)
+                .and_then(|workload| workload.running_host())
+                .map(str::to_owned)
         };
         Self {
-            place,
-            number: note(wanted, status).map_or(0, |(_, number)| number),
-            has_left: false,
+            host_or_incarnation,
+            note_revision: affected_note(order, status).map_or(0, |(_, revision)| revision),
+            has_left_source: false,
             record_count: view.cluster.records.arrival_count(),
         }
     }
 
-    /// `None`: no report is newer than the order, which is so old.
+    /// Compares the current reports with this baseline. Returns `None` if the report that determines the
+    /// cluster's state is stale or older than the order.
     pub(super) fn read_effect(
         &mut self,
-        wanted: &UnresolvedOrder,
-        age: Duration,
+        order: &UnresolvedOrder,
+        order_age: Duration,
         view: &ClusterView<'_>,
     ) -> Option<OrderEffectReading> {
-        let newer =
-            |host: &str| Some(view.fresh_report(host).filter(|report| report.age(view.now) < age)?.status());
-        let status = newer(&view.deciding_report?.host)?;
-        let Some(mut effect) = OrderEffect::from_order(wanted, self.place.clone()) else {
-            return Some(self.of_note(wanted, status, view));
+        let status_since_order = |host: &str| {
+            Some(view.fresh_report(host).filter(|report| report.age(view.now) < order_age)?.status())
         };
-        // Only its own host knows how the migration of a guest goes.
-        let status = effect.migration_source(status).and_then(newer).unwrap_or(status);
-        effect.set_age(age);
-        let mut all = status.hosts.iter().filter_map(|host| newer(&host.name));
-        let status =
-            effect.fence_order().and_then(|order| all.find(|one| order.is_handled_by(one))).unwrap_or(status);
-        if let Some((name, migration)) = effect.migrations(status).first() {
-            let share = ByteProgress {
-                done_bytes: migration.total_bytes.saturating_sub(migration.remaining_bytes),
-                total_bytes: migration.total_bytes,
-            };
+        let mut status = status_since_order(&view.deciding_report?.host)?;
+        let Some(mut effect) = OrderEffect::from_order(order, self.host_or_incarnation.clone()) else {
+            return Some(self.read_note_effect(order, status, view));
+        };
+
+        // Prefer the report of the host that does the work: only the source of a migration knows its
+        // progress, and only the host that handles a fence order knows how the fence is going.
+        status = effect.migration_source(status).and_then(status_since_order).unwrap_or(status);
+        effect.set_age(order_age);
+        if let Some(fence_order) = effect.fence_order() {
+            let mut statuses = status.hosts.iter().filter_map(|host| status_since_order(&host.name));
+            status = statuses.find(|candidate| fence_order.is_handled_by(candidate)).unwrap_or(status);
+        }
+
+        if let Some((workload, migration)) = effect.migrations(status).first() {
+            let description = format!("{workload} migrates to {}", migration.target_host);
             return Some(OrderEffectReading::in_progress(
-                format!("{name} migrates to {}", migration.target_host),
-                Some(share),
+                description,
+                Some(ByteProgress::from_migration(migration)),
             ));
         }
-        if let OrderEffect::Moved { has_left_source: left, .. } = &mut effect {
-            *left = self.has_left;
+
+        // `effect` is rebuilt for every reading, so the baseline has to remember that the workload has left.
+        if let OrderEffect::Moved { has_left_source, .. } = &mut effect {
+            *has_left_source = self.has_left_source;
         }
-        let mut progress = match effect.overall_progress(status, |host| newer(host).cloned()) {
-            EffectProgress::Done(lines) => {
-                let kills = effect.kill_warnings(status, age, |host| newer(host).cloned());
-                EffectProgress::Done(
-                    lines.lines().map(str::to_owned).chain(kills).collect::<Vec<_>>().join("; "),
-                )
-            }
-            other @ (EffectProgress::Failed(_) | EffectProgress::Pending(_) | EffectProgress::Stuck(_)) => {
-                other
-            }
-        };
-        self.has_left = matches!(effect, OrderEffect::Moved { has_left_source: true, .. });
-        if let EffectProgress::Pending(_) = progress
-            && let Some(alarm) = status
-                .view
-                .iter()
-                .filter_map(|host| newer(host))
-                .find_map(|there| effect.start_failure(there))
-        {
-            progress = EffectProgress::Stuck(alarm.to_owned());
+        let mut progress = effect.overall_progress(status, |host| status_since_order(host).cloned());
+        if let EffectProgress::Done(description) = &mut progress {
+            let warnings = effect.kill_warnings(status, order_age, |host| status_since_order(host).cloned());
+            *description =
+                description.lines().map(str::to_owned).chain(warnings).collect::<Vec<_>>().join("; ");
         }
-        // A server boots for minutes.
-        let times = if matches!(effect, OrderEffect::Member(_) | OrderEffect::Returned(_)) { 3 } else { 1 };
-        Some(OrderEffectReading {
-            timeout: Some(EFFECT_TIMEOUT * times),
-            ..OrderEffectReading::new(progress)
-        })
+        self.has_left_source = matches!(effect, OrderEffect::Moved { has_left_source: true, .. });
+
+        if matches!(progress, EffectProgress::Pending(_)) {
+            let mut member_statuses = status.view.iter().filter_map(|host| status_since_order(host));
+            if let Some(alarm) = member_statuses.find_map(|member| effect.start_failure(member)) {
+                progress = EffectProgress::Stuck(alarm.to_owned());
+            }
+        }
+
+        let waits_for_boot = matches!(effect, OrderEffect::Member(_) | OrderEffect::Returned(_));
+        let timeout = if waits_for_boot { EFFECT_TIMEOUT * BOOT_TIMEOUT_FACTOR } else { EFFECT_TIMEOUT };
+        Some(OrderEffectReading { timeout: Some(timeout), ..OrderEffectReading::new(progress) })
     }
 
-    fn of_note(
+    /// Reads the effect of an order about a drill, a plan or notifications.
+    fn read_note_effect(
         &self,
-        wanted: &UnresolvedOrder,
+        order: &UnresolvedOrder,
         status: &Status,
         view: &ClusterView<'_>,
     ) -> OrderEffectReading {
-        let verb = wanted.kind;
-        let Some((head, _)) =
-            note(wanted, status).filter(|(_, number)| *number > self.number || verb == OrderKind::DrillStop)
-        else {
-            return OrderEffectReading::new(EffectProgress::Pending(
-                "the cluster has not recorded the action yet".to_owned(),
-            ));
+        let kind = order.kind;
+        let note = match affected_note(order, status) {
+            // Stopping a drill does not create a new one, so the revision stays the same.
+            Some((note, revision)) if revision > self.note_revision || kind == OrderKind::DrillStop => note,
+            Some(_) | None => {
+                return OrderEffectReading::new(EffectProgress::Pending(
+                    "the cluster has not recorded the action yet".to_owned(),
+                ));
+            }
         };
-        let words = head.summary.clone();
-        if verb.is_drill() || verb.subject_kind() == SubjectKind::Plan {
-            let run =
-                view.cluster.notes.plan_runs.get(&wanted.subject).filter(|run| run.summary() == head.summary);
-            let words = run.map_or(words, |run| run.describe_state());
-            let is_stop = matches!(verb, OrderKind::DrillStop | OrderKind::PlanStop);
-            let is_done = match (&head.state, run.map(|run| &run.state)) {
-                _ if head.runs_on.is_some() => None,
-                _ if is_stop => Some(true),
-                (NoteState::Passed | NoteState::Done, _) => Some(true),
-                (NoteState::Undone, _) => Some(verb == OrderKind::PlanUndo),
-                (NoteState::Waiting, Some(PlanRunState::Halted(_))) => Some(false),
-                // An answer has done its part when the plan asks its next question.
-                (NoteState::Waiting, Some(_)) => (verb != OrderKind::PlanRun).then_some(true),
-                (NoteState::Waiting, None) => None,
-                _ => Some(false),
-            };
-            return match is_done {
-                None => OrderEffectReading::in_progress(words, None),
-                Some(true) => OrderEffectReading::new(EffectProgress::Done(words)),
-                Some(false) => OrderEffectReading::new(EffectProgress::Failed(words)),
-            };
+        if kind.is_drill() || kind.subject_kind() == SubjectKind::Plan {
+            return read_drill_or_plan_effect(order, note, view);
         }
-        let is_there = match verb == OrderKind::Acknowledge {
-            true => head.state != NoteState::Waiting,
-            false => (head.state == NoteState::Muted) == (verb == OrderKind::Mute),
-        };
-        OrderEffectReading::new(if is_there {
-            EffectProgress::Done(words)
+
+        let has_taken_effect = if kind == OrderKind::Acknowledge {
+            note.state != NoteState::Waiting
+        } else if kind == OrderKind::Mute {
+            note.state == NoteState::Muted
         } else {
-            EffectProgress::Pending(words)
+            note.state != NoteState::Muted
+        };
+        let summary = note.summary.clone();
+        OrderEffectReading::new(if has_taken_effect {
+            EffectProgress::Done(summary)
+        } else {
+            EffectProgress::Pending(summary)
         })
+    }
+}
+
+fn read_drill_or_plan_effect(
+    order: &UnresolvedOrder,
+    note: &NoteHead,
+    view: &ClusterView<'_>,
+) -> OrderEffectReading {
+    // The details of a run are fetched separately, and are ignored until they match the note's header.
+    let run = view.cluster.notes.plan_runs.get(&order.subject).filter(|run| run.summary() == note.summary);
+    let description = run.map_or_else(|| note.summary.clone(), |run| run.describe_state());
+    match drill_or_plan_outcome(order.kind, note, run.map(|run| &run.state)) {
+        OrderOutcome::Pending => OrderEffectReading::in_progress(description, None),
+        OrderOutcome::Done => OrderEffectReading::new(EffectProgress::Done(description)),
+        OrderOutcome::Failed => OrderEffectReading::new(EffectProgress::Failed(description)),
+    }
+}
+
+fn drill_or_plan_outcome(kind: OrderKind, note: &NoteHead, run_state: Option<&PlanRunState>) -> OrderOutcome {
+    if note.runs_on.is_some() {
+        return OrderOutcome::Pending;
+    }
+    if matches!(kind, OrderKind::DrillStop | OrderKind::PlanStop) {
+        return OrderOutcome::Done;
+    }
+    match (&note.state, run_state) {
+        (NoteState::Passed | NoteState::Done, _) => OrderOutcome::Done,
+        (NoteState::Undone, _) if kind == OrderKind::PlanUndo => OrderOutcome::Done,
+        (NoteState::Waiting, Some(PlanRunState::Halted(_))) => OrderOutcome::Failed,
+        // An order that answers one of the plan's questions is done once the plan asks the next question.
+        (NoteState::Waiting, Some(_)) if kind != OrderKind::PlanRun => OrderOutcome::Done,
+        (NoteState::Waiting, _) => OrderOutcome::Pending,
+        _ => OrderOutcome::Failed,
     }
 }

@@ -1,4 +1,5 @@
-//! Follows each order until it is done or has failed, whether a visitor watches it or not.
+//! Polls each order (an operator's command) until it has succeeded or failed, whether or not anyone is
+//! watching, and collects the journal records that it caused.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
@@ -19,160 +20,224 @@ use crate::App;
 use crate::report_source::{ReportSource, agent};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// An order has failed when nothing is under way for so long.
-const STUCK: Duration = Duration::from_secs(5);
-/// The last records of an order arrive within this time after its end, and the clocks of hosts differ by less.
-const SLACK: Duration = Duration::from_secs(3);
-/// The most records that are shown as the steps of an order.
-const STEPS_MAX: usize = 40;
+/// An order has failed if the cluster has not been working on it for this long.
+const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// An upper bound for both the delay with which journal records arrive and the clock skew between hosts.
+const RECORD_TIME_TOLERANCE: Duration = Duration::from_secs(3);
+const MAX_FOLLOW_UP_RECORDS: usize = 40;
 
-/// Never ends.
+/// Tracks all orders in the store. Never returns.
 pub(crate) async fn track_orders(app: &App) {
-    let mut stuck = BTreeMap::new();
+    let mut stuck_orders = StuckOrders::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let open: Vec<TrackedOrder> = lock(&app.orders)
+        // Work on copies, because the store cannot stay locked while the agent is queried.
+        let unfinished: Vec<TrackedOrder> = lock(&app.orders)
             .iter_mut()
-            .filter(|order| order.follow_up_records.is_none())
-            .map(|order| order.clone())
+            .filter(|tracked| tracked.follow_up_records.is_none())
+            .map(|tracked| tracked.clone())
             .collect();
-        if open.is_empty() {
+        if unfinished.is_empty() {
             app.pacer.await_demand().await;
             continue;
         }
+
         app.pacer.request_fast_polling();
-        let was_stuck = std::mem::take(&mut stuck);
-        for mut order in open {
-            if let Some(ended) = order.ended_at {
-                order.follow_up_records =
-                    ended.elapsed().is_ok_and(|since| since > SLACK).then(|| follow_up_records(app, &order));
-            } else if let Some(OrderEffectReading { progress, byte_progress: share, timeout: limit }) =
-                read(app, &mut order).await
-            {
-                let is_late = limit.is_some_and(|limit| order.age() > limit);
-                (order.outcome, order.effect_description) = match progress {
-                    EffectProgress::Done(words) => (OrderOutcome::Done, words),
-                    EffectProgress::Failed(words) => (OrderOutcome::Failed, words),
-                    EffectProgress::Pending(words) | EffectProgress::Stuck(words) if is_late => {
-                        let limit = format_duration(duration_ms(limit.unwrap_or_default()));
-                        (
-                            OrderOutcome::Failed,
-                            format!("after {limit}, {words}. The action is not taken back"),
-                        )
-                    }
-                    EffectProgress::Pending(words) => (OrderOutcome::Pending, words),
-                    EffectProgress::Stuck(words) => {
-                        let since: Instant = was_stuck.get(&order.id).copied().unwrap_or_else(Instant::now);
-                        stuck.insert(order.id.clone(), since);
-                        (
-                            if since.elapsed() > STUCK {
-                                OrderOutcome::Failed
-                            } else {
-                                OrderOutcome::Pending
-                            },
-                            words,
-                        )
-                    }
-                };
-                (order.byte_progress, order.ended_at) =
-                    (share, (order.outcome != OrderOutcome::Pending).then(SystemTime::now));
-            }
-            let mut orders = lock(&app.orders);
-            // An answer may have arrived meanwhile.
-            if let Some(known) = orders.find(&order.id).ok().filter(|known| known.stage == order.stage) {
-                let is_news = known.outcome != order.outcome || order.follow_up_records.is_some();
-                *known = TrackedOrder { sent_at: known.sent_at, ..order };
-                if is_news {
-                    orders.save();
+        stuck_orders.begin_round();
+        for mut tracked in unfinished {
+            if let Some(ended_at) = tracked.ended_at {
+                if ended_at.elapsed().is_ok_and(|elapsed| elapsed > RECORD_TIME_TOLERANCE) {
+                    tracked.follow_up_records = Some(follow_up_records(app, &tracked));
                 }
+            } else if let Some(reading) = read_progress(app, &mut tracked).await {
+                apply_reading(&mut tracked, reading, &mut stuck_orders);
             }
+            write_back(app, tracked);
         }
     }
 }
 
-async fn read(app: &App, order: &mut TrackedOrder) -> Option<OrderEffectReading> {
-    let (is_given, age) = ([OrderStage::Accepted, OrderStage::Unknown].contains(&order.stage), order.age());
-    let unread = |why: String| OrderEffectReading::new(EffectProgress::Pending(why));
-    if let (Some(task), ReportSource::Agent(socket), true) =
-        (order.order.kind.backup_task(), &app.source, is_given)
-    {
-        let (request, host) =
-            (routes::last_run(&task.job_name(&order.order.subject)), &order.order.target_host);
-        let run = agent::send(socket, if host.is_empty() { request } else { request.for_host(host) }).await;
-        return Some(run.map_or_else(
-            |error| unread(error.to_string()),
-            |run| OrderEffectReading::from_job_run(run, order.age()),
-        ));
+/// The time since which each stuck order has been stuck, by order id. An order is forgotten after a round of
+/// polling in which it was not stuck.
+#[derive(Default)]
+struct StuckOrders {
+    previous_round: BTreeMap<String, Instant>,
+    current_round: BTreeMap<String, Instant>,
+}
+
+impl StuckOrders {
+    fn begin_round(&mut self) {
+        self.previous_round = std::mem::take(&mut self.current_round);
     }
-    if is_given && let Some(reading) = read_restore(app, order).await {
+
+    /// Records that an order is stuck, and returns for how long it has been.
+    fn record(&mut self, id: &str) -> Duration {
+        let since = self.previous_round.get(id).copied().unwrap_or_else(Instant::now);
+        self.current_round.insert(id.to_owned(), since);
+        since.elapsed()
+    }
+}
+
+fn apply_reading(tracked: &mut TrackedOrder, reading: OrderEffectReading, stuck_orders: &mut StuckOrders) {
+    let exceeded_timeout = reading.timeout.filter(|timeout| tracked.age() > *timeout);
+    let (outcome, description) = match (reading.progress, exceeded_timeout) {
+        (EffectProgress::Done(description), _) => (OrderOutcome::Done, description),
+        (EffectProgress::Failed(description), _) => (OrderOutcome::Failed, description),
+        (EffectProgress::Pending(description) | EffectProgress::Stuck(description), Some(timeout)) => {
+            let timeout = format_duration(duration_ms(timeout));
+            (OrderOutcome::Failed, format!("after {timeout}, {description}. The action is not taken back"))
+        }
+        (EffectProgress::Pending(description), None) => (OrderOutcome::Pending, description),
+        (EffectProgress::Stuck(description), None) => {
+            let stuck_for = stuck_orders.record(&tracked.id);
+            let outcome =
+                if stuck_for > STUCK_TIMEOUT { OrderOutcome::Failed } else { OrderOutcome::Pending };
+            (outcome, description)
+        }
+    };
+    tracked.outcome = outcome;
+    tracked.effect_description = description;
+    tracked.byte_progress = reading.byte_progress;
+    if outcome != OrderOutcome::Pending {
+        tracked.ended_at = Some(SystemTime::now());
+    }
+}
+
+/// Replaces the stored order with its updated copy.
+fn write_back(app: &App, updated: TrackedOrder) {
+    let mut orders = lock(&app.orders);
+    let Ok(stored) = orders.find(&updated.id) else { return };
+    // If an agent's answer has changed the stage since the copy was made, the copy would overwrite that
+    // answer.
+    if stored.stage != updated.stage {
+        return;
+    }
+    let should_save = stored.outcome != updated.outcome || updated.follow_up_records.is_some();
+    *stored = TrackedOrder { sent_at: stored.sent_at, ..updated };
+    if should_save {
+        orders.save();
+    }
+}
+
+/// Reads the progress of an order. Returns `None` if no agent can be carrying it out yet.
+async fn read_progress(app: &App, tracked: &mut TrackedOrder) -> Option<OrderEffectReading> {
+    if tracked.stage == OrderStage::AwaitingApproval {
+        // The baseline has to describe the cluster at the time of the approval, so keep it up to date.
+        if let Ok(view) = lock(&app.clusters).view(Some(&tracked.cluster), Instant::now()) {
+            tracked.baseline = OrderBaseline::capture(&tracked.order, &view);
+        }
+    }
+    if !matches!(tracked.stage, OrderStage::Accepted | OrderStage::Unknown) {
+        return None;
+    }
+
+    let order_age = tracked.age();
+    if let Some(reading) = read_backup_progress(app, tracked).await {
+        return Some(reading);
+    }
+    if let Some(reading) = read_restore_progress(app, tracked).await {
         return Some(reading);
     }
     let clusters = lock(&app.clusters);
-    let view = clusters.view(Some(&order.cluster), Instant::now()).ok();
-    if let Some(view) = view.as_ref().filter(|_| order.stage == OrderStage::AwaitingApproval) {
-        order.baseline = OrderBaseline::capture(&order.order, view);
+    let view = clusters.view(Some(&tracked.cluster), Instant::now()).ok();
+    let reading = view.and_then(|view| tracked.baseline.read_effect(&tracked.order, order_age, &view));
+    Some(reading.unwrap_or_else(|| {
+        OrderEffectReading::new(EffectProgress::Pending("no host has reported since the action".to_owned()))
+    }))
+}
+
+/// Queries the progress of a backup or restore test. Returns `None` for other orders, and without a local
+/// agent.
+async fn read_backup_progress(app: &App, tracked: &TrackedOrder) -> Option<OrderEffectReading> {
+    let ReportSource::Agent(socket) = &app.source else { return None };
+    let order = &tracked.order;
+    let mut request = routes::last_run(&order.kind.backup_task()?.job_name(&order.subject));
+    if !order.target_host.is_empty() {
+        request = request.for_host(&order.target_host);
     }
-    is_given.then(|| {
-        let reading = view.and_then(|view| order.baseline.read_effect(&order.order, age, &view));
-        reading.unwrap_or_else(|| unread("no host has reported since the action".to_owned()))
+    Some(match agent::send(socket, request).await {
+        Ok(run) => OrderEffectReading::from_job_run(run, tracked.age()),
+        Err(error) => OrderEffectReading::new(EffectProgress::Pending(error.to_string())),
     })
 }
 
-/// How far the restore of a plan is, while it runs.
-async fn read_restore(app: &App, order: &TrackedOrder) -> Option<OrderEffectReading> {
+/// Queries the progress of a restore. Returns `None` unless the order's plan is restoring data right now.
+async fn read_restore_progress(app: &App, tracked: &TrackedOrder) -> Option<OrderEffectReading> {
     let ReportSource::Agent(socket) = &app.source else { return None };
-    let run =
-        lock(&app.clusters).by_name.get(&order.cluster)?.notes.plan_runs.get(&order.order.subject)?.clone();
-    if order.order.restore_point.is_none() || run.state != PlanRunState::Running {
+    let run = lock(&app.clusters)
+        .by_name
+        .get(&tracked.cluster)?
+        .notes
+        .plan_runs
+        .get(&tracked.order.subject)?
+        .clone();
+    if tracked.order.restore_point.is_none() || run.state != PlanRunState::Running {
         return None;
     }
     let progress =
         agent::send(socket, routes::last_run(RESTORE_JOB).for_host(&run.host)).await.ok()?.progress?;
-    let share = ByteProgress { done_bytes: progress.done_bytes, total_bytes: progress.total_bytes };
-    Some(OrderEffectReading::in_progress(format!("{}: {}", run.describe_state(), progress.step), Some(share)))
+    let description = format!("{}: {}", run.describe_state(), progress.step);
+    Some(OrderEffectReading::in_progress(description, Some(ByteProgress::from_job(&progress))))
 }
 
-/// The records of all hosts about the subject of an order, since it was given.
-pub(crate) fn follow_up_records(app: &App, order: &TrackedOrder) -> Vec<OrderFollowUpRecord> {
-    if order.follow_up_records.is_some() || order.stage == OrderStage::AwaitingApproval {
-        return order.follow_up_records.clone().unwrap_or_default();
+/// Returns the journal records of all hosts that followed the order and concern its subject.
+pub(crate) fn follow_up_records(app: &App, tracked: &TrackedOrder) -> Vec<OrderFollowUpRecord> {
+    if let Some(records) = &tracked.follow_up_records {
+        return records.clone();
     }
-    let texts = lock(&app.clusters)
+    if tracked.stage == OrderStage::AwaitingApproval {
+        return Vec::new();
+    }
+
+    let record_count = tracked.baseline.record_count;
+    let raw_records = lock(&app.clusters)
         .by_name
-        .get(&order.cluster)
-        .map(|one| one.records.arrived_after(order.baseline.record_count));
-    let (verb, name) = (order.order.kind, order.order.subject.as_str());
-    let is_its_note = |note: &str| match verb.is_drill() {
-        true => note.starts_with(NoteHead::DRILL_PREFIX),
-        false => note.strip_prefix(NoteHead::PLAN_PREFIX) == Some(name),
-    };
-    let is_about = |event: &Event| {
-        matches!(event, Event::Operator(record) if record.order == Some(verb))
-            || matches!(event, Event::Job(job) if verb.is_for_jobs() && is_its_note(&job.note_name))
-            || event.hosts().contains(&name)
-            || event.workload().is_some_and(|workload| workload.name == name)
-    };
-    // After a restart, this server does not know which records had arrived before the order.
-    let since = order.sent_at.checked_sub(SLACK).filter(|_| order.baseline.record_count == 0);
-    let mut moments = texts.unwrap_or_default().parse();
-    moments.retain(|moment| {
-        moment.event().is_some_and(is_about) && humantime::parse_rfc3339(&moment.line.time).ok() >= since
+        .get(&tracked.cluster)
+        .map(|cluster| cluster.records.arrived_after(record_count));
+    // The record count is lost when this server restarts. Timestamps then have to tell which records are
+    // newer.
+    let earliest_time =
+        if record_count == 0 { tracked.sent_at.checked_sub(RECORD_TIME_TOLERANCE) } else { None };
+    let mut records = raw_records.unwrap_or_default().parse();
+    records.retain(|record| {
+        record.event().is_some_and(|event| concerns_order(event, tracked))
+            && humantime::parse_rfc3339(&record.line.time).ok() >= earliest_time
     });
-    // Every member records a step of a drill or a plan.
-    moments.dedup_by(|next, first| {
-        next.line.event == first.line.event && matches!(next.event(), Some(Event::Job(_)))
+    // Every member records each step of a drill or plan, but one copy is enough.
+    records.dedup_by(|record, previous| {
+        record.line.event == previous.line.event && matches!(record.event(), Some(Event::Job(_)))
     });
-    let step = |moment: TimedRecord| OrderFollowUpRecord {
-        text: sentence(&moment),
-        time: moment.line.time,
-        host: moment.line.host,
-    };
-    moments.into_iter().take(STEPS_MAX).map(step).collect()
+
+    records
+        .into_iter()
+        .take(MAX_FOLLOW_UP_RECORDS)
+        .map(|record| OrderFollowUpRecord {
+            text: describe_record(&record),
+            time: record.line.time,
+            host: record.line.host,
+        })
+        .collect()
 }
 
-fn sentence(moment: &TimedRecord) -> String {
-    match moment.event().and_then(Event::as_kind::<Dead>) {
+fn concerns_order(event: &Event, tracked: &TrackedOrder) -> bool {
+    let kind = tracked.order.kind;
+    let subject = tracked.order.subject.as_str();
+    let is_ordered_job = |name: &str| {
+        if kind.is_drill() {
+            name.starts_with(NoteHead::DRILL_PREFIX)
+        } else {
+            name.strip_prefix(NoteHead::PLAN_PREFIX) == Some(subject)
+        }
+    };
+    matches!(event, Event::Operator(record) if record.order == Some(kind))
+        || matches!(event, Event::Job(job) if kind.is_for_jobs() && is_ordered_job(&job.note_name))
+        || event.hosts().contains(&subject)
+        || event.workload().is_some_and(|workload| workload.name == subject)
+}
+
+fn describe_record(record: &TimedRecord) -> String {
+    match record.event().and_then(Event::as_kind::<Dead>) {
         Some(Dead { victim, evidence, .. }) => format!("{} is out of the cluster: {evidence}", victim.host),
-        None => moment.line.describe(),
+        None => record.line.describe(),
     }
 }

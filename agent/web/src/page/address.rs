@@ -1,45 +1,52 @@
-//! Links between the pages. All of them are relative, because a proxy may serve the page under a path that this server never sees.
+//! Builds the links between pages.
+//!
+//! All links are relative, because a reverse proxy may serve the web UI under a path prefix that this server
+//! does not know.
 
 use axum::http::{Method, Uri};
 
-/// The address that a browser has asked for.
+/// The location of the page that a browser has requested.
 #[derive(Clone)]
 pub(crate) struct PageAddress {
-    /// The way from there to the first page.
+    /// The relative path from this page to the start page, such as `../`.
     root: String,
-    /// The page to which a login leads. It begins with a slash.
+    /// The path to redirect to after a login. Always starts with a slash.
     pub(super) path_after_login: String,
 }
 
 impl PageAddress {
     pub(crate) fn from_request(method: &Method, uri: &Uri) -> Self {
         let depth = uri.path().matches('/').count().saturating_sub(1);
-        let wanted = match uri.path() {
-            "/login" => {
-                let mut query = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
-                query.find_map(|(name, value)| (name == "next").then(|| value.into_owned()))
-            }
-            _ => uri.path_and_query().filter(|_| method == Method::GET).map(ToString::to_string),
-        };
-        // It becomes a header, and must not leave the path of a proxy.
-        let is_own = |path: &String| {
-            path.starts_with('/')
-                && path.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\')
-                && !path.contains("..")
+        let requested_path = if uri.path() == "/login" {
+            let mut query = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
+            query.find(|(name, _)| name == "next").map(|(_, value)| value.into_owned())
+        } else if method == Method::GET {
+            uri.path_and_query().map(ToString::to_string)
+        } else {
+            None
         };
         Self {
             root: if depth == 0 { "./".to_owned() } else { "../".repeat(depth) },
-            path_after_login: wanted.filter(is_own).unwrap_or_else(|| "/".to_owned()),
+            path_after_login: requested_path
+                .filter(|path| is_safe_redirect_target(path))
+                .unwrap_or_else(|| "/".to_owned()),
         }
     }
 
-    /// A link to `path`, which begins with a slash. It never names another server.
+    /// Returns the relative URL of `path`, which starts with a slash. The URL never points to another server.
     pub(super) fn link_to(&self, path: &str) -> String {
         format!("{}{}", self.root, path.trim_start_matches('/'))
     }
 }
 
-/// A name as a part of a path or a query.
+/// Whether `path` is valid in a `Location` header, and cannot lead outside of a reverse proxy's path prefix.
+fn is_safe_redirect_target(path: &str) -> bool {
+    path.starts_with('/')
+        && path.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\')
+        && !path.contains("..")
+}
+
+/// Encodes a name for use in a URL's path or query.
 pub(super) fn url_encode(name: &str) -> String {
     form_urlencoded::byte_serialize(name.as_bytes()).collect()
 }

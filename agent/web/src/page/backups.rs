@@ -1,4 +1,4 @@
-//! The backups of a cluster, a host or a workload.
+//! Renders the backups of a cluster, a host or a workload, with the age and result of each one's last run.
 
 use axum::response::Response;
 use maud::{Markup, html};
@@ -15,110 +15,121 @@ use crate::protection::{Rating, rating};
 use crate::request_error::RequestError;
 use crate::view::{ClusterView, HealthState, ReportedBackup, ViewScope};
 
-pub(super) async fn list(visit: PageRequest) -> Result<Response, RequestError> {
-    live_updates::respond(visit, live_updates::FLEET_REFRESH_INTERVAL, |visit| {
-        visit.page(Tab::Backups, |view, _| {
-            let (all, workloads) =
-                (view.backups(), view.deciding_report.iter().flat_map(|report| &report.status().workloads));
-            let without = workloads
-                .map(|one| &one.name)
-                .filter(|name| !all.iter().any(|one| ViewScope::Workload(name).contains_backup(one)));
-            let without: Vec<&String> = without.collect();
-            let main = html! {
-                section.verdict {
-                    h1 { "Backups" }
-                    p { "To make, test or restore a backup, open its workload or its host." }
-                    @if !without.is_empty() { p { "Without a backup: " (abbreviate_names(&without)) "." } }
-                }
-                div.grid { (section(visit, view, ViewScope::All)) }
-            };
-            Ok(("Backups".to_owned(), main))
-        })
+pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError> {
+    live_updates::respond(request, live_updates::FLEET_REFRESH_INTERVAL, |request| {
+        request.page(Tab::Backups, |view, _| Ok(("Backups".to_owned(), list_content(request, view))))
     })
 }
 
-/// The last backup, and its age.
-pub(super) fn last_backup(view: &ClusterView<'_>, backup: &ReportedBackup<'_>) -> (Rating, Option<u64>) {
-    last_run(view, backup, backup.backup_job)
+fn list_content(request: &PageRequest, view: &ClusterView<'_>) -> Markup {
+    let backups = view.backups();
+    let has_backup =
+        |workload: &str| backups.iter().any(|backup| ViewScope::Workload(workload).contains_backup(backup));
+    let workloads = view.deciding_report.iter().flat_map(|report| &report.status().workloads);
+    let without_backup: Vec<&String> =
+        workloads.map(|workload| &workload.name).filter(|name| !has_backup(name)).collect();
+    html! {
+        section.verdict {
+            h1 { "Backups" }
+            p { "To make, test or restore a backup, open its workload or its host." }
+            @if !without_backup.is_empty() { p { "Without a backup: " (abbreviate_names(&without_backup)) "." } }
+        }
+        div.grid { (section(request, view, ViewScope::All)) }
+    }
 }
 
-/// The last restore test, and its age.
-pub(super) fn last_restore_test(
-    view: &ClusterView<'_>,
-    backup: &ReportedBackup<'_>,
-) -> (Rating, Option<u64>) {
-    backup
-        .restore_test_job
-        .map_or((rating(HealthState::Planned, "not set up"), None), |job| last_run(view, backup, job))
+/// The health of a backup job or restore test.
+pub(super) struct JobRating {
+    pub(super) rating: Rating,
+    /// The time since the job last succeeded.
+    pub(super) age_ms: Option<u64>,
 }
 
-fn last_run(view: &ClusterView<'_>, backup: &ReportedBackup<'_>, job: &JobStatus) -> (Rating, Option<u64>) {
+pub(super) fn last_backup(view: &ClusterView<'_>, backup: &ReportedBackup<'_>) -> JobRating {
+    rate_job(view, backup, backup.backup_job)
+}
+
+pub(super) fn last_restore_test(view: &ClusterView<'_>, backup: &ReportedBackup<'_>) -> JobRating {
+    match backup.restore_test_job {
+        Some(job) => rate_job(view, backup, job),
+        None => JobRating { rating: rating(HealthState::Planned, "not set up"), age_ms: None },
+    }
+}
+
+fn rate_job(view: &ClusterView<'_>, backup: &ReportedBackup<'_>, job: &JobStatus) -> JobRating {
     let age_ms = job.last_success_ago_ms.map(|ms| ms.saturating_add(backup.report.age_ms(view.now)));
-    let is_late = backup.report.status().unhealthy_probes.iter().any(|probe| probe.probe == job.name);
-    let rated = match age_ms {
+    // Each job has a health probe of the same name, which fails when the job is overdue.
+    let is_overdue = backup.report.status().unhealthy_probes.iter().any(|probe| probe.probe == job.name);
+    let rating = match age_ms {
         _ if job.failure.is_some() => rating(HealthState::Alarm, "failed"),
-        // Another host may have made it.
+        // This host is not responsible for the backup, so another host may have run the job.
         None if !backup.is_assigned => rating(HealthState::Unknown, "unknown"),
         None => rating(HealthState::Alarm, "never"),
-        Some(_) => {
-            rating(if is_late { HealthState::Alarm } else { HealthState::Healthy }, format_ago(age_ms))
-        }
+        Some(_) if is_overdue => rating(HealthState::Alarm, format_ago(age_ms)),
+        Some(_) => rating(HealthState::Healthy, format_ago(age_ms)),
     };
-    (rated, age_ms)
+    JobRating { rating, age_ms }
 }
 
-fn row(visit: &PageRequest, view: &ClusterView<'_>, backup: &ReportedBackup<'_>) -> Vec<Markup> {
-    let ReportedBackup { name, report, backup_job: save, restore_test_job: prove, is_assigned: is_here } =
-        backup;
-    let is_fresh = report.is_fresh(view.now);
-    let trouble = [Some(save), prove.as_ref()]
-        .into_iter()
-        .flatten()
-        .find_map(|job| job.failure.as_ref().or(job.warning.as_ref()));
-    let state = html! {
-        @if !is_here { (state_label(HealthState::Planned, "not made")) " " (save.not_run_here_reason.as_deref().unwrap_or_default()) }
-        @else if let Some(trouble) = trouble { (state_label(HealthState::Alarm, "alarm")) " " (prose_with_commands(trouble)) }
-        @else if let Some(progress) = &save.progress { (progress.step) " on " (report.host) }
-        @else { "runs on " (report.host) }
+fn backup_row(request: &PageRequest, view: &ClusterView<'_>, backup: &ReportedBackup<'_>) -> Vec<Markup> {
+    let is_fresh = backup.report.is_fresh(view.now);
+    let owner_link = match &backup.backup_job.workload {
+        Some(workload) => request.workload_link(workload),
+        None => request.host_link(&backup.report.host),
     };
-    let took =
-        prove.and_then(|job| job.last_restore_test.as_ref()).map(|proof| format_duration(proof.recovery_ms));
+    let last_test = backup.restore_test_job.and_then(|job| job.last_restore_test.as_ref());
     vec![
-        text_markup(name),
-        save.workload
-            .as_ref()
-            .map_or_else(|| visit.host_link(&report.host), |name| visit.workload_link(name)),
-        value_with_freshness(is_fresh, &rating_label(&last_backup(view, backup).0)),
-        value_with_freshness(is_fresh, &rating_label(&last_restore_test(view, backup).0)),
-        text_markup(took.unwrap_or_default()),
-        value_with_freshness(is_fresh, &state),
+        text_markup(backup.name),
+        owner_link,
+        value_with_freshness(is_fresh, &rating_label(&last_backup(view, backup).rating)),
+        value_with_freshness(is_fresh, &rating_label(&last_restore_test(view, backup).rating)),
+        text_markup(last_test.map(|test| format_duration(test.recovery_ms)).unwrap_or_default()),
+        value_with_freshness(is_fresh, &backup_state(backup)),
     ]
 }
 
-/// The page of a host or a workload also offers their orders.
-pub(super) fn section(visit: &PageRequest, view: &ClusterView<'_>, part: ViewScope<'_>) -> Markup {
+fn backup_state(backup: &ReportedBackup<'_>) -> Markup {
+    let ReportedBackup { report, backup_job, restore_test_job, .. } = *backup;
+    let problem = [Some(backup_job), restore_test_job]
+        .into_iter()
+        .flatten()
+        .find_map(|job| job.failure.as_ref().or(job.warning.as_ref()));
+    html! {
+        @if !backup.is_assigned {
+            (state_label(HealthState::Planned, "not made")) " "
+            (backup_job.not_run_here_reason.as_deref().unwrap_or_default())
+        } @else if let Some(problem) = problem {
+            (state_label(HealthState::Alarm, "alarm")) " " (prose_with_commands(problem))
+        } @else if let Some(progress) = &backup_job.progress {
+            (progress.step) " on " (report.host)
+        } @else {
+            "runs on " (report.host)
+        }
+    }
+}
+
+/// Renders the table of the backups in `scope`. For a host or a workload, buttons to run them follow.
+pub(super) fn section(request: &PageRequest, view: &ClusterView<'_>, scope: ViewScope<'_>) -> Markup {
     let rows: Vec<_> = view
         .backups()
         .iter()
-        .filter(|one| part.contains_backup(one))
-        .map(|one| row(visit, view, one))
+        .filter(|backup| scope.contains_backup(backup))
+        .map(|backup| backup_row(request, view, backup))
         .collect();
-    let columns = [
-        ("Backup", ""),
-        ("Of", ""),
-        ("Last backup", ""),
-        ("Restore tested", ""),
-        ("Restore took", ""),
-        ("State", ""),
-    ];
+    let columns = ["Backup", "Of", "Last backup", "Restore tested", "Restore took", "State"];
     html! {
-        (super::running_restores::section(view, part))
-        @if !rows.is_empty() || !matches!(part, ViewScope::Host(_)) {
+        (super::running_restores::section(view, scope))
+        @if !rows.is_empty() || !matches!(scope, ViewScope::Host(_)) {
             section {
                 h2 { "Backups" }
-                @if rows.is_empty() { p { (prose_with_commands("No host reports a backup. To set one up, add a `[[backup]]` to `cluster.toml`.")) } }
-                @else { (table("Backups", "fold", &columns, &rows)) }
-                @if !matches!(part, ViewScope::All) { (visit.action_links(&offered_orders::for_backups(view, part))) }
+                @if rows.is_empty() {
+                    p { (prose_with_commands("No host reports a backup. To set one up, add a `[[backup]]` to `cluster.toml`.")) }
+                } @else {
+                    (table("Backups", &columns, &rows))
+                }
+                @if !matches!(scope, ViewScope::All) {
+                    (request.order_button_row(&offered_orders::for_backups(view, scope)))
+                }
             }
         }
     }

@@ -1,4 +1,5 @@
-//! The picture of a cluster: a card for each host, by site, and one for the witness.
+//! Renders a card for each host of a cluster, grouped by site, and a card for the witness (the external
+//! tie-breaker). A host's card shows its state, resource usage, workloads and fence devices.
 
 use maud::{Markup, html};
 use palisade_client::duration::format_whole_duration;
@@ -11,54 +12,99 @@ use palisade_core::record::AlarmCode;
 
 use super::PageRequest;
 use super::widgets::{css_class, format_ago, rating_label, state_label, value_with_freshness};
-use crate::protection::{self, is_unreachable};
+use crate::protection::{self, Rating, is_unreachable, rating};
 use crate::view::{ClusterView, HealthState};
 
-/// With more hosts, those that are well are folded up.
-const OPEN_MAX: usize = 6;
-/// The workloads that a card names. The page of the host has all.
-const LISTED_MAX: usize = 6;
-/// A witness whose last answer is older says its age.
+/// In a cluster with more hosts than this, the cards of healthy hosts are collapsed.
+const MAX_UNFOLDED_HOSTS: usize = 6;
+/// The host's own page lists all of its workloads.
+const MAX_WORKLOADS_PER_CARD: usize = 6;
+/// If the witness's last answer is older than this, its card shows the age instead of "online".
 const WITNESS_FRESH_MS: u64 = 10_000;
 
 pub(super) struct ClusterCards<'a> {
     pub(super) request: &'a PageRequest,
     pub(super) view: &'a ClusterView<'a>,
-    /// With what all hosts know about replicas.
+    /// The cluster's status, merged with what each host reports about its replicas.
     pub(super) status: &'a Status,
 }
 
+/// How a workload relates to the host on whose card it is listed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Placement {
+    Running,
+    /// The workload is on this host, but does not serve its clients.
+    NotServing,
+    /// The workload may still be on this host, which cannot be reached.
+    Uncertain(HealthState),
+    /// The workload is down, and is expected to start on this host.
+    Incoming,
+    /// This host has a standby replica of the workload's data.
+    Replica,
+}
+
+impl Placement {
+    fn css_class(self) -> &'static str {
+        match self {
+            Self::Running => "runs",
+            Self::NotServing => "down",
+            Self::Uncertain(state) => css_class(state),
+            Self::Incoming => "comes",
+            Self::Replica => "replica",
+        }
+    }
+}
+
+/// One line in a card's list of workloads.
+struct WorkloadEntry<'a> {
+    workload: &'a WorkloadStatus,
+    placement: Placement,
+    rating: Rating,
+}
+
 impl ClusterCards<'_> {
-    fn value(&self, last: &Markup) -> Markup {
-        value_with_freshness(self.view.state != HealthState::Unknown, last)
+    /// Renders a value from the cluster's status, marked as unknown if the status is stale.
+    fn status_value(&self, value: &Markup) -> Markup {
+        value_with_freshness(self.view.is_fresh(), value)
     }
 
     pub(super) fn render(&self) -> Markup {
-        let Status { hosts, sites, .. } = self.status;
-        let group = |site: Option<&String>, last: Markup| {
-            let is_folded = |host: &&HostStatus| hosts.len() > OPEN_MAX && self.is_well(host);
-            let (well, open): (Vec<_>, Vec<_>) =
-                hosts.iter().filter(|host| host.site.as_ref() == site).partition(is_folded);
-            html! {
-                div.hosts { @for host in open { (self.host(host)) } (last) }
-                @if !well.is_empty() {
-                    details { summary { (self.value(&html! { "Hosts that are well: " (well.len()) })) } div.hosts { @for host in well { (self.host(host)) } } }
-                }
-            }
-        };
         html! {
             section.bare #hosts {
-                h2 { "Hosts " small { (self.value(&self.quorum())) } }
-                @for site in sites { p.site { (self.site(site)) } (group(Some(&site.name), html! {})) }
-                (group(None, self.witness()))
+                h2 { "Hosts " small { (self.status_value(&self.quorum_summary())) } }
+                @for site in &self.status.sites {
+                    p.site { (self.site_heading(site)) }
+                    (self.card_group(Some(&site.name), &html! {}))
+                }
+                (self.card_group(None, &self.witness_card()))
             }
         }
     }
 
-    fn is_well(&self, host: &HostStatus) -> bool {
+    /// Renders the cards of the hosts at `site`, or of the hosts without a site, followed by `extra_card`.
+    fn card_group(&self, site: Option<&String>, extra_card: &Markup) -> Markup {
+        let hosts = &self.status.hosts;
+        let is_large_cluster = hosts.len() > MAX_UNFOLDED_HOSTS;
+        let (collapsed, visible): (Vec<_>, Vec<_>) = hosts
+            .iter()
+            .filter(|host| host.site.as_ref() == site)
+            .partition(|host| is_large_cluster && self.is_healthy(host));
+        html! {
+            div.hosts { @for host in visible { (self.host_card(host)) } (extra_card) }
+            @if !collapsed.is_empty() {
+                details {
+                    summary { (self.status_value(&html! { "Hosts that are well: " (collapsed.len()) })) }
+                    div.hosts { @for host in collapsed { (self.host_card(host)) } }
+                }
+            }
+        }
+    }
+
+    /// Whether nothing on the host's card needs an operator's attention.
+    fn is_healthy(&self, host: &HostStatus) -> bool {
         let name = &host.name;
         let has_alarm = self.view.findings.iter().any(|finding| match &finding.problem.topic {
-            ProblemTopic::Alarm(_, about) if about.host.is_some() => about.host.as_ref() == Some(name),
+            ProblemTopic::Alarm(_, subject) if subject.host.is_some() => subject.host.as_ref() == Some(name),
             ProblemTopic::Alarm(..) | ProblemTopic::FailingProbe(_) => finding.reported_by == [name],
             ProblemTopic::Down(_)
             | ProblemTopic::HostMissing(_)
@@ -66,19 +112,20 @@ impl ClusterCards<'_> {
             | ProblemTopic::NamedState(_)
             | ProblemTopic::Other => false,
         });
-        let is_troubled = |one: &WorkloadStatus| {
-            comes_to(one, name)
-                || (one.running_host() == Some(name) && self.view.outage_rating(one).is_some())
+        let is_affected_by_outage = |workload: &WorkloadStatus| {
+            is_expected_on(workload, name)
+                || (workload.running_host() == Some(name) && self.view.outage_rating(workload).is_some())
         };
-        protection::rate_host(host).0 == HealthState::Healthy
+        protection::rate_host(host).state == HealthState::Healthy
             && self.view.fresh_report(name).is_some()
             && !has_alarm
-            && !self.status.workloads.iter().any(is_troubled)
+            && !self.status.workloads.iter().any(is_affected_by_outage)
     }
 
-    fn quorum(&self) -> Markup {
+    fn quorum_summary(&self) -> Markup {
         let status = self.status;
-        // Without a quorum no host is admitted, so a host that has started again is running but not in the view.
+        // `status.view` lists the connected members. Without quorum no host can become a member, so a host
+        // that has rebooted is missing from the list although it is online.
         let is_online = |host: &&HostStatus| {
             status.view.contains(&host.name)
                 || (!status.quorate && host.is_heard() && !host.is_out_of_cluster())
@@ -89,22 +136,25 @@ impl ClusterCards<'_> {
             @match status.quorum_margin() {
                 ..0 => {}
                 0 => { ". No further host may fail" }
-                more => { ". The quorum survives the loss of " (more) }
+                margin => { ". The quorum survives the loss of " (margin) }
             }
         }
     }
 
-    fn site(&self, site: &SiteStatus) -> Markup {
-        let weight = match site.state {
+    fn site_heading(&self, site: &SiteStatus) -> Markup {
+        let state = match site.state {
             SiteState::Up => HealthState::Healthy,
             SiteState::Drained => HealthState::Planned,
             SiteState::NoMembers => HealthState::Alarm,
             SiteState::Unreachable => HealthState::Down,
         };
-        html! { strong { "Site " (site.name) } " " (self.value(&state_label(weight, site.state.name()))) @if site.preferred { ", preferred" } }
+        html! {
+            strong { "Site " (site.name) } " " (self.status_value(&state_label(state, site.state.name())))
+            @if site.preferred { ", preferred" }
+        }
     }
 
-    fn witness(&self) -> Markup {
+    fn witness_card(&self) -> Markup {
         let witness = &self.status.witness;
         let state = match witness.answered_ago_ms {
             _ if witness.rejects_cluster => state_label(HealthState::Alarm, "rejects this cluster"),
@@ -118,183 +168,250 @@ impl ClusterCards<'_> {
         html! {
             @if witness.configured {
                 article.card.host.witness {
-                    h3 { "Witness " small { (self.value(&state)) } }
-                    p.quiet { @if witness.granting { "Its vote counts towards the quorum now." } @else { "It breaks the tie if half of the hosts are unreachable." } }
+                    h3 { "Witness " small { (self.status_value(&state)) } }
+                    p.quiet {
+                        @if witness.granting { "Its vote counts towards the quorum now." }
+                        @else { "It breaks the tie if half of the hosts are unreachable." }
+                    }
                 }
             }
         }
     }
 
-    fn host(&self, host: &HostStatus) -> Markup {
-        let (state, mut words) = protection::rate_host(host);
-        if let Some(ms) = host.heard_ago_ms.filter(|_| is_unreachable(host) && !host.is_heard()) {
-            words += &format!(" for {}", format_whole_duration(ms));
-        } else if let Some(left) = host.maintenance_remaining_ms {
-            words += &if left == 0 {
-                ", overdue".to_owned()
-            } else {
-                format!(", {} left", format_whole_duration(left))
-            };
+    fn host_card(&self, host: &HostStatus) -> Markup {
+        let Rating { state, mut text } = protection::rate_host(host);
+        if is_unreachable(host)
+            && !host.is_heard()
+            && let Some(silence_ms) = host.heard_ago_ms
+        {
+            text += &format!(" for {}", format_whole_duration(silence_ms));
+        } else if host.maintenance_remaining_ms == Some(0) {
+            text += ", overdue";
+        } else if let Some(remaining_ms) = host.maintenance_remaining_ms {
+            text += &format!(", {} left", format_whole_duration(remaining_ms));
         }
+        let has_failed_probe = host.state == HostState::Member && host.health == Some(HostHealth::Failed);
         let heading = html! {
-            (state_label(state, &words))
+            (state_label(state, &text))
             @if self.status.coordinator.as_ref() == Some(&host.name) { ", coordinator" }
-            @if host.state == HostState::Member && host.health == Some(HostHealth::Failed) { " " (state_label(HealthState::Alarm, "a probe fails")) }
+            @if has_failed_probe { " " (state_label(HealthState::Alarm, "a probe fails")) }
         };
         html! {
             article class={ "card host " (css_class(state)) } {
-                h3 { (self.request.host_link(&host.name)) " " small { (self.value(&heading)) } }
+                h3 { (self.request.host_link(&host.name)) " " small { (self.status_value(&heading)) } }
                 (self.usage_meters(host))
-                (self.workloads(host, LISTED_MAX))
-                footer { (self.value(&self.fencing_summary(host))) }
+                (self.workloads(host, MAX_WORKLOADS_PER_CARD))
+                footer { (self.status_value(&self.fencing_summary(host))) }
             }
         }
     }
 
+    /// Renders the CPU and memory meters. A server that monitors a fleet has no data for them.
     pub(super) fn usage_meters(&self, host: &HostStatus) -> Markup {
-        let load = self.view.fresh_load(&host.name).filter(|_| !is_unreachable(host));
-        let needs = |one: &WorkloadStatus| {
-            one.guest
-                .as_ref()
-                .and_then(|guest| guest.memory_bytes)
-                .or_else(|| self.view.cluster.inventory.workloads.get(&one.name)?.memory_bytes)
-        };
-        let soon: u64 =
-            self.status.workloads.iter().filter(|one| comes_to(one, &host.name)).filter_map(needs).sum();
-        let gib = |bytes: u64| format!("{:.*}", usize::from(bytes < 10 << 30), (bytes >> 20) as f64 / 1024.0);
-        let memory = load.and_then(|load| load.usage.memory).and_then(|now| {
-            let more = if soon == 0 { String::new() } else { format!(" + {}", gib(soon)) };
-            let later = Utilization { used: now.used.saturating_add(soon), ..now };
-            Some((
-                now.percent()?,
-                later.percent()?,
-                format!("{}{more} of {} GiB", gib(now.used), gib(now.total)),
-            ))
-        });
-        let processor = load
+        let load = if is_unreachable(host) { None } else { self.view.fresh_load(&host.name) };
+        let cpu = load
             .and_then(|load| load.cpu_utilization?.percent())
-            .map(|percent| (percent, percent, format!("{percent} %")));
-        html! { @if !self.request.app.source.is_fleet() { div.meters { (meter("CPU", processor)) (meter("Memory", memory)) } } }
+            .map(|percent| MeterReading::new(percent, format!("{percent} %")));
+        let memory =
+            load.and_then(|load| memory_reading(load.usage.memory?, self.incoming_memory_bytes(host)));
+        html! {
+            @if !self.request.app.source.is_fleet() { div.meters { (meter("CPU", cpu)) (meter("Memory", memory)) } }
+        }
     }
 
-    /// What runs on a host, what is about to, and its replicas. Trouble is never among what is left out.
-    pub(super) fn workloads(&self, host: &HostStatus, most: usize) -> Markup {
-        let mut all: Vec<_> =
-            self.status.workloads.iter().filter_map(|one| Some((one, self.place(one, host)?))).collect();
-        if all.len() > most {
-            all.sort_by_key(|(_, (style, (state, _)))| {
-                (std::cmp::Reverse(*state), *style != "comes", *style == "replica")
+    /// Returns the memory needed by the workloads that are expected to start on `host`.
+    fn incoming_memory_bytes(&self, host: &HostStatus) -> u64 {
+        let memory_bytes = |workload: &WorkloadStatus| {
+            let vm_bytes = workload.guest.as_ref().and_then(|guest| guest.memory_bytes);
+            vm_bytes.or_else(|| self.view.cluster.inventory.workloads.get(&workload.name)?.memory_bytes)
+        };
+        self.status
+            .workloads
+            .iter()
+            .filter(|workload| is_expected_on(workload, &host.name))
+            .filter_map(memory_bytes)
+            .sum()
+    }
+
+    /// Lists the workloads that run on a host, are about to start there, or have a replica there. If there
+    /// are more than `limit`, those in the worst state are shown.
+    pub(super) fn workloads(&self, host: &HostStatus, limit: usize) -> Markup {
+        let mut entries = Vec::new();
+        for workload in &self.status.workloads {
+            if let Some((placement, rating)) = self.placement(workload, host) {
+                entries.push(WorkloadEntry { workload, placement, rating });
+            }
+        }
+        if entries.len() > limit {
+            // Among entries in the same state, incoming workloads come first and replicas last.
+            entries.sort_by_key(|entry| {
+                (
+                    std::cmp::Reverse(entry.rating.state),
+                    entry.placement != Placement::Incoming,
+                    entry.placement == Placement::Replica,
+                )
             });
         }
         html! {
             ul.loads {
-                @for (workload, (style, state)) in all.iter().take(most) {
-                    li class=(style) {
+                @for WorkloadEntry { workload, placement, rating } in entries.iter().take(limit) {
+                    li class=(placement.css_class()) {
                         (self.request.workload_link(&workload.name)) " "
-                        small { (if *style == "replica" { "replica" } else { self.view.workload_kind(workload) }) } " "
-                        small { (self.value(&rating_label(state))) }
+                        small { (if *placement == Placement::Replica { "replica" } else { self.view.workload_kind(workload) }) } " "
+                        small { (self.status_value(&rating_label(rating))) }
                     }
                 }
-                @if all.is_empty() { li.none { @if is_unreachable(host) && !self.status.quorate { "Its workloads are unknown" } @else { "No workloads" } } }
-                @if all.len() > most { li.none { "and " (all.len() - most) " more" } }
+                @if entries.is_empty() {
+                    li.none {
+                        @if is_unreachable(host) && !self.status.quorate { "Its workloads are unknown" }
+                        @else { "No workloads" }
+                    }
+                }
+                @if entries.len() > limit { li.none { "and " (entries.len() - limit) " more" } }
             }
         }
     }
 
-    /// The style and the state of a workload on this host. `None`: it has nothing there.
-    fn place(
-        &self,
-        workload: &WorkloadStatus,
-        host: &HostStatus,
-    ) -> Option<(&'static str, protection::Rating)> {
+    /// Returns how a workload relates to `host` and its state there, or `None` if it is unrelated to the
+    /// host.
+    fn placement(&self, workload: &WorkloadStatus, host: &HostStatus) -> Option<(Placement, Rating)> {
         let name = &host.name;
-        if workload.busy_hosts.contains(name) && workload.unmanaged_remaining_ms.is_some() {
-            return Some(("runs", protection::rating(HealthState::Planned, "unmanaged")));
+        let is_here = workload.busy_hosts.contains(name);
+        if is_here && workload.unmanaged_remaining_ms.is_some() {
+            return Some((Placement::Running, rating(HealthState::Planned, "unmanaged")));
         }
-        if workload.busy_hosts.contains(name) && !workload.transitioning_hosts.contains(name) {
-            let address =
-                workload.addresses.iter().find(|address| self.status.is_address_used_on(address, name));
-            let words =
-                match (workload.home_site.as_ref().filter(|home| Some(*home) != host.site.as_ref()), address)
-                {
-                    (Some(home), _) => format!("from site {home}"),
-                    (None, _) if workload.replication.is_some() => "primary".to_owned(),
-                    (None, Some(address)) => address.ip.to_string(),
-                    (None, None) => "running".to_owned(),
-                };
-            return Some(
-                self.view
-                    .outage_rating(workload)
-                    .map_or(("runs", (HealthState::Healthy, words)), |state| ("down", state)),
-            );
+        if is_here && !workload.transitioning_hosts.contains(name) {
+            return Some(match self.view.outage_rating(workload) {
+                Some(outage) => (Placement::NotServing, outage),
+                None => {
+                    (Placement::Running, rating(HealthState::Healthy, self.describe_running(workload, host)))
+                }
+            });
         }
         if workload.possibly_running_on.contains(name) {
-            return Some((
-                css_class(HealthState::Unknown),
-                protection::rating(HealthState::Unknown, "may still be running"),
-            ));
+            let state = HealthState::Unknown;
+            return Some((Placement::Uncertain(state), rating(state, "may still be running")));
         }
         if is_unreachable(host)
             && workload.running_host().is_none()
             && host.last_workloads.contains(&workload.name)
         {
-            let (state, words) = self.view.outage_rating(workload)?;
-            return Some((css_class(state), (state, format!("{words}, perhaps still here"))));
+            let Rating { state, text } = self.view.outage_rating(workload)?;
+            return Some((Placement::Uncertain(state), rating(state, format!("{text}, perhaps still here"))));
         }
-        if comes_to(workload, name) {
-            let words = if workload.awaits_fencing_of.is_empty() { "starting" } else { "can start here" };
-            return Some(("comes", protection::rating(HealthState::Healthy, words)));
+        if is_expected_on(workload, name) {
+            let text = if workload.awaits_fencing_of.is_empty() { "starting" } else { "can start here" };
+            return Some((Placement::Incoming, rating(HealthState::Healthy, text)));
         }
-        let copy = workload
-            .replication
-            .as_ref()?
-            .replicas
-            .iter()
-            .find(|copy| copy.host == *name && copy.state != ReplicaRole::Primary)?;
-        Some(("replica", protection::rate_replica(copy)))
+        let replicas = &workload.replication.as_ref()?.replicas;
+        let standby =
+            replicas.iter().find(|replica| replica.host == *name && replica.state != ReplicaRole::Primary)?;
+        Some((Placement::Replica, protection::rate_replica(standby)))
     }
 
+    /// Returns the most useful fact about a healthy workload that runs on `host`.
+    fn describe_running(&self, workload: &WorkloadStatus, host: &HostStatus) -> String {
+        if let Some(home_site) = &workload.home_site
+            && host.site.as_ref() != Some(home_site)
+        {
+            return format!("from site {home_site}");
+        }
+        if workload.replication.is_some() {
+            return "primary".to_owned();
+        }
+        match workload.addresses.iter().find(|address| self.status.is_address_used_on(address, &host.name)) {
+            Some(address) => address.ip.to_string(),
+            None => "running".to_owned(),
+        }
+    }
+
+    /// Renders the state of a host's fence devices, watchdog and heartbeat links on one line.
     pub(super) fn fencing_summary(&self, host: &HostStatus) -> Markup {
         let devices = self.view.fence_devices(host);
-        // A host does not know the devices that only another site reaches.
+        // A host at a site may have a device that is missing from our status, because only that site can
+        // reach it.
         let may_have_device =
             host.site.is_some() || self.status.fence_paths.iter().any(|path| path.fenced_host == host.name);
         let has_watchdog = host.watchdog_bound_ms.or(host.watchdog_proof_in_ms).is_some();
         html! {
-            @for (at, (state, path)) in devices.iter().enumerate() { @if at > 0 { " · " } (path.device) " " (rating_label(state)) }
-            @if devices.is_empty() { "fence device " @if may_have_device { (state_label(HealthState::Unknown, "unknown")) } @else { (state_label(HealthState::Alarm, "none")) } }
+            @for (index, (rating, path)) in devices.iter().enumerate() {
+                @if index > 0 { " · " }
+                (path.device) " " (rating_label(rating))
+            }
+            @if devices.is_empty() {
+                "fence device "
+                @if may_have_device { (state_label(HealthState::Unknown, "unknown")) }
+                @else { (state_label(HealthState::Alarm, "none")) }
+            }
             @if !host.is_out_of_cluster() {
                 " · watchdog " @if has_watchdog { "armed" } @else { span.warn { "none" } }
-                @if let Some(links) = self.view.cluster.inventory.link_counts.get(&host.name) {
+                @if let Some(link_count) = self.view.cluster.inventory.link_counts.get(&host.name) {
                     " · "
-                    @if is_unreachable(host) { span.bad { "0 of " (links) " links" } }
-                    @else if self.view.alarm_message(AlarmCode::LinkSilent, &host.name).is_some() { span.warn { "a link is down" } }
-                    @else { span { (links) " of " (links) " links" } }
+                    @if is_unreachable(host) {
+                        span.bad { "0 of " (link_count) " links" }
+                    } @else if self.view.alarm_message(AlarmCode::LinkSilent, &host.name).is_some() {
+                        span.warn { "a link is down" }
+                    } @else {
+                        span { (link_count) " of " (link_count) " links" }
+                    }
                 }
             }
         }
     }
 }
 
-/// Whether this host is the first one that could start a workload which is down.
-fn comes_to(workload: &WorkloadStatus, host: &String) -> bool {
-    let is_first = || {
-        workload.should_run()
-            && !workload.awaits_fencing_of.is_empty()
-            && candidate_hosts(workload).unwrap_or_default().first() == Some(host)
-    };
-    workload.is_down()
-        && workload.unmanaged_remaining_ms.is_none()
-        && (workload.claimed_on.contains(host) || is_first())
+/// Whether a workload that is down is expected to start on `host`: either the host has claimed it, or the
+/// host is first in line once the workload's previous host has been fenced.
+fn is_expected_on(workload: &WorkloadStatus, host: &String) -> bool {
+    if !workload.is_down() || workload.unmanaged_remaining_ms.is_some() {
+        return false;
+    }
+    let awaits_fencing = workload.should_run() && !workload.awaits_fencing_of.is_empty();
+    workload.claimed_on.contains(host)
+        || (awaits_fencing && candidate_hosts(workload).unwrap_or_default().first() == Some(host))
 }
 
-/// A reading is the percentage now, the percentage soon, and its words.
-pub(super) fn meter(name: &str, reading: Option<(u64, u64, String)>) -> Markup {
+pub(super) struct MeterReading {
+    percent: u64,
+    /// The percentage after the incoming workloads have started.
+    expected_percent: u64,
+    caption: String,
+}
+
+impl MeterReading {
+    /// Creates a reading that is not expected to change.
+    pub(super) fn new(percent: u64, caption: String) -> Self {
+        Self { percent, expected_percent: percent, caption }
+    }
+}
+
+fn memory_reading(memory: Utilization, incoming_bytes: u64) -> Option<MeterReading> {
+    let expected = Utilization { used: memory.used.saturating_add(incoming_bytes), ..memory };
+    let incoming =
+        if incoming_bytes == 0 { String::new() } else { format!(" + {}", format_gib(incoming_bytes)) };
+    Some(MeterReading {
+        percent: memory.percent()?,
+        expected_percent: expected.percent()?,
+        caption: format!("{}{incoming} of {} GiB", format_gib(memory.used), format_gib(memory.total)),
+    })
+}
+
+/// Formats a size as a number of GiB, with one decimal below 10 GiB.
+fn format_gib(bytes: u64) -> String {
+    let decimals = usize::from(bytes < 10 << 30);
+    format!("{:.*}", decimals, (bytes >> 20) as f64 / 1024.0)
+}
+
+/// Renders a labelled horizontal bar.
+pub(super) fn meter(name: &str, reading: Option<MeterReading>) -> Markup {
     html! {
         span { (name) }
         svg aria-hidden="true" {
-            @if let Some((now, soon, _)) = &reading { rect.soon width={ (soon) "%" } height="100%" {} rect width={ (now) "%" } height="100%" {} }
+            @if let Some(reading) = &reading {
+                rect.soon width={ (reading.expected_percent) "%" } height="100%" {}
+                rect width={ (reading.percent) "%" } height="100%" {}
+            }
         }
-        @if let Some((.., words)) = &reading { span.value { (words) } } @else { span { "unknown" } }
+        @if let Some(reading) = &reading { span.value { (reading.caption) } } @else { span { "unknown" } }
     }
 }

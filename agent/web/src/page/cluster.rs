@@ -1,10 +1,14 @@
-//! The overview of a cluster: the verdict with what helps, then the hosts, then the protection of each workload.
+//! The overview page of a cluster, and the sections that it shares with the pages of hosts and workloads.
+//!
+//! The page starts with the *verdict*: the cluster's state, a sentence that explains it, and buttons for the
+//! orders (operator commands) that would help. The hosts, the protection of each workload and the alarms
+//! follow.
 
 use maud::{Markup, html};
 use palisade_client::duration::format_whole_duration;
 use palisade_client::notes::NoteHead;
 use palisade_client::notices::{NOTICES_NOTE, Notice, host_note_name};
-use palisade_client::status::{HostState, HostStatus, NoteState};
+use palisade_client::status::{HostState, HostStatus, NoteState, Status};
 use palisade_client::verdict::{Problem, describe_coverage, fence_delay_left_ms, no_watchdog_note};
 use palisade_config::OrderKind;
 use palisade_core::record::AlarmCode;
@@ -17,166 +21,237 @@ use super::widgets::{
 use super::{Page, PageRequest, Tab, failover, incident, ms_since, order, protection, unprotected_guests};
 use crate::incidents::{IncidentTimeline, RecoveryPhase};
 use crate::offered_orders::{self, OfferedOrder};
-use crate::protection::is_unreachable;
+use crate::protection::{Rating, is_unreachable};
 use crate::request_error::{RequestError, RequestErrorKind};
 use crate::view::{ClusterFinding, ClusterView, HealthState, ViewScope};
 
-/// For so long after its last record, the steps of an incident stay on this page.
-const RECENT_MS: u64 = 600_000;
-/// The incidents that this page lists.
-const LISTED: usize = 3;
-/// The incidents, outages and orders that the page of a host or a workload lists.
+/// A finished failover stays on the overview for this long after its last journal record.
+const RECENT_FAILOVER_MS: u64 = 600_000;
+const MAX_OVERVIEW_INCIDENTS: usize = 3;
+/// The maximum number of incidents, of outages and of orders on the page of a host or a workload.
 pub(super) const MAX_LISTED_ENTRIES: usize = 20;
 
-pub(super) fn page(visit: &PageRequest) -> Result<Page, RequestError> {
-    let orders = order::open_orders(visit);
-    let page = visit.page(Tab::Overview, |view, trouble| {
-        Ok((view.verdict_title.clone(), content(visit, view, trouble, &orders)))
+pub(super) fn page(request: &PageRequest) -> Result<Page, RequestError> {
+    // Rendered first, because the order store must not be locked while the cluster store is.
+    let open_orders = order::open_orders(request);
+    let page = request.page(Tab::Overview, |view, source_error| {
+        Ok((view.verdict_title.clone(), content(request, view, source_error, &open_orders)))
     });
-    page.or_else(|refusal| {
-        if refusal.kind != RequestErrorKind::Unavailable {
-            return Err(refusal);
-        }
-        let main = html! {
-            section.verdict.gone data-now { h1 { span role="status" { "Unknown" } } p { (prose_with_commands(&refusal.detail)) } }
-        };
-        Ok(Page { title: "Unknown".to_owned(), header: html! { strong { "Palisade" } span {} }, main })
-    })
+    match page {
+        Err(error) if error.kind == RequestErrorKind::Unavailable => Ok(no_reports_page(&error.detail)),
+        other => other,
+    }
 }
 
-fn content(visit: &PageRequest, view: &ClusterView<'_>, trouble: Option<&str>, orders: &Markup) -> Markup {
-    let (status, failover) =
-        (view.deciding_report.map(|report| view.with_replicas(report.status())), last_failover(view));
-    let steps = status
-        .as_ref()
-        .zip(failover)
-        .map(|(status, (host, incident))| failover::steps(status, host, incident));
-    let is_under_way = failover.is_some_and(|(host, _)| host.state != HostState::Member);
-    let (steps, past_steps) = if is_under_way { (steps, None) } else { (None, steps) };
-    let incident = failover.and_then(|(_, incident)| incident);
-    let (notices, is_unacknowledged) = notifications(view);
-    let mut buttons = view
-        .findings
-        .first()
-        .map(|worst| offered_orders::for_problem(view, &worst.problem))
-        .unwrap_or_default();
-    // A host without a quorum may be the one that is cut off. It offers to confirm another one off only on that host's page.
-    let is_quorate = view.deciding_report.is_some_and(|report| report.is_quorate);
-    buttons.retain(|button| {
-        button.kind != OrderKind::Acknowledge && (is_quorate || button.kind != OrderKind::Confirm)
-    });
-    let has_button = buttons.iter().any(|button| visit.may_give(button.kind));
-    let unfenced = failover.map(|(host, _)| &host.name).filter(|name| {
-        let is_awaited = status
-            .iter()
-            .flat_map(|status| &status.workloads)
-            .any(|one| one.is_down() && one.awaits_fencing_of.contains(name));
-        is_awaited && view.needs_confirmation(name)
-    });
-    buttons.extend(is_unacknowledged.then(|| OfferedOrder::new(OrderKind::Acknowledge, "", "Acknowledge")));
-    if view.state < HealthState::Unknown && !is_under_way {
-        buttons.extend(offered_orders::failback_orders(view).into_iter().take(offered_orders::MAX_FAILBACKS));
-    }
+/// Renders the page that is shown until the first report arrives.
+fn no_reports_page(reason: &str) -> Page {
+    let main = html! {
+        section.verdict.gone data-now { h1 { span role="status" { "Unknown" } } p { (prose_with_commands(reason)) } }
+    };
+    Page { title: "Unknown".to_owned(), header: html! { strong { "Palisade" } span {} }, main }
+}
+
+fn content(
+    request: &PageRequest,
+    view: &ClusterView<'_>,
+    source_error: Option<&str>,
+    open_orders: &Markup,
+) -> Markup {
+    let status = view.deciding_report.map(|report| view.status_with_replicas(report.status()));
+    let failover = latest_failover(view);
+    let notifications = Notifications::new(view);
+    let other_findings = view.findings.iter().filter(|finding| finding.state != HealthState::Down);
     html! {
-        section class={ "verdict " (css_class(view.state)) } data-now {
-            h1 { span role="status" { (headline(view)) } (duration_since(view.state_duration_ms())) }
-            p {
-                (prose_with_commands(&reason(view)))
-                @if let Some(name) = unfenced { " No fence device has confirmed that. " strong { "Pull the power cords of " (name) ", then confirm that it is off." } }
-            }
-            p.act.offers {
-                (visit.action_buttons(&buttons))
-                @if let Some(incident) = incident.filter(|_| is_under_way) { a.plain href=(incident::url(visit, incident)) { "Full timeline" } }
-                @if view.state == HealthState::Alarm { a.plain href="#alarms" { "All alarms" } }
-            }
-            (steps.unwrap_or_default())
-            (outages(visit, view, !has_button))
-            @if let Some(trouble) = trouble { p { (state_label(HealthState::Unknown, "no reports")) " " (prose_with_commands(trouble)) } }
-        }
+        (verdict(request, view, status.as_ref(), failover, &notifications, source_error))
         div.grid {
-            @if let Some((steps, incident)) = past_steps.zip(incident) {
-                section { h2 { "Last failover " small { (incident::link(visit, incident)) } } (steps) }
+            @if let (Some(status), Some(failover)) = (&status, failover) {
+                (finished_failover(request, status, failover))
             }
-            (orders)
-            (under_way(visit, view))
+            (open_orders)
+            (running_drills_and_plans(request, view))
             (super::running_restores::section(view, ViewScope::All))
             @if let Some(status) = &status {
-                (ClusterCards { request: visit, view, status }.render())
-                (protection::section(visit, view, status))
-                (unprotected_guests::section(visit, view, &status.unprotected_by_host().collect::<Vec<_>>()))
+                (ClusterCards { request, view, status }.render())
+                (protection::section(request, view, status))
+                (unprotected_guests::section(request, view, &status.unprotected_by_host().collect::<Vec<_>>()))
             }
-            (alarms(visit, view, view.findings.iter().filter(|finding| finding.state != HealthState::Down)))
-            (notices)
-            (incident::section(visit, view, ViewScope::All, LISTED))
-            @if let Some(note) = status.as_ref().and_then(no_watchdog_note) { p.quiet #watchdog { (prose_with_commands(&note)) } }
-            @for note in status.iter().flat_map(|status| status.untested_notes()) { p.quiet { (prose_with_commands(&note)) } }
+            (alarms(request, view, other_findings))
+            (notifications.render())
+            (incident::section(request, view, ViewScope::All, MAX_OVERVIEW_INCIDENTS))
+            @if let Some(note) = status.as_ref().and_then(no_watchdog_note) {
+                p.quiet #watchdog { (prose_with_commands(&note)) }
+            }
+            @for note in status.iter().flat_map(|status| status.untested_notes()) {
+                p.quiet { (prose_with_commands(&note)) }
+            }
             @for note in view.unchecked_parts_notes() { p.quiet { (prose_with_commands(&note)) } }
         }
     }
 }
 
-/// The host whose failover is under way or has just ended, with its incident if the records have arrived.
-fn last_failover<'a>(view: &ClusterView<'a>) -> Option<(&'a HostStatus, Option<&'a IncidentTimeline>)> {
-    let status = view.deciding_report.filter(|_| view.state != HealthState::Unknown)?.status();
-    let mut incidents = view.incidents();
-    incidents.retain(|one| one.report.workload.is_none());
-    let newest = |host: &HostStatus| incidents.iter().copied().find(|one| one.report.host == host.name);
-    let lost = status.hosts.iter().filter(|host| status.admitted && is_unreachable(host));
-    if let Some(host) = lost.min_by_key(|host| host.last_workloads.is_empty()) {
-        return Some((
-            host,
-            newest(host)
-                .filter(|one| one.report.incarnation.is_none() || one.report.incarnation == host.incarnation),
-        ));
+fn verdict(
+    request: &PageRequest,
+    view: &ClusterView<'_>,
+    status: Option<&Status>,
+    failover: Option<Failover<'_>>,
+    notifications: &Notifications<'_>,
+    source_error: Option<&str>,
+) -> Markup {
+    let ongoing_failover = failover.filter(Failover::is_ongoing);
+    let host_to_unplug = failover.map(|failover| &failover.host.name).filter(|name| {
+        status.is_some_and(|status| is_blocking_a_workload(status, name)) && view.needs_confirmation(name)
+    });
+
+    let mut offers = remedies(view);
+    let has_remedy_button = offers.iter().any(|offer| request.may_give(offer.kind));
+    if notifications.awaits_acknowledgement {
+        offers.push(OfferedOrder::new(OrderKind::Acknowledge, "", "Acknowledge"));
     }
-    let is_recent = |one: &&IncidentTimeline| {
-        !one.planned
-            && !one.milestones.is_empty()
-            && one.last_record_at.is_some_and(|last| ms_since(last) < RECENT_MS)
-    };
-    let recent = status.hosts.iter().filter_map(|host| Some((host, newest(host).filter(is_recent)?)));
-    recent
-        // A host may have come back by itself, or only the host that reports the loss was cut off.
-        .filter(|(host, one)| {
-            host.state == HostState::Dead
-                || one.milestone(RecoveryPhase::HostOff).or(one.milestone(RecoveryPhase::Isolated)).is_some()
-        })
-        .max_by_key(|(host, incident)| {
-            (
-                view.down_names.iter().any(|name| {
-                    incident.concerns_workload(name) || host.last_workloads.iter().any(|ran| ran == name)
-                }),
-                incident.last_record_at,
-            )
-        })
-        .map(|(host, incident)| (host, Some(incident)))
+    if view.state < HealthState::Unknown && ongoing_failover.is_none() {
+        offers.extend(offered_orders::failback_orders(view).into_iter().take(offered_orders::MAX_FAILBACKS));
+    }
+
+    html! {
+        section class={ "verdict " (css_class(view.state)) } data-now {
+            h1 { span role="status" { (headline(view)) } (duration_since(view.state_duration_ms())) }
+            p {
+                (prose_with_commands(&explanation(view)))
+                @if let Some(name) = host_to_unplug {
+                    " No fence device has confirmed that. "
+                    strong { "Pull the power cords of " (name) ", then confirm that it is off." }
+                }
+            }
+            p.act.offers {
+                (request.order_buttons(&offers))
+                @if let Some(incident) = ongoing_failover.and_then(|failover| failover.incident) {
+                    a.plain href=(incident::url(request, incident)) { "Full timeline" }
+                }
+                @if view.state == HealthState::Alarm { a.plain href="#alarms" { "All alarms" } }
+            }
+            @if let (Some(status), Some(Failover { host, incident })) = (status, ongoing_failover) {
+                (failover::steps(status, host, incident))
+            }
+            (outage_details(request, view, !has_remedy_button))
+            @if let Some(error) = source_error {
+                p { (state_label(HealthState::Unknown, "no reports")) " " (prose_with_commands(error)) }
+            }
+        }
+    }
 }
 
-/// The title and the verdict of a host or a workload. A problem makes its state worse.
-pub(super) fn scope_header(
-    visit: &PageRequest,
-    view: &ClusterView<'_>,
-    part: ViewScope<'_>,
-    (state, title): (HealthState, String),
-    actions: &[OfferedOrder],
-) -> (String, Markup) {
-    let worst = view
-        .findings
+/// Returns the orders that the cluster's worst problem suggests.
+fn remedies(view: &ClusterView<'_>) -> Vec<OfferedOrder> {
+    let Some(worst) = view.findings.first() else { return Vec::new() };
+    let mut offers = offered_orders::for_problem(view, &worst.problem);
+    // The caller adds this button only if a notification is waiting for it.
+    offers.retain(|offer| offer.kind != OrderKind::Acknowledge);
+    // A host without quorum may itself be the one that is cut off, so confirming that another host is off
+    // would be risky. That button is then available only on the other host's page.
+    if !view.deciding_report.is_some_and(|report| report.is_quorate) {
+        offers.retain(|offer| offer.kind != OrderKind::Confirm);
+    }
+    offers
+}
+
+/// Whether a workload is down, and cannot restart until `host` has been fenced.
+fn is_blocking_a_workload(status: &Status, host: &String) -> bool {
+    status.workloads.iter().any(|workload| workload.is_down() && workload.awaits_fencing_of.contains(host))
+}
+
+/// A failover away from a lost host.
+#[derive(Clone, Copy)]
+struct Failover<'a> {
+    host: &'a HostStatus,
+    /// `None` until the journal records about the loss have arrived.
+    incident: Option<&'a IncidentTimeline>,
+}
+
+impl Failover<'_> {
+    /// A failover lasts until the lost host has rejoined the cluster.
+    fn is_ongoing(&self) -> bool {
+        self.host.state != HostState::Member
+    }
+}
+
+fn finished_failover(request: &PageRequest, status: &Status, failover: Failover<'_>) -> Markup {
+    html! {
+        @if let Some(incident) = failover.incident {
+            @if !failover.is_ongoing() {
+                section {
+                    h2 { "Last failover " small { (incident::link(request, incident)) } }
+                    (failover::steps(status, failover.host, Some(incident)))
+                }
+            }
+        }
+    }
+}
+
+/// Returns the failover that is in progress, or else one that happened recently.
+fn latest_failover<'a>(view: &ClusterView<'a>) -> Option<Failover<'a>> {
+    let status = view.current_report()?.status();
+    let mut host_incidents = view.incidents();
+    host_incidents.retain(|incident| incident.report.workload.is_none());
+    let newest_incident =
+        |host: &HostStatus| host_incidents.iter().copied().find(|incident| incident.report.host == host.name);
+
+    // If several hosts are unreachable, prefer one that was running workloads.
+    let unreachable_hosts = status.hosts.iter().filter(|host| is_unreachable(host));
+    if status.admitted
+        && let Some(host) = unreachable_hosts.min_by_key(|host| host.last_workloads.is_empty())
+    {
+        // An incident from before the host's last reboot is not about this loss.
+        let incident = newest_incident(host).filter(|incident| {
+            incident.report.incarnation.is_none() || incident.report.incarnation == host.incarnation
+        });
+        return Some(Failover { host, incident });
+    }
+
+    // Prefer a failover whose workloads are still down, and then the newest one.
+    let has_workload_down = |host: &HostStatus, incident: &IncidentTimeline| {
+        view.down_names.iter().any(|name| {
+            incident.concerns_workload(name) || host.last_workloads.iter().any(|workload| workload == name)
+        })
+    };
+    let (host, incident) = status
+        .hosts
         .iter()
-        .filter(|finding| part.contains_finding(finding))
-        .map(|finding| finding.state)
-        .max();
-    let is_unknown = view.state == HealthState::Unknown;
-    let (state, title) = if is_unknown {
-        (HealthState::Unknown, format!("Unknown. Last report: {title}"))
+        .filter_map(|host| Some((host, newest_incident(host)?)))
+        .filter(|(host, incident)| is_recent_failover(host, incident))
+        .max_by_key(|(host, incident)| (has_workload_down(host, incident), incident.last_record_at))?;
+    Some(Failover { host, incident: Some(incident) })
+}
+
+fn is_recent_failover(host: &HostStatus, incident: &IncidentTimeline) -> bool {
+    let is_host_loss = !incident.planned && !incident.milestones.is_empty();
+    let is_recent = incident.last_record_at.is_some_and(|time| ms_since(time) < RECENT_FAILOVER_MS);
+    // A loss alone is not a failover. The host may have come back by itself, or the host that recorded the
+    // loss may have been the one that was cut off.
+    let was_fenced = host.state == HostState::Dead
+        || incident.milestone(RecoveryPhase::HostOff).is_some()
+        || incident.milestone(RecoveryPhase::Isolated).is_some();
+    is_host_loss && is_recent && was_fenced
+}
+
+/// Returns the title and the verdict section for the page of a host or a workload. The verdict is styled by
+/// the worse of `rating` and the problems in `scope`.
+pub(super) fn scope_header(
+    request: &PageRequest,
+    view: &ClusterView<'_>,
+    scope: ViewScope<'_>,
+    rating: Rating,
+    offers: &[OfferedOrder],
+) -> (String, Markup) {
+    let (state, title) = if view.is_fresh() {
+        let findings = view.findings.iter().filter(|finding| scope.contains_finding(finding));
+        (findings.map(|finding| finding.state).fold(rating.state, HealthState::max), rating.text)
     } else {
-        (state.max(worst.unwrap_or(state)), title)
+        (HealthState::Unknown, format!("Unknown. Last report: {}", rating.text))
     };
     let verdict = html! {
-        // Green is only for the whole cluster.
+        // The green style is reserved for the verdict on the whole cluster.
         section class={ "verdict " @if state != HealthState::Healthy { (css_class(state)) } } data-now {
             h1 { span role="status" { (title) } }
-            (visit.action_links(actions))
+            (request.order_button_row(offers))
         }
     };
     (title, verdict)
@@ -186,39 +261,44 @@ fn headline(view: &ClusterView<'_>) -> String {
     match (view.deciding_report, view.down_names.as_slice()) {
         (_, []) | (None, _) => view.verdict_title.clone(),
         (Some(report), _) if !report.status().quorate => format!("Host {} has no quorum", report.host),
-        (_, [one]) => format!("{one} is down"),
-        (_, several) => format!("{} are down", abbreviate_names(several)),
+        (_, [workload]) => format!("{workload} is down"),
+        (_, workloads) => format!("{} are down", abbreviate_names(workloads)),
     }
 }
 
-/// The sentence below the verdict.
-fn reason(view: &ClusterView<'_>) -> String {
-    let (Some(report), worst) =
-        (view.deciding_report.filter(|_| view.state != HealthState::Unknown), view.findings.first())
-    else {
+/// Returns the text below the headline, which explains the cluster's state.
+fn explanation(view: &ClusterView<'_>) -> String {
+    let Some(report) = view.current_report() else {
         return format!("No host of {} reports. {}", view.name, view.describe_last_report());
     };
     let status = report.status();
-    let is_awaited = |host: &&String| {
-        status.quorate
-            && status.workloads.iter().any(|one| one.is_down() && one.awaits_fencing_of.contains(host))
+    let Some(ClusterFinding { problem, .. }) = view.findings.first() else {
+        return describe_coverage(status);
     };
-    let awaited: Vec<&String> = status.hosts.iter().map(|host| &host.name).filter(is_awaited).collect();
-    let Some(ClusterFinding { problem, .. }) = worst else { return describe_coverage(status) };
-    let first = |text: &str| format!("{}.", text.split(". ").next().unwrap_or(text));
-    let spared = status.hosts.iter().find_map(|host| Some((&host.name, fence_delay_left_ms(status, host)?)));
-    if let Some((host, left_ms)) = spared.filter(|_| view.state != HealthState::Down) {
+
+    let host_in_fence_delay =
+        status.hosts.iter().find_map(|host| Some((&host.name, fence_delay_left_ms(status, host)?)));
+    if view.state != HealthState::Down
+        && let Some((host, remaining_ms)) = host_in_fence_delay
+    {
         return format!(
             "Host {host} is unreachable. If it is not back in {}, it is fenced.",
-            format_whole_duration(left_ms)
+            format_whole_duration(remaining_ms)
         );
     }
-    match awaited.as_slice() {
-        [] if view.state == HealthState::Down => first(
+
+    let blocking_hosts: Vec<&String> = status
+        .hosts
+        .iter()
+        .map(|host| &host.name)
+        .filter(|name| status.quorate && is_blocking_a_workload(status, name))
+        .collect();
+    match blocking_hosts.as_slice() {
+        [] if view.state == HealthState::Down => first_sentence(
             problem.reason.as_ref().or(problem.cluster_response.as_ref()).unwrap_or(&problem.description),
         ),
-        [] if view.state == HealthState::Planned => first(&problem.description),
-        [] => format!("No workload is down, but {}", first(&problem.description)),
+        [] if view.state == HealthState::Planned => first_sentence(&problem.description),
+        [] => format!("No workload is down, but {}", first_sentence(&problem.description)),
         [host] => format!(
             "Host {host} is unreachable. Its workloads cannot start elsewhere until {host} is known to be off."
         ),
@@ -229,91 +309,135 @@ fn reason(view: &ClusterView<'_>) -> String {
     }
 }
 
-/// All that is known about each outage, and the commands that help.
-fn outages(visit: &PageRequest, view: &ClusterView<'_>, is_open: bool) -> Markup {
-    let down: Vec<_> = view
+fn first_sentence(text: &str) -> String {
+    format!("{}.", text.split(". ").next().unwrap_or(text))
+}
+
+/// Renders a collapsible block with the cause of each outage, and the commands that would help.
+fn outage_details(request: &PageRequest, view: &ClusterView<'_>, is_expanded: bool) -> Markup {
+    let outages: Vec<_> = view
         .findings
         .iter()
         .filter(|finding| finding.state == HealthState::Down)
         .map(|finding| &finding.problem)
         .collect();
     html! {
-        @if !down.is_empty() {
-            details open[is_open] {
+        @if !outages.is_empty() {
+            details open[is_expanded] {
                 summary { "Details, and what you can do on a host" }
-                @for (at, problem) in down.iter().enumerate() {
-                    @if down.len() > 1 { h2 { (problem.description) } }
+                @for (index, problem) in outages.iter().enumerate() {
+                    @if outages.len() > 1 { h2 { (problem.description) } }
                     dl.facts {
-                        @for (name, words) in [("Why", &problem.reason), ("Now", &problem.cluster_response), ("You can", &problem.remedy)] {
-                            @if let Some(words) = words { dt { (name) } dd { (prose_with_commands(words)) } }
+                        @for (term, text) in [("Why", &problem.reason), ("Now", &problem.cluster_response), ("You can", &problem.remedy)] {
+                            @if let Some(text) = text { dt { (term) } dd { (prose_with_commands(text)) } }
                         }
-                        @for one in &problem.consequences { dt { "Also" } dd { (prose_with_commands(&one.description)) } }
+                        @for consequence in &problem.consequences {
+                            dt { "Also" } dd { (prose_with_commands(&consequence.description)) }
+                        }
                     }
-                    @if at > 0 { (visit.action_links(&offered_orders::for_problem(view, problem))) }
+                    // The buttons for the first outage are already at the top of the verdict.
+                    @if index > 0 { (request.order_button_row(&offered_orders::for_problem(view, problem))) }
                 }
             }
         }
     }
 }
 
-/// The open incidents, with what each channel has answered, and who takes care of them. Also whether one waits to be acknowledged.
-fn notifications(view: &ClusterView<'_>) -> (Markup, bool) {
-    // A host without a quorum has incidents of its own.
-    let status = view.deciding_report.map(|report| report.status()).filter(|status| !status.quorate);
-    let own = status.and_then(|status| Some(host_note_name(status.host_named(&status.host)?.id)));
-    let named = |name: &str| view.note_heads().iter().find(|head| head.name == name);
-    let head = own
-        .and_then(|own| named(&own))
-        .filter(|head| head.state == NoteState::Waiting)
-        .or(named(NOTICES_NOTE));
-    let open: Vec<&Notice> =
-        view.cluster.notes.notices.all.iter().filter(|notice| notice.is_open()).collect();
-    let waits = head.is_some_and(|head| head.state == NoteState::Waiting)
-        || open.iter().any(|notice| notice.awaits_acknowledgement());
-    let section = html! {
-        @if let Some(head) = head.filter(|_| view.state != HealthState::Unknown && (waits || !open.is_empty())) {
+/// The notifications about incidents that are still open. Empty if the cluster's state is unknown.
+#[derive(Default)]
+struct Notifications<'a> {
+    /// The header of the note (a document that the cluster replicates) in which notifications are tracked.
+    note: Option<&'a NoteHead>,
+    open_notices: Vec<&'a Notice>,
+    awaits_acknowledgement: bool,
+}
+
+impl<'a> Notifications<'a> {
+    fn new(view: &ClusterView<'a>) -> Self {
+        let Some(report) = view.current_report() else { return Self::default() };
+        let status = report.status();
+        let find_note = |name: &str| view.note_heads().iter().find(|note| note.name == name);
+        let is_waiting = |note: &NoteHead| note.state == NoteState::Waiting;
+
+        // A host without quorum tracks its notifications in a note of its own.
+        let note = if !status.quorate
+            && let Some(host) = status.host_named(&status.host)
+            && let Some(host_note) = find_note(&host_note_name(host.id))
+            && is_waiting(host_note)
+        {
+            Some(host_note)
+        } else {
+            find_note(NOTICES_NOTE)
+        };
+        let open_notices: Vec<&Notice> =
+            view.cluster.notes.notices.all.iter().filter(|notice| notice.is_open()).collect();
+        let awaits_acknowledgement =
+            note.is_some_and(is_waiting) || open_notices.iter().any(|notice| notice.awaits_acknowledgement());
+        Self { note, open_notices, awaits_acknowledgement }
+    }
+
+    /// Shows who has acknowledged each incident, or else the result of each attempt to notify someone.
+    fn render(&self) -> Markup {
+        let Some(note) = self.note else { return html! {} };
+        if !self.awaits_acknowledgement && self.open_notices.is_empty() {
+            return html! {};
+        }
+        html! {
             section {
-                h2 { "Notifications " @if head.state == NoteState::Waiting { small { (head.summary) } } }
+                h2 { "Notifications " @if note.state == NoteState::Waiting { small { (note.summary) } } }
                 ul.list {
-                    @for notice in open {
-                        @if let Some((by, _)) = &notice.acknowledged_by { li { "Incident " (notice.label()) " is acknowledged by " (prose_with_commands(by)) } }
-                        @for (channel, sent) in notice.deliveries.iter().filter(|_| notice.awaits_acknowledgement()) {
-                            li {
-                                "Incident " (notice.label()) " to " (channel) " at " (date_time_from_ms(sent.last_attempt_ms)) ": "
-                                @if sent.has_failed { (state_label(HealthState::Alarm, "not sent")) " " } (prose_with_commands(&sent.answer))
+                    @for notice in &self.open_notices {
+                        @if let Some((operator, _)) = &notice.acknowledged_by {
+                            li { "Incident " (notice.label()) " is acknowledged by " (prose_with_commands(operator)) }
+                        }
+                        @if notice.awaits_acknowledgement() {
+                            @for (channel, delivery) in &notice.deliveries {
+                                li {
+                                    "Incident " (notice.label()) " to " (channel)
+                                    " at " (date_time_from_ms(delivery.last_attempt_ms)) ": "
+                                    @if delivery.has_failed { (state_label(HealthState::Alarm, "not sent")) " " }
+                                    (prose_with_commands(&delivery.answer))
+                                }
                             }
                         }
                     }
                 }
             }
         }
-    };
-    (section, waits && view.state != HealthState::Unknown)
+    }
 }
 
-/// The drill and the plans that are running.
-fn under_way(visit: &PageRequest, view: &ClusterView<'_>) -> Markup {
+/// Lists the drills and plans that are running or waiting for an operator.
+fn running_drills_and_plans(request: &PageRequest, view: &ClusterView<'_>) -> Markup {
     let mut running = view
         .note_heads()
         .iter()
-        .filter(|head| head.runs_on.is_some() || head.alarm == Some(AlarmCode::PlanWaits))
+        .filter(|note| note.runs_on.is_some() || note.alarm == Some(AlarmCode::PlanWaits))
         .peekable();
-    let path = |head: &NoteHead| {
-        let (list, one) =
-            head.plan_name().map_or(("/drills", head.drill_number().unwrap_or(0).to_string()), |plan| {
-                ("/plans", plan.to_owned())
-            });
-        if visit.app.source.is_fleet() { list.to_owned() } else { format!("{list}/{one}") }
+    let path = |note: &NoteHead| {
+        let (list_path, id) = match note.plan_name() {
+            Some(plan) => ("/plans", plan.to_owned()),
+            None => ("/drills", note.drill_number().unwrap_or(0).to_string()),
+        };
+        // A server that monitors a fleet has no details about individual drills and plans.
+        if request.app.source.is_fleet() { list_path.to_owned() } else { format!("{list_path}/{id}") }
+    };
+    let state = |note: &NoteHead| {
+        if note.alarm.is_some() {
+            text_markup("waits for an operator")
+        } else {
+            prose_with_commands(&note.summary)
+        }
     };
     html! {
         @if running.peek().is_some() {
             section {
                 h2 { "Drills and plans" }
                 ul.list {
-                    @for head in running {
+                    @for note in running {
                         li {
-                            a href=(visit.link(&path(head))) { (head.name) } " "
-                            (value_with_freshness(view.state != HealthState::Unknown, &if head.alarm.is_some() { text_markup("waits for an operator") } else { prose_with_commands(&head.summary) }))
+                            a href=(request.link(&path(note))) { (note.name) } " "
+                            (value_with_freshness(view.is_fresh(), &state(note)))
                         }
                     }
                 }
@@ -322,11 +446,17 @@ fn under_way(visit: &PageRequest, view: &ClusterView<'_>) -> Markup {
     }
 }
 
+/// Renders the list of the given findings, or nothing if there are none.
 pub(super) fn alarms<'a>(
-    visit: &PageRequest,
+    request: &PageRequest,
     view: &ClusterView<'_>,
     findings: impl Iterator<Item = &'a ClusterFinding<'a>>,
 ) -> Markup {
+    let state_name = |state| match state {
+        HealthState::Planned => "planned",
+        HealthState::Down => "down",
+        HealthState::Healthy | HealthState::Alarm | HealthState::Unknown => "alarm",
+    };
     let mut alarms = findings.peekable();
     html! {
         @if alarms.peek().is_some() {
@@ -336,11 +466,13 @@ pub(super) fn alarms<'a>(
                     @for ClusterFinding { state, problem, reported_by } in alarms {
                         li {
                             span {
-                                (state_label(*state, match state { HealthState::Planned => "planned", HealthState::Down => "down", HealthState::Healthy | HealthState::Alarm | HealthState::Unknown => "alarm" }))
+                                (state_label(*state, state_name(*state)))
                                 @if let Some(ms) = problem.duration_ms { " for " (format_whole_duration(ms)) }
-                                @if !reported_by.is_empty() && *state != HealthState::Planned { span.quiet { " reported by " (abbreviate_names(reported_by)) } }
+                                @if !reported_by.is_empty() && *state != HealthState::Planned {
+                                    span.quiet { " reported by " (abbreviate_names(reported_by)) }
+                                }
                             }
-                            (alarm(visit, view, problem))
+                            (alarm_description(request, view, problem))
                         }
                     }
                 }
@@ -349,25 +481,30 @@ pub(super) fn alarms<'a>(
     }
 }
 
-/// Its first sentence, and its buttons. The rest advises commands, so it is folded up if a button does their work.
-fn alarm(visit: &PageRequest, view: &ClusterView<'_>, problem: &Problem) -> Markup {
-    let buttons = offered_orders::for_problem(view, problem);
-    let has_button = buttons.iter().any(|button| visit.may_give(button.kind));
-    let mut sentences = problem.description.splitn(if has_button { 2 } else { 1 }, ". ");
-    let first = sentences.next().unwrap_or_default();
+/// Renders the text of a problem with its buttons.
+///
+/// The text after the first sentence mostly suggests CLI commands. So it is collapsed if there is a button
+/// that does the same.
+fn alarm_description(request: &PageRequest, view: &ClusterView<'_>, problem: &Problem) -> Markup {
+    let offers = offered_orders::for_problem(view, problem);
+    let has_button = offers.iter().any(|offer| request.may_give(offer.kind));
+    let mut pieces = problem.description.splitn(if has_button { 2 } else { 1 }, ". ");
+    let lead = pieces.next().unwrap_or_default();
     let advice = [&problem.reason, &problem.cluster_response, &problem.remedy]
         .into_iter()
         .filter_map(Option::as_deref);
     let rest = html! {
-        @for more in sentences.chain(advice) { p.quiet { (prose_with_commands(more)) } }
-        @for one in &problem.consequences { p.quiet { "As a result: " (prose_with_commands(&one.description)) } }
+        @for text in pieces.chain(advice) { p.quiet { (prose_with_commands(text)) } }
+        @for consequence in &problem.consequences {
+            p.quiet { "As a result: " (prose_with_commands(&consequence.description)) }
+        }
     };
-    let is_folded = has_button && !rest.0.is_empty();
+    let is_collapsed = has_button && !rest.0.is_empty();
     html! {
         div {
-            p { (prose_with_commands(first)) }
-            (visit.action_links(&buttons))
-            @if is_folded { details { summary { "Details" } (rest) } } @else { (rest) }
+            p { (prose_with_commands(lead)) }
+            (request.order_button_row(&offers))
+            @if is_collapsed { details { summary { "Details" } (rest) } } @else { (rest) }
         }
     }
 }

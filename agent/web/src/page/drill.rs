@@ -1,10 +1,12 @@
-//! Drills: all of them, and the report of one. The same parts make the report on paper.
+//! Renders the list of drills and the report of a single drill. A *drill* injects a fault on purpose and
+//! measures the recovery. The printable reports reuse these templates.
 
 use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
 use palisade_client::drills::{Drill, DrillVerdict};
 use palisade_client::duration::decimal_seconds;
+use palisade_client::notes::NoteHead;
 use palisade_config::OrderKind;
 
 use super::time::date_time_from_ms;
@@ -13,110 +15,145 @@ use super::{PageRequest, Tab, live_updates};
 use crate::request_error::RequestError;
 use crate::view::HealthState;
 
-pub(super) async fn list(visit: PageRequest) -> Result<Response, RequestError> {
-    live_updates::respond(visit, live_updates::FLEET_REFRESH_INTERVAL, |visit| {
-        visit.page(Tab::Drills, |view, _| {
+pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError> {
+    live_updates::respond(request, live_updates::FLEET_REFRESH_INTERVAL, |request| {
+        request.page(Tab::Drills, |view, _| {
             let drills: Vec<&Drill> = view.cluster.notes.drills.values().rev().collect();
-            let is_told = |head: &&palisade_client::notes::NoteHead| head.name == "schedule" || (head.drill_number().is_some() && drills.is_empty());
+            // The status always has a one-line summary of the schedule and of the newest drill. The latter is
+            // needed only if no full reports are available.
+            let should_show = |note: &&NoteHead| {
+                note.name == "schedule" || (note.drill_number().is_some() && drills.is_empty())
+            };
             let main = html! {
                 section.verdict {
                     h1 { "Drills" }
-                    @for head in view.note_heads().iter().filter(is_told) { p { (prose_with_commands(&head.summary)) } }
-                    @if visit.app.source.is_fleet() { p { (prose_with_commands("For all reports, run `palisade drill report` on a host.")) } }
-                    @if visit.user.role.can_give(OrderKind::DrillHost) { p { "A drill begins on the page of its host or workload." } }
+                    @for note in view.note_heads().iter().filter(should_show) { p { (prose_with_commands(&note.summary)) } }
+                    @if request.app.source.is_fleet() {
+                        p { (prose_with_commands("For all reports, run `palisade drill report` on a host.")) }
+                    }
+                    @if request.user.role.can_give(OrderKind::DrillHost) {
+                        p { "A drill begins on the page of its host or workload." }
+                    }
                 }
-                @if !visit.app.source.is_fleet() { (drill_table(&drills, |drill| Some(visit.link(&format!("/drills/{}", drill.number))))) }
+                @if !request.app.source.is_fleet() {
+                    (drill_table(&drills, |drill| Some(request.link(&format!("/drills/{}", drill.number)))))
+                }
             };
             Ok(("Drills".to_owned(), main))
         })
     })
 }
 
-pub(super) async fn show(visit: PageRequest, Path(number): Path<String>) -> Result<Response, RequestError> {
-    live_updates::respond(visit, live_updates::CLUSTER_REFRESH_INTERVAL, move |visit| {
-        visit.page(Tab::Drills, |view, _| {
+pub(super) async fn show(request: PageRequest, Path(number): Path<String>) -> Result<Response, RequestError> {
+    live_updates::respond(request, live_updates::CLUSTER_REFRESH_INTERVAL, move |request| {
+        request.page(Tab::Drills, |view, _| {
             let drill = view.drill(&number)?;
-            let stop =
-                drill.verdict.is_none().then(|| visit.order_link(OrderKind::DrillStop, "", "End the drill"));
-            Ok((format!("Drill {}: {}", drill.number, drill.state()), report(drill, view.name, stop)))
+            let stop_button = match drill.verdict {
+                None => Some(request.order_link(OrderKind::DrillStop, "", "End the drill")),
+                Some(_) => None,
+            };
+            Ok((format!("Drill {}: {}", drill.number, drill.state()), report(drill, view.name, stop_button)))
         })
     })
 }
 
-fn verdict(verdict: Option<DrillVerdict>) -> Markup {
+fn verdict_label(verdict: Option<DrillVerdict>) -> Markup {
+    let Some(verdict) = verdict else { return state_label(HealthState::Planned, "running") };
     let state = match verdict {
-        None => return state_label(HealthState::Planned, "running"),
-        Some(DrillVerdict::Passed) => HealthState::Healthy,
-        Some(DrillVerdict::NoData) => HealthState::Unknown,
-        Some(DrillVerdict::Failed) => HealthState::Down,
-        Some(DrillVerdict::Aborted) => HealthState::Alarm,
+        DrillVerdict::Passed => HealthState::Healthy,
+        DrillVerdict::NoData => HealthState::Unknown,
+        DrillVerdict::Failed => HealthState::Down,
+        DrillVerdict::Aborted => HealthState::Alarm,
     };
-    state_label(state, &verdict.map(|verdict| verdict.to_string()).unwrap_or_default())
+    state_label(state, &verdict.to_string())
 }
 
-/// A table of drills. `link` gives the address of a report.
-pub(crate) fn drill_table(drills: &[&Drill], link: impl Fn(&Drill) -> Option<String>) -> Markup {
+/// Renders a table of drills. `report_url` returns the URL that a drill links to, if any.
+pub(crate) fn drill_table(drills: &[&Drill], report_url: impl Fn(&Drill) -> Option<String>) -> Markup {
     let row = |drill: &&Drill| {
-        let number = html! { @if let Some(href) = link(drill) { a href=(href) { "Drill " (drill.number) } } @else { "Drill " (drill.number) } };
+        let name = html! {
+            @if let Some(url) = report_url(drill) { a href=(url) { "Drill " (drill.number) } }
+            @else { "Drill " (drill.number) }
+        };
         vec![
-            number,
-            verdict(drill.verdict),
+            name,
+            verdict_label(drill.verdict),
             date_time_from_ms(drill.began_ms),
             text_markup(drill.fault.to_string()),
             prose_with_commands(&drill.describe_result()),
         ]
     };
-    let columns = [("Drill", ""), ("Verdict", ""), ("Began", ""), ("Fault", ""), ("Result", "")];
+    let rows: Vec<_> = drills.iter().map(row).collect();
+    let columns = ["Drill", "Verdict", "Began", "Fault", "Result"];
     html! {
         section.card {
             h2 { "All drills" }
-            @if drills.is_empty() { p.quiet { "None is known" } } @else { (table("All drills", "fold", &columns, &drills.iter().map(row).collect::<Vec<_>>())) }
+            @if rows.is_empty() { p.quiet { "None is known" } } @else { (table("All drills", &columns, &rows)) }
         }
     }
 }
 
-pub(crate) fn report(drill: &Drill, cluster: &str, order: Option<Markup>) -> Markup {
-    let measured = drill.workloads.iter().map(|one| {
-        [text_markup(one.label()), verdict(Some(one.verdict))]
-            .into_iter()
-            .chain(one.table_cells().map(text_markup))
-            .collect()
-    });
-    let measured: Vec<Vec<Markup>> = measured.collect();
-    let since =
+/// Renders the full report of one drill.
+pub(crate) fn report(drill: &Drill, cluster: &str, stop_button: Option<Markup>) -> Markup {
+    let seconds_since_start =
         |time_ms: u64| decimal_seconds(time_ms.cast_signed().saturating_sub(drill.began_ms.cast_signed()));
-    let file = format!("drill-{}.cert", drill.number);
-    let export = format!("palisade drill report {} --certificate {file}", drill.number);
     html! {
         section.verdict {
             h1 { "Drill " (drill.number) " of " (cluster) ": " (drill.fault) }
             dl.facts {
-                dt { "Verdict" } dd { span role="status" { (verdict(drill.verdict)) } ": " (prose_with_commands(&drill.describe_result())) }
-                dt { "When" } dd { (date_time_from_ms(drill.began_ms)) @if let Some(end) = drill.ended_ms { " to " (date_time_from_ms(end)) } }
-                dt { "By" } dd { (prose_with_commands(&drill.ordered_by)) ", with the reason “" (drill.reason) "”" }
+                dt { "Verdict" }
+                dd { span role="status" { (verdict_label(drill.verdict)) } ": " (prose_with_commands(&drill.describe_result())) }
+                dt { "When" }
+                dd {
+                    (date_time_from_ms(drill.began_ms))
+                    @if let Some(ended_ms) = drill.ended_ms { " to " (date_time_from_ms(ended_ms)) }
+                }
+                dt { "By" }
+                dd { (prose_with_commands(&drill.ordered_by)) ", with the reason “" (drill.reason) "”" }
             }
-            @if let Some(order) = order { p.act.offers { (order) } }
+            @if let Some(stop_button) = stop_button { p.act.offers { (stop_button) } }
         }
         div.grid {
-            @if !measured.is_empty() {
-                section {
-                    h2 { "Recovery and data loss " small { "as the clients have seen it" } }
-                    (table("Recovery and data loss", "fold", &[("Workload", ""), ("Verdict", ""), ("Clients back after", ""), ("Data lost", "")], &measured))
-                    @for why in drill.workloads.iter().flat_map(|one| one.request_description.iter().chain(&one.reason)) { p { (prose_with_commands(why)) } }
-                }
-            }
+            @if !drill.workloads.is_empty() { (measurements(drill)) }
             section {
                 h2 { "What happened" }
-                ol.steps aria-label="Steps, in seconds" { @for event in &drill.events { li { span { (since(event.time_ms)) } span { (prose_with_commands(&event.text)) } } } }
-            }
-            @if drill.verdict.is_some() {
-                section {
-                    h2 { "How to check this report" }
-                    p { (prose_with_commands(&format!(
-                        "The audit logs of the hosts have this report. Export it with `{export}` and check the file on any machine with `palisade audit verify {file}`"
-                    ))) }
+                ol.steps aria-label="Steps, in seconds" {
+                    @for event in &drill.events {
+                        li { span { (seconds_since_start(event.time_ms)) } span { (prose_with_commands(&event.text)) } }
+                    }
                 }
             }
+            @if drill.verdict.is_some() { (verification_instructions(drill)) }
         }
     }
+}
+
+/// Renders the recovery time and the data loss of each workload.
+fn measurements(drill: &Drill) -> Markup {
+    let mut rows = Vec::new();
+    for workload in &drill.workloads {
+        let mut row = vec![text_markup(workload.label()), verdict_label(Some(workload.verdict))];
+        row.extend(workload.table_cells().map(text_markup));
+        rows.push(row);
+    }
+    let remarks = drill
+        .workloads
+        .iter()
+        .flat_map(|workload| workload.request_description.iter().chain(&workload.reason));
+    html! {
+        section {
+            h2 { "Recovery and data loss " small { "as the clients have seen it" } }
+            (table("Recovery and data loss", &["Workload", "Verdict", "Clients back after", "Data lost"], &rows))
+            @for remark in remarks { p { (prose_with_commands(remark)) } }
+        }
+    }
+}
+
+fn verification_instructions(drill: &Drill) -> Markup {
+    let file = format!("drill-{}.cert", drill.number);
+    let export_command = format!("palisade drill report {} --certificate {file}", drill.number);
+    let instructions = format!(
+        "The audit logs of the hosts have this report. Export it with `{export_command}` and check the file on any machine with `palisade audit verify {file}`"
+    );
+    html! { section { h2 { "How to check this report" } p { (prose_with_commands(&instructions)) } } }
 }

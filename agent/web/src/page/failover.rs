@@ -1,104 +1,172 @@
-//! Where a failover stands, in five steps. Their times count from the last contact with the host.
+//! Shows the progress of a failover as five steps: the loss of a host is detected, the remaining hosts have
+//! quorum, the lost host is fenced, its workloads start elsewhere, and it rejoins the cluster.
+//!
+//! The cluster's status tells which steps are done. The times come from the incident's journal records, which
+//! may arrive later, and count from the last contact with the lost host.
 
 use maud::{Markup, html};
 use palisade_client::duration::format_whole_duration;
 use palisade_client::format_duration;
-use palisade_client::status::{HostState, HostStatus, Status};
+use palisade_client::status::{HostState, HostStatus, Status, WorkloadStatus};
 use palisade_client::verdict::fence_delay_left_ms;
 
 use super::widgets::abbreviate_names;
 use crate::incidents::{IncidentTimeline, RecoveryPhase};
 use crate::protection;
 
-/// The words of a step, whether it is done, and its time or what it waits for.
-type Step = (String, bool, String);
+struct Step {
+    title: String,
+    is_done: bool,
+    /// When the step was done, or what it is waiting for.
+    detail: String,
+}
 
-/// The status says which steps are done. The records of the `incident` may arrive later, and add the times.
+impl Step {
+    fn done(title: impl Into<String>, after_ms: Option<i64>) -> Self {
+        let detail = match after_ms {
+            Some(ms) => format!("after {}", format_duration(ms.unsigned_abs())),
+            None => "done".to_owned(),
+        };
+        Self { title: title.into(), is_done: true, detail }
+    }
+
+    fn pending(title: impl Into<String>, detail: impl Into<String>) -> Self {
+        Self { title: title.into(), is_done: false, detail: detail.into() }
+    }
+}
+
+/// Renders the steps of the failover away from `host`.
 pub(super) fn steps(status: &Status, host: &HostStatus, incident: Option<&IncidentTimeline>) -> Markup {
-    let all = five(status, host, incident);
-    let now = all.iter().position(|(_, is_done, _)| !is_done);
+    let failover = Failover { status, host, incident };
+    let steps = [
+        Step::done("Detected", failover.milestone_ms(RecoveryPhase::LossNoticed)),
+        failover.quorum_step(),
+        failover.fence_step(),
+        failover.start_step(),
+        failover.rejoin_step(),
+    ];
+    let current_index = steps.iter().position(|step| !step.is_done);
     html! {
         ol.phases aria-label={ "Failover from " (host.name) } {
-            @for (at, (words, is_done, detail)) in all.iter().enumerate() {
-                li.done[*is_done] aria-current=[(now == Some(at)).then_some("step")] { b { (words) } " " small { (detail) } }
+            @for (index, step) in steps.iter().enumerate() {
+                li.done[step.is_done] aria-current=[(current_index == Some(index)).then_some("step")] {
+                    b { (step.title) } " " small { (step.detail) }
+                }
             }
         }
     }
 }
 
-fn five(status: &Status, host: &HostStatus, incident: Option<&IncidentTimeline>) -> [Step; 5] {
-    let (name, is_back) = (&host.name, host.state == HostState::Member);
-    let after = |ms: Option<i64>| {
-        ms.map_or_else(|| "done".to_owned(), |ms| format!("after {}", format_duration(ms.unsigned_abs())))
-    };
-    let time_of = |phase| Some(incident?.milestone(phase)?.since_last_contact_ms);
-    let is_off = !protection::is_unreachable(host);
-    let quorum = match incident.and_then(|one| one.fence_decided_after_ms) {
-        Some(ms) if is_off => ("Fence decided".to_owned(), true, after(Some(ms))),
-        None if is_off => ("Quorum".to_owned(), true, after(None)),
-        Some(_) | None => {
-            let witness = if status.witness.granting { " and the witness" } else { "" };
-            let words = if status.quorate { "Quorum holds" } else { "No quorum" };
-            (
-                words.to_owned(),
-                status.quorate,
-                format!("{} of {}{witness}", status.view.len(), status.electorate.len()),
-            )
+struct Failover<'a> {
+    status: &'a Status,
+    /// The host that was lost.
+    host: &'a HostStatus,
+    incident: Option<&'a IncidentTimeline>,
+}
+
+impl Failover<'_> {
+    fn milestone_ms(&self, phase: RecoveryPhase) -> Option<i64> {
+        Some(self.incident?.milestone(phase)?.since_last_contact_ms)
+    }
+
+    /// Whether the host has been confirmed off. This remains true once the host comes back.
+    fn was_confirmed_off(&self) -> bool {
+        !protection::is_unreachable(self.host)
+    }
+
+    fn has_rejoined(&self) -> bool {
+        self.host.state == HostState::Member
+    }
+
+    fn quorum_step(&self) -> Step {
+        if self.was_confirmed_off() {
+            let decided_after_ms = self.incident.and_then(|incident| incident.fence_decided_after_ms);
+            let title = if decided_after_ms.is_some() { "Fence decided" } else { "Quorum" };
+            return Step::done(title, decided_after_ms);
         }
-    };
-    let fence = match (host.watchdog_proof_in_ms, host.next_fence_in_ms) {
-        _ if host.state == HostState::Isolated => {
-            (format!("{name} is isolated"), true, after(time_of(RecoveryPhase::Isolated)))
+        let status = self.status;
+        let witness = if status.witness.granting { " and the witness" } else { "" };
+        let title = if status.quorate { "Quorum holds" } else { "No quorum" };
+        Step {
+            title: title.to_owned(),
+            is_done: status.quorate,
+            detail: format!("{} of {}{witness}", status.view.len(), status.electorate.len()),
         }
-        _ if is_off && time_of(RecoveryPhase::Isolated).is_some() => {
-            (format!("{name} was isolated"), true, after(time_of(RecoveryPhase::Isolated)))
+    }
+
+    fn fence_step(&self) -> Step {
+        let name = &self.host.name;
+        let isolated_after_ms = self.milestone_ms(RecoveryPhase::Isolated);
+        if self.host.state == HostState::Isolated {
+            Step::done(format!("{name} is isolated"), isolated_after_ms)
+        } else if !self.was_confirmed_off() {
+            Step::pending(format!("Power off {name}"), self.describe_pending_fence())
+        } else if isolated_after_ms.is_some() {
+            Step::done(format!("{name} was isolated"), isolated_after_ms)
+        } else {
+            Step::done(format!("{name} confirmed off"), self.milestone_ms(RecoveryPhase::HostOff))
         }
-        _ if is_off => (format!("{name} confirmed off"), true, after(time_of(RecoveryPhase::HostOff))),
-        _ if let Some(ms) = fence_delay_left_ms(status, host) => (
-            format!("Power off {name}"),
-            false,
-            format!("in {}, unless it returns", format_whole_duration(ms)),
-        ),
-        (Some(ms), _) => {
-            (format!("Power off {name}"), false, format!("by its watchdog in {}", format_whole_duration(ms)))
+    }
+
+    fn describe_pending_fence(&self) -> String {
+        if let Some(ms) = fence_delay_left_ms(self.status, self.host) {
+            return format!("in {}, unless it returns", format_whole_duration(ms));
         }
-        (None, Some(..1000)) => (format!("Power off {name}"), false, "next attempt now".to_owned()),
-        (None, Some(ms)) => {
-            (format!("Power off {name}"), false, format!("next attempt in {}", format_whole_duration(ms)))
+        if let Some(ms) = self.host.watchdog_proof_in_ms {
+            return format!("by its watchdog in {}", format_whole_duration(ms));
         }
-        (None, None) => (format!("Power off {name}"), false, "not confirmed yet".to_owned()),
-    };
-    let own = status.workloads.iter().filter(|one| {
-        let was_there =
-            !is_back && (host.last_workloads.contains(&one.name) || one.awaits_fencing_of.contains(name));
-        one.should_run()
-            && (was_there
-                || incident
-                    .is_some_and(|incident| incident.report.new_host_by_workload.contains_key(&one.name)))
-    });
-    let failover_ms = incident.and_then(IncidentTimeline::failover_ms);
-    // After the host has rejoined, a workload that does not run may be failing back.
-    let has_ended = is_back && failover_ms.is_some();
-    let is_back_too = has_ended || own.clone().all(|one| one.running_host().is_some());
-    let start = match own.map(|one| &one.name).collect::<Vec<_>>().as_slice() {
-        _ if !status.quorate => ("Start workloads".to_owned(), false, "unknown".to_owned()),
-        [] => ("Start workloads".to_owned(), fence.1, "none ran there".to_owned()),
-        all => (
-            format!("Start {}", abbreviate_names(all)),
-            is_back_too,
-            if is_back_too { after(failover_ms) } else { "waits".to_owned() },
-        ),
-    };
-    let rejoin = if is_back {
-        after(incident.and_then(|one| one.rejoined_after_ms))
-    } else {
-        protection::rate_host(host).1
-    };
-    [
-        ("Detected".to_owned(), true, after(time_of(RecoveryPhase::LossNoticed))),
-        quorum,
-        fence,
-        start,
-        (format!("{name} rejoins"), is_back, rejoin),
-    ]
+        match self.host.next_fence_in_ms {
+            Some(..1000) => "next attempt now".to_owned(),
+            Some(ms) => format!("next attempt in {}", format_whole_duration(ms)),
+            None => "not confirmed yet".to_owned(),
+        }
+    }
+
+    fn start_step(&self) -> Step {
+        if !self.status.quorate {
+            return Step::pending("Start workloads", "unknown");
+        }
+        let workloads: Vec<_> =
+            self.status.workloads.iter().filter(|workload| self.has_to_fail_over(workload)).collect();
+        if workloads.is_empty() {
+            return Step {
+                title: "Start workloads".to_owned(),
+                is_done: self.fence_step().is_done,
+                detail: "none ran there".to_owned(),
+            };
+        }
+
+        let names: Vec<&String> = workloads.iter().map(|workload| &workload.name).collect();
+        let title = format!("Start {}", abbreviate_names(&names));
+        let failover_ms = self.incident.and_then(IncidentTimeline::failover_ms);
+        // Once the host has rejoined, a workload may stop briefly to move back to it. The step then stays
+        // done.
+        let has_finished = self.has_rejoined() && failover_ms.is_some();
+        if has_finished || workloads.iter().all(|workload| workload.running_host().is_some()) {
+            Step::done(title, failover_ms)
+        } else {
+            Step::pending(title, "waits")
+        }
+    }
+
+    /// Whether the workload should be running, and was on the lost host.
+    fn has_to_fail_over(&self, workload: &WorkloadStatus) -> bool {
+        // After the host has rejoined, the status describes its new workloads, so only the incident counts.
+        let is_in_status = !self.has_rejoined()
+            && (self.host.last_workloads.contains(&workload.name)
+                || workload.awaits_fencing_of.contains(&self.host.name));
+        let is_in_incident = self
+            .incident
+            .is_some_and(|incident| incident.report.new_host_by_workload.contains_key(&workload.name));
+        workload.should_run() && (is_in_status || is_in_incident)
+    }
+
+    fn rejoin_step(&self) -> Step {
+        let title = format!("{} rejoins", self.host.name);
+        if self.has_rejoined() {
+            Step::done(title, self.incident.and_then(|incident| incident.rejoined_after_ms))
+        } else {
+            Step::pending(title, protection::rate_host(self.host).text)
+        }
+    }
 }

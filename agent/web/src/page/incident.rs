@@ -1,4 +1,4 @@
-//! Incidents: their list, and one of them with its time line.
+//! Renders the list of incidents, and the page of one incident with its milestones and timeline.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,28 +10,39 @@ use palisade_client::{format_duration, join_with_and};
 use palisade_journal::incident::{IncidentCause, IncidentReport, TimelineStep};
 
 use super::time::{date_time, mark_up_times_of_day};
-use super::widgets::{abbreviate_names, capitalize, empty_cell, prose_with_commands, table, text_markup};
+use super::widgets::{
+    Column, TableStyle, abbreviate_names, capitalize, empty_cell, prose_with_commands, styled_table, table,
+    text_markup,
+};
 use super::{PageRequest, Tab, live_updates};
 use crate::incidents::{IncidentTimeline, Milestone, RecoveryPhase};
 use crate::request_error::RequestError;
 use crate::view::{ClusterView, ViewScope};
 
-/// The steps of this weight or more tell the story. The others are folded up.
-const KEY_WEIGHT: u8 = 8;
+/// Timeline steps that are less important than this appear only in the collapsed table of all records.
+const MIN_MAIN_STEP_IMPORTANCE: u8 = 8;
 
-pub(super) async fn list(visit: PageRequest) -> Result<Response, RequestError> {
-    live_updates::respond(visit, live_updates::FLEET_REFRESH_INTERVAL, |visit| {
-        visit.page(Tab::Incidents, |view, _| {
-            let known = match visit.app.source.is_fleet() {
-                true => "This server knows the newest incidents that have happened while it was connected to the broker.",
-                false => "These are the newest incidents in the audit logs of the hosts.",
+pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError> {
+    live_updates::respond(request, live_updates::FLEET_REFRESH_INTERVAL, |request| {
+        request.page(Tab::Incidents, |view, _| {
+            let coverage = if request.app.source.is_fleet() {
+                "This server knows the newest incidents that have happened while it was connected to the broker."
+            } else {
+                "These are the newest incidents in the audit logs of the hosts."
             };
-            let (planned, others): (Vec<_>, Vec<_>) = view.incidents().into_iter().partition(|one| one.planned);
+            let (planned, unplanned): (Vec<_>, Vec<_>) =
+                view.incidents().into_iter().partition(|incident| incident.planned);
             let main = html! {
-                section.verdict { h1 { "Incidents" } p { (known) " " (prose_with_commands("For older ones, run `palisade why` on a host.")) } }
+                section.verdict {
+                    h1 { "Incidents" }
+                    p { (coverage) " " (prose_with_commands("For older ones, run `palisade why` on a host.")) }
+                }
                 div.grid {
-                    section { h2 { "Failures" } (listed(visit, "Incidents", &others)) }
-                    section { h2 { "Planned work " small { "the newest" } } (listed(visit, "Planned work", &planned)) }
+                    section { h2 { "Failures" } (incident_table(request, "Incidents", &unplanned)) }
+                    section {
+                        h2 { "Planned work " small { "the newest" } }
+                        (incident_table(request, "Planned work", &planned))
+                    }
                 }
             };
             Ok(("Incidents".to_owned(), main))
@@ -39,20 +50,20 @@ pub(super) async fn list(visit: PageRequest) -> Result<Response, RequestError> {
     })
 }
 
-pub(super) async fn show(visit: PageRequest, Path(id): Path<String>) -> Result<Response, RequestError> {
-    live_updates::respond(visit, live_updates::CLUSTER_REFRESH_INTERVAL, move |visit| {
-        visit.page(Tab::Incidents, |view, _| {
+pub(super) async fn show(request: PageRequest, Path(id): Path<String>) -> Result<Response, RequestError> {
+    live_updates::respond(request, live_updates::CLUSTER_REFRESH_INTERVAL, move |request| {
+        request.page(Tab::Incidents, |view, _| {
             let incident = view.incident(&id)?;
             let title = title(incident);
-            let main = content(visit, incident);
+            let main = content(request, incident);
             Ok((title, main))
         })
     })
 }
 
-/// What happened, in a few words.
+/// Describes an incident in a few words, such as `Host b was fenced`.
 fn title(incident: &IncidentTimeline) -> String {
-    let what = match incident.report.cause {
+    let event = match incident.report.cause {
         IncidentCause::Fenced => "was fenced",
         IncidentCause::FoundOff => "lost its power",
         IncidentCause::Isolated => "was isolated",
@@ -79,106 +90,132 @@ fn title(incident: &IncidentTimeline) -> String {
     };
     match (&incident.report.workload, &incident.operator_order) {
         (_, Some(order)) if incident.planned => {
-            // Its reason follows in parentheses.
-            capitalize(
-                order
-                    .order_description
-                    .split_once(" (")
-                    .map_or(&order.order_description, |(action, _)| action),
-            )
+            // Leave out the operator's reason, which follows the description in parentheses.
+            let description = &order.order_description;
+            capitalize(description.split_once(" (").map_or(description, |(action, _)| action))
         }
-        (Some(workload), _) => format!("{workload} {what}"),
-        (None, _) => format!("Host {} {what}", incident.report.host),
+        (Some(workload), _) => format!("{workload} {event}"),
+        (None, _) => format!("Host {} {event}", incident.report.host),
     }
 }
 
-/// What the list and the page of an incident say about it. `None`: it does not apply.
+/// Returns the labelled facts that both the list and the incident's page show. A value is `None` if that fact
+/// does not apply to the incident.
 fn facts(incident: &IncidentTimeline) -> [(&'static str, Option<Markup>); 4] {
-    let mut by_host: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut workloads_by_new_host: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (workload, host) in &incident.report.new_host_by_workload {
         if let Some(host) = host {
-            by_host.entry(host).or_default().push(workload);
+            workloads_by_new_host.entry(host).or_default().push(workload);
         }
     }
-    let moves: Vec<String> =
-        by_host.iter().map(|(host, all)| format!("{} to {host}", abbreviate_names(all))).collect();
+    let moves: Vec<String> = workloads_by_new_host
+        .iter()
+        .map(|(host, workloads)| format!("{} to {host}", abbreviate_names(workloads)))
+        .collect();
     [
         ("Began", incident.began_at.as_deref().map(date_time)),
-        ("Moved", (!moves.is_empty()).then(|| text_markup(moves.join("; ")))),
+        ("Moved", if moves.is_empty() { None } else { Some(text_markup(moves.join("; "))) }),
         ("Failover took", incident.failover_ms().map(|ms| text_markup(format_duration(ms.unsigned_abs())))),
         ("Operator", incident.operator_order.as_ref().map(|order| prose_with_commands(&order.ordered_by))),
     ]
 }
 
-fn content(visit: &PageRequest, incident: &IncidentTimeline) -> Markup {
-    let account = &incident.report;
+fn content(request: &PageRequest, incident: &IncidentTimeline) -> Markup {
+    let report = &incident.report;
     html! {
         section.verdict {
             h1 { (title(incident)) }
-            dl.facts { @for (name, fact) in facts(incident) { @if let Some(fact) = fact { dt { (name) } dd { (fact) } } } }
+            dl.facts {
+                @for (label, value) in facts(incident) {
+                    @if let Some(value) = value { dt { (label) } dd { (value) } }
+                }
+            }
         }
-        (bars(&incident.milestones))
+        (milestone_chart(&incident.milestones))
         div.grid {
             section {
                 h2 { "What happened" }
-                ul.list { @for clause in account.headline.split("; ") { li { (mark_up_times_of_day(clause, incident.began_at.as_deref())) } } }
+                ul.list {
+                    @for clause in report.headline.split("; ") {
+                        li { (mark_up_times_of_day(clause, incident.began_at.as_deref())) }
+                    }
+                }
             }
-            @if !account.actions_not_taken.is_empty() {
-                section { h2 { "Not done, and why" } ul.list { @for line in &account.actions_not_taken { li { (prose_with_commands(line)) } } } }
+            @if !report.actions_not_taken.is_empty() {
+                section {
+                    h2 { "Not done, and why" }
+                    ul.list { @for action in &report.actions_not_taken { li { (prose_with_commands(action)) } } }
+                }
             }
-            (timeline(visit, account))
-            @if account.workload.is_none() {
+            (timeline(request, report))
+            @if report.workload.is_none() {
                 section {
                     h2 { "Fence certificate" }
-                    p { (prose_with_commands(&format!("To save the records with their hashes, run `palisade audit export {} --out FILE` on the host that decided.", account.host))) }
+                    p {
+                        (prose_with_commands(&format!(
+                            "To save the records with their hashes, run `palisade audit export {} --out FILE` on the host that decided.",
+                            report.host
+                        )))
+                    }
                 }
             }
         }
     }
 }
 
-fn timeline(visit: &PageRequest, account: &IncidentReport) -> Markup {
+fn timeline(request: &PageRequest, report: &IncidentReport) -> Markup {
     let row = |step: &TimelineStep| {
         let record = match step.record_number {
-            // Telemetry does not tell the numbers of records.
-            Some(n) if !visit.app.source.is_fleet() => format!("{}:{n}", step.recorded_by),
+            // Records that arrive through the telemetry broker do not have their real numbers.
+            Some(number) if !request.app.source.is_fleet() => format!("{}:{number}", step.recorded_by),
             Some(_) | None => step.recorded_by.clone(),
         };
         vec![
             text_markup(decimal_seconds(step.since_start_ms)),
             text_markup(decimal_seconds(step.since_previous_ms)),
             text_markup(record),
-            sentence(step),
+            step_text(step),
         ]
     };
-    let rows: Vec<_> = account.timeline.iter().map(row).collect();
+    let rows: Vec<_> = report.timeline.iter().map(row).collect();
+    let columns =
+        [Column::numeric("Seconds"), Column::numeric("Later"), Column::text("Record"), Column::text("What")];
+    let main_steps = report.timeline.iter().filter(|step| step.importance >= MIN_MAIN_STEP_IMPORTANCE);
     html! {
         section {
-            h2 { "Timeline " small { "in seconds, from the audit logs of " (join_with_and(&account.source_hosts)) ", whose clocks may differ" } }
+            h2 {
+                "Timeline "
+                small { "in seconds, from the audit logs of " (join_with_and(&report.source_hosts)) ", whose clocks may differ" }
+            }
             ol.steps aria-label="Main steps" {
-                @for step in account.timeline.iter().filter(|step| step.importance >= KEY_WEIGHT) { li { span { (decimal_seconds(step.since_start_ms)) } span { (sentence(step)) } } }
+                @for step in main_steps {
+                    li { span { (decimal_seconds(step.since_start_ms)) } span { (step_text(step)) } }
+                }
             }
             details {
                 summary { "All records: " (rows.len()) }
-                (table("Timeline", "log", &[("Seconds", "n"), ("Later", "n"), ("Record", ""), ("What", "")], &rows))
+                (styled_table("Timeline", TableStyle::Log, &columns, &rows))
             }
         }
     }
 }
 
-/// What took how long. Each bar begins where the one above it ends.
-fn bars(milestones: &[Milestone]) -> Markup {
-    let whole = milestones.iter().map(|one| one.since_last_contact_ms).max().unwrap_or(0).max(1);
-    let begins = [0].into_iter().chain(milestones.iter().map(|one| one.since_last_contact_ms));
+/// Renders the duration of each recovery phase as a waterfall chart: each bar starts where the previous one
+/// ends.
+fn milestone_chart(milestones: &[Milestone]) -> Markup {
+    let total_ms =
+        milestones.iter().map(|milestone| milestone.since_last_contact_ms).max().unwrap_or(0).max(1);
+    let start_offsets =
+        [0].into_iter().chain(milestones.iter().map(|milestone| milestone.since_last_contact_ms));
     html! {
         @if !milestones.is_empty() {
             ol.fall.card aria-label="What took how long" {
-                @for (one, begin) in milestones.iter().zip(begins) {
+                @for (milestone, start_ms) in milestones.iter().zip(start_offsets) {
                     li {
-                        b { (decimal_seconds(one.since_last_contact_ms)) " s" }
-                        span { strong { (phase_in_words(one.phase)) } " " (one.detail) }
-                        svg viewBox={ "0 0 " (whole) " 1" } preserveAspectRatio="none" aria-hidden="true" {
-                            rect x=(begin) width=((one.since_last_contact_ms - begin).max(0)) height="1" {}
+                        b { (decimal_seconds(milestone.since_last_contact_ms)) " s" }
+                        span { strong { (phase_label(milestone.phase)) } " " (milestone.detail) }
+                        svg viewBox={ "0 0 " (total_ms) " 1" } preserveAspectRatio="none" aria-hidden="true" {
+                            rect x=(start_ms) width=((milestone.since_last_contact_ms - start_ms).max(0)) height="1" {}
                         }
                     }
                 }
@@ -187,7 +224,7 @@ fn bars(milestones: &[Milestone]) -> Markup {
     }
 }
 
-fn phase_in_words(phase: RecoveryPhase) -> &'static str {
+fn phase_label(phase: RecoveryPhase) -> &'static str {
     match phase {
         RecoveryPhase::HostLost => "Last contact",
         RecoveryPhase::LossNoticed => "Detected",
@@ -198,44 +235,56 @@ fn phase_in_words(phase: RecoveryPhase) -> &'static str {
     }
 }
 
-fn sentence(step: &TimelineStep) -> Markup {
+fn step_text(step: &TimelineStep) -> Markup {
     html! { (prose_with_commands(&step.text)) @if step.repeat_count > 1 { span.quiet { " (" (step.repeat_count) " times)" } } }
 }
 
-pub(super) fn url(visit: &PageRequest, incident: &IncidentTimeline) -> String {
-    visit.link(&format!("/incidents/{}", super::url_encode(&incident.id)))
+pub(super) fn url(request: &PageRequest, incident: &IncidentTimeline) -> String {
+    request.link(&format!("/incidents/{}", super::url_encode(&incident.id)))
 }
 
-pub(super) fn link(visit: &PageRequest, incident: &IncidentTimeline) -> Markup {
-    html! { a href=(url(visit, incident)) { (title(incident)) } }
+pub(super) fn link(request: &PageRequest, incident: &IncidentTimeline) -> Markup {
+    html! { a href=(url(request, incident)) { (title(incident)) } }
 }
 
-/// A table without the columns that none of these incidents fills.
-fn listed(visit: &PageRequest, name: &str, incidents: &[&IncidentTimeline]) -> Markup {
-    let all: Vec<_> = incidents.iter().map(|incident| facts(incident)).collect();
-    let Some(first) = all.first() else { return html! { p.quiet { "None is known" } } };
-    let filled: BTreeSet<&str> =
-        all.iter().flatten().filter(|(_, fact)| fact.is_some()).map(|(column, _)| *column).collect();
-    let mut columns = vec![("What", "")];
-    columns
-        .extend(first.iter().map(|(column, _)| (*column, "")).filter(|(column, _)| filled.contains(column)));
+/// Renders a table of incidents, leaving out the columns that would be empty in every row.
+fn incident_table(request: &PageRequest, name: &str, incidents: &[&IncidentTimeline]) -> Markup {
+    let facts_by_incident: Vec<_> = incidents.iter().map(|incident| facts(incident)).collect();
+    let Some(first_facts) = facts_by_incident.first() else { return html! { p.quiet { "None is known" } } };
+    let used_labels: BTreeSet<&str> = facts_by_incident
+        .iter()
+        .flatten()
+        .filter(|(_, value)| value.is_some())
+        .map(|(label, _)| *label)
+        .collect();
+
+    let mut columns = vec!["What"];
+    columns.extend(first_facts.iter().map(|(label, _)| *label).filter(|label| used_labels.contains(label)));
     let mut rows = Vec::new();
-    for (incident, facts) in incidents.iter().zip(all) {
-        let mut row = vec![link(visit, incident)];
-        let shown = facts.into_iter().filter(|(column, _)| filled.contains(column));
-        row.extend(shown.map(|(_, fact)| fact.unwrap_or_else(empty_cell)));
+    for (incident, facts) in incidents.iter().zip(facts_by_incident) {
+        let mut row = vec![link(request, incident)];
+        for (label, value) in facts {
+            if used_labels.contains(label) {
+                row.push(value.unwrap_or_else(empty_cell));
+            }
+        }
         rows.push(row);
     }
-    table(name, "fold", &columns, &rows)
+    table(name, &columns, &rows)
 }
 
-/// The newest incidents of a part of the cluster, without planned work.
+/// Renders a section with the newest unplanned incidents in `scope`.
 pub(super) fn section(
-    visit: &PageRequest,
+    request: &PageRequest,
     view: &ClusterView<'_>,
-    part: ViewScope<'_>,
-    most: usize,
+    scope: ViewScope<'_>,
+    limit: usize,
 ) -> Markup {
-    let own = view.incidents().into_iter().filter(|one| !one.planned && part.contains_incident(one));
-    html! { section { h2 { "Incidents" } (listed(visit, "Incidents", &own.take(most).collect::<Vec<_>>())) } }
+    let incidents: Vec<_> = view
+        .incidents()
+        .into_iter()
+        .filter(|incident| !incident.planned && scope.contains_incident(incident))
+        .take(limit)
+        .collect();
+    html! { section { h2 { "Incidents" } (incident_table(request, "Incidents", &incidents)) } }
 }

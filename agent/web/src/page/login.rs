@@ -1,4 +1,4 @@
-//! Logging in and out.
+//! The login form, and the handlers that start and end a browser's session.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -11,13 +11,13 @@ use palisade_os::sync::lock;
 use serde::Deserialize;
 
 use super::widgets::prose_with_commands;
-use super::{PageAddress, PageRequest, document, url_encode};
+use super::{PageAddress, PageRequest, Refresh, document, url_encode};
 use crate::App;
 use crate::request_error::RequestError;
 use crate::server::ClientAddress;
 
 #[derive(Deserialize)]
-pub(super) struct Login {
+pub(super) struct LoginForm {
     token: String,
 }
 
@@ -25,52 +25,60 @@ pub(super) async fn show(uri: Uri) -> Response {
     form(&PageAddress::from_request(&Method::GET, &uri), None)
 }
 
-/// It tells a stranger nothing, not even the name of the cluster.
-pub(super) fn form(address: &PageAddress, trouble: Option<&str>) -> Response {
+/// Renders the login form. Anyone can see it, so it reveals nothing about the cluster, not even its name.
+pub(super) fn form(address: &PageAddress, error: Option<&str>) -> Response {
+    let submit_url = address.link_to(&format!("/login?next={}", url_encode(&address.path_after_login)));
     let body = html! {
         header.top { strong { "Palisade" } span {} }
         main {
-            section.verdict { h1 { "Log in" } @if let Some(trouble) = trouble { p role="alert" { (prose_with_commands(trouble)) } } }
-            form.card method="post" action=(address.link_to(&format!("/login?next={}", url_encode(&address.path_after_login)))) {
+            section.verdict {
+                h1 { "Log in" }
+                @if let Some(error) = error { p role="alert" { (prose_with_commands(error)) } }
+            }
+            form.card method="post" action=(submit_url) {
                 label for="token" { "Token" }
                 p.hint #hint { (prose_with_commands("Root makes a token with `palisade web token NAME`")) }
-                input #token name="token" type="password" required autofocus autocomplete="current-password" aria-describedby="hint";
+                input #token name="token" type="password" required autofocus
+                    autocomplete="current-password" aria-describedby="hint";
                 div.act { button { "Log in" } }
             }
         }
         script src=(address.link_to("/login.js")) defer {}
     };
-    document(address, "Log in", &body, false)
+    document(address, "Log in", &body, Refresh::Never)
 }
 
 pub(super) async fn log_in(
     State(app): State<Arc<App>>,
     Extension(client): Extension<ClientAddress>,
     uri: Uri,
-    Form(login): Form<Login>,
+    Form(login): Form<LoginForm>,
 ) -> Result<Response, RequestError> {
-    let mut access = lock(&app.authenticator);
-    let visitor = access.authenticate_token(&login.token, client, Instant::now())?;
-    tracing::info!("{} has logged in from {}", visitor.name, client.0);
-    let (cookie, length) = access.log_in(&visitor, SystemTime::now())?;
+    let mut authenticator = lock(&app.authenticator);
+    let user = authenticator.authenticate_token(&login.token, client, Instant::now())?;
+    tracing::info!("{} has logged in from {}", user.name, client.0);
+    let (cookie, lifetime) = authenticator.log_in(&user, SystemTime::now())?;
     let address = PageAddress::from_request(&Method::POST, &uri);
-    Ok(with_cookie(
-        &access.sessions.cookie_name,
+    Ok(redirect_with_cookie(
+        &authenticator.sessions.cookie_name,
         &cookie,
-        length,
+        lifetime,
         &address.link_to(&address.path_after_login),
     ))
 }
 
-pub(super) async fn log_out(visit: PageRequest) -> Response {
-    let sessions = &mut lock(&visit.app.authenticator).sessions;
-    sessions.end(&visit.user.session_cookie);
-    with_cookie(&sessions.cookie_name, "", Duration::ZERO, &visit.address.link_to("/"))
+pub(super) async fn log_out(request: PageRequest) -> Response {
+    let sessions = &mut lock(&request.app.authenticator).sessions;
+    sessions.end(&request.user.session_cookie);
+    redirect_with_cookie(&sessions.cookie_name, "", Duration::ZERO, &request.address.link_to("/"))
 }
 
-/// With `Lax`, a link in a chat opens the page. No GET changes anything.
-fn with_cookie(name: &str, value: &str, length: Duration, next: &str) -> Response {
+/// Redirects to `location` and sets the session cookie. A lifetime of zero deletes the cookie.
+///
+/// `SameSite=Lax` keeps the user logged in when following a link from another site, such as a chat message.
+/// This is safe because no GET request changes anything.
+fn redirect_with_cookie(name: &str, value: &str, lifetime: Duration, location: &str) -> Response {
     let cookie =
-        format!("{name}={value}; Max-Age={}; Path=/; Secure; HttpOnly; SameSite=Lax", length.as_secs());
-    ([(header::SET_COOKIE, cookie)], Redirect::to(next)).into_response()
+        format!("{name}={value}; Max-Age={}; Path=/; Secure; HttpOnly; SameSite=Lax", lifetime.as_secs());
+    ([(header::SET_COOKIE, cookie)], Redirect::to(location)).into_response()
 }

@@ -1,9 +1,10 @@
-//! Orders that were given: their list, and how far one is.
+//! The pages about *orders* (operators' commands, which the UI calls actions) that have been submitted: their
+//! list, the progress of a single order, and its approval or withdrawal by a second operator.
 
 use axum::extract::{Form, Path, Query};
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
-use palisade_client::plans::{PlanRun, PlanRunState};
+use palisade_client::plans::PlanRunState;
 use palisade_client::{format_duration, join_with_and};
 use palisade_config::OrderKind;
 use palisade_config::order::SubjectKind;
@@ -17,25 +18,26 @@ use crate::orders::{self, OrderOutcome, OrderPreview, OrderStage, TrackedOrder};
 use crate::request_error::RequestError;
 use crate::view::{ClusterView, HealthState, ViewScope};
 
-/// The orders of the journals that the list has.
-const EARLIER_MAX: usize = 50;
+/// The maximum number of orders from the audit log on the list page.
+const MAX_PAST_ORDERS: usize = 50;
 
-pub(super) async fn list(visit: PageRequest) -> Result<Response, RequestError> {
-    live_updates::respond(visit, live_updates::FLEET_REFRESH_INTERVAL, |visit| {
-        let given = lines(visit, |_| true);
-        visit.page(Tab::Orders, |view, _| {
+pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError> {
+    live_updates::respond(request, live_updates::FLEET_REFRESH_INTERVAL, |request| {
+        let items = order_list_items(request, |_| true);
+        request.page(Tab::Orders, |view, _| {
             let main = html! {
                 section.verdict {
                     h1 { "Actions" }
-                    @if let Err(refusal) = visit.user.check_may_order() { p { "You can take no action, because " (refusal.detail) "." } }
-                    @else if let Some(report) = view.deciding_report {
+                    @if let Err(error) = request.user.check_may_order() {
+                        p { "You can take no action, because " (error.detail) "." }
+                    } @else if let Some(report) = view.deciding_report {
                         p { "The actions for a host or a workload are on its page. Each action first shows what it would do." }
-                        (visit.action_links(&offered_orders::for_cluster(report.status())))
+                        (request.order_button_row(&offered_orders::for_cluster(report.status())))
                     }
                 }
                 div.grid {
-                    section { h2 { "Started here" } ul.list { @if given.0.is_empty() { li.quiet { "None" } } (given) } }
-                    (past_orders(view, ViewScope::All, EARLIER_MAX))
+                    section { h2 { "Started here" } ul.list { @if items.0.is_empty() { li.quiet { "None" } } (items) } }
+                    (past_orders(view, ViewScope::All, MAX_PAST_ORDERS))
                 }
             };
             Ok(("Actions".to_owned(), main))
@@ -43,208 +45,257 @@ pub(super) async fn list(visit: PageRequest) -> Result<Response, RequestError> {
     })
 }
 
-/// The orders that wait for a second operator, or are under way.
-pub(super) fn open_orders(visit: &PageRequest) -> Markup {
-    let open = lines(visit, |order| order.outcome == OrderOutcome::Pending);
-    html! { @if !open.0.is_empty() { section { h2 { "Open actions" } ul.list { (open) } } } }
+/// Renders the orders that are awaiting approval or still in progress.
+pub(super) fn open_orders(request: &PageRequest) -> Markup {
+    let items = order_list_items(request, |order| order.outcome == OrderOutcome::Pending);
+    html! { @if !items.0.is_empty() { section { h2 { "Open actions" } ul.list { (items) } } } }
 }
 
-fn lines(visit: &PageRequest, is_meant: impl Fn(&TrackedOrder) -> bool) -> Markup {
-    let mut orders = lock(&visit.app.orders);
-    let own =
-        orders.iter_mut().filter(|order| visit.cluster.as_ref().is_none_or(|name| *name == order.cluster));
+/// Renders a list item for each order in the store that is for the selected cluster and matches `filter`.
+fn order_list_items(request: &PageRequest, filter: impl Fn(&TrackedOrder) -> bool) -> Markup {
+    let mut orders = lock(&request.app.orders);
+    let in_cluster =
+        orders.iter_mut().filter(|order| request.cluster.as_ref().is_none_or(|name| *name == order.cluster));
     html! {
-        @for order in own.filter(|order| is_meant(order)) {
+        @for order in in_cluster.filter(|order| filter(order)) {
             li {
-                a href=(visit.link(&format!("/orders/{}", order.id))) { (mark_up_timestamps(&capitalize(&order.describe()))) } " "
-                @if order.stage == OrderStage::Accepted { (ending(order.outcome)) } @else { (stage(order.stage)) } " " (origin(order))
+                a href=(request.link(&format!("/orders/{}", order.id))) {
+                    (mark_up_timestamps(&capitalize(&order.describe())))
+                }
+                " "
+                @if order.stage == OrderStage::Accepted { (outcome_label(order.outcome)) } @else { (stage_label(order.stage)) }
+                " " (author_and_time(order))
             }
         }
     }
 }
 
-/// The orders in the journals, also those of the command line and of other pages.
-pub(super) fn past_orders(view: &ClusterView<'_>, part: ViewScope<'_>, most: usize) -> Markup {
-    let own = view
-        .cluster
-        .journal_history
-        .summary
-        .operator_orders
+/// Renders the orders in the hosts' audit logs, including those given through the CLI or another web server.
+pub(super) fn past_orders(view: &ClusterView<'_>, scope: ViewScope<'_>, limit: usize) -> Markup {
+    let orders = &view.cluster.journal_history.summary.operator_orders;
+    let in_scope = orders
         .iter()
-        .filter(|(_, order)| part.contains(&order.subject.host, order.subject.workload.as_ref()));
-    let rows: Vec<_> = own.take(most).map(|(time, order)| {
-        vec![date_time(time), html! { (prose_with_commands(&capitalize(&order.order_description))) @if order.refusal.is_some() { " " (state_label(HealthState::Planned, "rejected")) } }, prose_with_commands(&order.ordered_by)]
-    }).collect();
+        .filter(|(_, order)| scope.contains(&order.subject.host, order.subject.workload.as_ref()));
+    let mut rows = Vec::new();
+    for (time, order) in in_scope.take(limit) {
+        let description = html! {
+            (prose_with_commands(&capitalize(&order.order_description)))
+            @if order.refusal.is_some() { " " (state_label(HealthState::Planned, "rejected")) }
+        };
+        rows.push(vec![date_time(time), description, prose_with_commands(&order.ordered_by)]);
+    }
     html! {
         @if !rows.is_empty() {
-            section { h2 { "Audit log" } (table("Audit log", "fold", &[("When", ""), ("Action", ""), ("By", "")], &rows)) }
+            section { h2 { "Audit log" } (table("Audit log", &["When", "Action", "By"], &rows)) }
         }
     }
 }
 
-/// What a second operator has read.
+/// Parameters that make sure that the second operator approves the consequences that they have actually read.
 #[derive(Default, serde::Deserialize)]
 #[serde(default)]
-pub(super) struct Read {
-    /// In the form: the digest of the preview.
-    forecast: String,
-    /// In the query: that preview was no longer true.
-    changed: bool,
+pub(super) struct ApprovalParams {
+    /// Sent by the approval form: the digest of the preview that was on the page.
+    #[serde(rename = "forecast")]
+    preview_digest: String,
+    /// Set in the URL after an approval was refused because the preview had changed.
+    #[serde(rename = "changed")]
+    has_preview_changed: bool,
 }
 
 pub(super) async fn approve(
-    visit: PageRequest,
+    request: PageRequest,
     Path(id): Path<String>,
-    Form(read): Form<Read>,
+    Form(params): Form<ApprovalParams>,
 ) -> Result<Response, RequestError> {
-    visit.user.check_may_order()?;
-    let order = lock(&visit.app.orders).find(&id)?.clone();
-    if order.stage == OrderStage::AwaitingApproval
-        && orders::preview(&visit.app, &visit.user, None, &order.order).await?.digest() != read.forecast
+    request.user.check_may_order()?;
+    let tracked = lock(&request.app.orders).find(&id)?.clone();
+    if tracked.stage == OrderStage::AwaitingApproval
+        && orders::preview(&request.app, &request.user, None, &tracked.order).await?.digest()
+            != params.preview_digest
     {
-        return Ok(Redirect::to(&visit.link(&format!("/orders/{id}?changed=true"))).into_response());
+        return Ok(Redirect::to(&request.link(&format!("/orders/{id}?changed=true"))).into_response());
     }
-    orders::approve(&visit.app, &visit.user, &id).await?;
-    redirect_to(visit, &id)
+    orders::approve(&request.app, &request.user, &id).await?;
+    redirect_to(request, &id)
 }
 
-pub(super) async fn withdraw(visit: PageRequest, Path(id): Path<String>) -> Result<Response, RequestError> {
-    orders::withdraw(&visit.app, &visit.user, &id).await?;
-    redirect_to(visit, &id)
+pub(super) async fn withdraw(request: PageRequest, Path(id): Path<String>) -> Result<Response, RequestError> {
+    orders::withdraw(&request.app, &request.user, &id).await?;
+    redirect_to(request, &id)
 }
 
-/// Leads to the page of an order.
-pub(super) fn redirect_to(mut visit: PageRequest, id: &str) -> Result<Response, RequestError> {
-    // A signed order names its cluster by itself.
-    let cluster = lock(&visit.app.orders).find(id)?.cluster.clone();
-    visit.cluster = visit.app.source.is_fleet().then_some(cluster);
-    Ok(Redirect::to(&visit.link(&format!("/orders/{id}"))).into_response())
+/// Redirects to the page of the order with this id.
+pub(super) fn redirect_to(mut request: PageRequest, id: &str) -> Result<Response, RequestError> {
+    // The request may not select a cluster, because a signed order specifies its cluster in the signed text.
+    let cluster = lock(&request.app.orders).find(id)?.cluster.clone();
+    request.cluster = request.app.source.is_fleet().then_some(cluster);
+    Ok(Redirect::to(&request.link(&format!("/orders/{id}"))).into_response())
 }
 
 pub(super) async fn show(
-    mut visit: PageRequest,
+    mut request: PageRequest,
     Path(id): Path<String>,
-    Query(read): Query<Read>,
+    Query(params): Query<ApprovalParams>,
 ) -> Result<Response, RequestError> {
-    let order = lock(&visit.app.orders).find(&id)?.clone();
-    visit.cluster = visit.app.source.is_fleet().then_some(order.cluster);
-    // The second operator reads the same as the first one.
-    let preview = match order.stage == OrderStage::AwaitingApproval && visit.may_give(order.order.kind) {
-        true => Some(orders::preview(&visit.app, &visit.user, None, &order.order).await?),
-        false => None,
+    let tracked = lock(&request.app.orders).find(&id)?.clone();
+    request.cluster = request.app.source.is_fleet().then_some(tracked.cluster);
+    // The second operator sees the same preview as the first one did.
+    let preview = if tracked.stage == OrderStage::AwaitingApproval && request.may_give(tracked.order.kind) {
+        Some(orders::preview(&request.app, &request.user, None, &tracked.order).await?)
+    } else {
+        None
     };
-    live_updates::respond(visit, live_updates::CLUSTER_REFRESH_INTERVAL, move |visit| {
-        let order = lock(&visit.app.orders).find(&id)?.clone();
-        let steps = orders::follow_up_records(&visit.app, &order).into_iter();
-        let rows: Vec<_> = steps
-            .map(|step| {
-                vec![precise_time(&step.time), text_markup(&step.host), prose_with_commands(&step.text)]
-            })
-            .collect();
-        let preview = preview.as_ref().filter(|_| order.stage == OrderStage::AwaitingApproval);
-        let words = capitalize(&order.describe());
-        // That answer only names the command that follows the job, as this page does.
-        let has_begun_job = order.stage == OrderStage::Accepted
-            && (order.order.kind == OrderKind::PlanRun || order.order.kind.is_drill());
-        visit.page(Tab::Orders, |view, _| {
+
+    live_updates::respond(request, live_updates::CLUSTER_REFRESH_INTERVAL, move |request| {
+        let tracked = lock(&request.app.orders).find(&id)?.clone();
+        // Rendered before `request.page`, because both lock the cluster store.
+        let records = follow_up_section(request, &tracked);
+        let preview = if tracked.stage == OrderStage::AwaitingApproval { preview.as_ref() } else { None };
+        let title = capitalize(&tracked.describe());
+        let has_failed = tracked.outcome == OrderOutcome::Failed && tracked.stage != OrderStage::Withdrawn;
+        request.page(Tab::Orders, |view, _| {
             let main = html! {
-                section.verdict.down[order.outcome == OrderOutcome::Failed && order.stage != OrderStage::Withdrawn] {
-                    h1 { (mark_up_timestamps(&words)) }
-                    dl.facts {
-                        dt { "State" } dd { span role="status" { (stage(order.stage)) } @if !has_begun_job { p { (prose_with_commands(&order.agent_answer)) } } }
-                        @if order.stage != OrderStage::AwaitingApproval {
-                            dt { "Result" }
-                            dd #result { span role="status" { (ending(order.outcome)) } p { (prose_with_commands(&order.effect_description)) " " @if let Some(part) = order.byte_progress { (progress_bar(part)) } @else if restores(view, &order) { progress aria-label="Progress" {} } } }
-                        }
-                        dt { "Started" } dd { (origin(&order)) }
-                        @if order.order.kind.has_duration { dt { "For" } dd { (format_duration(order.order.duration_ms)) } }
-                        dt { "Reason" } dd { (order.order.reason) }
-                    }
+                section.verdict.down[has_failed] {
+                    h1 { (mark_up_timestamps(&title)) }
+                    (order_facts(view, &tracked))
                     @if let Some(preview) = preview {
-                        @if read.changed { (order_form::rejection_notice(order_form::PREVIEW_CHANGED_MESSAGE)) }
+                        @if params.has_preview_changed {
+                            (order_form::rejection_notice(order_form::PREVIEW_CHANGED_MESSAGE))
+                        }
                         (order_form::warnings(preview))
                     }
-                    (answers(visit, view, &order))
-                    (onward(visit, &order))
+                    (plan_answer_buttons(request, view, &tracked))
+                    (subject_link(request, &tracked))
                 }
                 div.grid {
-                    @if let Some(preview) = preview { (order_form::consequences(preview)) (second_operator(visit, &order, preview)) }
-                    @if !rows.is_empty() {
-                        section { h2 { "Steps" } (table("Steps", "fold", &[("Time", ""), ("Host", ""), ("What", "")], &rows)) }
+                    @if let Some(preview) = preview {
+                        (order_form::consequences(preview))
+                        (approval_form(request, &tracked, preview))
                     }
+                    (records)
                 }
             };
-            Ok((words, main))
+            Ok((title, main))
         })
     })
 }
 
-fn second_operator(visit: &PageRequest, order: &TrackedOrder, preview: &OrderPreview) -> Markup {
-    let is_first = order.ordered_by.iter().any(|name| name.eq_ignore_ascii_case(&visit.user.name));
+fn order_facts(view: &ClusterView<'_>, tracked: &TrackedOrder) -> Markup {
+    let order = &tracked.order;
+    // When the agent starts a plan or drill, its answer only tells the CLI command for watching the progress.
+    // This page already shows the progress, so that answer is left out.
+    let has_started_job =
+        tracked.stage == OrderStage::Accepted && (order.kind == OrderKind::PlanRun || order.kind.is_drill());
+    html! {
+        dl.facts {
+            dt { "State" }
+            dd {
+                span role="status" { (stage_label(tracked.stage)) }
+                @if !has_started_job { p { (prose_with_commands(&tracked.agent_answer)) } }
+            }
+            @if tracked.stage != OrderStage::AwaitingApproval {
+                dt { "Result" }
+                dd #result {
+                    span role="status" { (outcome_label(tracked.outcome)) }
+                    p {
+                        (prose_with_commands(&tracked.effect_description)) " "
+                        @if let Some(bytes) = tracked.byte_progress { (progress_bar(bytes)) }
+                        @else if is_restoring(view, tracked) { progress aria-label="Progress" {} }
+                    }
+                }
+            }
+            dt { "Started" } dd { (author_and_time(tracked)) }
+            @if order.kind.has_duration { dt { "For" } dd { (format_duration(order.duration_ms)) } }
+            dt { "Reason" } dd { (order.reason) }
+        }
+    }
+}
+
+/// Renders the journal records that followed the order.
+fn follow_up_section(request: &PageRequest, tracked: &TrackedOrder) -> Markup {
+    let rows: Vec<_> = orders::follow_up_records(&request.app, tracked)
+        .iter()
+        .map(|record| {
+            vec![precise_time(&record.time), text_markup(&record.host), prose_with_commands(&record.text)]
+        })
+        .collect();
+    html! {
+        @if !rows.is_empty() { section { h2 { "Steps" } (table("Steps", &["Time", "Host", "What"], &rows)) } }
+    }
+}
+
+/// Renders the buttons to approve or withdraw an order. Operators cannot approve their own orders.
+fn approval_form(request: &PageRequest, tracked: &TrackedOrder, preview: &OrderPreview) -> Markup {
+    let is_own_order = tracked.ordered_by.iter().any(|name| name.eq_ignore_ascii_case(&request.user.name));
     html! {
         form.act method="post" {
             input type="hidden" name="forecast" value=(preview.digest());
-            @if !is_first { button.down { "Approve: " (order.describe()) } }
-            button formaction=(visit.link(&format!("/orders/{}/withdrawal", order.id))) { "Withdraw" }
+            @if !is_own_order { button.down { "Approve: " (tracked.describe()) } }
+            button formaction=(request.link(&format!("/orders/{}/withdrawal", tracked.id))) { "Withdraw" }
         }
     }
 }
 
-/// Whether the order's restore is at work.
-fn restores(view: &ClusterView<'_>, order: &TrackedOrder) -> bool {
-    let run = view.cluster.notes.plan_runs.get(&order.order.subject);
-    order.outcome == OrderOutcome::Pending
+/// Whether the order is about a plan that is restoring a backup right now.
+fn is_restoring(view: &ClusterView<'_>, tracked: &TrackedOrder) -> bool {
+    let run = view.cluster.notes.plan_runs.get(&tracked.order.subject);
+    tracked.outcome == OrderOutcome::Pending
         && run.is_some_and(|run| run.restore_point.is_some() && run.state == PlanRunState::Running)
 }
 
-/// The answers to the question that the page shows. A yes to the last one has no consequence but the end of the plan, so it needs no page
-/// of its own.
-fn answers(visit: &PageRequest, view: &ClusterView<'_>, order: &TrackedOrder) -> Markup {
-    let name = &order.order.subject;
-    let is_shown = |run: &&PlanRun| {
-        order.stage == OrderStage::Accepted && order.effect_description == run.describe_state()
-    };
-    let run = view.cluster.notes.plan_runs.get(name).filter(is_shown);
-    let Some((run, question)) = run.zip(run.and_then(PlanRun::question)) else { return Markup::default() };
-    let is_last = matches!(run.state, PlanRunState::AwaitsAnswer(_))
+/// If the order's result is a question that its plan is still asking, renders the buttons that answer it.
+fn plan_answer_buttons(request: &PageRequest, view: &ClusterView<'_>, tracked: &TrackedOrder) -> Markup {
+    let plan_name = &tracked.order.subject;
+    let Some(run) = view.cluster.notes.plan_runs.get(plan_name) else { return Markup::default() };
+    let Some(question) = run.question() else { return Markup::default() };
+    let is_question_shown =
+        tracked.stage == OrderStage::Accepted && tracked.effect_description == run.describe_state();
+    if !is_question_shown {
+        return Markup::default();
+    }
+
+    let is_final_question = matches!(run.state, PlanRunState::AwaitsAnswer(_))
         && !run.asks_restore_time()
         && run.step_index + 1 == run.steps.len();
-    if !is_last || !visit.may_give(OrderKind::PlanNext) {
-        return super::plan::buttons(visit, name, Some(run));
+    if !is_final_question || !request.may_give(OrderKind::PlanNext) {
+        return super::plan::buttons(request, plan_name, Some(run));
     }
+    // Answering yes to the final question only ends the plan, so this form skips the confirmation page.
     html! {
-        form.act method="post" action=(visit.link("/orders")) {
+        form.act method="post" action=(request.link("/orders")) {
             input type="hidden" name="order" value=(OrderKind::PlanNext.name);
-            input type="hidden" name="about" value=(name);
+            input type="hidden" name="about" value=(plan_name);
             input type="hidden" name="question" value=(question);
-            button { "Yes, end the plan" } " " (visit.order_link(OrderKind::PlanStop, name, "No"))
+            button { "Yes, end the plan" } " " (request.order_link(OrderKind::PlanStop, plan_name, "No"))
         }
     }
 }
 
-fn onward(visit: &PageRequest, order: &TrackedOrder) -> Markup {
-    let name = url_encode(&order.order.subject);
-    let (path, words) = match order.order.kind.subject_kind() {
-        _ if order.order.kind.is_drill() => ("/drills".to_owned(), "To the drills"),
-        SubjectKind::Plan if !visit.app.source.is_fleet() => (format!("/plans/{name}"), "To the plan"),
+/// Renders a link to the page of whatever the order is about.
+fn subject_link(request: &PageRequest, tracked: &TrackedOrder) -> Markup {
+    let name = url_encode(&tracked.order.subject);
+    let (path, label) = match tracked.order.kind.subject_kind() {
+        _ if tracked.order.kind.is_drill() => ("/drills".to_owned(), "To the drills"),
+        SubjectKind::Plan if !request.app.source.is_fleet() => (format!("/plans/{name}"), "To the plan"),
         SubjectKind::Host => (format!("/hosts/{name}"), "To the host"),
         SubjectKind::Workload => (format!("/workloads/{name}"), "To the workload"),
         SubjectKind::Plan | SubjectKind::Site | SubjectKind::Backup | SubjectKind::Nothing => {
             ("/".to_owned(), "To the cluster")
         }
     };
-    html! { p { a href=(visit.link(&path)) { (words) } } }
+    html! { p { a href=(request.link(&path)) { (label) } } }
 }
 
-fn ending(ending: OrderOutcome) -> Markup {
-    match ending {
+fn outcome_label(outcome: OrderOutcome) -> Markup {
+    match outcome {
         OrderOutcome::Pending => state_label(HealthState::Planned, "under way"),
         OrderOutcome::Done => state_label(HealthState::Healthy, "done"),
         OrderOutcome::Failed => state_label(HealthState::Down, "failed"),
     }
 }
 
-fn stage(stage: OrderStage) -> Markup {
+fn stage_label(stage: OrderStage) -> Markup {
     match stage {
         OrderStage::AwaitingApproval => state_label(HealthState::Alarm, "waits for a second operator"),
         OrderStage::Sent => state_label(HealthState::Planned, "sent"),
@@ -256,7 +307,7 @@ fn stage(stage: OrderStage) -> Markup {
     }
 }
 
-fn origin(order: &TrackedOrder) -> Markup {
+fn author_and_time(order: &TrackedOrder) -> Markup {
     let time = humantime::format_rfc3339_seconds(order.created_at).to_string();
     html! { "by " (join_with_and(&order.ordered_by)) " at " (date_time(&time)) }
 }

@@ -1,4 +1,8 @@
-//! The page on which an operator reads what an order does, and gives it.
+//! The confirmation page of an *order* (an operator's command), and the handler that submits its form.
+//!
+//! The page shows a preview of the order's consequences. The form carries a single-use id, so that it cannot
+//! be submitted twice, and the digest of the preview. If the consequences have changed by the time the form
+//! is submitted, the page is shown again and nothing is done.
 
 use std::time::Instant;
 
@@ -19,242 +23,351 @@ use crate::orders::{self, NewOrder, OrderPreview};
 use crate::request_error::RequestError;
 use crate::view::{ClusterView, HealthState};
 
-/// The length that is offered for an order that lasts.
-const LENGTH: &str = "1h";
-/// With more sentences above it, the field for the reason does not get the focus, which would scroll past them.
-const SENTENCES_MAX: usize = 8;
+/// The suggested duration for orders that have one, such as maintenance.
+const DEFAULT_DURATION: &str = "1h";
+/// With a longer preview, the reason field gets no autofocus, because the browser would scroll past the
+/// preview.
+const MAX_SENTENCES_WITH_AUTOFOCUS: usize = 8;
 
-/// Why a form is shown again.
 pub(super) const PREVIEW_CHANGED_MESSAGE: &str =
     "Nothing was done, because the consequences have changed since you read them. Read them again.";
 
-/// The query of the page, and its form.
+/// The fields of the form. The query of a link to the form has a subset of them.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Filled {
-    form: String,
-    /// In a query, a space and `about` follow.
+pub(super) struct OrderForm {
+    #[serde(rename = "form")]
+    form_id: String,
+    /// The name of the order's kind. In a link, a space and the subject follow, as in `fence b`.
     order: String,
-    about: String,
-    to: String,
-    length: String,
-    /// The data that a plan restores. If it is empty, the page asks for it.
-    at: Option<String>,
-    /// The wait of a plan at which the operator has chosen the answer.
+    #[serde(rename = "about")]
+    subject: String,
+    #[serde(rename = "to")]
+    target_host: String,
+    #[serde(rename = "length")]
+    duration: String,
+    /// The point in time or the snapshot that a plan restores. An empty string makes the page ask for one.
+    #[serde(rename = "at")]
+    restore_point: Option<String>,
+    /// The question of a waiting plan that the order answers.
     question: Option<QuestionId>,
     reason: String,
-    signed: String,
+    #[serde(rename = "signed")]
+    signed_text: String,
     /// The digest of the preview that the operator has read.
-    forecast: String,
-    /// For a host that is confirmed off: what the operator has checked, and its name once more.
-    checked: String,
-    typed: String,
+    #[serde(rename = "forecast")]
+    preview_digest: String,
+
+    // The remaining fields are only for confirming that a host is off.
+    #[serde(rename = "checked")]
+    operator_checks: String,
+    /// The operator has to type the host's name, as a safeguard against picking the wrong host.
+    #[serde(rename = "typed")]
+    typed_host_name: String,
     even_if_on: bool,
 }
 
-impl Filled {
-    fn order(&self, length_ms: u64, reason: &str) -> NewOrder {
-        let Self { order, about, to, at, question, signed, .. } = self;
-        let (order, about, to, at, signed) =
-            (order.clone(), about.clone(), to.clone(), at.clone(), signed.clone());
+impl OrderForm {
+    fn to_new_order(&self, length_ms: u64, reason: &str) -> NewOrder {
         NewOrder {
-            order,
-            subject: about,
-            target_host: to,
+            order: self.order.clone(),
+            subject: self.subject.clone(),
+            target_host: self.target_host.clone(),
             length_ms,
-            restore_point: at,
-            question: *question,
+            restore_point: self.restore_point.clone(),
+            question: self.question,
             reason: reason.to_owned(),
-            signed_text: signed,
-            operator_checks: self.checked.clone(),
+            signed_text: self.signed_text.clone(),
+            operator_checks: self.operator_checks.clone(),
             even_if_on: self.even_if_on,
         }
     }
+
+    /// Checks the fields that the operator has typed, and returns the duration in milliseconds (0 if there is
+    /// none).
+    fn validate(&self, reason: &str) -> Result<u64, String> {
+        check_reason(reason)?;
+        let duration_ms = match self.duration.trim() {
+            "" => 0,
+            text => parse_duration(text).map(|duration| duration.0).ok_or_else(|| {
+                format!("`{text}` is not a valid length of time. Write it like 30min or 2h")
+            })?,
+        };
+        if self.order == OrderKind::Confirm.name {
+            let is_complete =
+                self.typed_host_name.trim() == self.subject && check_reason(&self.operator_checks).is_ok();
+            if !is_complete {
+                return Err(format!(
+                    "Nothing was done. Say what you have checked, and type the name `{}`",
+                    self.subject
+                ));
+            }
+        }
+        Ok(duration_ms)
+    }
 }
 
+/// What the cluster's state contributes to an order about a plan.
+#[derive(Default)]
+struct PlanContext {
+    needs_restore_point: bool,
+    /// The question that the plan is currently asking.
+    pending_question: Option<QuestionId>,
+    /// The time of the backup that the requested restore point selects.
+    exact_backup_time: Option<String>,
+}
+
+fn plan_context(
+    request: &PageRequest,
+    kind: OrderKind,
+    plan: &str,
+    requested_point: Option<&str>,
+) -> PlanContext {
+    let clusters = lock(&request.app.clusters);
+    let Ok(view) = clusters.view(request.cluster.as_deref(), Instant::now()) else {
+        return PlanContext::default();
+    };
+    PlanContext {
+        needs_restore_point: restore_point::is_required(&view, kind, plan),
+        pending_question: view.cluster.notes.plan_runs.get(plan).and_then(PlanRun::question),
+        exact_backup_time: requested_point
+            .and_then(|input| restore_point::exact_backup_time(&view, plan, input)),
+    }
+}
+
+/// Shows the confirmation page, after first asking for a restore point if the order needs one.
 pub(super) async fn show(
-    visit: PageRequest,
-    Query(mut chosen): Query<Filled>,
+    request: PageRequest,
+    Query(query): Query<OrderForm>,
 ) -> Result<Response, RequestError> {
-    visit.user.check_may_order()?;
-    let link = std::mem::take(&mut chosen.order);
-    let (verb, about) = link.split_once(' ').unwrap_or((&link, ""));
-    let verb = orders::parse_order_kind(&visit.app, verb)?;
-    visit.user.check_may_give(verb)?;
-    let (is_asked, waits_at, exact) = lock(&visit.app.clusters)
-        .view(visit.cluster.as_deref(), Instant::now())
-        .map(|view| {
-            (
-                restore_point::is_required(&view, verb, about),
-                view.cluster.notes.plan_runs.get(about).and_then(PlanRun::question),
-                chosen.at.as_ref().and_then(|typed| restore_point::exact_backup_time(&view, about, typed)),
-            )
-        })
-        .unwrap_or_default();
-    // The operator reads the question on this page, also if the link names none.
-    let question =
-        chosen.question.or(waits_at
-            .filter(|_| [OrderKind::PlanNext, OrderKind::PlanAgain, OrderKind::PlanUndo].contains(&verb)));
-    let at = exact.or(chosen.at).or_else(|| is_asked.then(String::new));
-    if let Some((typed, Err(fault))) = at.as_ref().map(|typed| (typed, restore_point::parse(typed))) {
-        let form = visit.page(Tab::Orders, |view, _| {
-            Ok(restore_point::form(&visit, view, &link, about, question, typed, &fault))
-        })?;
-        return Ok(visit.static_response(&form));
+    request.user.check_may_order()?;
+    let (kind_name, subject) = query.order.split_once(' ').unwrap_or((&query.order, ""));
+    let kind = orders::parse_order_kind(&request.app, kind_name)?;
+    request.user.check_may_give(kind)?;
+
+    let plan = plan_context(&request, kind, subject, query.restore_point.as_deref());
+    // If the link does not specify a question, the order answers the current one, which the preview will
+    // show.
+    let is_answer = [OrderKind::PlanNext, OrderKind::PlanAgain, OrderKind::PlanUndo].contains(&kind);
+    let question = if is_answer { query.question.or(plan.pending_question) } else { query.question };
+
+    let mut point_input = plan.exact_backup_time.or(query.restore_point);
+    if point_input.is_none() && plan.needs_restore_point {
+        point_input = Some(String::new());
     }
-    let (order, about, length) = (verb.name.to_owned(), about.to_owned(), LENGTH.to_owned());
-    page(&visit, &Filled { order, about, to: chosen.to, length, at, question, ..Filled::default() }, None)
-        .await
+    if let Some(input) = &point_input
+        && let Err(error) = restore_point::parse(input)
+    {
+        let page = request.page(Tab::Orders, |view, _| {
+            Ok(restore_point::form(&request, view, &query.order, subject, question, input, &error))
+        })?;
+        return Ok(request.static_response(&page));
+    }
+
+    let form = OrderForm {
+        order: kind.name.to_owned(),
+        subject: subject.to_owned(),
+        target_host: query.target_host,
+        duration: DEFAULT_DURATION.to_owned(),
+        restore_point: point_input,
+        question,
+        ..OrderForm::default()
+    };
+    confirmation_page(&request, &form, None).await
 }
 
-pub(super) async fn submit(visit: PageRequest, Form(filled): Form<Filled>) -> Result<Response, RequestError> {
-    visit.user.check_may_order()?;
-    let reason = if filled.reason.trim().is_empty() { "no reason given" } else { &filled.reason };
-    let length_ms = match filled.length.trim() {
-        "" => Ok(0),
-        length => parse_duration(length)
-            .map(|length| length.0)
-            .ok_or_else(|| format!("`{length}` is not a valid length of time. Write it like 30min or 2h")),
+pub(super) async fn submit(
+    request: PageRequest,
+    Form(form): Form<OrderForm>,
+) -> Result<Response, RequestError> {
+    request.user.check_may_order()?;
+    let reason = if form.reason.trim().is_empty() { "no reason given" } else { &form.reason };
+    let duration_ms = match form.validate(reason) {
+        Ok(duration_ms) => duration_ms,
+        Err(error) => return confirmation_page(&request, &form, Some(&error)).await,
     };
-    let length_ms = match check_reason(reason).and(length_ms) {
-        Ok(length_ms) => length_ms,
-        Err(fault) => return page(&visit, &filled, Some(&fault)).await,
-    };
-    if filled.order == OrderKind::Confirm.name
-        && (filled.typed.trim() != filled.about || check_reason(&filled.checked).is_err())
-    {
-        let fault =
-            format!("Nothing was done. Say what you have checked, and type the name `{}`", filled.about);
-        return page(&visit, &filled, Some(&fault)).await;
-    }
-    // An answer to a question counts once by itself, and only for that question.
-    if filled.question.is_none() {
-        lock(&visit.app.authenticator).sessions.consume_form_id(&visit.user.session_cookie, &filled.form)?;
-        if preview(&visit, &filled).await?.1.digest() != filled.forecast {
-            return page(&visit, &filled, Some(PREVIEW_CHANGED_MESSAGE)).await;
+
+    // An answer to a plan's question needs neither check. The agent accepts it only once, and only while the
+    // plan is still asking that question.
+    if form.question.is_none() {
+        lock(&request.app.authenticator)
+            .sessions
+            .consume_form_id(&request.user.session_cookie, &form.form_id)?;
+        let (_, preview) = parse_and_preview(&request, &form).await?;
+        if preview.digest() != form.preview_digest {
+            return confirmation_page(&request, &form, Some(PREVIEW_CHANGED_MESSAGE)).await;
         }
     }
-    let new = match visit.app.source.is_fleet() {
-        true => NewOrder { signed_text: filled.signed, ..NewOrder::default() },
-        false => filled.order(length_ms, reason),
+
+    let new_order = if request.app.source.is_fleet() {
+        NewOrder { signed_text: form.signed_text, ..NewOrder::default() }
+    } else {
+        form.to_new_order(duration_ms, reason)
     };
-    let id = orders::submit(&visit.app, &visit.user, new, None).await?;
-    order::redirect_to(visit, &id)
+    let id = orders::submit(&request.app, &request.user, new_order, None).await?;
+    order::redirect_to(request, &id)
 }
 
-async fn preview(
-    visit: &PageRequest,
-    filled: &Filled,
+async fn parse_and_preview(
+    request: &PageRequest,
+    form: &OrderForm,
 ) -> Result<(UnresolvedOrder, OrderPreview), RequestError> {
-    // The agent tells the losses only of a complete order.
-    let lasts = orders::parse_order_kind(&visit.app, &filled.order)?.has_duration;
-    let length_ms = parse_duration(LENGTH).filter(|_| lasts).map_or(0, |length| length.0);
-    let wanted = orders::parse_order(&visit.app, &visit.user, filled.order(length_ms, "a question"))?;
-    let preview = orders::preview(&visit.app, &visit.user, visit.cluster.as_deref(), &wanted).await?;
-    Ok((wanted, preview))
+    // The agent previews only valid orders, so use placeholders for the fields that the operator fills in.
+    let kind = orders::parse_order_kind(&request.app, &form.order)?;
+    let duration_ms =
+        if kind.has_duration { parse_duration(DEFAULT_DURATION).map_or(0, |duration| duration.0) } else { 0 };
+    let order = orders::parse_order(
+        &request.app,
+        &request.user,
+        form.to_new_order(duration_ms, orders::PREVIEW_REASON),
+    )?;
+    let preview = orders::preview(&request.app, &request.user, request.cluster.as_deref(), &order).await?;
+    Ok((order, preview))
 }
 
-/// `fault` says why the form was not taken.
-async fn page(visit: &PageRequest, filled: &Filled, fault: Option<&str>) -> Result<Response, RequestError> {
-    let (wanted, preview) = preview(visit, filled).await?;
-    let form = lock(&visit.app.authenticator).sessions.issue_form_id(&visit.user.session_cookie)?;
-    let page = visit.page(Tab::Orders, |view, _| {
-        let words = capitalize(&orders::describe_order(&wanted));
+/// Renders the preview and the form. `error` explains why the previous submission was rejected.
+async fn confirmation_page(
+    request: &PageRequest,
+    values: &OrderForm,
+    error: Option<&str>,
+) -> Result<Response, RequestError> {
+    let (order, preview) = parse_and_preview(request, values).await?;
+    let form_id = lock(&request.app.authenticator).sessions.issue_form_id(&request.user.session_cookie)?;
+    let page = request.page(Tab::Orders, |view, _| {
+        let title = capitalize(&orders::describe_order(&order));
         let main = html! {
             section.verdict.alarm[preview.is_dangerous()] {
-                h1 { (mark_up_timestamps(&words)) " in " (view.name) "?" }
-                @if let Some(fault) = fault { (rejection_notice(fault)) }
+                h1 { (mark_up_timestamps(&title)) " in " (view.name) "?" }
+                @if let Some(error) = error { (rejection_notice(error)) }
                 (warnings(&preview))
-                @if view.state == HealthState::Unknown { p { (state_label(HealthState::Unknown, "unknown")) " " (prose_with_commands(&view.describe_last_report())) } }
+                @if !view.is_fresh() {
+                    p { (state_label(HealthState::Unknown, "unknown")) " " (prose_with_commands(&view.describe_last_report())) }
+                }
             }
             @if preview.obstacle.is_none() {
                 div.grid {
                     (consequences(&preview))
-                    form method="post" action=(visit.link("/orders")) {
-                        (hidden_fields(&wanted, &form, &preview))
-                        @if visit.app.source.is_fleet() { (signed_fields(view, &wanted, filled)) } @else { (own_fields(&wanted, filled, &preview, fault.is_none())) }
-                        div.act { button.down[preview.is_dangerous()] { (mark_up_timestamps(&words)) } " " a href=(visit.link("/")) { "Do nothing" } }
+                    form method="post" action=(request.link("/orders")) {
+                        (hidden_fields(&order, &form_id, &preview))
+                        @if request.app.source.is_fleet() { (signed_order_fields(view, &order, values)) }
+                        @else { (input_fields(&order, values, &preview, error)) }
+                        div.act {
+                            button.down[preview.is_dangerous()] { (mark_up_timestamps(&title)) } " "
+                            a href=(request.link("/")) { "Do nothing" }
+                        }
                     }
                 }
             }
         };
-        Ok((format!("{words}?"), main))
+        Ok((format!("{title}?"), main))
     })?;
-    Ok(visit.static_response(&page))
+    Ok(request.static_response(&page))
 }
 
-pub(super) fn rejection_notice(why: &str) -> Markup {
-    html! { p #fault role="alert" { (state_label(HealthState::Down, "rejected")) " " (prose_with_commands(why)) } }
+pub(super) fn rejection_notice(reason: &str) -> Markup {
+    html! { p #fault role="alert" { (state_label(HealthState::Down, "rejected")) " " (prose_with_commands(reason)) } }
 }
 
 pub(super) fn warnings(preview: &OrderPreview) -> Markup {
     html! {
-        @if let Some(why) = &preview.obstacle { p { (state_label(HealthState::Down, "not possible")) " " (prose_with_commands(why)) } }
-        @else { @for (at, warning) in preview.warnings.iter().enumerate() { p { @if at == 0 { strong { (prose_with_commands(warning)) } } @else { (prose_with_commands(warning)) } } } }
-        @if let Some(words) = &preview.fence_answers { p { (state_label(HealthState::Alarm, "fencing has failed")) " " (prose_with_commands(words)) } }
+        @if let Some(obstacle) = &preview.obstacle {
+            p { (state_label(HealthState::Down, "not possible")) " " (prose_with_commands(obstacle)) }
+        } @else {
+            @for (index, warning) in preview.warnings.iter().enumerate() {
+                p { @if index == 0 { strong { (prose_with_commands(warning)) } } @else { (prose_with_commands(warning)) } }
+            }
+        }
+        @if let Some(answers) = &preview.fence_answers {
+            p { (state_label(HealthState::Alarm, "fencing has failed")) " " (prose_with_commands(answers)) }
+        }
     }
 }
 
 pub(super) fn consequences(preview: &OrderPreview) -> Markup {
     html! {
         @for (title, sentences) in [("What is lost", &preview.protection_losses), ("What happens", &preview.consequences)] {
-            @if !sentences.is_empty() { section { h2 { (title) } ul.list { @for sentence in sentences { li { (prose_with_commands(sentence)) } } } } }
+            @if !sentences.is_empty() {
+                section {
+                    h2 { (title) }
+                    ul.list { @for sentence in sentences { li { (prose_with_commands(sentence)) } } }
+                }
+            }
         }
     }
 }
 
-fn hidden_fields(wanted: &UnresolvedOrder, form: &str, preview: &OrderPreview) -> Markup {
+fn hidden_fields(order: &UnresolvedOrder, form_id: &str, preview: &OrderPreview) -> Markup {
     html! {
-        input type="hidden" name="form" value=(form);
+        input type="hidden" name="form" value=(form_id);
         input type="hidden" name="forecast" value=(preview.digest());
-        input type="hidden" name="order" value=(wanted.kind.name);
-        input type="hidden" name="about" value=(wanted.subject);
-        input type="hidden" name="to" value=(wanted.target_host);
-        @if let Some(at) = &wanted.restore_point { input type="hidden" name="at" value=(at); }
-        @if let Some(question) = wanted.question { input type="hidden" name="question" value=(question); }
+        input type="hidden" name="order" value=(order.kind.name);
+        input type="hidden" name="about" value=(order.subject);
+        input type="hidden" name="to" value=(order.target_host);
+        @if let Some(point) = &order.restore_point { input type="hidden" name="at" value=(point); }
+        @if let Some(question) = order.question { input type="hidden" name="question" value=(question); }
     }
 }
 
-/// `is_first`: a form that is shown again gets no focus, so that a second Enter does not send it unread.
-fn own_fields(wanted: &UnresolvedOrder, filled: &Filled, preview: &OrderPreview, is_first: bool) -> Markup {
-    let is_short = preview.protection_losses.len() + preview.consequences.len() <= SENTENCES_MAX;
+/// Renders the fields for an order that is sent to the local agent.
+fn input_fields(
+    order: &UnresolvedOrder,
+    values: &OrderForm,
+    preview: &OrderPreview,
+    error: Option<&str>,
+) -> Markup {
+    let is_preview_short =
+        preview.protection_losses.len() + preview.consequences.len() <= MAX_SENTENCES_WITH_AUTOFOCUS;
+    // After an error nothing gets the focus, so that pressing Enter again cannot submit the form unread.
+    let should_focus_reason = is_preview_short && error.is_none() && order.kind != OrderKind::Confirm;
     html! {
-        @if wanted.kind == OrderKind::Confirm {
+        @if order.kind == OrderKind::Confirm {
             label for="checked" { "What have you checked?" }
             p.hint #checks { "Such as: both power cords are out." }
-            input #checked name="checked" value=(filled.checked) required maxlength=(REASON_CHARS_MAX) autocomplete="off" aria-describedby="checks";
+            input #checked name="checked" value=(values.operator_checks) required maxlength=(REASON_CHARS_MAX)
+                autocomplete="off" aria-describedby="checks";
             label for="even_if_on" { "If a power device reports on" }
             p.hint #power { "A PDU also reports on after the power cords are pulled. The audit log records an override." }
             select #even_if_on name="even_if_on" aria-describedby="power" {
                 option value="false" { "Reject this action" }
-                option value="true" selected[filled.even_if_on] { "Confirm anyway (--even-if-on)" }
+                option value="true" selected[values.even_if_on] { "Confirm anyway (--even-if-on)" }
             }
             label for="typed" { "Type the name of the host" }
             input #typed name="typed" required autocomplete="off" autocapitalize="none" spellcheck="false";
         }
-        @if wanted.kind.has_duration { label for="length" { "For how long" } p.hint { "The text above assumes " (LENGTH) "." } input #length name="length" value=(filled.length) required autocomplete="off"; }
+        @if order.kind.has_duration {
+            label for="length" { "For how long" }
+            p.hint { "The text above assumes " (DEFAULT_DURATION) "." }
+            input #length name="length" value=(values.duration) required autocomplete="off";
+        }
         label for="reason" { "Reason" @if !preview.is_dangerous() { " (optional)" } }
         p.hint #hint { "The audit log keeps it, with your name and the time." }
-        input #reason name="reason" value=(filled.reason) required[preview.is_dangerous()] autofocus[is_short && is_first && wanted.kind != OrderKind::Confirm]
+        input #reason name="reason" value=(values.reason) required[preview.is_dangerous()] autofocus[should_focus_reason]
             maxlength=(REASON_CHARS_MAX) autocomplete="off" aria-describedby="hint";
     }
 }
 
-fn signed_fields(view: &ClusterView<'_>, wanted: &UnresolvedOrder, filled: &Filled) -> Markup {
-    let hosts = view.deciding_report.iter().flat_map(|report| &report.status().view);
-    // A host does not fence itself.
-    let to = hosts.into_iter().find(|host| **host != wanted.subject).map_or("HOST", String::as_str);
-    let lasts = if wanted.kind.has_duration { " --for 1h" } else { "" };
-    let at = wanted.restore_point.as_ref().map(|at| format_command(&["--at".to_owned(), at.to_string()]));
-    let at = at.map(|at| format!(" {at}")).unwrap_or_default();
-    let question = wanted.question.map(|question| format!(" --question {question}")).unwrap_or_default();
-    let what = format!("{} {}", wanted.kind.name, wanted.subject);
+/// Renders the field for pasting a signed order, and the CLI command that creates one.
+fn signed_order_fields(view: &ClusterView<'_>, order: &UnresolvedOrder, values: &OrderForm) -> Markup {
+    let mut members = view.deciding_report.iter().flat_map(|report| &report.status().view);
+    // Address the order to a member other than its subject, because a host cannot fence itself.
+    let recipient = members.find(|host| **host != order.subject).map_or("HOST", String::as_str);
+    let duration_option = if order.kind.has_duration { " --for 1h" } else { "" };
+    let at_option = match &order.restore_point {
+        Some(point) => format!(" {}", format_command(&["--at".to_owned(), point.to_string()])),
+        None => String::new(),
+    };
+    let question_option =
+        order.question.map(|question| format!(" --question {question}")).unwrap_or_default();
+    let kind_and_subject = format!("{} {}", order.kind.name, order.subject);
     html! {
         label for="signed" { "Signed command" }
         p.hint #hint {
             "Hosts accept only signed commands from the broker. Run this command where your key is, and paste its output: "
-            code.cmd { "palisade order make " (what.trim()) " --cluster " (view.name) " --to " (to) (lasts) (at) (question) " --reason TEXT --key FILE" }
+            code.cmd {
+                "palisade order make " (kind_and_subject.trim()) " --cluster " (view.name) " --to " (recipient)
+                (duration_option) (at_option) (question_option) " --reason TEXT --key FILE"
+            }
         }
-        textarea #signed name="signed" rows="12" required spellcheck="false" aria-describedby="hint" { (filled.signed) }
+        textarea #signed name="signed" rows="12" required spellcheck="false" aria-describedby="hint" { (values.signed_text) }
     }
 }

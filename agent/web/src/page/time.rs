@@ -1,4 +1,9 @@
-//! Times. The server writes them in UTC, and the script shows each `<time>` in the zone of the reader.
+//! Renders timestamps.
+//!
+//! The server writes every time in UTC inside a `<time>` element, and `assets/time.js` converts it to the
+//! reader's time zone. Unless a name ends in `_ms`, a time is an RFC 3339 string as in the hosts' journals.
+
+use std::ops::Range;
 
 use maud::{Markup, html};
 use palisade_client::duration::format_whole_duration;
@@ -7,90 +12,116 @@ use palisade_os::time::{checked_unix_ms, from_unix_ms, now_ms};
 use super::widgets::{prose_with_commands, text_markup};
 
 const DAY_MS: u64 = 86_400_000;
-/// The end of the year 9999, which is the last one that RFC 3339 can write.
-const TIME_MAX_MS: u64 = 253_402_300_799_999;
+/// The end of the year 9999, which is the last year that RFC 3339 can represent.
+const MAX_UNIX_MS: u64 = 253_402_300_799_999;
 
-/// A time in ms since 1970, as the journal writes it.
+// Byte ranges within a timestamp such as `2026-12-23T14:03:21.250Z`.
+const DATE_AND_TIME: Range<usize> = 0..19;
+const TIME_OF_DAY: Range<usize> = 11..19;
+const TIME_OF_DAY_WITH_MS: Range<usize> = 11..23;
+
+/// Formats a Unix time in milliseconds as RFC 3339. Returns `None` if it is out of range.
 pub(crate) fn rfc3339(time_ms: u64) -> Option<String> {
-    let time = from_unix_ms(Some(time_ms).filter(|ms| *ms <= TIME_MAX_MS)?);
-    Some(humantime::format_rfc3339_millis(time).to_string())
+    if time_ms > MAX_UNIX_MS {
+        return None;
+    }
+    Some(humantime::format_rfc3339_millis(from_unix_ms(time_ms)).to_string())
 }
 
-fn ms_of(time: &str) -> Option<u64> {
+fn parse_unix_ms(time: &str) -> Option<u64> {
     checked_unix_ms(humantime::parse_rfc3339(time).ok()?)
 }
 
-/// These characters of a time in the journal. The script takes the same ones of the reader's time.
-fn part(time: &str, from: usize, to: usize) -> Markup {
-    let Some((whole, shown)) = time.get(..to).zip(time.get(from..to)) else { return text_markup(time) };
-    html! { time datetime={ (whole) "Z" } data-from=(from) { (shown.replace('T', " ")) " UTC" } }
+/// Renders a `<time>` element that shows the given range of `time`. The attribute `data-from` lets the script
+/// show the same range of the local time.
+fn time_element(time: &str, range: Range<usize>) -> Markup {
+    let Some((datetime, visible)) = time.get(..range.end).zip(time.get(range.clone())) else {
+        return text_markup(time);
+    };
+    html! { time datetime={ (datetime) "Z" } data-from=(range.start) { (visible.replace('T', " ")) " UTC" } }
 }
 
-/// `2026-12-23 14:03:21 UTC`, from a time in the journal.
+/// Renders a time as `2026-12-23 14:03:21 UTC`.
 pub(super) fn date_time(time: &str) -> Markup {
-    part(time, 0, 19)
+    time_element(time, DATE_AND_TIME)
 }
 
-/// `14:03:21.250 UTC`, from a time in the journal.
+/// Renders a time as `14:03:21.250 UTC`.
 pub(super) fn precise_time(time: &str) -> Markup {
-    part(time, 11, 23)
+    time_element(time, TIME_OF_DAY_WITH_MS)
 }
 
-/// `2026-12-23 14:03:21 UTC`, from a time in ms since 1970.
+/// Renders a Unix time as `2026-12-23 14:03:21 UTC`.
 pub(super) fn date_time_from_ms(time_ms: u64) -> Markup {
     rfc3339(time_ms).map_or_else(|| text_markup("time unknown"), |time| date_time(&time))
 }
 
-/// The time of day so long ago. After a day, it has its date.
+/// Renders the time that lies `ago_ms` in the past. The date is included only if that is a day or more.
 pub(super) fn time_of_day_ago(ago_ms: u64) -> Markup {
     let time = rfc3339(now_ms().saturating_sub(ago_ms)).unwrap_or_default();
-    part(&time, if ago_ms < DAY_MS { 11 } else { 0 }, 19)
+    time_element(&time, if ago_ms < DAY_MS { TIME_OF_DAY } else { DATE_AND_TIME })
 }
 
-/// `for 6 min, since 13:57:01 UTC`.
-pub(super) fn duration_since(ms: Option<u64>) -> Markup {
-    html! { @if let Some(ms) = ms { " " small { "for " (format_whole_duration(ms)) ", since " (time_of_day_ago(ms)) } } }
-}
-
-/// A text whose times, such as `2026-12-23T14:03:21Z`, are shown like all others.
-pub(super) fn mark_up_timestamps(words: &str) -> Markup {
+/// Renders an ongoing duration as `for 6 min, since 13:57:01 UTC`, or nothing if it is unknown.
+pub(super) fn duration_since(duration_ms: Option<u64>) -> Markup {
     html! {
-        @for word in words.split_inclusive(' ') {
+        @if let Some(ms) = duration_ms {
+            " " small { "for " (format_whole_duration(ms)) ", since " (time_of_day_ago(ms)) }
+        }
+    }
+}
+
+/// Renders a text, turning each timestamp such as `2026-12-23T14:03:21Z` into a `<time>` element.
+pub(super) fn mark_up_timestamps(text: &str) -> Markup {
+    html! {
+        @for word in text.split_inclusive(' ') {
             @match word.split_at_checked("2026-12-23T14:03:21Z".len()) {
-                Some((time, rest)) if time.ends_with('Z') && ms_of(time).is_some() => { (date_time(time)) (rest) }
+                Some((time, rest)) if time.ends_with('Z') && parse_unix_ms(time).is_some() => { (date_time(time)) (rest) }
                 Some(_) | None => (word),
             }
         }
     }
 }
 
-/// Sentences of `palisade why`, whose times of day are in UTC and lie near the time `around`.
-pub(super) fn mark_up_times_of_day(sentences: &str, around: Option<&str>) -> Markup {
-    let time_at = |at: usize| {
-        let (around_ms, of_day) = (ms_of(around?)?, sentences.get(at..at + 8)?);
-        let of_day_ms = ms_of(&format!("1970-01-01T{of_day}Z"))?;
-        rfc3339((around_ms + DAY_MS / 2).checked_sub(of_day_ms)? / DAY_MS * DAY_MS + of_day_ms)
-    };
-    let (mut from, mut all) = (0, Vec::new());
-    for at in sentences.match_indices(' ').map(|(at, _)| at + 1) {
-        if let Some((before, time)) = sentences.get(from..at).zip(time_at(at)) {
-            all.extend([prose_with_commands(before), part(&time, 11, 19)]);
-            from = at + 8;
+/// Renders a text, turning each UTC time of day such as `14:03:21` into a `<time>` element.
+///
+/// The conversion to local time needs a date, so each time is assumed to be within 12 hours of
+/// `reference_time`.
+pub(super) fn mark_up_times_of_day(text: &str, reference_time: Option<&str>) -> Markup {
+    let mut pieces = Vec::new();
+    let mut prose_start = 0;
+    for word_start in text.match_indices(' ').map(|(offset, _)| offset + 1) {
+        let word_end = word_start + TIME_OF_DAY.len();
+        if let Some(prose) = text.get(prose_start..word_start)
+            && let Some(word) = text.get(word_start..word_end)
+            && let Some(time) = reference_time.and_then(|reference| nearest_occurrence(word, reference))
+        {
+            pieces.extend([prose_with_commands(prose), time_element(&time, TIME_OF_DAY)]);
+            prose_start = word_end;
         }
     }
-    html! { @for one in all { (one) } (prose_with_commands(sentences.get(from..).unwrap_or_default())) }
+    pieces.push(prose_with_commands(text.get(prose_start..).unwrap_or_default()));
+    html! { @for piece in pieces { (piece) } }
+}
+
+/// Returns the timestamp closest to `reference_time` that has the given time of day, if both can be parsed.
+fn nearest_occurrence(time_of_day: &str, reference_time: &str) -> Option<String> {
+    let reference_ms = parse_unix_ms(reference_time)?;
+    let since_midnight_ms = parse_unix_ms(&format!("1970-01-01T{time_of_day}Z"))?;
+    let day = (reference_ms + DAY_MS / 2).checked_sub(since_midnight_ms)? / DAY_MS;
+    rfc3339(day * DAY_MS + since_midnight_ms)
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_time_in_a_story_gets_the_nearest_date() {
-        let told = super::mark_up_times_of_day(
+    fn a_time_of_day_gets_the_date_nearest_to_the_reference_time() {
+        let markup = super::mark_up_times_of_day(
             "<c> was fenced at 00:00:01, not at 99:00:00 or ä",
             Some("2026-12-31T23:59:59.500Z"),
         );
         assert_eq!(
-            told.0,
+            markup.0,
             r#"&lt;c&gt; was fenced at <time datetime="2027-01-01T00:00:01Z" data-from="11">00:00:01 UTC</time>, not at 99:00:00 or ä"#
         );
     }

@@ -1,4 +1,5 @@
-//! The VMs that run outside of any workload. The broker does not tell them.
+//! Renders the VMs (*guests*) that belong to no workload, and so would not be restarted if their host failed.
+//! This information is only available from a local agent, not through the telemetry broker.
 
 use maud::{Markup, html};
 use palisade_client::status::{HostUnprotectedGuests, UnprotectedGuestsReading};
@@ -9,43 +10,44 @@ use super::widgets::{join_names, prose_with_commands, state_label, table, value_
 use crate::offered_orders::OfferedOrder;
 use crate::view::{ClusterView, HealthState};
 
-/// The shipped plan that runs `palisade guest add --all`.
-const PLAN: &str = "protect-guests";
+/// The built-in plan (runbook) that runs `palisade guest add --all`.
+const PROTECT_GUESTS_PLAN: &str = "protect-guests";
 
 pub(super) fn section(
-    visit: &PageRequest,
+    request: &PageRequest,
     view: &ClusterView<'_>,
     hosts: &[HostUnprotectedGuests],
 ) -> Markup {
-    let row = |on: &HostUnprotectedGuests, state: Markup, guests: String| {
+    let row = |host: &HostUnprotectedGuests, state: Markup, guests: String| {
         vec![
-            visit.host_link(&on.host),
-            value_with_freshness(view.fresh_report(&on.host).is_some(), &state),
+            request.host_link(&host.host),
+            value_with_freshness(view.fresh_report(&host.host).is_some(), &state),
             html! { (guests) },
         ]
     };
     let mut rows = Vec::new();
-    for on in hosts {
-        if let Some(UnprotectedGuestsReading::Unreadable(why)) = &on.guests {
-            rows.push(row(on, state_label(HealthState::Unknown, "unknown"), why.clone()));
+    for host in hosts {
+        if let Some(UnprotectedGuestsReading::Unreadable(error)) = &host.guests {
+            rows.push(row(host, state_label(HealthState::Unknown, "unknown"), error.clone()));
         }
-        for (is_ignored, state, words) in
+        for (is_ignored, state, label) in
             [(false, HealthState::Alarm, "not protected"), (true, HealthState::Planned, "ignored")]
         {
-            let guests = on.names(is_ignored);
+            let guests = host.names(is_ignored);
             if !guests.is_empty() {
-                rows.push(row(on, state_label(state, words), join_names(&guests, "")));
+                rows.push(row(host, state_label(state, label), join_names(&guests, "")));
             }
         }
     }
+    let has_unignored_guests = hosts.iter().any(|host| !host.names(false).is_empty());
     html! {
         @if !rows.is_empty() {
             section #unprotected {
                 h2 { "Unprotected VMs " small { "stop with their host" } }
-                (table("Unprotected VMs", "fold", &[("Host", ""), ("State", ""), ("VMs", "")], &rows))
-                @if hosts.iter().any(|on| !on.names(false).is_empty()) {
+                (table("Unprotected VMs", &["Host", "State", "VMs"], &rows))
+                @if has_unignored_guests {
                     p { (prose_with_commands("To protect them, run `palisade guest add --all`. If a VM is meant to be unprotected, run `palisade guest ignore NAME`.")) }
-                    (visit.action_links(&[OfferedOrder::new(OrderKind::PlanRun, PLAN, "Protect all VMs")]))
+                    (request.order_button_row(&[OfferedOrder::new(OrderKind::PlanRun, PROTECT_GUESTS_PLAN, "Protect all VMs")]))
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! The pieces that all pages are made of.
+//! Small templates and text helpers that all pages share.
 
 use maud::{Markup, html};
 use palisade_client::duration::format_whole_duration;
@@ -9,8 +9,8 @@ use crate::orders::ByteProgress;
 use crate::protection::Rating;
 use crate::view::HealthState;
 
-/// More names would push the buttons off the first screen of a phone.
-const NAMED_MAX: usize = 3;
+/// A longer list of names would push the buttons off the first screen of a phone.
+const MAX_LISTED_NAMES: usize = 3;
 
 pub(super) fn css_class(state: HealthState) -> &'static str {
     match state {
@@ -22,44 +22,55 @@ pub(super) fn css_class(state: HealthState) -> &'static str {
     }
 }
 
-/// The state of one thing. If it is well, this is plain text.
+/// Renders `text` as a badge in the style of `state`, or as plain text if the state is healthy.
 pub(super) fn state_label(state: HealthState, text: &str) -> Markup {
-    html! { @if state == HealthState::Healthy { (text) } @else { span class={ "s " (css_class(state)) } { (text) } } }
+    html! {
+        @if state == HealthState::Healthy { (text) } @else { span class={ "s " (css_class(state)) } { (text) } }
+    }
 }
 
-pub(super) fn rating_label((state, words): &Rating) -> Markup {
-    state_label(*state, words)
+pub(super) fn rating_label(rating: &Rating) -> Markup {
+    state_label(rating.state, &rating.text)
 }
 
-/// A value that can grow old. The script marks each `.value` if the page itself gets no updates.
-pub(super) fn value_with_freshness(is_fresh: bool, last: &Markup) -> Markup {
-    html! { @if is_fresh { span.value { (last) } } @else { (state_label(HealthState::Unknown, "unknown")) " was " (last) } }
+/// Renders a value that can become stale. A stale value is shown as "unknown", followed by what it last was.
+///
+/// A fresh value gets the class `value`, so that the script can mark it if the page stops receiving updates.
+pub(super) fn value_with_freshness(is_fresh: bool, content: &Markup) -> Markup {
+    html! {
+        @if is_fresh { span.value { (content) } }
+        @else { (state_label(HealthState::Unknown, "unknown")) " was " (content) }
+    }
 }
 
-/// Sentences whose commands stand in backticks.
+/// Renders a message from a host. Text in backticks becomes code, and timestamps become `<time>` elements.
 pub(super) fn prose_with_commands(text: &str) -> Markup {
     html! {
-        @for (at, part) in text.split('`').enumerate() {
-            @if at % 2 == 0 { (mark_up_timestamps(&strip_pids_and_errnos(part))) } @else if part.starts_with("palisade ") { code.cmd { (part) } } @else { code { (part) } }
+        @for (index, segment) in text.split('`').enumerate() {
+            @let is_code = index % 2 == 1;
+            @if !is_code { (mark_up_timestamps(&strip_pids_and_errnos(segment))) }
+            @else if segment.starts_with("palisade ") { code.cmd { (segment) } }
+            @else { code { (segment) } }
         }
     }
 }
 
-/// Without the numbers of processes and of the kernel's errors, which help only on a host. The audit log and the API keep them.
+/// Removes remarks such as `(process 209)` and `(os error 111)`, which are useful only when logged in to the
+/// host. The audit log and the API still have them.
 pub(super) fn strip_pids_and_errnos(text: &str) -> String {
-    let mut parts = text.split(" (");
-    let mut kept = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let code = part.strip_prefix("process ").or_else(|| part.strip_prefix("os error "));
+    let mut segments = text.split(" (");
+    let mut stripped = segments.next().unwrap_or_default().to_owned();
+    for segment in segments {
+        let code = segment.strip_prefix("process ").or_else(|| segment.strip_prefix("os error "));
         match code.and_then(|code| code.split_once(')')) {
-            Some((number, rest)) if number.parse::<u32>().is_ok() => kept.push_str(rest),
-            Some(_) | None => kept.extend([" (", part]),
+            Some((number, rest)) if number.parse::<u32>().is_ok() => stripped.push_str(rest),
+            Some(_) | None => stripped.extend([" (", segment]),
         }
     }
-    kept
+    stripped
 }
 
-/// A cell that does not apply. A phone leaves it out.
+/// Renders a table cell for a value that does not apply. On a phone, the stylesheet hides it.
 pub(super) fn empty_cell() -> Markup {
     html! { span.none { "–" } }
 }
@@ -72,37 +83,86 @@ pub(super) fn format_ago(ms: Option<u64>) -> String {
     }
 }
 
-pub(super) fn join_names(all: &[impl AsRef<str>], none: &str) -> String {
-    if all.is_empty() {
-        none.to_owned()
+pub(super) fn join_names(names: &[impl AsRef<str>], fallback: &str) -> String {
+    if names.is_empty() {
+        fallback.to_owned()
     } else {
-        all.iter().map(AsRef::as_ref).collect::<Vec<_>>().join(", ")
+        names.iter().map(AsRef::as_ref).collect::<Vec<_>>().join(", ")
     }
 }
 
-/// The first names, and how many more there are.
-pub(super) fn abbreviate_names(all: &[impl AsRef<str>]) -> String {
-    match all.split_at_checked(NAMED_MAX) {
+/// Joins names as `a, b and c`, or as `a, b, c and 4 more` if at least two would be left out.
+pub(super) fn abbreviate_names(names: &[impl AsRef<str>]) -> String {
+    match names.split_at_checked(MAX_LISTED_NAMES) {
         Some((first, more @ [_, _, ..])) => format!("{} and {} more", join_names(first, ""), more.len()),
-        Some(_) | None => palisade_client::join_with_and(all),
+        Some(_) | None => palisade_client::join_with_and(names),
     }
 }
 
-/// A table. Each column has its name and its class, and the first cell of a row names the row. A phone shows each row of a `fold` table as
-/// lines, so the roles are written out.
-pub(super) fn table(name: &str, style: &str, columns: &[(&str, &str)], rows: &[Vec<Markup>]) -> Markup {
-    let class = |class: &str| (!class.is_empty()).then(|| class.to_owned());
+#[derive(Clone, Copy)]
+pub(super) enum TableStyle {
+    Plain,
+    /// On a phone, each row is shown as a stack of labelled lines.
+    Responsive,
+    /// For journal records.
+    Log,
+}
+
+impl TableStyle {
+    fn css_class(self) -> Option<&'static str> {
+        match self {
+            Self::Plain => None,
+            Self::Responsive => Some("fold"),
+            Self::Log => Some("log"),
+        }
+    }
+}
+
+pub(super) struct Column<'a> {
+    title: &'a str,
+    css_class: Option<&'static str>,
+}
+
+impl<'a> Column<'a> {
+    pub(super) fn text(title: &'a str) -> Self {
+        Self { title, css_class: None }
+    }
+
+    pub(super) fn numeric(title: &'a str) -> Self {
+        Self { title, css_class: Some("n") }
+    }
+}
+
+/// Renders a responsive table of text columns. `name` is the label for screen readers.
+pub(super) fn table(name: &str, column_titles: &[&str], rows: &[Vec<Markup>]) -> Markup {
+    let columns: Vec<_> = column_titles.iter().copied().map(Column::text).collect();
+    styled_table(name, TableStyle::Responsive, &columns, rows)
+}
+
+/// Renders a table in which the first cell of each row is the row's header.
+///
+/// The ARIA roles are explicit, because browsers drop the implicit ones when CSS changes a table's layout.
+pub(super) fn styled_table(
+    name: &str,
+    style: TableStyle,
+    columns: &[Column<'_>],
+    rows: &[Vec<Markup>],
+) -> Markup {
     html! {
-        table role="table" class=[class(style)] aria-label=(name) {
+        table role="table" class=[style.css_class()] aria-label=(name) {
             thead role="rowgroup" {
-                tr role="row" { @for (title, style) in columns { th role="columnheader" scope="col" class=[class(style)] { (title) } } }
+                tr role="row" {
+                    @for column in columns {
+                        th role="columnheader" scope="col" class=[column.css_class] { (column.title) }
+                    }
+                }
             }
             tbody role="rowgroup" {
                 @for row in rows {
                     tr role="row" {
-                        @for (at, (cell, (title, style))) in row.iter().zip(columns).enumerate() {
-                            @if at == 0 { th role="rowheader" scope="row" class=[class(style)] { (cell) } }
-                            @else { td role="cell" class=[class(style)] data-l=(title) { (cell) } }
+                        @for (index, (cell, column)) in row.iter().zip(columns).enumerate() {
+                            @if index == 0 { th role="rowheader" scope="row" class=[column.css_class] { (cell) } }
+                            @else { td role="cell" class=[column.css_class] data-l=(column.title) { (cell) } }
                         }
                     }
                 }
@@ -111,25 +171,27 @@ pub(super) fn table(name: &str, style: &str, columns: &[(&str, &str)], rows: &[V
     }
 }
 
-/// A table with its heading, unless it has no rows.
-pub(super) fn titled_table(title: &str, columns: &[(&str, &str)], rows: &[Vec<Markup>]) -> Markup {
-    html! { @if !rows.is_empty() { section { h2 { (title) } (table(title, "fold", columns, rows)) } } }
+/// Renders a section with a heading and a table, or nothing if there are no rows.
+pub(super) fn titled_table(title: &str, column_titles: &[&str], rows: &[Vec<Markup>]) -> Markup {
+    html! { @if !rows.is_empty() { section { h2 { (title) } (table(title, column_titles, rows)) } } }
 }
 
-/// How far a migration or a backup is.
+/// Renders a progress bar with a caption, or nothing if the total size is unknown.
 pub(super) fn progress_bar(ByteProgress { done_bytes, total_bytes }: ByteProgress) -> Markup {
     html! {
         @if let Some(percent) = done_bytes.saturating_mul(100).checked_div(total_bytes) {
-            progress max="100" value=(percent.min(100)) aria-label="Progress" {} " " (percent.min(100)) " % of " (format_size(total_bytes))
+            progress max="100" value=(percent.min(100)) aria-label="Progress" {}
+            " " (percent.min(100)) " % of " (format_size(total_bytes))
         }
     }
 }
 
-pub(super) fn capitalize(words: &str) -> String {
-    let mut letters = words.chars();
-    letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect()
+pub(super) fn capitalize(text: &str) -> String {
+    let mut characters = text.chars();
+    characters.next().into_iter().flat_map(char::to_uppercase).chain(characters).collect()
 }
 
+/// Escapes plain text for use where `Markup` is expected.
 pub(super) fn text_markup(text: impl AsRef<str>) -> Markup {
     html! { (text.as_ref()) }
 }
@@ -137,13 +199,13 @@ pub(super) fn text_markup(text: impl AsRef<str>) -> Markup {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn prose_loses_only_the_numbers_of_processes_and_errors() {
-        for (text, shown) in [
+    fn prose_drops_process_ids_and_error_numbers_but_nothing_else() {
+        for (text, expected) in [
             ("anna (web) (process 209) on b", "anna (web) on b"),
             ("no (bmc: refused (os error 111)). <b>", "no (bmc: refused). &lt;b&gt;"),
             ("stop db (process hangs) (process 7", "stop db (process hangs) (process 7"),
         ] {
-            assert_eq!(super::prose_with_commands(text).0, shown);
+            assert_eq!(super::prose_with_commands(text).0, expected);
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Many clusters, by the telemetry broker.
+//! Receives the status reports and journal records of many clusters from the telemetry broker (MQTT), and
+//! publishes operators' signed orders.
 //!
-//! Each server subscribes to all clusters by itself. A shared subscription would give each server only a part of the reports, and none of
-//! the retained ones.
+//! Each web server has its own subscription to all clusters. With an MQTT shared subscription, each server
+//! would get only some of the reports, and none of the retained ones.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -25,25 +26,30 @@ use tokio::sync::mpsc;
 use crate::host_report::HostReport;
 use crate::{App, random_id, storage};
 
-/// How often a host reports its state (manual/reference/metrics.md).
-const INTERVAL: Duration = Duration::from_secs(10);
-/// A retained report from further in the future was written by a wrong clock, so its age is unknown.
-const AHEAD_MAX: Duration = Duration::from_secs(5);
+/// How often a host publishes its status. See `manual/reference/metrics.md`.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// A retained report whose timestamp is further in the future comes from a wrong clock, so it is treated as
+/// stale.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// How often the state of the connection is copied to the page.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The memory for all hosts' last reports together. A new host gets only three quarters of it, because reports grow in an incident.
-const STATE_BYTES: usize = 96 << 20;
-/// What a host takes beside its report.
-const HOST_BYTES: usize = 512;
-/// Only the clusters with the newest records keep any.
-const RECORDED_MAX: usize = 256;
-/// The records of one cluster that are kept: about two incidents.
-const RECORD_BYTES: usize = 64 * 1024;
+/// How often the state of the broker connection is copied to the cluster store.
+const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The memory budget for the latest reports of all hosts. New hosts are admitted only up to three quarters of
+/// it, because the reports of known hosts grow during an incident.
+const MAX_TOTAL_REPORT_BYTES: usize = 96 << 20;
+/// An estimate of the memory that each host needs in addition to its report.
+const HOST_OVERHEAD_BYTES: usize = 512;
+/// Journal records are kept only for this many clusters, namely those with the most recent records.
+const MAX_CLUSTERS_WITH_RECORDS: usize = 256;
+/// Enough for about two incidents.
+const MAX_RECORD_BYTES_PER_CLUSTER: usize = 64 * 1024;
 
-/// The hosts that have reported. Some brokers, such as RabbitMQ, send no retained reports for a wildcard, and a cluster that is down must
-/// not vanish with a restart of this program.
-const HOSTS: &str = "hosts.json";
+/// Lists every host that has reported, so that a cluster that is down stays visible when this server
+/// restarts. Retained reports are not enough, because some brokers (such as RabbitMQ) do not send them to a
+/// wildcard subscription.
+const KNOWN_HOSTS_FILE: &str = "hosts.json";
+/// Limits how often [`KNOWN_HOSTS_FILE`] is written, since thousands of hosts appear at the first start.
+const MIN_SAVE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A signed order for the hosts of a cluster.
 pub(crate) struct OutgoingOrder {
@@ -54,7 +60,7 @@ pub(crate) struct OutgoingOrder {
 pub(super) fn session_settings(telemetry: &Telemetry) -> Result<SessionSettings, String> {
     Ok(SessionSettings {
         broker: telemetry.broker.clone(),
-        client_id: format!("palisade-web-{}", random_id().map_err(|refusal| refusal.detail)?),
+        client_id: format!("palisade-web-{}", random_id().map_err(|error| error.detail)?),
         credentials: palisade_broker::BrokerCredentials::for_telemetry(telemetry)?,
         keep_alive: KEEP_ALIVE,
         last_will: None,
@@ -69,55 +75,59 @@ pub(super) async fn listen_to_broker(
 ) {
     let session = SessionStatus::default();
     let broker = settings.broker.to_string();
-    let watch = async {
+    let report_connection_errors = async {
         loop {
-            let trouble = session.failure().map(|why| format!("the broker {broker} is unreachable: {why}"));
-            lock(&app.clusters).source_error = trouble;
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let source_error =
+                session.failure().map(|error| format!("the broker {broker} is unreachable: {error}"));
+            lock(&app.clusters).source_error = source_error;
+            tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
         }
     };
-    let tidy = async {
+    let free_unpacked_reports = async {
         loop {
-            tokio::time::sleep(INTERVAL).await;
-            let all = &mut lock(&app.clusters).by_name;
-            all.values_mut()
-                .flat_map(|one| one.reports.values_mut())
-                .for_each(|report| report.drop_unpacked());
+            tokio::time::sleep(REPORT_INTERVAL).await;
+            let mut clusters = lock(&app.clusters);
+            for report in clusters.by_name.values_mut().flat_map(|cluster| cluster.reports.values_mut()) {
+                report.drop_unpacked();
+            }
         }
     };
+    let listener = BrokerListener::new(app, Path::new(storage::STATE_DIR));
     tokio::select! {
-        () = tidy => {}
-        () = palisade_broker::run_session(settings, &session, outbox, BrokerListener::new(app, Path::new(storage::STATE_DIR))) => {}
-        () = watch => {}
+        () = free_unpacked_reports => {}
+        () = palisade_broker::run_session(settings, &session, outbox, listener) => {}
+        () = report_connection_errors => {}
     }
 }
 
+/// Handles the messages of a broker session.
 pub(crate) struct BrokerListener<'a> {
     app: &'a App,
-    /// By cluster and host.
-    hosts: BTreeMap<(String, String), Known>,
-    bytes: usize,
+    /// The known hosts, by cluster name and host name.
+    hosts: BTreeMap<(String, String), KnownHost>,
+    /// The estimated memory of all hosts and their reports.
+    used_bytes: usize,
     pub(crate) max_bytes: usize,
-    /// It has large tables, so it is used again.
+    /// Reused for all reports, because its tables are expensive to allocate.
     compressor: Box<CompressorOxide>,
-    /// The clusters that have records. The one with the newest record comes last.
-    recorded: VecDeque<String>,
-    /// The file [`HOSTS`].
-    file: PathBuf,
-    /// When that file was written, and whether the hosts have changed since.
-    written: (Option<Instant>, bool),
+    /// Ordered by the arrival of each cluster's latest record, oldest first.
+    clusters_with_records: VecDeque<String>,
+    known_hosts_path: PathBuf,
+    has_unsaved_hosts: bool,
+    last_saved_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Known {
+struct KnownHost {
+    /// The estimated memory of the host and its report.
     bytes: usize,
-    /// The time in the last report.
+    /// The timestamp of the host's last state message.
     time_ms: u64,
 }
 
-/// The fields of a state message beside the status.
+/// The fields that a state message has in addition to those of the host's status.
 #[derive(Deserialize)]
-struct Head {
+struct StateHeader {
     agent: AgentState,
     #[serde(default)]
     time_ms: u64,
@@ -126,26 +136,29 @@ struct Head {
 #[derive(PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum AgentState {
-    /// The message is the last will of the agent.
+    /// The message is the agent's MQTT last will, which the broker publishes when the connection is lost.
     Gone,
     #[serde(other)]
     Running,
 }
 
+/// A journal record as a host publishes it.
 #[derive(Deserialize)]
 struct EventMessage {
     host: String,
-    life: String,
+    /// Identifies the current run of the host.
+    #[serde(rename = "life")]
+    incarnation: String,
     boot_us: u64,
     time_ms: u64,
     event: Value,
 }
 
 impl<'a> BrokerListener<'a> {
-    /// The hosts that `folder` remembers are unknown until they report.
-    pub(crate) fn new(app: &'a App, folder: &Path) -> Self {
-        let file = folder.join(HOSTS);
-        let hosts: Vec<(String, String)> = storage::read(&file).unwrap_or_default();
+    /// Loads the known hosts from `state_dir`. Their clusters are listed as unknown until a report arrives.
+    pub(crate) fn new(app: &'a App, state_dir: &Path) -> Self {
+        let known_hosts_path = state_dir.join(KNOWN_HOSTS_FILE);
+        let hosts: Vec<(String, String)> = storage::read(&known_hosts_path).unwrap_or_default();
         for (cluster, _) in &hosts {
             lock(&app.clusters).by_name.entry(cluster.clone()).or_default();
         }
@@ -153,112 +166,167 @@ impl<'a> BrokerListener<'a> {
         compressor.set_format_and_level(DataFormat::Raw, 2);
         Self {
             app,
-            bytes: hosts.len() * HOST_BYTES,
-            hosts: hosts.into_iter().map(|key| (key, Known { bytes: HOST_BYTES, time_ms: 0 })).collect(),
-            max_bytes: STATE_BYTES,
+            used_bytes: hosts.len() * HOST_OVERHEAD_BYTES,
+            hosts: hosts
+                .into_iter()
+                .map(|key| (key, KnownHost { bytes: HOST_OVERHEAD_BYTES, time_ms: 0 }))
+                .collect(),
+            max_bytes: MAX_TOTAL_REPORT_BYTES,
             compressor,
-            recorded: VecDeque::new(),
-            file,
-            written: (None, false),
+            clusters_with_records: VecDeque::new(),
+            known_hosts_path,
+            has_unsaved_hosts: false,
+            last_saved_at: None,
         }
     }
 
-    /// Thousands of hosts arrive at the first start, so the file is not written for each.
-    fn remember_hosts(&mut self) {
-        if matches!(self.written, (at, true) if at.is_none_or(|at| at.elapsed() >= POLL_INTERVAL)) {
-            storage::write(&self.file, &self.hosts.keys().collect::<Vec<_>>());
-            self.written = (Some(Instant::now()), false);
+    /// Saves the known hosts if they have changed, unless they were saved very recently.
+    fn save_known_hosts(&mut self) {
+        if self.has_unsaved_hosts && self.last_saved_at.is_none_or(|time| time.elapsed() >= MIN_SAVE_INTERVAL)
+        {
+            storage::write(&self.known_hosts_path, &self.hosts.keys().collect::<Vec<_>>());
+            self.has_unsaved_hosts = false;
+            self.last_saved_at = Some(Instant::now());
         }
     }
 
-    fn packed(&mut self, json: &[u8]) -> Box<[u8]> {
-        let mut packed = Vec::new();
+    fn compress(&mut self, json: &[u8]) -> Box<[u8]> {
+        let mut compressed = Vec::new();
         self.compressor.reset();
         compress_to_output(&mut self.compressor, json, TDEFLFlush::Finish, |bytes| {
-            packed.extend_from_slice(bytes);
+            compressed.extend_from_slice(bytes);
             true
         });
-        packed.into()
+        compressed.into()
     }
 
-    fn take_state(&mut self, cluster: &str, host: &str, publish: &Publish) -> Option<()> {
+    fn handle_state_message(&mut self, cluster: &str, host: &str, message: &Publish) {
+        if message.payload.is_empty() {
+            // An operator has deleted the retained report of a host that no longer exists.
+            self.remove_host(cluster, host);
+            return;
+        }
+        let Ok(header) = serde_json::from_slice::<StateHeader>(&message.payload) else { return };
+        let report = match header.agent {
+            AgentState::Gone => None,
+            AgentState::Running => {
+                let Some(mut report) = parse_report(cluster, host, header.time_ms, message) else { return };
+                report.store_packed_status(self.compress(&message.payload));
+                Some(report)
+            }
+        };
+
         let key = (cluster.to_owned(), host.to_owned());
-        let before = self.hosts.get(&key).copied().unwrap_or_default();
-        if publish.payload.is_empty() {
-            // An operator has removed the retained report of a host that no longer exists.
-            self.bytes -= self.hosts.remove(&key)?.bytes;
-            self.written = (None, true);
-            let all = &mut lock(&self.app.clusters).by_name;
-            all.get_mut(cluster)?.reports.remove(host);
-            all.retain(|name, _| name != cluster || self.hosts.keys().any(|(known, _)| known == cluster));
-            return Some(());
+        let previous = self.hosts.get(&key).copied().unwrap_or_default();
+        let bytes = match &report {
+            Some(report) => HOST_OVERHEAD_BYTES + report.packed_size(),
+            // After a last will, the previous report stays in memory.
+            None => previous.bytes.max(HOST_OVERHEAD_BYTES),
+        };
+        let is_new_host = !self.hosts.contains_key(&key);
+        let limit_bytes = if is_new_host { self.max_bytes / 4 * 3 } else { self.max_bytes };
+        let used_bytes = self.used_bytes - previous.bytes + bytes;
+        if used_bytes > limit_bytes {
+            self.report_omitted_cluster(cluster, limit_bytes);
+            return;
         }
-        let head: Head = serde_json::from_slice(&publish.payload).ok()?;
-        let is_gone = head.agent == AgentState::Gone;
-        let mut report = if is_gone { None } else { Some(report(cluster, host, head.time_ms, publish)?) };
-        report.iter_mut().for_each(|report| report.store_packed_status(self.packed(&publish.payload)));
-        // The last will leaves the last report in its place.
-        let bytes =
-            report.as_ref().map_or(before.bytes.max(HOST_BYTES), |report| HOST_BYTES + report.packed_size());
-        let most = if before.bytes == 0 { self.max_bytes / 4 * 3 } else { self.max_bytes };
-        if self.bytes - before.bytes + bytes > most {
-            lock(&self.app.clusters).omission_reason.get_or_insert_with(|| {
-                let why = format!(
-                    "Some clusters are not shown, such as {cluster}, because their reports need more than {} MiB. Divide the clusters between several brokers, and restart palisade-web",
-                    most >> 20
-                );
-                tracing::warn!("{why}");
-                why
-            });
-            return None;
-        }
-        self.bytes = self.bytes - before.bytes + bytes;
-        self.written.1 |= self.hosts.insert(key, Known { bytes, time_ms: head.time_ms }).is_none();
+        self.used_bytes = used_bytes;
+        self.hosts.insert(key, KnownHost { bytes, time_ms: header.time_ms });
+        self.has_unsaved_hosts |= is_new_host;
+
         let mut clusters = lock(&self.app.clusters);
         let reports = &mut clusters.by_name.entry(cluster.to_owned()).or_default().reports;
-        match report {
-            // The broker repeats its last report after each connect, which makes the report no newer.
-            Some(_) if publish.retain && head.time_ms == before.time_ms => {}
-            Some(report) => drop(reports.insert(host.to_owned(), report)),
-            None => reports.get_mut(host)?.is_disconnected = true,
+        if let Some(report) = report {
+            // The broker resends its retained report after every reconnect. That must not make the report
+            // look newer.
+            let is_duplicate = message.retain && header.time_ms == previous.time_ms;
+            if !is_duplicate {
+                reports.insert(host.to_owned(), report);
+            }
+        } else if let Some(last_report) = reports.get_mut(host) {
+            last_report.is_disconnected = true;
         }
-        Some(())
     }
 
-    fn take_event(&mut self, cluster: &str, payload: &[u8]) -> Option<()> {
-        let EventMessage { host, life, boot_us, time_ms, event } = serde_json::from_slice(payload).ok()?;
-        self.hosts.get(&(cluster.to_owned(), host.clone()))?;
-        // An event does not tell the number of its record. Its time since the boot is unique too.
-        let line = JournalLine {
-            number: boot_us,
-            time: crate::page::rfc3339(time_ms)?,
-            boot_ms: boot_us / 1000,
-            host,
-            incarnation: life,
-            event,
-        };
-        let all = &mut lock(&self.app.clusters).by_name;
-        all.get_mut(cluster)?.records.add(&line, RECORD_BYTES);
-        self.recorded.retain(|name| name != cluster);
-        self.recorded.push_back(cluster.to_owned());
-        if self.recorded.len() > RECORDED_MAX {
-            all.get_mut(&self.recorded.pop_front()?)?.records.forget_all();
+    /// Forgets a host, and also its cluster if it was the last host.
+    fn remove_host(&mut self, cluster: &str, host: &str) {
+        let Some(removed) = self.hosts.remove(&(cluster.to_owned(), host.to_owned())) else { return };
+        self.used_bytes -= removed.bytes;
+        // A removal is saved without delay.
+        self.has_unsaved_hosts = true;
+        self.last_saved_at = None;
+
+        let clusters = &mut lock(&self.app.clusters).by_name;
+        if let Some(data) = clusters.get_mut(cluster) {
+            data.reports.remove(host);
         }
-        Some(())
+        if !self.hosts.keys().any(|(known_cluster, _)| known_cluster == cluster) {
+            clusters.remove(cluster);
+        }
+    }
+
+    /// Tells the users, and logs once, that the memory budget is exhausted.
+    fn report_omitted_cluster(&self, cluster: &str, limit_bytes: usize) {
+        let mut clusters = lock(&self.app.clusters);
+        if clusters.omission_reason.is_none() {
+            let reason = format!(
+                "Some clusters are not shown, such as {cluster}, because their reports need more than {} MiB. Divide the clusters between several brokers, and restart palisade-web",
+                limit_bytes >> 20
+            );
+            tracing::warn!("{reason}");
+            clusters.omission_reason = Some(reason);
+        }
+    }
+
+    fn handle_event_message(&mut self, cluster: &str, payload: &[u8]) {
+        let Some(line) = parse_event(payload) else { return };
+        if !self.hosts.contains_key(&(cluster.to_owned(), line.host.clone())) {
+            return;
+        }
+        let clusters = &mut lock(&self.app.clusters).by_name;
+        let Some(data) = clusters.get_mut(cluster) else { return };
+        data.records.add(&line, MAX_RECORD_BYTES_PER_CLUSTER);
+
+        self.clusters_with_records.retain(|name| name != cluster);
+        self.clusters_with_records.push_back(cluster.to_owned());
+        if self.clusters_with_records.len() > MAX_CLUSTERS_WITH_RECORDS
+            && let Some(oldest) = self.clusters_with_records.pop_front()
+            && let Some(data) = clusters.get_mut(&oldest)
+        {
+            data.records.forget_all();
+        }
     }
 }
 
-fn report(cluster: &str, host: &str, time_ms: u64, publish: &Publish) -> Option<Box<HostReport>> {
-    let status: Status = serde_json::from_slice(&publish.payload).ok()?;
-    // The broker's access list lets each host write only to its own topic.
+fn parse_event(payload: &[u8]) -> Option<JournalLine> {
+    let EventMessage { host, incarnation, boot_us, time_ms, event } = serde_json::from_slice(payload).ok()?;
+    Some(JournalLine {
+        // The message lacks the record's number. The time since boot serves as a unique substitute.
+        number: boot_us,
+        time: crate::page::rfc3339(time_ms)?,
+        boot_ms: boot_us / 1000,
+        host,
+        incarnation,
+        event,
+    })
+}
+
+/// Parses the report in a state message that arrived on the topic of `cluster` and `host`.
+fn parse_report(cluster: &str, host: &str, time_ms: u64, message: &Publish) -> Option<Box<HostReport>> {
+    let status: Status = serde_json::from_slice(&message.payload).ok()?;
+    // The broker's access list lets a host publish only on its own topic. So a report that does not match its
+    // topic could be an attempt to impersonate another host.
     if status.cluster != cluster || status.host != host {
         return None;
     }
-    let mut report = HostReport::new(status, INTERVAL, Instant::now());
-    if publish.retain {
-        let (now, written) = (checked_since_epoch(SystemTime::now())?, Duration::from_millis(time_ms));
-        report.age_on_arrival = now.saturating_sub(written);
-        report.is_disconnected = written > now + AHEAD_MAX;
+    let mut report = HostReport::new(status, REPORT_INTERVAL, Instant::now());
+    // A live report is new, whatever its timestamp says. Only the timestamp can tell the age of a retained
+    // one.
+    if message.retain {
+        let now = checked_since_epoch(SystemTime::now())?;
+        let published_at = Duration::from_millis(time_ms);
+        report.age_on_arrival = now.saturating_sub(published_at);
+        report.is_disconnected = published_at > now + MAX_CLOCK_SKEW;
     }
     Some(report)
 }
@@ -275,26 +343,27 @@ impl SessionHandler for BrokerListener<'_> {
 
     fn on_connected(&mut self, client: &AsyncClient) {
         for topic in ["palisade/+/event", "palisade/+/host/+/order"] {
-            // The queue of a new connection has room.
+            // This cannot fail, because the request queue of a new connection is not full.
             drop(client.try_subscribe(topic, QoS::AtMostOnce));
         }
     }
 
     fn publish(&mut self, order: OutgoingOrder, client: &AsyncClient) {
         let topic = format!("palisade/{}/command", order.cluster);
-        // If it is lost, the order gets no answer, and says so.
+        // If publishing fails, the order gets no answer, and its page reports that after a timeout.
         drop(client.try_publish(topic, QoS::AtLeastOnce, false, order.message));
     }
 
-    /// A message that is not valid changes nothing. So its host becomes unknown in time.
+    /// Invalid messages are ignored. A host that sends only invalid reports becomes unknown once its last
+    /// valid report is stale.
     fn on_message(&mut self, publish: Publish) {
         let levels: Vec<&str> = publish.topic.split('/').collect();
         if !levels.iter().all(|level| is_valid_name(level)) {
             return;
         }
         match levels.as_slice() {
-            [_, cluster, "host", host, "state"] => drop(self.take_state(cluster, host, &publish)),
-            [_, cluster, "event"] => drop(self.take_event(cluster, &publish.payload)),
+            [_, cluster, "host", host, "state"] => self.handle_state_message(cluster, host, &publish),
+            [_, cluster, "event"] => self.handle_event_message(cluster, &publish.payload),
             [_, cluster, "host", _, "order"] => {
                 if let Ok(answer) = serde_json::from_slice::<OrderAnswer>(&publish.payload) {
                     lock(&self.app.orders).record_answer(cluster, answer);
@@ -302,10 +371,10 @@ impl SessionHandler for BrokerListener<'_> {
             }
             _ => {}
         }
-        self.remember_hosts();
+        self.save_known_hosts();
     }
 
     fn after_event(&mut self) {
-        self.remember_hosts();
+        self.save_known_hosts();
     }
 }

@@ -1,4 +1,8 @@
-//! How often the agent is asked: several times a second for a visitor, and rarely without one.
+//! Decides how often the agent is polled: several times a second while there is *demand*, and rarely
+//! otherwise.
+//!
+//! Demand comes from users' requests, from orders in progress and from new journal records. Polling happens
+//! in *rounds*: the main task starts a round, which wakes all other polling tasks.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
@@ -8,86 +12,91 @@ use palisade_os::sync::lock;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The pause between two rounds of questions for a visitor.
+/// The pause between two rounds while there is demand.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The pause without one. The rounds go on, because the records of a host cannot be read after its loss.
-const REST: Duration = Duration::from_secs(30);
-/// For so long after a visit, the next one is expected.
-const VISIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The first visitor after a rest waits for new answers at most so long, which is less than they stay fresh.
-const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
-const ROUND_POLL: Duration = Duration::from_millis(2);
+/// The pause without demand. Polling never stops completely, because a host's journal can no longer be read
+/// once the host has failed.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// Fast polling continues for this long after the last demand.
+const FAST_POLLING_PERIOD: Duration = Duration::from_secs(10);
+/// How long the first request after an idle pause waits for fresh data. This is shorter than the time for
+/// which a report stays fresh, so early responses do not expire during the wait.
+const FRESH_DATA_TIMEOUT: Duration = Duration::from_secs(2);
+const FRESH_DATA_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 #[derive(Default)]
 pub(crate) struct PollPacer {
-    needed: Mutex<Option<Instant>>,
-    /// From the beginning of a rest until a visitor has got new answers.
+    last_demand_at: Mutex<Option<Instant>>,
+    /// Set at the start of an idle pause, and cleared once a request has waited for fresh data.
     is_outdated: AtomicBool,
-    wake: Notify,
-    round: Notify,
-    questions: AtomicUsize,
+    demand: Notify,
+    round_started: Notify,
+    queries_in_flight: AtomicUsize,
 }
 
-/// A question that is under way until this is dropped.
-pub(super) struct Question<'a>(&'a AtomicUsize);
+/// Counts a query as in flight until the guard is dropped.
+pub(super) struct QueryGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Question<'_> {
+impl Drop for QueryGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Relaxed);
     }
 }
 
 impl PollPacer {
-    /// Has the agent asked often for a while.
+    /// Signals demand, which ends an idle pause.
     pub(crate) fn request_fast_polling(&self) {
-        *lock(&self.needed) = Some(Instant::now());
-        self.wake.notify_waiters();
+        *lock(&self.last_demand_at) = Some(Instant::now());
+        self.demand.notify_waiters();
     }
 
-    /// Returns when the answers are as new as if the visitor had been there all the time.
+    /// Signals demand. If polling was idle, also waits until the resulting round has finished.
     pub(crate) async fn await_fresh_data(&self) {
         self.request_fast_polling();
-        let answered = async {
-            // One answer wakes the tasks with the next questions, so a single look could come between the two.
-            let mut quiet_looks = 0;
-            while self.is_outdated.load(Relaxed) && quiet_looks < 2 {
-                sleep(ROUND_POLL).await;
-                quiet_looks = if self.questions.load(Relaxed) == 0 { quiet_looks + 1 } else { 0 };
+        let round_finished = async {
+            // One response can wake tasks that send further queries, and for a moment no query is in flight.
+            // So the round counts as finished only after two consecutive checks have found none.
+            let mut idle_checks = 0;
+            while self.is_outdated.load(Relaxed) && idle_checks < 2 {
+                sleep(FRESH_DATA_CHECK_INTERVAL).await;
+                idle_checks = if self.queries_in_flight.load(Relaxed) == 0 { idle_checks + 1 } else { 0 };
             }
         };
-        // Old answers then read as unknown.
-        drop(timeout(ROUND_TIMEOUT, answered).await);
+        // After a timeout the request goes ahead, and shows stale reports as unknown.
+        drop(timeout(FRESH_DATA_TIMEOUT, round_finished).await);
         self.is_outdated.store(false, Relaxed);
     }
 
-    /// Returns at once while a visitor is expected.
+    /// Waits for demand, but no longer than [`IDLE_POLL_INTERVAL`]. Returns at once if there was demand
+    /// recently.
     pub(crate) async fn await_demand(&self) {
-        if !self.is_needed() {
-            drop(timeout(REST, self.wake.notified()).await);
+        if !self.has_recent_demand() {
+            drop(timeout(IDLE_POLL_INTERVAL, self.demand.notified()).await);
         }
     }
 
-    fn is_needed(&self) -> bool {
-        lock(&self.needed).is_some_and(|at| at.elapsed() < VISIT_TIMEOUT)
+    fn has_recent_demand(&self) -> bool {
+        lock(&self.last_demand_at).is_some_and(|time| time.elapsed() < FAST_POLLING_PERIOD)
     }
 
-    pub(super) fn begin_query(&self) -> Question<'_> {
-        self.questions.fetch_add(1, Relaxed);
-        Question(&self.questions)
+    pub(super) fn begin_query(&self) -> QueryGuard<'_> {
+        self.queries_in_flight.fetch_add(1, Relaxed);
+        QueryGuard(&self.queries_in_flight)
     }
 
-    /// Lets all other tasks ask their questions, and waits until the next round is due.
+    /// Starts a round by waking the other polling tasks, and then waits until the next round is due.
     pub(super) async fn lead_round(&self) {
-        self.round.notify_waiters();
-        if self.is_needed() {
-            return sleep(POLL_INTERVAL).await;
+        self.round_started.notify_waiters();
+        if self.has_recent_demand() {
+            sleep(POLL_INTERVAL).await;
+            return;
         }
         self.is_outdated.store(true, Relaxed);
         self.await_demand().await;
     }
 
     pub(super) async fn await_next_round(&self) {
-        self.round.notified().await;
+        self.round_started.notified().await;
     }
 }
 
@@ -96,20 +105,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_visitor_ends_the_rest_and_gets_the_answers_of_a_new_round() {
-        let (pace, answers) = (PollPacer::default(), AtomicUsize::new(0));
-        let asking = async {
+    async fn a_request_ends_the_idle_pause_and_waits_for_a_new_round() {
+        let pacer = PollPacer::default();
+        let answers = AtomicUsize::new(0);
+        let polling = async {
             loop {
-                pace.lead_round().await;
-                let _question = pace.begin_query();
-                sleep(ROUND_POLL * 10).await;
+                pacer.lead_round().await;
+                let _query_guard = pacer.begin_query();
+                sleep(FRESH_DATA_CHECK_INTERVAL * 10).await;
                 answers.fetch_add(1, Relaxed);
             }
         };
         tokio::select! {
             biased;
-            () = asking => {}
-            () = pace.await_fresh_data() => assert_ne!(answers.load(Relaxed), 0),
+            () = polling => {}
+            () = pacer.await_fresh_data() => assert_ne!(answers.load(Relaxed), 0),
         }
     }
 }

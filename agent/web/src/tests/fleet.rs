@@ -1,4 +1,4 @@
-//! Messages of the broker, and the list of all clusters.
+//! Tests the handling of broker messages, and the page that lists all clusters.
 
 use std::time::SystemTime;
 
@@ -12,6 +12,7 @@ use super::*;
 use crate::report_source::broker::BrokerListener;
 use crate::view::HealthState;
 
+/// Returns the payload that a host would have published `age_s` seconds ago.
 fn state_message(status: &Status, age_s: i64) -> String {
     let now_ms = i64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
     let mut message = json!(status);
@@ -26,13 +27,14 @@ fn publish(listener: &mut BrokerListener<'_>, cluster: &str, host: &str, payload
 }
 
 #[test]
-fn only_a_recent_report_on_its_own_topic_counts() {
+fn only_a_recent_report_on_its_own_topic_is_trusted() {
     let app =
         App::new(ReportSource::Agent("/nonexistent".into()), "/nonexistent".into(), "/nonexistent".as_ref());
     let mut listener = BrokerListener::new(&app, "/nonexistent".as_ref());
-    let alone = |cluster: &str| Status { view: vec!["a".to_owned()], ..well(cluster, "a") };
-    let report = |cluster: &str, age_s| state_message(&alone(cluster), age_s);
-    let gone = r#"{"schema":1,"agent":"gone"}"#.to_owned();
+    let single_member_status =
+        |cluster: &str| Status { view: vec!["a".to_owned()], ..healthy_status(cluster, "a") };
+    let report = |cluster: &str, age_s| state_message(&single_member_status(cluster), age_s);
+    let last_will = r#"{"schema":1,"agent":"gone"}"#.to_owned();
     for (cluster, messages, expected) in [
         ("retained", vec![(report("retained", 20), true)], Some(HealthState::Healthy)),
         ("retained-for-long", vec![(report("retained-for-long", 31), true)], Some(HealthState::Unknown)),
@@ -44,11 +46,11 @@ fn only_a_recent_report_on_its_own_topic_counts() {
         ),
         (
             "last-will",
-            vec![(report("last-will", 0), false), (gone.clone(), false)],
+            vec![(report("last-will", 0), false), (last_will.clone(), false)],
             Some(HealthState::Unknown),
         ),
-        ("only-a-last-will", vec![(gone.clone(), true)], Some(HealthState::Unknown)),
-        ("back", vec![(gone, true), (report("back", 0), false)], Some(HealthState::Healthy)),
+        ("only-a-last-will", vec![(last_will.clone(), true)], Some(HealthState::Unknown)),
+        ("back", vec![(last_will, true), (report("back", 0), false)], Some(HealthState::Healthy)),
         ("removed", vec![(report("removed", 0), true), (String::new(), false)], None),
         ("in-the-name-of-another", vec![(report("retained", 0), false)], None),
         ("garbage", vec![("{".to_owned(), false), (r#"{"agent":"running"}"#.to_owned(), false)], None),
@@ -62,64 +64,74 @@ fn only_a_recent_report_on_its_own_topic_counts() {
     }
 }
 
-/// RabbitMQ sends no retained reports to a subscription with a wildcard.
+/// The server has to remember its clusters, because RabbitMQ sends no retained reports to a wildcard
+/// subscription.
 #[test]
-fn a_cluster_that_reports_no_more_is_unknown_after_a_restart_until_it_is_removed() {
+fn a_silent_cluster_survives_a_restart_until_it_is_removed() {
     let dir = palisade_testing::TempDir::new();
+    // Starts a new server and returns the cluster's initial state. The server then receives `payload`.
     let after_restart = |payload: Option<&str>| {
         let app = App::new(ReportSource::Agent("/nonexistent".into()), "/nonexistent".into(), dir.path());
         let mut listener = BrokerListener::new(&app, dir.path());
         let state = lock(&app.clusters).view(Some("edge"), Instant::now()).ok().map(|view| view.state);
-        payload.into_iter().for_each(|payload| publish(&mut listener, "edge", "a", payload, false));
+        if let Some(payload) = payload {
+            publish(&mut listener, "edge", "a", payload, false);
+        }
         state
     };
-    assert_eq!(after_restart(Some(&state_message(&well("edge", "a"), 0))), None);
+    assert_eq!(after_restart(Some(&state_message(&healthy_status("edge", "a"), 0))), None);
     assert_eq!(after_restart(Some("")), Some(HealthState::Unknown));
     assert_eq!(after_restart(None), None);
 }
 
 #[test]
-fn a_thousand_clusters_fit_into_a_small_page_and_the_worst_is_first() {
+fn a_thousand_clusters_fit_on_a_small_page_with_the_worst_first() {
     run_async(async {
-        let server = Server::start(ReportSource::Broker(tokio::sync::mpsc::channel(1).0)).await;
+        let server = TestServer::start(ReportSource::Broker(tokio::sync::mpsc::channel(1).0)).await;
         let viewer = server.log_in("viewer").await;
         let mut listener = BrokerListener::new(&server.app, "/nonexistent".as_ref());
-        for alarms in [0, 300, 1000] {
-            for at in 0..1000 {
-                let name = format!("customer-site-{at:04}");
-                let mut status = Status { view: vec!["a".to_owned()], ..well(&name, "a") };
-                status.alarms.extend((at < alarms).then(|| "a long sentence ".repeat(50)));
-                status.workloads[0].busy_hosts.retain(|_| at != 777);
+        for alarm_count in [0, 300, 1000] {
+            for index in 0..1000 {
+                let name = format!("customer-site-{index:04}");
+                let mut status = Status { view: vec!["a".to_owned()], ..healthy_status(&name, "a") };
+                if index < alarm_count {
+                    status.alarms.push("a long sentence ".repeat(50));
+                }
+                if index == 777 {
+                    status.workloads[0].busy_hosts.clear();
+                }
                 publish(&mut listener, &name, "a", &state_message(&status, 0), false);
             }
-            let page = server.ask("GET /", &[&viewer], "").await.text;
-            assert!(page.len() < 200_000, "{alarms} alarms: {} bytes", page.len());
+            let page = server.request("GET /", &[&viewer], "").await.text;
+            assert!(page.len() < 200_000, "{alarm_count} alarms: {} bytes", page.len());
             assert_eq!(between(&page, "<title>", " ·"), "DOWN: 1 of 1000 clusters");
             assert_eq!(between(&page, "?cluster=", "\""), "customer-site-0777");
         }
-        let found = server.ask("GET /?name=SITE-012", &[&viewer], "").await.text;
+        let found = server.request("GET /?name=SITE-012", &[&viewer], "").await.text;
         assert_eq!(found.matches("?cluster=").count(), 10);
     });
 }
 
+/// Once the memory budget is exhausted, the page says that new clusters are left out.
 #[test]
-fn a_fleet_beyond_the_limit_says_so_and_a_known_cluster_can_still_go_down() {
+fn known_clusters_are_still_updated_when_the_memory_budget_is_exhausted() {
     run_async(async {
-        let server = Server::start(ReportSource::Broker(tokio::sync::mpsc::channel(1).0)).await;
-        let (viewer, mut listener) =
-            (server.log_in("viewer").await, BrokerListener::new(&server.app, "/nonexistent".as_ref()));
+        let server = TestServer::start(ReportSource::Broker(tokio::sync::mpsc::channel(1).0)).await;
+        let viewer = server.log_in("viewer").await;
+        let mut listener = BrokerListener::new(&server.app, "/nonexistent".as_ref());
         listener.max_bytes = 16 << 10;
-        let alone = |name: &str| Status { view: vec!["a".to_owned()], ..well(name, "a") };
-        for name in (0..30).map(|at| format!("site-{at}")) {
-            publish(&mut listener, &name, "a", &state_message(&alone(&name), 0), false);
+        let single_member_status =
+            |name: &str| Status { view: vec!["a".to_owned()], ..healthy_status(name, "a") };
+        for name in (0..30).map(|index| format!("site-{index}")) {
+            publish(&mut listener, &name, "a", &state_message(&single_member_status(&name), 0), false);
         }
         assert_eq!(
-            between(&server.ask("GET /", &[&viewer], "").await.text, "<title>", " ·"),
+            between(&server.request("GET /", &[&viewer], "").await.text, "<title>", " ·"),
             "Some clusters are not shown"
         );
-        let down = Status { quorate: false, ..alone("site-0") };
+        let down = Status { quorate: false, ..single_member_status("site-0") };
         publish(&mut listener, "site-0", "a", &state_message(&down, 0), false);
-        let page = server.ask("GET /", &[&viewer], "").await.text;
+        let page = server.request("GET /", &[&viewer], "").await.text;
         assert!(page.contains("<title>DOWN: 1 of") && page.contains("not shown"), "{page}");
         assert_eq!(json!(lock(&server.app.clusters).by_name["site-0"].reports["a"].status()), json!(down));
     });

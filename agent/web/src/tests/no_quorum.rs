@@ -1,10 +1,11 @@
-//! The pages of a host without a quorum.
+//! Tests the pages that a host shows when it has no quorum.
 
 use super::*;
 
+/// Host b is silent and host c is rejoining, so only b may be reported as missing.
 #[test]
-fn only_the_silent_host_is_missing_and_it_may_still_run_the_workload() {
-    let mut status = well("edge-a", "a");
+fn a_workload_on_a_silent_host_is_shown_as_possibly_running() {
+    let mut status = healthy_status("edge-a", "a");
     status.quorate = false;
     status.coordinator = None;
     status.view.truncate(1);
@@ -14,14 +15,14 @@ fn only_the_silent_host_is_missing_and_it_may_still_run_the_workload() {
     status.workloads[0].busy_hosts.clear();
     status.workloads[0].possibly_running_on = vec!["b".to_owned()];
     palisade_testing::run_async(async {
-        let server = Server::with(status).await;
-        let login = server.log_in("viewer").await;
-        let page = server.ask("GET /", &[&login], "").await.text;
-        for words in ["a does not reach b.", "2 of 3 online", "may still be running on b"] {
-            assert!(page.contains(words), "{words}: {page}");
+        let server = TestServer::with_status(status).await;
+        let cookie = server.log_in("viewer").await;
+        let page = server.request("GET /", &[&cookie], "").await.text;
+        for expected in ["a does not reach b.", "2 of 3 online", "may still be running on b"] {
+            assert!(page.contains(expected), "{expected}: {page}");
         }
         assert!(!page.contains("b and c"), "{page}");
-        let page = server.ask("GET /workloads/db", &[&login], "").await.text;
+        let page = server.request("GET /workloads/db", &[&cookie], "").await.text;
         assert!(page.contains("db may still be running on b"), "{page}");
     });
 }

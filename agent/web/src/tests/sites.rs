@@ -1,15 +1,16 @@
-//! The page of a cluster with two sites.
+//! Tests the overview page of a cluster with two sites.
 
 use palisade_client::status::{AlarmStatus, SiteState, SiteStatus};
 use palisade_core::record::{AlarmCode, AlarmSubject};
 
 use super::*;
 
-const ALARM: &str = "site south is unreachable. Wait for the watchdogs";
+const SITE_LOST_ALARM: &str = "site south is unreachable. Wait for the watchdogs";
 
-/// Hosts b and c stand at the site south, which is lost with db.
-fn south_is_lost() -> Status {
-    let mut status = well("edge-a", "a");
+/// Returns host a's status after the site south has become unreachable, with hosts b and c and the workload
+/// db.
+fn status_with_lost_site() -> Status {
+    let mut status = healthy_status("edge-a", "a");
     let site = |name: &str, state| SiteStatus {
         name: name.to_owned(),
         preferred: name == "north",
@@ -20,32 +21,34 @@ fn south_is_lost() -> Status {
     status.view.truncate(1);
     status.hosts[0].site = Some("north".to_owned());
     for host in &mut status.hosts[1..] {
-        (host.site, host.state) = (Some("south".to_owned()), "suspect".into());
+        host.site = Some("south".to_owned());
+        host.state = "suspect".into();
         host.unconfirmed_reason = Some("run `palisade confirm`".to_owned());
     }
     let db = &mut status.workloads[0];
-    (db.busy_hosts, db.awaits_fencing_of, db.home_site) =
-        (Vec::new(), vec!["b".to_owned()], Some("south".to_owned()));
-    let about = AlarmSubject { site: Some("south".to_owned()), ..AlarmSubject::default() };
-    status.alarm_codes.push(AlarmStatus { code: AlarmCode::SiteLost, subject: about, active_for_ms: None });
-    status.alarms.push(ALARM.to_owned());
+    db.busy_hosts = Vec::new();
+    db.awaits_fencing_of = vec!["b".to_owned()];
+    db.home_site = Some("south".to_owned());
+    let subject = AlarmSubject { site: Some("south".to_owned()), ..AlarmSubject::default() };
+    status.alarm_codes.push(AlarmStatus { code: AlarmCode::SiteLost, subject, active_for_ms: None });
+    status.alarms.push(SITE_LOST_ALARM.to_owned());
     status
 }
 
 #[test]
-fn a_lost_site_is_told_once_and_not_host_by_host() {
-    let mut taken_over = south_is_lost();
-    (taken_over.workloads[0].busy_hosts, taken_over.workloads[0].awaits_fencing_of) =
-        (vec!["a".to_owned()], Vec::new());
-    for (status, says) in [(south_is_lost(), "db is down"), (taken_over, "from site south")] {
+fn a_lost_site_is_reported_once_instead_of_for_each_host() {
+    let mut after_failover = status_with_lost_site();
+    after_failover.workloads[0].busy_hosts = vec!["a".to_owned()];
+    after_failover.workloads[0].awaits_fencing_of = Vec::new();
+    for (status, expected) in [(status_with_lost_site(), "db is down"), (after_failover, "from site south")] {
         palisade_testing::run_async(async {
-            let server = Server::with(status).await;
-            let page = server.ask("GET /", &[&server.log_in("viewer").await], "").await.text;
+            let server = TestServer::with_status(status).await;
+            let page = server.request("GET /", &[&server.log_in("viewer").await], "").await.text;
             assert!(
-                between(&page, "Site south", "</p>").contains("unreachable") && page.contains(says),
+                between(&page, "Site south", "</p>").contains("unreachable") && page.contains(expected),
                 "{page}"
             );
-            assert_eq!(page.matches(ALARM).count(), 1, "{page}");
+            assert_eq!(page.matches(SITE_LOST_ALARM).count(), 1, "{page}");
             let page = page.replace(between(&page, "id=\"watchdog\"", "</p>"), "");
             assert!(!page.contains("is not connected") && !page.contains("palisade confirm"), "{page}");
         });

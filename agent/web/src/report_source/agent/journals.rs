@@ -1,4 +1,7 @@
-//! Reads the journals of the hosts: their newest records at once, and their history part by part.
+//! Reads the journal (audit log) of each host, and keeps the summary of the cluster's history up to date.
+//!
+//! Each poll first fetches a host's newest records. It then fetches at most one chunk of older records, so
+//! that catching up on a long history does not delay new records.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,92 +17,108 @@ use super::AgentPoller;
 use crate::clusters::ClusterData;
 use crate::history::HistorySummary;
 
-/// The newest records of all hosts that are kept: more than a thousand.
-const RECORD_BYTES: usize = 512 * 1024;
-/// How often the history is digested anew while it grows, at most.
-const DIGEST_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after that is so many times as long as the work, so that it takes little of a processor.
-const DIGEST_PAUSE: u32 = 20;
+/// The size of the buffer for the recent records of all hosts, which is enough for more than a thousand.
+const MAX_RECENT_RECORD_BYTES: usize = 512 * 1024;
+/// The minimum pause between two rebuilds of the history's summary.
+const MIN_SUMMARY_PAUSE: Duration = Duration::from_secs(1);
+/// The pause is extended by this multiple of the time that the last rebuild took, which limits the CPU usage.
+const SUMMARY_PAUSE_FACTOR: u32 = 20;
 
 impl AgentPoller {
-    fn with_cluster<T>(&self, name: &str, work: impl FnOnce(&mut ClusterData) -> T) -> Option<T> {
-        lock(&self.app.clusters).by_name.get_mut(name).map(|cluster| work(cluster))
+    fn with_cluster<T>(&self, name: &str, action: impl FnOnce(&mut ClusterData) -> T) -> Option<T> {
+        lock(&self.app.clusters).by_name.get_mut(name).map(|cluster| action(cluster))
     }
 
-    pub(super) async fn follow_journal(self: Arc<Self>, other: Option<String>) {
-        let (mut asked, mut last, other) = (None, None::<JournalLine>, other.as_deref());
+    /// Polls the journal of `peer`, or of the local host if that is `None`. Never returns.
+    pub(super) async fn poll_journal(self: Arc<Self>, peer: Option<String>) {
+        let peer = peer.as_deref();
+        let mut last_poll = None;
+        let mut last_record: Option<JournalLine> = None;
         loop {
-            self.wait_for_next_poll(other, asked).await;
-            asked = Some(Instant::now());
-            let request = routes::records(last.as_ref().map_or(0, |last| last.number));
-            let Some(JournalExcerpt { mut entries, .. }) = self.query(other, request).await else { continue };
-            let Some((name, host)) = self.cluster_and_host_names(other) else { continue };
-            // The answer begins with the last known record, unless more have followed it than one answer has.
-            if let Some(old) = last.take_if(|last| {
-                entries.first().is_none_or(|first| first.number == last.number && first != last)
-            }) {
-                self.with_cluster(&name, |cluster| {
-                    (cluster.records.forget_host(&old.host), cluster.journal_history.restart_journal(&host))
+            self.wait_for_next_poll(peer, last_poll).await;
+            last_poll = Some(Instant::now());
+            let request = routes::records(last_record.as_ref().map_or(0, |record| record.number));
+            let Some(JournalExcerpt { mut entries, .. }) = self.query(peer, request).await else { continue };
+            let Some((cluster_name, host)) = self.cluster_and_host_names(peer) else { continue };
+
+            if let Some(outdated) = last_record.take_if(|record| is_from_new_journal(&entries, record)) {
+                self.with_cluster(&cluster_name, |cluster| {
+                    cluster.records.forget_host(&outdated.host);
+                    cluster.journal_history.restart_journal(&host);
                 });
                 continue;
             }
-            entries.retain(|line| last.as_ref().is_none_or(|last| line.number > last.number));
-            if let Some((first, newest)) = entries.first().zip(entries.last()) {
-                lock(&self.local_state).last_record_at = Some(Instant::now());
-                self.app.pacer.request_fast_polling();
-                self.with_cluster(&name, |cluster| {
-                    entries.iter().for_each(|line| cluster.records.add(line, RECORD_BYTES));
-                    cluster.journal_history.add(
-                        &host,
-                        &entries,
-                        (first.number, newest.number.saturating_add(1)),
-                        false,
-                    );
-                });
+            if let Some(last_record) = &last_record {
+                entries.retain(|entry| entry.number > last_record.number);
             }
-            last = entries.pop().or(last);
-            // One part in each turn, so that new records do not wait for the old ones.
-            let newest = last.as_ref().map_or(0, |last| last.number);
-            if let Some(from) = self
-                .with_cluster(&name, |cluster| cluster.journal_history.first_missing_record(&host, newest))
-                .flatten()
-                && let Some(HistoryChunk { entries, next_record_number: next, is_last }) =
-                    self.query(other, routes::history(from)).await
+            self.store_new_records(&cluster_name, &host, &entries);
+            last_record = entries.pop().or(last_record);
+
+            let newest_number = last_record.as_ref().map_or(0, |record| record.number);
+            let first_missing = self.with_cluster(&cluster_name, |cluster| {
+                cluster.journal_history.first_missing_record(&host, newest_number)
+            });
+            if let Some(first_number) = first_missing.flatten()
+                && let Some(HistoryChunk { entries, next_record_number, is_last }) =
+                    self.query(peer, routes::history(first_number)).await
             {
-                self.with_cluster(&name, |cluster| {
-                    cluster.journal_history.add(&host, &entries, (from, next), is_last)
+                self.with_cluster(&cluster_name, |cluster| {
+                    cluster.journal_history.add(&host, &entries, first_number..next_record_number, is_last)
                 });
-                asked = asked.filter(|_| is_last);
+                if !is_last {
+                    // Fetch the next chunk in the very next round.
+                    last_poll = None;
+                }
                 self.app.pacer.request_fast_polling();
             }
         }
     }
 
+    fn store_new_records(&self, cluster_name: &str, host: &str, records: &[JournalLine]) {
+        let Some((first, last)) = records.first().zip(records.last()) else { return };
+        lock(&self.local_state).last_record_at = Some(Instant::now());
+        self.app.pacer.request_fast_polling();
+        self.with_cluster(cluster_name, |cluster| {
+            for record in records {
+                cluster.records.add(record, MAX_RECENT_RECORD_BYTES);
+            }
+            let numbers = first.number..last.number.saturating_add(1);
+            cluster.journal_history.add(host, records, numbers, false);
+        });
+    }
+
+    /// Rebuilds the summary of the history whenever records have been added. Never returns.
     pub(super) async fn summarize_history(self: Arc<Self>) {
-        let mut digested = 0;
+        let mut summarized_count = 0;
         loop {
             self.app.pacer.await_next_round().await;
-            let Some((name, host)) = self.cluster_and_host_names(None) else { continue };
-            let news =
-                self.with_cluster(&name, |ClusterData { journal_history: history, reports, .. }| {
-                    let is_new =
-                        std::mem::replace(&mut digested, history.records.arrival_count()) != digested;
-                    is_new.then(|| {
-                        (
-                            history.records.arrived_after(0),
-                            reports.get(&host).map(|report| report.status().clone()),
-                        )
-                    })
-                });
-            let Some((records, status)) = news.flatten() else { continue };
-            let began = Instant::now();
-            if let Ok(digest) =
-                tokio::task::spawn_blocking(move || HistorySummary::from_records(&records, status.as_ref()))
-                    .await
-            {
-                self.with_cluster(&name, |cluster| cluster.journal_history.summary = digest);
+            let Some((cluster_name, host)) = self.cluster_and_host_names(None) else { continue };
+            let input = self.with_cluster(&cluster_name, |cluster| {
+                let records = &cluster.journal_history.records;
+                if records.arrival_count() == summarized_count {
+                    return None;
+                }
+                summarized_count = records.arrival_count();
+                let status = cluster.reports.get(&host).map(|report| report.status().clone());
+                Some((records.arrived_after(0), status))
+            });
+            let Some((records, status)) = input.flatten() else { continue };
+
+            let started_at = Instant::now();
+            let task =
+                tokio::task::spawn_blocking(move || HistorySummary::from_records(&records, status.as_ref()));
+            if let Ok(summary) = task.await {
+                self.with_cluster(&cluster_name, |cluster| cluster.journal_history.summary = summary);
             }
-            sleep(DIGEST_INTERVAL + began.elapsed() * DIGEST_PAUSE).await;
+            sleep(MIN_SUMMARY_PAUSE + started_at.elapsed() * SUMMARY_PAUSE_FACTOR).await;
         }
     }
+}
+
+/// Whether a host's response shows that its journal has been replaced, as after a reinstallation.
+///
+/// The response normally starts with `last_record`, or with a later record if too many have been written
+/// since. The journal is a new one if the response is empty, or has a different record under the same number.
+fn is_from_new_journal(response: &[JournalLine], last_record: &JournalLine) -> bool {
+    response.first().is_none_or(|first| first.number == last_record.number && first != last_record)
 }
