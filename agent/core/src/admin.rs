@@ -20,7 +20,7 @@ use palisade_config::Cluster;
 
 /// The longest time for which one command can disarm fencing.
 pub(crate) const MAX_DISARM_DURATION: Duration = Duration::secs(24 * 3600);
-/// The longest planned duration of a maintenance, or of leaving a workload unmanaged.
+/// The longest time for which a host can be scheduled to be in maintenance, or a workload to be unmanaged.
 pub(crate) const MAX_MAINTENANCE_DURATION: Duration = Duration::secs(31 * 24 * 3600);
 /// Two hosts' values for the same remaining duration can differ by this much because of message delays.
 const DELAY_TOLERANCE: Duration = Duration::secs(10);
@@ -41,8 +41,8 @@ pub struct AdminState {
     pub drained_host_mask: u32,
     /// The time until which fencing is disarmed.
     pub disarmed_until: Option<Time>,
-    /// Whether this host may have missed that fencing is disarmed, for example because it has rebooted.
-    /// Fencing counts as armed until a peer reports a remaining time.
+    /// Whether fencing may be disarmed without this host knowing it, for example because this host has
+    /// rebooted. Fencing counts as armed until a peer reports a remaining time.
     #[serde(rename = "disarm_unknown")]
     pub is_disarm_time_unknown: bool,
     /// The hosts in maintenance, each with the planned end of its maintenance.
@@ -122,7 +122,8 @@ impl AdminState {
         let peer_disarm_time = peer.disarmed_for.min(MAX_DISARM_DURATION);
         let is_peer_disarmed = peer_disarm_time.0 > 0;
         let peer_disarmed_until = if is_peer_disarmed { Some(now.after(peer_disarm_time)) } else { None };
-        // An older agent cannot send these settings, so their absence must not clear ours.
+        // An older agent cannot send the hosts in maintenance or the unmanaged workloads, so the empty lists
+        // in its heartbeat must not clear ours.
         let peer_maintenance = if peer_wire_version < MAINTENANCE_VERSION {
             self.maintenance_until.clone()
         } else {
@@ -200,8 +201,10 @@ fn add_missing_deadlines<K: Ord>(local: &mut BTreeMap<K, Time>, peer: BTreeMap<K
     }
 }
 
-/// Replaces each local deadline for which the peer has a clearly earlier one. After a reboot, a host's
-/// deadlines are too late, because it does not know how long it was off.
+/// Replaces each local deadline for which the peer has a clearly earlier one.
+///
+/// This corrects the deadlines after a reboot. The host restores the remaining durations without knowing how
+/// long it was off, so its deadlines are later than they should be.
 fn adopt_earlier_deadlines<K: Ord>(local: &mut BTreeMap<K, Time>, peer: BTreeMap<K, Time>, now: Time) {
     for (key, peer_deadline) in peer {
         if let Some(deadline) = local.get_mut(&key)

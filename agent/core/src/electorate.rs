@@ -25,8 +25,9 @@ const DEATHS_KEPT: usize = 4;
 /// Identifies a version of the cluster configuration.
 type ConfigDigest = [u8; 8];
 
-/// Stands in for the digest of an isolation that an earlier release saved without one. This value matches no
-/// real configuration, so nothing is assumed about what the host is isolated from.
+/// The placeholder for a missing digest. Earlier releases did not save under which configuration a host was
+/// isolated. This value matches no real configuration, so nothing is assumed about what such a host is
+/// isolated from.
 const UNKNOWN_CONFIG_DIGEST: ConfigDigest = [0; 8];
 
 /// This host's knowledge of the voting, dead and isolated incarnations.
@@ -138,8 +139,8 @@ impl Electorate {
         self.isolated.get(&incarnation) == Some(&digest)
     }
 
-    /// Marks the target of `proof` as isolated, unless it is a proof of death. Returns `true` if this is new
-    /// information.
+    /// Marks the host that `proof` is about as isolated, unless `proof` shows that the host is dead. Returns
+    /// `true` if this is new information.
     pub(crate) fn isolate(&mut self, proof: FenceProof, digest: ConfigDigest) -> bool {
         !proof.proves_death() && self.learn_isolation(proof.victim(), digest)
     }
@@ -155,7 +156,8 @@ impl Electorate {
         self.voters.insert(incarnation)
     }
 
-    /// Records the death of the target of `proof`. Returns `true` if the death was not known before.
+    /// Records the death of the incarnation that `proof` is about. Returns `true` if the death was not known
+    /// before.
     ///
     /// The incarnation remains a voter until [`Self::remove_expired_dead`] removes it. Set `was_fenced` if
     /// fencing is known to have powered the host off, even if `proof` is based on other evidence.

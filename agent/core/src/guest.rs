@@ -17,8 +17,8 @@ pub enum GuestReport {
     /// The result of the periodic check of the guest.
     #[serde(rename = "Read")]
     Reading(Box<GuestReading>),
-    /// The reason that libvirt gives for the guest being running, paused or off. The next workload report
-    /// says which of these applies.
+    /// The reason that libvirt gives for the guest being running, paused or off. The state itself follows in
+    /// the next report about the workload.
     Condition(GuestCondition),
     /// The progress of a live migration away from this host.
     Migrating {
@@ -91,8 +91,8 @@ pub enum StorageFaultImpact {
     /// The guest could not be started on this host. If it is already running here, its disks still work.
     #[serde(rename = "NoStart")]
     PreventsStart,
-    /// The running guest has lost a disk. The other hosts cannot yet determine whether that disk is readable
-    /// for them.
+    /// The running guest has lost a disk, and the other hosts cannot yet check whether they can still read
+    /// that disk.
     #[serde(rename = "Stalls")]
     IoStalled,
     /// The running guest has lost a disk. Its pending writes are discarded when its process ends.

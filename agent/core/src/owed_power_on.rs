@@ -66,8 +66,8 @@ pub fn apply_record(owed: &mut BTreeSet<HostId>, event: &Event, cluster: &Cluste
             remove_host(&member.host);
         }
     } else if let Event::Admitted(_) = event {
-        // This host has joined a cluster, so it is no longer responsible for the power-ons that it owed
-        // before.
+        // This host has joined the cluster anew. Power-ons that were outstanding from its previous membership
+        // are dropped.
         owed.clear();
     } else if let Event::OrderIntended(order) = event
         && order.owes_power_on

@@ -42,8 +42,8 @@ pub trait Record: Any + fmt::Debug {
     /// Describes the record in one sentence, for the log, the journal and telemetry.
     fn sentence(&self) -> String;
 
-    /// Describes the record for a reader on another host. If the subject of the sentence is the host that
-    /// wrote the record, the sentence names it as `writer`.
+    /// Describes the record for a reader on another host. `writer` is the name of the host that wrote the
+    /// record, and is used instead of "this host" as the subject of the sentence.
     fn sentence_with_writer(&self, _writer: &str) -> String {
         self.sentence()
     }

@@ -56,7 +56,8 @@ pub use state_ages::StateAges;
 pub use unprotected::{HostUnprotectedGuests, UnprotectedGuest, UnprotectedGuestsReading};
 pub use workloads::{AddressStatus, CheckStatus, PeerCheckStatus, PinnedTo, WorkloadStatus};
 
-/// The witness counts as reachable if it has answered within this time, which spans many requests.
+/// The witness counts as reachable if it has answered within this time. Many requests are sent in that time,
+/// so a few lost answers do not matter.
 const WITNESS_FRESH_MS: u64 = 30_000;
 
 /// How long a successful test of a fence path stays valid. This is three times the longest test interval.
@@ -92,8 +93,8 @@ pub struct Status {
     pub electorate: Vec<String>,
     /// The hosts that have no living incarnation, in the order in which this host learned of their deaths.
     pub dead: Vec<String>,
-    /// The host names of the ended incarnations that `dead` does not cover. A host can appear several times,
-    /// and may be running again.
+    /// The host name of each ended incarnation, except for the incarnations that are already listed in
+    /// `dead`. A host can appear several times, and may be running again.
     #[serde(default)]
     #[serde(rename = "former_lives")]
     pub former_incarnations: Vec<String>,
@@ -116,7 +117,8 @@ pub struct Status {
     pub memory_for_guests: Option<u64>,
     /// The latest test result for each fence path.
     pub fence_paths: Vec<FencePathStatus>,
-    /// One message for each workload that this host refuses, because it could start here without the agent.
+    /// One message for each workload that this host refuses to run, because the workload could start here
+    /// without the agent.
     #[serde(rename = "not_armed")]
     pub not_armed_reasons: Vec<String>,
     /// The state of the audit log.
@@ -147,7 +149,7 @@ pub struct Status {
     /// The last known state of this host's background jobs, such as backups.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub jobs: Vec<palisade_config::job::JobStatus>,
-    /// The state of failover drills, plans and notifications, as stored on this host.
+    /// The state of failover drills, plans (automated runbooks) and notifications, as stored on this host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<NoteHead>,
     /// The target of the current failover drill, whose fencing does not count against the limit on fences.
@@ -192,9 +194,9 @@ pub struct PowerDownStatus {
 impl Status {
     /// Returns how many more hosts could fail at once without the others losing their quorum.
     ///
-    /// Without a quorum, the result is the negated number of missing votes, and is at most -1. The witness
-    /// counts as a vote if it has answered recently. Its actual vote cannot be used here, because hosts
-    /// request that vote only after half of them have been lost.
+    /// Without a quorum, the result is the negated number of missing votes, and is at most -1. The witness is
+    /// assumed to give its vote if it has answered recently. An assumption is needed because the hosts ask
+    /// for that vote only after half of them have been lost.
     #[must_use]
     pub fn quorum_margin(&self) -> i64 {
         let margin =
@@ -295,7 +297,7 @@ pub struct HostStatus {
     /// this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manual_fence: Option<ManualFenceStatus>,
-    /// How much longer this unreachable host has to return before it is fenced.
+    /// For an unreachable host, the time that remains before it is fenced, unless it returns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "spared_ms")]
     pub fence_delay_remaining_ms: Option<u64>,
@@ -344,7 +346,7 @@ impl HostStatus {
     /// running, even if it is not a member.
     #[must_use]
     pub fn is_heard(&self) -> bool {
-        // In every release, `same_configuration` is set if and only if the host is heard. `heard_ago_ms`
+        // In every release, `same_configuration` is set exactly while heartbeats arrive. `heard_ago_ms`
         // cannot be used instead, because the status does not include the heartbeat timeout.
         self.same_configuration.is_some()
     }
@@ -370,8 +372,8 @@ pub struct WitnessStatus {
     #[serde(default)]
     #[serde(rename = "awaited_ms")]
     pub unanswered_for_ms: Option<u64>,
-    /// Whether the witness has rejected this cluster in its last answer, because its `lease` or `drift`
-    /// setting differs or it has no capacity left.
+    /// Whether the witness has rejected this cluster in its last answer. This happens if the two disagree on
+    /// the `lease` or `drift` setting, or if the witness cannot serve any more clusters.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "rejects")]
     pub rejects_cluster: bool,

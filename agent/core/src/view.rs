@@ -79,7 +79,7 @@ impl CliqueSearch {
     /// Visits every maximal clique that consists of `members` and some of `candidates`, using the
     /// Bron-Kerbosch algorithm with pivoting. `excluded` holds the hosts that earlier branches have covered.
     ///
-    /// With 32 hosts, the worst case is 3^(31/3) cliques. A real network has two or three.
+    /// With 32 hosts, the worst case is 3^(31/3) maximal cliques, but a real network has only two or three.
     fn extend(&mut self, members: u32, mut candidates: u32, mut excluded: u32) {
         if candidates == 0 {
             if excluded == 0 {

@@ -19,8 +19,8 @@ use palisade_proto::{Duration, Incarnation, QuorumThreshold, Seq, Time};
 /// How many sent requests are remembered. This covers a whole lease at one request every 10 ms, with a margin.
 const MAX_SENT_REQUESTS: usize = 256;
 
-/// How long a host remains the incumbent after its last vote from the witness has expired, in lease periods.
-/// See [`ViewSupport::is_incumbent`].
+/// For how many lease periods after the witness's last vote has expired this host still counts as its recent
+/// holder. See [`ViewSupport::is_incumbent`].
 const INCUMBENCY_LEASES: u64 = 3;
 
 /// The votes for this host's current view, and the requests that may still be answered with a vote.
@@ -109,7 +109,8 @@ impl ViewSupport {
         *latest_expiry = (*latest_expiry).max(expires_at);
     }
 
-    /// Whether this host sent the heartbeat `seq` less than one lease ago, and has not voided it since.
+    /// Whether this host sent the heartbeat `seq` less than one lease ago, and has not discarded its requests
+    /// for votes since then.
     pub(crate) fn is_recent(&self, seq: Seq, now: Time) -> bool {
         Self::vote_expiry(&self.requests, seq, self.lease).is_some_and(|expires_at| now < expires_at)
     }
@@ -144,8 +145,9 @@ impl ViewSupport {
         self.witness_vote_until = None;
     }
 
-    /// Whether this host holds the witness's vote, or has held it recently. A witness that has just restarted
-    /// serves such an incumbent first, so that its restart does not hand the quorum to the other side.
+    /// Whether this host is the *incumbent*, which means that it holds the witness's vote or has held it
+    /// recently. A witness that has just restarted answers the incumbent first. Otherwise the restart could
+    /// move the quorum to the other side of a network partition.
     pub(crate) fn is_incumbent(&self, now: Time) -> bool {
         self.last_witness_vote_until
             .is_some_and(|until| now < until.after(self.lease.times(INCUMBENCY_LEASES)))
@@ -173,7 +175,8 @@ impl ViewSupport {
         expiries.sort_unstable_by(|a, b| b.cmp(a));
         let witness_vote_until = self.witness_vote_until.filter(|until| now < *until);
 
-        // The expiry times are sorted latest first, so `count` votes are valid until the `count`th entry.
+        // The expiry times are sorted latest first, so at least `count` votes remain valid until the time in
+        // the `count`th entry.
         let has_votes_until = |count: usize| expiries.get(count.saturating_sub(1)).copied();
         let until_without_witness = has_votes_until(needed.without_witness);
         let until_with_witness = match (needed.with_witness.and_then(has_votes_until), witness_vote_until) {
@@ -258,8 +261,8 @@ mod tests {
         assert_eq!(tally(&support, &[host(0)].into(), Time(200)).quorum_until, None);
     }
 
-    /// Covers counterexample 3 in `witness/proto/PROTOCOL.md`: the view changes and changes back, and a vote
-    /// is counted although the voter has since replaced it.
+    /// Covers counterexample 3 in `witness/proto/PROTOCOL.md`: the view changes and changes back, and an old
+    /// vote is counted although the voter has since voted for another host.
     #[test]
     fn ce03_votes_stay_void_when_an_earlier_view_returns() {
         let electorate: BTreeSet<Incarnation> = [host(0)].into();

@@ -45,12 +45,12 @@ pub(crate) struct BusError {
 }
 
 impl BusError {
-    /// Whether systemd knows no such unit.
+    /// Whether the error says that the unit does not exist.
     pub(crate) fn is_no_such_unit_error(&self) -> bool {
         self.has_error_name("NoSuchUnit")
     }
 
-    /// Whether a unit with this name already exists.
+    /// Whether the error says that a unit with the same name already exists.
     pub(crate) fn is_unit_exists_error(&self) -> bool {
         self.has_error_name("UnitExists")
     }
@@ -156,7 +156,7 @@ impl SystemdManager {
         T::try_from(value).map_err(|source| with_context(source.into()))
     }
 
-    /// Whether systemd is still starting the units of the boot.
+    /// Whether the system is still booting.
     pub(crate) async fn is_booting(&self) -> Result<bool, BusError> {
         let properties = Some("org.freedesktop.DBus.Properties");
         let with_context = error_context("SystemState", "the host");
@@ -175,7 +175,7 @@ impl SystemdManager {
         self.call_for_path("GetUnitByPID", &pid.to_string(), &pid).await
     }
 
-    /// The type of the job queued for a unit (`start`, `stop`, `restart`...), if there is one.
+    /// Returns the type of the job that is queued for a unit, such as `start` or `stop`, if there is one.
     pub(crate) async fn queued_job(
         &self,
         unit: &OwnedObjectPath,
@@ -198,13 +198,13 @@ impl SystemdManager {
         if kind != "oneshot" {
             return Ok(None);
         }
-        let parts: Vec<String> = self.property(unit, &path, UNIT_INTERFACE, "ConsistsOf").await?;
-        // `PartOf=` alone is not enough. For example, fail2ban is `PartOf=` the firewall, which works without
-        // it.
+        let part_of_units: Vec<String> = self.property(unit, &path, UNIT_INTERFACE, "ConsistsOf").await?;
+        // The wrapper must also depend on the service, because `PartOf=` alone does not make it a member. For
+        // example, fail2ban is `PartOf=` the firewall, but the firewall works without fail2ban.
         let mut dependencies: Vec<String> = self.property(unit, &path, UNIT_INTERFACE, "Wants").await?;
         dependencies.extend(self.property::<Vec<String>>(unit, &path, UNIT_INTERFACE, "Requires").await?);
-        let is_part = |part: &String| part.ends_with(".service") && dependencies.contains(part);
-        Ok(Some(parts.into_iter().filter(is_part).collect()))
+        let is_member = |name: &String| name.ends_with(".service") && dependencies.contains(name);
+        Ok(Some(part_of_units.into_iter().filter(is_member).collect()))
     }
 
     /// Returns the mounts that `unit` requires (`RequiresMountsFor=`), and that no other unit pulls in.
@@ -223,7 +223,8 @@ impl SystemdManager {
                 dependents
                     .extend(self.property::<Vec<String>>(mount, &path, UNIT_INTERFACE, property).await?);
             }
-            // A nested mount requires its parent, which does not make the parent shared.
+            // A nested mount always requires its parent mount. If both belong to `unit`, the parent is still
+            // exclusive to it.
             if dependents.iter().all(|dependent| dependent == unit || mounts.contains(dependent)) {
                 exclusive.push(mount.clone());
             }
@@ -231,14 +232,15 @@ impl SystemdManager {
         Ok(exclusive)
     }
 
-    /// Whether a service has an `ExecStop=` command, which may undo more than killing its processes would.
+    /// Whether a service has an `ExecStop=` command. Such a command may do cleanup that killing the service's
+    /// processes would skip.
     pub(crate) async fn has_stop_command(&self, unit: &str) -> Result<bool, BusError> {
         let path = self.load_unit(unit).await?;
         let stop: OwnedVariant = self.property(unit, &path, SERVICE_INTERFACE, "ExecStop").await?;
         Ok(matches!(&*stop, Variant::Array(commands) if !commands.is_empty()))
     }
 
-    /// `TimeoutStopSec=` of a service.
+    /// Returns the `TimeoutStopSec=` setting of a service.
     pub(crate) async fn stop_timeout(&self, unit: &str) -> Result<Duration, BusError> {
         let path = self.load_unit(unit).await?;
         self.property(unit, &path, SERVICE_INTERFACE, "TimeoutStopUSec").await.map(Duration::from_micros)
@@ -278,7 +280,7 @@ impl SystemdManager {
         self.property(mount, &path, "org.freedesktop.systemd1.Mount", "Where").await
     }
 
-    /// The device or the share that a mount unit mounts.
+    /// Returns the device or the network share that a mount unit mounts.
     pub(crate) async fn mount_source(&self, mount: &str) -> Result<String, BusError> {
         let path = self.load_unit(mount).await?;
         self.property(mount, &path, "org.freedesktop.systemd1.Mount", "What").await
@@ -297,7 +299,7 @@ impl SystemdManager {
         ))
     }
 
-    /// The active units that may start a unit during this boot: its sockets, timers and paths.
+    /// Returns the active socket, timer and path units that can start `unit`.
     pub(crate) async fn active_triggers(&self, unit: &str) -> Result<Vec<String>, BusError> {
         let path = self.load_unit(unit).await?;
         let triggers: Vec<String> = self.property(unit, &path, UNIT_INTERFACE, "TriggeredBy").await?;
@@ -325,8 +327,8 @@ impl SystemdManager {
         Ok((state, cgroup))
     }
 
-    /// Like [`Self::state`]. A unit that systemd is about to start, as in the middle of `systemctl restart`,
-    /// counts as activating.
+    /// Like [`Self::state`], but a unit with a queued start job counts as activating. This happens in the
+    /// middle of `systemctl restart`, for example.
     pub(crate) async fn state_with_job(&self, unit: &str) -> Result<(ActiveState, String), BusError> {
         let (state, cgroup) = self.state(unit).await?;
         if !matches!(state, ActiveState::Inactive | ActiveState::Failed) {
@@ -362,8 +364,9 @@ impl SystemdManager {
             next_signal(&mut signals).await.map_err(&with_context)?;
             let mut reading = pin!(self.state_with_job(unit));
             let mut is_outdated = false;
-            // Signals must be consumed during the read, because unread ones block the connection's replies. A
-            // signal also means that the state has changed, so the read is then repeated.
+            // Keep receiving signals while the state is being read, because unread signals would block the
+            // replies on this connection. Each signal means that the state has changed, so it must then be
+            // read again.
             let state = loop {
                 tokio::select! {
                     biased;
@@ -530,7 +533,7 @@ impl SystemdManager {
         }
     }
 
-    /// The reason for the failure of a service, such as `exit-code` or `timeout`.
+    /// Returns the reason why a service has failed, such as `exit-code` or `timeout`.
     async fn failure_reason(&self, unit: &str) -> Option<SystemdJobResult> {
         let path = self.load_unit(unit).await.ok()?;
         let result: String = self.property(unit, &path, SERVICE_INTERFACE, "Result").await.ok()?;

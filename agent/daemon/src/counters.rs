@@ -4,6 +4,8 @@
 //! The *witness* is a tie-breaker outside the cluster, which the agent reaches through an MQTT broker. The
 //! *spool* stores telemetry events until their broker has acknowledged them. The *run loop* is the agent's
 //! main loop.
+//!
+//! Tags such as SAFE-7 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -17,7 +19,7 @@ pub(crate) enum OrderRefusalKind {
     Unsigned,
     /// A signature does not match the text, or was not made by a configured operator.
     Forged,
-    /// The configuration requires two operators for this order.
+    /// The configuration requires the signatures of two operators, and the order has only one.
     TooFewOperators,
     /// The order has expired.
     Expired,
@@ -25,7 +27,7 @@ pub(crate) enum OrderRefusalKind {
     DatedInFuture,
     /// The order has already been accepted once.
     Replayed,
-    /// The order could not be recorded as used, so it could later have been replayed.
+    /// The order could not be recorded as used. Accepting it would have allowed it to be replayed later.
     NotRecorded,
     /// The order was a retained MQTT message, so its age is unknown.
     RetainedByBroker,
@@ -116,50 +118,52 @@ impl PacketDropReason {
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     dropped: [AtomicU64; PacketDropReason::ALL.len()],
-    /// Valid heartbeats that were received.
+    /// The number of valid heartbeats that were received.
     pub(crate) heartbeats_received: Counter,
-    /// Datagrams that were sent.
+    /// The number of datagrams that were sent.
     pub(crate) datagrams_sent: Counter,
-    /// Datagrams that could not be sent.
+    /// The number of datagrams that could not be sent.
     pub(crate) send_failures: Counter,
-    /// Requests to the witness that were passed to the MQTT client.
+    /// The number of requests to the witness that were passed to the MQTT client.
     pub(crate) witness_requests: Counter,
-    /// Requests to the witness that were dropped because the broker was unreachable or slow.
+    /// The number of requests to the witness that were dropped because the broker was unreachable or slow.
     pub(crate) witness_requests_unsent: Counter,
-    /// Authentic answers from the witness.
+    /// The number of authentic answers from the witness.
     pub(crate) witness_answers: Counter,
-    /// Messages on the answer topic that were not authentic answers.
+    /// The number of messages on the witness's MQTT topic that were not authentic answers.
     pub(crate) witness_answers_dropped: Counter,
-    /// Telemetry messages that were dropped because their queue was full. SAFE-12: under load, telemetry is
-    /// the first thing to be dropped.
+    /// The number of telemetry messages that were dropped because their queue was full. SAFE-12: under load,
+    /// telemetry is the first thing to be dropped.
     pub(crate) telemetry_dropped: Counter,
-    /// Events that the telemetry broker acknowledged.
+    /// The number of events that the telemetry broker acknowledged.
     pub(crate) telemetry_acknowledged: Counter,
     /// Whether the telemetry broker has accepted the session.
     pub(crate) telemetry_connected: Gauge,
-    /// Events that the broker has not acknowledged.
+    /// The number of events that the broker has not acknowledged.
     pub(crate) spool_events: Gauge,
-    /// Bytes of the spool on the disk.
+    /// The size of the spool on disk, in bytes.
     pub(crate) spool_bytes: Gauge,
-    /// Bytes of events that are kept in memory because the disk cannot be written.
+    /// The size in bytes of the events that are kept in memory because the disk cannot be written.
     pub(crate) spool_memory_bytes: Gauge,
-    /// Events that the spool has lost. Each loss is reported to the broker.
+    /// The number of events that the spool has lost. Each loss is reported to the broker.
     pub(crate) spool_lost_events: Gauge,
     /// Whether writes to the spool are failing.
     pub(crate) spool_failing: Gauge,
-    /// Operations on a fence device or a workload that failed because their queue was full.
+    /// The number of operations on a fence device or a workload that failed because their queue was full.
     pub(crate) work_refused_queue_full: Counter,
-    /// Inputs that are missing from the recording for `palisade replay`, because the disk was full or slow.
+    /// The number of inputs that are missing from the recording for `palisade replay`, because the disk was
+    /// full or slow.
     pub(crate) recording_lost_inputs: Counter,
-    /// Bytes that were written to that recording.
+    /// The number of bytes that were written to that recording.
     pub(crate) recording_bytes: Counter,
-    /// Iterations of the run loop. If this stops rising, the loop is stuck.
+    /// The number of iterations of the run loop. If this stops rising, the loop is stuck.
     pub(crate) loop_turns: Counter,
-    /// Remote orders that were accepted.
+    /// The number of remote orders that were accepted.
     pub(crate) remote_orders_accepted: Counter,
-    /// Requests from other hosts that were answered.
+    /// The number of requests from other hosts that were answered.
     pub(crate) peer_requests: Counter,
-    /// Connections on the port for other hosts that were closed without an answer.
+    /// The number of incoming TCP connections that were closed without an answer, because no valid request
+    /// from another host arrived.
     pub(crate) peer_requests_refused: Counter,
     orders_refused: [Counter; OrderRefusalKind::ALL.len()],
     /// The longest time that the run loop has taken for one input, in microseconds.
@@ -175,8 +179,8 @@ pub(crate) struct Counters {
 /// A histogram of durations.
 #[derive(Debug, Default)]
 pub(crate) struct Histogram {
-    /// The number of samples in each bucket, not cumulative. The last bucket has those above the highest
-    /// bound.
+    /// The number of samples in each bucket, not cumulative. The last bucket counts the samples above the
+    /// highest bound.
     buckets: [AtomicU64; BUCKET_BOUNDS_MS.len() + 1],
     sum_us: AtomicU64,
 }

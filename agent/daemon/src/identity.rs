@@ -1,7 +1,7 @@
 //! Reads the ID of the current boot, the ID of this machine, and the kernel's clocks.
 //!
 //! The agent finds its own host in the shared configuration by the machine ID. There is deliberately no way
-//! to override it, so that two machines cannot act as the same host by mistake.
+//! to override that ID, so that two machines cannot act as the same host by mistake.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
@@ -153,24 +153,25 @@ fn parse_uuid(text: String, path: &Path, hint: &'static str) -> Result<String, I
     }
 }
 
-/// `CLOCK_BOOTTIME` in microseconds, which keeps running during a suspend. The sequence numbers of an agent's
-/// heartbeats start at this value.
+/// Returns `CLOCK_BOOTTIME` in microseconds. This clock keeps running during a suspend. The sequence numbers
+/// of an agent's heartbeats start at this value.
 pub(crate) fn boottime_us() -> u64 {
     read_us(ClockId::CLOCK_BOOTTIME)
 }
 
-/// CLOCK_BOOTTIME in milliseconds.
+/// Returns `CLOCK_BOOTTIME` in milliseconds.
 pub(crate) fn boottime_ms() -> u64 {
     boottime_us() / 1000
 }
 
-/// `CLOCK_MONOTONIC` in microseconds. Its difference from [`boottime_us`] grows when the host is suspended.
+/// Returns `CLOCK_MONOTONIC` in microseconds. The difference from [`boottime_us`] grows when the host is
+/// suspended.
 pub(crate) fn monotonic_us() -> u64 {
     read_us(ClockId::CLOCK_MONOTONIC)
 }
 
-/// `CLOCK_MONOTONIC_RAW` in microseconds. Leases are measured on this clock, because NTP does not adjust its
-/// rate.
+/// Returns `CLOCK_MONOTONIC_RAW` in microseconds. The lifetime of quorum votes is measured on this clock,
+/// because NTP does not adjust its rate.
 pub(crate) fn monotonic_raw_us() -> u64 {
     read_us(ClockId::CLOCK_MONOTONIC_RAW)
 }

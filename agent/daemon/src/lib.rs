@@ -46,15 +46,15 @@ pub mod workload;
 use std::path::Path;
 use std::process::ExitCode;
 
-// Tests can switch safety rules off to check that the damage is detected. A release build must not contain
-// these switches.
+// Mutants are switches that inject deliberate bugs, so that tests can check that those bugs are detected. A
+// release build must not contain them.
 const _: () = assert!(
     cfg!(debug_assertions) || !palisade_proto::mutant::MUTANTS_ENABLED,
     "build palisade-proto without debug assertions"
 );
 
 /// The entry point of `palisade-agent`. The only argument is either the absolute path of the configuration
-/// file, or the argument that selects the watchdog feeder.
+/// file, or `feed-watchdog`, which runs the helper process that feeds the hardware watchdog.
 #[must_use]
 pub fn main() -> ExitCode {
     palisade_os::disable_core_dumps();

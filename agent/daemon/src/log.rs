@@ -3,6 +3,8 @@
 //! A write to stderr can hang when the disk behind the log does, and the agent's main loop must never block
 //! (SAFE-5). So messages go through a bounded channel to a dedicated writer thread. If the channel is full, a
 //! message is dropped, and the number of dropped messages is logged later.
+//!
+//! A tag such as SAFE-5, or the test prefix `safe_5`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -21,7 +23,7 @@ use crate::realtime::THREAD_STACK_BYTES;
 
 /// SAFE-12: the limit for messages that are waiting for the writer thread.
 const MAX_QUEUED_MESSAGES: usize = 1024;
-/// Longer messages are truncated, which bounds the memory of the queue.
+/// The size at which a message is truncated. This bounds the memory of the queue.
 const MAX_MESSAGE_BYTES: usize = 8 * 1024;
 
 /// A handle for sending messages to the writer thread.
@@ -148,7 +150,7 @@ pub(crate) struct EventWriter<'log> {
     level: Level,
 }
 
-/// The subscriber writes each event in one piece.
+/// The `tracing` subscriber passes each event to `write` in a single call, so no buffering is needed.
 impl Write for EventWriter<'_> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.log.write(self.level, line);

@@ -4,6 +4,8 @@
 //! as the report of a *drill* (a rehearsed failure). The *head* of a note consists of its name, its version
 //! and a summary. This store only decides whether a version replaces the stored one, and does not interpret
 //! the content. All operations block on the disk.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -19,10 +21,11 @@ use tokio::sync::watch;
 
 use crate::files::with_path;
 
-/// The limit for reports of drills, which is enough for eight years of weekly drills. The oldest are deleted.
+/// The maximum number of drill reports, which is enough for eight years of weekly drills. Beyond that, the
+/// oldest reports are deleted.
 const MAX_DRILL_REPORTS: usize = 416;
-/// SAFE-12: the limit for all other notes. There is one for each runbook that has run, and one for each
-/// backup job, of which each of 256 VMs may have its own.
+/// SAFE-12: the maximum number of all other notes. There is one note for each runbook that has run, and one
+/// for each backup job. Each of up to 256 VMs can have its own backup job.
 const MAX_OTHER_NOTES: usize = 1024;
 
 pub(crate) struct NoteStore {
@@ -149,7 +152,7 @@ mod tests {
             (2, "b", true, NoteWriteOutcome::Outdated),
             (2, "c", true, NoteWriteOutcome::Outdated),
             (1, "c", false, NoteWriteOutcome::Outdated),
-            // After a partition, all hosts choose the same one of two conflicting versions.
+            // If two hosts wrote the same version during a network partition, the greater host name wins.
             (2, "a", false, NoteWriteOutcome::Outdated),
             (2, "c", false, NoteWriteOutcome::Stored),
         ] {

@@ -11,8 +11,8 @@ use std::io;
 use nix::libc;
 use nix::sys::mman::{MlockAllFlags, mlockall};
 
-/// The stack size of the agent's threads. This is small because the memory is locked. The deepest stack, that
-/// of the audit log's writer in a debug build, uses less than a quarter of it.
+/// The stack size of the agent's threads, which is small because the memory is locked. The thread with the
+/// deepest stack is the audit log's writer. Even in a debug build, it uses less than a quarter of this size.
 pub(crate) const THREAD_STACK_BYTES: usize = 256 * 1024;
 /// The real-time priority, which is below that of the kernel's own threads (50).
 const PRIORITY: libc::c_int = 20;

@@ -24,8 +24,8 @@ const MAX_QUEUED_RESULTS: usize = MAX_WORKLOADS;
 /// The result of one check.
 pub(crate) struct ServiceCheckResult {
     pub(crate) workload: WorkloadId,
-    /// Identifies the set of tasks that has produced the result, so that a result from before a restart is
-    /// ignored.
+    /// Identifies the set of tasks that has produced the result, so that a late result is ignored after the
+    /// checks have been restarted.
     task_set_id: u64,
     sample: CheckSample,
 }
@@ -33,8 +33,8 @@ pub(crate) struct ServiceCheckResult {
 /// The checks of all workloads that run on this host.
 pub(crate) struct ServiceChecks {
     running: BTreeMap<WorkloadId, RunningChecks>,
-    /// The guard of each check, by workload and index. A guard outlives restarts of the workload, so that a
-    /// check that hangs is not started a second time.
+    /// The hang guard of each check, by workload and check index. A guard keeps a hanging check from being
+    /// started a second time, so it must outlive restarts of the workload.
     hang_guards: BTreeMap<(WorkloadId, usize), HangGuard>,
     result_sender: mpsc::Sender<ServiceCheckResult>,
     result_receiver: mpsc::Receiver<ServiceCheckResult>,
@@ -133,8 +133,8 @@ impl ServiceChecks {
         self.running.contains_key(&id)
     }
 
-    /// Returns the last time at which a running workload was known to be healthy. Without running checks,
-    /// this is the current time.
+    /// Returns the last time at which a running workload was known to be healthy. If no checks are running
+    /// for the workload, it is assumed to be healthy now.
     pub(crate) fn last_healthy_at(&self, id: WorkloadId) -> Option<Time> {
         self.running
             .get(&id)

@@ -3,6 +3,8 @@
 //! This module reports readiness and status (see sd_notify(3)), feeds the service watchdog, has systemd store
 //! file descriptors across restarts, and finds out whether the agent is being stopped or restarted. If the
 //! agent was not started by systemd, the notifications do nothing.
+//!
+//! A tag such as SAFE-5, or the test prefix `safe_5`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use std::fmt::{self, Write as _};
 use std::io::{self, IoSlice};
@@ -87,8 +89,8 @@ fn notify(states: &[NotifyState<'_>]) -> bool {
     sent.is_ok()
 }
 
-/// Asks systemd to keep `fd` under `name` for the next agent process. With `FDPOLL=0`, systemd keeps even a
-/// device that polls as hung up.
+/// Asks systemd to keep `fd` under `name` for the next agent process. `FDPOLL=0` keeps systemd from closing
+/// the descriptor if polling it reports a hang-up or an error.
 pub(crate) fn store_fd(fd: BorrowedFd<'_>, name: &str) -> io::Result<()> {
     send(&[NotifyState::FdStore, NotifyState::FdName(name), NotifyState::Custom("FDPOLL=0")], &[fd])
 }
@@ -154,9 +156,9 @@ pub(crate) fn is_running_as_service() -> bool {
     std::env::var_os("INVOCATION_ID").is_some() && std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
-/// Finds out why the agent was asked to exit, from the job that systemd has queued for its unit. Without a
-/// timely answer, this assumes a stop. That is always safe, and only causes the workloads to be moved
-/// needlessly.
+/// Finds out why the agent was asked to exit, from the job that systemd has queued for its unit. If systemd
+/// does not answer in time, a stop is assumed. That is always safe: at worst, the workloads are moved to
+/// other hosts needlessly.
 pub(crate) async fn query_stop_kind() -> StopKind {
     if !is_running_as_service() {
         return StopKind::Stop;
@@ -206,7 +208,7 @@ mod tests {
     use crate::testing::{TempDir, run_async};
 
     #[test]
-    fn without_systemd_notifications_do_nothing_and_an_exit_is_a_stop() {
+    fn outside_a_service_notifications_are_ignored_and_a_stop_is_assumed() {
         notify_ready("serving");
         notify_status("serving");
         notify_stopping("leaving");
@@ -263,6 +265,7 @@ mod tests {
         assert_eq!(report, expected);
     }
 
+    /// The process that the test above runs as a service. It appends its observations to `REPORT_PATH`.
     #[test]
     #[ignore = "the service of the test above"]
     fn on_systemd_service_process() {

@@ -1,13 +1,15 @@
 //! Publishes this host's state, health and events to an MQTT broker, for central monitoring.
 //!
 //! Telemetry never influences or delays the cluster. No host acts on these messages (SAFE-11), and they are
-//! the first to be dropped under load (SAFE-12). Signed orders from operators arrive through the same MQTT
-//! session, and are forwarded without being inspected.
+//! the first to be dropped under load (SAFE-12). *Remote orders* (signed commands from operators) arrive
+//! through the same MQTT session, and are forwarded without being inspected.
 //!
 //! Events go through the [`spool`], a queue on disk, and stay there until the broker has acknowledged them.
 //! They therefore survive an outage of the broker or a restart of the agent, but may be delivered twice with
-//! the same id. The state and the health are retained messages, of which only the newest matters, so they are
-//! not spooled.
+//! the same id. The state and the health are not spooled. They are published as retained MQTT messages, and
+//! only the newest one matters.
+//!
+//! Tags such as SAFE-11 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 mod messages;
 mod parts;
@@ -114,7 +116,8 @@ struct TelemetryHandler {
     command_topic: String,
     /// The queue for remote orders, or `None` if this host does not accept any.
     orders: Option<mpsc::Sender<Vec<u8>>>,
-    /// The common prefix of the health topics. Each probe level has a subtopic.
+    /// The common prefix of the health topics. Each probe level (a category of health checks, such as
+    /// liveness) has a subtopic.
     health_topic: String,
     health: SharedHealth,
     members: MemberStatuses,
@@ -170,7 +173,7 @@ impl TelemetryHandler {
         true
     }
 
-    /// Publishes each probe level that has changed in more than the age of its samples.
+    /// Publishes the report of each probe level that has changed. Changes to the ages of samples are ignored.
     fn publish_changed_health(&mut self, client: &AsyncClient) {
         let levels = self.health.levels();
         for (index, level) in levels.into_iter().enumerate() {
@@ -229,7 +232,8 @@ impl SessionHandler for TelemetryHandler {
         self.unacknowledged.clear();
         self.counters.telemetry_connected.set(1);
 
-        // When the previous connection broke, the broker replaced the retained state with the last will.
+        // Publish the state again, because the broker replaced it with the last will when the previous
+        // connection broke.
         if let Some(state) = self.last_state.clone() {
             self.try_publish(Topic::State, state, None, client);
         }
@@ -320,7 +324,7 @@ impl SessionHandler for TelemetryHandler {
     }
 }
 
-/// Encodes the state message, after adding the details that the engine does not know.
+/// Encodes the state message, after adding the details that the agent's decision logic does not track.
 fn encode_state(mut status: Status, members: &MemberStatuses, health: &SharedHealth) -> Vec<u8> {
     health.add_parts_status(&mut status);
     address::add_address_status(&mut status, Path::new(RUN_DIR));

@@ -6,8 +6,11 @@
 //! not stop again.
 //!
 //! Two properties of the kernel's API shape the code. Opening a device starts it, so as much as possible is
-//! checked in sysfs beforehand. Setting the timeout also feeds the device, so the settings of a device that
-//! is inherited from an earlier agent process are only read until this host is known to have quorum.
+//! checked in sysfs beforehand. Setting the timeout also feeds the device, which a host without quorum must
+//! not do. So a restarted agent does not change the settings of an inherited device until it knows that this
+//! host has quorum.
+//!
+//! Tags such as SAFE-4 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 pub(crate) mod deadline;
 pub(crate) mod feeder;
@@ -75,8 +78,8 @@ pub enum WatchdogError {
         /// How many seconds before the timeout the driver acts.
         pretimeout_s: u32,
     },
-    /// The configuration relies on this watchdog to prove that the host is down, but it may fail to reset the
-    /// host.
+    /// According to the configuration, other hosts may assume that this watchdog resets the host, but the
+    /// watchdog may fail to do so.
     UnusableAsProof {
         /// The device.
         device: PathBuf,
@@ -159,10 +162,10 @@ pub trait WatchdogDevice {
     fn clear_pretimeout(&self) -> io::Result<()>;
     /// Feeds the device.
     ///
-    /// SAFE-4: this must also cancel an earlier write of the magic character `V`, which lets a close stop the
-    /// timer. Any write cancels it, but `WDIOC_KEEPALIVE` does not. The kernel remembers a `V` from before
-    /// the device was disabled, and would otherwise stop the device when a later agent is killed (see
-    /// `watchdog_write` and `watchdog_release` in the kernel).
+    /// SAFE-4: an implementation must feed with a write, not with `WDIOC_KEEPALIVE`. After the magic
+    /// character `V` has been written, closing the device stops the timer. The kernel remembers the `V` from
+    /// an earlier disarm, and only another write clears it. If it stayed set, killing the agent would stop
+    /// the watchdog instead of causing a reset (see `watchdog_write` and `watchdog_release` in the kernel).
     fn keep_alive(&self) -> io::Result<()>;
     /// Stops the timer immediately.
     fn disable(&self) -> io::Result<()>;
@@ -233,7 +236,8 @@ impl<D: WatchdogDevice> OpenWatchdog<D> {
 
     /// Configures and feeds a device that has just been opened. The device keeps running after an error.
     pub(crate) fn set_up(&self, timeout: Duration) -> Result<(), WatchdogError> {
-        // Setting the timeout counts as an extra feed, so skip it if the settings are already correct.
+        // Setting the timeout would feed the device an extra time, so skip it if the settings are already
+        // correct.
         if self.check_settings(timeout).is_err() {
             self.set_timeout(timeout)?;
         }
@@ -320,9 +324,9 @@ impl<D: WatchdogDevice> OpenWatchdog<D> {
     /// Feeds the device once more and stops it. After an error, the device is still running, and is returned
     /// so that the caller can try again.
     pub fn disarm(mut self) -> Result<(), (Self, WatchdogError)> {
-        // A magic close takes effect only when the last descriptor is closed, and a busy systemd may hold its
-        // copy for longer than the timeout. So the device is disabled explicitly, and the magic close is the
-        // fallback for drivers that do not support that.
+        // A magic close (writing `V` and then closing the device) takes effect only when the last descriptor
+        // is closed, and a busy systemd may hold its copy for longer than the timeout. So the device is
+        // disabled explicitly, and the magic close is the fallback for drivers that do not support that.
         let stopped = self.device.write(b"V").and_then(|()| match self.device.disable() {
             Err(error) if is_unsupported(&error) => Ok(()),
             result => result,

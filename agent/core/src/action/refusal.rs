@@ -15,12 +15,12 @@ use crate::record::RefusalCode;
 pub enum RequestRefusedError {
     /// This host has no quorum, so the command could conflict with a decision of the other hosts.
     NotQuorate,
-    /// The target cannot be confirmed off, because a member still receives its heartbeats.
+    /// An operator cannot confirm that the target is off, because a member still receives its heartbeats.
     HostStillHeard {
         /// The member that receives the heartbeats.
         heard_by: String,
     },
-    /// The target is not a voting member, so there is no need to fence it or to confirm it off.
+    /// The target is not a voting member, so there is no need to fence it or to confirm that it is off.
     NotInElectorate,
     /// The target is this host, which cannot fence itself.
     CannotFenceSelf {
@@ -35,7 +35,8 @@ pub enum RequestRefusedError {
     DeathStatementRejected(String),
     /// The configuration lists operators' keys, and the command is not signed with any of them (SAFE-7).
     Unsigned,
-    /// The intent cannot be recorded, because writing the audit log fails with this error (SAFE-5).
+    /// The command must be logged before it is carried out (SAFE-5), but writing the audit log fails with
+    /// this error.
     JournalFailing(String),
     /// The target is already being fenced.
     FenceUnderWay,
@@ -49,10 +50,10 @@ pub enum RequestRefusedError {
         /// The name of that host.
         decider: String,
     },
-    /// The target cannot be unfenced, because it is still a voting member.
+    /// The target cannot be unfenced (allowed to return after a fence), because it is still a voting member.
     StillInElectorate {
-        /// Whether the target is reachable, and so needs no unfencing. Otherwise it has not been confirmed
-        /// off yet.
+        /// `true` if the target is reachable, and so needs no unfencing. `false` if it is unreachable, but
+        /// has not been confirmed to be off yet.
         is_connected: bool,
     },
     /// The target is leaving the cluster, and is still running.
@@ -77,7 +78,7 @@ pub enum RequestRefusedError {
     },
     /// The requested host cannot run the workload now. If no host was requested, none of the candidates can.
     NoDestination {
-        /// The obstacle on each host.
+        /// An explanation of why each host cannot run the workload.
         reason: String,
     },
     /// The requested duration exceeds the limit.

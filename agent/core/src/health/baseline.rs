@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 /// The number of samples that are needed before anomalies are reported.
 const WARM_UP_SAMPLES: u32 = 30;
-/// The weight of a new sample in the long run. At one sample per minute, the average covers about five hours.
+/// The lower limit for the weight of a new sample in the moving average. At one sample per minute, the
+/// average covers about five hours.
 const MIN_SAMPLE_WEIGHT: f64 = 1.0 / 300.0;
 /// A value is anomalous only if it is more than this many standard deviations from the mean.
 const ANOMALY_STD_DEVIATIONS: f64 = 2.0;

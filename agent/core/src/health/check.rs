@@ -15,8 +15,8 @@ use palisade_config::{Probe, ProbeKind, Workload};
 /// The interval between checks until the first answer, so that a completed start is noticed quickly. This is
 /// also the shortest interval between retries after a failure.
 const FAST_CHECK_INTERVAL: Duration = Duration::secs(1);
-/// The extra time that a virtual machine gets to boot and connect its QEMU guest agent. Its `start_timeout`
-/// only covers the start in libvirt.
+/// The extra time that a virtual machine gets to boot and connect its QEMU guest agent. The `start_timeout`
+/// setting only covers the time that libvirt takes to launch the machine.
 const GUEST_BOOT_TIME: Duration = Duration::secs(300);
 
 /// The result of running one health check once.
@@ -170,9 +170,9 @@ impl CheckTracker {
         Duration(overrun_ms.max(late_start_ms))
     }
 
-    /// Records that the check's program has exited with status 1. This is reported, but never causes a
-    /// restart. The status is ambiguous: it means a warning for a Nagios plug-in, and a failure for most
-    /// other programs. Earlier releases counted it as an answer from the service.
+    /// Records that the check's program has exited with status 1. The result is reported, but never causes a
+    /// restart, because the status is ambiguous: it means a warning for a Nagios plug-in, and a failure for
+    /// most other programs. As in earlier releases, it counts as an answer from the service.
     fn handle_exit_status_1(&mut self, reason: &str, now: Time) {
         self.has_answered = true;
         self.consecutive_failures = 0;
@@ -205,8 +205,8 @@ impl CheckTracker {
         }
     }
 
-    /// Whether this check queries a virtual machine that may still be booting. Only the elapsed time can
-    /// tell, because libvirt reports the same error for a booting machine as for one without a guest agent.
+    /// Whether this check queries a virtual machine that may still be booting. This is judged by the elapsed
+    /// time, because libvirt reports the same error for a booting machine as for one without a guest agent.
     fn may_guest_be_booting(&self, now: Time) -> bool {
         let boot_time = if self.was_started_by_agent { GUEST_BOOT_TIME } else { Duration(0) };
         matches!(self.probe.kind, ProbeKind::GuestAgent(_))
@@ -332,7 +332,8 @@ mod tests {
         ] {
             assert_eq!(health_after(checks(true), samples), expected, "{samples}");
         }
-        // A workload that was found running may have answered before, so its silence is not a failed start.
+        // A workload that was found running may have answered before, so its failed checks do not count as a
+        // failed start.
         assert_eq!(health_after(checks(false), "rrrrrrrr"), ".....ffH");
     }
 

@@ -14,7 +14,7 @@ impl Status {
     /// Evaluates `probe` against this status.
     #[must_use]
     pub fn answer_probe(&self, probe: ClusterProbe) -> ProbeFinding {
-        // A host that is still joining knows too little about the others, which does not make it unhealthy.
+        // A host that is still joining knows too little about the others to evaluate these probes.
         if !self.admitted {
             return ProbeFinding::unknown(NOT_A_MEMBER);
         }
@@ -60,8 +60,9 @@ fn describe_reachability(status: &Status) -> String {
     format!("{} of {} members are reachable{witness}", status.view.len(), status.electorate.len())
 }
 
-/// Checks the connections to the other hosts' fence devices. The result is degraded if a device is
-/// unverified, and failed if that leaves a host without any verified device.
+/// Checks the connections to the other hosts' fence devices. A device is *verified* if it has recently passed
+/// a connection test. The result is degraded if a device is unverified, and failed if a host has no verified
+/// device left.
 fn check_fence_paths(status: &Status) -> ProbeFinding {
     // A host in maintenance is never fenced, and may have no power at all.
     let is_in_maintenance = |path: &FencePathStatus| {
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_cannot_be_fenced_is_named_once() {
+    fn unfenceable_host_is_listed_only_once() {
         let mut status = healthy_status();
         status.fence_paths =
             vec![path("bmc-b", "b"), path("bmc-c", "c"), path("pdu-b", "b"), path("pdu-c", "c")];

@@ -119,8 +119,8 @@ impl HostProbes {
         if let ProbeSample::Capacity(capacity) = sample {
             self.add_capacity_sample(id, capacity, now);
         }
-        // Leave the metrics of other probes alone. A probe with a long interval would otherwise lose its
-        // metrics between two of its runs.
+        // Drop outdated metrics, but not those of other probes. A probe with a long interval would otherwise
+        // lose its metrics between two of its runs.
         self.metrics.retain(|_, metric| {
             let is_from_other_probe = metric.source.is_some_and(|source| source != id);
             is_from_other_probe || now.since(metric.measured_at) <= METRIC_MAX_AGE
@@ -241,7 +241,8 @@ impl HostProbes {
     }
 }
 
-/// Returns the limit in °C that the sensor behind a temperature metric reports for itself.
+/// Returns the critical temperature in °C of the sensor that `metric_name` refers to, if the sensor reports
+/// one.
 fn critical_temperature(capacity: &CapacitySample, metric_name: &str) -> Option<f64> {
     let sensor = metric_name.strip_prefix("temperature ")?;
     let (_, critical_millicelsius) = capacity.temperature_millicelsius.get(sensor)?;

@@ -157,7 +157,7 @@ mod tests {
             ("hffhff", "hhhhhh"),
             ("hfffhh", "hhhffh"),
             ("hfffhfhh", "hhhffffh"),
-            // Mixed samples change the verdict only as far as all of them agree.
+            // After a mix of degraded and failed (or healthy) samples, the verdict becomes degraded.
             ("hfdf", "hhhd"),
             ("hfdffff", "hhhdddf"),
             ("hfffdh", "hhhffd"),

@@ -49,8 +49,8 @@ pub struct UnhealthyProbe {
 impl UnhealthyProbe {
     /// Whether the probe should be reported to the other hosts as failing.
     ///
-    /// One failed or inconclusive sample is enough. Reporting early lets the hosts recognise a failure that
-    /// affects many of them, before any of them acts on its own verdict.
+    /// One failed or inconclusive sample is enough. If a failure affects many hosts at once, this early
+    /// report lets each host learn of that before it reacts to its own failed probe.
     #[must_use]
     pub fn is_failing(&self) -> bool {
         match (self.verdict, self.last_sample_verdict) {

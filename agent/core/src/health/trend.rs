@@ -21,7 +21,8 @@ struct TimeScale {
     horizon_secs: u64,
 }
 
-/// The longest scale detects growth that happens only once a day, such as that from a nightly backup.
+/// The time scales, shortest first. The longest scale detects growth that happens only once a day, such as
+/// that from a nightly backup.
 const SCALES: [TimeScale; 5] = [
     TimeScale { period_secs: MINUTE, horizon_secs: 20 * MINUTE },
     TimeScale { period_secs: 10 * MINUTE, horizon_secs: 4 * HOUR },
@@ -37,7 +38,8 @@ pub struct Trend([SampleHistory; SCALES.len()]);
 impl Trend {
     /// Records a measurement, and returns the predicted time until the metric reaches `limit`.
     ///
-    /// Returns `None` if the limit has already been reached, or if no scale expects that within its horizon.
+    /// Returns `None` if the limit has already been reached, or if no scale predicts that it will be reached
+    /// within that scale's horizon.
     pub fn observe(&mut self, now: Time, value: f64, limit: f64) -> Option<Duration> {
         if !value.is_finite() {
             return None;
@@ -96,7 +98,7 @@ mod tests {
 
     /// Samples `percent` once a minute for 20 days. Returns the minute of the first prediction, and the
     /// predicted number of hours until 100 %.
-    fn first_forecast(percent: fn(f64) -> f64) -> Option<(u32, u64)> {
+    fn first_prediction(percent: fn(f64) -> f64) -> Option<(u32, u64)> {
         let mut trend = Trend::default();
         (0..20 * 1440).find_map(|minute| {
             let time_left = trend.observe(Time(u64::from(minute) * 60_000), percent(minute.into()), 100.0)?;
@@ -106,13 +108,13 @@ mod tests {
 
     #[test]
     fn steady_growth_is_predicted_before_the_limit_is_reached() {
-        assert_eq!(first_forecast(|minute| 80.0 + minute), Some((3, 1)));
-        assert_eq!(first_forecast(|minute| 50.0 + minute / 10.0), Some((90, 7)));
-        assert_eq!(first_forecast(|minute| 60.0 + minute / 128.0), Some((2240, 48)));
+        assert_eq!(first_prediction(|minute| 80.0 + minute), Some((3, 1)));
+        assert_eq!(first_prediction(|minute| 50.0 + minute / 10.0), Some((90, 7)));
+        assert_eq!(first_prediction(|minute| 60.0 + minute / 128.0), Some((2240, 48)));
         // Usage grows by 4 % each night.
-        assert_eq!(first_forecast(|minute| 53.0 + 4.0 * (minute / 1440.0).floor()), Some((10 * 1440, 42)));
+        assert_eq!(first_prediction(|minute| 53.0 + 4.0 * (minute / 1440.0).floor()), Some((10 * 1440, 42)));
         // Usage starts to grow after ten days without change.
-        assert_eq!(first_forecast(|minute| 80.0 + (minute - 14_400.0).max(0.0) / 10.0), Some((14_430, 3)));
+        assert_eq!(first_prediction(|minute| 80.0 + (minute - 14_400.0).max(0.0) / 10.0), Some((14_430, 3)));
     }
 
     #[test]
@@ -126,7 +128,7 @@ mod tests {
             |minute| 60.0 + minute / 10_000.0 + (minute - 3000.0).clamp(0.0, 60.0) / 12.0,
         ];
         for (index, percent) in harmless.into_iter().enumerate() {
-            assert_eq!(first_forecast(percent), None, "{index}");
+            assert_eq!(first_prediction(percent), None, "{index}");
         }
     }
 }

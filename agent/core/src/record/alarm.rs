@@ -45,14 +45,15 @@ pub enum AlarmCode {
     StorageFailed,
     /// A host cannot be fenced.
     FenceFailed,
-    /// A failed probe requires this host to reboot, but the agent holds the reboot back, for example because
+    /// A failed probe requires this host to reboot, but the agent postpones the reboot, for example because
     /// the other hosts would lose their quorum.
     SelfFenceWithheld,
     /// The new configuration was rejected, so this host is still using the previous one.
     ConfigurationRefused,
     /// The configuration has a setting that an earlier release accepted, but that is now known to be unsafe.
     ConfigurationUnsafe,
-    /// An operator has confirmed that a host is dead, and the witness has not agreed yet.
+    /// An operator has confirmed that a host is dead, but the confirmation has not taken effect yet, for
+    /// example because it needs the witness's agreement.
     ConfirmationWaits,
     /// A host's packets cannot be decoded, because it uses a different key, cluster name or protocol version.
     HostNotUnderstood,
@@ -118,7 +119,7 @@ pub enum AlarmCode {
     WorkloadNotKilled,
     /// Events cannot be delivered to central monitoring, or cannot be stored for later delivery.
     TelemetryFailed,
-    /// This host refuses a workload, because the workload could start here without the agent.
+    /// This host refuses to run a workload, because the workload could start here without the agent.
     HostNotArmed,
     /// A workload is still running, although it has been removed from the configuration.
     WorkloadUnguarded,
@@ -189,7 +190,7 @@ pub enum AlarmCode {
     UnmanagedOverdue,
     /// Fencing relies on the hardware watchdog, which has not passed its test on this machine.
     WatchdogUntested,
-    /// The forecast shows that failover would not succeed if a particular host were lost.
+    /// Failover is predicted to fail if a particular host were lost.
     #[serde(rename = "loss_not_covered")]
     HostLossNotCovered,
     /// A component of this host is faulty, or is running out of capacity.
@@ -208,7 +209,8 @@ pub enum AlarmCode {
     Other,
 }
 
-/// The name of each code in the engine snapshots that are stored in recordings.
+/// The name of each code in a snapshot of the agent's state. Such snapshots are stored in the recordings for
+/// `palisade replay`.
 ///
 /// The entries must be sorted both by code and by name. The first release processed alarms in the order of
 /// these names, and replaying its recordings depends on that order.
@@ -372,7 +374,7 @@ pub struct AlarmSubject {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "note")]
     pub plan_or_drill: Option<String>,
-    /// The affected component of the host, by the id that `palisade health accept` takes.
+    /// The affected component of the host, identified by the id that is passed to `palisade health accept`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "part")]
     pub host_part: Option<String>,

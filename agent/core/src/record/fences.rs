@@ -142,7 +142,7 @@ impl Record for Dead {
 }
 
 /// A host has been proven to be cut off from its storage or network. The host may still be running, and its
-/// vote still counts.
+/// vote still counts towards a quorum.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Isolated {
     /// The isolated host.

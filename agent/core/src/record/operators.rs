@@ -7,8 +7,8 @@ use super::{
     reason,
 };
 
-/// An operator has stopped or started a workload. After a reboot, the agent restores the list of stopped
-/// workloads from the last record of this kind.
+/// An operator has changed the desired state of a workload, by stopping or starting it. After a reboot, the
+/// agent restores the list of stopped workloads from the last record of this kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Desired {
     /// Increases with each change.
@@ -35,7 +35,7 @@ impl Record for Desired {
 }
 
 /// An operator has drained a host, changed its maintenance state, changed whether a workload is managed, or
-/// armed or disarmed fencing.
+/// disarmed (suspended) or re-armed automatic fencing.
 ///
 /// The record contains all of these settings. After a reboot, the agent restores them from the last record of
 /// this kind.

@@ -35,7 +35,7 @@ pub enum FenceReason {
     PartlyConnected,
     /// The host's virtual machines hang on storage that another host can still read.
     LostStorage,
-    /// The host has lost its storage, and no fence device can power it off, so the coordinator orders it to reboot.
+    /// The host has lost its storage, and no fence device can power it off, so it is told to reboot itself.
     LostStorageWithoutDevice,
     /// An operator requested the fence.
     Operator {
@@ -126,7 +126,7 @@ pub enum ProofBasis {
         /// The text of the confirmation.
         statement: String,
     },
-    /// Another member has the proof, and has reported it.
+    /// Another member has obtained the evidence, and has reported the result.
     #[serde(rename = "told")]
     ReportedByPeer {
         /// The name of that member.
@@ -177,7 +177,7 @@ pub enum WithheldStep {
     Other,
 }
 
-/// The reason why the agent skipped a [`WithheldStep`].
+/// The reason why the agent skipped a [`WithheldStep`]. The *target* is the host that is being fenced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WithheldReason {
@@ -195,7 +195,7 @@ pub enum WithheldReason {
     QuorumLost,
     /// This host is no longer the coordinator, the member that is in charge of fencing.
     NotCoordinator,
-    /// Writing the intent to the audit log took too long.
+    /// A command must be written to the audit log before it is sent, and that write took too long.
     JournalSlow,
     /// The limit on the number of fences within a period has been reached.
     BudgetSpent,
@@ -208,7 +208,8 @@ pub enum WithheldReason {
     /// The target was already off before any command was sent.
     #[serde(rename = "was_off")]
     AlreadyOff,
-    /// Every reachable host may be about to be powered off itself, so fencing could leave no host running.
+    /// A power-off command may still be pending for this host and for every host that it can reach. Powering
+    /// off the target too could leave no host running.
     #[serde(rename = "off_under_way")]
     OwnPowerOffPending,
     /// The target still has time to return, because `fence_delay` has not elapsed.

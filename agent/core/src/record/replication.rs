@@ -114,8 +114,8 @@ pub struct DataLoss {
 }
 
 impl DataLoss {
-    /// Describes the loss. `format_time` formats the moment that lies the given number of milliseconds before
-    /// the record.
+    /// Describes the loss. `format_time` formats a point in time, which it receives as the number of
+    /// milliseconds before this record.
     pub fn describe(&self, format_time: &dyn Fn(u64) -> String) -> String {
         let Self {
             workload,

@@ -2,8 +2,8 @@
 //!
 //! A *workload* is a service or virtual machine that runs on one host at a time. A start produces these
 //! records in order: the coordinator (the member that assigns workloads) chooses a host ([`Placed`]), that
-//! host announces the start to the others ([`Claimed`]), records its intent ([`StartIntended`]), and then
-//! reports each change of state ([`Workload`]).
+//! host announces the start to the others ([`Claimed`]), logs that it is about to start the workload
+//! ([`StartIntended`]), and then reports each change of state ([`Workload`]).
 //!
 //! Tags such as SAFE-5 refer to the safety rules in `agent/ARCHITECTURE.md`.
 

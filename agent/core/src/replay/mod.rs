@@ -63,7 +63,7 @@ impl StepOutcome {
         for action in engine.pending_actions() {
             has_actions = true;
             buffer.clear();
-            // Serialising plain data cannot fail. If it did, the placeholder would still change the digest.
+            // Serialising plain data cannot fail. If it did, a placeholder byte would be hashed instead.
             buffer = postcard::to_extend(action, buffer).unwrap_or_else(|_| vec![u8::MAX]);
             hasher.update(&buffer);
             if let EngineAction::Record { event, .. } = action {

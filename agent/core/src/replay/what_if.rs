@@ -7,8 +7,8 @@
 //! To avoid differences that are only artefacts of the replay, the inputs of the what-if engine are adjusted
 //! in four ways:
 //!
-//! - Acknowledgements and votes refer to the message that the what-if engine had sent at that time.
-//! - The timer fires whenever the what-if engine has asked for it.
+//! - Acknowledgements and votes from peers are rewritten to refer to the messages of the what-if engine.
+//! - The what-if engine gets a timer tick whenever it asks for one, even if the recording has none.
 //! - Once the engines have diverged, writes to the journal (the audit log) complete immediately.
 //! - A fence device's answer is delivered only if both engines sent the same command.
 
@@ -24,7 +24,8 @@ use crate::record::Event;
 use crate::{Engine, EngineInput};
 use palisade_config::{ConfigError, TimingOverride};
 
-/// How many sent messages are remembered. This is far more than are sent during the lifetime of a vote.
+/// How many sent messages are remembered. Votes refer to the message that they answer, so this must be more
+/// than the number of messages that are sent before a vote expires.
 const MAX_SENT_MESSAGES: usize = 4096;
 /// The limit on extra timer ticks between two recorded inputs, which are at most a heartbeat interval apart.
 const MAX_EXTRA_TICKS: usize = 10_000;
@@ -130,7 +131,8 @@ fn compare_events(
 struct EnginePair {
     original: TrackedEngine,
     what_if: TrackedEngine,
-    /// Whether the engines have acted differently. From then on, their journal tickets no longer correspond.
+    /// Whether the engines have acted differently. From then on, the same ticket (the id of a journal write)
+    /// may refer to different writes in the two engines.
     has_diverged: bool,
 }
 

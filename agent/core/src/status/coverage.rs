@@ -136,7 +136,8 @@ impl FailoverCoverage {
         match concern {
             // A workload that is already down is a current fault, which is reported elsewhere.
             ClusterConcern::WorkloadDown(_) => {}
-            // With only two replicas, blocked writes are the intended effect of `synchronous_strict`.
+            // The `synchronous_strict` setting blocks writes while there is no standby. With only two
+            // replicas, the operator has therefore chosen that losing one of them blocks writes.
             ClusterConcern::WritesWouldBlock(workload) if has_at_most_two_replicas(own_status, workload) => {
                 if !self.manual_failover_workloads.contains(workload) {
                     self.manual_failover_workloads.push(workload.clone());
@@ -161,8 +162,8 @@ impl FailoverCoverage {
         }
     }
 
-    /// Adds a problem to the gap with the same cause, or creates that gap. Problems of workloads share a gap
-    /// only if they also have the same reason.
+    /// Adds a problem to the gap with the same cause, or creates that gap. If the problem concerns a
+    /// workload, the gap must also have the same reason.
     fn add_gap(
         &mut self,
         cause: CoverageGapCause,
@@ -231,7 +232,7 @@ fn has_at_most_two_replicas(status: &Status, workload: &str) -> bool {
     replication.is_some_and(|replication| replication.replicas.len() <= 2)
 }
 
-/// Returns the cause and the reason why `workload` would not recover.
+/// Returns the kind of problem that would keep `workload` from recovering, and an explanation.
 ///
 /// Returns `None` if there is nothing to fix, because the configuration rules out a failover or the workload
 /// is only waiting for a workload that it depends on.
@@ -250,9 +251,9 @@ fn find_workload_gap(workload: &WorkloadForecast, reports: &[Status]) -> Option<
     }
 }
 
-/// Returns the cause and the reason for a workload that no other host could take over, or `None` if the
-/// configuration intends this. `obstacles` has one entry for each other host that is configured for the
-/// workload.
+/// Returns the kind of problem and an explanation for a workload that no other host could take over. Returns
+/// `None` if the workload is deliberately configured that way. `obstacles` has one entry for each other host
+/// that is configured for the workload.
 fn find_stranded_workload_gap(
     workload: &str,
     obstacles: &[(String, TakeoverObstacle)],

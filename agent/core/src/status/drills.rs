@@ -2,14 +2,15 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The target of a drill. Fencing it does not count against the limit on fences, and cannot cause the host to
-/// be quarantined for being fenced too often.
+/// An exemption for the host that a drill fences. That fence does not count against the limit on the number
+/// of fences within a period, and cannot cause the host to be quarantined (kept off for being fenced too
+/// often).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BudgetExemption {
     /// The name of the host.
     pub host: String,
-    /// The host's identity in the cluster. This changes when the host reboots, so later fences count as
-    /// usual.
+    /// The host's identity in the cluster. The identity changes when the host reboots, so the exemption does
+    /// not apply to later fences.
     pub incarnation: String,
     /// The time until the exemption expires.
     #[serde(rename = "left_ms")]

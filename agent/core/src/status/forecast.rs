@@ -91,14 +91,13 @@ impl Forecast {
             && self.unprotected_objections().next().is_none()
     }
 
-    /// Whether the departure stops the hosts' virtual machines at a time that an operator chooses, so that
-    /// the operator could move them first. A drain does not stop virtual machines, and a failure cannot be
-    /// postponed.
-    fn stops_guests_by_choice(&self) -> bool {
+    /// Whether an operator is deliberately taking the hosts down, and could therefore move their virtual
+    /// machines away first. This excludes a drain, which leaves the hosts running, and real failures.
+    fn is_deliberate_shutdown(&self) -> bool {
         matches!(self.departure, DepartureKind::Leave | DepartureKind::Drill)
     }
 
-    /// Whether the survivors would get the proof that they need before they can start the workloads.
+    /// Whether the survivors could establish that the departing hosts no longer run any workloads.
     #[must_use]
     pub fn would_get_proof(&self) -> bool {
         self.departure.is_planned() || self.fences.iter().all(|fence| fence.would_succeed(self.departure))
@@ -169,7 +168,7 @@ pub struct FenceForecast {
     /// The member that would power the host off.
     #[serde(rename = "by")]
     pub fenced_by: Option<String>,
-    /// The host's power devices that have passed their last test from that member.
+    /// The host's power devices that worked when that member last tested them.
     pub devices: Vec<String>,
     /// Why the power devices could not confirm that the host is off.
     pub obstacle: Option<FenceObstacle>,
@@ -177,8 +176,8 @@ pub struct FenceForecast {
     /// on.
     #[serde(rename = "watchdog_ms")]
     pub watchdog_bound_ms: Option<u64>,
-    /// Whether the host can be cut off from storage or the network, and this isolation is enough to start all
-    /// of its workloads elsewhere.
+    /// Whether the host can be isolated (cut off from storage or the network) in a way that makes it safe to
+    /// start all of its workloads elsewhere.
     pub isolation_suffices: bool,
 }
 
@@ -211,16 +210,16 @@ pub enum FenceObstacle {
     /// The limit on the number of fences within a period has been reached.
     #[serde(rename = "budget")]
     BudgetSpent,
-    /// The fencing member cannot write its audit log, which it must do before each command.
+    /// The member that would fence the host cannot write its audit log, which it must do before each command.
     #[serde(rename = "journal")]
     JournalFailed,
-    /// The fencing member has not reported the state of its fence devices.
+    /// The member that would fence the host has not reported the state of its fence devices.
     #[serde(rename = "unreported")]
     DevicesUnreported,
-    /// The fencing member has not tested the named device recently.
+    /// The member that would fence the host has not tested the named device recently.
     #[serde(rename = "untested")]
     DeviceUntested(String),
-    /// The named device has failed its last test from the fencing member.
+    /// The named device failed when the member that would fence the host last tested it.
     #[serde(rename = "fails")]
     DeviceFailedTest(String),
 }

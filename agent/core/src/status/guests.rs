@@ -11,7 +11,7 @@ use crate::guest::GuestStateLocation;
 /// The state of a workload's guest, as seen by the reporting host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestStatus {
-    /// The amount of memory that placement reserves for the guest.
+    /// The amount of memory that is reserved for the guest when a host is chosen for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "memory")]
     pub memory_bytes: Option<u64>,
@@ -76,7 +76,8 @@ impl Status {
                 && reported.running_host() == Some(&peer.host)
                 && let Some(guest) = &reported.guest
             {
-                // In heartbeats, a guest that is being migrated away looks as if it were stopping.
+                // In heartbeats, a guest that is being migrated away looks as if it were stopping. The peer's
+                // own status shows that the guest is still running, so correct that.
                 workload.transitioning_hosts.retain(|host| *host != peer.host);
                 workload.claimed_on.retain(|host| *host != peer.host);
                 workload.guest = Some(guest.clone());

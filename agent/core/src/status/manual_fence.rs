@@ -27,7 +27,7 @@ crate::states! {
         Off = "off",
         /// The power devices have failed, but the host has been isolated.
         Isolated = "isolated",
-        /// The fence has ended, because the host was proven dead in another way.
+        /// The fence is no longer needed, because other evidence has shown that the host is dead.
         Superseded = "superseded",
         /// All devices have failed. The agent will try again.
         Failed = "failed",

@@ -39,9 +39,9 @@ pub struct NoteHead {
 }
 
 impl NoteHead {
-    /// The prefix of a drill's note, which is followed by the drill's number.
+    /// The name prefix of a note about a drill. The drill's number follows.
     pub const DRILL_PREFIX: &str = "drill-";
-    /// The prefix of the note about a plan's latest run, which is followed by the plan's name.
+    /// The name prefix of the note about a plan's latest run. The plan's name follows.
     pub const PLAN_PREFIX: &str = "plan-";
 
     /// Whether this version supersedes `other`.

@@ -288,8 +288,8 @@ impl ReplicationStatus {
             if replica.host == peer_host {
                 *replica = ReplicaStatus {
                     state: std::mem::take(&mut replica.state),
-                    // Both hosts must consider the replica in sync, because its own host refuses to take over
-                    // until it has learned that too.
+                    // The replica counts as in sync only if both reports agree. The replica's own host
+                    // refuses to take over until it has learned that the replica is in sync.
                     is_in_sync: replica.is_in_sync && reported.is_in_sync,
                     out_of_sync_for_ms: replica.out_of_sync_for_ms,
                     // An agent of version 0.3 does not set `has_host_answered`, but does report an activity.

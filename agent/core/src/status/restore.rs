@@ -38,8 +38,9 @@ impl WorkloadStatus {
         }
         let Some(replication) = &self.replication else { return Ok(RestoredDataRole::LiveData) };
 
-        // SAFE-13: the workload starts on its last primary, so restoring there is safe. Anywhere else, the
-        // restore is safe only if no other host can have a replica that could take over with the old data.
+        // SAFE-13: the workload will next start on the host of its last primary (the replica that accepted
+        // writes), so restoring there is safe. Anywhere else, the restore is safe only if no other host can
+        // have a replica that could take over with the old data.
         if replication.last_primary.as_deref() == Some(local_host)
             && has_usable_replica(replication, local_host)
         {
@@ -74,7 +75,7 @@ mod tests {
     use crate::status::ReplicaStatus;
 
     #[test]
-    fn safe_13_restore_is_allowed_only_on_the_replica_that_starts_next() {
+    fn safe_13_restore_is_refused_if_another_replica_could_undo_it() {
         let refused_for_usable_replica = Err("b has a usable replica");
         // Each case has the states of the replicas on hosts a and b, the last primary, and the expected
         // result of a restore on host a.

@@ -12,8 +12,8 @@ pub struct SiteStatus {
     pub name: String,
     /// Whether the configuration names this site as the `preferred_site`.
     pub preferred: bool,
-    /// Whether this site would keep running if the link between the sites failed now. Absent unless both
-    /// sites have members, and in the status of an earlier release.
+    /// Whether this site would keep running if the link between the sites failed now. Absent if one of the
+    /// sites has no members, or if the status comes from an earlier release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "goes_on")]
     pub survives_partition: Option<bool>,

@@ -75,7 +75,7 @@ states! {
         Suspect = "suspect",
         /// The host is being fenced.
         Fencing = "fencing",
-        /// The host has been cut off from storage or the network, but is not confirmed off yet.
+        /// The host has been cut off from storage or the network, but may still be running.
         Isolated = "isolated",
         /// The host is confirmed to be running no workloads.
         Dead = "dead",
@@ -159,7 +159,7 @@ states! {
         Reached = "reached",
         /// No other host has ever been able to connect.
         NeverReached = "never_reached",
-        /// A host that could connect before has just failed to, which may be temporary.
+        /// A host that could connect before has failed its latest attempt. The failure may be temporary.
         Failing = "failing",
         /// A host that could connect before no longer can.
         Lost = "lost",

@@ -25,7 +25,8 @@ pub struct StateAges {
     began: BTreeMap<String, Option<Time>>,
     /// Whether this host has had a quorum since it booted. Until then, it knows little about the cluster.
     was_quorate: bool,
-    /// After a restart of the agent, the time until which alarms keep their start times while they are inactive.
+    /// Until this time, the start times of inactive alarms are kept. This gives a restarted agent time to
+    /// raise the alarms again.
     #[serde(skip)]
     keep_alarms_until: Option<Time>,
 }
@@ -35,9 +36,9 @@ pub struct StateAges {
 enum Onset {
     /// The condition is known to have begun at this time.
     At(Time),
-    /// The condition has no start time of its own. A new condition is assumed to have begun now, unless this
-    /// host has only just joined the cluster. In that case the start is unknown.
-    JustObserved,
+    /// The condition is assumed to have begun when it is first observed. If this host has only just joined
+    /// the cluster, the condition may be older, so its start is recorded as unknown.
+    FirstObservation,
 }
 
 impl StateAges {
@@ -93,7 +94,7 @@ impl AgeUpdate<'_> {
         for (index, alarm) in status.alarm_codes.iter_mut().enumerate() {
             let key = alarm_key(alarm, status.alarms.get(index));
             if status.quorate {
-                alarm.active_for_ms = self.track(key, Onset::JustObserved);
+                alarm.active_for_ms = self.track(key, Onset::FirstObservation);
             } else if is_about_operator_setting(alarm.code) {
                 self.active_keys.push(key);
             } else {
@@ -103,11 +104,13 @@ impl AgeUpdate<'_> {
     }
 
     fn track_host(&mut self, host: &mut HostStatus) {
-        host.state_for_ms = self.track(format!("state {} {}", host.name, host.state), Onset::JustObserved);
+        host.state_for_ms =
+            self.track(format!("state {} {}", host.name, host.state), Onset::FirstObservation);
         if host.maintenance_remaining_ms.is_some() {
-            host.maintenance_for_ms = self.track(format!("maintenance {}", host.name), Onset::JustObserved);
+            host.maintenance_for_ms =
+                self.track(format!("maintenance {}", host.name), Onset::FirstObservation);
         } else if host.drained {
-            host.drained_for_ms = self.track(format!("drained {}", host.name), Onset::JustObserved);
+            host.drained_for_ms = self.track(format!("drained {}", host.name), Onset::FirstObservation);
         }
     }
 
@@ -123,7 +126,7 @@ impl AgeUpdate<'_> {
             .filter_map(|host| host.heard_ago_ms)
             .min();
         let onset = match host_silent_ms {
-            None | Some(0) => Onset::JustObserved,
+            None | Some(0) => Onset::FirstObservation,
             Some(silent_ms) => Onset::At(Time(self.now.0.saturating_sub(silent_ms))),
         };
         workload.down_for_ms = self.track(format!("down {}", workload.name), onset);
@@ -132,7 +135,7 @@ impl AgeUpdate<'_> {
     fn track_uptime(&mut self, workload: &mut WorkloadStatus) {
         if let Some(host) = workload.running_host() {
             let key = format!("runs {} {host}", workload.name);
-            workload.running_for_ms = self.track(key, Onset::JustObserved);
+            workload.running_for_ms = self.track(key, Onset::FirstObservation);
         }
     }
 
@@ -140,11 +143,11 @@ impl AgeUpdate<'_> {
         let Some(replication) = &mut workload.replication else { return };
         if !replication.has_two_in_sync() {
             let key = format!("single copy {}", workload.name);
-            replication.no_redundancy_for_ms = self.track(key, Onset::JustObserved);
+            replication.no_redundancy_for_ms = self.track(key, Onset::FirstObservation);
         }
         for replica in replication.replicas.iter_mut().filter(|replica| !replica.is_in_sync) {
             let key = out_of_sync_key(&workload.name, &replica.host);
-            replica.out_of_sync_for_ms = self.track(key, Onset::JustObserved);
+            replica.out_of_sync_for_ms = self.track(key, Onset::FirstObservation);
         }
     }
 
@@ -152,8 +155,8 @@ impl AgeUpdate<'_> {
     fn track(&mut self, key: String, onset: Onset) -> Option<u64> {
         let start_if_new = match onset {
             Onset::At(time) => Some(time),
-            Onset::JustObserved if self.ages.was_quorate => Some(self.now),
-            Onset::JustObserved => None,
+            Onset::FirstObservation if self.ages.was_quorate => Some(self.now),
+            Onset::FirstObservation => None,
         };
         let began = *self.ages.began.entry(key.clone()).or_insert(start_if_new);
         self.active_keys.push(key);
@@ -182,7 +185,7 @@ const ALARM_KEY_PREFIX: &str = "alarm ";
 /// includes the message.
 fn alarm_key(alarm: &AlarmStatus, message: Option<&String>) -> String {
     let AlarmStatus { code, subject, .. } = alarm;
-    let can_occur_repeatedly = matches!(
+    let can_have_several_instances = matches!(
         code,
         AlarmCode::LinkClosed
             | AlarmCode::PrivilegeMissing
@@ -194,7 +197,7 @@ fn alarm_key(alarm: &AlarmStatus, message: Option<&String>) -> String {
             | AlarmCode::RecoveryTargetMissed
     );
     let suffix = match message {
-        Some(message) if can_occur_repeatedly => message.as_str(),
+        Some(message) if can_have_several_instances => message.as_str(),
         _ => "",
     };
     let subject_names = [&subject.host, &subject.workload, &subject.device, &subject.probe, &subject.storage]

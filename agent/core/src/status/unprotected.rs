@@ -62,8 +62,10 @@ impl HostUnprotectedGuests {
         self.describe_guests(false, departure).map(|description| format!("{description}. {REMEDY}"))
     }
 
-    /// Returns a remark about ignored guests, or about a missing report. Hosts with an older release send no
-    /// report. A [warning](Self::warning) about that would block their reboot, and with it their upgrade.
+    /// Returns a remark about ignored guests, or about a missing report.
+    ///
+    /// A missing report is not a [warning](Self::warning), because a warning blocks a planned reboot. Hosts
+    /// with an older release never send a report, and could then not be rebooted for their upgrade.
     #[must_use]
     pub fn note(&self, departure: DepartureKind) -> Option<String> {
         match self.guests {

@@ -1,15 +1,15 @@
 //! Points out failover paths that have never been exercised.
 //!
 //! Two cases are reported: a workload that has never run on one of its configured hosts, and a workload to
-//! which no other host has ever been able to connect. Neither is a fault, but both can hide one until a real
-//! failover.
+//! which no other host has ever been able to connect. Neither is a fault in itself, but in both cases a fault
+//! could go unnoticed until a real failover.
 
 use std::collections::BTreeMap;
 
 use super::{PeerCheckState, Status, WorkloadStatus, join_with_and};
 
-/// The maximum number of workloads that one message names. Any further workloads are only counted.
-const MAX_NAMED_WORKLOADS: usize = 5;
+/// The maximum number of workloads that one message lists. Any further workloads are only counted.
+const MAX_LISTED_WORKLOADS: usize = 5;
 
 impl Status {
     /// Adds the details that only `peer` knows: when it last ran each workload, and whether other hosts can
@@ -33,7 +33,7 @@ impl Status {
     pub fn untested_notes(&self) -> Vec<String> {
         let mut workloads_by_hosts: BTreeMap<Vec<String>, Vec<String>> = BTreeMap::new();
         for workload in &self.workloads {
-            let hosts = workload.untried_hosts();
+            let hosts = workload.untested_hosts();
             if !hosts.is_empty() {
                 workloads_by_hosts.entry(hosts).or_default().push(workload.name.clone());
             }
@@ -46,11 +46,11 @@ impl Status {
 
 impl WorkloadStatus {
     /// Returns the other hosts on which this workload has never run. Empty if the workload is not running.
-    fn untried_hosts(&self) -> Vec<String> {
+    fn untested_hosts(&self) -> Vec<String> {
         let Some(current_host) = self.running_host() else { return Vec::new() };
-        let untried =
+        let untested =
             self.last_runs.iter().filter(|(host, last_run)| last_run.is_none() && *host != current_host);
-        untried.map(|(host, _)| host.clone()).collect()
+        untested.map(|(host, _)| host.clone()).collect()
     }
 
     /// Returns a message if no other host has ever been able to connect to the workload.
@@ -72,9 +72,9 @@ fn never_ran_note(workloads: &[String], hosts: &[String]) -> String {
             "{name} has never run on {hosts}. To test its failover, run `palisade workload trial {name}`"
         );
     }
-    let mut listed_names: Vec<String> = workloads.iter().take(MAX_NAMED_WORKLOADS).cloned().collect();
-    if workloads.len() > MAX_NAMED_WORKLOADS {
-        listed_names.push(format!("{} more", workloads.len() - MAX_NAMED_WORKLOADS));
+    let mut listed_names: Vec<String> = workloads.iter().take(MAX_LISTED_WORKLOADS).cloned().collect();
+    if workloads.len() > MAX_LISTED_WORKLOADS {
+        listed_names.push(format!("{} more", workloads.len() - MAX_LISTED_WORKLOADS));
     }
     format!(
         "{} have never run on {hosts}. To test a failover, run `palisade workload trial NAME`",

@@ -73,7 +73,8 @@ pub struct WorkloadStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "doubt_before_start")]
     pub warning_before_start: Option<String>,
-    /// Present if the configuration restricts the workload to a single host, or to one of two sites.
+    /// The restriction on where the workload may run, if the configuration limits it to a single host or a
+    /// single site.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pinned_to: Option<PinnedTo>,
     /// How long the workload has been down. Absent if it is not down, or went down before the reporting host
@@ -94,8 +95,8 @@ pub struct WorkloadStatus {
     /// The workload's last failure on the reporting host. Absent after ten minutes without a failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<String>,
-    /// The time since a stop on the reporting host last had to kill the workload. The daemon fills this in if
-    /// that has happened since it started.
+    /// The time since the reporting host last had to kill the workload because a graceful stop failed. Absent
+    /// if that has not happened since the agent started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "killed_ms")]
     pub killed_ago_ms: Option<u64>,
@@ -115,8 +116,8 @@ pub struct WorkloadStatus {
     /// `check` uses a port on its virtual IP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_check: Option<PeerCheckStatus>,
-    /// For each host that has reported it, when the workload last ran successfully there, in milliseconds
-    /// since the Unix epoch. `None` means that it has never run there.
+    /// When the workload last ran successfully on each host, in milliseconds since the Unix epoch. `None`
+    /// means that it has never run there. Hosts that have not reported this have no entry.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub last_runs: BTreeMap<String, Option<u64>>,
     /// The replicas of the workload's data. Absent if the data is not replicated.
@@ -154,7 +155,7 @@ pub struct CheckStatus {
 pub struct PeerCheckStatus {
     /// The combined result of the other hosts' attempts.
     pub state: PeerCheckState,
-    /// A message that names the hosts that could not connect, and one of their errors.
+    /// A message that lists the hosts that could not connect, and gives one of their errors.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "why")]
     pub failure: Option<String>,

@@ -1,12 +1,12 @@
-//! Repeats the `ExecStop=` commands of a failed service. systemd runs them only when an active service stops,
-//! so this module runs them in a transient unit with the service's user, working directory and environment.
+//! Runs the `ExecStop=` commands of a failed service. systemd runs them only when an active service stops, so
+//! this module runs them in a transient unit with the service's user, working directory and environment.
 
 use zbus::wire::Variant;
 
 use super::{BusError, SERVICE_INTERFACE, SystemdJobResult, SystemdManager};
 
-/// A command as systemd reports it: program, arguments, whether a failure is ignored, and the times, process
-/// and status of its last run.
+/// A command as systemd reports it: program, arguments, whether a failure is ignored, and the timestamps,
+/// process id and exit status of its last run.
 type ReportedCommand = (String, Vec<String>, bool, u64, u64, u64, u64, u32, i32, i32);
 
 /// The settings that determine the user and the root file system of a service's commands.
@@ -26,8 +26,8 @@ impl SystemdManager {
         Ok(result == "exit-code")
     }
 
-    /// Runs the stop commands of `unit` in the transient unit `name`, and waits for them to finish. The
-    /// caller has to remove that unit with [`Self::remove_transient`].
+    /// Runs the stop commands of `unit` in a new transient unit called `name`, and waits for them to finish.
+    /// The caller has to remove that unit with [`Self::remove_transient`].
     pub(crate) async fn run_stop_commands(
         &self,
         unit: &str,

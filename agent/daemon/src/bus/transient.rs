@@ -21,7 +21,7 @@ pub(crate) struct TransientUnit<'a> {
     pub(crate) description: &'a str,
     /// The program and its arguments.
     pub(crate) start_command: &'a [String],
-    /// The command that `StopUnit` runs first.
+    /// The command that systemd runs to stop the unit (`ExecStop=`).
     pub(crate) stop_command: Option<&'a [String]>,
     /// Environment variables, each in the form `NAME=value`.
     pub(crate) environment: &'a [String],
@@ -29,15 +29,17 @@ pub(crate) struct TransientUnit<'a> {
     pub(crate) output: Option<BorrowedFd<'a>>,
     /// Whether processes that the program leaves behind keep running when the unit stops.
     pub(crate) keeps_leftover_processes: bool,
-    /// systemd kills the start command if it takes longer than this.
+    /// The time after which systemd kills the start command.
     pub(crate) start_timeout: Duration,
-    /// systemd kills the processes that remain this long after a stop.
+    /// The time after a stop request at which systemd kills any remaining processes.
     pub(crate) stop_timeout: Duration,
-    /// Keeps the unit's starts and exits out of the systemd journal. This is for programs that run often.
+    /// Whether to keep the unit's starts and exits out of the systemd journal. This is for programs that run
+    /// often.
     pub(crate) is_quiet: bool,
 }
 
-/// The syslog level `notice`. As a maximum, it suppresses systemd's messages about starts and stops.
+/// The syslog level `notice`. As the value of `LogLevelMax=`, it suppresses systemd's messages about starts
+/// and stops.
 const LOG_NOTICE: i32 = 5;
 
 // The bits of Linux capabilities in `CapabilityBoundingSet`.

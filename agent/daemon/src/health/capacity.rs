@@ -3,6 +3,8 @@
 //!
 //! The values come from the `sysinfo` crate where possible, and otherwise from `/proc` and `/sys`. A value
 //! that cannot be read is left out of the sample.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -72,8 +74,8 @@ fn parse_pressure(text: &str) -> Option<u32> {
     Some((percent * 10.0).round() as u32)
 }
 
-/// Returns the used share of a file system, as `df` computes it: blocks that are reserved for root do not
-/// count as available.
+/// Returns the usage of a file system in thousandths, as `df` computes it: blocks that are reserved for root
+/// do not count as available.
 fn disk_usage_permille(disk: &Path) -> Option<u32> {
     let stats = statvfs(disk).ok()?;
     let used = stats.blocks().saturating_sub(stats.blocks_free());

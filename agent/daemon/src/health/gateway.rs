@@ -22,8 +22,8 @@ impl ProbeDriver for probe::Gateway {
         {
             return ProbeSample::Refused(format!("{address}: {error}"));
         }
-        // `ping` takes whole seconds. If the timeout is long enough, `ping` gives up before it would be
-        // killed.
+        // `ping -W` accepts only whole seconds. Wait one second less than the probe's timeout if possible, so
+        // that `ping` exits by itself instead of being killed.
         let wait_seconds = timeout.as_secs().saturating_sub(1).max(1).to_string();
         let address = address.to_string();
         let argv = ["/bin/ping", "-n", "-c", "1", "-W", &wait_seconds, &address].map(str::to_owned);

@@ -1,9 +1,10 @@
 //! The `guest_agent` probe, which pings the QEMU guest agent to check that the operating system of a VM is
 //! alive.
 //!
-//! A failure of this probe restarts the VM, so only one case counts as a failure: the agent's channel is
-//! open, but the agent does not answer. A closed channel means that the VM is booting or shutting down, or
-//! that the agent is stopped. If libvirt itself does not answer, nothing is known about the VM.
+//! A failure of this probe restarts the VM, so only one case counts as a failure: the channel to the guest
+//! agent is open, but the guest agent does not answer. A closed channel means that the VM is booting or
+//! shutting down, or that the guest agent is stopped. If libvirt itself does not answer, nothing is known
+//! about the VM.
 
 use palisade_libvirt::{DomainRef, LIST_ALL_ARGS, SYSTEM_URI};
 

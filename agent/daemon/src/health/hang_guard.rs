@@ -43,7 +43,8 @@ impl HangGuard {
     /// Waits until the previous check has finished. If that check runs for longer than `timeout` in total,
     /// the error is a sample that reports how long it has been hanging.
     ///
-    /// A previous check can still be within its time limit if a reload has just restarted the probe.
+    /// Waiting is useful after a configuration reload, which restarts all probes while their previous checks
+    /// may still be running normally.
     pub(crate) async fn acquire(&self, timeout: Duration) -> Result<CheckPermit, ProbeSample> {
         let remaining = timeout.saturating_sub(Duration::from_millis(self.running_for_ms()));
         match tokio::time::timeout(remaining, self.lock.clone().lock_owned()).await {

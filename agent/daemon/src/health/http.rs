@@ -2,6 +2,8 @@
 //!
 //! A problem with a certificate or a name server must not make a healthy service fail its check. The probe
 //! therefore does not verify certificates, and uses the last known addresses if a name lookup fails.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::sync::{Arc, Mutex};
@@ -16,8 +18,8 @@ use super::sampler::{Duration, Instant, ProbeContext, ProbeDriver, ProbeSample, 
 
 /// The length of `HTTP/1.1 200`, the version and status code with which every response begins (RFC 9112, 4).
 const STATUS_LINE_BYTES: usize = 12;
-/// The time limit for a name lookup if there are cached addresses. A later answer is cached for the next
-/// sample.
+/// The time limit for a name lookup if there are cached addresses to fall back on. A slower lookup continues
+/// in the background, and updates the cache for the next run of the probe.
 const CACHED_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
 /// SAFE-12: the maximum number of addresses that are cached and tried for one name.
 const MAX_ADDRESSES: usize = 4;
@@ -111,7 +113,8 @@ async fn connect_to_any(
     let mut last_error = String::new();
     let mut remaining = u32::try_from(candidates.len()).unwrap_or(1);
     for address in candidates {
-        // An unresponsive address must leave time for the others. The last one is limited only by the caller.
+        // Limit each attempt, so that an unresponsive address leaves time to try the others. The last attempt
+        // is limited only by the caller's timeout.
         let connect_timeout = if remaining > 1 { timeout / (2 * remaining) } else { Duration::MAX };
         remaining -= 1;
         match tokio::time::timeout(connect_timeout, context.connect(*address)).await {

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_backup_job_suggests_exactly_one_command() {
+    fn retry_hint_is_added_only_to_backup_failures_that_suggest_no_command() {
         for (job, failure, added) in [
             ("prove-erp", "interrupted", ". To try again now, run `palisade backup test erp` on a"),
             ("backup-erp", "run `palisade backup run erp --init`", ""),

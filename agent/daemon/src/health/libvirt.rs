@@ -1,6 +1,7 @@
 //! The `libvirt` probe, which checks that the hypervisor responds.
 //!
-//! The probe runs `virsh`, so it never occupies a connection that other code needs.
+//! The probe runs `virsh` in a separate process, so a hanging probe cannot block a libvirt connection that
+//! other code needs.
 
 use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 

@@ -61,14 +61,14 @@ pub(crate) use sampler::ProbeContext;
 
 /// The capacity of the queue of reloaded configurations. Reloads happen one at a time, so a few are enough.
 pub(crate) const MAX_QUEUED_RELOADS: usize = 4;
-/// The capacity of the queue to the agent's run loop, which has room for a few results of each probe.
+/// The capacity of the queue to the agent's main loop. This is enough for a few results of each probe.
 pub(crate) const MAX_QUEUED_ENGINE_INPUTS: usize = 4 * MAX_QUEUED_SAMPLES;
 /// The capacity of the queue of ungraded samples. Each probe takes only one sample at a time.
 const MAX_QUEUED_SAMPLES: usize = 64;
-/// The longest interval between the samples of a probe that has no verdict yet.
+/// The longest interval between the samples of a probe that has no verdict (overall result) yet.
 const UNKNOWN_VERDICT_INTERVAL: Duration = Duration::from_secs(1);
-/// Probes of the whole cluster wait this long after a reload, so that the other hosts have time to load the
-/// new configuration too.
+/// How long the probes that check the whole cluster wait after a reload, so that the other hosts have time to
+/// load the new configuration too.
 const CLUSTER_PROBE_RELOAD_DELAY: Duration = Duration::from_secs(5);
 
 /// The last status that the probes have read for each job of this host, by the job's name.
@@ -97,8 +97,9 @@ impl SharedHealth {
         let probe_values = states.last_measurements().map(|(name, value)| (name.to_owned(), value)).collect();
         let probes = states.level_reports(Self::now()).into_iter().flat_map(|level| level.probes).collect();
         drop(states);
-        // This flag is read before the parts. Otherwise a caller could see that the BMC's event log has been
-        // read, but miss the findings from that log.
+        // Read this flag before the part reports. In the opposite order, the BMC's event log could be read in
+        // between. The flag would then say that the log has been read, but the reports would lack its
+        // findings.
         let awaits_event_log = self.part_findings.awaits_event_log();
         HostUsage {
             cpu_ticks,
@@ -115,7 +116,8 @@ impl SharedHealth {
         status.host_parts = summary::parts_status(&self.part_findings.lock().part_reports(Self::now()));
     }
 
-    /// Returns a report for each probe level. Each check of the host's parts is listed like a probe.
+    /// Returns a report for each probe level (a category such as liveness or capacity). Each check of the
+    /// host's parts is listed like a probe.
     pub(crate) fn levels(&self) -> Vec<HealthLevelReport> {
         let mut levels = self.lock_probes().level_reports(Self::now());
         for (check_level, mut report) in self.part_findings.lock().probe_reports(Self::now()) {
@@ -181,7 +183,8 @@ pub(crate) async fn run(
         // until it ends or times out.
         let mut tasks = JoinSet::new();
         for probe in cluster.probes.iter().filter(|probe| probe.runs_on(me)) {
-            // The guards outlive a reload, so that a probe that still hangs is not started a second time.
+            // The hang guards outlive a reload, so that a probe that still hangs is not started a second
+            // time.
             let guard = guards.entry(probe.id).or_default().clone();
             let mut context =
                 ProbeContext::new(guard, host.clone(), health.part_findings.clone(), requests.clone());

@@ -20,7 +20,7 @@ use history::MountHistory;
 /// The folder with one file of [`MountHistory`] for each storage.
 const STATE_DIR: &str = "/var/lib/palisade";
 
-/// The facts from cluster.toml that decide which mounts a storage needs.
+/// The settings from cluster.toml that determine which mounts a storage needs.
 #[derive(Clone, Debug)]
 pub(crate) struct StorageMount {
     name: String,
@@ -31,7 +31,7 @@ pub(crate) struct StorageMount {
     /// The workloads that might mount the storage in a way that cluster.toml does not show, such as by a
     /// script.
     possible_mounters: Vec<String>,
-    /// The directories at or above the path on which a part of a workload mounts a file system.
+    /// The mount points at or above `path` on which a workload is configured to mount a file system.
     mounted_by_parts: Vec<PathBuf>,
 }
 
@@ -40,7 +40,8 @@ pub(crate) struct StorageMount {
 pub(crate) enum MountState {
     /// Each required mount is present.
     Present,
-    /// Each required mount is present, and the storage is on this mount, which is not remembered yet.
+    /// Each required mount is present, and the storage is on the given mount point, which is not in the
+    /// stored history yet.
     NewMount(PathBuf),
     /// A required mount is missing. The string is a message for the operator.
     Missing(String),
@@ -56,7 +57,7 @@ pub(super) enum MountingWorkloadState {
 }
 
 impl StorageMount {
-    /// Returns `None` if the cluster has no storage of this name.
+    /// Collects the settings for the storage `name`. Returns `None` if the cluster has no such storage.
     pub(crate) fn new(cluster: &Cluster, name: &str) -> Option<Self> {
         let path = cluster.storages.iter().find(|storage| storage.name == name)?.path.clone();
         let users: Vec<&Workload> = cluster
@@ -132,7 +133,8 @@ impl StorageMount {
         state
     }
 
-    /// `resolved` is the storage's path without symbolic links, and `mounted` lists the current mount points.
+    /// Decides whether a required mount is missing, or the storage is on a new mount. `resolved` is the
+    /// storage's path without symbolic links, and `mounted` lists the current mount points.
     fn classify_mounts(
         &self,
         resolved: &Path,
@@ -140,14 +142,15 @@ impl StorageMount {
         configured: &ConfiguredMounts,
         history: Option<&MountHistory>,
     ) -> MountState {
-        let is_left_to_workload = |point: &Path| {
+        let is_managed_by_workload = |point: &Path| {
             self.mounted_by_parts.iter().chain(&configured.on_demand).any(|declared| declared == point)
         };
         let is_mounted = |point: &Path| mounted.iter().any(|other| other == point);
-        // A deeper mount holds the whole storage, so the mounts above it do not matter.
+        // A mount point counts as missing only if nothing is mounted on it or between it and the storage's
+        // path. A deeper mount contains the whole storage, so the mounts above it do not matter.
         let is_missing = |point: &Path| {
             resolved.starts_with(point)
-                && !is_left_to_workload(point)
+                && !is_managed_by_workload(point)
                 && !resolved.ancestors().take_while(|below| below.starts_with(point)).any(is_mounted)
         };
         if let Some((point, source)) = configured.at_boot.iter().find(|(point, _)| is_missing(point)) {
@@ -168,7 +171,7 @@ impl StorageMount {
         }
         let workload_mount = history.and_then(|history| history.workload_mount.as_deref());
         let is_host_mount = |point: &&Path| {
-            is_mounted(point) && !is_left_to_workload(point) && Some(*point) != workload_mount
+            is_mounted(point) && !is_managed_by_workload(point) && Some(*point) != workload_mount
         };
         match resolved.ancestors().find(is_host_mount) {
             Some(point) if history.is_none_or(|history| history.host_mount != point) => {
@@ -183,7 +186,8 @@ impl StorageMount {
     }
 }
 
-/// Whether this part of a workload runs the operator's own programs on the host, which could mount anything.
+/// Whether this part (component) of a workload runs the operator's own programs on the host, which could
+/// mount anything.
 fn may_mount(part: &Part) -> bool {
     matches!(
         part.kind,

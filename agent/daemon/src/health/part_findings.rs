@@ -4,8 +4,8 @@
 //! has detected in a part. An operator can *accept* a finding to silence its alarm. The readings come from
 //! [`super::rounds`].
 //!
-//! Accepted findings are stored in a separate file, which release 0.5 also reads and writes. Each file is
-//! written only when its content changes.
+//! The findings are stored in two files. The accepted ones have their own file, for compatibility with
+//! release 0.5. Each file is written only when its content changes.
 
 use std::io;
 use std::path::Path;
@@ -26,9 +26,11 @@ const HOST_PARTS_PATH: &str = "/var/lib/palisade/host-parts.json";
 /// Failback (moving workloads back to this host) waits at most this long for the BMC's event log to be read.
 /// This is enough for a second attempt to reach a BMC over the network.
 const EVENT_LOG_WAIT: Duration = Duration::secs(6 * 60);
-/// Some BMCs log every login, so the read position in their event log changes constantly. To spare the disk,
-/// an agent stores this many position changes immediately, and then at most one in each
-/// [`POSITION_WRITE_INTERVAL`]. A stale position only causes some harmless log entries to be read again.
+/// How many changes of the read position in the BMC's event log are stored immediately. After that, the
+/// position is stored at most once per [`POSITION_WRITE_INTERVAL`].
+///
+/// Some BMCs log every login, so the position changes constantly, and storing each change would wear the
+/// disk. A stale position only causes some harmless log entries to be read again.
 const MAX_IMMEDIATE_POSITION_WRITES: u32 = 8;
 const POSITION_WRITE_INTERVAL: Duration = Duration::secs(6 * 3600);
 
@@ -40,7 +42,8 @@ pub(crate) struct PartFindings(Arc<Inner>);
 struct Inner {
     findings: Mutex<FindingTracker>,
     host: Mutex<HostSettings>,
-    /// The current alarms, published here so that the run loop can read them without locking `findings`.
+    /// The current alarms, published here so that the agent's main loop can read them without locking
+    /// `findings`.
     alarms: watch::Sender<Vec<PartAlarm>>,
     /// `None` until the files have been read. The lock is held during a write, so that an older state never
     /// replaces a newer one.
@@ -89,7 +92,7 @@ impl PartFindings {
         self.0.alarms.subscribe()
     }
 
-    /// Applies a new configuration, and makes all checks due.
+    /// Applies a new configuration, and schedules all checks to run immediately.
     pub(super) fn configure(&self, host_name: String, drains_when_failing: bool) {
         *lock(&self.0.host) = HostSettings { name: host_name, drains_when_failing };
         self.lock().make_all_due();
@@ -128,7 +131,7 @@ impl PartFindings {
     }
 
     /// Writes any changes on another thread. No thread is started while an earlier write is still in
-    /// progress, so a hung disk blocks only one. A failed write is retried by the next call.
+    /// progress, so a hung disk blocks only one thread. A failed write is retried by the next call.
     pub(super) fn store_in_background(&self) {
         let Ok(guard) = self.0.stored.try_lock() else { return };
         if !guard.as_ref().is_some_and(|stored| self.has_changes(stored)) {

@@ -88,8 +88,8 @@ fn condition_key(parts: &[PartReport], id: &str) -> String {
         parts.iter().filter(|report| report.reading.id == id && report.has_active_finding())
     {
         condition += reading.state.name();
-        // The finding key of a warning from an event log is left out, because a worn memory module can log a
-        // new corrected error in every round of checks.
+        // `finding_key` distinguishes one finding from the next. It is left out for warnings from an event
+        // log, because a worn memory module can log new errors constantly, and each would count as a change.
         if reading.tracking != PartTracking::LogEntry || reading.state != PartHealth::Warning {
             condition += &reading.finding_key;
         }
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_change_is_recorded_once_and_a_drifting_value_is_not() {
+    fn alarm_changes_are_recorded_once_and_drifting_values_are_ignored() {
         let mut recorded = Vec::new();
         for (finding, expected) in [
             (Some((HostPartFaulty, "slow", "900 rpm")), "ALARM: 900 rpm"),

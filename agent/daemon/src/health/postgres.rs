@@ -8,7 +8,8 @@ use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 pub(crate) const PSQL: &str = "/usr/bin/psql";
 /// This statement writes only to the write-ahead log, so it needs no table.
 const WRITE_STATEMENT: &str = "select pg_logical_emit_message(true, 'palisade', 'check')";
-/// The commit does not wait for replicas. If they hang, restarting this database would not help.
+/// The environment variable that keeps the commit from waiting for replicas. A hanging replica must not fail
+/// the probe, because restarting this database would not help.
 const OPTIONS: &str = "PGOPTIONS=-c synchronous_commit=local";
 
 impl ProbeDriver for probe::Postgres {

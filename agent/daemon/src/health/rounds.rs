@@ -3,6 +3,8 @@
 //! The checks run in a separate program, `palisade read-health`. A *round* is one run of that program: it
 //! receives a request on a socket, sends back one line of JSON for each check, and exits, so it uses no
 //! memory between rounds. Rounds may overlap, so a check that hangs blocks only its own process.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::PathBuf;
@@ -29,14 +31,14 @@ use crate::workload::{process, replication};
 const COMMAND: &str = "read-health";
 /// The name of the pseudo-check that reports whether the program can be started.
 const ROUNDS_CHECK_NAME: &str = "rounds";
-/// The first round is delayed, because an agent that has just started has more urgent work.
+/// The delay before the first round, because an agent that has just started has more urgent work.
 const FIRST_ROUND_DELAY: Duration = Duration::from_secs(2);
 /// The time limit for starting the program, and for loading the stored findings.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// SAFE-12: the size limit for one line of the program's output.
 const MAX_RESULT_BYTES: u64 = 1 << 20;
-/// SAFE-12: the limit on concurrent rounds. A round stays alive while one of its checks hangs, but each check
-/// and each file system can block at most one round.
+/// SAFE-12: the limit on concurrent rounds. A round keeps running while one of its checks hangs. Each check
+/// and each file system can hold up at most one round.
 const MAX_RUNNING_ROUNDS: usize = 160;
 
 /// Starts a round whenever a check is due, until `clusters` closes.
@@ -174,8 +176,8 @@ impl Round {
     }
 }
 
-/// Starts the program, and returns a socket that is connected to it, and the process if it is a child of the
-/// agent.
+/// Starts the program, and returns a socket that is connected to it. Without systemd, the program runs as a
+/// child of the agent, and its process handle is returned too.
 ///
 /// Under systemd, the program runs in its own unit, because it needs devices that the agent may not open, and
 /// because it must never delay the agent's shutdown.

@@ -29,7 +29,7 @@ pub(super) use std::time::{Duration, Instant};
 /// The maximum number of characters of a program's output that a sample includes.
 const MAX_OUTPUT_CHARS: usize = 200;
 
-/// The measurement of one kind of probe.
+/// The implementation of one kind of probe.
 pub(super) trait ProbeDriver {
     /// Takes one sample. An implementation must not run much longer than `timeout`.
     async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample;
@@ -39,9 +39,9 @@ pub(super) trait ProbeDriver {
 #[derive(Default)]
 pub(crate) struct ProbeContext {
     pub(super) guard: HangGuard,
-    /// If the probe checks a workload: the workload's virtual IP addresses.
+    /// The virtual IP addresses of the checked workload. Empty for a probe of the host itself.
     pub(super) workload_addresses: Vec<IpAddr>,
-    /// If the probe checks a workload: the name of the workload's VM, if it has one.
+    /// The name of the checked workload's VM, if there is one.
     pub(super) guest: Option<String>,
     /// The name of this host.
     pub(super) host: String,
@@ -50,7 +50,7 @@ pub(crate) struct ProbeContext {
     pub(super) mount: Option<StorageMount>,
     /// The addresses to which the host name of an HTTP probe last resolved.
     pub(super) cached_addresses: CachedAddresses,
-    /// The channel to the agent's run loop.
+    /// The channel to the agent's main loop.
     pub(super) requests: Option<mpsc::Sender<ApiRequest>>,
     /// The connection to systemd, which is reused between samples.
     pub(super) bus: Option<SystemdManager>,
@@ -104,7 +104,7 @@ impl ProbeContext {
         with_probe!(&probe.kind, kind => kind.sample(self, timeout).await)
     }
 
-    /// Asks the run loop for this host's status. Returns `None` if the agent is ending.
+    /// Asks the main loop for this host's status. Returns `None` if the agent is shutting down.
     pub(super) async fn read_status(&self) -> Option<Status> {
         let (reply, answer) = oneshot::channel();
         self.requests.as_ref()?.send(ApiRequest::Status { reply }).await.ok()?;
@@ -126,8 +126,9 @@ impl ProbeContext {
     /// Runs a program, and returns its result and its run time in microseconds. If the program cannot be
     /// started or times out, the error is the sample that reports this.
     ///
-    /// The program runs in a separate task, so a reload does not interrupt it. If it survives SIGKILL, the
-    /// task keeps the permit of the [`HangGuard`], so that the probe starts no second instance.
+    /// The program runs in a separate task, so a configuration reload does not interrupt it. If the program
+    /// survives SIGKILL, the task keeps the permit of the [`HangGuard`], so that the probe starts no second
+    /// instance.
     pub(super) async fn run_program(
         &self,
         argv: &[String],
@@ -160,7 +161,7 @@ impl ProbeContext {
                     (Err(ProbeSample::Refused(error.to_string())), None)
                 }
             };
-            // After a reload, the receiver no longer exists.
+            // The receiver no longer exists if a reload has restarted the probe.
             drop(result_sender.send(result));
             if let Some(mut child) = unkillable_child {
                 // An error means that the process is no longer our child, so it is gone in either case.
@@ -420,11 +421,11 @@ mod tests {
         assert!(matches!(take_sample("kind = \"clock\""), ProbeSample::Clock { .. }));
     }
 
-    /// Checks that the clock probe follows the kernel's synchronisation status. The test changes this status
-    /// for the whole machine, so it runs only in a VM guest. The test lab selects it by this name.
+    /// This test changes the synchronisation status of the clock for the whole machine, so it runs only in a
+    /// VM. `tests/src/guests/checks/clock.rs` selects it by name.
     #[test]
     #[ignore = "needs a machine of its own: cargo lab guests clock"]
-    fn of_a_guest() {
+    fn clock_probe_follows_the_kernel_sync_status() {
         let set_clock_status = |status, maxerror| {
             // SAFETY: All-zero bytes are a valid `timex`, and the struct outlives the call.
             let state = unsafe {

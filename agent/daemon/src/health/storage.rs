@@ -14,9 +14,10 @@ use super::mount::{MountState, MountingWorkloadState, StorageMount};
 use super::sampler::{Duration, Instant, ProbeContext, ProbeDriver, ProbeSample, micros, probe};
 use crate::identity::boottime_ms;
 
-/// The size of a test write. Fewer bytes may fit into space that the file system has already allocated.
+/// The size of a test write. A smaller write could succeed on a full file system, because it may fit into
+/// space that is already allocated.
 const TEST_WRITE_BYTES: usize = 4096;
-/// The interval at which the run loop is polled while the state of a workload is still unknown.
+/// The interval at which the agent's status is polled while the state of a workload is still unknown.
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 
 impl ProbeDriver for probe::Storage {
@@ -31,8 +32,8 @@ impl ProbeDriver for probe::Storage {
     }
 }
 
-/// Fails if a required mount is missing, so that nothing is written to the empty mount point. Remembers a new
-/// mount.
+/// Checks that the storage is mounted, so that nothing is written to an empty mount point. A mount that has
+/// not been seen before is recorded, so that it is required from then on.
 async fn check_mount(
     mount: StorageMount,
     context: &ProbeContext,
@@ -45,7 +46,8 @@ async fn check_mount(
         MountState::NewMount(point) => {
             let mounter = tokio::time::timeout(timeout, mounter_state(&mount, context)).await;
             let mounter = mounter.unwrap_or(MountingWorkloadState::Unread);
-            // A full or slow system disk is not a fault of the storage. The next probe tries again.
+            // The mount is recorded on the system disk, so a failure here is not a fault of the storage. The
+            // next run of the probe tries again.
             if let Ok(Err(reason)) =
                 context.guard.run(timeout, move || mount.store_mount(&point, mounter)).await
             {
@@ -56,8 +58,11 @@ async fn check_mount(
     }
 }
 
-/// Waits until the agent knows the state of each workload that might have mounted the storage. No workload
-/// starts on a new storage before its first probe has finished, so the result is the state before any start.
+/// Returns whether a workload that might have mounted the storage is active, and waits until the agent knows
+/// that.
+///
+/// The wait does not race with a start, because no workload starts on a new storage before the storage's
+/// first probe has finished.
 async fn mounter_state(mount: &StorageMount, context: &ProbeContext) -> MountingWorkloadState {
     while let Some(status) = context.read_status().await {
         let state = mount.mounting_workload_state(&status);
@@ -120,7 +125,7 @@ mod tests {
     use crate::testing::TempDir;
 
     #[test]
-    fn a_writable_storage_is_reported_and_keeps_only_one_test_file() {
+    fn repeated_test_writes_succeed_and_leave_only_one_file() {
         let dir = TempDir::new();
         let file = test_file_path(dir.path(), "a");
         assert!(matches!(sample_write(&file), ProbeSample::FileWritten { .. }));

@@ -1,9 +1,11 @@
-//! Manages the journal's files: locking, recovery after a crash, and rotation.
+//! Manages the files of the journal (the audit log): locking, recovery after a crash, and rotation.
 //!
 //! Each line includes the hash of the previous one, so the lines form a *chain* across all files. A crash
 //! during a write can leave a *torn tail*: bytes after the last valid line. Recovery moves them to a separate
 //! file, so that the chain can continue. Writes use explicit offsets, so a retry simply overwrites what a
 //! failed write has left.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -73,8 +75,8 @@ pub(super) struct TornTail {
     pub(super) moved_to: Option<PathBuf>,
 }
 
-/// Takes an exclusive lock on the journal's directory. Two writers, such as the agent and a manual fence from
-/// the command line, would break the chain.
+/// Takes an exclusive lock on the journal's directory. Two concurrent writers, such as the agent and the
+/// command-line tool, would break the chain.
 pub(super) fn lock(dir: &Path) -> io::Result<Flock<File>> {
     fs::create_dir_all(dir).map_err(with_path(dir))?;
     let directory = File::open(dir).map_err(with_path(dir))?;
@@ -104,7 +106,7 @@ pub(super) fn recover(dir: &Path, file_bytes: u64) -> io::Result<RecoveredJourna
         }
         match last_line {
             Some((chain_end, valid_len)) => {
-                // Truncating the file has released its reserved blocks.
+                // Preallocate the space again, because truncating a file releases its reserved blocks.
                 reserve(&path, &file, file_bytes);
                 return Ok(RecoveredJournal {
                     chain_end,
@@ -213,8 +215,8 @@ pub(super) fn create_file(
     let files = list(dir).map_err(with_path(dir))?;
     let path = dir.join(file_name(first_number));
     let excess = files.len().saturating_sub(files_to_keep);
-    // Only files in Palisade's own directories are deleted. For a manual fence, an operator can choose
-    // another directory.
+    // Delete old files only in Palisade's own directories. When an operator fences a host from the command
+    // line, the journal can be in any directory that the operator chooses.
     for (_, old) in files.iter().take(excess).filter(|(_, old)| *old != path && PrivateFiles.owns(old)) {
         PrivateFiles.remove(old).map_err(with_path(old))?;
     }

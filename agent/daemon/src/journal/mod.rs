@@ -7,6 +7,8 @@
 //!
 //! If the disk fails or hangs, [`Journal::health`] reports that. Records then wait in a bounded queue until
 //! the disk recovers. Those that do not fit are dropped, and their number is written to the journal later.
+//!
+//! Tags such as SAFE-5 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 mod file;
 #[cfg(feature = "fuzz")]
@@ -35,9 +37,9 @@ pub(crate) const MAX_QUEUED_BYTES: usize = 1024 * 1024;
 pub(crate) const MAX_FILE_BYTES: u64 = 16 * 1024 * 1024;
 /// The size limit for all files together. The oldest file is deleted when a new one would exceed it.
 pub(crate) const MAX_TOTAL_BYTES: u64 = 256 * 1024 * 1024;
-/// The disk counts as stalled if a record is not durable after this time. The time is shorter than the
-/// default `grace` (how long a host may lack a quorum before it kills its workloads), but long enough for a
-/// disk to spin up or to flush a full cache.
+/// The disk counts as stalled if a record is not durable after this time, which is long enough for a disk to
+/// spin up or to flush a full cache. It is shorter than the default `grace` setting, the time for which a
+/// host without a quorum keeps its workloads running.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which an idle journal tests its disk, so that a failure is detected before a fence depends
 /// on the disk.
@@ -158,7 +160,7 @@ struct JournalWriterState {
     completed_records: AtomicU64,
     /// The total size of the events that are queued and not yet durable.
     queued_bytes: AtomicUsize,
-    /// The number of dropped records that has not been written to the journal yet.
+    /// The number of records that have been dropped since such a loss was last noted in the journal.
     lost_records: AtomicU64,
     /// The time by which the running disk test must finish, in milliseconds of `CLOCK_BOOTTIME`, or
     /// [`NO_DISK_TEST`].
@@ -179,7 +181,7 @@ impl JournalWriterState {
 pub struct Journal {
     queue: Option<mpsc::SyncSender<PendingRecord>>,
     shared: Arc<JournalWriterState>,
-    /// The time at which each incomplete record was queued, oldest first, in milliseconds of
+    /// The time at which each record that is not durable yet was queued, oldest first, in milliseconds of
     /// `CLOCK_BOOTTIME`.
     queued_at_ms: VecDeque<u64>,
     /// The number of completed records that have been removed from `queued_at_ms`.

@@ -1,4 +1,6 @@
 //! Tests of the journal on real files, including disks that are full, fail, write partially or hang.
+//!
+//! The test prefix `safe_5` refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -67,7 +69,7 @@ fn read_events(dir: &Path) -> Vec<serde_json::Value> {
     events
 }
 
-/// Polls until `condition` holds. The time limit of `run_async` ends a test that hangs.
+/// Polls until `condition` holds. If it never does, the timeout in `run_async` fails the test.
 fn wait_until(mut condition: impl FnMut() -> bool) {
     run_async(async {
         while !condition() {
@@ -181,19 +183,19 @@ fn safe_12_a_torn_tail_on_a_full_disk_is_dropped_and_the_journal_continues() {
     let _disk = Tmpfs::mount(dir.path(), "512k");
     let options = || JournalWriterOptions { max_file_bytes: 128 * 1024, ..options(dir.path()) };
     let path = dir.path().join("journal-000000000001.jsonl");
-    let tear = || {
+    let append_torn_tail = || {
         let tail = [b'x'; 70_000];
         OpenOptions::new().append(true).open(&path).unwrap().write_all(&tail).unwrap();
     };
     write_records(options(), 3);
-    tear();
+    append_torn_tail();
     write_records(options(), 1);
     let reserved = std::os::unix::fs::MetadataExt::blocks(&fs::metadata(&path).unwrap()) * 512;
     assert!(
         reserved >= 128 * 1024,
         "space must be reserved again after the torn tail is removed: {reserved}"
     );
-    tear();
+    append_torn_tail();
     let mut filler = File::create(dir.path().join("filler")).unwrap();
     while filler.write(&[0; 4096]).is_ok() {}
     let names = || {
@@ -258,7 +260,7 @@ fn rotation_continues_the_chain_and_deletes_the_oldest_files() {
 }
 
 #[test]
-fn the_newest_matching_record_is_found_through_all_files() {
+fn the_search_for_the_newest_matching_record_covers_all_files() {
     let dir = TempDir::new();
     assert!(last_matching(&dir.path().join("none"), "", |_| true).unwrap().is_none());
     let (mut journal, mut confirmations) =
@@ -277,7 +279,8 @@ fn the_newest_matching_record_is_found_through_all_files() {
     assert!(last_matching(dir.path(), "admitted", |line| line.event["kind"] == "never").unwrap().is_none());
 }
 
-/// `palisade why` needs only the newest records or those near a given one, however large the journal is.
+/// The command `palisade why` shows only a few records, and must not read a large journal in full to find
+/// them.
 #[test]
 fn records_are_found_by_their_numbers_without_reading_the_others() {
     let dir = TempDir::new();
@@ -319,8 +322,8 @@ fn records_are_found_by_their_numbers_without_reading_the_others() {
 fn safe_5_a_full_disk_is_reported_and_writing_resumes_when_there_is_room() {
     let dir = TempDir::new();
     let mounted = Tmpfs::mount(dir.path(), "1m");
-    let ballast = dir.path().join("ballast");
-    fs::write(&ballast, vec![1; 1000 * 1024]).unwrap();
+    let filler = dir.path().join("ballast");
+    fs::write(&filler, vec![1; 1000 * 1024]).unwrap();
     let (mut journal, mut confirmations) = Journal::open(options(&dir.path().join("journal"))).unwrap();
     const RECORDS: u64 = 200;
     for token in 0..RECORDS {
@@ -332,7 +335,7 @@ fn safe_5_a_full_disk_is_reported_and_writing_resumes_when_there_is_room() {
     let confirmed_early = std::iter::from_fn(|| confirmations.try_recv().ok()).count() as u64;
     assert!(confirmed_early < RECORDS);
     journal.try_append(&step("while the disk is full"), Some(RECORDS)).unwrap();
-    palisade_testing::remove_file(&ballast).unwrap();
+    palisade_testing::remove_file(&filler).unwrap();
     wait_until_durable(&mut confirmations, confirmed_early..=RECORDS);
     wait_until(|| journal.health() == JournalHealth::Ok);
     close(journal);
@@ -438,7 +441,7 @@ fn safe_5_a_record_is_confirmed_only_after_a_successful_sync() {
 }
 
 #[test]
-fn many_records_share_a_sync() {
+fn queued_records_are_written_in_batches() {
     let dir = TempDir::new();
     let faults = Faults::default();
     let (mut journal, mut confirmations) = Journal::with_storage(options(dir.path()), faults.disk()).unwrap();

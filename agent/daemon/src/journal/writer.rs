@@ -1,8 +1,11 @@
-//! The thread that writes the journal. No other part of the agent waits for the journal's disk.
+//! The thread that writes the journal (the audit log). No other part of the agent waits for the journal's
+//! disk.
 //!
 //! The thread takes the queued records, encodes each as a line that includes the hash of the previous line,
 //! and writes them in batches with one sync each. Then it confirms that they are durable. After a disk error,
 //! it retries until it succeeds or the journal is closed.
+//!
+//! Tags such as SAFE-5 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::fs::File;
 use std::io;
@@ -31,8 +34,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 #[derive(Serialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 enum InternalRecord {
-    /// Recovery has cut `bytes` bytes off the end of a file. `moved_to` names the file with a copy of them,
-    /// unless the disk was full.
+    /// Recovery has cut `bytes` bytes off the end of a file. `moved_to` is the file that holds a copy of
+    /// them, unless the disk was full.
     JournalTorn { bytes: u64, moved_to: Option<String> },
     /// This many records were dropped because the queue was full.
     JournalGap { lost: u64 },
@@ -92,8 +95,8 @@ pub(super) fn spawn(
     let builder = std::thread::Builder::new().name("journal".into()).stack_size(THREAD_STACK_BYTES);
     let thread = builder.spawn(move || {
         writer.run(&pending);
-        // This releases the lock first, because the receiver of the signal may reopen the journal
-        // immediately.
+        // Release the directory lock before signalling the exit, because the receiver of the signal may
+        // reopen the journal immediately.
         drop(writer);
         // The signal is optional, so its receiver may have been dropped.
         let _ = exit_sender.send(());
@@ -127,7 +130,8 @@ impl<S: JournalStorage> Writer<S> {
         }
     }
 
-    /// Adds queued records to the batch until it is full, followed by a note if records were dropped.
+    /// Adds queued records to the batch until it is full, followed by a `JournalGap` record if any were
+    /// dropped.
     fn fill_batch(&mut self, pending: &mpsc::Receiver<PendingRecord>) {
         let mut bytes: usize = self.batch.iter().map(|encoded| encoded.bytes.len()).sum();
         while bytes < MAX_BATCH_BYTES

@@ -1,8 +1,11 @@
-//! Defines what a segment (one file of a recording) contains.
+//! Defines what a segment contains. A *segment* is one file of a *recording*, the log of the decision
+//! engine's inputs that `palisade replay` reads.
 //!
 //! After [`MAGIC`], a segment consists of checksummed frames, whose bodies are serialised with postcard. The
 //! first frame holds a [`SegmentHead`], and each later one a [`SegmentEntry`]. To save space, a heartbeat is
 //! stored as its difference from the previous heartbeat of the same host.
+//!
+//! Tags such as SAFE-6 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use palisade_core::replay::ActionDigest;
 use serde::{Deserialize, Serialize};
@@ -13,8 +16,8 @@ pub(super) const MAGIC: &[u8] = b"palisade recording 1\n";
 /// The version of the serialised form of the engine, its inputs and its actions.
 ///
 /// A release that changes any of these increments this number once, lists the changed structs in
-/// `old_layouts.rs`, and adds a segment of the new layout to `golden/`. The test of the golden segments
-/// explains how.
+/// `old_layouts.rs`, and adds a segment of the new layout to `golden/`. The comment on
+/// `golden_segments_replay_unless_their_layout_is_unsupported` in `tests.rs` explains how.
 pub const LAYOUT_VERSION: u32 = 30;
 
 /// The first frame of a segment, with everything that is needed to restore the engine's state at that time.
@@ -76,7 +79,7 @@ pub(super) enum SegmentEntry {
         input: InputBytes,
         /// A digest of the actions that the input caused, or `None` if it caused none.
         digest: Option<ActionDigest>,
-        /// The events that the input caused, in the JSON form of the journal.
+        /// The events that the input caused, as JSON in the format of the audit log.
         events: Vec<String>,
     },
     /// Ends a segment after which inputs were lost, because the disk was full or too slow.

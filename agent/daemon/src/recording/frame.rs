@@ -5,8 +5,8 @@
 
 use ring::digest;
 
-/// The maximum size of a body. The largest one is the first of a file, which holds the configuration and a
-/// snapshot of the engine for up to 32 hosts.
+/// The maximum size of a body. The largest body is that of a file's first frame, which holds the
+/// configuration and a snapshot of the agent's state for up to 32 hosts.
 pub(super) const MAX_BODY_BYTES: usize = 4 * 1024 * 1024;
 const LENGTH_BYTES: usize = 4;
 const CHECKSUM_BYTES: usize = 4;

@@ -8,6 +8,8 @@
 //! The agent's run loop never waits for the disk: it queues the steps for a writer thread. That thread writes
 //! each step at once, so a crash of the process loses only the queue. A power failure also loses the steps of
 //! the last `SYNC_INTERVAL`.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 mod format;
 mod frame;
@@ -39,7 +41,7 @@ pub use segments::list;
 #[cfg(any(test, feature = "testing"))]
 pub use tampering::{with_program_version, with_wrong_digest};
 
-/// The name of the recording's directory, which is inside the journal's directory.
+/// The name of the recording's directory, which is inside the directory of the journal (the audit log).
 pub const DIR: &str = "recording";
 /// The maximum size of one segment.
 pub(crate) const MAX_SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
@@ -49,7 +51,7 @@ pub(crate) const MAX_SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 pub(crate) const MAX_TOTAL_BYTES: u64 = 64 * 1024 * 1024;
 /// The maximum number of segments, however small they are.
 pub(crate) const MAX_SEGMENTS: usize = 256;
-/// The maximum number of steps that wait for the disk, which is about ten seconds in a busy cluster.
+/// The maximum number of steps that wait for the disk, which is about ten seconds' worth in a busy cluster.
 const MAX_QUEUED_STEPS: usize = 1024;
 /// The maximum total size of the messages that wait for the disk. Several snapshots fit into an empty queue.
 const MAX_QUEUED_BYTES: usize = 1024 * 1024;
@@ -125,8 +127,8 @@ struct RecorderState {
     queued_bytes: AtomicUsize,
     /// Set by the writer if the current segment is full, or if it is time to retry after a disk error.
     wants_segment: AtomicBool,
-    /// Set while a `BeginSegment` message is queued. Until the writer processes it, `wants_segment` refers to
-    /// the previous segment and must be ignored.
+    /// Set while a `BeginSegment` message is queued. Until the writer processes that message, `wants_segment`
+    /// refers to the previous segment and must be ignored.
     is_segment_queued: AtomicBool,
     last_error: Mutex<Option<String>>,
 }

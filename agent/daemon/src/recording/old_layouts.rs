@@ -115,13 +115,14 @@ const APPENDED_FIELDS: &[(u32, &str, usize)] = &[
     (16, "PlannedDevice", 3),
 ];
 
-/// The first layout in which the engine has one power state for each host.
+/// The layout in which several fields about power-off commands were replaced by one state for each host.
 pub(super) const POWER_STATES_LAYOUT: u32 = 30;
 
 /// The fields that were removed. Each entry has the first layout without the field, the struct's name, and
 /// the field's position and type. The counts in `APPENDED_FIELDS` include these fields.
 ///
-/// The last field of `Engine` in layouts 26 to 29 needs no entry, because nothing follows it.
+/// `Engine` had an additional last field in layouts 26 to 29. That field needs no entry, because it is at the
+/// very end of a snapshot, and can simply be left unread.
 const REMOVED_FIELDS: &[(u32, &str, usize, RemovedType)] = &[
     (POWER_STATES_LAYOUT, "ColdStart", 5, RemovedType::TimeByHost),
     (POWER_STATES_LAYOUT, "FencingState", 11, RemovedType::PowerOffs),
@@ -211,7 +212,8 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for StructWithLayout<A> {
     }
 }
 
-/// Forwards the methods for values that cannot contain a struct.
+/// Implements the given methods by forwarding them unchanged. This is for values that cannot contain a
+/// struct.
 macro_rules! forward_primitives {
     ($($method:ident)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
@@ -220,7 +222,8 @@ macro_rules! forward_primitives {
     };
 }
 
-/// Forwards the methods for values that may contain a struct, and wraps their visitor.
+/// Implements the given methods by forwarding them with a wrapped visitor. This is for values that may
+/// contain a struct.
 macro_rules! forward_containers {
     ($($method:ident($($argument:ident: $kind:ty),*))*) => {
         $(fn $method<V: Visitor<'de>>(self, $($argument: $kind,)* visitor: V) -> Result<V::Value, D::Error> {
@@ -383,8 +386,8 @@ mod tests {
 
     use super::*;
 
-    /// The count comes from the first change after the given layout. Without such a change, it is the current
-    /// one.
+    /// The count is taken from the first entry in `APPENDED_FIELDS` that is newer than the given layout. If
+    /// there is no such entry, the current count applies.
     #[test]
     fn the_field_count_of_a_struct_depends_on_the_layout() {
         assert_eq!(field_count_in(15, "Heartbeat", 34), 33);

@@ -30,7 +30,7 @@ pub enum SegmentReadError {
     NotASegment,
     /// The head is incomplete or corrupted.
     Head,
-    /// The segment stores the engine in a layout that this program cannot read.
+    /// The segment has a layout (a version of the serialisation format) that this program cannot read.
     UnsupportedLayout {
         /// The layout version of the segment.
         layout: u32,
@@ -143,7 +143,7 @@ pub struct SegmentReader {
     offset: usize,
     /// The time of the last step on the engine's clock.
     time_ms: u64,
-    /// The last heartbeat of each host, to which the difference in its next heartbeat is applied.
+    /// The last heartbeat of each host. A host's next heartbeat may be stored as a diff against this one.
     last_heartbeats: BTreeMap<u8, Vec<u8>>,
     ending: Option<SegmentEnding>,
 }
@@ -210,8 +210,8 @@ impl SegmentReader {
         Ok(engine.with_cluster(self.with_implicit_probes(config.clone()).cluster().clone()))
     }
 
-    /// Adds the health probes that earlier releases ran without their being configured, because the steps
-    /// that those releases recorded refer to them.
+    /// Adds the health probes that earlier releases ran by default, even if they were not configured. Steps
+    /// that those releases recorded refer to these probes.
     fn with_implicit_probes(&self, config: ConfigWithText) -> ConfigWithText {
         const FIRST_LAYOUT_WITHOUT_IMPLICIT_PROBES: u32 = 29;
         if self.head.layout_version < FIRST_LAYOUT_WITHOUT_IMPLICIT_PROBES {

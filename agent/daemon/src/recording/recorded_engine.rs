@@ -1,5 +1,8 @@
 //! Wraps the decision engine together with its recorder, so that no input can reach the engine without being
 //! passed to the recorder.
+//!
+//! The recording consists of files called *segments*. Each begins with a *head*, which holds the
+//! configuration and a snapshot of the engine.
 
 use std::ops::Deref;
 
@@ -59,7 +62,7 @@ impl RecordedEngine {
         if let Some(config) = new_config
             && reply.is_ok()
         {
-            // The new configuration goes into the head of a new segment.
+            // Start a new segment, so that its head contains the new configuration.
             self.config = config;
             self.recorder.request_new_segment();
         }

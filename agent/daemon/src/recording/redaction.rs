@@ -3,6 +3,8 @@
 //!
 //! SAFE-6: a segment contains the full text of each configuration that was in effect. Every value in these
 //! texts that is not known to be harmless is blanked out.
+//!
+//! Tags such as SAFE-6 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use palisade_config::{Cluster, RedactedConfig};
 use palisade_core::EngineInput;
@@ -30,9 +32,9 @@ pub fn redact_segment(bytes: Vec<u8>) -> Option<Vec<u8>> {
     for (index, config) in configs.iter().enumerate() {
         let blanked = RedactedConfig::parse(config.text())?.blanked_text();
         let blanked_cluster = Cluster::parse(&blanked, "").ok()?;
-        // A replay takes the digest of the first configuration from the snapshot, but computes the digest of
-        // a reloaded configuration from its text. Blanking must not change that digest, or the replay would
-        // diverge.
+        // A replay computes the digest (hash) of each reloaded configuration from its text. If blanking
+        // changed that digest, the replay would differ from the recording. The first configuration is not
+        // affected, because its digest is stored in the segment.
         let is_reloaded = index > 0;
         if is_reloaded && blanked_cluster.digest() != config.cluster().digest() {
             return None;

@@ -1,5 +1,7 @@
 //! Lists and creates the files of a recording, called segments, and deletes old ones to stay within the
 //! limits.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io;

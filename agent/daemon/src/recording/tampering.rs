@@ -1,11 +1,12 @@
-//! Test helpers that modify a recorded segment while keeping its checksums valid.
+//! Test helpers that modify a segment (one file of a recording for `palisade replay`) while keeping its
+//! checksums valid.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, reason = "only tests call it")]
 
 use super::format::{MAGIC, SegmentEntry, SegmentHead};
 use super::frame::{self, ParsedFrame};
 
-/// Returns a copy of the segment `bytes` in which the first step that has events has a wrong digest, so that
-/// a replay diverges there.
+/// Returns a copy of the segment `bytes` with a corrupted digest, so that a replay diverges from the
+/// recording. The digest is changed in the first step (recorded input) that produced any events.
 pub fn with_wrong_digest(bytes: &[u8]) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     let mut rest = &bytes[MAGIC.len()..];

@@ -125,9 +125,9 @@ fn golden_segments_replay_unless_their_layout_is_unsupported() {
             replayed.decisions.iter().any(|decision| matches!(decision.event, Event::Quorum { .. })),
             "layout {layout}"
         );
-        let mut listed = replayed.decisions.iter().chain(&remaining);
+        let mut all_decisions = replayed.decisions.iter().chain(&remaining);
         assert!(
-            listed.any(|decision| matches!(decision.event, Event::FenceDecided { .. })),
+            all_decisions.any(|decision| matches!(decision.event, Event::FenceDecided { .. })),
             "layout {layout}"
         );
         assert_eq!((segment.ending(), segment.head().host.as_str()), (SegmentEnding::Complete, "a"));
@@ -306,7 +306,7 @@ fn a_full_disk_raises_an_alarm_and_recording_resumes_when_there_is_room() {
 }
 
 #[test]
-fn segments_stay_within_the_total_size_limit_and_each_replays() {
+fn rotated_segments_stay_within_the_size_limit_and_can_be_replayed() {
     let dir = TempDir::new();
     let segment_bytes = 32 * 1024;
     let total_bytes = 128 * 1024;
@@ -360,7 +360,7 @@ fn each_start_and_each_reload_begins_a_new_segment() {
 }
 
 #[test]
-fn a_foreign_file_and_a_newer_layout_are_rejected() {
+fn a_file_of_another_format_or_a_newer_layout_is_rejected() {
     assert!(matches!(SegmentReader::parse(b"{\"n\":1}".to_vec()), Err(SegmentReadError::NotASegment)));
     let mut bytes = MAGIC.to_vec();
     assert!(frame::append(&mut bytes, &postcard::to_allocvec(&(LAYOUT_VERSION + 1, 7)).unwrap()));
@@ -434,14 +434,14 @@ fn sentences_recorded_by_the_first_release_map_to_the_current_codes() {
     let segment = open();
     let replayed = replay(segment.restore_engine(segment.config()).unwrap(), segment);
     let decided = replayed.decisions.iter().map(|decision| &decision.event).filter(|event| !is_alarm(event));
-    let mut listed: Vec<_> = decided.map(codes).collect();
-    assert!(listed.iter().any(|fields| fields.as_object().unwrap().len() > 1), "{listed:?}");
+    let mut replayed_codes: Vec<_> = decided.map(codes).collect();
+    assert!(replayed_codes.iter().any(|fields| fields.as_object().unwrap().len() > 1), "{replayed_codes:?}");
     let remaining = replayed.divergence.into_iter().flat_map(|divergence| divergence.remaining_decisions);
-    listed.extend(
+    replayed_codes.extend(
         remaining
             .filter(|decision| !is_alarm(&decision.event))
             .map(|decision| codes(&parse_legacy_event(decision.event))),
     );
-    assert_eq!(recorded, listed);
+    assert_eq!(recorded, replayed_codes);
     assert!(recorded.iter().filter(|fields| fields.as_object().unwrap().len() > 1).count() > 5);
 }

@@ -2,8 +2,8 @@
 //! writes.
 //!
 //! The recording consists of files called *segments*, each of which begins with a snapshot of the engine.
-//! After a disk error, the thread abandons the current segment and counts the following inputs as lost. Only
-//! the run loop can take a snapshot, so the thread asks it for a new segment after a pause.
+//! After a disk error, the thread abandons the current segment and counts the following inputs as lost. After
+//! a pause, it asks the agent's main loop to begin a new segment, because only that loop can take a snapshot.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -57,7 +57,7 @@ struct Writer<S> {
     current: Option<CurrentSegment>,
     /// The time of the last disk error, until a new segment has been started.
     last_failure_at: Option<Instant>,
-    /// The number of inputs that were received but could not be written since the last one that was.
+    /// The number of inputs that could not be written since the last successful write.
     lost_inputs: u64,
 }
 
@@ -206,7 +206,7 @@ impl<S: RecordingStorage> Writer<S> {
             return Err(io::Error::other("the file for the inputs of the engine has no room for this input"));
         }
         if let Err(error) = self.disk.write(&mut current.file, &bytes) {
-            // Remove what a full disk has accepted of the frame. If that fails too, the reader reports a torn
+            // Remove any partially written frame. If that fails too, the reader will report the incomplete
             // frame.
             drop(current.file.set_len(current.len));
             return Err(error);

@@ -6,10 +6,12 @@
 //! the time since boot at which the agent submitted the event, adjusted to increase strictly. An incarnation
 //! never outlasts a boot, so ids are unique even across restarts of the agent.
 //!
-//! Ids do not use the sequence numbers of the journal (the audit log), because its disk may be failing. The
-//! matching journal line has the same `life`, and the same time in `boot_ms`.
+//! Ids do not use the line numbers of the journal (the audit log), because those are unavailable while the
+//! journal's disk is failing. The matching journal line has the same `life`, and the same time in `boot_ms`.
 //!
 //! A *gap* is a message that takes the place of events that were lost.
+//!
+//! Tags such as SAFE-11 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::time::SystemTime;
 
@@ -23,7 +25,8 @@ use serde::{Deserialize, Serialize};
 
 use super::spool_index::EventGap;
 
-/// Incremented when a field is removed or changes its meaning, but not when one is added.
+/// The version of the message format, which is incremented when a field is removed or changes its meaning,
+/// but not when one is added.
 pub(crate) const SCHEMA_VERSION: u32 = 1;
 /// The maximum size of an event message. This is twice the journal's limit, because a message contains both
 /// the event and its description. A larger message is sent without the event's fields.
@@ -72,8 +75,8 @@ impl EventEncoder {
     pub(super) fn encode_gap(&self, gap: &EventGap, boot_us: u64, time: SystemTime) -> Vec<u8> {
         let id = match &gap.last_id {
             Some(last) => format!("{last}/gap"),
-            // The lost events were unreadable. The spool (the queue on disk) gives each event a unique
-            // number, so use that instead.
+            // The ids of the lost events could not be read. Use the unique number that the spool (the queue
+            // on disk) gave to the last of them instead.
             None => format!("{}/{}/gap", self.host, gap.last_number),
         };
         let range = match (&gap.first_id, &gap.last_id) {

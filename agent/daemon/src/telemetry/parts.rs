@@ -30,7 +30,7 @@ struct PartsMessage<'a> {
     parts: Vec<PartEntry<'a>>,
 }
 
-/// One part. The entry is flat, so that a collector can store it as one point.
+/// One part. The entry is flat, so that a time-series database can store it as one data point.
 #[derive(Serialize)]
 struct PartEntry<'a> {
     check: &'a str,

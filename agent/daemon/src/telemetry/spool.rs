@@ -62,7 +62,7 @@ impl<S: SpoolStorage> Spool<S> {
         spool
     }
 
-    /// Keeps an event until the broker has acknowledged it.
+    /// Adds an encoded event, which is kept until the broker has acknowledged it.
     pub(super) fn push(&mut self, payload: Vec<u8>) {
         let number = self.index.allocate_number();
         let gap_if_dropped = messages::gap_if_dropped(number, &payload);
@@ -77,7 +77,8 @@ impl<S: SpoolStorage> Spool<S> {
     /// the timestamps of the first and the last of them.
     pub(super) fn push_gap(&mut self, count: u64, first_us: u64, last_us: u64) {
         self.lost_events += count;
-        // `push` assigns the number, which is not part of the payload.
+        // `last_number` is only a placeholder. The payload does not include it, and `push` assigns the real
+        // number.
         let gap = EventGap {
             last_number: 0,
             lost_count: count,
@@ -129,8 +130,8 @@ impl<S: SpoolStorage> Spool<S> {
             has_written = true;
         }
         if self.disk_error.is_some() && !has_written {
-            // The buffered events were all delivered from memory, so nothing was written above. Write the
-            // position instead, to find out whether the disk works again.
+            // The buffered events were all delivered from memory, so nothing was written above. Save the
+            // delivery position as a test write, to find out whether the disk works again.
             self.store.save_position(&self.index.position())?;
         }
         Ok(())
@@ -205,7 +206,8 @@ impl<S: SpoolStorage> Spool<S> {
                 SpoolRead::End { damaged_lines: end.saturating_sub(requested_number).max(1) }
             });
             let (resume_at, damaged_lines) = match read {
-                // If the requested event is intact, any damage before it has already been reported.
+                // Send the event unless damaged lines were skipped to reach it. If it is the requested event
+                // itself, any damaged lines before it have already been reported.
                 SpoolRead::Event { number, payload, damaged_lines }
                     if number < end && (damaged_lines == 0 || number == requested_number) =>
                 {
@@ -250,8 +252,8 @@ impl<S: SpoolStorage> Spool<S> {
         }
     }
 
-    /// Saves how far the broker has acknowledged, if that has changed. Errors are ignored, because they only
-    /// cause events to be sent again after a restart.
+    /// Saves the delivery position (the oldest unacknowledged event), if it has changed. Errors are ignored,
+    /// because they only cause events to be sent again after a restart.
     pub(super) fn save_position(&mut self) {
         let position = self.index.position();
         if self.is_open

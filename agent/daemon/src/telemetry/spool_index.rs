@@ -8,6 +8,8 @@
 //!
 //! When the disk or the buffer is full, its oldest events are dropped. An [`EventGap`] takes their place in
 //! the queue, and is sent to the broker like an event.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::collections::VecDeque;
 
@@ -140,9 +142,9 @@ pub(super) enum BufferedEntry<'a> {
 pub(super) enum WritePlan {
     /// Make room by deleting this segment, and report its events from `first_number` onwards as lost.
     DropSegment { segment: u64, first_number: u64 },
-    /// Create this segment. The segment starts directly after the last event on disk, even if the next events
-    /// were dropped from the buffer. Segments are therefore contiguous, and a jump in the numbers between
-    /// them always means that a file was lost.
+    /// Create this segment. Its start is the number after that of the last event on disk, even if the event
+    /// with that number was dropped from the buffer. The number ranges of the segments are therefore
+    /// contiguous, and a missing range always means that a file was lost.
     CreateSegment { segment: u64 },
     /// There is room, so write the event at this offset.
     WriteAt { segment: u64, offset: u64 },
@@ -267,8 +269,8 @@ impl SpoolIndex {
         }
     }
 
-    /// Whether the event has already been recorded as lost. This happens if an earlier attempt to delete its
-    /// segment failed.
+    /// Whether the event has already been recorded as lost. A lost event can still be on disk if an earlier
+    /// attempt to delete its segment failed.
     pub(super) fn is_lost(&self, number: u64) -> bool {
         self.disk_gap.as_ref().is_some_and(|gap| gap.last_number >= number)
     }

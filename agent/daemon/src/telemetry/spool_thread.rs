@@ -5,6 +5,8 @@
 //! the MQTT session, which reports connections and acknowledgements through a [`SpoolSessionHandle`]. Both
 //! handles share one bounded queue, and neither ever blocks. Events that do not fit in the queue are dropped,
 //! and reported later as a *gap*.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::io;
 use std::path::Path;
@@ -29,7 +31,8 @@ use crate::realtime::THREAD_STACK_BYTES;
 const MAX_QUEUED_EVENTS: usize = 256;
 /// The number of queue slots that are reserved for acknowledgements and other control messages.
 const MAX_QUEUED_CONTROL_MESSAGES: usize = 2 * MAX_IN_FLIGHT;
-/// Stacks are locked in memory, so this one is kept small. The thread's deepest call only encodes JSON.
+/// The thread's stack size, which is small because the agent locks its memory. The thread needs little stack,
+/// since its most demanding task is encoding JSON.
 const STACK_BYTES: usize = THREAD_STACK_BYTES / 2;
 /// The delay before retrying after a disk error, or after the MQTT session's queue was full.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -145,8 +148,9 @@ impl SpoolSender {
         drop(self.inputs.try_send(SpoolInput::SetMaxDiskBytes(bytes)));
     }
 
-    /// Passes the caller's sender to the thread, which drops it after forwarding the pending events. This
-    /// closes the MQTT session's queue, and so ends the session.
+    /// Ends the MQTT session once the pending events have been forwarded to it. `outbox` must be the last
+    /// sender of the session's queue. The thread drops it after forwarding the events, which closes that
+    /// queue.
     pub(crate) fn close(&self, outbox: mpsc::Sender<TelemetryMessage>) {
         drop(self.inputs.try_send(SpoolInput::Close(outbox)));
     }

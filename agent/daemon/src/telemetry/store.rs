@@ -1,8 +1,8 @@
 //! The files of the spool, which is the disk queue of telemetry events.
 //!
 //! Events are stored in files called *segments*, one per line, as `CHECKSUM NUMBER JSON`. A segment is named
-//! after the event number at which it starts. The file `position` records how far the broker has
-//! acknowledged. [`super::spool_index`] decides what is written and deleted.
+//! after the event number at which it starts. The file `position` records the oldest event that the MQTT
+//! broker has not acknowledged. [`super::spool_index`] decides what is written and deleted.
 //!
 //! Nothing is synced to disk. The data survives a crash of the agent, but a power failure may lose the last
 //! few seconds. The journal (the audit log) has the same events and is synced, so a second sync for each

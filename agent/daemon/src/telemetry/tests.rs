@@ -1,4 +1,6 @@
 //! Tests of telemetry from the agent's run loop to a subscriber, most of them through a real MQTT broker.
+//!
+//! Tags such as SAFE-6 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::collections::BTreeSet;
 
@@ -244,8 +246,8 @@ fn events_survive_a_broker_outage_and_an_agent_restart() {
             received
         };
         let ((), received) = tokio::join!(session, after_restart);
-        // The subscriber may have missed the first events, because the agent can connect before it does. From
-        // then on, no event may be missing.
+        // The subscriber may have missed the first events, because the agent can reconnect before the
+        // subscriber does. After the first received event, none may be missing.
         let first_number = received[0];
         assert_eq!(received, (first_number..200).collect::<Vec<_>>());
     });

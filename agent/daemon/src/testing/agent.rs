@@ -101,7 +101,7 @@ pub fn spawn_fake_agent(dir: &TempDir) -> PathBuf {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
-            let _received_orders = spawn_fake_run_loop(receiver);
+            let _command_log = spawn_fake_run_loop(receiver);
             let listener = bind(&socket).unwrap();
             ready_sender.send(()).unwrap();
             serve(

@@ -5,8 +5,9 @@ pub mod recorded_host;
 
 pub use palisade_testing::{TempDir, broker, keys, run_async};
 
-/// Prevents a test that resets the machine or kills its VMs from running anywhere but on a disposable
-/// machine. On those, the test lab installs the test binary as `/opt/unit`.
+/// Panics unless this is a disposable test machine. Call this in every test that resets the machine or kills
+/// its VMs. Disposable machines are recognised by the path of the test binary, which is installed there as
+/// `/opt/unit`.
 #[cfg(test)]
 pub(crate) fn assert_disposable_machine() {
     let program = std::env::current_exe().unwrap();

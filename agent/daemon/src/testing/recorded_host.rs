@@ -1,8 +1,9 @@
 //! A simulated host that produces recordings for tests.
 //!
 //! The *engine* is the state machine that makes all of the agent's decisions, and a *recording* is a log of
-//! its inputs from which they can be replayed. This module runs a real engine as host a of three, on a
-//! simulated clock. Hosts b and c are simulated by the heartbeats that healthy members would send.
+//! its inputs from which they can be replayed. This module runs a real engine on a simulated clock, as host
+//! `a` in a cluster of three hosts. Hosts `b` and `c` are simulated by the heartbeats that healthy members
+//! would send.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ const HEARTBEAT_INTERVAL_MS: u64 = 100;
 /// The simulated time that it takes to write a record to the audit log.
 const JOURNAL_WRITE_MS: u64 = 3;
 
-/// The configuration of hosts a, b and c, with a workload.
+/// Returns the configuration of a cluster with the hosts `a`, `b` and `c`, and one workload.
 pub fn config_text(extra_settings: &str) -> String {
     let mut text =
         format!("[cluster]\nname = \"t\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n{extra_settings}");
@@ -51,7 +52,7 @@ pub fn incarnation(host: u8) -> Incarnation {
     Incarnation { host: HostId::new(host).unwrap(), id: incarnation_id(BOOT_ID, 0) }
 }
 
-/// Host a, with its engine and its simulated clock.
+/// The simulated host `a`, with its engine and its clock.
 pub struct RecordedHost {
     pub(crate) engine: RecordedEngine,
     /// The events that the engine has produced for the audit log since the recording began.
@@ -61,14 +62,14 @@ pub struct RecordedHost {
     /// The number of inputs since the recording began.
     pub input_count: u64,
     now: u64,
-    /// The sequence number of the last heartbeat that host a has sent.
+    /// The sequence number of the last heartbeat that host `a` has sent.
     seq: u64,
     /// The records for which the engine awaits confirmation that they are on the disk.
     pending_tickets: Vec<JournalTicket>,
 }
 
 impl RecordedHost {
-    /// Starts host a as a member whose agent has just restarted, and records it in `dir`.
+    /// Starts host `a` as a member whose agent has just restarted, and writes its recording to `dir`.
     pub fn in_dir(dir: &Path) -> Self {
         Self::start("", Recorder::open(RecordingOptions::new(dir), Arc::default()).unwrap())
     }
@@ -143,7 +144,8 @@ impl RecordedHost {
         self.now = self.now.max(end);
     }
 
-    /// Advances the clock by `ms`, while the hosts in `senders` send regular heartbeats that vote for host a.
+    /// Advances the clock by `ms`, while the hosts in `senders` send regular heartbeats that vote for host
+    /// `a`.
     pub fn run_for(&mut self, ms: u64, senders: &[u8]) {
         for _ in 0..ms / HEARTBEAT_INTERVAL_MS {
             self.wait(HEARTBEAT_INTERVAL_MS);

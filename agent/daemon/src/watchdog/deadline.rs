@@ -1,12 +1,15 @@
 //! The deadline until which the hardware watchdog may be fed.
 //!
-//! The agent extends the deadline each time it has checked that the host has quorum. A watchdog with a short
-//! timeout is also fed by a separate process, the *feeder*, which reads the deadline from a shared file. See
-//! "The watchdog" in `witness/proto/PROTOCOL.md`.
+//! The agent extends the deadline each time it has checked that the host has quorum. The device starts with a
+//! long timeout, and may later be switched to a short one. With the short timeout, it is also fed by a
+//! separate process, the *feeder*, which reads the deadline from a shared file. See "The watchdog" in
+//! `witness/proto/PROTOCOL.md`.
 //!
 //! SAFE-4: both processes hold the file's lock while they check the clock and feed. So even if both hang at
 //! the worst moment, at most one feed happens after the deadline. Other hosts rely on this when they
 //! calculate by what time this host must have been reset.
+//!
+//! A tag such as SAFE-4, or the test prefix `safe_4`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use std::fs::File;
 use std::io;
@@ -26,7 +29,7 @@ pub(crate) const FILE: &str = "/run/palisade/watchdog-deadline";
 /// represents `None`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FeedDeadline {
-    /// The last time at which a feed is allowed, on the engine's clock.
+    /// The last time at which a feed is allowed, on the agent's monotonic clock.
     pub(crate) feed_until: Time,
     /// The device's short timeout. While this is `None`, the device still has its long timeout, and only the
     /// agent feeds it.
@@ -122,7 +125,8 @@ mod tests {
         [(); 2].map(|()| DeadlineFile::open(&dir.path().join("deadline")).unwrap())
     }
 
-    /// Also checks that the feeder feeds only a device that has its short timeout.
+    /// Neither process may feed after the deadline. Before the deadline, the feeder may feed only if the
+    /// device has its short timeout.
     #[test]
     fn safe_4_nothing_feeds_after_the_deadline() {
         let dir = TempDir::new();
@@ -148,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn safe_4_the_agent_does_not_feed_between_the_feeders_check_and_its_feed() {
+    fn safe_4_the_agent_does_not_feed_while_the_feeder_holds_the_lock() {
         let dir = TempDir::new();
         let [agent, feeder] = open_twice(&dir);
         agent.write(SHORT_TIMEOUT_DEADLINE).unwrap();

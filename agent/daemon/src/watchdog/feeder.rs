@@ -1,9 +1,9 @@
 //! The *feeder*, a small process that feeds a hardware watchdog with a short timeout.
 //!
-//! Without it, a short timeout would reset the host whenever the agent restarts, stalls or loses quorum for a
-//! moment. The feeder bridges such interruptions, but only until the deadline that the agent has last set
-//! (see [`deadline`]). It never extends that deadline, and exits when it has passed. The open device is the
-//! feeder's standard input.
+//! Without the feeder, a short timeout would reset the host whenever the agent restarts, stalls or loses
+//! quorum for a moment. The feeder bridges such interruptions, but only until the deadline that the agent has
+//! last set (see [`deadline`]). It never extends that deadline, and exits when it has passed. The open device
+//! is the feeder's standard input.
 
 use std::fs::File;
 use std::io;
@@ -26,8 +26,8 @@ use crate::run::clock::EngineClock;
 /// The command-line argument that makes `palisade-agent` run as the feeder.
 pub(crate) const FEEDER_ARGUMENT: &str = "feed-watchdog";
 const FEEDER_UNIT: &str = "palisade-watchdog.service";
-/// How often the deadline is checked while the device still has its long timeout. This is a quarter of the
-/// shortest timeout that the agent might set next.
+/// How often the deadline is checked before the agent has switched the device to a short timeout. This is a
+/// quarter of the shortest timeout that the agent might set.
 const IDLE_INTERVAL_MS: u64 = 250;
 /// The last feed is scheduled this long before the deadline, because a process wakes up slightly late.
 const WAKE_UP_MARGIN_MS: u64 = 10;

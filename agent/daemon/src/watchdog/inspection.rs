@@ -9,18 +9,18 @@ use std::path::{Path, PathBuf};
 
 use palisade_os::file;
 
-use super::proof::{check_runs_while_frozen, freeze_unsafe_reason};
+use super::proof::{check_runs_while_frozen, unreliable_device_reason};
 use super::{MAGIC_CLOSE, WatchdogError};
 
 /// The sysfs directory that has an entry for each watchdog.
 const SYSFS_CLASS_DIR: &str = "/sys/class/watchdog";
 
-/// Returns the first watchdog of a usable kind. Kernel parameters that would stop it during a reboot or a
-/// panic are ignored here, because the operator can change them.
+/// Returns the first watchdog that is usable, or would be with the right kernel parameters. Parameters that
+/// stop the watchdog during a reboot or a panic are ignored here, because the operator can change them.
 pub fn find_usable(never_paused: bool) -> Option<PathBuf> {
     device_paths().into_iter().find(|device| {
         check_before_opening(device, &sysfs_path(device)).is_ok()
-            && freeze_unsafe_reason(device, never_paused).is_none()
+            && unreliable_device_reason(device, never_paused).is_none()
     })
 }
 

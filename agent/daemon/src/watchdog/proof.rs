@@ -1,11 +1,13 @@
 //! Decides whether the other hosts may rely on a watchdog to reset this host.
 //!
-//! SAFE-4: with `runs_while_frozen = true`, the other hosts take over this host's workloads once its watchdog
-//! must have expired. That is safe only if the watchdog keeps counting whatever happens to the host,
-//! including a frozen kernel, a panic, and a reboot that hangs.
+//! SAFE-4: with the setting `runs_while_frozen = true`, the other hosts take over this host's workloads once
+//! its watchdog must have expired. That is safe only if the watchdog keeps counting whatever happens to the
+//! host, including a frozen kernel, a panic, and a reboot that hangs.
 //!
 //! The rules about individual drivers come from the kernel's source, in `drivers/watchdog/` and
 //! `drivers/char/ipmi/ipmi_watchdog.c`.
+//!
+//! Tags such as SAFE-4 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,8 +28,8 @@ const HPE_IDENTITY: &str = "HPE iLO2+ HW Watchdog Timer";
 /// `never_paused` is the operator's promise that this host, if it is a virtual machine, is never paused or
 /// migrated.
 pub fn check_runs_while_frozen(path: &Path, never_paused: bool) -> Result<(), WatchdogError> {
-    let reason = freeze_unsafe_reason(path, never_paused)
-        .or_else(|| WatchdogKernelInfo::read(path).may_stop_early_reason());
+    let reason = unreliable_device_reason(path, never_paused)
+        .or_else(|| WatchdogKernelInfo::read(path).unsafe_kernel_parameter_reason());
     match reason {
         Some(reason) => Err(WatchdogError::UnusableAsProof { device: path.to_owned(), reason }),
         None => Ok(()),
@@ -36,8 +38,8 @@ pub fn check_runs_while_frozen(path: &Path, never_paused: bool) -> Result<(), Wa
 
 /// Returns the reason why this kind of watchdog is unreliable regardless of the kernel's parameters, if there
 /// is one.
-pub(super) fn freeze_unsafe_reason(path: &Path, never_paused: bool) -> Option<&'static str> {
-    WatchdogKernelInfo::read(path).freeze_unsafe_reason(is_virtual_machine(Path::new("/")), never_paused)
+pub(super) fn unreliable_device_reason(path: &Path, never_paused: bool) -> Option<&'static str> {
+    WatchdogKernelInfo::read(path).unreliable_device_reason(is_virtual_machine(Path::new("/")), never_paused)
 }
 
 /// The information about a watchdog that is available without opening it.
@@ -75,7 +77,11 @@ impl WatchdogKernelInfo {
 
     /// Returns the reason why this watchdog may not reset a frozen host in time. For example, a software
     /// watchdog freezes with the kernel, and an emulated one is paused with its virtual machine.
-    pub(super) fn freeze_unsafe_reason(&self, is_virtual: bool, never_paused: bool) -> Option<&'static str> {
+    pub(super) fn unreliable_device_reason(
+        &self,
+        is_virtual: bool,
+        never_paused: bool,
+    ) -> Option<&'static str> {
         match self.identity.as_deref() {
             Some("Software Watchdog") => Some(
                 "softdog stops when the kernel freezes, so it cannot prove that this host is dead. Set runs_while_frozen = false, or use a hardware watchdog",
@@ -96,7 +102,7 @@ impl WatchdogKernelInfo {
 
     /// Returns the reason why the kernel may stop this watchdog without resetting the host. A reboot is a
     /// risk because it can hang in a driver while workloads are still running.
-    pub(super) fn may_stop_early_reason(&self) -> Option<&'static str> {
+    pub(super) fn unsafe_kernel_parameter_reason(&self) -> Option<&'static str> {
         let runs_during_reboot = match self.stop_on_reboot.as_deref() {
             Some("0") => true,
             Some("-1") | None => self.identity.as_deref() == Some(HPE_IDENTITY),

@@ -4,9 +4,11 @@
 //! time until the host is reset. After the next boot, the record shows how late the reset came.
 //!
 //! Other hosts assume that this host is down after three watchdog timeouts plus the configured `margin`, so
-//! the margin must cover three times the measured delay. The agent never lets them rely on a watchdog that
-//! has failed its trial. It uses the *short timeout* (`device_timeout`) instead of the regular one only if a
-//! trial with that timeout has reset this machine.
+//! the margin must cover three times the measured delay. The agent never lets other hosts rely on a watchdog
+//! that has failed its trial. The agent uses the *short timeout* (`device_timeout`) instead of the regular
+//! one only if a trial with that timeout has reset this machine.
+//!
+//! A tag such as SAFE-4, or the test prefix `safe_4`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,9 +22,11 @@ use serde::{Deserialize, Serialize};
 use super::inspection::{read_identity, sysfs_path};
 use crate::identity;
 
-/// The number of timeouts that can pass between a host's last quorum check and its reset. A process can hang
-/// for one timeout before it feeds, the kernel feeds once more when the device is closed, and the third
-/// timeout ends in the reset. Each of them can be late.
+/// The number of timeouts that can pass between a host's last quorum check and its reset.
+///
+/// First, the agent can hang for a whole timeout between its quorum check and its feed. Second, the agent can
+/// die just before the next timeout expires, and the kernel feeds the device once more when it is closed. The
+/// third timeout ends in the reset. The device can overrun each of the three.
 const TIMEOUTS_UNTIL_RESET: u64 = 3;
 
 /// The record of a trial. The record is rewritten continually during the trial, so the last version shows
@@ -50,11 +54,11 @@ pub struct WatchdogTrial {
     #[serde(default)]
     #[serde(rename = "was_shown")]
     pub was_shown_to_operator: bool,
-    /// Whether the watchdog has failed this trial or an earlier one. Only a timely reset overrides a failure,
-    /// so an interrupted trial does not hide it.
+    /// Whether the watchdog has failed this trial or an earlier one. A failure is cleared only by a later
+    /// trial that resets the host in time, not by one that is interrupted.
     #[serde(default)]
     pub has_failed: bool,
-    /// The `hardware_id` of other watchdogs that have failed their last test.
+    /// The `hardware_id` of other watchdogs that have failed their last trial.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "others_failed")]
     pub other_failed_hardware_ids: Vec<String>,
@@ -178,8 +182,8 @@ impl WatchdogTrial {
         }
     }
 
-    /// Returns the failed watchdogs other than `hardware_id`, which the record of a new trial of
-    /// `hardware_id` has to carry over.
+    /// Returns the ids of all watchdogs that have failed, except for `hardware_id`. A new trial of
+    /// `hardware_id` replaces this record, and must keep these ids so that the failures are not forgotten.
     #[must_use]
     pub fn other_failed_hardware(
         &self,
@@ -312,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn safe_4_only_a_timely_reset_of_this_machine_and_device_passes() {
+    fn safe_4_a_trial_passes_only_if_the_same_hardware_was_reset_in_time() {
         for (trial, expected) in [
             (passed_trial(), TrialVerdict::Passed(Some(SHORT_TIMEOUT))),
             (
@@ -376,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn safe_4_a_chipset_that_expires_twice_needs_a_larger_margin_for_the_regular_timeout() {
+    fn safe_4_a_chipset_that_resets_after_two_timeouts_needs_a_larger_margin() {
         let double_expiry = WatchdogTrial { ran_after_start_ms: 5900, ..passed_trial() };
         for (settings, expected) in [
             ("", TrialVerdict::NeedsMarginSecs(9)),

@@ -1,4 +1,6 @@
 //! Tests of the watchdog code, first with a fake device, and then with real devices in a virtual machine.
+//!
+//! Tags such as SAFE-4 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -36,8 +38,9 @@ fn a_watchdog_that_may_not_reset_its_host_is_rejected_with_a_reason() {
         (legacy, false, false, Some("not known")),
         (kernel("", "0"), false, false, None),
     ] {
-        let reason =
-            kernel.freeze_unsafe_reason(is_virtual, never_paused).or_else(|| kernel.may_stop_early_reason());
+        let reason = kernel
+            .unreliable_device_reason(is_virtual, never_paused)
+            .or_else(|| kernel.unsafe_kernel_parameter_reason());
         assert_eq!(reason.is_none(), expected_reason.is_none(), "{kernel:?}: {reason:?}");
         assert!(
             reason.is_none_or(|reason| reason.contains(expected_reason.unwrap_or_default())),
@@ -177,7 +180,7 @@ fn rearming_feeds_the_device_even_if_the_timeout_cannot_be_set() {
 }
 
 #[test]
-fn a_device_that_is_refused_is_stopped() {
+fn a_device_with_unsuitable_settings_is_refused_and_stopped() {
     let fake = FakeDevice { granularity_s: 16, ..FakeDevice::new() };
     let error = OpenWatchdog::arm(fake.clone(), Path::new(PATH), Duration::from_secs(10));
     assert!(matches!(error, Err(WatchdogError::TimeoutDiffers { wanted_s: 10, found_s: 16, .. })));
@@ -188,7 +191,7 @@ fn a_device_that_is_refused_is_stopped() {
 }
 
 #[test]
-fn a_failed_disarm_returns_the_device() {
+fn the_device_can_still_be_fed_after_a_failed_disarm() {
     let disarm = |fake| OpenWatchdog::arm(fake, Path::new(PATH), Duration::from_secs(10)).unwrap().disarm();
     let failing_with = |errno| FakeDevice { disable_error: Some(errno), ..FakeDevice::new() };
     for fake in [

@@ -1,7 +1,7 @@
 //! Detects whether this host is a virtual machine, whose watchdog stops while the machine is paused.
 //!
 //! The checks follow `systemd-detect-virt --vm` (`src/basic/virt.c` in systemd). That program is not used,
-//! because the agent's run loop needs the answer and must not wait for a child process.
+//! because the agent's main loop needs the answer and must not wait for a child process.
 
 use std::fs;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! The agent's own look at the kernel's clock (`agent/daemon/src/health/sampler.rs`, test `of_a_guest`), at a kernel whose clock may be
-//! told to be disciplined, and not.
+//! Runs the unit test of the clock probe (`agent/daemon/src/health/sampler.rs`) in a virtual machine, because
+//! the test changes the synchronisation status of the kernel's clock.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ pub(super) fn check(rack: &Rack) -> Result<()> {
     let mut hardware = GuestHardware::default();
     hardware.files.add_program(&binaries::build_tests(rack, "palisade_agent")?, "/opt/unit")?;
     let mut guest = QemuGuest::start(rack, "guest", hardware)?;
-    let test = "/opt/unit --ignored --exact health::sampler::tests::of_a_guest";
+    let test =
+        "/opt/unit --ignored --exact health::sampler::tests::clock_probe_follows_the_kernel_sync_status";
     let done = guest.try_run_within(LIMIT, test)?;
     ensure(done.exit_code == Some(0) && done.text.contains("1 passed"), || done.text.trim().to_owned())
 }

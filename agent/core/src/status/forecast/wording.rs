@@ -95,14 +95,14 @@ impl Forecast {
 
     /// Returns the objections about virtual machines that Palisade does not manage, and that would be stopped.
     pub(super) fn unprotected_objections(&self) -> impl Iterator<Item = String> {
-        let hosts = if self.stops_guests_by_choice() { self.unprotected_guests.as_slice() } else { &[] };
+        let hosts = if self.is_deliberate_shutdown() { self.unprotected_guests.as_slice() } else { &[] };
         hosts.iter().filter_map(|host| host.warning(Some(self.departure)))
     }
 
-    /// Returns the notes about virtual machines that Palisade does not manage. These include the warnings that
-    /// do not count as objections.
+    /// Returns the notes about virtual machines that Palisade does not manage. Unless the hosts are shut down
+    /// deliberately, these include the warnings that would otherwise be objections.
     pub fn unprotected_notes(&self) -> impl Iterator<Item = String> {
-        let hosts = if self.stops_guests_by_choice() { &[] } else { self.unprotected_guests.as_slice() };
+        let hosts = if self.is_deliberate_shutdown() { &[] } else { self.unprotected_guests.as_slice() };
         let warnings = hosts.iter().filter_map(|host| host.warning(Some(self.departure)));
         warnings.chain(self.unprotected_guests.iter().filter_map(|host| host.note(self.departure)))
     }

@@ -76,7 +76,7 @@ pub fn create() -> Result<Zeroizing<String>, String> {
     let password = generate_password().ok_or("the kernel provides no random bytes")?;
     // The privilege is set before the password, so that the account never has more rights than it needs.
     for (step, command, data) in [
-        ("naming the account", SET_USER_NAME, with_padded_text(&[id], USER)),
+        ("naming the account", SET_USER_NAME, padded_request_data(&[id], USER)),
         (
             "limiting the account",
             SET_USER_ACCESS,
@@ -85,9 +85,9 @@ pub fn create() -> Result<Zeroizing<String>, String> {
         (
             "setting its password",
             SET_USER_PASSWORD,
-            with_padded_text(&[id, OPERATION_SET_PASSWORD], &password),
+            padded_request_data(&[id, OPERATION_SET_PASSWORD], &password),
         ),
-        ("enabling the account", SET_USER_PASSWORD, with_padded_text(&[id, OPERATION_ENABLE_USER], "")),
+        ("enabling the account", SET_USER_PASSWORD, padded_request_data(&[id, OPERATION_ENABLE_USER], "")),
     ] {
         send(step, command, &data).map_err(|error| error.message)?;
     }
@@ -101,7 +101,7 @@ struct CommandError {
 }
 
 /// Builds the data of a request from `header` and a zero-padded user name or password.
-fn with_padded_text(header: &[u8], text: &str) -> Zeroizing<Vec<u8>> {
+fn padded_request_data(header: &[u8], text: &str) -> Zeroizing<Vec<u8>> {
     // The buffer never grows, so it leaves no copy of the password in freed memory.
     let mut data = Zeroizing::new(Vec::with_capacity(header.len() + PASSWORD_BYTES));
     data.extend_from_slice(header);

@@ -1,5 +1,5 @@
-//! Reads the network settings of this host's BMC, which other hosts need in order to fence this one (IPMI
-//! 2.0, 22.24 and 23.2).
+//! Reads the network settings of this host's BMC, which other hosts need in order to power this host off
+//! (IPMI 2.0, 22.24 and 23.2).
 
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;

@@ -20,7 +20,7 @@ const ENABLED_UNITS: [&str; 5] = [
 pub(super) struct ConfiguredMounts {
     /// The mount points that the host mounts by itself, each with the file or unit that configures it.
     pub(super) at_boot: Vec<(PathBuf, String)>,
-    /// The mount points with `noauto`, which are left to a workload.
+    /// The mount points with the option `noauto`. A workload is assumed to mount these when it starts.
     pub(super) on_demand: Vec<PathBuf>,
 }
 
@@ -30,7 +30,8 @@ impl ConfiguredMounts {
         let fstab = file::read_if_exists(Path::new(FSTAB))?.unwrap_or_default();
         let mut configured = Self::from_fstab(&String::from_utf8_lossy(&fstab));
         let boot_points = configured.at_boot.iter_mut().map(|(point, _)| point);
-        // Other mount points are not resolved, because they may be on a file system that hangs.
+        // Resolve symbolic links only in the mount points that contain `path`. An unrelated mount point may
+        // be on a file system that hangs.
         for point in boot_points.chain(&mut configured.on_demand).filter(|point| path.starts_with(point)) {
             if let Ok(target) = point.canonicalize() {
                 *point = target;
@@ -66,7 +67,7 @@ impl ConfiguredMounts {
     }
 }
 
-/// The name of the unit that mounts on this directory, as `systemd-escape --path --suffix=mount` prints it.
+/// Returns the name of the mount unit for `directory`, as `systemd-escape --path --suffix=mount` prints it.
 pub(super) fn mount_unit(directory: &Path) -> String {
     let mut name = String::new();
     for component in directory.iter().skip(1) {

@@ -19,7 +19,8 @@ pub(super) struct MountHistory {
 }
 
 impl MountHistory {
-    /// Returns `None` if nothing is stored for this path of the storage.
+    /// Reads the history from `file`. Returns `None` if the file is missing, or was written for a different
+    /// `storage_path`.
     pub(super) fn read(file: &Path, storage_path: &Path) -> Result<Option<Self>, String> {
         let content = file::read_if_exists(file)?.unwrap_or_default();
         let text = String::from_utf8_lossy(&content);

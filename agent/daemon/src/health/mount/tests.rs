@@ -65,7 +65,7 @@ fn a_remembered_mount_is_required_unless_a_deeper_mount_replaces_it() {
 }
 
 #[test]
-fn a_mount_that_a_part_declares_is_neither_required_nor_remembered() {
+fn a_mount_configured_in_a_workload_is_neither_required_nor_remembered() {
     let share = storage(
         "{ ocf = \"heartbeat:Filesystem\", options = { device = \"/dev/sdb\", directory = \"/srv/share/\", fstype = \"ext4\" } }",
     );
@@ -99,7 +99,7 @@ fn a_mount_that_appears_while_the_workload_is_active_is_never_required() {
 }
 
 #[test]
-fn the_history_counts_only_for_the_path_that_it_was_written_for() {
+fn the_history_is_ignored_if_the_storage_path_has_changed() {
     let dir = TempDir::new();
     let file = dir.path().join("mount-share");
     let path = Path::new("/srv/my share/www");
@@ -111,7 +111,7 @@ fn the_history_counts_only_for_the_path_that_it_was_written_for() {
 }
 
 #[test]
-fn a_mount_unit_is_named_as_systemd_names_it() {
+fn mount_unit_names_follow_the_escaping_rules_of_systemd() {
     for (directory, unit) in [
         ("/", "-.mount"),
         ("/srv/share/", "srv-share.mount"),

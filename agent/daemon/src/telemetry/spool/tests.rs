@@ -1,5 +1,7 @@
 //! Tests of the spool (the disk queue of telemetry events) on an in-memory disk, which can be made to fail as
 //! if it were full.
+//!
+//! A tag such as SAFE-12, or the test prefix `safe_12`, refers to a safety rule in `agent/ARCHITECTURE.md`.
 
 mod disk;
 
@@ -127,7 +129,7 @@ impl SpoolStorage for FakeDisk {
     }
 }
 
-/// Plays the part of central monitoring. Records the ids of the events in order of arrival, without
+/// A stand-in for central monitoring, which records the ids of the events in order of arrival, without
 /// duplicates, and the gaps that report lost events.
 #[derive(Default)]
 struct Consumer {
@@ -221,7 +223,7 @@ proptest! {
     #![proptest_config(ProptestConfig::default())]
 
     #[test]
-    fn events_arrive_in_order_or_are_reported_lost_and_the_size_limits_hold(
+    fn every_event_arrives_in_order_or_is_reported_as_lost(
         steps in proptest::collection::vec(step(), 1..80)
     ) {
         let disk = FakeDisk::default();

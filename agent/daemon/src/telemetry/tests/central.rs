@@ -1,5 +1,7 @@
 //! An end-to-end test of central monitoring in a production-like setup. Mosquitto runs with the configuration
 //! and the access list from `doc/`, both sides use TLS certificates, and `mosquitto_sub` is the subscriber.
+//!
+//! Tags such as SAFE-12 refer to the safety rules in `agent/ARCHITECTURE.md`.
 
 use std::collections::BTreeSet;
 use std::io::BufRead as _;
@@ -15,8 +17,9 @@ const EVENTS_DURING_OUTAGE: u64 = 120 * 10;
 const EVENTS_BEFORE_OUTAGE: u64 = 50;
 const EVENTS_AFTER_OUTAGE: u64 = 500;
 const TEXT_BYTES: usize = 1000;
-/// How many events the test may submit ahead of the spool. This is less than the capacity of its queue.
-const MAX_LEAD: u64 = 100;
+/// How many submitted events may still be waiting for the spool (the disk queue of events) to store them.
+/// This is less than the capacity of the spool's input queue.
+const MAX_UNSTORED_EVENTS: u64 = 100;
 const PAGE_BYTES: u64 = 4096;
 
 /// The certificates, database directory and port of the broker, which stay the same when it restarts.
@@ -210,7 +213,9 @@ fn long_event(number: u64) -> Box<Event> {
 async fn submit_events(agent: &mut TestAgent, numbers: std::ops::Range<u64>) {
     for number in numbers {
         agent.push_event(long_event(number));
-        while agent.counters.spool_events.value() + agent.counters.telemetry_acknowledged.value() + MAX_LEAD
+        while agent.counters.spool_events.value()
+            + agent.counters.telemetry_acknowledged.value()
+            + MAX_UNSTORED_EVENTS
             < number
         {
             tokio::task::yield_now().await;
@@ -290,11 +295,11 @@ fn no_event_is_lost_during_a_two_minute_broker_outage() {
             let outage_end = EVENTS_BEFORE_OUTAGE + EVENTS_DURING_OUTAGE;
             submit_events(&mut agent_a, EVENTS_BEFORE_OUTAGE..outage_end / 2).await;
             submit_events(&mut agent_b, EVENTS_BEFORE_OUTAGE..outage_end / 2).await;
-            let resident_at_half_time = resident_bytes();
+            let resident_at_mid_outage = resident_bytes();
             submit_events(&mut agent_a, outage_end / 2..outage_end).await;
             submit_events(&mut agent_b, outage_end / 2..outage_end).await;
             // The backlog must go to disk instead of accumulating in memory.
-            let growth = resident_bytes().saturating_sub(resident_at_half_time);
+            let growth = resident_bytes().saturating_sub(resident_at_mid_outage);
             assert!(growth < 4 << 20, "memory grew by {growth} bytes");
 
             let broker = setup.start_broker();

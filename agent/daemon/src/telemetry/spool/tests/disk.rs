@@ -1,4 +1,5 @@
-//! Tests of the spool with real files, including restarts after those files were truncated or damaged.
+//! Tests of the spool (the disk queue of telemetry events) with real files, including restarts after those
+//! files were truncated or damaged.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -39,7 +40,7 @@ fn a_restart_resumes_after_the_last_acknowledged_event() {
     assert!(spool.disk_bytes() < LIMITS.segment_bytes, "{:?}", spool.disk_bytes());
 }
 
-/// The golden bytes were written by version 0.1.0.
+/// The lines in `GOLDEN` were written by version 0.1.0.
 #[test]
 fn a_spool_from_an_earlier_version_is_delivered_and_appended_to() {
     const GOLDEN: &str = r#"00e20e21 41 {"id":"41","event":{"kind":"test"}}
