@@ -76,7 +76,7 @@ use crate::secrets::CREDENTIALS_FOLDER;
 const CONFIG_FOLDER: &str = "/etc/palisade";
 const JOURNAL_FOLDER: &str = "/var/lib/palisade/journal";
 
-/// Returns the jobs of all backups in the cluster, as this host has to run them.
+/// Returns this host's jobs for all configured backups.
 pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     let mut jobs: Vec<Box<dyn Job>> = Vec::new();
     for settings in &cluster.backups {
@@ -120,7 +120,7 @@ pub struct LocalBackup {
     pub workload: Option<String>,
     /// The name of this host.
     host: String,
-    /// The cluster and machine that new snapshots name as their origin.
+    /// The cluster and machine that are recorded in new snapshots as their origin.
     origin: BackupOrigin,
     /// The machine ids of all hosts in the cluster.
     machine_ids: BTreeSet<String>,
@@ -133,7 +133,7 @@ pub struct LocalBackup {
     backups_sharing_repository: Vec<Backup>,
     /// An empty folder that the tool uses instead of this host's cache.
     fresh_cache_folder: Option<PathBuf>,
-    /// Whether a background job uses this value, as opposed to a command for which an operator is waiting.
+    /// Whether the backup is accessed by a background job, as opposed to an interactive command.
     is_in_job: bool,
     /// Whether an operator has requested the next snapshot, which protects it from retention for a while.
     is_manual: bool,
@@ -276,7 +276,8 @@ impl LocalBackup {
 
 /// Returns the files that a reinstalled host needs to rejoin the cluster.
 fn host_backup_paths(cluster: &Cluster) -> Vec<PathBuf> {
-    // A file that cannot be examined stays on the list, so that the backup fails instead of omitting it.
+    // If we cannot tell whether a file exists, it stays on the list. The backup then fails instead of
+    // silently omitting the file.
     let may_exist = |path: &PathBuf| path.try_exists().unwrap_or(true);
 
     let required_files = referenced_files::required_files(cluster).into_iter().map(|(path, _)| path);

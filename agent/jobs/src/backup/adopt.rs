@@ -1,9 +1,9 @@
 //! Applies the decisions about backups that only an operator can make.
 //!
 //! Palisade deletes only snapshots that provably belong to this cluster. By *adopting* other snapshots, or an
-//! unknown repository, an operator declares that they do. An operator can also accept that a backup has
-//! become much smaller, which lets retention resume. Both decisions are recorded in the ledger (the cluster's
-//! shared record of a backup) and in the audit log.
+//! unknown repository, an operator declares that they belong to this cluster too. An operator can also accept
+//! that a backup has become much smaller, which lets retention resume. Both decisions are recorded in the
+//! ledger (the cluster's shared record of a backup) and in the audit log.
 
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -29,15 +29,16 @@ pub struct BackupAdoption<'a> {
 }
 
 impl<'a> BackupAdoption<'a> {
-    /// Plans an adoption in each repository. The adoption covers the snapshots with the given `ids`. Without
-    /// ids it covers those of `cluster`, and without a cluster the unclaimed ones.
+    /// Plans an adoption in each repository. The adoption covers the snapshots with the given `ids`. If `ids`
+    /// is empty, it covers all snapshots made by `cluster`. If `cluster` is `None` too, it covers the
+    /// unclaimed snapshots, whose owner is unknown.
     pub fn for_each_repository(
         backup: &'a LocalBackup,
         ids: &'a [String],
         cluster: Option<&'a str>,
     ) -> impl Iterator<Item = Result<Self, JobError>> {
         let ledger = BackupLedger::read(backup);
-        let is_wanted = move |snapshot: &BackupSnapshot| match (ids, cluster) {
+        let should_adopt = move |snapshot: &BackupSnapshot| match (ids, cluster) {
             ([], None) => snapshot.owner == SnapshotOwner::Unclaimed,
             ([], Some(cluster)) => snapshot.origin.as_ref().is_some_and(|origin| origin.cluster == cluster),
             (ids, _) => ids.iter().any(|id| snapshot.matches_id(id)),
@@ -52,7 +53,7 @@ impl<'a> BackupAdoption<'a> {
             let mut all_snapshots = repository::list_snapshots(backup, tool.as_ref(), &ledger, &run)?;
             let mut snapshots = Vec::new();
             for snapshot in &mut all_snapshots {
-                if snapshot.owner != SnapshotOwner::Own && is_wanted(snapshot) {
+                if snapshot.owner != SnapshotOwner::Own && should_adopt(snapshot) {
                     snapshots.push(snapshot.clone());
                     snapshot.owner = SnapshotOwner::Own;
                 }
@@ -108,14 +109,14 @@ impl<'a> BackupAdoption<'a> {
                 RepositoryIdentity::WithoutId | RepositoryIdentity::Missing => ids.clear(),
             }
 
-            // The restore tests of adopted snapshots are older than this cluster's latest test, so they must
-            // not replace it.
-            let last_passed_ms = ledger.repository_entry_mut(backup, location).last_restore_tested_ms;
+            // Recording a restore test overwrites `last_restore_tested_ms`. The tests of adopted snapshots
+            // are older than this cluster's own, so the previous value is put back afterwards.
+            let previous_tested_ms = ledger.repository_entry_mut(backup, location).last_restore_tested_ms;
             for snapshot in snapshots.iter().filter(|snapshot| snapshot.restore_tested) {
                 ledger.record_restore_test(backup, snapshot, true);
             }
             let state = ledger.repository_entry_mut(backup, location);
-            state.last_restore_tested_ms = last_passed_ms.or(state.last_restore_tested_ms);
+            state.last_restore_tested_ms = previous_tested_ms.or(state.last_restore_tested_ms);
 
             if !tool.records_origin() {
                 ledger.claim_snapshots(backup, location, snapshots, &snapshots_before);

@@ -32,7 +32,7 @@ pub(super) struct FileAttributes {
     pub(super) gid: u32,
     /// The permissions, including the setuid, setgid and sticky bits.
     pub(super) mode: u32,
-    /// Both times are in nanoseconds since the Unix epoch.
+    /// The access time. Like `modified_ns`, this is in nanoseconds since the Unix epoch.
     pub(super) accessed_ns: i64,
     pub(super) modified_ns: i64,
     #[serde(rename = "extended")]
@@ -97,7 +97,8 @@ impl FileAttributes {
     }
 }
 
-/// Keeps a new directory from passing the default ACL of its parent on to the files in it.
+/// Removes the ACLs that a new directory has inherited from its parent, so that files created in the
+/// directory do not inherit them too.
 pub(super) fn remove_default_acl(folder: &Path) -> Result<(), String> {
     let names = ["system.posix_acl_default", "system.posix_acl_access"];
     open(folder)

@@ -38,6 +38,7 @@ use crate::with_path;
 pub(super) const SOCKET_FOLDER: &str = "/run/postgresql";
 /// Limits how much of a file in a data directory is read into memory (SAFE-12).
 const FILE_BYTES_MAX: u64 = 16 << 20;
+/// PostgreSQL's default for `max_wal_size`.
 const DEFAULT_MAX_WAL_SIZE_MIB: u64 = 1024;
 
 /// A PostgreSQL cluster, such as `15/main`.
@@ -136,7 +137,7 @@ impl LiveDatabase {
         lock.lock().map_err(with_path(&folder))?;
         let data = self.data_folder()?;
         let pg_ctl_succeeds = |arguments: &[&str]| -> Result<bool, String> {
-            // No limit is needed, because `pg_ctl` itself waits for at most a minute.
+            // No time limit is needed, because `pg_ctl` itself waits for at most a minute.
             let output = program::output(
                 self.program("pg_ctl")?.args(arguments).arg("--pgdata").arg(&data),
                 TimeLimit::Unlimited,
@@ -174,9 +175,10 @@ impl LiveDatabase {
             ));
         }
 
-        // The time of the restore is written into the history file, because file times in a repository change
-        // when files are copied or archived late. The same line tells `palisade keep-copy`, which supervises
-        // the server, to start it as a standby, so that its promotion begins a timeline that gets archived.
+        // Record the time of the restore in the history file. The file's timestamp in a repository is no
+        // substitute, because it changes if the file is copied or archived late. The added marker also makes
+        // `palisade keep-copy`, which supervises the server, start it as a standby. The promotion that
+        // follows begins a new timeline, which gets archived.
         if let Some(newest) = timelines(staged)?.into_iter().max() {
             let history = staged.join(format!("pg_wal/{newest:08X}.history"));
             let text = read_file(&history).map_err(with_path(&history))?;

@@ -18,7 +18,7 @@ use crate::mounts::{MountLayout, exists, is_directory};
 use crate::run::JobRun;
 
 /// The maximum number of paths passed to one `cp` command.
-const PATHS_MAX: usize = 200;
+const PATHS_PER_COMMAND_MAX: usize = 200;
 
 /// Links the live files that match restic's exclude `patterns` into the restored tree. The workload must be
 /// stopped.
@@ -54,7 +54,7 @@ pub(super) fn link_into_restored_tree(
             }
         }
 
-        for batch in excluded.chunks(PATHS_MAX) {
+        for batch in excluded.chunks(PATHS_PER_COMMAND_MAX) {
             create_missing_folders(&live, &staged)?;
             let mut link = Command::new("cp");
             link.args(["--archive", "--link", "--one-file-system", "--target-directory"])
@@ -78,8 +78,8 @@ fn create_missing_folders(live: &Path, staged: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Follows "Excluding Files" in restic's manual: the last pattern that matches the path or one of its parents
-/// decides. A leading `!` includes the path again.
+/// Whether restic would exclude `path`. As described under "Excluding Files" in its manual, the last pattern
+/// that matches the path or one of its parents decides. A leading `!` includes the path again.
 fn is_excluded(path: &Path, patterns: &[String]) -> bool {
     let names: Vec<&OsStr> = path.iter().skip(1).collect();
     let last_match = patterns

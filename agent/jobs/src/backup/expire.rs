@@ -1,8 +1,8 @@
 //! Deletes the backups that the retention policy no longer needs, and verifies that exactly those are gone.
 //!
-//! [`super::retention`] selects the backups. This module also words the warnings that explain why nothing is
-//! being deleted. It relies on the *ledger*, the cluster's shared record of a backup, which knows the pinned
-//! backups and has an *inventory* of the backups that each repository should contain.
+//! [`super::retention`] selects the backups. This module also builds the warnings that explain why nothing is
+//! being deleted. The *ledger* is the cluster's shared record of a backup. It lists the backups that an
+//! operator has pinned, and has an *inventory* of the backups that each repository should contain.
 
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -20,7 +20,7 @@ use crate::run::JobRun;
 use crate::time;
 
 /// The maximum number of deleted backups named in one audit record, and in the summary of a run.
-const NAMED_MAX: usize = 8;
+const NAMES_PER_MESSAGE: usize = 8;
 const SECONDS_PER_DAY: u64 = 24 * 3600;
 /// A locked repository causes no warning if it was last pruned at most this many days ago.
 const LOCK_GRACE_DAYS: u64 = 2;
@@ -58,9 +58,9 @@ pub(super) fn run(
 
     let expects_deletions = !outdated.is_empty() && !tool.repository().append_only;
     if expects_deletions {
-        // The backups leave the inventory first, so that no host reports them as vanished. If the deletion
-        // fails, the next backup adds them again. A failed update, for example on a full disk, must not
-        // prevent the deletion.
+        // The backups are removed from the inventory first, so that no host reports them as vanished. If the
+        // deletion fails, the next run adds them again. A failure to update the ledger, for example on a full
+        // disk, must not prevent the deletion.
         let updated = BackupLedger::update(backup, None, |ledger| {
             let state = ledger.repository_entry_mut(backup, location);
             for inventory in state.inventories.values_mut() {
@@ -73,8 +73,8 @@ pub(super) fn run(
     }
 
     let deletion_result = match tool.delete(&outdated, run) {
-        // Another backup in this repository is being made or read. That deserves an alarm only if it lasts
-        // for days.
+        // Another backup in this repository is being made or read. The lock is reported only if it has
+        // prevented pruning for days.
         Err(JobError::Failed(failure))
             if failure.cause == JobFailureCause::Locked
                 && was_pruned_recently
@@ -116,15 +116,15 @@ fn report_deleted(
         .iter()
         .map(|snapshot| format!("{} of {}", snapshot.short_id(), time::format_utc(snapshot.time)))
         .collect();
-    if let Some(first) = names.chunks(NAMED_MAX).next() {
+    if let Some(first) = names.chunks(NAMES_PER_MESSAGE).next() {
         *summary += &format!(". Retention has deleted {}", first.join(", "));
     }
-    if names.len() > NAMED_MAX {
-        *summary += &format!(", and {} more, which the audit log names", names.len() - NAMED_MAX);
+    if names.len() > NAMES_PER_MESSAGE {
+        *summary += &format!(", and {} more, which the audit log names", names.len() - NAMES_PER_MESSAGE);
     }
 
     let name = &backup.settings.name;
-    for batch in names.chunks(NAMED_MAX) {
+    for batch in names.chunks(NAMES_PER_MESSAGE) {
         backup.write_to_journal(&format!(
             "the retention of backup {name} has deleted from {location}: {}",
             batch.join(", ")

@@ -13,6 +13,7 @@ use crate::notes::{self, NoteChange, NoteContent, RequiredHosts};
 
 #[derive(Clone, Serialize, Deserialize)]
 struct FirstStart {
+    /// Whether the workload has yet to start for the first time since its restore.
     is_awaited: bool,
 }
 

@@ -34,7 +34,7 @@ use super::swap::checksum;
 const DEVICE: &str = "/dev/fuse";
 const MOUNT_POINT: &str = "/run/palisade/jobs/disks";
 const ROOT_INODE: u64 = 1;
-/// The kernel may cache entries and attributes for long, because the tree never changes.
+/// How long the kernel may cache entries and attributes. This can be long, because the tree never changes.
 const CACHE_TIME: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) struct VirtualFile<K> {
@@ -113,13 +113,14 @@ fn mount_as_working_directory(
         enter_own_namespace()?;
         let flags = flags | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         mount(Some("palisade"), MOUNT_POINT, Some("fuse"), flags, Some(options.as_c_str()))?;
-        // If this process is killed, the kernel aborts pending requests only once nobody has the device open.
+        // If this process is killed, the kernel aborts pending requests only when no process has the device
+        // open any more. The child must therefore close its inherited descriptor.
         nix::unistd::close(device_fd)?;
         mounted_sender.write_all(&[0])?;
         Ok(chdir(MOUNT_POINT)?)
     };
     // SAFETY: the closure only makes system calls, which is safe between fork and exec. The thread below
-    // keeps the device open until then.
+    // keeps the device open until the child has mounted it.
     unsafe { command.pre_exec(mount_in_child) };
 
     // This thread is never joined, because a child of the program, such as an ssh control master, may keep
@@ -218,8 +219,8 @@ where
 
     fn readdir(&self, _: &Request, inode: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let entries = self.tree.folders.get(&inode.0).into_iter().flatten();
-        for ((name, inode), next) in entries.zip(1..).skip(offset as usize) {
-            if reply.add(INodeNo(*inode), next, self.tree.attributes(*inode).kind, name) {
+        for ((name, inode), next_offset) in entries.zip(1..).skip(offset as usize) {
+            if reply.add(INodeNo(*inode), next_offset, self.tree.attributes(*inode).kind, name) {
                 break;
             }
         }

@@ -39,7 +39,8 @@ use crate::job::JobError;
 use crate::program::{self, ProgramTimeLimit};
 use crate::run::JobRun;
 
-/// This is longer than the 30 s that libvirt waits if another command has locked the guest.
+/// The time limit for a `virsh` command. This is longer than the 30 s that libvirt waits if another command
+/// has locked the guest.
 const VIRSH_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The socket of a backup job is named with this prefix and the pid of the process that began the job.
@@ -191,8 +192,9 @@ pub(super) fn check_no_backup_job(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Before version 9, QEMU closes an NBD client in the I/O thread of its disk. Since the fix for
-/// CVE-2024-7409, that fails an assertion and crashes the guest.
+/// Fails if the guest has I/O threads and runs on a QEMU older than version 9. Such a QEMU closes an NBD
+/// client in the I/O thread of its disk. Since the fix for CVE-2024-7409, that fails an assertion and crashes
+/// the guest.
 fn check_backup_cannot_crash_guest(name: &str) -> Result<(), JobError> {
     let query = |command| bitmaps::run_monitor_command(name, command, &json!({}), &JobRun::for_queries());
     if query("query-iothreads")? == json!([])
@@ -225,8 +227,8 @@ fn end_backup(name: &str) -> Result<(), String> {
         return Ok(());
     }
 
-    // The abort fails if the job has just ended by itself, so only the outcome counts. libvirt removes the
-    // job once QEMU has confirmed the abort.
+    // The abort fails if the job has just ended by itself, so what matters is whether the job disappears.
+    // libvirt removes the job once QEMU has confirmed the abort.
     let error = query_guest(name, &["domjobabort"]).err().unwrap_or_default();
     if !wait::until_true(VIRSH_TIMEOUT, POLL_INTERVAL, || has_job_to_end() == Ok(false)) {
         return Err(format!("{name} still has a backup job. Run `virsh domjobabort {name}`. {error}"));

@@ -1,7 +1,8 @@
 //! Runs the programs that an administrator has configured as `before` and `after` for a backup.
 //!
-//! `after` typically undoes what `before` did, so it must run even if the backup fails or is killed. It is
-//! therefore registered on disk as a leftover, which the cleanup job runs if this process does not.
+//! `after` typically undoes what `before` did, so it must run even if the backup fails or is killed. The
+//! program is therefore recorded on disk as a *leftover*, a pending cleanup task. If this process dies before
+//! running it, the cleanup job does so.
 
 use std::process::Command;
 use std::time::Duration;
@@ -14,8 +15,9 @@ use crate::leftovers::Leftover;
 use crate::program;
 use crate::run::JobRun;
 
-/// `after` has its own time limit, because it also runs when the backup has timed out.
-const AFTER_LIMIT: Duration = Duration::from_secs(3600);
+/// The time limit for `after`. It is separate from the backup's limit, because `after` also runs when the
+/// backup has timed out.
+const AFTER_HOOK_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// An `after` program that has yet to run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +32,7 @@ impl AfterHook {
     pub(crate) fn run(&self, result: &str) -> Option<String> {
         let mut command = command(&self.argv, &self.backup);
         let outcome =
-            JobRun::for_queries().run_within(AFTER_LIMIT, command.env("PALISADE_RESULT", result), b"");
+            JobRun::for_queries().run_within(AFTER_HOOK_TIMEOUT, command.env("PALISADE_RESULT", result), b"");
         let error = outcome.and_then(|(exit, _)| Ok(exit.check_success()?)).err()?;
         Some(format!("`after` of backup {} has failed: {error}", self.backup))
     }

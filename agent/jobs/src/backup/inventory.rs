@@ -19,7 +19,7 @@ use crate::time;
 /// others are only counted.
 const VANISHED_MAX: usize = 32;
 /// The maximum number of vanished backups named in a warning.
-const NAMED_MAX: usize = 8;
+const NAMES_PER_MESSAGE: usize = 8;
 /// Ids are truncated to this many characters, because a custom backup program may print ids of any length.
 const ID_MAX: usize = 64;
 
@@ -33,6 +33,7 @@ pub(super) struct KnownBackup {
     pub(super) pinned: bool,
     #[serde(default, skip_serializing_if = "Not::not")]
     manual: bool,
+    /// Whether the backup is part of a chain of full and incremental backups.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub(super) in_chain: bool,
 }
@@ -87,8 +88,8 @@ impl BackupInventory {
     /// Adds this cluster's complete backups, and the pinned ones, to the expected backups. An expected backup
     /// that is not `listed` remains expected, so that the next comparison reports it.
     pub(super) fn record(&mut self, listed: &[BackupSnapshot]) {
-        // A backup dated in the future is not expected, because another warning asks the operator to delete
-        // it.
+        // A backup dated in the future is not expected. The operator is asked to delete such a backup, and
+        // doing so must not be reported as a loss.
         let is_expected = |snapshot: &&BackupSnapshot| match snapshot.owner {
             SnapshotOwner::Own => {
                 snapshot.pin_note.is_some() || (snapshot.complete && snapshot.age().is_some())
@@ -118,9 +119,14 @@ impl BackupInventory {
         self.expected.last().map(|known| known.time_ms)
     }
 
-    /// Stops expecting the `missing` backups, and records the `lost` ones among them as vanished. Returns the
-    /// newly recorded ones, which exclude any that another job has deleted or recorded in the meantime.
-    pub(super) fn note_missing(&mut self, missing: &[KnownBackup], lost: &[KnownBackup]) -> Vec<KnownBackup> {
+    /// Stops expecting the `missing` backups. `lost` is the subset whose absence retention does not explain,
+    /// and is recorded as vanished. Returns the newly recorded backups, which exclude any that another job
+    /// has deleted or recorded in the meantime.
+    pub(super) fn record_missing(
+        &mut self,
+        missing: &[KnownBackup],
+        lost: &[KnownBackup],
+    ) -> Vec<KnownBackup> {
         let times =
             |backups: &[KnownBackup]| backups.iter().map(|known| known.time_ms).collect::<BTreeSet<u64>>();
         let expected_ms = times(&self.expected);
@@ -136,8 +142,8 @@ impl BackupInventory {
         newly_vanished
     }
 
-    /// Ends the warning for the vanished backups that are `listed` again.
-    pub(super) fn note_returned(&mut self, listed: &[BackupSnapshot]) {
+    /// Takes the backups that are `listed` again off the list of vanished ones.
+    pub(super) fn record_returned(&mut self, listed: &[BackupSnapshot]) {
         let is_listed = is_among(listed);
         self.vanished.retain(|known| !is_listed(known));
         if self.vanished.is_empty() {
@@ -145,7 +151,7 @@ impl BackupInventory {
         }
     }
 
-    /// Ends the warning, and returns the backups that it named.
+    /// Clears the list of vanished backups, and returns its entries.
     pub(super) fn accept_vanished(&mut self) -> Vec<KnownBackup> {
         self.further_vanished = 0;
         std::mem::take(&mut self.vanished)
@@ -159,7 +165,8 @@ impl BackupInventory {
             1 => "a backup that was to be kept is".to_owned(),
             _ => format!("{count} backups that were to be kept are"),
         };
-        let names: Vec<String> = self.vanished.iter().take(NAMED_MAX).map(KnownBackup::describe).collect();
+        let names: Vec<String> =
+            self.vanished.iter().take(NAMES_PER_MESSAGE).map(KnownBackup::describe).collect();
         let mut text = format!("{subject} gone from {location}: {}", names.join(", "));
         if count > names.len() {
             text += &format!(", and {} more", count - names.len());
@@ -208,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_inventory_keeps_the_pinned_backups_the_newest_one_and_a_sample() {
+    fn thinning_out_keeps_pinned_backups_the_newest_backup_and_a_sample() {
         let backups = hourly_backups(5000);
         let mut inventory = BackupInventory::default();
         inventory.record(&backups);
@@ -224,18 +231,18 @@ mod tests {
     }
 
     #[test]
-    fn a_warning_names_pinned_backups_first_and_ends_when_all_are_back() {
+    fn vanished_backups_are_reported_pinned_first_until_they_return() {
         let backups = hourly_backups(41);
         let mut inventory = BackupInventory::default();
         inventory.record(&backups);
         inventory.record(&backups[40..]);
         let missing = inventory.missing_from(&backups[40..]);
-        assert_eq!(inventory.note_missing(&missing, &missing).len(), 40);
-        assert_eq!(inventory.note_missing(&missing, &missing), [], "another job has found the same");
+        assert_eq!(inventory.record_missing(&missing, &missing).len(), 40);
+        assert_eq!(inventory.record_missing(&missing, &missing), [], "another job has found the same");
         let text = inventory.describe_vanished("/r").unwrap();
         assert!(text.starts_with("40 backups that were to be kept are gone from /r: 00000002 of"), "{text}");
         assert!(text.ends_with(", and 32 more"), "{text}");
-        inventory.note_returned(&backups);
+        inventory.record_returned(&backups);
         assert_eq!(inventory.describe_vanished("/r"), None);
     }
 }

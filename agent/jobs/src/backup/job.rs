@@ -143,8 +143,8 @@ impl Job for BackupJob {
             BackupTask::WatchWalArchive => return wal_archive::run(&self.backup, run),
             BackupTask::Scrub => return scrub::run(&self.backup, run),
         };
-        // Marks are tags such as "pinned". Writing one changes the id of a restic snapshot, so changes are
-        // written only after the work is done.
+        // Marks are tags on a snapshot, such as "pinned". Writing a mark changes the id of a restic snapshot,
+        // so the marks are locked while the task runs, and pending changes are written afterwards.
         let marks_lock = snapshot_marks::lock_marks(&self.backup);
         let result = work(&self.backup, run);
         drop(marks_lock);

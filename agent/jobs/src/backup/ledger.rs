@@ -30,16 +30,17 @@ use crate::run::JobRun;
 const NOTES_DIR: &str = "/var/lib/palisade/notes";
 /// The maximum length of each list of snapshot times, which bounds the ledger's size (SAFE-12).
 const TIMES_MAX: usize = 53;
-/// The maximum number of snapshots claimed for a tool that cannot record their origin. Any further snapshots
-/// stay unclaimed, and so are never deleted.
+/// The maximum number of snapshots that the ledger *claims*, that is, records as this cluster's own because
+/// the backup tool cannot store their origin. Any further snapshots stay unclaimed, and so are never deleted.
 const CLAIMED_MAX: usize = 2000;
 /// The maximum number of current and former hosts that the ledger remembers.
 const MACHINES_MAX: usize = 256;
-/// The maximum total size of a ledger's inventories, which is enough for about 900 backups.
+/// The maximum total size of a ledger's *inventories*, the lists of snapshots that each repository should
+/// contain. This is enough for about 900 backups.
 const INVENTORIES_BYTES_MAX: usize = 32 << 10;
-/// The inventories never fill a ledger beyond this size. A ledger that is too large for a note would fail
-/// every backup.
-const FILLED_BYTES_MAX: usize = NOTE_BYTES_MAX / 4 * 3;
+/// The inventories are thinned out to keep the whole ledger below this size. If the ledger became too large
+/// for a note, every backup would fail.
+const LEDGER_BYTES_MAX: usize = NOTE_BYTES_MAX / 4 * 3;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -49,12 +50,12 @@ pub(super) struct BackupLedger {
     machines: BTreeSet<String>,
     /// Keyed by the name under which the snapshots are stored in a repository.
     series: BTreeMap<String, BackupSeries>,
-    /// The latest run of each job that follows the workload, by job name.
+    /// The latest run of each job that moves between hosts with the workload, by job name.
     jobs: BTreeMap<String, JobRecord>,
     /// The newest restorable snapshots by repository location, which clients read as a [`BackupListing`].
     listed: BTreeMap<String, Vec<ListedBackup>>,
     scope: Option<BackupScope>,
-    /// Set if the note cannot be read because a later release has written it.
+    /// The error message if the note cannot be read because a later release has written it.
     #[serde(skip)]
     format_error: Option<String>,
 }
@@ -88,7 +89,7 @@ pub(super) struct RepositoryState {
     #[serde(rename = "proven_ms")]
     passed_test_ms: BTreeSet<u64>,
     /// The snapshot that most recently passed a restore test. Retention keeps it even if it fails a later
-    /// test, which may be the fault of the `check` program.
+    /// test, because that failure may be caused by the administrator's `check` program.
     #[serde(rename = "last_passed_ms")]
     pub(super) last_restore_tested_ms: Option<u64>,
     incomplete_ms: BTreeSet<u64>,
@@ -99,8 +100,8 @@ pub(super) struct RepositoryState {
     /// The snapshots that failed their latest restore test.
     #[serde(rename = "unproven_ms")]
     failed_test_ms: BTreeSet<u64>,
-    /// When damage was last found. For snapshots up to this time, a "restore tested" mark in the repository
-    /// no longer counts.
+    /// When damage was last found. For snapshots up to this time, a "restore tested" mark (a tag stored with
+    /// the snapshot in the repository) is ignored.
     #[serde(rename = "doubted_until_ms")]
     tests_void_until_ms: u64,
     /// Keyed by repository id, or by an empty string if the id could not be read. An entry stays until the
@@ -144,8 +145,8 @@ impl RepositoryState {
         self.failed_runs_ms.drain(..self.failed_runs_ms.len().saturating_sub(TIMES_MAX));
     }
 
-    /// Snapshots share data, and the tools do not report which of them are affected by damage. Any damage
-    /// therefore voids the restore tests of all snapshots.
+    /// Updates the recorded damage according to `verdict`. Snapshots share data, and the tools do not report
+    /// which of them are affected by damage. Any damage therefore voids the restore tests of all snapshots.
     fn apply_verdict(&mut self, repository_id: &str, verdict: RepositoryVerdict<'_>, now_ms: u64) {
         match verdict {
             RepositoryVerdict::Sound => {
@@ -172,8 +173,8 @@ impl RepositoryState {
         self.has_unstored_marks = true;
     }
 
-    /// Combines the marks that the repository stores for `snapshot` with what the ledger knows. The
-    /// snapshot's owner must already be final.
+    /// Combines the marks that the repository stores for `snapshot` with what the ledger knows. The caller
+    /// must already have determined `snapshot.owner`.
     fn annotate(&self, snapshot: &mut BackupSnapshot, sizes: &SizeHistory) {
         let time_ms = snapshot.time_ms();
         let marks = snapshot.stored_marks.unwrap_or_default();
@@ -244,8 +245,8 @@ impl BackupLedger {
         }
     }
 
-    /// Fails if a later release has written the ledger. Without its content, no backup may be made, chosen or
-    /// deleted.
+    /// Fails if a later release has written the ledger. This release cannot read such a ledger, and must then
+    /// not make, select or delete any backup.
     pub(super) fn check_format(&self) -> Result<(), String> {
         self.format_error.clone().map_or(Ok(()), Err)
     }
@@ -401,7 +402,7 @@ impl BackupLedger {
             states.flat_map(|state| state.inventories.values_mut()).collect();
         let other_bytes =
             total_bytes.saturating_sub(inventories.iter().map(|inventory| inventory.stored_bytes()).sum());
-        let available_bytes = FILLED_BYTES_MAX.saturating_sub(other_bytes).min(INVENTORIES_BYTES_MAX);
+        let available_bytes = LEDGER_BYTES_MAX.saturating_sub(other_bytes).min(INVENTORIES_BYTES_MAX);
         let bytes_each = available_bytes / inventories.len().max(1);
         for inventory in inventories {
             inventory.thin_out(bytes_each);
@@ -480,7 +481,8 @@ impl BackupLedger {
         if damage_by_id.is_empty() {
             return None;
         }
-        // An id that could not be read, now or back then, matches any repository.
+        // An empty id means that the id could not be read, either now or when the damage was recorded. It
+        // matches any repository.
         let current_id = read_repository_id(tool);
         let may_be_current = |id: &str| id == current_id || id.is_empty() || current_id.is_empty();
         damage_by_id.into_iter().find(|(id, _)| may_be_current(id)).map(|(_, damage)| damage)
@@ -552,7 +554,7 @@ fn inventory_key(identity: &RepositoryIdentity) -> &str {
     }
 }
 
-/// Returns an empty string if the repository has no id, or does not answer.
+/// Returns the repository's id, or an empty string if the repository has none or does not answer.
 fn read_repository_id(tool: &dyn RepositoryTool) -> String {
     if let Ok(RepositoryIdentity::Id(id)) = tool.identity(&JobRun::for_quick_queries()) {
         id

@@ -64,8 +64,8 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
 impl LocalBackup {
     /// Returns the live restores on this host from which this backup's workload is still reading.
     ///
-    /// Only an unreadable record of this very backup is an error. Another unreadable record is reported by
-    /// its own job, and must not hold back the backups and restores of other workloads.
+    /// This fails only if this backup's own record is unreadable. An unreadable record of another backup is
+    /// reported by its own job, and must not hold back the backups and restores of other workloads.
     pub(super) fn unfinished_live_restores(&self) -> Result<Vec<LiveRestore>, String> {
         let Some(workload) = &self.workload else { return Ok(Vec::new()) };
         let mut records = Vec::new();
@@ -160,7 +160,7 @@ fn serve_and_copy(
     std::thread::scope(|scope| {
         let copier = scope.spawn(|| DiskCopier::new(record.clone(), &copy_status).run());
         while !copier.is_finished() {
-            // If the record cannot be read, the machine still needs its disks.
+            // Keep serving the backup even if the record cannot be read, because the guest depends on it.
             let latest = record.reread().unwrap_or_else(|_| Some(record.clone()));
             let Some(latest) = latest else { break };
             let serve_result = keeper.maintain(&latest, run).and_then(|disks| {
@@ -204,7 +204,8 @@ fn start_server(
     )
 }
 
-/// A client may read the backup only if it may write to an overlay, as QEMU's user can.
+/// Whether the client `peer` has permission to write to `overlay`, as QEMU's user does. Only such clients may
+/// read the backup.
 fn may_write_to(peer: &UnixCredentials, overlay: &Path) -> bool {
     const GROUP_WRITE: u32 = 0o020;
     fs::metadata(overlay).is_ok_and(|file| {

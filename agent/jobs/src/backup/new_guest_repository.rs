@@ -9,8 +9,8 @@ use super::{LocalBackup, repository};
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// Creates the repository if it is new. The template's own repository must be readable, which proves that the
-/// location is not an empty mount point, and that this host has the right password.
+/// Creates the guest's repository if it has never existed. The template's own repository must be readable,
+/// which proves that the location is not an empty mount point, and that this host has the right password.
 pub(super) fn create_repository(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,

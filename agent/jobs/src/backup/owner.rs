@@ -23,8 +23,8 @@ pub struct BackupOrigin {
 pub enum SnapshotOwner {
     /// Made or adopted by this cluster.
     Own,
-    /// Made by version 0.3, or by an unknown machine. Such a backup may be this cluster's own from before an
-    /// upgrade or a rebuild.
+    /// Made by Palisade 0.3, which recorded no origin, or by an unknown machine. Such a backup may be this
+    /// cluster's own from before an upgrade or a rebuild.
     Unclaimed,
     /// Not made by Palisade.
     Manual,
@@ -33,7 +33,8 @@ pub enum SnapshotOwner {
 }
 
 impl BackupOrigin {
-    /// `machines` holds the ids of the cluster's current and former hosts.
+    /// Returns the owner of a backup with this origin, as seen by `cluster`. `machines` holds the ids of the
+    /// cluster's current and former hosts.
     pub(super) fn owner(&self, cluster: &str, machines: &BTreeSet<String>) -> SnapshotOwner {
         match (self.cluster == cluster, machines.contains(&self.machine_id)) {
             (true, true) => SnapshotOwner::Own,

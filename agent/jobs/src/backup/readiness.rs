@@ -133,8 +133,8 @@ fn find_missing_programs(backup: &LocalBackup) -> Vec<String> {
     missing.map(|name| format!("the program {name} is missing. Install it")).collect()
 }
 
-/// Returns a message for each owner of saved files who is missing on this host, or has another uid. A restore
-/// assigns files by uid, not by user name.
+/// Returns a message for each owner of saved files who is missing on this host, or has a different uid here.
+/// A restore assigns files by uid, not by user name.
 fn find_mismatched_users(backup: &LocalBackup, ledger: &BackupLedger) -> Vec<String> {
     let mut messages = Vec::new();
     for (name, uid) in ledger.series(backup).owner_uids {

@@ -19,8 +19,8 @@ impl LocalBackup {
             .any(|tool| !matches!(tool.identity(&run), Ok(RepositoryIdentity::Missing)))
     }
 
-    /// Whether the ledger shows that one of this backup's repositories has been used. A local repository must
-    /// also still exist. No server is contacted.
+    /// Whether the ledger (the cluster's shared record of a backup) shows that one of this backup's
+    /// repositories has been used. A local repository must also still exist. No server is contacted.
     #[must_use]
     pub fn has_used_repository(&self) -> bool {
         let used = BackupLedger::read(self).series(self).repositories;

@@ -34,8 +34,8 @@ pub(super) fn check_known(
 }
 
 /// Returns the identity of the repository, which may be an unknown one. Fails if the repository is missing.
-/// An unknown repository also counts as missing if its mount point has changed, since the share with the real
-/// one is then probably not mounted.
+/// An unknown repository also counts as missing if its mount point has changed, since the file system with
+/// the expected repository is then probably not mounted.
 pub(super) fn identify(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
@@ -140,7 +140,8 @@ fn creation_obstacle(backup: &LocalBackup, repository: &Repository, ledger: &Bac
     if let Some(reason) = unavailable_reason(backup, repository, ledger) {
         return Some(reason);
     }
-    // A `before` program may mount the paths, so the disks that they are on now prove nothing.
+    // The backup's `before` hook may mount the source paths. If there is such a hook, the disks that the
+    // paths are on now may not be the ones that get backed up.
     match sources::check_separate_storage(&backup.paths, repository) {
         Err(reason) if backup.settings.pre_command.is_none() => Some(reason),
         Ok(()) | Err(_) => None,
@@ -186,7 +187,7 @@ pub(super) fn list_snapshots(
 }
 
 /// Runs `read`, and records in the ledger if it finds the repository damaged. A broken connection can look
-/// like damage, so `read` gets a second attempt, for which it has to start from scratch.
+/// like damage, so `read` is called a second time after such a failure, and must then start from scratch.
 pub(super) fn read_recording_damage<T>(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
@@ -252,8 +253,8 @@ impl LocalBackup {
         sentences
     }
 
-    /// Creates the missing repositories and returns their locations. With `anew`, this includes repositories
-    /// that have had backups.
+    /// Creates the missing repositories and returns their locations. If `anew` is set, this also recreates
+    /// repositories that used to hold backups.
     ///
     /// # Errors
     /// Fails if a repository cannot be created, or may merely be unmounted.

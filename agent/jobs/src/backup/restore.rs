@@ -52,11 +52,12 @@ pub struct RestoreRequest<'a> {
     pub new_guest_folder: Option<&'a Path>,
     /// The folder for the images of a guest's block devices. Without it, no device is restored.
     pub image_folder: Option<&'a Path>,
-    /// Starts the guest directly from its backup, and copies its disks afterwards.
+    /// Whether to start the guest directly from its backup, and copy its disks afterwards.
     pub is_live: bool,
-    /// Continues past damaged data.
+    /// Whether to continue past damaged data.
     pub skips_damaged_data: bool,
-    /// Accepts a guest's paths and definition from the repository even if they cannot be authenticated.
+    /// Whether to accept a guest's paths and definition from the repository even if they cannot be
+    /// authenticated.
     pub trusts_backup: bool,
     /// Restricts the choice of snapshot.
     pub filter: SnapshotFilter<'a>,
@@ -81,8 +82,8 @@ pub struct PlannedRestore<'a> {
     live_plan: Option<LivePlan>,
     /// Whether the whole backup is restored.
     is_whole: bool,
-    /// The two locks keep the snapshot from being deleted or getting a new id, including while the operator
-    /// is asked for confirmation.
+    /// This lock and `_marks_lock` keep the snapshot from being deleted or getting a new id, including while
+    /// the operator is asked for confirmation.
     lock: Option<ReadLock>,
     _marks_lock: Option<fs::File>,
 }
@@ -119,10 +120,11 @@ impl<'a> PlannedRestore<'a> {
         request: RestoreRequest<'a>,
         run: &'a JobRun<'a>,
     ) -> impl Iterator<Item = Result<Self, JobError>> {
-        let is_wanted = move |location: &str| request.filter.repository.is_none_or(|only| only == location);
+        let matches_filter =
+            move |location: &str| request.filter.repository.is_none_or(|only| only == location);
         tool::tools_for(backup)
             .into_iter()
-            .filter(move |tool| is_wanted(&tool.repository().location))
+            .filter(move |tool| matches_filter(&tool.repository().location))
             .map(move |tool| Self::prepare(backup, tool, request, run))
     }
 
@@ -147,7 +149,8 @@ impl<'a> PlannedRestore<'a> {
             run,
         )?;
 
-        // An operator who names a snapshot wants its data, without the later writes from the WAL archive.
+        // An operator who specifies a snapshot id wants exactly that snapshot's data, without the later
+        // writes from the WAL archive.
         let request = RestoreRequest {
             point_in_time: request.point_in_time.or(request.filter.snapshot_id.map(|_| snapshot.time)),
             ..request
@@ -272,8 +275,8 @@ impl<'a> PlannedRestore<'a> {
             .and_then(|()| after_swap())
             .and_then(|()| self.begin_live_restore().map(|record| live_record = record))
             .and_then(|()| run.unregister_leftover(&Leftover::Swap(swap.clone())))
-            // This comes last, so that the guest never uses a state that the cleanup after a crash would
-            // remove.
+            // The guest is switched to its restored state (definition and related files) last. Until the swap
+            // is unregistered, the cleanup after a crash would remove that state.
             .and_then(|()| self.move_guest_state());
         match result {
             Ok(state_move) => Ok(AppliedRestore { swap, state_move, live_record }),
@@ -286,8 +289,8 @@ impl<'a> PlannedRestore<'a> {
         }
     }
 
-    /// Completes the staged data and plans the swap. The swap is registered on disk as a leftover, so that
-    /// the cleanup job undoes it after a crash.
+    /// Completes the staged data and plans the swap. The swap is recorded on disk as a *leftover* (a pending
+    /// cleanup task), so that the cleanup job undoes it after a crash.
     fn prepare_swap(&self, database: Option<&LiveDatabase>, run: &JobRun<'_>) -> Result<RestoreSwap, String> {
         // Fail early if the targets have changed. The final plan is made below, when the staged data is
         // complete.
@@ -312,12 +315,8 @@ impl<'a> PlannedRestore<'a> {
             tablespaces = database.plan_tablespace_exchanges(data, time, run)?;
         }
 
-        let exchanges = self
-            .plan_exchanges()?
-            .into_iter()
-            .chain(tablespaces)
-            .map(FileExchange::with_file_states)
-            .collect();
+        let exchanges =
+            self.plan_exchanges()?.into_iter().chain(tablespaces).map(FileExchange::with_checksums).collect();
         let workload = if self.request.target_folder.is_none() { self.backup.workload.clone() } else { None };
         let swap = RestoreSwap::new(exchanges, workload, database.cloned());
         run.register_leftover(Leftover::Swap(swap.clone()))?;
@@ -418,18 +417,18 @@ fn undo(swap: RestoreSwap, live_record: Option<ReplacedRecord>, run: &JobRun<'_>
 }
 
 /// Creates an empty folder that only root can enter, and that is removed at the end of the run.
-pub(super) fn create_stage(stage: &Path, run: &JobRun<'_>) -> Result<(), String> {
-    run.register_leftover(Leftover::PrivatePath(stage.to_owned()))?;
-    recreate_empty_folder(stage)
+pub(super) fn create_staging_folder(staging_folder: &Path, run: &JobRun<'_>) -> Result<(), String> {
+    run.register_leftover(Leftover::PrivatePath(staging_folder.to_owned()))?;
+    recreate_empty_folder(staging_folder)
 }
 
-fn recreate_empty_folder(stage: &Path) -> Result<(), String> {
+fn recreate_empty_folder(staging_folder: &Path) -> Result<(), String> {
     // The folder may be left over from a host that failed while restoring to shared storage.
-    leftovers::remove(stage)?;
-    let folder = stage.parent().unwrap_or(stage);
+    leftovers::remove(staging_folder)?;
+    let folder = staging_folder.parent().unwrap_or(staging_folder);
     fs::create_dir_all(folder).map_err(with_path(folder))?;
-    fs::DirBuilder::new().mode(0o700).create(stage).map_err(with_path(stage))?;
-    attributes::remove_default_acl(stage)
+    fs::DirBuilder::new().mode(0o700).create(staging_folder).map_err(with_path(staging_folder))?;
+    attributes::remove_default_acl(staging_folder)
 }
 
 /// Restores one path and checks that it exists, because the tools exit with status 0 if the backup lacks it.

@@ -53,7 +53,7 @@ pub struct RestoredPath {
     pub(super) mount_point: PathBuf,
     /// The mount points below the target, each of which has a [`RestoredPath`] of its own.
     pub(super) inner_mounts: Vec<PathBuf>,
-    /// For such an inner mount, its location in the staging folder of the enclosing path.
+    /// If this path is itself an inner mount, its location in the staging folder of the enclosing path.
     pub(super) outer_staged_path: Option<PathBuf>,
     /// Whether nothing existed at the target, not even an empty directory.
     pub(super) was_target_missing: bool,
@@ -290,8 +290,8 @@ fn add_inner_mounts(
     Ok(())
 }
 
-/// Rejects a missing disk or state of a guest if its storage may be missing too. This also adds advice for
-/// the operator to an error in `planned`.
+/// Fails if a guest's disk or state is missing and the storage that should hold it may not be mounted. If
+/// `planned` is already an error, this adds advice for the operator to it.
 fn check_guest_storage(
     planned: Result<RestoredPath, String>,
     guest: &GuestPlacement,
@@ -311,19 +311,24 @@ fn check_guest_storage(
     if is_chosen && exists(folder) {
         return Ok(path);
     }
-    // In a rebuilt cluster all directories are empty, so being on a separate file system has to suffice as a
-    // sign of the storage.
+    // In a rebuilt cluster, all directories are still empty. The storage is then assumed to be mounted if the
+    // target is not on the root file system.
     if guest.is_new_to_cluster && path.mount_point != Path::new("/") {
         return Ok(path);
     }
 
-    let is_state_setting = guest.guest.configured_state_path().as_ref() == Some(&path.live_path);
-    let has_seen_disk =
+    let is_configured_state_path = guest.guest.configured_state_path().as_ref() == Some(&path.live_path);
+    let was_state_saved_with_disk =
         guest.disks_seen_by_state.iter().any(|disk| resolve_path(disk).parent() == Some(folder));
-    match check_storage_available(folder, is_chosen || guest.is_new_to_cluster, has_seen_disk, layout) {
+    match check_storage_available(
+        folder,
+        is_chosen || guest.is_new_to_cluster,
+        was_state_saved_with_disk,
+        layout,
+    ) {
         Ok(()) => Ok(path),
         Err(error) if is_chosen => Err(format!("{error}, or create {}", folder.display())),
-        Err(error) if is_state_setting => {
+        Err(error) if is_configured_state_path => {
             Err(format!("{error}, or change or remove the guest's setting `state`"))
         }
         Err(error) => Err(with_hint(error)),
@@ -333,7 +338,7 @@ fn check_guest_storage(
 /// Groups the paths that one run of the tool can fetch together, as a first path and the others. Paths are
 /// grouped only if their staging folders have the same parent, so that files can be renamed between them, and
 /// if they involve no inner mounts.
-pub(super) fn group_by_stage(
+pub(super) fn group_by_staging_parent(
     paths: &[RestoredPath],
     may_group: bool,
 ) -> Vec<(&RestoredPath, Vec<&RestoredPath>)> {
@@ -352,7 +357,7 @@ pub(super) fn group_by_stage(
     groups
 }
 
-/// Drops the paths that lie inside another one. A backup of version 0.3 can list both.
+/// Drops the paths that lie inside another one. A backup made by Palisade 0.3 can list such nested paths.
 pub(super) fn outermost_paths(paths: &[PathBuf]) -> Vec<PathBuf> {
     let mut outermost = paths.to_vec();
     outermost.sort();
@@ -392,8 +397,8 @@ fn requested_paths(
     Err(message)
 }
 
-/// Returns the parts of the `requested` paths that cluster.toml names for this backup, and the paths that it
-/// does not name in full.
+/// Splits the `requested` paths according to cluster.toml. Returns the parts that are configured for this
+/// backup, and the paths that are not fully covered by the configuration.
 fn split_by_configuration(
     backup: &LocalBackup,
     requested: Vec<PathBuf>,
@@ -418,7 +423,8 @@ fn split_by_configuration(
     Ok((outermost_paths(&configured), others))
 }
 
-/// This also goes by the path, because a device may be missing while its workload is stopped.
+/// Whether `path` is a block device. Paths in /dev count even if they do not exist, because a device may be
+/// missing while its workload is stopped.
 fn is_device(path: &Path) -> bool {
     (path.starts_with("/dev") && !path.starts_with("/dev/shm"))
         || path.metadata().is_ok_and(|metadata| metadata.file_type().is_block_device())
@@ -478,7 +484,8 @@ fn live_target(backup: &LocalBackup, saved: &Path) -> Result<PathBuf, String> {
     ))
 }
 
-/// A separate copy inside the live data would be read by the workload, and saved by the next backup.
+/// Fails if `target` overlaps the live data. A separate copy in there would be read by the workload, and
+/// saved by the next backup.
 fn check_outside_live_data(
     target: &Path,
     live_paths: &[PathBuf],
@@ -522,7 +529,8 @@ fn check_target_usable(backup: &LocalBackup, target: &Path, layout: &MountLayout
     }
 }
 
-/// Files restored below a bare mount point would be hidden once its file system is mounted.
+/// Returns the error for a file system that is in /etc/fstab but not mounted. Files restored below its mount
+/// point would be hidden once it is mounted.
 fn unmounted_message(point: &Path) -> String {
     format!(
         "{} is in /etc/fstab, but is not mounted. Mount it, or remove it from /etc/fstab",

@@ -29,7 +29,7 @@ use crate::run::JobRun;
 use crate::sandbox::Sandbox;
 use crate::{program, time, with_path};
 
-/// The job's record keeps a year of weekly tests.
+/// The number of passed tests that the job's record keeps, which is a year of weekly tests.
 const RECORDED_TESTS_MAX: usize = 53;
 
 /// Each test gets an empty cache in this folder, as a new machine would have.
@@ -44,7 +44,7 @@ pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, J
 
     let mut slowest: Option<PassedRestoreTest> = None;
     let output = backup.for_each_repository(|tool| {
-        restore::create_stage(&cache, run)?;
+        restore::create_staging_folder(&cache, run)?;
         let lock = tool.lock_for_reading();
         let test = repository::read_recording_damage(backup, tool, lock.as_ref(), || {
             test_newest_snapshot(backup, settings, tool, &ledger, run)
@@ -166,8 +166,8 @@ fn test_snapshot(
 }
 
 fn create_scratch_folder(settings: &RestoreTest, run: &JobRun<'_>) -> Result<PathBuf, String> {
-    // A parent folder that an administrator has chosen may hold other files, so a reserved name is used
-    // there.
+    // A parent folder chosen by an administrator may hold other files. There the scratch folder gets a name
+    // with Palisade's marker, which shows that it is safe to delete.
     let mut scratch = settings.folder.join(run.files.0);
     if !PrivateFiles.owns(&scratch) {
         scratch = settings.folder.join(format!("{WORK_NAME_MARKER}{}", run.files.0));
@@ -176,7 +176,7 @@ fn create_scratch_folder(settings: &RestoreTest, run: &JobRun<'_>) -> Result<Pat
         fs::create_dir_all(&settings.folder).map_err(with_path(&settings.folder))?;
         allow_traversal(&settings.folder)?;
     }
-    restore::create_stage(&scratch, run)?;
+    restore::create_staging_folder(&scratch, run)?;
     Ok(scratch)
 }
 
@@ -264,8 +264,8 @@ pub(super) fn allow_traversal(folder: &Path) -> Result<(), String> {
     fs::set_permissions(folder, fs::Permissions::from_mode(0o711)).map_err(with_path(folder))
 }
 
-/// Creates `folder`, and lets other users pass through all folders from `stage` down to it.
-pub(super) fn create_traversable_folders(stage: &Path, folder: &Path) -> Result<(), String> {
+/// Creates `folder`, and lets other users pass through all folders from `staging_folder` down to it.
+pub(super) fn create_traversable_folders(staging_folder: &Path, folder: &Path) -> Result<(), String> {
     fs::create_dir_all(folder).map_err(with_path(folder))?;
-    folder.ancestors().take_while(|folder| folder.starts_with(stage)).try_for_each(allow_traversal)
+    folder.ancestors().take_while(|folder| folder.starts_with(staging_folder)).try_for_each(allow_traversal)
 }

@@ -95,15 +95,16 @@ fn protected_snapshots<'a>(
     protected
 }
 
-/// The snapshot made last need not have the latest timestamp: an earlier one may come from a host whose clock
-/// was ahead.
+/// Whether `snapshot` is the one that was saved most recently. Another snapshot can have a later timestamp if
+/// it was made by a host whose clock was ahead.
 fn was_made_last(snapshot: &BackupSnapshot, series: &BackupSeries) -> bool {
     let Some(state) = series.repositories.get(&snapshot.repository) else { return false };
     state.last_backup.is_some_and(|last| last.time_ms == snapshot.time_ms())
 }
 
-/// Unlike `BackupSnapshot::restore_tested`, this stays true if the snapshot fails a later test, which may be
-/// the fault of the test.
+/// Whether `snapshot` is the one that most recently passed a restore test. Unlike
+/// `BackupSnapshot::restore_tested`, this stays true if the snapshot fails a later test, because the test
+/// itself may be at fault.
 fn was_last_to_pass_restore_test(snapshot: &BackupSnapshot, series: &BackupSeries) -> bool {
     let Some(state) = series.repositories.get(&snapshot.repository) else { return false };
     state.last_restore_tested_ms == Some(snapshot.time_ms())

@@ -17,7 +17,8 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::time;
 
-/// Operators make a backup before a risky change, whose failure is usually noticed within this time.
+/// How long a manual backup is kept. Operators make one before a risky change, and usually notice within this
+/// time if the change has gone wrong.
 pub(super) const MANUAL_HOLD_DAYS: u64 = 7;
 pub(super) const MANUAL_HOLD_DURATION: Duration = Duration::from_secs(MANUAL_HOLD_DAYS * 24 * 3600);
 /// The maximum number of pins per repository, which bounds the ledger's size (SAFE-12).
@@ -31,9 +32,9 @@ const NOTE_BYTES_MAX: usize = 120;
 pub(super) enum RetentionHold {
     #[serde(rename = "by_hand")]
     Manual,
-    /// Holds the operator's note.
+    /// The backup is pinned, with the operator's comment.
     Pinned(String),
-    /// Overrides the marks of an earlier hold that the repository may still have.
+    /// The hold has been lifted. This overrides any mark of that hold that is still stored in the repository.
     Released,
 }
 
@@ -85,8 +86,8 @@ impl BackupSnapshot {
 }
 
 impl LocalBackup {
-    /// The request to treat the next run as a scheduled one is stored as a run request under this name, which
-    /// no real job has.
+    /// Returns the name of a pseudo-job. A run request under this name serves as a flag that makes the next
+    /// manual backup *routine*, meaning that retention treats it like a scheduled one.
     fn routine_request_name(&self) -> String {
         format!("{}+routine", BackupTask::Save.job_name(&self.settings.name))
     }

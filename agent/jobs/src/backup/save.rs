@@ -46,7 +46,8 @@ enum RepositoryPhase {
 }
 
 impl RepositoryPhase {
-    /// Confines a failure to its repository. The whole run ends only if the job has left this host.
+    /// Confines a failure to its repository. The whole run is aborted only if the job is no longer assigned
+    /// to this host.
     fn from_result(result: Result<Self, JobError>) -> Result<Self, JobError> {
         match result {
             Err(error @ JobError::Failed(_)) => Ok(Self::Finished(Err(error))),
@@ -90,9 +91,9 @@ pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, J
         phases.push(RepositoryPhase::from_result(backup_run.inspect(tool.as_ref()))?);
     }
 
-    let has_work = phases
-        .iter()
-        .any(|phase| matches!(phase, RepositoryPhase::Due { .. }) || backup_run.may_appear_after_hook(phase));
+    let has_work = phases.iter().any(|phase| {
+        matches!(phase, RepositoryPhase::Due { .. }) || backup_run.should_retry_after_hook(phase)
+    });
     let hook_error = if has_work {
         hooks::run_with_hooks(backup, run, || backup_run.save_all(&tools, &mut phases))?
     } else {
@@ -125,8 +126,8 @@ impl BackupRun<'_> {
         }
         warnings.extend(vanished::check(backup, tool, &identity, ledger, &earlier, run));
 
-        // The repository decides rather than the ledger, because the previous host may have died between
-        // saving a snapshot and recording it.
+        // The time of the last backup is taken from the repository rather than the ledger, because the
+        // previous host may have died between saving a snapshot and recording it.
         let newest = earlier.iter().rfind(|snapshot| {
             snapshot.owner == SnapshotOwner::Own && snapshot.complete && snapshot.age().is_some()
         });
@@ -146,9 +147,9 @@ impl BackupRun<'_> {
         Ok(RepositoryPhase::Due { identity, earlier })
     }
 
-    /// A repository that has failed gets a second chance if there is a `before` program, which may mount it
-    /// or wake its server.
-    fn may_appear_after_hook(&self, phase: &RepositoryPhase) -> bool {
+    /// Whether to inspect a failed repository again after the backup's `before` hook, which may mount the
+    /// repository or wake its server.
+    fn should_retry_after_hook(&self, phase: &RepositoryPhase) -> bool {
         self.backup.settings.pre_command.is_some() && phase.has_failed()
     }
 
@@ -160,7 +161,7 @@ impl BackupRun<'_> {
     ) -> Result<bool, JobError> {
         let mut has_repository_appeared = false;
         for (tool, phase) in tools.iter().zip(phases.iter_mut()) {
-            if self.may_appear_after_hook(phase) {
+            if self.should_retry_after_hook(phase) {
                 *phase = RepositoryPhase::from_result(self.inspect(tool.as_ref()))?;
                 has_repository_appeared |= !phase.has_failed();
             }
@@ -168,8 +169,9 @@ impl BackupRun<'_> {
                 *phase = RepositoryPhase::from_result(self.save(tool.as_ref(), identity, earlier))?;
             }
         }
-        // Deleting can take long, so it normally waits until `after` has resumed the service. But `after` may
-        // take away a repository that `before` has made available.
+        // Deleting can take long, so it normally waits until the `after` hook has resumed the service. If the
+        // `before` hook had to make a repository available, however, `after` may remove it again, so old
+        // snapshots are deleted now.
         if has_repository_appeared {
             self.expire(tools, phases);
         }
@@ -263,7 +265,8 @@ impl BackupRun<'_> {
         if backup.is_manual {
             state.holds.set(new, RetentionHold::Manual);
         }
-        // If the clock has been set back, the new snapshot may fall into the time span of a failed run.
+        // Snapshots from the time span of a failed run count as incomplete. If the clock has been set back,
+        // the new snapshot may fall into such a span, which is then dropped.
         state.failed_runs_ms.retain(|span| !span.contains(&new.time_ms()));
 
         let lacks_marks = ledger
@@ -377,7 +380,8 @@ impl BackupRun<'_> {
             |change: &dyn Fn(&mut BackupLedger)| drop(BackupLedger::update(self.backup, None, change));
         let ended_ms = time::now_ms();
 
-        // A mount point without its file system may be listed as an empty repository.
+        // An unexpectedly empty listing is not trusted, because the repository's file system may have been
+        // unmounted.
         let listing = tool.snapshots(&JobRun::for_quick_queries()).ok();
         let Some(snapshots) = listing.filter(|snapshots| !snapshots.is_empty() || earlier.is_empty()) else {
             // Without a listing, the time span of the run is recorded. A tool may date its snapshots in whole

@@ -45,7 +45,8 @@ pub(super) enum RestorePurpose {
 
 /// Selects a snapshot in the repository of `tool`, and compares it with what the other repository offers.
 ///
-/// Live data is replaced without the newest writes only if the operator has named the repository.
+/// If the other repository has newer WAL, a restore that replaces live data fails unless the operator has
+/// explicitly chosen this repository.
 pub(super) fn select_for_restore(
     backup: &LocalBackup,
     tool: &dyn RepositoryTool,
@@ -111,7 +112,8 @@ fn has_more_wal(other: &dyn RepositoryTool, tool: &dyn RepositoryTool, run: &Job
         .is_some_and(|segment| Some(segment) > tool.last_wal_segment(run))
 }
 
-/// A run saves to one repository after the other, so its snapshots differ in time but are equally current.
+/// Whether both snapshots were made by the latest run of the backup job. A run saves to one repository after
+/// the other, so its snapshots differ in time but are equally current.
 fn are_from_same_run(first: &BackupSnapshot, second: &BackupSnapshot, series: &BackupSeries) -> bool {
     let run_started_ms = |snapshot: &BackupSnapshot| {
         let last = series.repositories.get(&snapshot.repository)?.last_backup?;
@@ -283,7 +285,7 @@ mod tests {
     use crate::backup::testing::snapshot;
 
     #[test]
-    fn the_newest_good_backup_is_chosen_and_a_newer_one_is_named() {
+    fn the_newest_good_backup_is_chosen_and_a_skipped_one_is_reported() {
         let hour = |hour: usize| palisade_os::time::from_unix_seconds(3600 * hour as u64);
         let no_filter = SnapshotFilter::default();
         // `history` has one letter per hourly backup: (g)ood, (p)assed a restore test, (i)ncomplete,

@@ -17,7 +17,7 @@ const HALVING_BYTES_MIN: u64 = 64 << 10;
 /// The baseline is the largest backup of roughly this period, so that a loss in several steps is noticed too.
 const BASELINE_LIFETIME_MS: u64 = 7 * 24 * 3_600_000;
 /// The maximum length of each list in a [`SizeHistory`], which bounds its stored size (SAFE-12).
-const REMEMBERED_MAX: usize = 64;
+const LIST_ENTRIES_MAX: usize = 64;
 
 /// The size of one backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,7 +25,8 @@ pub(super) struct SizeSample {
     pub(super) time_ms: u64,
     pub(super) bytes: u64,
     /// The saved directories, and the mount points inside them, that were not empty.
-    pub(super) filled: Vec<PathBuf>,
+    #[serde(rename = "filled")]
+    pub(super) non_empty_folders: Vec<PathBuf>,
     /// The amount of non-zero data on each disk of a guest.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "disks")]
@@ -33,8 +34,8 @@ pub(super) struct SizeSample {
 }
 
 impl SizeSample {
-    pub(super) fn new(snapshot: &BackupSnapshot, bytes: u64, filled: Vec<PathBuf>) -> Self {
-        Self { time_ms: snapshot.time_ms(), bytes, filled, disk_bytes: BTreeMap::new() }
+    pub(super) fn new(snapshot: &BackupSnapshot, bytes: u64, non_empty_folders: Vec<PathBuf>) -> Self {
+        Self { time_ms: snapshot.time_ms(), bytes, non_empty_folders, disk_bytes: BTreeMap::new() }
     }
 }
 
@@ -61,7 +62,8 @@ pub(super) struct SizeHistory {
     /// The directories that an operator has accepted as being empty at times.
     may_be_empty: BTreeSet<PathBuf>,
     shrunk: Vec<ShrunkPeriod>,
-    /// The periods that an operator has accepted. A repository may still mark their backups as shrunk.
+    /// The periods of shrunk backups whose size an operator has accepted. A repository may still mark their
+    /// backups as shrunk.
     accepted: Vec<ShrunkPeriod>,
     /// The reason why deletion is suspended.
     hold: Option<String>,
@@ -94,17 +96,21 @@ impl SizeHistory {
         } else {
             self.shrunk.push(ShrunkPeriod { from_ms: new.time_ms, until_ms: new.time_ms, bytes: new.bytes });
         }
-        self.shrunk.drain(..self.shrunk.len().saturating_sub(REMEMBERED_MAX));
+        self.shrunk.drain(..self.shrunk.len().saturating_sub(LIST_ENTRIES_MAX));
     }
 
-    /// A larger baseline keeps its total size until it expires. The folders and disks always come from `new`.
+    /// Makes `new` the baseline. If the old baseline is larger and has not expired, its time and total size
+    /// are kept, and only the folders and disks are taken from `new`.
     fn update_baseline(&mut self, new: &SizeSample) {
         let is_larger_and_recent = |baseline: &SizeSample| {
             baseline.bytes > new.bytes && baseline.time_ms.abs_diff(new.time_ms) < BASELINE_LIFETIME_MS
         };
         let larger = self.baseline.take().filter(is_larger_and_recent).unwrap_or_else(|| new.clone());
-        self.baseline =
-            Some(SizeSample { filled: new.filled.clone(), disk_bytes: new.disk_bytes.clone(), ..larger });
+        self.baseline = Some(SizeSample {
+            non_empty_folders: new.non_empty_folders.clone(),
+            disk_bytes: new.disk_bytes.clone(),
+            ..larger
+        });
     }
 
     /// Accepts the size of the newest backup as correct. Earlier backups that were much smaller still count
@@ -112,9 +118,9 @@ impl SizeHistory {
     pub(super) fn accept_last_size(&mut self) {
         if self.is_last_shrunk() {
             self.accepted.extend(self.shrunk.pop());
-            self.accepted.drain(..self.accepted.len().saturating_sub(REMEMBERED_MAX));
+            self.accepted.drain(..self.accepted.len().saturating_sub(LIST_ENTRIES_MAX));
         }
-        let free_slots = REMEMBERED_MAX.saturating_sub(self.may_be_empty.len());
+        let free_slots = LIST_ENTRIES_MAX.saturating_sub(self.may_be_empty.len());
         self.may_be_empty.extend(self.emptied.drain(..).take(free_slots));
         self.baseline = self.last.clone();
         self.hold = None;
@@ -124,7 +130,7 @@ impl SizeHistory {
     pub(super) fn watched_folders(&self) -> impl Iterator<Item = &PathBuf> {
         self.baseline
             .iter()
-            .flat_map(|baseline| &baseline.filled)
+            .flat_map(|baseline| &baseline.non_empty_folders)
             .filter(|path| !self.may_be_empty.contains(*path))
     }
 
@@ -180,10 +186,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shrink_holds_until_an_operator_accepts_the_size() {
+    fn a_shrunk_backup_suspends_deletion_until_its_size_is_accepted() {
         // `history` lists daily backups by their size in MiB. `e` is a backup in which a small directory is
         // empty, and `a` is an operator's acceptance. `shrunk` has an `s` for each shrunk backup.
-        for (history, shrunk, holds) in [
+        for (history, shrunk, is_deletion_suspended) in [
             ("8 9 5", "...", false),
             ("8 0 0", ".ss", true),
             ("8 0 8", ".s.", true),
@@ -204,7 +210,7 @@ mod tests {
                 }
                 let time_ms = times.len() as u64 * 24 * 3_600_000;
                 let uploads = vec![PathBuf::from("/uploads")];
-                let (filled, emptied_folders) = if word == "e" {
+                let (non_empty_folders, emptied_folders) = if word == "e" {
                     (Vec::new(), sizes.watched_folders().cloned().collect())
                 } else {
                     (uploads, Vec::new())
@@ -213,7 +219,7 @@ mod tests {
                     SizeSample {
                         time_ms,
                         bytes: word.parse().unwrap_or(8) << 20,
-                        filled,
+                        non_empty_folders,
                         disk_bytes: BTreeMap::new(),
                     },
                     &emptied_folders,
@@ -224,7 +230,7 @@ mod tests {
                 times.iter().map(|time| if sizes.is_shrunk(*time) { 's' } else { '.' }).collect();
             assert_eq!(
                 (marks.as_str(), sizes.deletion_hold_reason().is_some()),
-                (shrunk, holds),
+                (shrunk, is_deletion_suspended),
                 "{history}"
             );
         }

@@ -18,8 +18,8 @@ use super::{BackupSnapshot, LocalBackup, SnapshotOwner, repository};
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// How long to wait for other runs on this host to release the marks. After that, storing them is left to the
-/// last of those runs.
+/// How long to wait for other jobs on this host to release their lock on the marks. After that, the last of
+/// those jobs to finish stores the pending changes.
 const OTHER_RUNS_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RESTORE_TESTED_MARK: &str = "palisade-proven";
@@ -73,15 +73,15 @@ fn open_lock_file(backup: &LocalBackup) -> Option<File> {
 }
 
 /// Whether the marks in the repository have to be updated. Marks are changed only on this cluster's
-/// snapshots, and on unclaimed ones that are marked as restore tested.
+/// snapshots, and on those of unknown origin (`Unclaimed`) that are marked as restore tested.
 pub(super) fn has_unstored_marks(snapshot: &BackupSnapshot) -> bool {
     let Some(stored) = snapshot.stored_marks else { return false };
     let may_change = snapshot.owner == SnapshotOwner::Own
         || (stored.restore_tested && snapshot.owner == SnapshotOwner::Unclaimed);
-    may_change && stored != wanted_marks(snapshot)
+    may_change && stored != desired_marks(snapshot)
 }
 
-fn wanted_marks(snapshot: &BackupSnapshot) -> SnapshotMarks {
+fn desired_marks(snapshot: &BackupSnapshot) -> SnapshotMarks {
     SnapshotMarks {
         restore_tested: snapshot.restore_tested,
         shrunk: snapshot.shrunk,
@@ -127,7 +127,7 @@ fn store_in_repository(
     for snapshot in
         snapshots.iter().filter(|snapshot| has_unstored_marks(snapshot) && !tool.repository().append_only)
     {
-        changes.entry(wanted_marks(snapshot)).or_default().push(snapshot.clone());
+        changes.entry(desired_marks(snapshot)).or_default().push(snapshot.clone());
     }
     if !changes.is_empty() {
         for (marks, group) in &changes {

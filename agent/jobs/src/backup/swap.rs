@@ -29,9 +29,9 @@ pub(super) const SET_ASIDE_PATTERNS: [&str; 2] = [
     "*before-restore-of-[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]T*Z*",
     "*failed-restore-of-[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]T*Z*",
 ];
-/// Marks the name of the previous data.
+/// The marker in the name of data that a restore has set aside.
 const BEFORE_RESTORE_PREFIX: &str = "before-restore-of-";
-/// Marks the name of restored data that was rolled back after the workload had changed it.
+/// The marker in the name of restored data that was rolled back after the workload had changed it.
 const FAILED_RESTORE_PREFIX: &str = "failed-restore-of-";
 /// The original name is cut to this length, so that the marker and a time fit into the limit of 255 bytes.
 const NAME_BYTES_MAX: usize = 200;
@@ -59,8 +59,8 @@ impl RestoreSwap {
         Self { exchanges, legacy: legacy::LegacyRenames::default(), workload, database }
     }
 
-    /// Performs all renames. The caller must have registered this swap as a leftover, so that it is undone if
-    /// it is interrupted.
+    /// Performs all renames. The caller must have registered this swap as a leftover (a cleanup task stored
+    /// on disk), so that an interrupted swap is undone.
     pub(super) fn apply(&self) -> Result<(), String> {
         // The restored data must be on disk before it is renamed, and the renames before the workload starts.
         self.exchanges.iter().try_for_each(FileExchange::sync)?;
@@ -78,11 +78,12 @@ impl RestoreSwap {
         let is_running = self.is_workload_running()?;
         // There is no need to stop the standby if the files will be left alone.
         let _standby_lock =
-            if is_running || self.may_be_used(false) { None } else { self.hold_standby_stopped()? };
+            if is_running || self.may_have_been_used(false) { None } else { self.hold_standby_stopped()? };
         self.undo_unless_running(is_running)
     }
 
-    /// Fails if an agent exists but does not answer, because it may be running the workload.
+    /// Whether the workload is running on any host. Fails if an agent exists but does not answer, because it
+    /// may be running the workload.
     fn is_workload_running(&self) -> Result<bool, String> {
         let Some(name) = &self.workload else { return Ok(false) };
         if palisade_client::is_agent_absent(Path::new(palisade_client::AGENT_SOCKET)) {
@@ -97,13 +98,13 @@ impl RestoreSwap {
         self.database.as_ref().map(LiveDatabase::hold_standby_stopped).transpose()
     }
 
-    /// Like [`Self::undo`], for a caller that already [holds](Self::hold_standby_stopped) the standby
-    /// stopped.
+    /// Like [`Self::undo`], for a caller that has already stopped the standby with
+    /// [`Self::hold_standby_stopped`]. `is_running` tells whether the workload is running.
     pub(super) fn undo_unless_running(&self, is_running: bool) -> Result<Option<String>, String> {
         let layout = MountLayout::read()?;
         self.exchanges.iter().try_for_each(|exchange| exchange.check_mounted(&layout))?;
-        if self.may_be_used(is_running) {
-            return self.describe_kept_state();
+        if self.may_have_been_used(is_running) {
+            return self.describe_refused_undo();
         }
         self.legacy.undo()?;
         self.exchanges.iter().rev().try_for_each(FileExchange::undo)?;
@@ -111,16 +112,16 @@ impl RestoreSwap {
     }
 
     /// Whether the workload may have used the files since the swap began.
-    fn may_be_used(&self, is_running: bool) -> bool {
+    fn may_have_been_used(&self, is_running: bool) -> bool {
         let mut begun = self.exchanges.iter().filter(|exchange| exchange.has_begun());
-        self.legacy.has_placed()
+        self.legacy.has_filled_any_target()
             || (is_running && self.legacy.has_begun())
             || begun.any(|exchange| is_running || exchange.has_outside_changes())
     }
 
     /// Describes a swap that cannot be undone. The result is an error for as long as the swap is incomplete
     /// and previous files remain set aside.
-    fn describe_kept_state(&self) -> Result<Option<String>, String> {
+    fn describe_refused_undo(&self) -> Result<Option<String>, String> {
         let mut targets = self.legacy.targets();
         targets.extend(self.exchanges.iter().map(|exchange| exchange.target.clone()));
         let mut set_aside_paths = self.legacy.set_aside_paths();

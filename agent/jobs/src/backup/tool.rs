@@ -1,10 +1,11 @@
 //! The interface to the programs that store backups, such as restic and pgBackRest.
 //!
-//! Each program implements [`RepositoryTool`] for one repository. An implementation only translates requests into
-//! commands. The policy (when to back up, what to keep, and how to test a restore) is shared by all tools.
+//! Each program implements [`RepositoryTool`] for one repository. An implementation only translates requests
+//! into commands. The policy (when to back up, what to keep, and how to test a restore) is shared by all
+//! tools.
 //!
-//! A *snapshot* is one backup in a repository. Its *origin* is the cluster and the machine that made it. Its *marks*
-//! are flags such as "pinned" or "restore-tested". A *guest* is a virtual machine.
+//! A *snapshot* is one backup in a repository. Its *origin* is the cluster and the machine that made it. Its
+//! *marks* are flags such as "pinned" or "restore-tested". A *guest* is a virtual machine.
 
 mod command;
 pub(super) mod pgbackrest;
@@ -52,7 +53,8 @@ pub struct BackupSnapshot {
     pub complete: bool,
     /// The size of the saved data, if the tool includes it in its list of backups.
     pub bytes: Option<u64>,
-    /// Identifies the full backup that this backup is, or builds on. A chain is only deleted as a whole.
+    /// Identifies the *chain* of this backup, which consists of a full backup and the increments that build
+    /// on it. A chain is only deleted as a whole.
     pub chain: Option<String>,
     /// The location of the repository.
     pub repository: String,
@@ -69,7 +71,8 @@ pub struct BackupSnapshot {
     /// Whether an operator requested the backup. Such a backup is kept for at least a week.
     #[serde(rename = "by_hand")]
     pub manual: bool,
-    /// The operator's comment, if the backup is pinned. The comment is empty if only the repository records the pin.
+    /// The operator's comment, if the backup is pinned. The comment is empty if only the repository records
+    /// the pin.
     #[serde(rename = "pinned")]
     pub pin_note: Option<String>,
     /// The marks that are stored in the repository. `None` if the tool cannot store marks.
@@ -193,11 +196,14 @@ pub(super) struct FetchRequest<'a> {
     pub(super) destination: &'a Path,
     /// The name of this host.
     pub(super) host: &'a str,
-    /// Where the files of the live guest are replaced. `None` when restoring a copy, or a backup without a guest.
+    /// The destinations of the guest's disks and state, if they replace the live ones. `None` when restoring
+    /// a copy, or a backup without a guest.
     pub(super) guest_placement: Option<&'a GuestPlacement>,
-    /// The guest's saved state (definition, firmware variables and so on), as validated when the restore was planned.
+    /// The guest's saved state (definition, firmware variables and so on), as validated when the restore was
+    /// planned.
     pub(super) guest_state: Option<&'a [u8]>,
-    /// The socket of an NBD server for the backup. If set, each disk is created as an empty overlay on that server.
+    /// The socket of an NBD server for the backup. If set, each disk is created as an empty overlay on that
+    /// server.
     pub(super) backup_socket: Option<&'a Path>,
     /// Whether all other paths of the backup are restored too.
     pub(super) is_whole_backup: bool,
@@ -257,8 +263,8 @@ pub(super) trait RepositoryTool {
     /// Finds out which repository is at the configured location, without changing it.
     fn identity(&self, run: &JobRun<'_>) -> Result<RepositoryIdentity, JobError>;
 
-    /// Checks that this host has the programs and permissions to back up and restore. This must also work while the
-    /// workload runs on another host.
+    /// Checks that this host has the programs and permissions to back up and restore. This must also work
+    /// while the workload runs on another host.
     fn check_host(&self, _: &JobRun<'_>) -> Result<(), JobError> {
         Ok(())
     }
@@ -273,7 +279,8 @@ pub(super) trait RepositoryTool {
     /// Lists the snapshots of this backup, oldest first. This includes those made by other clusters.
     fn snapshots(&self, run: &JobRun<'_>) -> Result<Vec<BackupSnapshot>, JobError>;
 
-    /// Keeps the `snapshots` from which a restore can reach the given time. `None` means the end of the WAL.
+    /// Filters `snapshots` down to those from which a database can be recovered to the given time. `None`
+    /// means the end of its write-ahead log (WAL).
     fn snapshots_reaching(
         &self,
         _point_in_time: Option<SystemTime>,
@@ -296,7 +303,8 @@ pub(super) trait RepositoryTool {
     /// Makes a backup and records its [`BackupOrigin`]. `earlier` lists this cluster's backups, oldest first.
     fn save(&self, earlier: &[BackupSnapshot], run: &JobRun<'_>) -> Result<SavedBackup, JobError>;
 
-    /// Whether the tool can store a [`BackupOrigin`]. If not, the cluster keeps its own list of the backups it made.
+    /// Whether the tool can store a [`BackupOrigin`]. If not, the cluster keeps its own list of the backups
+    /// it made.
     fn records_origin(&self) -> bool {
         true
     }
@@ -309,8 +317,8 @@ pub(super) trait RepositoryTool {
         Ok(())
     }
 
-    /// Prevents all hosts from deleting data until the returned lock is dropped. Returns `None` for tools where only
-    /// the workload's host deletes, because that host already waits for its own readers.
+    /// Prevents all hosts from deleting data until the returned lock is dropped. Returns `None` for tools
+    /// where only the workload's host deletes, because that host already waits for its own readers.
     fn lock_for_reading(&self) -> Option<restic::ReadLock> {
         None
     }
@@ -340,7 +348,8 @@ pub(super) trait RepositoryTool {
         Ok(Vec::new())
     }
 
-    /// Deletes the backups, and any data that only they need. `outdated` may be empty, and contains only whole chains.
+    /// Deletes the backups, and any data that only they need. `outdated` may be empty, and contains only
+    /// whole chains.
     fn delete(&self, outdated: &OutdatedSnapshots, run: &JobRun<'_>) -> Result<(), JobError>;
 
     /// Returns the libvirt XML, the disks and the state of the guest, if the backup contains one.
@@ -361,7 +370,8 @@ pub(super) trait RepositoryTool {
         Ok(())
     }
 
-    /// Returns an upper bound on the space for a guest's restored disks, if the backup has a [view](Self::open_view).
+    /// Returns an upper bound on the space for a guest's restored disks, if the backup has a
+    /// [view](Self::open_view).
     fn stored_disk_bytes(&self, _: &BackupSnapshot, _: &JobRun<'_>) -> Result<Option<u64>, JobError> {
         Ok(None)
     }
@@ -377,7 +387,8 @@ pub(super) trait RepositoryTool {
         check.run(&Sandbox::new(scratch), &[], run)
     }
 
-    /// Makes a backup usable that was restored into `folder`, next to the live data. Returns a hint for the operator.
+    /// Prepares a separate copy, which was restored into `folder`, for use alongside the live data. Returns a
+    /// hint for the operator.
     fn prepare_side_restore(
         &self,
         _: &BackupSnapshot,
@@ -387,8 +398,8 @@ pub(super) trait RepositoryTool {
         Ok(None)
     }
 
-    /// Verifies one of the [`VERIFY_PARTS`] (counted from 1), or the whole repository if `part` is `None`. Returns
-    /// whether anything was read.
+    /// Verifies one of the [`VERIFY_PARTS`] (counted from 1), or the whole repository if `part` is `None`.
+    /// Returns whether anything was read.
     fn verify(&self, part: Option<u64>, run: &JobRun<'_>) -> Result<bool, JobError>;
 }
 

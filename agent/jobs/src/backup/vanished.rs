@@ -17,7 +17,8 @@ use super::{BackupSnapshot, LocalBackup, SnapshotOwner, repository, retention};
 use crate::failure::JobFailure;
 use crate::run::JobRun;
 
-/// restic counts calendar days, of which one can be an hour short in the server's time zone.
+/// How much earlier than expected a server may delete a backup. restic counts calendar days, and a change to
+/// daylight saving time makes one day an hour shorter.
 const DAYLIGHT_SAVING_SLACK: Duration = Duration::from_secs(3600);
 /// The maximum number of backups named in one audit record.
 const NAMES_PER_RECORD: usize = 8;
@@ -54,8 +55,8 @@ pub(super) fn check(
     let lost =
         find_lost(backup, tool.repository(), ledger, &old_inventory, &missing, &listed, SystemTime::now());
     let apply = |inventory: &mut BackupInventory| {
-        inventory.note_returned(&listed);
-        inventory.note_missing(&missing, &lost)
+        inventory.record_returned(&listed);
+        inventory.record_missing(&missing, &lost)
     };
 
     let mut inventory = old_inventory.clone();
@@ -103,7 +104,7 @@ fn find_lost(
         .max_by_key(|snapshot| snapshot.time);
 
     let expired_ms: BTreeSet<u64> = match &backup.settings.retention {
-        // Without `keep`, an administrator's own programs may rotate their backups by themselves.
+        // Without a retention policy, an administrator's own programs may rotate their backups by themselves.
         None if matches!(backup.settings.tool, BackupTool::Command(_)) => {
             missing_snapshots.iter().map(BackupSnapshot::time_ms).collect()
         }
@@ -121,12 +122,15 @@ fn find_lost(
             let all_snapshots = [listed, &missing_snapshots].concat();
             let outdated = retention::find_outdated(&all_snapshots, policy, &ledger.series(backup), now);
             let outdated_ms: BTreeSet<u64> = outdated.iter().map(BackupSnapshot::time_ms).collect();
-            // An outdated backup may still have been needed by the incremental backups in its chain.
-            // Retention therefore explains its absence only if the ledger has missed a whole run.
-            let has_missed_a_run = newest.map(BackupSnapshot::time_ms) > inventory.newest_expected_ms();
+            // A backup in a chain is kept for as long as newer increments need it, even if it looks outdated
+            // here. Its absence is therefore attributed to retention only if the repository has a newer
+            // backup than the inventory, which shows that a run was never recorded in the ledger.
+            let has_unrecorded_run = newest.map(BackupSnapshot::time_ms) > inventory.newest_expected_ms();
             missing
                 .iter()
-                .filter(|known| outdated_ms.contains(&known.time_ms) && (!known.in_chain || has_missed_a_run))
+                .filter(|known| {
+                    outdated_ms.contains(&known.time_ms) && (!known.in_chain || has_unrecorded_run)
+                })
                 .map(|known| known.time_ms)
                 .collect()
         }
@@ -237,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_backup_that_retention_wants_is_lost() {
+    fn a_missing_backup_is_lost_only_if_retention_would_keep_it() {
         let keep = "keep = { daily = 2 }";
         for (keep, in_chain, listed, expected, case) in [
             (keep, false, &[1, 7, 8, 9][..], &[][..], "new tags"),
@@ -253,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn an_append_only_server_may_delete_only_what_its_command_deletes() {
+    fn an_append_only_server_may_delete_only_expired_unpinned_backups() {
         for (listed, expected, case) in [
             (&[1, 41, 50][..], &[][..], "its command"),
             (&[41, 50], &[1], "a pinned one"),

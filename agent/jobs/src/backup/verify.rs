@@ -44,7 +44,8 @@ pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, J
             BackupLedger::record_verdict(backup, tool, RepositoryVerdict::Sound)?;
         }
 
-        // The ledger is read again, because verifying can take hours, during which backups come and go.
+        // The ledger (the cluster's shared record of this backup) is read again, because verifying can take
+        // hours, during which backups may be added or deleted.
         let ledger = BackupLedger::read(backup);
         let listed = repository::list_snapshots(backup, tool, &ledger, run)?;
         let warning = vanished::check(backup, tool, &identity, &ledger, &listed, run);

@@ -28,9 +28,9 @@ pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, J
     let mut failures: Vec<JobFailure> = Vec::new();
     for tool in PgBackRest::for_each_repository(backup) {
         match tool.claim_stanza(run).and_then(|()| tool.fill_archive_gaps(run)) {
-            Ok(filled) => {
-                sent_count += filled.sent_files;
-                failures.extend(filled.gap_reason.map(JobFailure::from));
+            Ok(report) => {
+                sent_count += report.sent_files;
+                failures.extend(report.gap_reason.map(JobFailure::from));
             }
             Err(JobError::Failed(error)) => {
                 failures.push(error.with_prefix(&format!(
@@ -44,7 +44,8 @@ pub(super) fn run(backup: &LocalBackup, run: &JobRun<'_>) -> Result<JobOutput, J
 
     let read_delay_s =
         || Ok::<u64, JobError>(first.database.query(ARCHIVE_DELAY_QUERY, run)?.parse().unwrap_or(0));
-    // PostgreSQL retries only after a minute or with the next segment, so a new segment is forced first.
+    // PostgreSQL retries failed archiving only after a minute, or when the next segment is finished. Before
+    // reporting a delay, trigger a retry by switching to a new segment.
     if read_delay_s()? > ARCHIVE_DELAY_MAX_S
         && let Err(error) = first.switch_wal(run)
         && let delay_s @ ARCHIVE_DELAY_MAX_S.. = read_delay_s()?

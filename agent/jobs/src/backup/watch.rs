@@ -1,8 +1,9 @@
 //! Lets the job scheduler react to changes that concern backups.
 //!
 //! Other hosts update the *ledger*, the cluster's shared record of a backup. The watcher imports their job
-//! results from it, and requests a new readiness check when the requirements for this host change. It also
-//! publishes the restores that are running on this host.
+//! results from it, and reruns the *readiness check*, which tests that this host could make and restore its
+//! backups, when the configuration, the repositories or the file owners change. It also publishes the
+//! restores that are running on this host.
 
 mod restores;
 

@@ -1,7 +1,7 @@
 //! Flushes restored data to disk while the backup tool is still writing.
 //!
-//! Linux would otherwise keep gigabytes in the page cache for half a minute. They would then have to be
-//! written while the workload is stopped, which prolongs the outage.
+//! Linux would otherwise keep gigabytes of data in the page cache for half a minute. That data would then
+//! have to be written while the workload is stopped, which prolongs the outage.
 
 use std::fs::File;
 use std::path::Path;

@@ -12,8 +12,8 @@ use palisade_os::destroy::{rename_no_replace, unused_path};
 use super::{LiveDatabase, SOCKET_FOLDER, read_file, shell_quote, write_as_postgres};
 use crate::with_path;
 
-/// The copy does not listen on the network, so its port only names its socket. The port is derived from the
-/// copy's path, so that two copies can run at once.
+/// The range from which the copy's port is chosen, based on a hash of its path, so that two copies can run at
+/// once. The copy does not listen on the network, and the port only appears in the name of its socket.
 const PORTS: std::ops::Range<u64> = 20_000..30_000;
 /// The settings that isolate the copy. Values that `ALTER SYSTEM` has set for any of them are disabled.
 const ISOLATION_SETTINGS: [(&str, &str); 16] = [

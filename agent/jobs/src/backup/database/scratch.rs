@@ -29,7 +29,8 @@ use crate::{leftovers, program, time, with_path};
 
 /// How often the server is polled while it starts or stops.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A server that is still running this long after SIGQUIT has missed the signal during its startup.
+/// How long to wait for the server to exit after SIGQUIT, before killing it. A server that is still starting
+/// up can miss that signal.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(6);
 /// The folder, inside the staging folder, for everything that the server needs apart from its data.
 const SERVER_FOLDER: &str = ".palisade-server";
@@ -39,7 +40,8 @@ pub(super) const SOCKET_FOLDER: &str = "/dev/shm/postgresql";
 const PORT: &str = "5432";
 /// Only this many bytes at the end of the server's log are read, to bound memory use (SAFE-12).
 const LOG_TAIL_BYTES: u64 = 1 << 16;
-/// The server has to be restarted for each tablespace that the WAL creates.
+/// The maximum number of server starts in one replay. The server has to be restarted for each tablespace that
+/// the WAL creates.
 const STARTS_MAX: usize = 200;
 /// These settings are passed as arguments, so that they override those stored by `ALTER SYSTEM`.
 const SETTINGS: &[&str] = &[
@@ -49,7 +51,8 @@ const SETTINGS: &[&str] = &[
     "unix_socket_group=",
     "unix_socket_permissions=0777",
     "external_pid_file=",
-    // Without a command, WAL is only marked for archiving. It is sent if this data becomes the live data.
+    // With an empty `archive_command`, WAL is only marked for archiving. The marked segments are archived
+    // later if the restored data replaces the live data.
     "archive_mode=on",
     "archive_command=",
     "archive_library=",
@@ -140,7 +143,8 @@ impl<'a> ScratchDatabase<'a> {
         run: &JobRun<'_>,
     ) -> Result<WalReplayResult, JobError> {
         const QUERY: &str = "select floor(extract(epoch from pg_last_xact_replay_timestamp()) * 1000)::bigint, pg_last_wal_replay_lsn()";
-        // A server reports only the commits that it has replayed itself, so this is carried across restarts.
+        // A server reports only the commits that it has replayed itself, so the time of the last commit is
+        // remembered across restarts.
         let mut earlier_commit_ms = None;
         for _ in 0..STARTS_MAX {
             let mut requests = WalRequests::open(&self.folder.join("socket"), &self.archived_file())?;
@@ -164,7 +168,7 @@ impl<'a> ScratchDatabase<'a> {
             }
 
             // The server has exited. Its log is only used to decide what to try next. The next server resumes
-            // from the last checkpoint that this one has reached.
+            // from the last checkpoint that was reached.
             let log_tail = self.log_tail();
             earlier_commit_ms = last_commit_ms(&log_tail).or(earlier_commit_ms);
             if target.is_some() && log_tail.contains("recovery ended before configured recovery target") {

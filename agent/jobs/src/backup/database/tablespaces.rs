@@ -17,7 +17,7 @@ use palisade_os::file;
 
 use super::scratch::ScratchDatabase;
 use super::{LiveDatabase, chown_to_postgres};
-use crate::backup::restore::{STAGE_PREFIX, create_stage};
+use crate::backup::restore::{STAGE_PREFIX, create_staging_folder};
 use crate::backup::restore_paths::RestoredPath;
 use crate::backup::swap::{FileExchange, set_aside_name};
 use crate::disks::{SpaceBudget, bytes_in};
@@ -143,7 +143,7 @@ impl ScratchDatabase<'_> {
         for (link, Tablespace { location, folder, .. }) in &linked {
             self.database.check_replaceable(location)?;
             let staging_folder = staging_folder_for(&resolve_path(location), &MountLayout::read()?);
-            create_stage(&staging_folder, run)?;
+            create_staging_folder(&staging_folder, run)?;
             if crate::disks::share_a_disk(folder, &staging_folder).is_ok_and(|shares| !shares) {
                 run.space_budget.replace(Some(SpaceBudget::new(
                     &staging_folder,
@@ -189,13 +189,13 @@ impl LiveDatabase {
             ));
         }
 
-        let uses_location = |other: &Self| {
+        let shares_location = |other: &Self| {
             // Another cluster that is broken must not block the restore of this one.
             other.data_folder().and_then(|data| links(&data)).is_ok_and(|links| {
                 links.iter().any(|(link, _)| link.canonicalize().is_ok_and(|target| target == real_location))
             })
         };
-        match self.same_version_clusters()?.find(uses_location) {
+        match self.same_version_clusters()?.find(shares_location) {
             Some(other) => Err(format!(
                 "the database has a tablespace in {location_text}, which PostgreSQL cluster {} uses on this host. Restore it with --as DIR",
                 other.display_name()
@@ -236,7 +236,7 @@ impl LiveDatabase {
             let staging_folder = staging_folder_for(location, &layout);
             let set_aside = set_aside_name(location, layout.is_mount_point(location), time);
             if !restored_locations.contains(location) {
-                create_stage(&staging_folder, run)?;
+                create_staging_folder(&staging_folder, run)?;
             }
 
             let live_folders = self.version_folders(location)?;
@@ -269,8 +269,9 @@ impl LiveDatabase {
 
     /// Keeps the data of a rolled-back restore from pointing to the live tablespaces.
     ///
-    /// `set_aside` lists the restored folders that were kept because the workload had changed them. Each link
-    /// in them is pointed to the kept copy of its tablespace, or removed if there is none.
+    /// `set_aside` lists the restored folders that the rollback has kept because the workload had changed
+    /// them. Each tablespace link in those folders is redirected to the kept copy of its tablespace, or
+    /// removed if there is no such copy.
     pub(in crate::backup) fn detach_tablespaces(&self, set_aside: &[PathBuf]) -> Result<(), String> {
         let folders: Vec<&PathBuf> = set_aside.iter().filter(|folder| folder.is_dir()).collect();
         let links_by_folder = folders.iter().map(|data| links(data)).collect::<Result<Vec<_>, _>>()?;

@@ -21,13 +21,14 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::{leftovers, with_path};
 
-/// No WAL file has a longer name.
+/// An upper bound on the length of a WAL file's name.
 const NAME_MAX: usize = 64;
 
 /// Writes the WAL file with the given name to the given path. Returns false if the archive has no such file.
 pub(in crate::backup) type WalProvider<'a> = dyn FnMut(&str, &Path) -> Result<bool, JobError> + 'a;
 
 pub(super) struct WalRequests {
+    /// The pipe on which the server requests files by name.
     names: File,
     answers: File,
     wal_file: PathBuf,
@@ -59,7 +60,8 @@ impl WalRequests {
         })
     }
 
-    /// PostgreSQL treats exit status 1 as the end of the WAL, and a status above 125 as a fatal error.
+    /// Returns the `restore_command` setting for the server. PostgreSQL treats exit status 1 as the end of
+    /// the WAL, and a status above 125 as a fatal error.
     pub(super) fn restore_command_setting() -> String {
         format!(
             "restore_command=echo %f >{SOCKET_FOLDER}/names && read -r answer <{SOCKET_FOLDER}/answers || exit 126; \

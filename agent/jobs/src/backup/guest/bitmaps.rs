@@ -44,6 +44,7 @@ pub(crate) struct RunningGuest<'a> {
 #[serde(rename_all = "kebab-case")]
 pub(super) struct BlockNode {
     pub(super) node_name: String,
+    /// Whether the node is read-only.
     ro: bool,
     image: Value,
     #[serde(default)]
@@ -110,18 +111,18 @@ impl<'a> RunningGuest<'a> {
         self.node(disk)?.dirty_bitmaps.iter().find(|bitmap| bitmap.name == name && bitmap.recording)
     }
 
-    /// Whether both readings show the same QEMU process with the same disks.
+    /// Whether `self` and `other` describe the same QEMU process with the same disks.
     pub(crate) fn has_same_process_and_disks(&self, other: &Self) -> bool {
         (&self.id, &self.disks, &self.disk_sizes) == (&other.id, &other.disks, &other.disk_sizes)
     }
 
     /// Returns the reason if virtnbdbackup cannot create a checkpoint. Every backup is then a full one.
     pub(crate) fn checkpoint_obstacle(&self) -> Option<String> {
-        let holds_bitmaps = |disk: &WritableDisk| {
+        let supports_bitmaps = |disk: &WritableDisk| {
             let version = self.node(disk).and_then(|node| node.image.pointer("/format-specific/data/compat"));
             disk.format == "qcow2" && version.is_none_or(|version| version != "0.10")
         };
-        if let Some(disk) = self.disks.iter().find(|disk| !holds_bitmaps(disk)) {
+        if let Some(disk) = self.disks.iter().find(|disk| !supports_bitmaps(disk)) {
             return Some(format!("disk {} is not a qcow2 image of version 3", disk.target));
         }
         let foreign = self.checkpoints.iter().find(|name| !name.starts_with(CHECKPOINT_PREFIX))?;
@@ -140,7 +141,7 @@ impl<'a> RunningGuest<'a> {
     /// `number` in its chain. Returns `None` if the guest's checkpoints do not track changes from that
     /// backup.
     pub(crate) fn changed_bytes_since(&self, id: &str, number: u32) -> Option<BTreeMap<String, u64>> {
-        if !self.has_checkpoints(number) {
+        if !self.has_checkpoints_up_to(number) {
             return None;
         }
         let mut changed_bytes = BTreeMap::new();
@@ -151,13 +152,14 @@ impl<'a> RunningGuest<'a> {
             if mark.count != bitmap.count {
                 return None;
             }
-            // One block is subtracted, because the last block of a disk may be shorter than the others.
+            // One block is subtracted to get a lower bound, because the last block of a disk may be shorter
+            // than the others.
             changed_bytes.insert(disk.target.clone(), mark.count.saturating_sub(mark.granularity));
         }
         Some(changed_bytes)
     }
 
-    fn has_checkpoints(&self, last: u32) -> bool {
+    fn has_checkpoints_up_to(&self, last: u32) -> bool {
         self.checkpoints.len() == last as usize + 1
             && (0..=last).all(|number| self.checkpoints.contains(&checkpoint_name(number)))
     }

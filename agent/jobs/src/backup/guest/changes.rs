@@ -3,8 +3,8 @@
 //!
 //! Each backup has a unique *token*, which is part of the name of its bitmaps. The bitmaps are not
 //! persistent. They therefore work for any kind of disk, but disappear after a restart, migration, snapshot,
-//! revert or block copy. A bitmap starts recording before its backup's point in time, and stops after that of
-//! the next backup. It may thus report too many changes, but never too few.
+//! revert or block copy. A bitmap starts recording shortly before its own backup is taken, and stops shortly
+//! after the next backup is taken. It may thus report too many changes, but never too few.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -19,7 +19,7 @@ use crate::job::JobError;
 use crate::leftovers;
 use crate::run::JobRun;
 
-/// A network disk has no path, so a backup names it as if it were a device in this nonexistent folder.
+/// The nonexistent folder under which a backup lists network disks, because they have no path of their own.
 pub(crate) const NETWORK_DISK_FOLDER: &str = "/dev/network";
 
 /// The disks of a running guest.
@@ -87,8 +87,8 @@ impl<'a> DiskExport<'a> {
         }
         begin_result?.0.check_success()?;
 
-        // If a snapshot was taken just before the job began, the job exports other disks than those that we
-        // have read.
+        // If a snapshot was taken just before the job began, the exported disks differ from the ones in
+        // `self`.
         let current = Self::read(self.guest_name, run)?;
         if current.disks != self.disks || current.disk_sizes != self.disk_sizes {
             return Err("nothing was saved: the guest's disks have just changed".to_owned().into());

@@ -10,7 +10,7 @@ use std::time::SystemTime;
 use palisade_os::destroy;
 
 use crate::backup::fuse::{self, IoErrorSlot, VirtualFile};
-use crate::backup::restore::{STAGE_PREFIX, create_stage};
+use crate::backup::restore::{STAGE_PREFIX, create_staging_folder};
 use crate::backup::selection::{self, RestorePurpose, SelectedSnapshot, SnapshotFilter};
 use crate::backup::tool::restic::{BackupView, ReadLock};
 use crate::backup::tool::{self, BackupSnapshot, RepositoryTool};
@@ -21,8 +21,8 @@ use crate::program::{self, JobProgramExit, ProgramTimeLimit};
 use crate::run::JobRun;
 use crate::{mounts, with_path};
 
-/// guestfish prints one of these if it cannot tell where the guest mounts its file systems (see
-/// `common/options/inspect.c` in libguestfs).
+/// Fragments of the errors that guestfish prints if it cannot tell where the guest mounts its file systems
+/// (see `common/options/inspect.c` in libguestfs).
 const INSPECTION_ERRORS: [&str; 2] = ["virt-filesystems", "dual/multi-boot"];
 
 /// A guest's backup that is open for reading.
@@ -54,7 +54,7 @@ impl<'a> GuestFiles<'a> {
             .ok_or_else(|| "guestfish is missing. Install the package guestfish".to_owned())?;
         let mut failures = Vec::new();
         for tool in tool::tools_for(backup) {
-            if filter.repository.is_some_and(|wanted| wanted != tool.repository().location) {
+            if filter.repository.is_some_and(|location| location != tool.repository().location) {
                 continue;
             }
             let _locks = (snapshot_marks::lock_marks(backup), tool.lock_for_reading());
@@ -82,7 +82,7 @@ impl<'a> GuestFiles<'a> {
     pub fn list(&self, path: &str) -> Result<String, JobError> {
         // The guest controls the file names, so control characters must not reach the operator's terminal.
         Ok(self
-            .run_with_mounts(&["ll", path])?
+            .run_with_guest_mounted(&["ll", path])?
             .replace(|character: char| character.is_control() && character != '\n', "?"))
     }
 
@@ -93,12 +93,12 @@ impl<'a> GuestFiles<'a> {
     /// Fails if the guest has no such path, the backup cannot be read, or the disk is full.
     pub fn fetch(&self, path: &str, folder: &Path) -> Result<PathBuf, JobError> {
         let staging_folder = folder.join(format!("{STAGE_PREFIX}{}", std::process::id()));
-        create_stage(&staging_folder, self.run)?;
+        create_staging_folder(&staging_folder, self.run)?;
         self.run.space_budget.replace(Some(SpaceBudget::new(&staging_folder, 0, u64::MAX)?));
         // Copying the guest's root directory changes the mode of the destination, so a subfolder is used.
         let files_folder = staging_folder.join("files");
         std::fs::create_dir(&files_folder).map_err(with_path(&files_folder))?;
-        self.run_with_mounts(&["copy-out", path, &files_folder.to_string_lossy()])?;
+        self.run_with_guest_mounted(&["copy-out", path, &files_folder.to_string_lossy()])?;
         self.run.space_budget.take();
 
         let copy = Path::new("files").join(Path::new(path).file_name().unwrap_or_default());
@@ -113,7 +113,7 @@ impl<'a> GuestFiles<'a> {
         Ok(target.join(copy))
     }
 
-    fn run_with_mounts(&self, command: &[&str]) -> Result<String, JobError> {
+    fn run_with_guest_mounted(&self, command: &[&str]) -> Result<String, JobError> {
         let run_on_device = |device: &str| self.guestfish(&[&["--mount", device, "--"], command].concat());
         let (mut exit, mut output) = match self.device {
             Some(device) => run_on_device(device)?,

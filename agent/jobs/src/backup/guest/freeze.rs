@@ -35,7 +35,8 @@ impl FreezeState {
         match (json.as_ref().and_then(|json| json.get("return")?.as_str()), answer) {
             (Some("thawed"), _) => Self::Thawed,
             (Some("frozen"), _) => Self::Frozen,
-            // The guest agent itself has refused. A frozen agent always allows this request.
+            // The guest agent has rejected the status request. It never does that while the file systems are
+            // frozen.
             (_, Err(error)) if error.contains("unable to execute QEMU agent command") => Self::Unavailable,
             (_, Ok(text) | Err(text)) => Self::Unknown(text),
         }

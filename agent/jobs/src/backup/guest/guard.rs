@@ -27,7 +27,7 @@ use palisade_libvirt::{SYSTEM_URI, backup_xml, connect_args};
 use palisade_os::destroy::{CreatedFile, DatalessFile, OwnershipCheck as _};
 
 use super::freeze::{FreezeState, thaw};
-use super::overwritten::{ScratchFolder, still_needed};
+use super::overwritten::{ScratchFolder, max_remaining_growth};
 use super::{backup_job_xml, backup_socket_path, end_backup, find_domain};
 use crate::failure::JobFailure;
 use crate::job::JobError;
@@ -37,20 +37,22 @@ use crate::run::JobRun;
 /// How often the scratch files are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The backup is aborted when a scratch file can grow by less than this. A busy guest can write this much
-/// while libvirt ends the job. Twice this amount is preallocated.
+/// while libvirt ends the job. The guard tries to keep twice this amount preallocated.
 const HEADROOM_BYTES: u64 = 512 << 20;
 /// Preallocation leaves this much free for other programs, or a twentieth of the file system if that is less.
 const SPARE_BYTES: u64 = 256 << 20;
 /// The backup is aborted if the repository does not respond for this long. Over a slow link, NFS can take
 /// minutes to flush its cache.
-const SILENCE_MAX: Duration = Duration::from_secs(15 * 60);
+const REPOSITORY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// How often the guest agent is asked whether the file systems are frozen, until the job has begun.
 const FREEZE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A backup job normally begins within a second. Windows ends a freeze by itself after 10 s.
-const FROZEN_MAX: Duration = Duration::from_secs(5);
+/// The guest is thawed once it has been frozen for this long. A backup job normally begins within a second.
+/// Windows ends a freeze by itself after 10 s.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Thaws the guest and aborts its backup job, unless a line arrives on stdin. The pipe closes without a line
-/// if this process is killed. systemd then allows 10 s between SIGTERM and SIGKILL.
+/// A shell script that thaws the guest and aborts its backup job, unless a line arrives on stdin. If this
+/// process is killed, the pipe closes without a line. The script limits its commands to 8 s, because systemd
+/// allows only 10 s between SIGTERM and SIGKILL.
 ///
 /// `$0` holds virsh's connection options, `$1` the options that select the guest, and `$2` the name of the
 /// job's socket.
@@ -68,7 +70,7 @@ pub(crate) struct GuestBackupGuard<'a> {
     /// The size of each disk in bytes, by target name.
     disk_sizes: &'a BTreeMap<String, u64>,
     scratch_folder: &'a ScratchFolder,
-    last_repository_answer: Mutex<Instant>,
+    last_repository_response: Mutex<Instant>,
     /// The scratch file of each disk, by target name. This is set once libvirt reports the job.
     scratch_files: OnceLock<BTreeMap<String, PathBuf>>,
     are_scratch_files_registered: AtomicBool,
@@ -79,8 +81,8 @@ pub(crate) struct GuestBackupGuard<'a> {
 }
 
 impl<'a> GuestBackupGuard<'a> {
-    /// Runs `backup` under guard. `backup` must call [`Self::note_repository_answer`] regularly. On success,
-    /// the guest is thawed and has no backup job.
+    /// Runs `backup` under guard. `backup` must call [`Self::record_repository_response`] regularly. On
+    /// success, the guest is thawed and has no backup job.
     pub(crate) fn run_guarded<T>(
         name: &'a str,
         disk_sizes: &'a BTreeMap<String, u64>,
@@ -90,7 +92,7 @@ impl<'a> GuestBackupGuard<'a> {
     ) -> Result<T, JobError> {
         check_free_space(
             scratch_folder,
-            disk_sizes.values().map(|size| still_needed(*size, 0).min(HEADROOM_BYTES)).sum(),
+            disk_sizes.values().map(|size| max_remaining_growth(*size, 0).min(HEADROOM_BYTES)).sum(),
         )?;
         let socket = backup_socket_path(name)?;
         DatalessFile.remove(&socket).map_err(crate::with_path(&socket))?;
@@ -104,7 +106,7 @@ impl<'a> GuestBackupGuard<'a> {
             socket,
             disk_sizes,
             scratch_folder,
-            last_repository_answer: Mutex::new(Instant::now()),
+            last_repository_response: Mutex::new(Instant::now()),
             scratch_files: OnceLock::new(),
             are_scratch_files_registered: AtomicBool::new(false),
             may_be_frozen: AtomicBool::new(has_guest_agent),
@@ -121,8 +123,8 @@ impl<'a> GuestBackupGuard<'a> {
         });
 
         let end_result = end_backup(name);
-        // An unresponsive guest agent, as in a paused guest, must not fail the backup if it has frozen
-        // nothing.
+        // An unresponsive guest agent, as in a paused guest, must not make the backup fail if the file
+        // systems were never frozen.
         let needs_thaw = guard.may_be_frozen.load(Relaxed) || FreezeState::read(name) == FreezeState::Frozen;
         let release_result = if needs_thaw { thaw(name).and(end_result) } else { end_result };
         // Dismiss the watchdog. An error means that it has already exited.
@@ -140,9 +142,9 @@ impl<'a> GuestBackupGuard<'a> {
     }
 
     /// Records that the repository has responded. Fails if the guard has aborted the backup.
-    pub(crate) fn note_repository_answer(&self, run: &JobRun<'_>) -> Result<(), JobError> {
-        if let Ok(mut last_answer) = self.last_repository_answer.lock() {
-            *last_answer = Instant::now();
+    pub(crate) fn record_repository_response(&self, run: &JobRun<'_>) -> Result<(), JobError> {
+        if let Ok(mut last_response) = self.last_repository_response.lock() {
+            *last_response = Instant::now();
         }
         self.check_may_continue(run)
     }
@@ -168,7 +170,7 @@ impl<'a> GuestBackupGuard<'a> {
 
     fn watch_free_space(&self, stop: &Receiver<()>) {
         while stop.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            if let Err(error) = self.check_scratch_space().and_then(|()| self.check_silence()) {
+            if let Err(error) = self.check_scratch_space().and_then(|()| self.check_repository_timeout()) {
                 self.abort_reason.get_or_init(|| error);
             }
             // libvirt may still be starting the job, so the abort is repeated for as long as the socket
@@ -199,13 +201,13 @@ impl<'a> GuestBackupGuard<'a> {
         check_free_space(self.scratch_folder, needed.sum())
     }
 
-    fn check_silence(&self) -> Result<(), JobFailure> {
-        if self.last_repository_answer.lock().is_ok_and(|time| time.elapsed() > SILENCE_MAX) {
+    fn check_repository_timeout(&self) -> Result<(), JobFailure> {
+        if self.last_repository_response.lock().is_ok_and(|time| time.elapsed() > REPOSITORY_TIMEOUT) {
             return Err(JobFailure::new(
                 JobFailureCause::Unreachable,
                 format!(
                     "the repository gave no answer within {} s, so the backup was ended. Check its mount",
-                    SILENCE_MAX.as_secs()
+                    REPOSITORY_TIMEOUT.as_secs()
                 ),
             ));
         }
@@ -215,7 +217,7 @@ impl<'a> GuestBackupGuard<'a> {
     fn watch_freeze(&self, stop: &Receiver<()>) {
         let mut frozen_since = None;
         while stop.recv_timeout(FREEZE_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            // The tool freezes the guest only before the job begins, so a thaw after that is final.
+            // The backup tool freezes the guest only before the job begins, so a thaw after that is final.
             let has_begun = self.scratch_files.get().is_some();
             match FreezeState::read(self.name) {
                 FreezeState::Thawed | FreezeState::Unavailable if has_begun => {
@@ -224,12 +226,12 @@ impl<'a> GuestBackupGuard<'a> {
                 }
                 FreezeState::Thawed | FreezeState::Unavailable => frozen_since = None,
                 FreezeState::Frozen
-                    if frozen_since.get_or_insert_with(Instant::now).elapsed() >= FROZEN_MAX =>
+                    if frozen_since.get_or_insert_with(Instant::now).elapsed() >= FREEZE_TIMEOUT =>
                 {
                     eprintln!(
                         "the file systems of {} were frozen for {} s, and are thawed",
                         self.name,
-                        FROZEN_MAX.as_secs()
+                        FREEZE_TIMEOUT.as_secs()
                     );
                     thaw(self.name).unwrap_or_else(|error| eprintln!("{error}"));
                 }
@@ -269,7 +271,9 @@ impl ScratchAllocation {
     /// Returns how many more bytes must be allocated for the file to be able to grow by `headroom`, or to its
     /// maximum size.
     fn shortfall(&self, disk_bytes: u64, headroom: u64) -> u64 {
-        still_needed(disk_bytes, self.file_bytes).min(headroom).saturating_sub(self.preallocated_bytes)
+        max_remaining_growth(disk_bytes, self.file_bytes)
+            .min(headroom)
+            .saturating_sub(self.preallocated_bytes)
     }
 }
 
@@ -277,10 +281,10 @@ impl ScratchAllocation {
 /// free space that the file needs in addition, or `None` if the file is gone.
 fn reserve(folder: &ScratchFolder, file: &Path, disk_bytes: u64) -> Option<u64> {
     let allocation = ScratchAllocation::read(file)?;
-    let wanted = allocation.shortfall(disk_bytes, 2 * HEADROOM_BYTES);
+    let shortfall_bytes = allocation.shortfall(disk_bytes, 2 * HEADROOM_BYTES);
     let space = folder.space();
-    let spare = folder.protected_bytes + SPARE_BYTES.min(space.total_bytes / 20);
-    let bytes = wanted.min(space.free_bytes.saturating_sub(spare));
+    let spare = folder.min_free_bytes + SPARE_BYTES.min(space.total_bytes / 20);
+    let bytes = shortfall_bytes.min(space.free_bytes.saturating_sub(spare));
     if bytes > 0
         && let Ok(opened) = OpenOptions::new().write(true).custom_flags(nix::libc::O_NOFOLLOW).open(file)
     {
@@ -294,7 +298,7 @@ fn reserve(folder: &ScratchFolder, file: &Path, disk_bytes: u64) -> Option<u64> 
 
 fn check_free_space(folder: &ScratchFolder, scratch_bytes: u64) -> Result<(), JobFailure> {
     let free = folder.space().free_bytes;
-    let needed = scratch_bytes + folder.protected_bytes;
+    let needed = scratch_bytes + folder.min_free_bytes;
     if free >= needed {
         return Ok(());
     }
@@ -302,7 +306,7 @@ fn check_free_space(folder: &ScratchFolder, scratch_bytes: u64) -> Result<(), Jo
         JobFailureCause::Full,
         format!(
             "no room in {} for the blocks that the guest overwrites during the backup: {} are free, and {} are needed. The backup was ended, so that the guest can go on writing. Free some space there",
-            folder.name_for_operator().display(),
+            folder.path_for_operator().display(),
             format_size(free),
             format_size(needed)
         ),

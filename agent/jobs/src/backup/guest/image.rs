@@ -17,7 +17,8 @@ use super::nbd::{NbdCommand, NbdConnection, NbdServer};
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// The timeout is long because the last request flushes the whole image.
+/// How long to wait for a reply from qemu-nbd. The timeout is long because the last request flushes the whole
+/// image.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Zeros are written in parts of this size, because the length field of an NBD request has 32 bits.
 const ZERO_REQUEST_BYTES_MAX: u64 = 1 << 30;
@@ -158,8 +159,8 @@ impl ImageWriter {
         self.connection.request(kind, offset, length, data).map_err(|error| self.describe_error(&error))
     }
 
-    fn await_pending_writes(&mut self, allowed: usize) -> Result<(), String> {
-        while self.pending_writes > allowed {
+    fn await_pending_writes(&mut self, max_pending: usize) -> Result<(), String> {
+        while self.pending_writes > max_pending {
             self.pending_writes -= 1;
             self.connection.await_reply().map_err(|error| self.describe_error(&error))?;
         }
@@ -192,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_clusters_with_data_are_written_and_neighbours_are_joined() {
+    fn zero_clusters_are_skipped_and_adjacent_data_clusters_are_merged() {
         let mut data = vec![0; 4 * CLUSTER_BYTES + 10];
         assert_eq!(non_zero_runs(&data), []);
         for offset in [CLUSTER_BYTES - 1, CLUSTER_BYTES, 4 * CLUSTER_BYTES + 9] {

@@ -18,9 +18,10 @@ use crate::program;
 use crate::run::JobRun;
 
 /// The time allowed for qemu-nbd to start, and to exit.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+const START_AND_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Long enough for multipath storage to fail over. A job cannot be cancelled while it waits for a read.
+/// The time limit for a read. It is long enough for multipath storage to fail over, but not much longer,
+/// because a job cannot be cancelled while it waits for a read.
 const READ_TIMEOUT: Duration = Duration::from_secs(300);
 
 const REQUEST_MAGIC: u32 = 0x2560_9513;
@@ -92,9 +93,9 @@ impl NbdAddress {
 
         let mut end = 0;
         let exit = run.run_program(&mut command, &mut |line| {
-            let numbers: Vec<u64> =
+            let fields: Vec<u64> =
                 line.split_whitespace().take(3).map_while(|word| word.parse().ok()).collect();
-            if let [offset, length, flags] = numbers[..]
+            if let [offset, length, flags] = fields[..]
                 && offset == end
             {
                 end = offset.saturating_add(length).min(bytes);
@@ -127,7 +128,7 @@ impl NbdServer {
             match server.address.connect() {
                 Ok(connection) => return Ok((server, connection)),
                 Err(_)
-                    if server.process.started_at().elapsed() < START_TIMEOUT
+                    if server.process.started_at().elapsed() < START_AND_EXIT_TIMEOUT
                         && server.process.is_running() =>
                 {
                     run.pause(POLL_INTERVAL)?
@@ -142,7 +143,7 @@ impl NbdServer {
     /// Waits, up to a timeout, for the server to close its image and exit.
     pub(super) fn wait_for_exit(&mut self, run: &JobRun<'_>) -> Result<(), JobError> {
         let started = Instant::now();
-        while started.elapsed() < START_TIMEOUT && self.process.is_running() {
+        while started.elapsed() < START_AND_EXIT_TIMEOUT && self.process.is_running() {
             run.pause(POLL_INTERVAL)?;
         }
         Ok(())

@@ -160,9 +160,9 @@ impl Exports {
                 reply_to_option(client, option, REPLY_UNSUPPORTED, &[])?;
                 continue;
             }
-            let is_named =
+            let is_requested_export =
                 |(_, disk): &(usize, &ViewedDisk)| export_name(&data) == Some(disk.target.as_bytes());
-            let Some((disk_index, disk)) = self.disks.iter().enumerate().find(is_named) else {
+            let Some((disk_index, disk)) = self.disks.iter().enumerate().find(is_requested_export) else {
                 reply_to_option(client, option, REPLY_UNKNOWN_EXPORT, &[])?;
                 continue;
             };

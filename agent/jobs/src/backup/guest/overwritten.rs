@@ -33,7 +33,7 @@ const IMAGE_GROWTH_BYTES: u64 = 1 << 30;
 pub(crate) struct ScratchFolder {
     pub(crate) path: PathBuf,
     /// The backup is aborted if the free space falls below this.
-    pub(super) protected_bytes: u64,
+    pub(super) min_free_bytes: u64,
 }
 
 /// The free and total space of a file system.
@@ -64,14 +64,14 @@ impl ScratchFolder {
             candidates.push((space_of(&folder).free_bytes.saturating_sub(IMAGE_GROWTH_BYTES), folder));
         }
 
-        let default = Self { path: DEFAULT_FOLDER.into(), protected_bytes: 0 };
-        let worst_case = disk_sizes.values().map(|bytes| still_needed(*bytes, 0)).sum();
-        for folder in better_folders(default.space().free_bytes, worst_case, candidates) {
+        let default = Self { path: DEFAULT_FOLDER.into(), min_free_bytes: 0 };
+        let worst_case_bytes = disk_sizes.values().map(|bytes| max_remaining_growth(*bytes, 0)).sum();
+        for folder in preferred_folders(default.space().free_bytes, worst_case_bytes, candidates) {
             // The name is unique to this run, so that a host that cleans up after a crash cannot remove the
             // folder that the guest's next host is using.
             let path = folder.join(format!("{prefix}{}", time::now_ms()));
             match create_folder(&path, run) {
-                Ok(()) => return Ok(Self { path, protected_bytes: IMAGE_GROWTH_BYTES }),
+                Ok(()) => return Ok(Self { path, min_free_bytes: IMAGE_GROWTH_BYTES }),
                 Err(error) => eprintln!("{} cannot take the overwritten blocks: {error}", folder.display()),
             }
         }
@@ -83,7 +83,7 @@ impl ScratchFolder {
     }
 
     /// Returns the folder in which an operator should free up space.
-    pub(super) fn name_for_operator(&self) -> &Path {
+    pub(super) fn path_for_operator(&self) -> &Path {
         match self.path.parent() {
             Some(parent) if self.path != Path::new(DEFAULT_FOLDER) => parent,
             Some(_) | None => &self.path,
@@ -93,18 +93,18 @@ impl ScratchFolder {
 
 /// Returns how much a scratch file of `file_bytes` can still grow. At worst, it receives every block of its
 /// disk, plus qcow2's metadata.
-pub(super) fn still_needed(disk_bytes: u64, file_bytes: u64) -> u64 {
+pub(super) fn max_remaining_growth(disk_bytes: u64, file_bytes: u64) -> u64 {
     (disk_bytes + disk_bytes / 1000 + (1 << 20)).saturating_sub(file_bytes)
 }
 
 /// Returns the folders to try before the default one, best first. `candidates` pairs each folder with its
 /// usable bytes.
-fn better_folders(
+fn preferred_folders(
     default_free_bytes: u64,
-    worst_case: u64,
+    worst_case_bytes: u64,
     mut candidates: Vec<(u64, PathBuf)>,
 ) -> Vec<PathBuf> {
-    if default_free_bytes >= worst_case {
+    if default_free_bytes >= worst_case_bytes {
         return Vec::new();
     }
     candidates.sort_by_key(|(free_bytes, _)| std::cmp::Reverse(*free_bytes));
@@ -116,7 +116,8 @@ fn better_folders(
 }
 
 fn image_folders(disks: &[WritableDisk]) -> BTreeSet<PathBuf> {
-    // Only regular files count: a network disk has no path, and the folder of a device is in memory.
+    // Only regular files count: a network disk has no path, and a block device is in /dev, which is stored in
+    // memory.
     let images = disks.iter().filter_map(|disk| disk.file.canonicalize().ok()).filter(|path| path.is_file());
     let mut folders: BTreeSet<PathBuf> =
         images.filter_map(|image| image.parent().map(Path::to_owned)).collect();
@@ -144,8 +145,8 @@ fn create_folder(path: &Path, run: &JobRun<'_>) -> Result<(), String> {
         run.unregister_leftover(&leftover)?;
         return Err(with_path(path)(error));
     }
-    // On a share that maps root to another user, libvirt could not make QEMU's user the owner of a scratch
-    // file.
+    // libvirt has to make QEMU's user the owner of each scratch file. That fails on a network share that maps
+    // root to another user (`root_squash`).
     if fs::symlink_metadata(path).map_err(with_path(path))?.uid() != 0 {
         return Err("root does not own the files that it creates there".to_owned());
     }
@@ -169,13 +170,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_folder_is_used_only_if_the_default_one_may_fill_up_and_has_less_room() {
+    fn roomier_folders_are_preferred_only_if_the_default_may_fill_up() {
         for (default_free_bytes, expected) in
             [(100, &[][..]), (99, &["/large"]), (10, &["/large", "/small"]), (50, &["/large"])]
         {
             let candidates = vec![(50, "/small".into()), (500, "/large".into()), (0, "/full".into())];
             let expected: Vec<PathBuf> = expected.iter().map(PathBuf::from).collect();
-            assert_eq!(better_folders(default_free_bytes, 100, candidates), expected, "{default_free_bytes}");
+            assert_eq!(
+                preferred_folders(default_free_bytes, 100, candidates),
+                expected,
+                "{default_free_bytes}"
+            );
         }
     }
 }

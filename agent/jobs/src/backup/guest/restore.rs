@@ -11,7 +11,7 @@ use palisade_guests::backup as state;
 use palisade_libvirt::backup_xml::WritableDisk;
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles, remove_empty_folder};
 
-use crate::backup::restore::{STAGE_PREFIX, create_stage};
+use crate::backup::restore::{STAGE_PREFIX, create_staging_folder};
 use crate::backup::restore_test;
 use crate::backup::tool::{FetchRequest, path_below};
 use crate::job::JobError;
@@ -59,7 +59,7 @@ pub(crate) fn disk_at_destination(
 /// Restores a disk. `write` creates the image, given its path and a socket path for qemu-nbd.
 pub(crate) fn restore_disk(
     disk: &WritableDisk,
-    saved: Option<FileOwnership>,
+    saved_ownership: Option<FileOwnership>,
     fetch: &FetchRequest<'_>,
     run: &JobRun<'_>,
     write: impl FnOnce(&Path, PathBuf) -> Result<(), JobError>,
@@ -68,12 +68,12 @@ pub(crate) fn restore_disk(
     // has its final permissions.
     let private_folder = fetch.staging_folder.join(STAGE_PREFIX);
     let target = fetch.staged_path();
-    create_stage(&private_folder, run)?;
+    create_staging_folder(&private_folder, run)?;
     let image = private_folder.join("image");
     write(&image, Path::new(RUNTIME_FOLDER).join(format!("{}.nbd", run.files.0)))?;
 
     // Uids differ between hosts, so the owner of the current image takes precedence over the saved one.
-    give_to_guest(&image, read_ownership(&disk.file).or(saved)).map_err(with_path(&image))?;
+    set_image_ownership(&image, read_ownership(&disk.file).or(saved_ownership)).map_err(with_path(&image))?;
     restore_test::create_traversable_folders(
         fetch.staging_folder,
         target.parent().unwrap_or(fetch.staging_folder),
@@ -82,12 +82,14 @@ pub(crate) fn restore_disk(
     Ok(remove_empty_folder(&private_folder).map_err(with_path(&private_folder))?)
 }
 
-/// Sets the owner and mode of a new image. Without `wanted`, the image is made private to its current owner.
-pub(crate) fn give_to_guest(image: &Path, wanted: Option<FileOwnership>) -> std::io::Result<()> {
+/// Sets the owner and mode of a new image. Without `ownership`, the image is made private to its current
+/// owner.
+pub(crate) fn set_image_ownership(image: &Path, ownership: Option<FileOwnership>) -> std::io::Result<()> {
     let metadata = fs::metadata(image)?;
-    let (user, group, mode) = wanted.unwrap_or((metadata.uid(), metadata.gid(), 0o600));
+    let (user, group, mode) = ownership.unwrap_or((metadata.uid(), metadata.gid(), 0o600));
     fs::set_permissions(image, fs::Permissions::from_mode(mode & 0o777))?;
-    // An NFS server may forbid this. If the guest then cannot open the image, libvirt reports that.
+    // An NFS server may forbid changing the owner. If the guest then cannot open the image, libvirt reports
+    // that.
     chown(image, Some(user), Some(group)).unwrap_or_else(|error| eprintln!("{}: {error}", image.display()));
     Ok(())
 }

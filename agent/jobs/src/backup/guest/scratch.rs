@@ -40,16 +40,18 @@ const PRIVATE_FOLDERS: [(&str, &str); 6] = [
 const LIBVIRT_FOLDER: &str = ".palisade-libvirt";
 /// The path, inside the sandbox, of the NBD server from which the guest reads its backup.
 pub(crate) const BACKUP_SOCKET: &str = "/run/libvirt/palisade-backup";
-/// libvirt's own confinement of QEMU is turned off, because the sandbox confines QEMU and leaves libvirt
-/// without the necessary capabilities. Without `max_core`, the libvirt of Debian 13 would raise the core file
-/// limit, which the job's systemd unit forbids.
+/// The content of `qemu.conf`. libvirt's own confinement of QEMU is turned off, because the sandbox confines
+/// QEMU and leaves libvirt without the necessary capabilities. Without `max_core`, the libvirt of Debian 13
+/// would raise the core file limit, which the job's systemd unit forbids.
 const QEMU_CONFIG: &str = "user = \"+0\"\ngroup = \"+0\"\nsecurity_driver = \"none\"\ndynamic_ownership = 0\nremember_owner = 0\n\
     cgroup_controllers = []\nnamespaces = []\nstdio_handler = \"file\"\nmax_core = 0\n";
-/// Authentication is unnecessary, because only root can reach the socket's folder.
+/// The daemon's configuration file. Authentication is unnecessary, because only root can reach the socket's
+/// folder.
 const DAEMON_CONFIG: &str =
     "auth_unix_ro = \"none\"\nauth_unix_rw = \"none\"\naudit_level = 0\nlog_outputs = \"3:stderr\"\n";
-/// Starts a copy of the daemon. The host's AppArmor profile is attached to the original path, and inside a
-/// sandbox the kernel forbids that profile's transition to QEMU.
+/// A shell script that runs a copy of the daemon's executable. The original would run under the host's
+/// AppArmor profile, and could then not start QEMU, because the kernel forbids the change of profile inside a
+/// sandbox.
 const START_DAEMON_SCRIPT: &str =
     r#"cp -- "$0" "$TMPDIR/libvirtd" && exec "$TMPDIR/libvirtd" --pid-file "$TMPDIR/pid""#;
 const START_TIMEOUT: Duration = Duration::from_secs(90);
@@ -60,7 +62,7 @@ const BOOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// block, for example, has 1 KiB.
 const BOOT_LOADER_BYTES_MAX: u64 = 16 << 10;
 /// The maximum length of the daemon's log in an error message.
-const LOG_MAX: usize = 600;
+const LOG_BYTES_MAX: usize = 600;
 
 /// Finds the executable of the libvirt daemon.
 pub(crate) fn libvirtd_path() -> Result<PathBuf, String> {
@@ -123,7 +125,7 @@ pub(crate) fn test_guest(
             return Err(format!("the restored virtual machine is {}", state.trim()).into());
         }
         let Some(timeout) = check.boot_timeout() else { return Ok(()) };
-        if has_written(&query_domain(&["domblkstat"])?)
+        if has_guest_written_to_disk(&query_domain(&["domblkstat"])?)
             || backup_xml::has_guest_agent(&query_domain(&["dumpxml"])?)
         {
             return Ok(());
@@ -141,7 +143,7 @@ pub(crate) fn test_guest(
 
 /// Whether an operating system has written to the disks, according to the totals that `virsh domblkstat`
 /// prints.
-fn has_written(statistics: &str) -> bool {
+fn has_guest_written_to_disk(statistics: &str) -> bool {
     let bytes = statistics.split_whitespace().skip_while(|word| *word != "wr_bytes").nth(1);
     bytes.and_then(|bytes| bytes.parse::<u64>().ok()).is_some_and(|bytes| bytes > BOOT_LOADER_BYTES_MAX)
 }
@@ -197,7 +199,7 @@ impl PrivateLibvirt {
             .any(|socket| libvirt_folder.join(socket).exists())
         {
             if !daemon.is_running() || started.elapsed() > START_TIMEOUT {
-                let log_text = truncate_line(&fs::read_to_string(&log).unwrap_or_default(), LOG_MAX);
+                let log_text = truncate_line(&fs::read_to_string(&log).unwrap_or_default(), LOG_BYTES_MAX);
                 return Err(format!("the libvirt of the restore test does not start: {log_text}").into());
             }
             run.pause(POLL_INTERVAL)?;

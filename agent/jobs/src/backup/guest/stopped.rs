@@ -49,7 +49,8 @@ pub(crate) fn serve_disk(disk: &WritableDisk, run: &JobRun<'_>) -> Result<(NbdSe
 }
 
 impl LocalBackup {
-    /// Whether this backup's guest is stopped on all hosts, and this host has its disks.
+    /// Whether this backup's guest is stopped on all hosts, and this host could run it, and so has access to
+    /// its disks.
     #[must_use]
     pub fn has_stopped_guest(&self, status: &Status) -> bool {
         let workload = self.workload.as_ref().and_then(|name| status.workload_named(name));

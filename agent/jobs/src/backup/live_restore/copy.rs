@@ -42,7 +42,7 @@ const SPEED_MIN: u64 = 256 << 10;
 const COPYING_STEP: &str = "copying the disks";
 pub(super) const WAITING_FOR_GUEST_STEP: &str = "waiting until the virtual machine runs";
 
-/// The copier's progress, which the job's main thread reports.
+/// The progress of the copy, which the job's main thread reports.
 #[derive(Default)]
 pub(super) struct CopyStatus(Mutex<JobProgress>);
 
@@ -65,14 +65,14 @@ impl CopyStatus {
 pub(super) enum CopyStep {
     Finished,
     Working(JobProgress),
-    /// Holds a description such as [`WAITING_FOR_GUEST_STEP`].
+    /// Nothing can be done yet. The text is a description such as [`WAITING_FOR_GUEST_STEP`].
     Waiting(&'static str),
 }
 
 /// An entry in QEMU's answer to `query-block-jobs`.
 #[derive(Deserialize)]
 struct BlockJob {
-    /// The id of the job.
+    /// The id of the job, despite the field's name.
     device: String,
     status: String,
     offset: u64,
@@ -80,14 +80,15 @@ struct BlockJob {
     error: Option<String>,
 }
 
-/// A failed step. The failure is shown in place of the progress until the copy gets further than before.
+/// A failed step. The failure is shown in place of the progress until the copy has advanced beyond the point
+/// where it failed.
 struct CopyFailure {
     message: String,
     progress_before: JobProgress,
 }
 
 impl CopyFailure {
-    fn is_overcome_by(&self, progress: &JobProgress) -> bool {
+    fn is_resolved_by(&self, progress: &JobProgress) -> bool {
         self.progress_before.step != progress.step || self.progress_before.done_bytes < progress.done_bytes
     }
 }
@@ -97,7 +98,8 @@ pub(super) struct DiskCopier<'a> {
     status: &'a CopyStatus,
     run: JobRun<'static>,
     last_failure: Option<CopyFailure>,
-    /// Whether a libvirt job that moves a disk to its final place has been started, and should still exist.
+    /// Whether we have started a libvirt job that moves a disk from its overlay to a raw file or device, and
+    /// expect that job to still exist.
     is_relocating: bool,
 }
 
@@ -119,7 +121,7 @@ impl<'a> DiskCopier<'a> {
                 Ok(CopyStep::Finished) => return Some(self.record),
                 Ok(CopyStep::Waiting(step)) => self.status.report_step(step),
                 Ok(CopyStep::Working(progress)) => {
-                    self.last_failure.take_if(|failure| failure.is_overcome_by(&progress));
+                    self.last_failure.take_if(|failure| failure.is_resolved_by(&progress));
                     if self.last_failure.is_none() {
                         self.status.report(progress.clone());
                         last_progress = progress;
@@ -145,8 +147,8 @@ impl<'a> DiskCopier<'a> {
     /// guest becomes independent of the repository as early as possible.
     fn take_step(&mut self) -> Result<CopyStep, JobError> {
         let running = guest::running_definition(&self.record.domain)?;
-        // This must be checked before the saved definition is read, which `palisade restore` may be about to
-        // replace.
+        // `palisade restore` may be about to replace the guest's saved definition, so check for that command
+        // before reading the definition.
         let is_being_replaced = self.is_being_replaced()?;
         let next_definition = match saved_definition(&self.record.domain) {
             Some(xml) => Some(GuestDefinition::parse(&xml)?),
@@ -161,7 +163,7 @@ impl<'a> DiskCopier<'a> {
             }
         }
         for disk in &used_disks {
-            if self.needs_backup(disk)? {
+            if self.depends_on_backup(disk)? {
                 return self.fill_overlay(disk, running.as_ref());
             }
         }
@@ -183,11 +185,11 @@ impl<'a> DiskCopier<'a> {
             self.is_relocating = matches!(step, CopyStep::Working(_));
             return Ok(step);
         }
-        relocation::remove_used_overlays(&self.record, next_definition.as_ref())?;
+        relocation::remove_overlays_of_moved_disks(&self.record, next_definition.as_ref())?;
         Ok(CopyStep::Finished)
     }
 
-    fn needs_backup(&self, disk: &LiveDisk) -> Result<bool, String> {
+    fn depends_on_backup(&self, disk: &LiveDisk) -> Result<bool, String> {
         match overlay::needed_socket(&disk.overlay) {
             Ok(socket) => Ok(socket.as_ref() == Some(&self.record.socket)),
             Err(error) if error.kind() == ErrorKind::NotFound => Err(format!(
@@ -232,7 +234,7 @@ impl<'a> DiskCopier<'a> {
         let jobs: Vec<BlockJob> =
             serde_json::from_value(self.run_command("query-block-jobs", &json!({}))?)
                 .map_err(|error| format!("QEMU's list of block jobs cannot be read: {error}"))?;
-        // The copy slows down as the storage fills up, so that it cannot use up the reserve between two
+        // The copy slows down as the storage fills up, so that it cannot exhaust the free space between two
         // polls.
         let speed_limit = disks::usable_bytes(&disk.overlay)? / SECONDS_TO_FILL_MIN;
         let has_room = speed_limit >= SPEED_MIN;
@@ -330,8 +332,8 @@ fn has_data_in_backing_file(overlay: &Path, run: &JobRun<'_>) -> Result<bool, Jo
     Ok(is_incomplete)
 }
 
-/// An internal snapshot lacks whatever had not been copied when it was taken, and would show zeros there
-/// without the backup.
+/// Fails if the overlay has an internal qcow2 snapshot. Such a snapshot lacks the data that had not been
+/// copied when it was taken, and would read as zeros there once the backup is detached.
 fn check_no_internal_snapshot(guest: &GuestDefinition, disk: &LiveDisk) -> Result<(), JobError> {
     let info = read_image_info(&disk.overlay)?;
     let Some(snapshot) = info.pointer("/snapshots/0/name").and_then(Value::as_str) else { return Ok(()) };

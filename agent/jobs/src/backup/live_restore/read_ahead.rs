@@ -20,7 +20,8 @@ const LARGE_READ_BYTES: usize = 512 << 10;
 const PREFETCH_WHILE_GUEST_READS: usize = 2;
 /// The guest has priority for this long after one of its reads has needed the repository.
 const GUEST_PRIORITY_TIME: Duration = Duration::from_secs(1);
-/// This many pieces of 4 MiB stay in memory. The copy and one large read of the guest both fit.
+/// The maximum number of cached pieces, of 4 MiB each. This is enough to prefetch for QEMU's copy and for one
+/// large read of the guest at the same time.
 const CACHED_PIECES_MAX: usize = 2 * PARALLEL_READS;
 
 /// The result of a fetch, which is set when the fetch ends. The value is `None` if it has failed.
@@ -29,12 +30,12 @@ type FetchedPiece = Arc<OnceLock<Option<Vec<u8>>>>;
 pub(super) struct ReadAhead<R> {
     /// The size of each disk.
     disk_bytes: Vec<u64>,
-    /// Reads from the backup. A read must not cross the boundary of a piece.
+    /// The function that reads from the backup. A read must not cross the boundary of a piece.
     source: Arc<R>,
-    /// The oldest piece comes first.
+    /// The cached pieces, oldest first.
     pieces: Mutex<VecDeque<(PieceId, FetchedPiece)>>,
     /// When the latest read that missed the cache ended.
-    last_direct_read: Mutex<Option<Instant>>,
+    last_cache_miss: Mutex<Option<Instant>>,
 }
 
 impl<R: Fn(usize, &mut [u8], u64) -> io::Result<()> + Send + Sync + 'static> ReadAhead<R> {
@@ -43,7 +44,7 @@ impl<R: Fn(usize, &mut [u8], u64) -> io::Result<()> + Send + Sync + 'static> Rea
             disk_bytes,
             source: Arc::new(source),
             pieces: Mutex::default(),
-            last_direct_read: Mutex::default(),
+            last_cache_miss: Mutex::default(),
         }
     }
 
@@ -62,7 +63,7 @@ impl<R: Fn(usize, &mut [u8], u64) -> io::Result<()> + Send + Sync + 'static> Rea
                 Some(data) => part.copy_from_slice(data),
                 None => {
                     (self.source)(disk, part, offset)?;
-                    *lock(&self.last_direct_read) = Some(Instant::now());
+                    *lock(&self.last_cache_miss) = Some(Instant::now());
                 }
             }
             offset += part.len() as u64;
@@ -78,7 +79,7 @@ impl<R: Fn(usize, &mut [u8], u64) -> io::Result<()> + Send + Sync + 'static> Rea
     fn begin_fetching(&self, first: PieceId) {
         let disk_bytes = self.disk_bytes.get(first.disk).copied().unwrap_or(0);
         let is_guest_reading =
-            lock(&self.last_direct_read).is_some_and(|time| time.elapsed() < GUEST_PRIORITY_TIME);
+            lock(&self.last_cache_miss).is_some_and(|time| time.elapsed() < GUEST_PRIORITY_TIME);
         let count = if is_guest_reading { PREFETCH_WHILE_GUEST_READS } else { PARALLEL_READS };
         let mut pieces = lock(&self.pieces);
         for number in (first.number..disk_bytes.div_ceil(PIECE_BYTES)).take(count) {
@@ -117,7 +118,7 @@ mod tests {
 
     const DISK_BYTES: u64 = 40 * PIECE_BYTES + 512;
 
-    /// Each sector is filled with a byte that depends on its disk and its number.
+    /// Fills each sector with a byte that depends on its disk and its number.
     fn fill(disk: usize, buffer: &mut [u8], offset: u64) {
         for (sector, number) in buffer.chunks_mut(512).zip(offset / 512..) {
             sector.fill((number % 251) as u8 + disk as u8);

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use crate::job::JobOutput;
 use crate::{time, with_path};
 
-/// The job has to load the index of the repository within this time.
+/// How long to wait for the job to start serving the backup. This includes loading the repository's index.
 const SERVER_START_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -36,7 +36,7 @@ pub struct LiveRestore {
     pub(in crate::backup) workload: String,
     pub(in crate::backup) domain: String,
     pub(in crate::backup) repository: String,
-    /// The id that stays valid if restic gives the snapshot another tag.
+    /// The snapshot's original id, which stays valid when restic changes the snapshot's tags.
     pub(in crate::backup) snapshot_id: String,
     pub(in crate::backup) snapshot_time_ms: u64,
     /// The socket from which the overlays read the backup. Its path also identifies this restore.
@@ -63,16 +63,16 @@ pub(in crate::backup) struct LiveDisk {
 pub(in crate::backup) struct FinalPlace {
     pub(in crate::backup) path: PathBuf,
     pub(in crate::backup) is_device: bool,
-    /// The WWID or UUID that the device had when the operator agreed, if it has one.
+    /// The WWID or UUID that the device had when the operator confirmed the restore, if it has one.
     pub(in crate::backup) device_id: Option<String>,
     /// The files in which the previous content is kept.
     pub(in crate::backup) kept_files: Vec<PathBuf>,
-    /// SAFE-14: a device is overwritten only after its content has been saved. This is the id of the boot in
-    /// which that happened.
+    /// The boot id at the time when the device's previous content was saved. SAFE-14: a device is overwritten
+    /// only after its content has been saved.
     pub(in crate::backup) preserved_in_boot: Option<String>,
-    /// SAFE-14: the only raw file that this restore may overwrite is the one that it has created itself.
+    /// The raw file that this restore has created. SAFE-14: no other file may be overwritten.
     pub(in crate::backup) created_file: Option<CreatedFile>,
-    /// The reason if the move was given up, so that the disk stays in its overlay permanently.
+    /// Why the move to this place was abandoned, if it was. The disk then stays in its overlay permanently.
     pub(in crate::backup) given_up_reason: Option<String>,
 }
 
@@ -239,7 +239,8 @@ fn lock_records() -> Result<File, String> {
     lock().map_err(with_path(folder))
 }
 
-/// If this fails, the scheduler finds the record on its next regular pass.
+/// Tells the job scheduler to look for new records. If this fails, the scheduler finds the record on its next
+/// regular pass.
 fn wake_scheduler() {
     let request = serde_json::to_vec(&JobsRequest::NoteChanged).unwrap_or_default();
     drop(UnixStream::connect(JOBS_SOCKET).and_then(|mut scheduler| scheduler.write_all(&request)));

@@ -1,6 +1,7 @@
 //! Moves a disk of a running guest from its filled overlay to its *final place*, a raw file or a device.
 //!
-//! A live restore runs each disk from a qcow2 overlay, which a raw file or a device cannot be. Once the
+//! During a live restore, each disk is a qcow2 *overlay* that is gradually filled from the backup. A raw file
+//! or a device cannot serve as such an overlay, so the disk has to be moved there afterwards. Once the
 //! overlay is complete, the previous content of the final place is preserved. libvirt then copies the disk
 //! and switches the guest over. The overlay has all data until that switch, so an interrupted move simply
 //! starts again.
@@ -20,14 +21,14 @@ use serde_json::Value;
 
 use super::copy::{CopyStatus, CopyStep, WAITING_FOR_GUEST_STEP, find_disk_on, read_image_info};
 use super::{FinalPlace, LiveDisk, LiveRestore};
-use crate::backup::guest::restore::{give_to_guest, read_ownership};
+use crate::backup::guest::restore::{read_ownership, set_image_ownership};
 use crate::backup::swap::set_aside_name;
 use crate::job::JobError;
 use crate::mounts::exists;
 use crate::{agent, disks, with_path};
 
 /// Advances the move of `disk` by one step. If the disk has no block job, one is started if `may_start_copy`
-/// is set. Otherwise the missing job counts as failed.
+/// is set. Otherwise an earlier job is assumed to have failed, and an error is returned.
 pub(super) fn take_step(
     record: &mut LiveRestore,
     disk: &LiveDisk,
@@ -39,13 +40,13 @@ pub(super) fn take_step(
     let Some(running) = running else { return wait_for_guest(record, disk) };
     let Some(attached) = find_disk_on(running, &disk.overlay)? else {
         if find_disk_on(running, &place.path)?.is_none() {
-            give_up(record, disk, "a snapshot or another image has taken its place")?;
+            abandon_move(record, disk, "a snapshot or another image has taken its place")?;
         }
         return Ok(CopyStep::Waiting("waiting until the new disks are in the saved definition"));
     };
     // Neither a raw file nor a device can keep a snapshot.
     if may_start_copy && read_image_info(&disk.overlay)?.get("snapshots").is_some() {
-        give_up(record, disk, "it has a snapshot")?;
+        abandon_move(record, disk, "it has a snapshot")?;
         return Ok(CopyStep::Waiting("keeping the overlay"));
     }
 
@@ -73,7 +74,7 @@ fn wait_for_guest(record: &mut LiveRestore, disk: &LiveDisk) -> Result<CopyStep,
     if let Some(other_host) =
         workload.and_then(|workload| workload.running_host()).filter(|host| *host != status.host)
     {
-        give_up(record, disk, &format!("the guest has moved to {other_host}"))?;
+        abandon_move(record, disk, &format!("the guest has moved to {other_host}"))?;
     }
     Ok(CopyStep::Waiting(WAITING_FOR_GUEST_STEP))
 }
@@ -125,7 +126,7 @@ fn create_raw_file(record: &mut LiveRestore, disk: &LiveDisk, place: &FinalPlace
     let bytes = virtual_size(&disk.overlay)?;
     // Without `discard='unmap'`, QEMU allocates all of the file.
     if disks::usable_bytes(path)? < bytes {
-        return Ok(give_up(record, disk, &format!("there is no room for {}", path.display()))?);
+        return Ok(abandon_move(record, disk, &format!("there is no room for {}", path.display()))?);
     }
     if exists(path) {
         let kept = set_aside_name(path, false, from_unix_ms(record.snapshot_time_ms));
@@ -135,7 +136,7 @@ fn create_raw_file(record: &mut LiveRestore, disk: &LiveDisk, place: &FinalPlace
     let create = || {
         let new = File::options().write(true).create_new(true).mode(0o600).open(path)?;
         new.set_len(bytes)?;
-        give_to_guest(path, read_ownership(&disk.overlay))?;
+        set_image_ownership(path, read_ownership(&disk.overlay))?;
         new.sync_all()?;
         file::sync_folder(path.parent().unwrap_or(path))?;
         CreatedFile::from_path(path)
@@ -149,7 +150,7 @@ fn virtual_size(overlay: &Path) -> Result<u64, JobError> {
     bytes.ok_or_else(|| format!("qemu-img does not tell the size of {}", overlay.display()).into())
 }
 
-fn give_up(record: &mut LiveRestore, disk: &LiveDisk, reason: &str) -> Result<(), String> {
+fn abandon_move(record: &mut LiveRestore, disk: &LiveDisk, reason: &str) -> Result<(), String> {
     let warning =
         format!("disk {} stays the qcow2 image {}, because {reason}", disk.target, disk.overlay.display());
     update_final_place(record, disk, |place| place.given_up_reason = Some(warning))
@@ -170,7 +171,7 @@ fn update_final_place(
 
 /// Removes the overlays of the disks that this restore has moved. SAFE-14: the caller must have checked that
 /// the guest no longer uses them.
-pub(super) fn remove_used_overlays(
+pub(super) fn remove_overlays_of_moved_disks(
     record: &LiveRestore,
     next_definition: Option<&GuestDefinition>,
 ) -> Result<(), String> {
@@ -193,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_14_a_device_is_overwritten_only_while_it_has_the_id_that_the_operator_agreed_to() {
+    fn safe_14_a_device_with_a_different_id_is_not_overwritten() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let disk = LiveDisk {
             target: "vda".to_owned(),

@@ -1,7 +1,7 @@
 //! Keeps a backup readable for a running guest, through outages of the repository and restarts of restic.
 //!
 //! The backup is read through a *view*, which a restic process provides, and each disk is stored in *pieces*
-//! of a fixed size. A failed read is not passed on to the guest. It waits in [`BackupSource`] while
+//! of a fixed size. A failed read is not passed on to the guest. The read waits in [`BackupSource`] while
 //! [`SourceKeeper`] finds the cause. After an outage, the keeper opens a new view and the read is repeated. A
 //! read fails only if restic twice reports its piece as damaged.
 
@@ -48,7 +48,8 @@ struct SourceState {
     skips_damaged_data: bool,
     /// The number of reads that are waiting for restic.
     pending_reads: usize,
-    /// When a read last ended, or began while none was pending.
+    /// The time from which a stall is measured. It is reset when a read ends, and when a read begins while no
+    /// other read is pending.
     last_activity: Option<Instant>,
     is_shut_down: bool,
 }
@@ -149,8 +150,8 @@ pub(super) struct SourceKeeper<'a> {
     tool: &'a dyn RepositoryTool,
     source: &'a BackupSource,
     last_probe: Instant,
-    /// The first error of the current outage. Later errors differ in their details, so reporting them would
-    /// look like progress.
+    /// The first error of the current outage. It is reported until the outage ends, because a message that
+    /// keeps changing would be mistaken for progress.
     outage: Option<String>,
     /// The first damage that was found, and when.
     damage: Option<(String, Instant)>,

@@ -41,7 +41,7 @@ impl PlannedRestore<'_> {
         let mut gaps: Vec<JobFailure> = Vec::new();
         let mut hint = None;
         let may_group = self.is_restic() && !self.request.skips_damaged_data;
-        for (path, others) in restore_paths::group_by_stage(&self.paths, may_group) {
+        for (path, others) in restore_paths::group_by_staging_parent(&self.paths, may_group) {
             for member in [path].iter().chain(&others) {
                 run.register_leftover(Leftover::StagingFolder {
                     path: member.staging_folder.clone(),
@@ -113,7 +113,8 @@ impl PlannedRestore<'_> {
             Some(outer_staged) if !is_directory(outer_staged) || !has_no_link_in_parents(outer_staged) => {
                 return Ok(None);
             }
-            // Tools other than restic have already restored this inner file system with the path around it.
+            // This path is a file system mounted inside another restored path. Tools other than restic have
+            // already fetched its files together with that outer path.
             Some(outer_staged) if !self.is_restic() => {
                 let folder = staged.parent().unwrap_or(&staged);
                 fs::create_dir_all(folder).map_err(with_path(folder))?;
@@ -158,7 +159,7 @@ impl PlannedRestore<'_> {
             }
         }
         for other in others {
-            move_to_own_stage(other, &path.staging_folder)?;
+            move_to_own_staging_folder(other, &path.staging_folder)?;
         }
         Ok(Some(fetched))
     }
@@ -166,22 +167,25 @@ impl PlannedRestore<'_> {
 
 /// Moves the files of `path` from the staging folder of its group into its own. The parent directories in
 /// both staging folders end up with their attributes from the backup.
-fn move_to_own_stage(path: &RestoredPath, group_stage: &Path) -> Result<(), String> {
+fn move_to_own_staging_folder(path: &RestoredPath, group_staging_folder: &Path) -> Result<(), String> {
     let mut parents = Vec::new();
     for folder in path.backup_path.ancestors().skip(1).filter(|folder| folder.parent().is_some()) {
-        parents.push((folder, FileAttributes::from_path(&tool::path_below(group_stage, folder))?));
+        parents.push((folder, FileAttributes::from_path(&tool::path_below(group_staging_folder, folder))?));
     }
 
     let staged = path.staged_path();
     if let Some(folder) = staged.parent() {
         fs::create_dir_all(folder).map_err(with_path(folder))?;
     }
-    palisade_os::destroy::rename_no_replace(&tool::path_below(group_stage, &path.backup_path), &staged)
-        .map_err(with_path(&staged))?;
+    palisade_os::destroy::rename_no_replace(
+        &tool::path_below(group_staging_folder, &path.backup_path),
+        &staged,
+    )
+    .map_err(with_path(&staged))?;
 
     for (folder, attributes) in parents {
-        for stage in [group_stage, &path.staging_folder] {
-            attributes.apply_to(&tool::path_below(stage, folder))?;
+        for staging_folder in [group_staging_folder, &path.staging_folder] {
+            attributes.apply_to(&tool::path_below(staging_folder, folder))?;
         }
     }
     Ok(())

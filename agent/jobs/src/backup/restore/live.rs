@@ -153,9 +153,9 @@ impl PlannedRestore<'_> {
 /// a restore never changes.
 fn check_xml_file(placement: &GuestPlacement, disks: &[PlannedOverlay]) -> Result<(), String> {
     let Some(path) = &placement.guest.xml else { return Ok(()) };
-    // If the definition has this element, libvirt ignores the backing file that an image names.
-    let fixes_backing_chain = file::read_text_or_empty(path)?.contains("<backingStore");
-    if fixes_backing_chain || disks.iter().any(|disk| disk.final_place.is_some()) {
+    // If the definition has this element, libvirt ignores the backing file that is recorded in an image.
+    let has_explicit_backing_chain = file::read_text_or_empty(path)?.contains("<backingStore");
+    if has_explicit_backing_chain || disks.iter().any(|disk| disk.final_place.is_some()) {
         return Err(format!(
             "--live needs {} to have only qcow2 files as disks, without `backingStore`. Use --replace",
             path.display()

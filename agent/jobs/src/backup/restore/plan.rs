@@ -19,7 +19,7 @@ use crate::run::JobRun;
 
 /// The part of a plan that concerns a guest.
 pub(super) struct GuestPlan {
-    /// The argument of `--only`, as a path of the backup.
+    /// The argument of `--only`, translated to a path inside the backup.
     pub(super) only_path: Option<PathBuf>,
     /// `None` if the backup has no guest, or is restored as a separate copy.
     pub(super) placement: Option<GuestPlacement>,

@@ -17,12 +17,13 @@ const STATE_FOLDER: &str = ".palisade";
 /// Checks the storage of `folder`, whose path must not contain symbolic links. A missing folder passes only
 /// if the caller `may_create` it.
 ///
-/// A running guest's state is saved even into a bare mount point. The state folder therefore counts as
-/// content only if `has_seen_disk` is set, meaning that a disk was present when the state was saved.
+/// Palisade saves a running guest's state even if the storage is not mounted, so the state folder alone does
+/// not prove that the storage is there. It counts as content only if `was_state_saved_with_disk` is set,
+/// meaning that a disk was present when the state was saved.
 pub(in crate::backup) fn check_storage_available(
     folder: &Path,
     may_create: bool,
-    has_seen_disk: bool,
+    was_state_saved_with_disk: bool,
     layout: &MountLayout,
 ) -> Result<(), String> {
     let existing_folder = folder.ancestors().find(|ancestor| exists(ancestor)).unwrap_or(folder);
@@ -35,7 +36,8 @@ pub(in crate::backup) fn check_storage_available(
     let entries = file::list(existing_folder)?;
     let is_content = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default();
-        !name.as_bytes().starts_with(STAGE_PREFIX.as_bytes()) && (name != STATE_FOLDER || has_seen_disk)
+        !name.as_bytes().starts_with(STAGE_PREFIX.as_bytes())
+            && (name != STATE_FOLDER || was_state_saved_with_disk)
     };
     if !entries.iter().any(is_content) && !layout.is_mount_point(existing_folder) {
         return Err(format!(
@@ -66,7 +68,7 @@ mod tests {
             fs::create_dir_all(root.join(folder)).unwrap();
         }
         let layout = MountLayout::read().unwrap();
-        for (folder, may_create, has_seen_disk, is_available) in [
+        for (folder, may_create, was_state_saved_with_disk, is_available) in [
             ("used", false, false, true),
             ("state", false, true, true),
             ("state", false, false, false),
@@ -76,7 +78,8 @@ mod tests {
             ("gone", false, false, false),
             ("gone", true, false, true),
         ] {
-            let result = check_storage_available(&root.join(folder), may_create, has_seen_disk, &layout);
+            let result =
+                check_storage_available(&root.join(folder), may_create, was_state_saved_with_disk, &layout);
             assert_eq!(result.is_ok(), is_available, "{folder}: {result:?}");
         }
     }

@@ -68,11 +68,11 @@ enum BackupEvent {
     Incomplete,
     /// The host's clock is a week ahead.
     FutureDated,
-    OfOtherCluster,
-    OfTwinCluster,
-    OfEarlierVersion,
+    FromOtherCluster,
+    FromClusterWithSameName,
+    FromEarlierVersion,
     RestoreTest,
-    Accepted,
+    SizeAccepted,
 }
 
 /// The content of the repositories, and facts about it that are tracked independently of the code under test.
@@ -80,13 +80,13 @@ struct RetentionModel {
     backup: LocalBackup,
     ledger: BackupLedger,
     snapshots_by_repository: [Vec<BackupSnapshot>; 2],
-    foreign: BTreeSet<String>,
-    with_data: BTreeSet<String>,
+    foreign_ids: BTreeSet<String>,
+    non_empty_ids: BTreeSet<String>,
     restore_tested: BTreeSet<String>,
     /// The size of the last complete backup.
-    last: u64,
+    last_bytes: u64,
     /// The size that an operator expects.
-    expected: u64,
+    expected_bytes: u64,
     is_deletion_held: bool,
     deleted: usize,
 }
@@ -96,13 +96,15 @@ impl RetentionModel {
         let id = format!("{index}-{}", time::unix_seconds(now));
         let own = self.backup.origin.clone();
         let origin = match event {
-            BackupEvent::OfOtherCluster => Some(BackupOrigin { cluster: "other".to_owned(), ..own }),
-            BackupEvent::OfTwinCluster => Some(BackupOrigin { machine_id: "other".to_owned(), ..own }),
-            BackupEvent::OfEarlierVersion => None,
+            BackupEvent::FromOtherCluster => Some(BackupOrigin { cluster: "other".to_owned(), ..own }),
+            BackupEvent::FromClusterWithSameName => {
+                Some(BackupOrigin { machine_id: "other".to_owned(), ..own })
+            }
+            BackupEvent::FromEarlierVersion => None,
             BackupEvent::Good | BackupEvent::Empty | BackupEvent::Incomplete | BackupEvent::FutureDated => {
                 Some(own)
             }
-            BackupEvent::RestoreTest | BackupEvent::Accepted => return,
+            BackupEvent::RestoreTest | BackupEvent::SizeAccepted => return,
         };
         let is_own = origin.as_ref() == Some(&self.backup.origin);
         let ahead = Duration::from_secs(if matches!(event, BackupEvent::FutureDated) {
@@ -120,29 +122,29 @@ impl RetentionModel {
             ..snapshot(&id, now + ahead)
         };
         if !is_own {
-            self.foreign.insert(id);
+            self.foreign_ids.insert(id);
         } else if new.complete {
-            self.last = if matches!(event, BackupEvent::Empty) { 0 } else { 1 << 20 };
-            self.is_deletion_held |= self.last < self.expected;
-            self.expected = self.expected.max(self.last);
-            if self.last > 0 {
-                self.with_data.insert(id);
+            self.last_bytes = if matches!(event, BackupEvent::Empty) { 0 } else { 1 << 20 };
+            self.is_deletion_held |= self.last_bytes < self.expected_bytes;
+            self.expected_bytes = self.expected_bytes.max(self.last_bytes);
+            if self.last_bytes > 0 {
+                self.non_empty_ids.insert(id);
             }
             self.ledger.repository_entry_mut(&self.backup, &new.repository).last_backup =
                 Some(LastBackup { time_ms: new.time_ms(), run_started_ms: 0 });
             self.ledger
                 .series_mut(&self.backup)
                 .sizes
-                .record(SizeSample::new(&new, self.last, Vec::new()), &[]);
+                .record(SizeSample::new(&new, self.last_bytes, Vec::new()), &[]);
         }
         self.snapshots_by_repository[index].push(new);
     }
 
-    fn newest(&self, index: usize, is_wanted: impl Fn(&BackupSnapshot) -> bool) -> Option<BackupSnapshot> {
+    fn newest(&self, index: usize, predicate: impl Fn(&BackupSnapshot) -> bool) -> Option<BackupSnapshot> {
         let own = self.snapshots_by_repository[index]
             .iter()
-            .filter(|snapshot| !self.foreign.contains(&snapshot.id));
-        own.filter(|snapshot| is_wanted(snapshot)).max_by_key(|snapshot| snapshot.time).cloned()
+            .filter(|snapshot| !self.foreign_ids.contains(&snapshot.id));
+        own.filter(|snapshot| predicate(snapshot)).max_by_key(|snapshot| snapshot.time).cloned()
     }
 
     fn pass_restore_test(&mut self, index: usize) {
@@ -159,11 +161,11 @@ impl RetentionModel {
         let outdated = find_outdated(&listed, &self.backup.settings.retention.unwrap(), &series, now);
         let deleted_ids: BTreeSet<String> = outdated.iter().map(|snapshot| snapshot.id.clone()).collect();
         assert!(deleted_ids.is_empty() || !self.is_deletion_held, "deleted after a shrink");
-        assert!(deleted_ids.is_disjoint(&self.foreign), "a foreign backup");
+        assert!(deleted_ids.is_disjoint(&self.foreign_ids), "a foreign backup");
         let protected = [
             ("complete", self.newest(index, |snapshot| snapshot.complete)),
             ("proven", self.newest(index, |snapshot| self.restore_tested.contains(&snapshot.id))),
-            ("with data", self.newest(index, |snapshot| self.with_data.contains(&snapshot.id))),
+            ("with data", self.newest(index, |snapshot| self.non_empty_ids.contains(&snapshot.id))),
         ];
         for (kind, newest) in protected {
             assert!(
@@ -188,16 +190,16 @@ impl RetentionModel {
 fn events() -> impl Strategy<Value = BackupEvent> {
     let others = [
         BackupEvent::Incomplete,
-        BackupEvent::OfOtherCluster,
-        BackupEvent::OfTwinCluster,
-        BackupEvent::OfEarlierVersion,
+        BackupEvent::FromOtherCluster,
+        BackupEvent::FromClusterWithSameName,
+        BackupEvent::FromEarlierVersion,
         BackupEvent::RestoreTest,
     ];
     prop_oneof![
         16 => Just(BackupEvent::Good),
         12 => prop::sample::select(others.to_vec()),
         3 => Just(BackupEvent::Empty),
-        3 => Just(BackupEvent::Accepted),
+        3 => Just(BackupEvent::SizeAccepted),
         1 => Just(BackupEvent::FutureDated),
     ]
 }
@@ -206,29 +208,29 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn retention_never_deletes_a_foreign_backup_nor_the_last_good_one(
+    fn retention_never_deletes_a_foreign_backup_or_the_last_good_one(
         (last, daily, weekly) in (1u32..4, 0u32..4, 0u32..3),
         // Each step has an event, the hours since the previous step, the availability of each repository, and
         // whether it begins a chain.
         steps in prop::collection::vec((events(), 1u64..60, prop::array::uniform2(prop::bool::weighted(0.85)), prop::bool::weighted(0.7)), 1..80),
     ) {
         let backup = backup(&format!("keep = {{ last = {last}, daily = {daily}, weekly = {weekly} }}"));
-        let (ledger, snapshots_by_repository, foreign, with_data, restore_tested) = Default::default();
-        let mut model = RetentionModel { backup, ledger, snapshots_by_repository, foreign, with_data, restore_tested, last: 0, expected: 0, is_deletion_held: false, deleted: 0 };
+        let (ledger, snapshots_by_repository, foreign_ids, non_empty_ids, restore_tested) = Default::default();
+        let mut model = RetentionModel { backup, ledger, snapshots_by_repository, foreign_ids, non_empty_ids, restore_tested, last_bytes: 0, expected_bytes: 0, is_deletion_held: false, deleted: 0 };
         let mut now = time::parse("2026-01-01T00:00Z").unwrap();
         // Every history ends with three weeks of good backups whose size is accepted, so deletion must
         // resume.
         let daily_step = |event| (event, 24, [true; 2], true);
-        let end = [daily_step(BackupEvent::Good), daily_step(BackupEvent::Accepted)].into_iter().chain([daily_step(BackupEvent::Good); 21]);
+        let end = [daily_step(BackupEvent::Good), daily_step(BackupEvent::SizeAccepted)].into_iter().chain([daily_step(BackupEvent::Good); 21]);
         for (event, hours, is_available, begins_chain) in steps.into_iter().chain(end) {
             now += Duration::from_secs(hours * 3600);
-            if matches!(event, BackupEvent::Accepted) && model.is_deletion_held {
+            if matches!(event, BackupEvent::SizeAccepted) && model.is_deletion_held {
                 model.ledger.series_mut(&model.backup).sizes.accept_last_size();
-                model.expected = model.last;
+                model.expected_bytes = model.last_bytes;
                 model.is_deletion_held = false;
-                // An operator who accepts an empty backup gives up the data.
-                if model.last == 0 {
-                    model.with_data.clear();
+                // Once an operator has accepted an empty backup, the earlier non-empty ones may be deleted.
+                if model.last_bytes == 0 {
+                    model.non_empty_ids.clear();
                 }
             }
             let available = || (0..2).filter(|index| is_available[*index]);

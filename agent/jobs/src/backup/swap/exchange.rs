@@ -63,13 +63,15 @@ pub(super) struct RenamedEntry {
     #[serde(with = "any_path")]
     #[serde(rename = "live")]
     pub(super) live_path: PathBuf,
-    /// The path of the entry while it is not in use.
+    /// The path of the entry while it is not at `live_path`: where a previous entry is set aside, or where a
+    /// restored one is staged.
     #[serde(with = "any_path")]
     #[serde(rename = "aside")]
     pub(super) aside_path: PathBuf,
     inode: Option<u64>,
     /// For a restored entry, its [`tree_checksum`] before it was put in place.
-    state: u64,
+    #[serde(rename = "state")]
+    checksum: u64,
 }
 
 impl FileExchange {
@@ -128,14 +130,14 @@ impl FileExchange {
                         live_path: live.clone(),
                         aside_path: aside,
                         inode: Some(number),
-                        state: 0,
+                        checksum: 0,
                     });
                 }
                 if exists(&staged) {
                     self.restored_entries.push(RenamedEntry {
                         live_path: live,
                         inode: inode(&staged),
-                        state: 0,
+                        checksum: 0,
                         aside_path: staged,
                     });
                 }
@@ -184,7 +186,7 @@ impl FileExchange {
                 live_path: self.target.join(name),
                 aside_path: aside.join(name),
                 inode,
-                state: 0,
+                checksum: 0,
             })
         };
         self.previous_entries.extend(entry(current_folder, &self.aside_root));
@@ -193,9 +195,9 @@ impl FileExchange {
 
     /// Records a checksum of each restored entry, so that later writes can be detected. This reads the
     /// metadata of every restored file.
-    pub(in crate::backup) fn with_file_states(mut self) -> Self {
+    pub(in crate::backup) fn with_checksums(mut self) -> Self {
         for entry in &mut self.restored_entries {
-            entry.state = tree_checksum(&entry.aside_path);
+            entry.checksum = tree_checksum(&entry.aside_path);
         }
         self
     }
@@ -224,7 +226,8 @@ impl FileExchange {
 
     pub(super) fn undo(&self) -> Result<(), String> {
         if self.has_begun() {
-            // The attributes are reset first, because this block is skipped once the last rename is undone.
+            // The attributes are reset before the renames are undone. In the opposite order, a crash in
+            // between would leave them wrong, because `has_begun` would then be false.
             for folder in &self.fixed_paths {
                 if let Some(before) = &folder.before {
                     before.apply_to(&folder.path)?;
@@ -251,13 +254,13 @@ impl FileExchange {
         }
 
         self.sync()?;
-        // After a failed attempt, the cleanup has removed the staging folder, and this attempt has recreated
-        // it.
+        // The regular cleanup may already have removed the staging folder after an earlier, failed undo.
+        // Moving the restored entries back has then recreated the folder, so it is removed here.
         leftovers::remove(&self.staging_folder)
     }
 
-    /// Adapts this exchange so that it can be undone although the workload has run. If the workload has
-    /// written any files, the undo keeps them at the returned path.
+    /// Adapts this exchange so that it can be undone even after the workload has run on the restored files.
+    /// If the workload has written any files, the undo keeps them at the returned path.
     pub(in crate::backup) fn for_undo_after_use(
         mut self,
         time: SystemTime,
@@ -271,7 +274,7 @@ impl FileExchange {
             .restored_entries
             .iter()
             .cloned()
-            .partition(|entry| entry.is_live() && entry.state == tree_checksum(&entry.live_path));
+            .partition(|entry| entry.is_live() && entry.checksum == tree_checksum(&entry.live_path));
 
         // The workload may have changed restored entries, recreated previous ones, or added new ones.
         let possibly_recreated = self
@@ -297,7 +300,7 @@ impl FileExchange {
                 .collect();
             self.restored_entries.push(RenamedEntry {
                 inode: inode(&live),
-                state: tree_checksum(&live),
+                checksum: tree_checksum(&live),
                 live_path: live,
                 aside_path: aside,
             });
@@ -346,7 +349,7 @@ impl FileExchange {
         }
         for entry in &self.restored_entries {
             *is_unchanged_by_path.entry(&entry.live_path).or_default() |=
-                entry.is_live() && entry.state == tree_checksum(&entry.live_path);
+                entry.is_live() && entry.checksum == tree_checksum(&entry.live_path);
         }
         is_unchanged_by_path.iter().any(|(live, is_unchanged)| !is_unchanged && exists(live))
             || !self.new_entries().is_ok_and(|new_entries| new_entries.is_empty())

@@ -20,8 +20,8 @@ pub(super) struct LegacyRenames {
     #[serde(default)]
     moves: Vec<(PathBuf, PathBuf)>,
     /// The folders that were created inside mount points to hold the previous content.
-    #[serde(default)]
-    made: Vec<PathBuf>,
+    #[serde(default, rename = "made")]
+    created_folders: Vec<PathBuf>,
 }
 
 impl LegacyRenames {
@@ -31,17 +31,17 @@ impl LegacyRenames {
     }
 
     /// Returns the renames that have already set previous files aside.
-    fn set_aside(&self) -> impl DoubleEndedIterator<Item = &(PathBuf, PathBuf)> {
+    fn completed_moves_aside(&self) -> impl DoubleEndedIterator<Item = &(PathBuf, PathBuf)> {
         self.moves.iter().filter(|(from, to)| !is_staged(from) && exists(to))
     }
 
     pub(super) fn has_begun(&self) -> bool {
-        self.set_aside().next().is_some()
+        self.completed_moves_aside().next().is_some()
     }
 
     /// Whether any restored file is in place, or any other file has taken the place of a previous one.
-    pub(super) fn has_placed(&self) -> bool {
-        self.moves_into_place().any(is_done) || self.set_aside().any(|(from, _)| exists(from))
+    pub(super) fn has_filled_any_target(&self) -> bool {
+        self.moves_into_place().any(is_done) || self.completed_moves_aside().any(|(from, _)| exists(from))
     }
 
     pub(super) fn is_complete(&self) -> bool {
@@ -53,7 +53,7 @@ impl LegacyRenames {
     }
 
     pub(super) fn targets(&self) -> Vec<PathBuf> {
-        let mount_points = self.made.iter().filter_map(|kept| kept.parent());
+        let mount_points = self.created_folders.iter().filter_map(|kept| kept.parent());
         outermost_paths(
             &self
                 .moves_into_place()
@@ -66,17 +66,19 @@ impl LegacyRenames {
 
     /// Returns the paths at which previous files are set aside.
     pub(super) fn set_aside_paths(&self) -> Vec<PathBuf> {
-        let folder = |to: &PathBuf| self.made.iter().find(|made| to.starts_with(made)).unwrap_or(to).clone();
-        let kept = self.set_aside().filter(|(_, to)| !is_staged(to)).map(|(_, to)| folder(to));
+        let folder = |to: &PathBuf| {
+            self.created_folders.iter().find(|folder| to.starts_with(folder)).unwrap_or(to).clone()
+        };
+        let kept = self.completed_moves_aside().filter(|(_, to)| !is_staged(to)).map(|(_, to)| folder(to));
         outermost_paths(&kept.collect::<Vec<_>>())
     }
 
     /// Moves the previous files back. Their original paths must be free.
     pub(super) fn undo(&self) -> Result<(), String> {
-        for (from, to) in self.set_aside().rev() {
+        for (from, to) in self.completed_moves_aside().rev() {
             rename(to, from)?;
         }
-        for folder in &self.made {
+        for folder in &self.created_folders {
             // A folder that is not empty stays.
             drop(remove_empty_folder(folder));
         }

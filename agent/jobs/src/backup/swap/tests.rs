@@ -23,10 +23,10 @@ impl TestTree {
             )
             .unwrap();
             write(&path.staged_path().join("file"), "restored");
-            FileExchange::plan(&path, true, &layout).unwrap().with_file_states()
+            FileExchange::plan(&path, true, &layout).unwrap().with_checksums()
         };
         let swap = RestoreSwap::new(["one", "two", "way/three"].map(exchange).into(), None, None);
-        // The swap is serialized and parsed again, as it is for the job `clean-up`.
+        // The swap is serialized and parsed again, because the `clean-up` job reads it from disk.
         (tree, serde_json::from_slice(&serde_json::to_vec(&swap).unwrap()).unwrap())
     }
 
@@ -93,14 +93,15 @@ fn apply_first_renames(swap: &RestoreSwap, done: usize) {
     }
 }
 
+/// The undo can be repeated, and also works after the staging folders have been removed.
 #[test]
-fn a_swap_can_be_undone_repeatedly_from_any_step_even_without_its_staging_folders() {
-    for (done, has_stages) in (0..=5).flat_map(|done| [(done, true), (done, false)]) {
+fn a_swap_can_be_undone_from_any_step() {
+    for (done, has_staging_folders) in (0..=5).flat_map(|done| [(done, true), (done, false)]) {
         let (tree, swap) = TestTree::new();
         apply_first_renames(&swap, done);
-        for stage in palisade_testing::read_dir(tree.path("")).unwrap().map(Result::unwrap) {
-            if !has_stages && stage.file_name().as_bytes().starts_with(STAGE_PREFIX.as_bytes()) {
-                palisade_testing::remove_dir_all(stage.path()).unwrap();
+        for entry in palisade_testing::read_dir(tree.path("")).unwrap().map(Result::unwrap) {
+            if !has_staging_folders && entry.file_name().as_bytes().starts_with(STAGE_PREFIX.as_bytes()) {
+                palisade_testing::remove_dir_all(entry.path()).unwrap();
             }
         }
         for _ in 0..2 {
@@ -136,7 +137,7 @@ fn an_undo_moves_nothing_while_the_workload_runs_or_after_it_has_written() {
 }
 
 #[test]
-fn restored_files_that_a_failed_start_has_changed_are_kept() {
+fn a_rollback_keeps_restored_files_that_the_workload_has_changed() {
     let (tree, mut swap) = TestTree::new();
     swap.apply().unwrap();
     write(&tree.path("two/new"), "written since");

@@ -1,7 +1,8 @@
 //! A backup tool that runs programs supplied by the administrator.
 //!
-//! There is one program for each operation: `save`, `list`, `restore`, and optionally `delete` and `verify`. They get
-//! their parameters in environment variables. `agent/manual/reference/backups.md` specifies what each has to do.
+//! There is one program for each operation: `save`, `list`, `restore`, and optionally `delete` and `verify`.
+//! They get their parameters in environment variables. `agent/manual/reference/backups.md` specifies what
+//! each has to do.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -53,7 +54,8 @@ impl CommandTool<'_> {
         })
     }
 
-    /// Finds the backup that the `save` program has just made, by comparing the list with the one from `before`.
+    /// Finds the backup that the `save` program has just made, by comparing the list with the earlier listing
+    /// `before`.
     fn find_new_snapshot(
         &self,
         before: &[BackupSnapshot],

@@ -1,10 +1,11 @@
 //! Stores backups of a PostgreSQL database with pgBackRest.
 //!
-//! pgBackRest keeps a database's backups and its archived write-ahead log (WAL) in a *stanza*. Each backup has a
-//! *label* as its id. Palisade stores its own metadata in the *annotations* of a backup.
+//! pgBackRest keeps a database's backups and its archived write-ahead log (WAL) in a *stanza*. Each backup
+//! has a *label* as its id. Palisade stores its own metadata in the *annotations* of a backup.
 //!
-//! Each command is configured with just one repository, so that an unreachable repository cannot hold up the other one.
-//! The interface is documented in pgBackRest's "Command Reference", and was tested with versions 2.45 and 2.55.
+//! Each command is configured with just one repository, so that an unreachable repository cannot hold up the
+//! other one. The interface is documented in pgBackRest's "Command Reference", and was tested with versions
+//! 2.45 and 2.55.
 
 mod archived_wal;
 mod checks;
@@ -45,7 +46,8 @@ use crate::with_path;
 use info::{CLUSTER_ANNOTATION, MACHINE_ANNOTATION, StanzaInfo};
 use live_wal::LiveWal;
 
-/// pgBackRest can only verify a whole repository, so it does that on every 14th of the daily verifications.
+/// The number of daily verification runs between two actual verifications. pgBackRest cannot verify just a
+/// part of a repository, so the runs in between do nothing.
 const VERIFY_INTERVAL_PARTS: u64 = 14;
 
 pub(in crate::backup) struct PgBackRest<'a> {
@@ -95,8 +97,8 @@ impl<'a> PgBackRest<'a> {
 
     /// Whether the next backup must be a full one. `earlier` lists this cluster's backups, oldest first.
     fn needs_full_backup(&self, earlier: &[BackupSnapshot], info: &StanzaInfo, live: &LiveWal) -> bool {
-        // pgBackRest builds an incremental backup on the last backup of the stanza, even if another cluster made that
-        // backup, or if a restore has abandoned its data.
+        // pgBackRest builds an incremental backup on the last backup of the stanza, even if another cluster
+        // made that backup, or if the database has since been restored to a point before it.
         let can_build_on_last = info.backup.last().is_some_and(|last| {
             earlier.iter().any(|snapshot| snapshot.id == last.label && snapshot.complete)
                 && last.origin().is_some()
@@ -219,8 +221,8 @@ impl RepositoryTool for PgBackRest<'_> {
             .parse()
             .unwrap_or(0);
 
-        // After a promotion, `pg_control` names the previous timeline until the first checkpoint, and pgBackRest would
-        // refuse the backup.
+        // After a promotion, `pg_control` names the previous timeline until the first checkpoint, and
+        // pgBackRest would refuse the backup.
         run.report_step("waiting for a checkpoint");
         self.database.checkpoint(run)?;
 

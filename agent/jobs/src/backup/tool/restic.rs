@@ -1,11 +1,11 @@
 //! Stores backups of files with restic.
 //!
-//! This file builds restic's command lines, turns its failures into messages, and lists its snapshots. The submodules
-//! save, restore, delete and lock. The interface is documented under "Scripting" in restic's manual, and was tested
-//! with versions 0.14 and 0.18.
+//! This file builds restic's command lines, turns its failures into messages, and lists its snapshots. The
+//! submodules save, restore, delete and lock. The interface is documented under "Scripting" in restic's
+//! manual, and was tested with versions 0.14 and 0.18.
 //!
-//! Palisade keeps its own metadata in restic's tags: the *origin* (the cluster and machine that made a snapshot), and
-//! *marks* such as "pinned". Changing the tags creates a copy of the snapshot under a new id.
+//! Palisade keeps its own metadata in restic's tags: the *origin* (the cluster and machine that made a
+//! snapshot), and *marks* such as "pinned". Changing the tags creates a copy of the snapshot under a new id.
 
 mod cache;
 mod failure;
@@ -47,10 +47,11 @@ pub(crate) use guest::{BackupView, PARALLEL_READS, PIECE_BYTES, PieceId, ViewedD
 pub(crate) use leftover_lock::{LeftoverLock, NOTE_PREFIX as LOCK_NOTE};
 pub(in crate::backup) use read_lock::ReadLock;
 
-/// `restic repair snapshots` drops damaged data from a snapshot, and sets this tag unless it is run with `--forget`.
+/// The tag of a snapshot that has lost data. `restic repair snapshots` drops damaged data from a snapshot,
+/// and sets this tag unless it is run with `--forget`.
 const REPAIRED_TAG: &str = "repaired";
-/// The prefix of the tag that records which tree (root directory) passed the restore test. Repairing or rewriting a
-/// snapshot keeps its tags but changes its tree, so a mismatch reveals that data was removed.
+/// The prefix of the tag that records which tree (root directory) passed the restore test. Repairing or
+/// rewriting a snapshot keeps its tags but changes its tree, so a mismatch reveals that data was removed.
 const TESTED_TREE_TAG_PREFIX: &str = "palisade-tree=";
 /// The prefixes of the tags that record the origin of a backup.
 const CLUSTER_TAG_PREFIX: &str = "palisade-cluster=";
@@ -75,7 +76,8 @@ struct ListedSnapshot {
     /// The snapshot that this one was made from by `restic tag`.
     #[serde(default)]
     original: Option<String>,
-    /// Every version of Palisade excludes its staging folders, so this also identifies snapshots made by Palisade.
+    /// The exclude patterns. Every version of Palisade excludes its staging folders, so that pattern
+    /// identifies snapshots made by Palisade.
     #[serde(default)]
     excludes: Vec<String>,
     /// Reported since restic 0.17.
@@ -105,7 +107,7 @@ impl ListedSnapshot {
         self.tags.iter().flatten().filter(|tag| !is_mark(tag)).collect()
     }
 
-    /// Returns `None` if the time of the snapshot cannot be parsed.
+    /// Converts the entry to a [`BackupSnapshot`]. Returns `None` if its time cannot be parsed.
     fn into_snapshot(self, repository: &Repository) -> Option<BackupSnapshot> {
         let time = time::parse(&self.time)?;
         let origin = self.tag_value(CLUSTER_TAG_PREFIX).map(|cluster| BackupOrigin {
@@ -152,7 +154,8 @@ impl Restic<'_> {
         if let Some(password) = &self.repository.password {
             command.env("RESTIC_PASSWORD_FILE", secrets::checked_path(password)?);
         }
-        // An append-only server counts retention days in each snapshot's time zone. UTC has no daylight saving time.
+        // An append-only server counts retention days in each snapshot's time zone. UTC has no daylight
+        // saving time.
         command
             .env("TZ", "UTC")
             .env("RESTIC_REPOSITORY", &self.repository.location)
@@ -185,8 +188,8 @@ impl Restic<'_> {
         let (exit, output) = self.unchecked_output(command, run)?;
         self.check_exit(&exit)?;
 
-        // restic skips a snapshot that it cannot read, and still exits with status 0. A restore test, which runs with
-        // a fresh cache, must fail here. Otherwise it would pass with an older snapshot.
+        // restic skips a snapshot that it cannot read, and still exits with status 0. A restore test, which
+        // runs with a fresh cache, must fail here. Otherwise it would pass with an older snapshot.
         if classify_failure(&exit) == ResticFailure::Damaged {
             let damage = self.job_failure(&exit, ResticFailure::Damaged);
             if self.backup.fresh_cache_folder.is_some() {
@@ -232,8 +235,8 @@ impl Restic<'_> {
         Err(self.job_failure(exit, classify_failure(exit)))
     }
 
-    /// Like [`Self::check_exit`], for a command that reads backup data. If the error output does not reveal the cause,
-    /// this runs `restic check` to find out whether the repository is damaged.
+    /// Like [`Self::check_exit`], for a command that reads backup data. If the error output does not reveal
+    /// the cause, this runs `restic check` to find out whether the repository is damaged.
     fn check_read_exit(&self, exit: &JobProgramExit, run: &JobRun<'_>) -> Result<(), JobError> {
         let Err(failure) = self.check_exit(exit) else { return Ok(()) };
         let is_unexplained =
@@ -247,13 +250,15 @@ impl Restic<'_> {
         Err(failure.into())
     }
 
-    /// Runs `restic check` without its exclusive lock, which would block backups. The caller holds a [`ReadLock`].
+    /// Runs `restic check` without its exclusive lock, which would block backups. The caller holds a
+    /// [`ReadLock`].
     fn check_repository(&self, options: &[&str], run: &JobRun<'_>) -> Result<(), JobError> {
         let exit = run.run_program(self.command(&["check", "--no-lock"])?.args(options), &mut |_| {})?;
         Ok(self.check_exit(&exit)?)
     }
 
-    /// Describes a failure for the operator. If the damage turns out to be in the local cache, this also repairs it.
+    /// Describes a failure for the operator. If the damage turns out to be in the local cache, this also
+    /// repairs it.
     fn job_failure(&self, exit: &JobProgramExit, failure: ResticFailure) -> JobFailure {
         // After a kill, restic's error output only describes the interrupted work, so it is not shown.
         if failure == ResticFailure::Killed {
@@ -288,8 +293,9 @@ impl Restic<'_> {
         )
     }
 
-    /// Records damage that a salvaging restore has skipped. Errors are ignored, because a restore must also work while
-    /// the agent, which stores the ledger, is down.
+    /// Records damage that `palisade restore --salvage` has skipped in the ledger, the cluster's shared
+    /// record of a backup. Errors are ignored, because a restore must also work while the agent, which stores
+    /// the ledger, is down.
     fn record_damage(&self, failure: &JobFailure) {
         if failure.cause == JobFailureCause::Corrupt {
             drop(BackupLedger::record_verdict(
@@ -364,7 +370,8 @@ impl RepositoryTool for Restic<'_> {
         }
     }
 
-    /// Each command spends half a second on one core to derive its key, so parallel queries save time.
+    /// Returns `self`. Each restic command spends half a second on one core to derive its key, so parallel
+    /// queries save time.
     fn as_sync(&self) -> Option<&(dyn RepositoryTool + Sync)> {
         Some(self)
     }
@@ -434,7 +441,8 @@ impl RepositoryTool for Restic<'_> {
         let replaced = replaced_ids(&listed, self.repository.append_only);
         listed.retain(|snapshot| !replaced.contains(&snapshot.id));
         if self.repository.append_only {
-            // An original that is still listed differs from its copy. Its id must then not refer to the copy as well.
+            // An original that is still listed at this point has different content from its copy. The copy's
+            // link to it is removed, so that the original's id selects only one snapshot.
             let ids: BTreeSet<String> = listed.iter().map(|snapshot| snapshot.id.clone()).collect();
             for snapshot in &mut listed {
                 snapshot.original.take_if(|original| ids.contains(original));
@@ -456,7 +464,8 @@ impl RepositoryTool for Restic<'_> {
         Some(stats.total_size)
     }
 
-    /// The restore computes the space itself, because restic's figure ignores holes and hard links.
+    /// Returns `None`. The restore computes the required space itself, because the size that restic reports
+    /// ignores holes and hard links.
     fn restore_bytes(&self, _: &BackupSnapshot, _: &JobRun<'_>) -> Option<u64> {
         None
     }
@@ -493,8 +502,8 @@ fn is_mark(tag: &str) -> bool {
 
 /// Returns the ids of the snapshots that a retagged copy has replaced.
 ///
-/// On an append-only server, a compromised host could hide a snapshot by adding a forged copy. So there, a copy only
-/// replaces its original if they differ in nothing but their marks.
+/// On an append-only server, a compromised host could hide a snapshot by adding a forged copy. So there, a
+/// copy only replaces its original if they differ in nothing but their marks.
 fn replaced_ids(listed: &[ListedSnapshot], is_append_only: bool) -> BTreeSet<String> {
     let by_id: BTreeMap<&String, &ListedSnapshot> =
         listed.iter().map(|snapshot| (&snapshot.id, snapshot)).collect();

@@ -1,8 +1,9 @@
 //! Stores backups of a running virtual machine (a *guest*) with virtnbdbackup.
 //!
-//! virtnbdbackup first saves the disks in full, and afterwards only the blocks that have changed. A full backup and its
-//! increments form a *chain*, which has a folder of its own (see [`chains`]). Palisade adds a *manifest* for each
-//! complete backup, and restores and verifies the files itself. This was tested with versions 1.9.15 and 2.28.
+//! virtnbdbackup first saves the disks in full, and afterwards only the blocks that have changed. A full
+//! backup and its increments form a *chain*, which has a folder of its own (see [`chains`]). Palisade adds a
+//! *manifest* for each complete backup, and restores and verifies the files itself. This was tested with
+//! versions 1.9.15 and 2.28.
 
 mod blocks;
 mod chains;
@@ -47,7 +48,8 @@ pub(super) struct VirtNbdBackup<'a> {
     repository: &'a Repository,
     domain: &'a str,
     full_every: Duration,
-    /// The backup that this run has made in the first repository. The instances for both repositories share this.
+    /// The backup that this run has made in the first repository. The instances for both repositories share
+    /// this.
     just_saved_id: Rc<RefCell<Option<String>>>,
 }
 
@@ -102,7 +104,8 @@ impl<'a> VirtNbdBackup<'a> {
         drop(PrivateFiles.remove(&self.intact_list_path()));
     }
 
-    /// If `error` reports damage, adds `hint` to it, and makes sure that no increment builds on the damaged file.
+    /// If `error` reports damage, adds `hint` to it, and makes sure that no increment builds on the damaged
+    /// file.
     fn handle_damage(&self, error: JobError, hint: &str) -> JobError {
         match error {
             JobError::Failed(failure) if failure.cause == JobFailureCause::Corrupt => {
@@ -183,7 +186,8 @@ impl RepositoryTool for VirtNbdBackup<'_> {
                     snapshots
                         .push(BackupSnapshot { bytes: Some(manifest.bytes), ..new_snapshot(time, paths) });
                 } else {
-                    // A damaged manifest does not affect the other backups of the chain. The `verify` job reports it.
+                    // A damaged manifest does not affect the other backups of the chain. The `verify` job
+                    // reports it.
                     chains.check_formats(&chain)?;
                     if let Some((time, paths)) = chains.recover_metadata(&chain, number) {
                         snapshots.push(BackupSnapshot { complete: false, ..new_snapshot(time, paths) });
@@ -217,8 +221,8 @@ impl RepositoryTool for VirtNbdBackup<'_> {
                 if failure.cause == JobFailureCause::Other && save::is_disk_full(&chains.root) {
                     failure.cause = JobFailureCause::Full;
                 }
-                // A backup that has filled the repository must not keep it full. If this fails, the next backup
-                // retries.
+                // A backup that has filled the repository must not keep it full. If this fails, the next
+                // backup retries.
                 drop(chains.remove_unfinished());
             }
             // Nothing is removed, because another host may already be making a backup.

@@ -17,10 +17,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::notes::{self, NoteChange, NoteContent, RequiredHosts};
 
-/// Each write of a note wakes the scheduler, so new progress alone is written at most this often. This is
-/// just below the scheduler's interval.
+/// The minimum time between two writes of the note if only the progress has changed, since each write wakes
+/// the job scheduler. The value is just below the scheduler's polling interval, so that each regular poll can
+/// write.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(4);
-/// Within this time, the job of a new live restore has started and replaced the record of any earlier job.
+/// No trouble is reported for this long after a live restore appears. Its job needs that time to start, and
+/// to replace the job record of any earlier restore.
 const START_GRACE: Duration = Duration::from_secs(10);
 /// A live restore that copies nothing for this long needs an operator. Its virtual machine may hang
 /// meanwhile.
@@ -61,9 +63,9 @@ impl RestorePublisher {
         if restores == published {
             return;
         }
-        if let Some((thread, began)) = &self.last_write {
+        if let Some((thread, started_at)) = &self.last_write {
             let is_too_soon =
-                began.elapsed() < PROGRESS_INTERVAL && differ_only_in_progress(&restores, &published);
+                started_at.elapsed() < PROGRESS_INTERVAL && differ_only_in_progress(&restores, &published);
             if is_too_soon || !thread.is_finished() {
                 return;
             }
@@ -86,7 +88,8 @@ impl RestorePublisher {
                 workload: workload.map(|workload| workload.name.clone()),
                 host: host.to_owned(),
                 is_live: false,
-                // This time changes with each reading, and so would the note.
+                // `unchanged_ms` is omitted. It grows with every poll, so the note would have to be rewritten
+                // constantly.
                 progress: JobProgress { unchanged_ms: None, ..progress },
                 trouble: None,
             }
@@ -103,9 +106,10 @@ impl RestorePublisher {
         for backup in unfinished {
             let job = live_restore::job_name(&backup);
             let progress = JobFiles(&job).progress();
-            // The next run replaces a record that cannot be read.
+            // An unreadable job record is ignored, because the job's next run replaces it.
             let record = JobFiles(&job).read_record().unwrap_or_default();
-            // A copy that has just ended must not count as a job that does not run.
+            // The restore may have finished since it was listed. Its job has then exited normally, and must
+            // not be reported as `NotRunning`.
             if !live_restore::record_path(&backup).exists() {
                 continue;
             }
@@ -132,19 +136,19 @@ fn differ_only_in_progress(new: &[RunningRestore], old: &[RunningRestore]) -> bo
 }
 
 /// Follows one live restore across the runs of its job. The job itself cannot tell how long it has been
-/// stuck, because each new run and each new step begins a new count.
+/// stuck, because each new run and each new step resets the job's stall timer.
 struct LiveRestoreTracker {
     first_seen: Instant,
     last_advanced: Instant,
     /// The byte count of the latest step that reported one.
     done_bytes: Option<u64>,
     /// The start time of the job run that most recently made progress.
-    advancing_run: Option<DualTimestamp>,
+    last_advancing_run_start: Option<DualTimestamp>,
 }
 
 impl LiveRestoreTracker {
     fn new(now: Instant) -> Self {
-        Self { first_seen: now, last_advanced: now, done_bytes: None, advancing_run: None }
+        Self { first_seen: now, last_advanced: now, done_bytes: None, last_advancing_run_start: None }
     }
 
     /// Updates the tracker, and returns the problem if the restore needs an operator. `progress` is `None`
@@ -158,7 +162,7 @@ impl LiveRestoreTracker {
         if let Some(progress) = progress.filter(|progress| progress.total_bytes > 0) {
             if self.done_bytes.is_some_and(|before| progress.done_bytes > before) {
                 self.last_advanced = now;
-                self.advancing_run.clone_from(&record.last_started_at);
+                self.last_advancing_run_start.clone_from(&record.last_started_at);
             }
             self.done_bytes = Some(progress.done_bytes);
         }
@@ -166,16 +170,18 @@ impl LiveRestoreTracker {
             return None;
         }
 
-        // A record keeps the failure of the previous run for the whole next run, which may take hours.
-        let has_recovered = progress.is_some() && self.advancing_run == record.last_started_at;
+        // The job record shows the previous run's failure throughout the next run, which may take hours. The
+        // failure is therefore ignored once the current run has made progress.
+        let has_recovered = progress.is_some() && self.last_advancing_run_start == record.last_started_at;
         let failure = record.last_outcome(progress.is_some()).and_then(|outcome| outcome.failure);
         if !has_recovered && let Some(reason) = failure {
             return Some(LiveRestoreTrouble::Failed { reason: truncate_line(&reason, FAILURE_BYTES_MAX) });
         }
         let Some(progress) = progress else { return Some(LiveRestoreTrouble::NotRunning) };
-        // The job's own count reaches back before the start of this scheduler.
-        let counted_by_job = Duration::from_millis(progress.unchanged_ms.unwrap_or(0));
-        let stalled_for = now.duration_since(self.last_advanced).max(counted_by_job);
+        // The tracker only covers the time since this process started. The job's own stall timer may go back
+        // further, so the larger value is used.
+        let stall_reported_by_job = Duration::from_millis(progress.unchanged_ms.unwrap_or(0));
+        let stalled_for = now.duration_since(self.last_advanced).max(stall_reported_by_job);
         if stalled_for < STALL_LIMIT {
             return None;
         }
@@ -200,15 +206,15 @@ mod tests {
     }
 
     #[test]
-    fn a_live_restore_has_trouble_unless_it_advances() {
+    fn a_failed_stalled_or_unstarted_live_restore_is_reported() {
         let copied =
             |done_bytes| Some(JobProgress { done_bytes, total_bytes: 100, ..JobProgress::default() });
         let waiting = || Some(JobProgress::default());
         let failed = || Some(LiveRestoreTrouble::Failed { reason: "no room".to_owned() });
         let stalled = |minutes| Some(LiveRestoreTrouble::Stalled { minutes });
-        let ended = JobRecord { outcome: record_of_run(2).previous_outcome, ..record_of_run(1) };
-        let began = Instant::now();
-        let mut tracker = LiveRestoreTracker::new(began);
+        let failed_run_record = JobRecord { outcome: record_of_run(2).previous_outcome, ..record_of_run(1) };
+        let started_at = Instant::now();
+        let mut tracker = LiveRestoreTracker::new(started_at);
         for (second, progress, record, expected, case) in [
             (0, None, JobRecord::default(), None, "the job is about to start"),
             (15, None, JobRecord::default(), Some(LiveRestoreTrouble::NotRunning), "it never starts"),
@@ -218,13 +224,13 @@ mod tests {
             (290, copied(10), record_of_run(1), stalled(3), "another step is not progress"),
             (350, waiting(), record_of_run(1), stalled(4), "it waits for long"),
             (355, copied(20), record_of_run(1), None, "it goes on"),
-            (360, None, ended, failed(), "it fails"),
+            (360, None, failed_run_record, failed(), "it fails"),
             (365, copied(20), record_of_run(2), failed(), "a new run has copied nothing yet"),
             (370, copied(30), record_of_run(2), None, "the new run advances"),
             (375, copied(5), record_of_run(3), failed(), "the next run counts from the beginning"),
             (380, copied(6), record_of_run(3), None, "that run advances too"),
         ] {
-            let now = began + Duration::from_secs(second);
+            let now = started_at + Duration::from_secs(second);
             assert_eq!(tracker.assess(progress.as_ref(), &record, now), expected, "{case}");
         }
     }

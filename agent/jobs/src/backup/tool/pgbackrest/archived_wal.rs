@@ -1,7 +1,8 @@
-//! Finds out which WAL segments a repository has, and which backups can therefore reach a given point in time.
+//! Finds out which WAL segments a repository has, and which backups can therefore reach a given point in
+//! time.
 //!
-//! pgBackRest only reports the first and the last segment, so this module lists the archive's files. The segments are
-//! in folders that each cover 4 GiB of one timeline. A folder is listed only when it is needed.
+//! pgBackRest only reports the first and the last segment, so this module lists the archive's files. The
+//! segments are in folders that each cover 4 GiB of one timeline. A folder is listed only when it is needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -124,8 +125,8 @@ impl<'a> ArchivedWal<'a> {
         Ok(())
     }
 
-    /// Parses a file name of the form `SEGMENT-CHECKSUM.zst`. Rejects `SEGMENT.partial-…`, and files that are still
-    /// being written.
+    /// Parses a file name of the form `SEGMENT-CHECKSUM.zst`. Rejects `SEGMENT.partial-…`, and files that are
+    /// still being written.
     fn parse_segment_file(&self, file: &str) -> Option<(WalPoint, String)> {
         if file.ends_with(".tmp") {
             return None;
@@ -155,8 +156,9 @@ impl<'a> ArchivedWal<'a> {
         Some(self.segment_size.segment_name(missing))
     }
 
-    /// Whether replaying the WAL of `history` from the backup `earlier` gets past the end of the backup `later`.
-    fn leads_past(
+    /// Whether replaying the WAL of `history` from the backup `earlier` gets past the end of the backup
+    /// `later`.
+    fn can_replay_past(
         &mut self,
         history: &TimelineHistory,
         earlier: &BackupInfo,
@@ -176,8 +178,8 @@ fn folder_number(position: u64) -> u64 {
 }
 
 impl PgBackRest<'_> {
-    /// Returns the labels of the snapshots from which the WAL leads to `point_in_time`, or to the newest data if no
-    /// time is given. Returns `None` if there is no reason to prefer any of the snapshots.
+    /// Returns the labels of the snapshots from which the WAL leads to `point_in_time`, or to the newest data
+    /// if no time is given. Returns `None` if there is no reason to prefer any of the snapshots.
     pub(super) fn labels_reaching(
         &self,
         point_in_time: Option<SystemTime>,
@@ -201,11 +203,11 @@ impl PgBackRest<'_> {
             backup.database.id == newest.database.id && (ended_at_target(backup) || is_in_history)
         });
 
-        // A backup that ended within the target second may contain later writes. Replaying the WAL from the backup
-        // before it is exact, so prefer that.
+        // A backup that ended within the target second may contain later writes. The previous backup is
+        // preferred in that case, because replaying the WAL from there stops exactly at the target.
         if let [.., previous, last] = backups.as_slice()
             && ended_at_target(last)
-            && archive.leads_past(&history, previous, last, run)?
+            && archive.can_replay_past(&history, previous, last, run)?
         {
             backups.pop();
         }

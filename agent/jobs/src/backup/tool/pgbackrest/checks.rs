@@ -1,4 +1,5 @@
-//! Checks that this host can use a pgBackRest repository, and that the repository is intact. Nothing here writes to it.
+//! Checks that this host can use a pgBackRest repository, and that the repository is intact. Nothing here
+//! writes to it.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use crate::backup::database::as_postgres;
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// Pairs of a PostgreSQL version and the first pgBackRest release 2.x that supports it. Every version needs at least
-/// release 2.41, which introduced annotations.
+/// Pairs of a PostgreSQL version and the first pgBackRest release 2.x that supports it. Every version needs
+/// at least release 2.41, which introduced annotations.
 const MIN_RELEASES: [(u32, u32); 4] = [(0, 41), (16, 46), (17, 52), (18, 55)];
 /// The time limit for listing the folders of a mounted repository.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -53,8 +54,9 @@ impl PgBackRest<'_> {
         Ok(())
     }
 
-    /// Checks that the user `postgres` can read and write a repository in a directory. Debian gives that user the next
-    /// free uid, so the files in a shared directory may belong to another user on this host.
+    /// Checks that the user `postgres` can read and write a repository in a directory. Debian assigns that
+    /// user's uid dynamically and it can differ between hosts, so the files in a shared directory may belong
+    /// to another user on this host.
     pub(super) fn check_permissions(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         let Some(directory) = self.repository.local_directory() else { return Ok(()) };
         let name = &self.backup.settings.name;
@@ -80,8 +82,8 @@ impl PgBackRest<'_> {
         ).into())
     }
 
-    /// Compares all files with their checksums. The output of `pgbackrest verify` has to be parsed, because it exits
-    /// with status 0 even if files are damaged.
+    /// Compares all files with their checksums. The output of `pgbackrest verify` has to be parsed, because
+    /// it exits with status 0 even if files are damaged.
     pub(super) fn check_files(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         let before = self.info(run)?;
         let mut report = VerifyReport {
@@ -114,8 +116,8 @@ impl PgBackRest<'_> {
         ))
     }
 
-    /// Checks that the archive has the WAL of each backup, and has no gap since the newest one. `pgbackrest verify`
-    /// does not notice a missing segment, even if a backup cannot be restored without it.
+    /// Checks that the archive has the WAL of each backup, and has no gap since the newest one.
+    /// `pgbackrest verify` does not notice a missing segment, even if a backup cannot be restored without it.
     pub(super) fn check_wal(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         let info = self.info(run)?;
         let mut archive =
@@ -155,8 +157,8 @@ impl PgBackRest<'_> {
     }
 }
 
-/// Whether the pgBackRest that printed a version such as `pgBackRest 2.55.1` supports this version of PostgreSQL. A
-/// version that cannot be parsed is accepted, and the first backup will show whether it works.
+/// Whether the pgBackRest that printed a version such as `pgBackRest 2.55.1` supports this version of
+/// PostgreSQL. A version that cannot be parsed is accepted, and the first backup will show whether it works.
 pub(super) fn is_new_enough(version_output: &str, postgres_version: u32) -> bool {
     let Some(minor) = parse_minor_version(version_output) else { return true };
     MIN_RELEASES.iter().all(|(version, min_minor)| postgres_version < *version || minor >= *min_minor)

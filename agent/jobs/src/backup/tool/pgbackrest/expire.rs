@@ -1,6 +1,7 @@
 //! Deletes expired backups, and the WAL that no remaining backup needs.
 //!
-//! pgBackRest's own retention is switched off (see [`super::settings`]), so this is the only place that deletes.
+//! pgBackRest's own retention is switched off (see [`super::settings`]), so this is the only place that
+//! deletes.
 
 use std::time::SystemTime;
 
@@ -24,7 +25,8 @@ impl PgBackRest<'_> {
         let before = self.info(run)?;
         let is_outdated = |label: &str| outdated.iter().any(|snapshot| snapshot.id == label);
 
-        // pgBackRest deletes a backup together with all that build on it, so only whole chains may be outdated.
+        // pgBackRest deletes a backup together with all that build on it, so only whole chains may be
+        // outdated.
         if let Some(backup) =
             before.backup.iter().find(|backup| is_outdated(&backup.label) != is_outdated(backup.full_label()))
         {
@@ -59,7 +61,8 @@ impl PgBackRest<'_> {
         )
     }
 
-    /// Returns the full backups whose WAL must be kept: those of foreign backups, and those of the recovery window.
+    /// Returns the labels of the full backups whose WAL must be kept, because their chain contains a backup
+    /// of another cluster, or one of the [`Self::recovery_window_backups`].
     fn chains_that_need_wal<'a>(
         &self,
         info: &'a StanzaInfo,
@@ -79,7 +82,8 @@ impl PgBackRest<'_> {
     ) -> Result<Vec<&'a BackupInfo>, JobError> {
         let window_start_s = time::unix_seconds(SystemTime::now()).saturating_sub(self.full_every.as_secs());
         let intact_backups = || info.backup.iter().filter(|backup| !backup.has_corrupt_pages());
-        // After a major upgrade, the period may begin in an earlier database.
+        // After a major upgrade, the period may begin in the database from before the upgrade, which has an
+        // id of its own.
         let first_database_id = intact_backups()
             .rfind(|backup| backup.timestamp.stop <= window_start_s)
             .map_or(0, |backup| backup.database.id);
@@ -103,8 +107,9 @@ impl PgBackRest<'_> {
 
 /// Returns how many of the newest full backups keep all WAL since their start. Labels sort by time.
 ///
-/// pgBackRest can only delete WAL from the oldest end. So the backups before `newest_deleted` keep just the WAL that
-/// makes them consistent, unless they or an older one are `needed`.
+/// pgBackRest can only delete WAL from the oldest end. Full backups older than `newest_deleted` therefore
+/// keep just the WAL that makes them consistent. The exception is a backup in `needed`: it keeps all its WAL,
+/// and so does every later backup.
 fn full_backups_keeping_wal(full_labels: &[&str], newest_deleted: &str, needed: &[&str]) -> usize {
     let keeping_wal = full_labels.iter().skip_while(|full| **full < newest_deleted && !needed.contains(full));
     keeping_wal.count().max(MIN_FULL_BACKUPS_WITH_WAL)

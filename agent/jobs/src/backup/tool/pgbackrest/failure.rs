@@ -1,8 +1,9 @@
 //! Runs pgBackRest, and determines why it failed.
 //!
-//! pgBackRest exits with the number of its error (see `src/build/error/error.yaml` in its sources). For errors of files
-//! and connections, that number does not reveal the cause, so the text is parsed too. pgBackRest appends the errno to
-//! such a message, as in `unable to write 'PATH': [28] No space left on device`.
+//! pgBackRest exits with the number of its error (see `src/build/error/error.yaml` in its sources). For
+//! errors of files and connections, that number does not reveal the cause, so the text is parsed too.
+//! pgBackRest appends the errno to such a message, as in `unable to write 'PATH': [28] No space left on
+//! device`.
 
 use std::process::Command;
 
@@ -52,8 +53,8 @@ impl PgBackRestFailure {
         by_status.or_else(|| errors.iter().find_map(|line| classify_line(line))).unwrap_or(Self::Other)
     }
 
-    /// Classifies a repository's status message from `pgbackrest info`, which exits with status 0 even after an error.
-    /// The message starts with the name of the error, such as `[CryptoError]`.
+    /// Classifies a repository's status message from `pgbackrest info`, which exits with status 0 even after
+    /// an error. The message starts with the name of the error, such as `[CryptoError]`.
     pub(super) fn from_info_message(message: &str) -> Self {
         let name = message.strip_prefix('[').and_then(|rest| rest.split_once(']')).map(|(name, _)| name);
         let by_name =

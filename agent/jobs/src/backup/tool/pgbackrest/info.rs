@@ -1,4 +1,5 @@
-//! Runs `pgbackrest info --output=json`, which describes a stanza and its backups, and parses the output.
+//! Runs `pgbackrest info --output=json`, which describes a *stanza* (the backups and archived WAL of one
+//! database), and parses the output.
 //!
 //! The command exits with status 0 even after an error, so the status in its output has to be checked.
 
@@ -73,8 +74,8 @@ pub(super) struct DatabaseInfo {
 
 #[derive(Deserialize)]
 pub(super) struct BackupInfo {
-    /// For example, `20261224-153000F` for a full backup, and `20261224-153000F_20261225-153000I` for an incremental
-    /// one.
+    /// For example, `20261224-153000F` for a full backup, and `20261224-153000F_20261225-153000I` for an
+    /// incremental one.
     pub(super) label: String,
     pub(super) timestamp: Span<u64>,
     /// The first and the last WAL segment that the backup needs.
@@ -136,7 +137,7 @@ impl PgBackRest<'_> {
         )
     }
 
-    /// Returns `None` if the stanza does not exist.
+    /// Runs `pgbackrest info` with additional `options`. Returns `None` if the stanza does not exist.
     pub(super) fn info_if_exists(
         &self,
         options: &[&str],

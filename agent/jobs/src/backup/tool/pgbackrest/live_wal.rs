@@ -1,8 +1,8 @@
 //! Reads the WAL position of the live database, and sends a repository the WAL files that it has missed.
 //!
-//! PostgreSQL considers a file archived as soon as one repository has it, so a repository that was unreachable has
-//! gaps. The last segments of a primary that crashed are missing too, because its standby never archives what it has
-//! received.
+//! PostgreSQL considers a file archived as soon as one repository has it, so a repository that was
+//! unreachable has gaps. The last segments of a primary that crashed are missing too, because its standby
+//! never archives what it has received.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -19,7 +19,8 @@ use crate::backup::database::{read_file, timeline_of};
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// Long enough for PostgreSQL to archive a segment, even if it first has to wait for the other repository.
+/// How long to wait for a segment to be archived. This is long enough for PostgreSQL to archive a segment,
+/// even if it first has to wait for the other repository.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -34,7 +35,8 @@ pub(super) struct LiveWal {
 }
 
 impl LiveWal {
-    /// Parses `IDENTIFIER|SEGMENT|POSITION|SEGMENT_BYTES` into the system identifier, the end and the segment size.
+    /// Parses `IDENTIFIER|SEGMENT|POSITION|SEGMENT_BYTES` into the system identifier, the end and the segment
+    /// size.
     fn parse_row(row: &str) -> Option<(u64, WalPoint, SegmentSize)> {
         let [identifier, segment, position, segment_bytes] =
             row.split('|').collect::<Vec<_>>().try_into().ok()?;
@@ -56,10 +58,10 @@ impl LiveWal {
 /// The contents of the live database's folder `pg_wal`.
 struct LocalWalFiles {
     names: BTreeSet<String>,
-    /// PostgreSQL creates `NAME.ready` while a file waits to be archived, and `NAME.done` once it has archived the file
-    /// or has received all of it from a primary.
+    /// PostgreSQL creates `NAME.ready` while a file waits to be archived, and `NAME.done` once it has
+    /// archived the file or has received all of it from a primary.
     status_names: BTreeSet<String>,
-    /// The segments of the live history that are marked as done.
+    /// The segments on the live timeline or its ancestors that are marked as done.
     done_segments: Vec<WalPoint>,
 }
 
@@ -85,7 +87,8 @@ impl LocalWalFiles {
         self.status_names.contains(&format!("{name}.{status}"))
     }
 
-    /// Returns the history files and segments since `start` that the archive lacks, and that PostgreSQL will not send.
+    /// Returns the history files and segments since `start` that the archive lacks, and that PostgreSQL will
+    /// not send.
     fn missing_from(&self, archive: &ArchivedWal<'_>, live: &LiveWal, start: WalPoint) -> Vec<String> {
         let lacks_history_file = |timeline| {
             timeline > start.timeline
@@ -116,7 +119,7 @@ impl LocalWalFiles {
 /// The result of [`PgBackRest::fill_archive_gaps`].
 pub(in crate::backup) struct GapFillReport {
     pub(in crate::backup) sent_files: usize,
-    /// A message for the operator, if the archive still does not lead to the live data.
+    /// A message for the operator, if the live data still cannot be recovered from the archive.
     pub(in crate::backup) gap_reason: Option<String>,
 }
 
@@ -156,7 +159,8 @@ impl PgBackRest<'_> {
         let started_at = Instant::now();
         let failures_before = self.database.query(FAILED_COUNT_QUERY, run)?;
 
-        // Point-in-time recovery only knows that it has reached its target when it sees a later commit, so add one.
+        // Point-in-time recovery only knows that it has reached its target when it sees a later commit, so
+        // add one.
         self.database.query(
             "set synchronous_commit = local; select pg_logical_emit_message(true, 'palisade', '')",
             run,
@@ -177,8 +181,9 @@ impl PgBackRest<'_> {
         Ok(())
     }
 
-    /// Makes PostgreSQL archive to this repository again, and sends the files that this host has and the archive lacks.
-    /// The caller must have claimed the stanza.
+    /// Makes PostgreSQL archive to this repository again, and sends the files that this host has and the
+    /// archive lacks. The caller must have checked with [`Self::claim_stanza`] that this cluster may write to
+    /// the repository.
     pub(in crate::backup) fn fill_archive_gaps(&self, run: &JobRun<'_>) -> Result<GapFillReport, JobError> {
         let marker = self.unavailable_marker_path();
         DatalessFile.remove(&marker).map_err(crate::with_path(&marker))?;
@@ -186,7 +191,8 @@ impl PgBackRest<'_> {
         let info = self.info(run)?;
         let live = self.read_live_wal(run)?;
         let wal_folder = self.database.data_folder()?.join("pg_wal");
-        // This must be read before the archive is listed. Otherwise, a file archived in between would seem missing.
+        // This must be read before the archive is listed. Otherwise, a file archived in between would seem
+        // missing.
         let local_files = LocalWalFiles::read(&wal_folder, &live)?;
 
         let Some(start) = live.newest_base_backup(&info).and_then(BackupInfo::wal_start) else {

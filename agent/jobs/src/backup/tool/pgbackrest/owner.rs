@@ -1,8 +1,9 @@
-//! Decides which cluster may write to a stanza.
+//! Decides which cluster may write to a *stanza*, which is pgBackRest's term for the backups and archived WAL
+//! of one database.
 //!
-//! pgBackRest accepts WAL from any copy of a database, so a second copy could corrupt the archive of the first. To
-//! prevent that, an *owner file* in the stanza names the cluster that may write to it. The file is checked before each
-//! backup, and before each WAL segment is archived.
+//! pgBackRest accepts WAL from any copy of a database, so a second copy could corrupt the archive of the
+//! first. To prevent that, an *owner file* in the stanza names the cluster that may write to it. The file is
+//! checked before each backup, and before each WAL segment is archived.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,7 +25,8 @@ use crate::program::{JobProgramExit, ProgramTimeLimit};
 use crate::run::JobRun;
 use crate::with_path;
 
-/// The time limit for reading or writing the owner file. It is short, because the other repository has to wait.
+/// The time limit for reading or writing the owner file. It is short, because the backup to the other
+/// repository waits in the meantime.
 const OWNER_FILE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The content of the owner file.
@@ -43,8 +45,8 @@ impl PgBackRest<'_> {
         format!("backup/{}/palisade.json", self.backup.settings.name)
     }
 
-    /// Reads the owner file, and updates the archive script. Returns `None` if Palisade 0.3 created the stanza, or if
-    /// the repository is missing.
+    /// Reads the owner file, and regenerates the script through which PostgreSQL archives its WAL. Returns
+    /// `None` if Palisade 0.3 created the stanza, or if the repository is missing.
     pub(super) fn read_stanza_owner(&self, run: &JobRun<'_>) -> Result<Option<StanzaOwner>, JobError> {
         const EXIT_FILE_MISSING: i32 = 1;
         let file = self.owner_file();
@@ -69,7 +71,7 @@ impl PgBackRest<'_> {
             JobError::failed(JobFailureCause::Corrupt, message)
         })?;
 
-        // Standbys read the owner file too, so their script is ready before they take over.
+        // Standby hosts run this code too, so their archive script is ready before a failover.
         let access =
             if self.check_may_write(&owner).is_ok() { StanzaAccess::Allowed } else { StanzaAccess::Denied };
         self.write_archive_script(access)?;
@@ -100,8 +102,8 @@ impl PgBackRest<'_> {
         )
     }
 
-    /// Fails unless this cluster may write to the stanza. A stanza without an owner becomes ours if its WAL comes from
-    /// the live database. This also keeps the owner's list of machines up to date.
+    /// Fails unless this cluster may write to the stanza. A stanza without an owner becomes ours if its WAL
+    /// comes from the live database. This also keeps the owner's list of machines up to date.
     pub(in crate::backup) fn claim_stanza(&self, run: &JobRun<'_>) -> Result<(), JobError> {
         let Some(owner) = self.read_stanza_owner(run)? else {
             if !self.is_archive_of_live_database(run)? {
@@ -132,8 +134,8 @@ impl PgBackRest<'_> {
                     origin.cluster == owner.cluster && owner.machines.contains(&origin.machine_id)
                 })
             });
-            // If the operator leaves out some of the owner's backups, that cluster may still exist and keeps the
-            // stanza.
+            // If the operator does not adopt all of the owner's backups, the owning cluster may still exist,
+            // and must not lose the stanza.
             if backups_of_owner.any(|backup| !adopted.iter().any(|snapshot| snapshot.id == backup.label)) {
                 self.check_may_write(owner)?;
             }
@@ -187,7 +189,8 @@ impl PgBackRest<'_> {
         Ok(self.check_may_write(&stored_owner)?)
     }
 
-    /// Like [`Self::check_exit`], but reports missing permissions in preference, because they are the likely cause.
+    /// Like [`Self::check_exit`], but after a failure first checks for missing permissions, which are the
+    /// likely cause.
     fn check_exit_and_permissions(&self, exit: &JobProgramExit, run: &JobRun<'_>) -> Result<(), JobError> {
         let Err(failure) = self.check_exit(exit) else { return Ok(()) };
         self.check_permissions(run)?;

@@ -1,8 +1,8 @@
 //! Restores a database backup, and replays its WAL up to the requested point in time.
 //!
-//! The WAL is replayed by a *scratch server*: a temporary PostgreSQL server that is isolated from the repository, and
-//! gets each file from a [`WalSupplier`]. Afterwards, the point that the server has reached is compared with the
-//! archive, to find out whether the restored data ends too early.
+//! The WAL is replayed by a *scratch server*: a temporary PostgreSQL server that is isolated from the
+//! repository, and gets each file from a [`WalSupplier`]. Afterwards, the point that the server has reached
+//! is compared with the archive, to find out whether the restored data ends too early.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -68,7 +68,8 @@ impl PgBackRest<'_> {
         let mut scratch = ScratchDatabase::new(&self.database, fetch.staging_folder, &data_folder)?;
         self.restore_files(backup, &mut scratch, &data_folder, run)?;
         let outcome = self.replay_wal(fetch, &info, backup, &mut scratch, run)?;
-        // SAFE-13: these files describe the replica that was backed up, and would be wrong about the restored data.
+        // SAFE-13: these files describe the replica that was backed up, and would be wrong about the restored
+        // data.
         leftovers::remove(&data_folder.join(REPLICA_FILE))?;
         leftovers::remove(&data_folder.join(palisade_postgres::files::WAL_POSITIONS_FILE))?;
 
@@ -101,8 +102,8 @@ impl PgBackRest<'_> {
         })
     }
 
-    /// Runs `pgbackrest restore`, which verifies the checksum of each file. A symbolic link is restored as a plain file
-    /// or directory with the content of its target.
+    /// Runs `pgbackrest restore`, which verifies the checksum of each file. A symbolic link is restored as a
+    /// plain file or directory with the content of its target.
     fn restore_files(
         &self,
         backup: &BackupInfo,
@@ -110,7 +111,8 @@ impl PgBackRest<'_> {
         data_folder: &Path,
         run: &JobRun<'_>,
     ) -> Result<(), JobError> {
-        // With any other target timeline, pgBackRest 2.55 rejects a backup whose data an earlier restore has abandoned.
+        // `--target-timeline=current` is needed, because pgBackRest 2.55 otherwise rejects a backup that is
+        // not an ancestor of the newest timeline.
         let mut restore =
             self.command(&["restore", &format!("--set={}", backup.label), "--target-timeline=current"])?;
         restore.arg(format!("--pg1-path={}", data_folder.display()));
@@ -155,8 +157,13 @@ impl PgBackRest<'_> {
         } else {
             history.timeline().to_string()
         };
-        let highest_timeline =
-            archive.timelines.numbers().into_iter().chain(self.database.timelines()).max().unwrap_or(1);
+        let highest_timeline = archive
+            .timelines
+            .known_timelines()
+            .into_iter()
+            .chain(self.database.timelines())
+            .max()
+            .unwrap_or(1);
         let mut supplier = WalSupplier {
             tool: self,
             archive,
@@ -207,8 +214,9 @@ impl PgBackRest<'_> {
         Ok(ReplayOutcome { reached_time, gap_reason: Some(gap_reason) })
     }
 
-    /// A gap in the WAL fails a restore to a given time, and one that replaces the live data, unless the operator has
-    /// chosen to salvage this repository. A copy of the newest data replaces nothing, so it may end at the gap.
+    /// Decides whether the restore may end at a gap in the WAL. A separate copy of the newest data always
+    /// may, because it replaces nothing. A restore to a given time, or one that replaces the live data, fails
+    /// unless the operator has passed `--salvage` for this repository.
     fn check_gap_is_tolerated(&self, gap: &JobFailure, fetch: &FetchRequest<'_>) -> Result<(), JobError> {
         let is_salvaging = fetch.skips_damaged_data && !fetch.may_use_either_repository;
         if (fetch.point_in_time.is_some() || replaces_live_data(fetch)) && !is_salvaging {
@@ -221,8 +229,8 @@ impl PgBackRest<'_> {
         Ok(())
     }
 
-    /// Handles restored data that ends too early. Fails if the other repository should be used instead. Otherwise,
-    /// returns `failure`, with a hint at the other repository if there is one.
+    /// Handles restored data that ends too early. Fails if the other repository should be used instead.
+    /// Otherwise, returns `failure`, with a hint at the other repository if there is one.
     fn consider_other_repository(
         &self,
         failure: JobFailure,
@@ -251,8 +259,9 @@ impl PgBackRest<'_> {
 
     /// Whether data that ends too early is rejected in favour of the `other` repository.
     ///
-    /// Such data replaces the live data only if the other repository is known to have no more. For a copy, only the
-    /// first repository defers, and only if the second is known to have more.
+    /// When replacing the live data, this repository defers unless the other one is known to have no later
+    /// WAL. For a separate copy, only the first repository defers, and only if the second is known to have
+    /// later WAL.
     fn should_defer_to(&self, other: &Self, fetch: &FetchRequest<'_>, run: &JobRun<'_>) -> bool {
         // The other repository is queried first, because the WAL of a running database grows in the meantime.
         let Ok(other_end) = other.last_segment(fetch.point_in_time, &JobRun::for_quick_queries()) else {
@@ -264,11 +273,12 @@ impl PgBackRest<'_> {
         other_has_more && (replaces_live_data(fetch) || is_first)
     }
 
-    /// Returns this repository's last segment in the history of the given time. Timelines of later restores are
-    /// ignored.
+    /// Returns this repository's last segment in the history of the given time. Timelines of later restores
+    /// are ignored.
     ///
-    /// The results compare by timeline before position. That is intended, because the WAL in a repository that has
-    /// missed an earlier restore ends in abandoned data.
+    /// The results compare by timeline before position. That is intended: a repository that has missed the
+    /// new timeline of an earlier restore may have a higher position, but only in WAL that the restore has
+    /// discarded.
     fn last_segment(
         &self,
         target_time: Option<SystemTime>,
@@ -318,8 +328,9 @@ impl RecoveryTarget {
         }
     }
 
-    /// Chooses the history to replay after the backup `label`. `requested` is the history of the requested time, which
-    /// does not contain the backup if a restore has abandoned it.
+    /// Chooses the history to replay after the backup `label`. `requested` is the history of the requested
+    /// time, which does not contain the backup if the database was restored to a point before the backup in
+    /// the meantime.
     fn choose_history(
         self,
         archive: &ArchivedWal<'_>,
@@ -341,7 +352,8 @@ impl RecoveryTarget {
     }
 }
 
-/// Fails if the archive lacks any of the WAL from `start` to `end`, without which the backup is not consistent.
+/// Fails if the archive lacks any of the WAL from `start` to `end`, without which the backup is not
+/// consistent.
 fn check_backup_has_wal(
     archive: &ArchivedWal<'_>,
     label: &str,
@@ -360,7 +372,8 @@ fn check_backup_has_wal(
     Ok(())
 }
 
-/// Returns the time of the last replayed commit, if there was one. Fails if it is later than the requested time.
+/// Returns the time of the last replayed commit, if there was one. Fails if it is later than the requested
+/// time.
 fn last_commit_time(
     replay: &WalReplayResult,
     fetch: &FetchRequest<'_>,
@@ -379,7 +392,8 @@ fn last_commit_time(
     Ok(committed)
 }
 
-/// Describes the gap in the WAL that stopped the replay at `position` and at the time `until`, if there is a gap.
+/// Describes the gap in the WAL that stopped the replay at `position` and at the time `until`, if there is a
+/// gap.
 fn describe_gap(
     supplier: &WalSupplier<'_>,
     info: &StanzaInfo,

@@ -42,8 +42,8 @@ impl PgBackRest<'_> {
     }
 }
 
-/// Returns the last second that can be restored from `backup`, up to the end of the `next` backup. Returns `None` if
-/// the WAL is not known to lead beyond the backup itself.
+/// Returns the last second that can be restored from `backup`, up to the end of the `next` backup. Returns
+/// `None` if the WAL is not known to lead beyond the backup itself.
 fn last_reachable_second(
     archive: &ArchivedWal<'_>,
     backup: &BackupInfo,
@@ -65,6 +65,7 @@ fn last_reachable_second(
     let segments = history.segments(start, archive.last_segment_start(&history)?, archive.segment_size);
     let (last_segment, &archived_at_s) =
         segments.map_while(|segment| archive.archived_at_s.get_key_value(&segment)).last()?;
-    // A time after the next backup means that the file was copied, so it says nothing about the writes in the file.
+    // If the segment's file is dated after the next backup, it must have been copied later. Its timestamp
+    // then says nothing about when the writes in it happened.
     if last_segment.position >= end && archived_at_s < next_backup_s { Some(archived_at_s) } else { None }
 }

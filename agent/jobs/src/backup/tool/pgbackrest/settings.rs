@@ -1,7 +1,7 @@
 //! Generates the files that pgBackRest needs, next to `postgresql.conf`.
 //!
-//! Each repository gets a configuration file of its own, which includes its secrets. PostgreSQL archives its WAL by
-//! running `archive.sh`, to which this module prepends the variables that the script uses.
+//! Each repository gets a configuration file of its own, which includes its secrets. PostgreSQL archives its
+//! WAL by running `archive.sh`, to which this module prepends the variables that the script uses.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -20,13 +20,15 @@ use crate::secrets;
 const CONFIG_FILE_PREFIX: &str = "palisade-pgbackrest";
 const REPOSITORY_FILES: [&str; 2] = [FIRST_REPOSITORY_FILE, SECOND_REPOSITORY_FILE];
 const GENERATED_FILE_HEADER: &str = "# Written by palisade-jobs, which overwrites all changes.";
-/// A repository that takes longer to store a segment is marked as unavailable. This must be well below the 60 seconds
-/// that a backup to the other repository waits for its last segment.
+/// A repository that takes longer to store a segment is marked as unavailable. This must be well below the 60
+/// seconds that a backup to the other repository waits for its last segment.
 const FIRST_ATTEMPT_TIMEOUT_S: u32 = 20;
-/// The time limit if no repository has accepted the segment yet. It is long enough for a slow connection.
+/// The time limit for a second attempt, which is made if no repository has accepted the segment yet. It is
+/// long enough for a slow connection.
 const RETRY_TIMEOUT_S: u32 = 240;
 
-/// Whether this cluster may write to a stanza.
+/// Whether this cluster may write to a *stanza*, the part of a repository that holds one database. An owner
+/// file in the stanza says which cluster may.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum StanzaAccess {
     Allowed,
@@ -44,7 +46,8 @@ impl PgBackRest<'_> {
         Ok(path)
     }
 
-    /// While this file exists, PostgreSQL sends its WAL to this repository only if the other one fails.
+    /// Returns the path of the file that marks this repository as unavailable. While the file exists,
+    /// PostgreSQL sends its WAL to this repository only if the other one fails.
     pub(super) fn unavailable_marker_path(&self) -> PathBuf {
         format!("{}{}", self.unavailable_marker_prefix(), self.repository_number).into()
     }
@@ -53,8 +56,8 @@ impl PgBackRest<'_> {
         format!("{SOCKET_FOLDER}/palisade-{}.away-", self.backup.settings.name)
     }
 
-    /// Writes the archive script and the configuration files. The script only sends WAL to a stanza whose owner file
-    /// names this cluster and host. `access` refers to the stanza in this repository.
+    /// Writes the archive script and the configuration files. The script only sends WAL to a stanza whose
+    /// owner file names this cluster and host. `access` refers to the stanza in this repository.
     pub(super) fn write_archive_script(&self, access: StanzaAccess) -> Result<(), String> {
         let repositories = &self.backup.settings.repositories;
         for tool in Self::for_each_repository(self.backup) {
@@ -66,7 +69,8 @@ impl PgBackRest<'_> {
         }
 
         let max_backlog = self.max_backlog_bytes()?;
-        let numbers: Vec<String> = (1..=repositories.len()).map(|number| number.to_string()).collect();
+        let repository_numbers: Vec<String> =
+            (1..=repositories.len()).map(|number| number.to_string()).collect();
         let cluster = serde_json::Value::from(self.backup.origin.cluster.as_str());
         let mut script = format!("{GENERATED_FILE_HEADER}\n");
         for (name, value) in [
@@ -74,7 +78,7 @@ impl PgBackRest<'_> {
             ("stanza", self.backup.settings.name.clone()),
             ("owner_file", self.owner_file()),
             ("cluster", format!("\"cluster\":{cluster}")),
-            ("numbers", numbers.join(" ")),
+            ("numbers", repository_numbers.join(" ")),
             ("away", self.unavailable_marker_prefix()),
             ("waiting_max_bytes", max_backlog.to_string()),
             ("reserve_bytes", self.database.wal_reserve_bytes().min(max_backlog).to_string()),
@@ -88,7 +92,8 @@ impl PgBackRest<'_> {
             &(script + include_str!("archive.sh")),
         )?;
 
-        // A server that Palisade 0.3 has configured uses this file directly, and so bypasses the script's owner check.
+        // A server that Palisade 0.3 has configured uses this file directly, and so bypasses the script's
+        // owner check.
         let legacy_file = self.database.config_path(LEGACY_PGBACKREST_FILE);
         match self.config_text(repositories, &format!("archive-push-queue-max={}GB\n", max_backlog >> 30)) {
             _ if access == StanzaAccess::Denied => {
@@ -99,7 +104,8 @@ impl PgBackRest<'_> {
         }
     }
 
-    /// Returns how much WAL may wait to be archived before some is dropped: a quarter of the disk, rounded up to GiB.
+    /// Returns how much WAL may wait to be archived before some is dropped: a quarter of the disk, rounded up
+    /// to GiB.
     fn max_backlog_bytes(&self) -> Result<u64, String> {
         let data = self.database.data_folder()?;
         let disk = [data.join("pg_wal"), data.clone()]
@@ -174,7 +180,8 @@ fn repository_options(repository: &Repository) -> Result<Vec<(String, String)>, 
     Ok(options)
 }
 
-/// Normalises a name from the environment file. Both `repo1-s3-key` and `PGBACKREST_REPO1_S3_KEY` give `s3-key`.
+/// Normalises a name from the environment file. Both `repo1-s3-key` and `PGBACKREST_REPO1_S3_KEY` give
+/// `s3-key`.
 fn parse_option_name(name: &str) -> Result<String, String> {
     let lower_case = name.to_lowercase().replace('_', "-");
     let option = lower_case.trim_start_matches("pgbackrest-").strip_prefix("repo").and_then(|rest| {

@@ -1,9 +1,10 @@
-//! Works out which part of PostgreSQL's WAL leads to the data that the database had at a given time. This module does
-//! no I/O.
+//! Works out which part of PostgreSQL's WAL leads to the data that the database had at a given time. This
+//! module does no I/O.
 //!
-//! Each promotion starts a new *timeline*, which forks off its parent. After a failover, it forks at the parent's end.
-//! After a restore, it forks at an earlier point. The parent's WAL after that point is then *abandoned*, and is only
-//! relevant for times before the restore. A *history* is a timeline together with its ancestors, up to their forks.
+//! Each promotion starts a new *timeline*, which forks off its parent. After a failover, it forks at the
+//! parent's end. After a restore, it forks at an earlier point. The parent's WAL after that point is then
+//! *abandoned*, and is only relevant for times before the restore. A *history* is a timeline together with
+//! its ancestors, up to their forks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,8 +57,8 @@ impl SegmentSize {
         if bytes.is_power_of_two() { Some(Self(bytes)) } else { None }
     }
 
-    /// Returns the start of a segment. The name has three fields of eight hexadecimal digits: the timeline, the upper
-    /// 32 bits of the position, and the number of the segment within those 4 GiB.
+    /// Returns the start of a segment. The name has three fields of eight hexadecimal digits: the timeline,
+    /// the upper 32 bits of the position, and the number of the segment within those 4 GiB.
     pub(super) fn parse_name(self, name: &str) -> Option<WalPoint> {
         let field = |from: usize| u32::from_str_radix(name.get(from..from + 8)?, 16).ok();
         let position =
@@ -91,8 +92,8 @@ impl TimelineHistory {
         timeline_start.is_some_and(|start| start.timeline == point.timeline)
     }
 
-    /// Returns the segment that contains `position`. A segment with a fork in it belongs to the new timeline, which
-    /// starts with a copy of that segment.
+    /// Returns the segment that contains `position`. A segment with a fork in it belongs to the new timeline,
+    /// which starts with a copy of that segment.
     pub(super) fn segment(&self, position: u64, size: SegmentSize) -> WalPoint {
         let position = size.segment_start(position);
         let timeline_start = self.0.iter().find(|start| size.segment_start(start.position) <= position);
@@ -176,7 +177,7 @@ impl Timelines {
     }
 
     /// Returns the numbers of all known timelines in ascending order.
-    pub(super) fn numbers(&self) -> Vec<u32> {
+    pub(super) fn known_timelines(&self) -> Vec<u32> {
         let from_forks = self.forks.iter().flat_map(|(timeline, fork)| [*timeline, fork.from.timeline]);
         let from_backups = self.backup_ends.iter().map(|(end, _)| end.timeline);
         let mut numbers: Vec<u32> =
@@ -197,10 +198,11 @@ impl Timelines {
         TimelineHistory(starts)
     }
 
-    /// Returns the history of the data that the live database had at the Unix timestamp `time_s`. `None` means now.
+    /// Returns the history of the data that the live database had at the Unix timestamp `time_s`. `None`
+    /// means now.
     pub(super) fn history_at(&self, time_s: Option<u64>, size: SegmentSize) -> TimelineHistory {
         let mut live_timeline: Option<u32> = None;
-        for timeline in self.numbers().into_iter().filter(|timeline| !self.is_stray(*timeline)) {
+        for timeline in self.known_timelines().into_iter().filter(|timeline| !self.is_stray(*timeline)) {
             // A failover loses no data, so its timeline is followed even if it started after `time_s`.
             let abandons_data =
                 live_timeline.is_some_and(|live| !self.is_failover_from(timeline, live, size));
@@ -213,8 +215,8 @@ impl Timelines {
         self.history(live_timeline.unwrap_or(1))
     }
 
-    /// Returns the WAL ends of the backups that are needed to restore to any second from `since_s` on. `backups` has
-    /// the WAL end and the end time of each backup, oldest first.
+    /// Returns the WAL ends of the backups that are needed to restore to any second from `since_s` on.
+    /// `backups` has the WAL end and the end time of each backup, oldest first.
     pub(super) fn base_backups_since(
         &self,
         since_s: u64,
@@ -228,8 +230,10 @@ impl Timelines {
             })
         };
 
-        // The time right after a restore needs the backup that was restored, which may be much older.
-        let timeline_starts = self.numbers().into_iter().filter_map(|timeline| self.live_since_s(timeline));
+        // Recovering to a time right after a restore requires the backup that this restore started from,
+        // which may be much older.
+        let timeline_starts =
+            self.known_timelines().into_iter().filter_map(|timeline| self.live_since_s(timeline));
         let past_times = timeline_starts.filter(|start_s| *start_s > since_s).chain([since_s]);
         let bases = past_times.map(Some).chain([None]).filter_map(newest_base_for);
 
@@ -240,7 +244,7 @@ impl Timelines {
 
     /// Returns the newest history that contains `point`.
     pub(super) fn history_through(&self, point: WalPoint) -> TimelineHistory {
-        let mut histories = self.numbers().into_iter().rev().map(|timeline| self.history(timeline));
+        let mut histories = self.known_timelines().into_iter().rev().map(|timeline| self.history(timeline));
         histories
             .find(|history| history.contains_point(point))
             .unwrap_or_else(|| self.history(point.timeline))
@@ -256,7 +260,8 @@ impl Timelines {
         from.timeline == parent && reason.trim() == NO_TARGET_REASON && parent_ends_at_fork
     }
 
-    /// Returns the time of the restore that started a timeline, if Palisade has recorded it in the history file.
+    /// Returns the time of the restore that started a timeline, if Palisade has recorded it in the history
+    /// file.
     fn restored_at_s(&self, timeline: u32) -> Option<u64> {
         let (_, timestamp) = self.forks.get(&timeline)?.reason.split_once(RESTORED_AT_MARKER)?;
         time::parse(timestamp).map(time::unix_seconds)
@@ -267,7 +272,8 @@ impl Timelines {
         if let Some(restored_at_s) = self.restored_at_s(timeline) {
             return Some(restored_at_s);
         }
-        // The time of the history file is too late if the file was copied or archived late. A backup may be earlier.
+        // The history file's timestamp is too late if the file was copied or archived late. The first backup
+        // on this or a later timeline may give an earlier time.
         let backup_times = self
             .backup_ends
             .iter()
@@ -276,7 +282,8 @@ impl Timelines {
         backup_times.chain(self.history_stored_at_s.get(&timeline).copied()).min()
     }
 
-    /// Whether a manually started copy archived this timeline, while the live database continued on an earlier one.
+    /// Whether a manually started copy archived this timeline, while the live database continued on an
+    /// earlier one.
     fn is_stray(&self, timeline: u32) -> bool {
         if self.restored_at_s(timeline).is_some() {
             return false;

@@ -1,6 +1,8 @@
-//! Upgrades a stanza after a major upgrade of PostgreSQL.
+//! Upgrades a *stanza* (pgBackRest's store for the backups and WAL of one database) after a major upgrade of
+//! PostgreSQL.
 //!
-//! The upgrade makes pgBackRest accept the WAL of a different database, so it only happens on an operator's command.
+//! The upgrade makes pgBackRest accept the WAL of a different database, so it only happens on an operator's
+//! command.
 
 use super::PgBackRest;
 use super::checks::is_new_enough;
@@ -23,7 +25,8 @@ impl LocalBackup {
         Err(format!("{} is too old for PostgreSQL {version}. Install a newer one", output.trim()))
     }
 
-    /// Makes the stanza in each repository accept WAL and backups from the running database. Earlier backups are kept.
+    /// Makes the stanza in each repository accept WAL and backups from the running database. Earlier backups
+    /// are kept.
     ///
     /// # Errors
     /// Fails if a repository is unreachable, or belongs to another cluster.

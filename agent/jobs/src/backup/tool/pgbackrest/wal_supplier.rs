@@ -1,7 +1,9 @@
-//! Fetches WAL files for the scratch server that replays them during a restore.
+//! Fetches WAL files for the *scratch server*, the temporary PostgreSQL server that replays them during a
+//! restore.
 //!
-//! PostgreSQL treats any file that it does not get as the end of the WAL. So this module has to distinguish a missing
-//! or damaged segment, which ends the restored data early, from a failure of the repository, which aborts the restore.
+//! PostgreSQL treats any file that it does not get as the end of the WAL. So this module has to distinguish a
+//! missing or damaged segment, which ends the restored data early, from a failure of the repository, which
+//! aborts the restore.
 
 use std::path::Path;
 use std::process::Command;
@@ -55,8 +57,9 @@ impl WalSupplier<'_> {
         destination: &Path,
         run: &JobRun<'_>,
     ) -> Result<bool, JobError> {
-        // The server asks for later timelines only to find an unused number for its own. The archive may lack some of
-        // them, so a placeholder stands in for each number that is taken.
+        // The server requests the history files of later timelines only to find an unused number for its new
+        // timeline. The archive may lack some of those files, so a placeholder is supplied for every number
+        // that is already in use.
         if timeline > self.history.timeline() {
             if timeline > self.highest_timeline {
                 return Ok(false);
@@ -80,8 +83,8 @@ impl WalSupplier<'_> {
     }
 
     fn supply_segment(&mut self, name: &str, destination: &Path, run: &JobRun<'_>) -> Result<bool, JobError> {
-        // Segments of other histories are withheld. If a segment is missing, PostgreSQL would otherwise continue on a
-        // timeline that a restore has abandoned.
+        // Segments of other histories are withheld. If a segment is missing, PostgreSQL would otherwise
+        // continue on a timeline that a restore has abandoned.
         let segment = self
             .archive
             .segment_size
@@ -91,8 +94,8 @@ impl WalSupplier<'_> {
             return Ok(false);
         };
 
-        // An outage must not be mistaken for a gap. So a segment only counts as damaged if a second attempt fails too,
-        // and the repository responds both before and after that attempt.
+        // An outage must not be mistaken for a gap. So a segment only counts as damaged if a second attempt
+        // fails too, and the repository responds both before and after that attempt.
         let mut result = self.download_and_verify(name, checksum, destination, run);
         if let Err(JobError::Failed(_)) = result {
             self.tool.info(run)?;
@@ -140,8 +143,9 @@ impl WalSupplier<'_> {
 
     /// Detects a recovery that stopped too early because a commit has a wrong timestamp.
     ///
-    /// PostgreSQL stops at the first commit that is dated after its target, even if commits with earlier times follow.
-    /// The `commit_time` at `position` must be wrong if the WAL from there on was archived before that time.
+    /// PostgreSQL stops at the first commit that is dated after its target, even if commits with earlier
+    /// times follow. The `commit_time` at `position` must be wrong if the WAL from there on was archived
+    /// before that time.
     pub(super) fn misdated_commit_failure(
         &self,
         position: u64,
@@ -168,7 +172,8 @@ impl WalSupplier<'_> {
         Some(message.into())
     }
 
-    /// Explains why the server stopped at `position`. Returns `None` if it has simply reached the end of the archive.
+    /// Explains why the server stopped at `position`. Returns `None` if it has simply reached the end of the
+    /// archive.
     pub(super) fn gap_failure(&self, position: u64) -> Option<JobFailure> {
         let last_segment_start = self.archive.last_segment_start(&self.history)?;
         if let Some(damage) = &self.damage {

@@ -1,7 +1,7 @@
 //! Locates and repairs restic's local cache.
 //!
-//! Without the cache, every command would download the repository's whole index. If a cached file is damaged, restic
-//! 0.14 blames the repository and never fetches the file again, so Palisade deletes such files itself.
+//! Without the cache, every command would download the repository's whole index. If a cached file is damaged,
+//! restic 0.14 blames the repository and never fetches the file again, so Palisade deletes such files itself.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -18,15 +18,17 @@ pub(super) fn folder() -> PathBuf {
     std::env::var_os("RESTIC_CACHE_DIR").unwrap_or_else(|| "/var/cache/palisade/restic".into()).into()
 }
 
-/// Deletes the damaged files in the cache. Returns whether any were deleted since `command_started_at`, in which case
-/// they may have caused that command to fail.
+/// Deletes the damaged files in the cache. Returns whether any were deleted since `command_started_at`, in
+/// which case they may have caused that command to fail.
 pub(super) fn remove_damaged_files(command_started_at: Instant) -> bool {
-    // Parallel commands fail on the same file, but only the first caller finds it. The others rely on this time.
+    // Parallel commands fail on the same file, but only the first caller finds it. The other callers learn of
+    // the repair from `LAST_REPAIR`.
     static LAST_REPAIR: Mutex<Option<Instant>> = Mutex::new(None);
     let mut last_repair = lock(&LAST_REPAIR);
 
-    // Cached files are at `REPOSITORY/KIND/xx/ID` ("Local Cache" in restic's manual). Listing errors are ignored,
-    // because the upper levels contain plain files too. If a damaged file is missed, restic's error is reported.
+    // Cached files are at `REPOSITORY/KIND/xx/ID` ("Local Cache" in restic's manual). Listing errors are
+    // ignored, because the upper levels contain plain files too. If a damaged file is missed, restic's error
+    // is reported.
     let children = |folder: PathBuf| file::list(&folder).unwrap_or_default().into_iter();
     let mut has_removed = false;
     for path in children(folder()).flat_map(children).flat_map(children).flat_map(children) {
@@ -41,7 +43,7 @@ pub(super) fn remove_damaged_files(command_started_at: Instant) -> bool {
     last_repair.is_some_and(|repaired_at| repaired_at > command_started_at)
 }
 
-/// A cached file is named after the SHA-256 of its content, so it is damaged if the two differ.
+/// Whether a cached file's content no longer matches its name, which is the SHA-256 of the content.
 fn is_damaged(path: &Path) -> bool {
     let Some(name) = path.file_name().and_then(|name| name.to_str()) else { return false };
     let is_hash = name.len() == 2 * Sha256::output_size();

@@ -1,10 +1,10 @@
 //! Determines why restic failed.
 //!
-//! Since version 0.17, restic has distinct exit statuses for three causes ("Scripting" in its manual). All other
-//! causes, and all causes in version 0.14, have to be recognised from its error output.
+//! Since version 0.17, restic has distinct exit statuses for three causes ("Scripting" in its manual). All
+//! other causes, and all causes in version 0.14, have to be recognised from its error output.
 //!
-//! Go programs print errors as `action PATH: step: reason`. Only the start of a line and its last parts are matched, so
-//! that a path or address which happens to look like an error message has no effect.
+//! Go programs print errors as `action PATH: step: reason`. Only the start of a line and its last parts are
+//! matched, so that a path or address which happens to look like an error message has no effect.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
@@ -71,7 +71,8 @@ pub(super) enum ResticFailure {
     NoSftpSession,
     /// The server or the file system refused access for another reason. The repository may well exist.
     Refused,
-    /// This ranks below `Unreachable`, because `restic check` also reports files that it could not fetch as errors.
+    /// This ranks below `Unreachable`, because `restic check` also reports files that it could not fetch as
+    /// errors.
     Damaged,
     /// The repository cannot be opened, and no other reason is known.
     CannotOpen,
@@ -107,7 +108,8 @@ impl ResticFailure {
     }
 }
 
-/// Whether a signal has ended restic. SIGPIPE does not count: restic gets it when Palisade stops reading its output.
+/// Whether a signal has ended restic. SIGPIPE does not count: restic gets it when Palisade stops reading its
+/// output.
 pub(super) fn was_killed(status: ExitStatus, errors: &[String]) -> bool {
     let Some(code) = status.code() else { return status.signal() != Some(SIGPIPE) };
     // After a signal that restic handles, the work that it cancels may fail with any status.

@@ -1,8 +1,9 @@
 //! Deletes and retags restic snapshots.
 //!
-//! restic is always given the ids to delete, never a retention rule, because a rule would also match snapshots of other
-//! clusters. An append-only server lets no host delete or change a snapshot. For such a server, this module builds the
-//! commands that the administrator has to run there, and checks that old snapshots do get deleted.
+//! restic is always given the ids to delete, never a retention rule, because a rule would also match
+//! snapshots of other clusters. An append-only server lets no host delete or change a snapshot. For such a
+//! server, this module builds the commands that the administrator has to run there, and checks that old
+//! snapshots do get deleted.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -18,13 +19,16 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::time;
 
-/// An append-only server expires only snapshots with this tag. Backups that follow a shrunk or incomplete one do not
-/// get the tag, so they cannot cause a good backup to expire.
+/// An append-only server expires only snapshots with this tag. A backup does not get the tag if an earlier
+/// one has shrunk sharply or the previous one is incomplete. That keeps bad backups from displacing good
+/// ones.
 pub(super) const EXPIRES_TAG: &str = "palisade-expires";
 const SECONDS_PER_DAY: u64 = 24 * 3600;
-/// About a century. The largest counts that `keep` allows could overflow restic's date arithmetic.
+/// The longest retention period on a server, about a century. The largest counts that `keep` allows could
+/// overflow restic's date arithmetic.
 const MAX_SERVER_RETENTION_DAYS: u64 = 36_600;
-/// Hosts that share a repository often start at the same time, and each holds the lock for a few seconds.
+/// How long to wait for the repository's lock. Hosts that share a repository often start at the same time,
+/// and each holds the lock for a few seconds.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_IDS_PER_COMMAND: usize = 2000;
 
@@ -68,7 +72,8 @@ impl Restic<'_> {
     /// Fails if an append-only server still has too many snapshots that it should have deleted.
     fn check_server_prunes(&self, outdated: &OutdatedSnapshots) -> Result<(), JobError> {
         let settings = &self.backup.settings;
-        // The server prunes once a day and may be a day late, so about two days' worth of backups is tolerated.
+        // The server prunes once a day and may be a day late, so about two days' worth of backups is
+        // tolerated.
         let tolerated_count = 2 * SECONDS_PER_DAY * 1000 / interval_ms(&settings.schedule) + 2;
         let retention = settings.retention.map(|keep| server_retention(self.backup, &keep));
         let overdue_count = outdated
@@ -136,7 +141,8 @@ impl Restic<'_> {
     }
 }
 
-/// Returns how long an append-only server keeps every backup: the span of the longest rule in `keep`, in whole days.
+/// Returns how long an append-only server keeps every backup: the span of the longest rule in `keep`, in
+/// whole days.
 pub(crate) fn server_retention(backup: &LocalBackup, keep: &Retention) -> Duration {
     let backup_gap_s = backup.settings.schedule.longest_gap().0.div_ceil(1000);
     let mut days = MANUAL_HOLD_DAYS;
@@ -158,12 +164,14 @@ pub(crate) fn server_retention(backup: &LocalBackup, keep: &Retention) -> Durati
 
 /// Returns the command that an append-only server should run daily to apply `keep`.
 ///
-/// A compromised host can add snapshots with any dates and tags. With a rule that keeps a number of snapshots, or one
-/// per period, such forged snapshots could displace the real ones. That includes `--keep-within-daily` and similar
-/// options. Plain `--keep-within` counts back from the newest snapshot that is not in the server's future, so a forged
-/// snapshot cannot make it delete a backup that is younger than the retention period.
+/// A compromised host can add snapshots with any dates and tags. With a rule that keeps a number of
+/// snapshots, or one per period, such forged snapshots could displace the real ones. That includes
+/// `--keep-within-daily` and similar options. Plain `--keep-within` counts back from the newest snapshot that
+/// is not in the server's future, so a forged snapshot cannot make it delete a backup that is younger than
+/// the retention period.
 pub(crate) fn server_prune_command(backup: &LocalBackup, keep: &Retention) -> String {
-    // By default restic also groups by paths, so the last backup with an outdated list of paths would never expire.
+    // By default restic also groups by paths, so the last backup with an outdated list of paths would never
+    // expire.
     format!(
         "restic --repo DIRECTORY --password-file FILE forget --tag {CLUSTER_TAG_PREFIX}{},{EXPIRES_TAG} --host {} --group-by host --keep-within {}d --keep-tag {PINNED_MARK} --prune",
         backup.origin.cluster,

@@ -1,11 +1,12 @@
 //! Stores backups of a virtual machine (a *guest*) with restic.
 //!
-//! Every snapshot can be restored on its own, but a backup only reads what has changed since the previous one. To make
-//! that possible, each disk is presented to restic as many files of a fixed size, called *pieces*. A small archive next
-//! to them holds the *header*: the guest's libvirt XML, the list of its disks, and its state (such as UEFI variables).
+//! Every snapshot can be restored on its own, but a backup only reads what has changed since the previous
+//! one. To make that possible, each disk is presented to restic as many files of a fixed size, called
+//! *pieces*. A small archive next to them holds the *header*: the guest's libvirt XML, the list of its disks,
+//! and its state (such as UEFI variables).
 //!
-//! The repository may also hold plain file backups from before the configuration named a guest. These have no header,
-//! and are passed on to [`Restic`].
+//! The repository may also hold plain file backups from before the configuration named a guest. These have no
+//! header, and are passed on to [`Restic`].
 
 mod archive;
 mod baseline;
@@ -49,9 +50,11 @@ use crate::failure::JobFailure;
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// The prefix of the tags with the paths of the guest's disks and state. They let us list backups without reading them.
+/// The prefix of the tags with the paths of the guest's disks and state. They let us list backups without
+/// reading them.
 const PATH_TAG_PREFIX: &str = "palisade-path=";
-/// Marks an archive of format 1 that repeats its header at the end.
+/// The tag of a snapshot whose archive repeats its header at the end. Only the old archive format 1 (see
+/// [`archive`]) does that.
 const HEADER_REPEATED_TAG: &str = "palisade-head-repeated";
 /// While restoring, the free disk space is checked at this interval.
 const SPACE_CHECK_INTERVAL_BYTES: u64 = 64 << 20;
@@ -61,7 +64,8 @@ const TAG_ESCAPES: [(&str, &str); 3] = [("%", "%25"), (",", "%2C"), (" ", "%20")
 pub(in crate::backup::tool) struct ResticGuest<'a> {
     restic: Restic<'a>,
     domain: &'a str,
-    /// The header that was read last, with the id of its snapshot. Reading a header takes a restic process.
+    /// The header that was read last, with the id of its snapshot. The header is cached because reading it
+    /// requires running restic.
     last_header: Mutex<Option<(String, Arc<ArchiveHeader>)>>,
 }
 
@@ -123,15 +127,17 @@ impl<'a> ResticGuest<'a> {
         };
 
         let (damage, mounted) = self.mount_after_damage(error, snapshot, run)?;
-        // Only the tag proves that the archive ends with a copy. Otherwise, the guest could forge one on its last disk.
+        // Only the tag proves that the archive ends with a copy. Otherwise, the guest could forge one on its
+        // last disk.
         let has_trailing_copy = snapshot.tags.iter().flatten().any(|tag| tag == HEADER_REPEATED_TAG);
         let copy =
             if has_trailing_copy { mounted.read_trailing_header() } else { mounted.read_header_copy() };
         Ok(copy.ok_or(damage)?)
     }
 
-    /// If `error` reports damage, mounts the snapshot so that a restore can read around it, and returns the damage too.
-    /// Any other error is passed on. So is damage in a background job, because a restore test has to fail on it.
+    /// If `error` reports damage, mounts the snapshot so that a restore can read around it, and returns the
+    /// damage too. Any other error is returned as is. In a background job, damage is returned as an error
+    /// too, because a restore test has to fail on it.
     fn mount_after_damage(
         &self,
         error: JobError,
@@ -175,7 +181,8 @@ impl<'a> ResticGuest<'a> {
         }
     }
 
-    /// A slower way to [`Self::write_disk`], which also supports archive format 1 and can skip damaged data.
+    /// Like [`Self::write_disk`], but uses `restic dump`. This is slower, but also supports archive format 1
+    /// and can skip damaged data.
     fn write_disk_from_dump(
         &self,
         header: &ArchiveHeader,
@@ -190,7 +197,8 @@ impl<'a> ResticGuest<'a> {
         });
         let Err(error) = result else { return Ok(None) };
 
-        // A dump stops at the first damage, even if that is in another disk of the archive. A mount can read on.
+        // A dump stops at the first damage, even if that is in another disk of the archive. A mount can read
+        // past the damage.
         let (damage, mounted) = self.mount_after_damage(error, fetch.snapshot, run)?;
         let read = |buffer: &mut [u8], offset| mounted.read_disk(header, disk, buffer, offset);
         let on_damage = if fetch.skips_damaged_data { OnDamage::Skip } else { OnDamage::Stop };
@@ -272,7 +280,7 @@ impl RepositoryTool for ResticGuest<'_> {
         self.restic.data_bytes(snapshot, run)
     }
 
-    /// The size of a backup is no guide, because it includes zeros, which take no space in a restored image.
+    /// Returns `None`, because the size of a backup includes zeros, which take no space in a restored image.
     fn restore_bytes(&self, _: &BackupSnapshot, _: &JobRun<'_>) -> Option<u64> {
         None
     }

@@ -1,11 +1,13 @@
 //! Makes sure that a repository lock is removed even if restic is killed or the host loses power.
 //!
-//! Before a restic command takes a lock, Palisade writes a *note* to disk, and clears it once restic has unlocked. The
-//! `clean-up` job removes the locks for all notes that remain. Sending restic a signal would not be enough: restic 0.14
-//! keeps its lock on SIGTERM, and also on SIGINT during the first 200 ms of the lock.
+//! Before a restic command takes a lock, Palisade writes a *note* to disk, and clears it once restic has
+//! unlocked. The `clean-up` job removes the locks for all notes that remain. Sending restic a signal would
+//! not be enough: restic 0.14 keeps its lock on SIGTERM, and also on SIGINT during the first 200 ms of the
+//! lock.
 //!
-//! A note is stored under its own name, not under that of the running job. So the job can clean up its other leftovers
-//! while it holds the lock, and its next run never has to wait for this repository.
+//! A note is stored under its own name, not under that of the running job. This lets the job clean up its
+//! temporary files while it still holds the lock. It also keeps an unreachable repository from delaying the
+//! job's next run, which begins with such a cleanup.
 
 use std::fs::File;
 
@@ -21,9 +23,11 @@ use crate::run::JobRun;
 
 /// The prefix of a note's name.
 pub(crate) const NOTE_PREFIX: &str = "restic-lock-";
-/// Further commands run without a note. If one leaves a lock, it is removed once it blocks a backup.
+/// The maximum number of notes. Any further command runs without a note, and a lock that it leaves behind is
+/// removed only when it blocks a backup.
 const MAX_NOTES: usize = 64;
-/// The exit statuses after which restic has cleaned up ("Scripting" in its manual). A panic gives 2, and SIGINT 130.
+/// The exit statuses after which restic has cleaned up ("Scripting" in its manual). A panic gives 2, and
+/// SIGINT 130.
 const ORDERLY_EXIT_STATUSES: [i32; 6] = [0, 1, 3, 10, 11, 12];
 
 /// A repository in which this host may have left a lock.
@@ -36,8 +40,8 @@ pub(crate) struct LeftoverLock {
 }
 
 impl LeftoverLock {
-    /// Tries once to remove the lock. A failure only prints a warning, because an unreachable repository has its own
-    /// alarm, and a backup removes any stale lock that blocks it.
+    /// Tries once to remove the lock. A failure only prints a warning, because an unreachable repository has
+    /// its own alarm, and a backup removes any stale lock that blocks it.
     pub(crate) fn remove(&self) {
         if let Err(error) = self.try_remove() {
             eprintln!("warning: an interrupted run may have left a lock in {}: {error}", self.location);
@@ -62,8 +66,8 @@ impl LeftoverLock {
         }
     }
 
-    /// Writes a note under the first free name. Call this before starting the command. Failures are ignored, because a
-    /// full disk must not prevent a restore.
+    /// Writes a note under the first free name. Call this before starting the command. Failures are ignored,
+    /// because a full disk must not prevent a restore.
     pub(super) fn record(&self) -> LockNote {
         for name in (0..MAX_NOTES).map(|number| format!("{NOTE_PREFIX}{number}")) {
             let files = JobFiles(&name);
@@ -80,7 +84,8 @@ impl LeftoverLock {
     }
 }
 
-/// The note of a running command. If it is dropped without being cleared, the `clean-up` job looks for the lock.
+/// The note of a running command. If it is dropped without being cleared, the `clean-up` job looks for the
+/// lock.
 #[must_use]
 pub(super) enum LockNote {
     Written {
@@ -174,7 +179,8 @@ mod tests {
         run_shell("kill -KILL $(tail -c 4 /var/lib/palisade/restic-processes | od -An -tu4)");
     }
 
-    /// Until restic prints, it is still reading the other locks, and would retry for seconds if one were removed.
+    /// Waits until the most recently started restic writes to its standard output. Until then it is still
+    /// reading the other locks, and would retry for seconds if one of them were removed.
     fn wait_until_last_restic_prints() {
         let read_syscalls =
             "cat /proc/$(($(tail -c 4 /var/lib/palisade/restic-processes | od -An -tu4)))/task/*/syscall";

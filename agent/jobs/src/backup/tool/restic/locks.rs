@@ -1,10 +1,12 @@
 //! Waits for the locks of a restic repository, and removes stale ones without harming other programs.
 //!
-//! `restic unlock` removes all locks older than 30 minutes, and those that carry this host's name but whose process
-//! does not exist here. The second rule is dangerous, because a machine in another cluster may have the same host name.
+//! `restic unlock` removes all locks older than 30 minutes, and those that carry this host's name but whose
+//! process does not exist here. The second rule is dangerous, because a machine in another cluster may have
+//! the same host name.
 //!
-//! So Palisade records the process ids of its own restic commands, and runs `unlock` only while no other program has a
-//! lock with this host's name. If the repository is a local directory, Palisade deletes its own lock files directly.
+//! So Palisade records the process ids of its own restic commands, and runs `unlock` only while no other
+//! program has a lock with this host's name. If the repository is a local directory, Palisade deletes its own
+//! lock files directly.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -24,7 +26,7 @@ use crate::run::JobRun;
 use crate::with_path;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// An attempt to unlock fails if another command takes a new lock in the meantime.
+/// How often to try to unlock. An attempt fails if another command takes a new lock in the meantime.
 const MAX_UNLOCK_ATTEMPTS: usize = 3;
 /// SAFE-12: bounds the work that a repository with very many locks can cause.
 const MAX_LOCKS: usize = 1024;
@@ -38,13 +40,14 @@ const MAX_OWN_PIDS: usize = 64;
 #[derive(Deserialize)]
 struct ResticLock {
     time: String,
-    /// The real name of the machine, not `--host`.
+    /// The machine's host name. restic's `--host` option does not affect it.
     hostname: String,
     pid: u32,
 }
 
 impl ResticLock {
-    /// Classifies the lock from the point of view of `host`, on which Palisade has started the processes `own_pids`.
+    /// Classifies the lock from the point of view of `host`, on which Palisade has started the processes
+    /// `own_pids`.
     fn classify(
         &self,
         host: &str,
@@ -75,13 +78,13 @@ enum LockState {
     Active,
     /// One of Palisade's commands died and left the lock. `unlock` removes it.
     OwnStale,
-    /// One of Palisade's commands left the lock, but its process id is in use again, for example after a reboot.
-    /// `unlock` would keep the lock, and send SIGHUP to the unrelated process.
+    /// One of Palisade's commands left the lock, but its process id is in use again, for example after a
+    /// reboot. `unlock` would keep the lock, and send SIGHUP to the unrelated process.
     OwnStaleWithReusedPid,
     /// The lock may belong to another program, but is older than [`STALE_AGE`].
     Expired,
-    /// A program on another machine with this host's name may hold the lock. `unlock` would remove it, or send SIGHUP
-    /// to an unrelated process here.
+    /// A program on another machine with this host's name may hold the lock. `unlock` would remove it, or
+    /// send SIGHUP to an unrelated process here.
     ForeignWithSameHostname,
 }
 
@@ -145,8 +148,8 @@ impl ProcessKind {
     }
 }
 
-/// SAFE-14: permission to delete a lock file that one of Palisade's dead commands left behind. The file cannot have
-/// changed since it was read, because its name is the hash of its content.
+/// SAFE-14: permission to delete a lock file that one of Palisade's dead commands left behind. The file
+/// cannot have changed since it was read, because its name is the hash of its content.
 struct OwnLock(PathBuf);
 
 impl OwnLock {
@@ -170,8 +173,8 @@ fn read_own_pids() -> Vec<u32> {
     bytes.as_chunks().0.iter().copied().map(u32::from_le_bytes).collect()
 }
 
-/// Makes the command record its process id on disk before restic starts. If that fails, a lock that the command leaves
-/// behind stays for [`STALE_AGE`].
+/// Makes the command record its process id on disk before restic starts. If that fails, a lock that the
+/// command leaves behind stays for [`STALE_AGE`].
 pub(super) fn record_process(command: &mut Command) {
     let Ok(file) = OpenOptions::new().create(true).append(true).open(OWN_PIDS_FILE) else { return };
     let own_pids = read_own_pids();
@@ -192,8 +195,8 @@ pub(super) fn record_process(command: &mut Command) {
 }
 
 impl Restic<'_> {
-    /// SAFE-14: removes the locks of this host's dead commands, and all locks older than [`STALE_AGE`]. Returns `false`
-    /// if that is not safe at the moment.
+    /// SAFE-14: removes the locks of this host's dead commands, and all locks older than [`STALE_AGE`].
+    /// Returns `false` if that is not safe at the moment.
     pub(super) fn remove_stale_locks(&self, run: &JobRun<'_>) -> Result<bool, JobError> {
         let scan = self.scan_and_delete_own_locks(run)?;
         if !scan.has_own_stale() && !scan.has(LockState::Expired) {
@@ -217,7 +220,8 @@ impl Restic<'_> {
         Err(JobError::failed(JobFailureCause::Locked, message.to_owned()))
     }
 
-    /// Classifies all locks. If the repository is a local directory, this also deletes our own stale lock files.
+    /// Classifies all locks. If the repository is a local directory, this also deletes our own stale lock
+    /// files.
     fn scan_and_delete_own_locks(&self, run: &JobRun<'_>) -> Result<LockScan, JobError> {
         let hostname_file = "/proc/sys/kernel/hostname";
         let host = fs::read_to_string(hostname_file).map_err(|error| format!("{hostname_file}: {error}"))?;
@@ -249,8 +253,8 @@ impl Restic<'_> {
         Ok(true)
     }
 
-    /// Runs a restic command that needs a lock, and retries for about `timeout` while the repository is locked.
-    /// `on_line` gets the lines of both standard output and standard error.
+    /// Runs a restic command that needs a lock, and retries for about `timeout` while the repository is
+    /// locked. `on_line` gets the lines of both standard output and standard error.
     pub(super) fn run_when_unlocked(
         &self,
         run: &JobRun<'_>,
@@ -296,8 +300,8 @@ impl Restic<'_> {
         Ok(ids.lines().map(str::to_owned).collect())
     }
 
-    /// Reads the locks, trying each twice. Like restic, this skips those that cannot be read: locks that were released
-    /// after the listing, and the empty files of interrupted uploads.
+    /// Reads the locks, trying each twice. Like restic, this skips those that cannot be read: locks that were
+    /// released after the listing, and the empty files of interrupted uploads.
     fn read_locks(&self, ids: &[String], run: &JobRun<'_>) -> impl Iterator<Item = (String, ResticLock)> {
         let read = move |id: &String| self.query_json(&["cat", "lock", id], run);
         ids.iter().filter_map(move |id| {

@@ -1,11 +1,12 @@
-//! Holds a shared restic lock, so that no host prunes data during a restore, a restore test or a verification.
+//! Holds a shared restic lock, so that no host prunes data during a restore, a restore test or a
+//! verification.
 //!
-//! These operations consist of several commands, and restic has no command that only takes a lock. So we start one that
-//! prints a few bytes, and give it a full pipe as its output. It blocks on the write, and keeps renewing its lock until
-//! we drain the pipe.
+//! These operations consist of several commands, and restic has no command that only takes a lock. So we
+//! start one that prints a few bytes, and give it a full pipe as its output. It blocks on the write, and
+//! keeps renewing its lock until we drain the pipe.
 //!
-//! The caller does not wait for the lock, because a restore must also work if the repository is read-only or still has
-//! the lock of a dead host.
+//! The caller does not wait for the lock, because a restore must also work if the repository is read-only or
+//! still has the lock of a dead host.
 
 use std::io::{self, Read as _, Write as _};
 use std::process::{Command, Stdio};
@@ -38,15 +39,15 @@ pub(in crate::backup) struct ReadLock {
 impl ReadLock {
     /// `command` must take a shared lock, and then print something.
     pub(super) fn acquire(mut command: Command, leftover: LeftoverLock) -> Self {
-        let (release_sender, released) = channel();
+        let (release_sender, release_receiver) = channel();
         let was_refused = Arc::<AtomicBool>::default();
         let was_refused_in_thread = Arc::clone(&was_refused);
         let thread = std::thread::spawn(move || {
             while let Some(failure @ (ResticFailure::Locked | ResticFailure::Unreachable)) =
-                hold_lock(&mut command, &leftover, &released)
+                hold_lock(&mut command, &leftover, &release_receiver)
             {
                 was_refused_in_thread.fetch_or(failure == ResticFailure::Locked, Relaxed);
-                if wait_for_release(&released, RETRY_DELAY) {
+                if wait_for_release(&release_receiver, RETRY_DELAY) {
                     return;
                 }
             }
@@ -70,15 +71,15 @@ impl Drop for ReadLock {
 }
 
 /// Waits for at most `timeout`. Returns whether the [`ReadLock`] was dropped.
-fn wait_for_release(released: &Receiver<()>, timeout: Duration) -> bool {
-    released.recv_timeout(timeout) != Err(RecvTimeoutError::Timeout)
+fn wait_for_release(release_receiver: &Receiver<()>, timeout: Duration) -> bool {
+    release_receiver.recv_timeout(timeout) != Err(RecvTimeoutError::Timeout)
 }
 
 /// Runs the command until the lock is released or restic exits. Returns restic's failure, if it reported one.
 fn hold_lock(
     command: &mut Command,
     leftover: &LeftoverLock,
-    released: &Receiver<()>,
+    release_receiver: &Receiver<()>,
 ) -> Option<ResticFailure> {
     let (mut reader, mut writer) = io::pipe().ok()?;
     let pipe_capacity = fcntl(&writer, FcntlArg::F_GETPIPE_SZ).ok()?.try_into().ok()?;
@@ -87,7 +88,7 @@ fn hold_lock(
 
     let note = leftover.record();
     let mut restic = program::start(command.stdout(writer).stderr(Stdio::piped())).ok()?;
-    while !wait_for_release(released, POLL_INTERVAL) && restic.is_running() {}
+    while !wait_for_release(release_receiver, POLL_INTERVAL) && restic.is_running() {}
 
     // Draining the pipe lets restic finish its write, unlock and exit.
     reader.read_exact(&mut filler).ok()?;

@@ -1,8 +1,8 @@
 //! Restores files from a restic snapshot into a staging folder.
 //!
-//! The snapshot's file list is read first. It tells us how much space the restore needs, and afterwards the restored
-//! files are compared with it. If the repository is damaged and the operator has passed `--salvage`, a second attempt
-//! restores whatever can still be read.
+//! The snapshot's file list is read first. It tells us how much space the restore needs, and afterwards the
+//! restored files are compared with it. If the repository is damaged and the operator has passed `--salvage`,
+//! a second attempt restores whatever can still be read.
 
 mod listing;
 mod sparse;
@@ -44,8 +44,8 @@ impl Restic<'_> {
         }
     }
 
-    /// Restores everything that is readable. restic reports each file or directory that it has to skip, and prints
-    /// the number of errors when it has finished.
+    /// Restores everything that is readable. restic reports each file or directory that it has to skip, and
+    /// prints the number of errors when it has finished.
     fn salvage(&self, fetch: &FetchRequest<'_>, run: &JobRun<'_>) -> Result<FetchResult, JobError> {
         crate::leftovers::remove(&fetch.staged_path())?;
         let mut restore = self.command(&["restore", "--no-lock", &fetch.snapshot.id])?;
@@ -128,8 +128,8 @@ impl Restic<'_> {
         Ok(result?)
     }
 
-    /// Like [`Self::with_output`], for a reader that needs only the start of the output. If `read` succeeds, the exit
-    /// status is ignored. That is safe because restic verifies each blob before it writes it.
+    /// Like [`Self::with_output`], for a reader that needs only the start of the output. If `read` succeeds,
+    /// the exit status is ignored. That is safe because restic verifies each blob before it writes it.
     pub(super) fn with_output_prefix<T: Send>(
         &self,
         command: Command,
@@ -169,10 +169,12 @@ impl Restic<'_> {
     }
 }
 
-/// Returns the `--include` patterns for a restore. The last pattern that matches wins, so outer paths come first.
+/// Returns the `--include` patterns for a restore. The last pattern that matches wins, so outer paths come
+/// first.
 fn restore_patterns(fetch: &FetchRequest<'_>, sparse: &SparsePlan) -> Vec<OsString> {
     let mut patterns = Vec::new();
-    // If a requested path is itself a file for `restic dump`, restic still has to create its parent directories.
+    // If a requested path is a sparse file that will be restored with `restic dump`, `restic restore` still
+    // has to create its parent directories.
     let dumped_paths = fetch.paths().filter(|path| sparse.dumped_files().any(|file| file == path));
     let parents: BTreeSet<&Path> = dumped_paths.filter_map(Path::parent).collect();
     for parent in parents {
@@ -184,7 +186,8 @@ fn restore_patterns(fetch: &FetchRequest<'_>, sparse: &SparsePlan) -> Vec<OsStri
     patterns
 }
 
-/// Returns a pattern that matches exactly `path`, by escaping the special characters of Go's `filepath.Match`.
+/// Returns a pattern that matches exactly `path`, by escaping the special characters of Go's
+/// `filepath.Match`.
 fn include_pattern(path: &Path) -> OsString {
     let mut pattern = Vec::new();
     for &byte in path.as_os_str().as_bytes() {

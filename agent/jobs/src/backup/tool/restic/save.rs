@@ -1,7 +1,7 @@
 //! Backs up files with `restic backup`, and decides from its output whether the backup is complete.
 //!
-//! restic stores a snapshot even if it could not read some files. Such a snapshot is marked as incomplete, both by a
-//! tag and in the *ledger*, which is the cluster's own record of a backup.
+//! restic stores a snapshot even if it could not read some files. Such a snapshot is marked as incomplete,
+//! both by a tag and in the *ledger*, which is the cluster's own record of a backup.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -23,11 +23,13 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::time;
 
-/// The agent's recording of its inputs. It is never backed up, because it is large and is replaced while being read.
+/// The file in which the agent records its inputs for later replay. It is never backed up, because it is
+/// large and is replaced while being read.
 const RECORDING_PATH: &str = "/var/lib/palisade/journal/recording";
 /// restic's exit status if it created a snapshot but could not read all files.
 const EXIT_INCOMPLETE: i32 = 3;
-/// Long enough for another backup to finish pruning the same repository.
+/// How long to wait for the repository's lock. This is long enough for another backup to finish pruning the
+/// same repository.
 pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(600);
 const MAX_REPORTED_READ_ERRORS: usize = 4;
 
@@ -121,8 +123,8 @@ impl Restic<'_> {
         Ok(command)
     }
 
-    /// Tags a snapshot as incomplete, and returns the error to report. An append-only server or a lock may prevent the
-    /// tagging, which is ignored because the ledger records the failed run too.
+    /// Tags a snapshot as incomplete, and returns the error to report. An append-only server or a lock may
+    /// prevent the tagging, which is ignored because the ledger records the failed run too.
     pub(super) fn mark_incomplete(&self, id: &str, reason: &str) -> JobError {
         if let Ok(mut tag) = self.command(&["tag", "--add", INCOMPLETE_MARK, "--remove", EXPIRES_TAG, id]) {
             drop(self.with_lock_recorded(|| Ok(JobRun::for_quick_queries().query_repository(&mut tag)?.0)));
@@ -130,8 +132,9 @@ impl Restic<'_> {
         format!("the backup is incomplete: {reason}").into()
     }
 
-    /// Records in the ledger that the running backup is incomplete. This happens before restic stores the snapshot,
-    /// because the job may be killed in between. The snapshot is dated at restic's start, so it falls into this run.
+    /// Records in the ledger that the running backup is incomplete. This happens before restic stores the
+    /// snapshot, because the job may be killed in between. The ledger stores the time span of the run so far.
+    /// That span covers the snapshot, because restic dates a snapshot at its own start.
     fn record_incomplete_run(&self, started_ms: u64) {
         let run_ms = started_ms..=time::now_ms();
         // A failure is ignored, because the run is recorded again when it ends.
@@ -185,8 +188,8 @@ impl Restic<'_> {
     fn file_backup_command(&self, earlier: &[BackupSnapshot]) -> Result<Command, String> {
         let mut command = self.backup_command(earlier)?;
 
-        // By default, restic would use the newest snapshot of any cluster as the parent. Snapshots that are dated in
-        // the future have no age, and are skipped.
+        // By default, restic would use the newest snapshot of any cluster as the parent. Snapshots that are
+        // dated in the future have no age, and are skipped.
         let parent = earlier.iter().rfind(|snapshot| snapshot.age().is_some());
         if BackupLedger::read(self.backup).damage(self.backup, self).is_some() {
             // Read all files again instead of relying on data in a damaged repository.
@@ -232,8 +235,8 @@ pub(super) fn is_builtin_exclude(pattern: &str) -> bool {
     pattern.starts_with(STAGE_PREFIX) || pattern == RECORDING_PATH || SET_ASIDE_PATTERNS.contains(&pattern)
 }
 
-/// Whether the file `item` was deleted after restic had listed its directory. That does not make the backup incomplete,
-/// because a backup made a moment later would lack the file too.
+/// Whether the file `item` was deleted after restic had listed its directory. That does not make the backup
+/// incomplete, because a backup made a moment later would lack the file too.
 fn has_file_vanished(error: &Value, item: &str) -> bool {
     if let Some(errno) = error.get("Err").and_then(Value::as_i64) {
         return errno == i64::from(nix::libc::ENOENT);

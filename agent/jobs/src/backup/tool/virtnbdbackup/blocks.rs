@@ -1,7 +1,8 @@
 //! Tracks which blocks of a guest's disks contain something other than zeros.
 //!
-//! The total size of these blocks is reported as the size of a backup. Unlike the size of the backup's files, it is
-//! comparable between full and incremental backups, between image formats, and on file systems that compress.
+//! The total size of these blocks is reported as the size of a backup. Unlike the size of the backup's files,
+//! it is comparable between full and incremental backups, between image formats, and on file systems that
+//! compress.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,7 +19,8 @@ static ZERO_BLOCK: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 /// The file in a chain's folder that holds the block map of its newest backup.
 pub(super) const BLOCK_MAP_FILE: &str = "palisade-blocks";
 
-/// One bit for each block, which is set if the block has data. Keyed by the device name of the disk, such as `vda`.
+/// One bit for each block, which is set if the block has data. Keyed by the device name of the disk, such as
+/// `vda`.
 pub(super) struct BlockMap(BTreeMap<String, Vec<u8>>);
 
 /// The part of some data that falls into one block.

@@ -1,8 +1,8 @@
 //! The layout of a virtnbdbackup repository, and the rules for changing it.
 //!
-//! Each *chain* (a full backup with its increments) is a folder. Next to virtnbdbackup's own files, it has a *manifest*
-//! `palisade-N.json` for each complete backup, and the file `palisade-maker`, which names the cluster that owns the
-//! chain. Palisade never changes the chain of another cluster.
+//! Each *chain* (a full backup with its increments) is a folder. Next to virtnbdbackup's own files, it has a
+//! *manifest* `palisade-N.json` for each complete backup, and the file `palisade-maker`, which names the
+//! cluster that owns the chain. Palisade never changes the chain of another cluster.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -50,7 +50,8 @@ pub(super) struct ChainRepository<'a> {
 struct ChainOrigin {
     #[serde(flatten)]
     origin: BackupOrigin,
-    /// The name of the chain's folder. This protects a copy that an administrator keeps under another name.
+    /// The name of the chain's folder. If an administrator copies the chain under another name, this no
+    /// longer matches, so the copy is never deleted.
     chain: String,
 }
 
@@ -69,7 +70,8 @@ impl ChainRepository<'_> {
             return Ok(RepositoryIdentity::Id(id));
         }
 
-        // A directory without backups counts as missing, because it may be a mount point with nothing mounted.
+        // A directory without backups counts as missing, because it may be a mount point with nothing
+        // mounted.
         for chain in file::list_names(&self.root)? {
             if !self.backup_numbers(&chain)?.is_empty() {
                 return Ok(RepositoryIdentity::WithoutId);
@@ -122,8 +124,8 @@ impl ChainRepository<'_> {
         names.map(|name| self.folder(chain).join(name)).try_for_each(|path| check_format(&path))
     }
 
-    /// Whether a current host of this cluster started the chain. The name of the cluster is not enough, because a clone
-    /// of the cluster may be writing to the same repository.
+    /// Whether a current host of this cluster started the chain. The name of the cluster is not enough,
+    /// because a clone of the cluster may be writing to the same repository.
     pub(super) fn is_own(&self, chain: &str) -> bool {
         self.origin(chain).is_some_and(|origin| {
             origin.owner(&self.local_origin.cluster, self.machine_ids) == SnapshotOwner::Own
@@ -167,7 +169,8 @@ impl ChainRepository<'_> {
         BackupManifest::load(&self.folder(chain).join(manifest_file_name(number)))
     }
 
-    /// Derives the time and the disks of a backup from its copy of the guest's libvirt XML, if the manifest is damaged.
+    /// Derives the time and the disks of a backup from its copy of the guest's libvirt XML, if the manifest
+    /// is damaged.
     pub(super) fn recover_metadata(&self, chain: &str, number: u32) -> Option<(SystemTime, Vec<PathBuf>)> {
         let paths =
             [Some(number), None].map(|number| self.folder(chain).join(names::domain_xml_file(number)));
@@ -207,8 +210,8 @@ impl ChainRepository<'_> {
         File::open(&self.root).and_then(|root| root.sync_all()).map_err(with_path(&self.root))
     }
 
-    /// SAFE-14: returns permission to delete the chain's files. Fails unless the chain names this cluster as its
-    /// origin.
+    /// SAFE-14: returns permission to delete the chain's files. Fails unless the chain names this cluster as
+    /// its origin.
     pub(super) fn verify_ownership(&self, chain: &str) -> Result<OwnChain, String> {
         let folder = self.folder(chain);
         if self.origin(chain).is_some_and(|origin| origin.cluster == self.local_origin.cluster) {
@@ -220,8 +223,8 @@ impl ChainRepository<'_> {
 
     /// Removes a chain of this cluster, but keeps any files that an administrator has put into its folder.
     ///
-    /// The manifests are removed first, newest first, and the origin file last. So after an interruption, either the
-    /// older backups are still complete, or [`Self::remove_unfinished`] removes the rest.
+    /// The manifests are removed first, newest first, and the origin file last. So after an interruption,
+    /// either the older backups are still complete, or [`Self::remove_unfinished`] removes the rest.
     pub(super) fn remove(&self, chain: &str) -> Result<(), String> {
         let folder = self.folder(chain);
         self.check_formats(chain)?;
@@ -230,7 +233,8 @@ impl ChainRepository<'_> {
 
         let xml_files: Vec<_> =
             names.iter().filter(|name| names::is_domain_xml_file(name)).cloned().collect();
-        // Only the libvirt XML tells the names of the boot files. If it is unreadable, they are kept.
+        // The names of the saved firmware and kernel files are only known from the libvirt XML. If the XML is
+        // unreadable, those files are kept.
         let boot_files_in =
             |name| backup_xml::boot_files(&fs::read_to_string(folder.join(name)).unwrap_or_default());
         let mut boot_files: Vec<String> = xml_files.iter().flat_map(boot_files_in).collect();
@@ -249,20 +253,21 @@ impl ChainRepository<'_> {
                 .map(str::to_owned),
         );
 
-        let first_files = manifests
+        let manifests_and_data = manifests
             .chain(data_files.cloned())
             .chain(checkpoints.map(|name| format!("{CHECKPOINTS_FOLDER}/{name}")));
-        first_files
+        manifests_and_data
             .chain(xml_files)
             .chain(bookkeeping_files)
             .try_for_each(|name| own_chain.remove_named(&name))?;
-        // Both fail if other files are left.
+        // These removals fail, as intended, if an administrator's files remain.
         drop(remove_empty_folder(&folder.join(CHECKPOINTS_FOLDER)));
         drop(remove_empty_folder(&folder));
         Ok(())
     }
 
-    /// Removes the leftovers of this cluster's failed backups: chains without any manifest, and partial files.
+    /// Removes the leftovers of this cluster's failed backups: chains without any manifest, and partial
+    /// files.
     pub(super) fn remove_unfinished(&self) -> Result<(), String> {
         for chain in self.chain_names()?.iter().filter(|chain| self.is_own(chain)) {
             let folder = self.folder(chain);
@@ -301,7 +306,8 @@ fn manifest_numbers(names: &[String]) -> Vec<u32> {
     numbers
 }
 
-/// Unlike [`file::list_names`], this fails for a missing folder, because its file system may not be mounted.
+/// Lists the names in a folder. Unlike [`file::list_names`], this fails for a missing folder, because its
+/// file system may not be mounted.
 fn list_existing_folder(folder: &Path) -> Result<Vec<String>, String> {
     file::entries(folder).map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }

@@ -1,7 +1,7 @@
 //! Fills the second repository with copies of the backups in the first.
 //!
-//! A guest has only one sequence of checkpoints. If each repository made its own backups, each would break the other's
-//! chain, and every backup would have to be a full one.
+//! A guest has only one sequence of checkpoints. If each repository made its own backups, each would break
+//! the other's chain, and every backup would have to be a full one.
 
 use std::process::Command;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use crate::run::JobRun;
 use crate::with_path;
 
 impl VirtNbdBackup<'_> {
-    /// Chooses the backup to copy from the `first` repository. Returns `None` if the guest has to be saved directly,
-    /// for example because the first repository is unreachable or its backup has failed.
+    /// Chooses the backup to copy from the `first` repository. Returns `None` if the guest has to be saved
+    /// directly, for example because the first repository is unreachable or its backup has failed.
     pub(super) fn backup_to_copy(
         &self,
         first: &Self,
@@ -29,8 +29,9 @@ impl VirtNbdBackup<'_> {
             return Some(saved);
         }
 
-        // This run made no backup in the first repository, which may just not have been due. Saving the guest would end
-        // the chain there, so its newest backup is copied if that is recent enough.
+        // This run made no backup in the first repository, perhaps because none was due there. Saving the
+        // guest directly would break the first repository's chain, so that repository's newest backup is
+        // copied instead if it is recent enough.
         let snapshots = first.snapshots(run).ok()?;
         if run.is_requested_by_operator {
             return None;
@@ -51,7 +52,8 @@ impl VirtNbdBackup<'_> {
         if manifest.checksums.is_empty() { None } else { Some(newest.id) }
     }
 
-    /// Copies a backup, and the backups of its chain that this repository has missed. Damaged copies are replaced.
+    /// Copies a backup, and the backups of its chain that this repository has missed. Damaged copies are
+    /// replaced.
     pub(super) fn copy_backup(
         &self,
         first: &Self,

@@ -1,8 +1,8 @@
 //! Checks that the files of a chain are unchanged since they were written.
 //!
-//! An increment must not build on a damaged file, but reading the whole chain before each backup would take too long.
-//! So this host remembers the files that it has found intact, until their metadata changes or a restore reports damage.
-//! In addition, a daily verification reads a part of the repository.
+//! An increment must not build on a damaged file, but reading the whole chain before each backup would take
+//! too long. So this host remembers the files that it has found intact, until their metadata changes or a
+//! restore reports damage. In addition, a daily verification reads a part of the repository.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -39,8 +39,8 @@ impl IntactFiles {
         Self { list_path, previous: previous.unwrap_or_default(), confirmed: BTreeSet::new() }
     }
 
-    /// Checks one file of a backup. The inner error means that the file is damaged, and the outer one that the job was
-    /// stopped before it could tell.
+    /// Checks one file of a backup. The inner error means that the file is damaged, and the outer one that
+    /// the job was stopped before it could tell.
     pub(super) fn check(
         &mut self,
         manifest: &BackupManifest,
@@ -57,7 +57,8 @@ impl IntactFiles {
             return Ok(Ok(()));
         }
 
-        // The reader returns its own errors and those of the callback alike, so the latter are kept separately.
+        // `read` returns errors of the file and errors of the callback in the same way. The callback's error
+        // is stored here, so that an interrupted job is not mistaken for a damaged file.
         let mut interruption = None;
         let result = manifest.check_size(folder, name).map_err(JobError::from).and_then(|()| {
             let mut on_chunk = progress_callback(&path, run);
@@ -95,7 +96,8 @@ impl IntactFiles {
     }
 }
 
-/// Returns a text that changes whenever the file is modified. It includes the ctime, which programs cannot set.
+/// Returns a text that changes whenever the file is modified. It includes the ctime, which programs cannot
+/// set.
 fn fingerprint(path: &Path, checksum: &FileChecksum) -> Option<String> {
     let metadata = fs::metadata(path).ok()?;
     let times = [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()]
@@ -103,13 +105,13 @@ fn fingerprint(path: &Path, checksum: &FileChecksum) -> Option<String> {
     Some(format!("{} {} {} [{}]", checksum.sha256, metadata.len(), metadata.ino(), times.join(", ")))
 }
 
-/// Returns a function to call for each chunk that is read from `path`. It reports progress, so that the job is not
-/// considered hung, and fails if the job has to stop.
+/// Returns a function to call for each chunk that is read from `path`. It reports progress, so that the job
+/// is not considered hung, and fails if the job has to stop.
 pub(super) fn progress_callback<'a>(
     path: &Path,
     run: &'a JobRun<'_>,
 ) -> impl FnMut() -> Result<(), JobError> + use<'a> {
-    /// Reports are rare because each one writes a file.
+    /// Progress is reported only this often, because each report writes a file.
     const CHUNKS_PER_REPORT: u64 = 256;
     let total_bytes = fs::metadata(path).map_or(0, |metadata| metadata.len());
     let mut chunk_count = 0;
@@ -127,8 +129,8 @@ pub(super) fn progress_callback<'a>(
     }
 }
 
-/// Checks that each backup has all its files, and reads those in one of the [`VERIFY_PARTS`], or all if `part` is
-/// `None`. Returns whether anything was read.
+/// Checks that each backup has all its files, and reads those in one of the [`VERIFY_PARTS`], or all if
+/// `part` is `None`. Returns whether anything was read.
 pub(super) fn verify(
     chains: &ChainRepository<'_>,
     part: Option<u64>,
@@ -155,7 +157,8 @@ pub(super) fn verify(
     Ok(has_read)
 }
 
-/// Returns the names of the files that a backup needs. Those with disk data come with their place in the chain.
+/// Returns the names of the files that a backup needs. Those with disk data come with their place in the
+/// chain.
 fn needed_files(
     manifest: &BackupManifest,
     folder: &Path,
@@ -170,7 +173,8 @@ fn needed_files(
     Ok(files)
 }
 
-/// Checks the size of a file, and also its content if the file belongs to `part`. Returns whether the file was read.
+/// Checks the size of a file, and also its content if the file belongs to `part`. Returns whether the file
+/// was read.
 fn verify_file(
     manifest: &BackupManifest,
     folder: &Path,
@@ -195,7 +199,8 @@ fn verify_file(
     let checksum = reader.read(&mut |_| run.pause(Duration::ZERO))?;
     manifest.check_checksum(folder, name, &checksum)?;
 
-    // A manifest of release 0.3.0 has no checksums, so the first one is saved next to the file.
+    // A manifest of release 0.3.0 has no checksums, so the checksum from the first verification is saved next
+    // to the file.
     if recorded_sha256.is_none() {
         let checksum_path = path.with_added_extension("sha256");
         fs::write(&checksum_path, checksum.sha256).map_err(with_path(&checksum_path))?;

@@ -1,7 +1,7 @@
 //! The manifest `palisade-N.json`, which Palisade writes once a backup is complete.
 //!
-//! virtnbdbackup records neither whether a backup is complete nor which files it needs. The manifest does both, and has
-//! a checksum for each file.
+//! virtnbdbackup records neither whether a backup is complete nor which files it needs. The manifest does
+//! both, and has a checksum for each file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,7 +19,8 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::time;
 
-/// SAFE-12: bounds the work that a damaged manifest can cause. One backup per minute takes two years to get here.
+/// SAFE-12: bounds the work that a damaged manifest can cause. One backup per minute takes two years to get
+/// here.
 const MAX_CHAIN_LENGTH: u32 = 1 << 20;
 
 /// Describes a complete backup. Manifests of release 0.3.0 lack the fields that have a default.
@@ -85,8 +86,8 @@ impl BackupManifest {
         time::parse(&self.time)
     }
 
-    /// Returns the backup's position in its chain. The manifest's file name may have a lower number, if release 0.3.0
-    /// copied the backup to a second repository.
+    /// Returns the backup's position in its chain. The manifest's file name may have a lower number, if
+    /// release 0.3.0 copied the backup to a second repository.
     pub(super) fn number(&self) -> u32 {
         names::parse_domain_xml_number(&self.domain_xml_file).unwrap_or(0)
     }
@@ -112,8 +113,8 @@ impl BackupManifest {
         Ok(disk.ok_or_else(|| damage_failure(&path, &format!("it has no disk {target}")))?)
     }
 
-    /// Returns the files of a disk, oldest first. They are derived from the backup's number, so that a missing file is
-    /// noticed and file times do not matter.
+    /// Returns the files of a disk, oldest first. They are derived from the backup's number, so that a
+    /// missing file is noticed and file times do not matter.
     pub(super) fn layers(&self, disk: &WritableDisk) -> Vec<DiskLayer> {
         match names::parse_domain_xml_number(&self.domain_xml_file) {
             Some(last) => (0..=last).map(|number| names::disk_layer(disk, Some(number))).collect(),
@@ -133,8 +134,8 @@ impl BackupManifest {
         }
     }
 
-    /// Returns the expected SHA-256 of a file. For a backup by release 0.3.0, the first verification stores it in a
-    /// separate file.
+    /// Returns the expected SHA-256 of a file. For a backup by release 0.3.0, the first verification stores
+    /// it in a separate file.
     pub(super) fn recorded_sha256(&self, folder: &Path, name: &str) -> Option<String> {
         if let Some(checksum) = self.checksums.get(name) {
             return Some(checksum.sha256.clone());

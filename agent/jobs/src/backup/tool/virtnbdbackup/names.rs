@@ -1,15 +1,15 @@
 //! The names that virtnbdbackup gives to its files.
 //!
-//! Most names contain the backup's libvirt checkpoint, which the functions here take as a number. A backup without a
-//! checkpoint (`None`) is a *copy*, on which no increment can build. A file with any other name was added by hand, and
-//! is never deleted.
+//! Most names contain the backup's libvirt checkpoint, which the functions here take as a number. A backup
+//! without a checkpoint (`None`) is a *copy*, on which no increment can build. A file with any other name was
+//! added by hand, and is never deleted.
 
 use palisade_libvirt::backup_xml::WritableDisk;
 
 use super::stream::DiskLayer;
 use crate::backup::guest::bitmaps::checkpoint_name;
 
-/// Replaces the name of the checkpoint if a backup has none.
+/// The label that stands in for the checkpoint's name if a backup has none.
 const COPY_LABEL: &str = "copy";
 
 fn checkpoint_label(number: Option<u32>) -> String {

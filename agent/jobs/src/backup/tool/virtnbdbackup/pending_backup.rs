@@ -1,7 +1,7 @@
 //! A backup that is being made, and the check that completes it.
 //!
-//! The exit status of virtnbdbackup is not trusted. A backup counts as complete only after all its new files have been
-//! read back, which also yields the checksums for its manifest.
+//! The exit status of virtnbdbackup is not trusted. A backup counts as complete only after all its new files
+//! have been read back, which also yields the checksums for its manifest.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -66,7 +66,8 @@ impl PendingBackup {
         let xml_and_state =
             [self.manifest.domain_xml_file.clone(), names::state_file(self.checkpoint_number)];
         for name in image_infos.chain(boot_files).chain(xml_and_state) {
-            // Some of these files are optional. If it is unclear whether one exists, reading it reports the error.
+            // Some of these files are optional. If it is unclear whether one exists, reading it reports the
+            // error.
             let path = folder.join(&name);
             if path.try_exists().unwrap_or(true) {
                 checksums.insert(name, checksum_file(&path, run)?);
@@ -82,7 +83,8 @@ impl PendingBackup {
         Ok(())
     }
 
-    /// Reads the new file of a disk, and updates the block map and the manifest. Returns the file's name and checksum.
+    /// Reads the new file of a disk, and updates the block map and the manifest. Returns the file's name and
+    /// checksum.
     fn read_back_disk(
         &mut self,
         disk: &WritableDisk,

@@ -1,7 +1,7 @@
 //! Restores one disk by applying the files of its chain in order.
 //!
-//! virtnbdrestore is not used, because it exits with status 0 after a damaged file, orders the increments by their file
-//! times, fills the holes of an image, and writes missing firmware files to their live paths.
+//! virtnbdrestore is not used, because it exits with status 0 after a damaged file, orders the increments by
+//! their file times, fills the holes of an image, and writes missing firmware files to their live paths.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,8 @@ use crate::backup::guest::image::ImageWriter;
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// Restores the saved `disk` to `image_path`, in the format of `restored`. After an error, the image is not usable.
+/// Restores the saved `disk` to `image_path`, in the format of `restored`. After an error, the image is not
+/// usable.
 pub(super) fn restore_disk(
     folder: &Path,
     manifest: &BackupManifest,
@@ -45,7 +46,8 @@ pub(super) fn restore_disk(
     let mut image = ImageWriter::create(image_path, restored, bytes, &options, socket, run)?;
 
     for (index, layer) in layers.iter().enumerate() {
-        // Release 0.3.0 continued a chain after a resize. Data beyond the smallest later size was discarded.
+        // Release 0.3.0 continued a chain after the disk was resized. If the disk shrank later, this layer's
+        // data beyond the smaller size must not be restored.
         let end = disk_sizes.iter().skip(index).copied().fold(bytes, u64::min);
         let mut writer = LayerWriter { image: &mut image, end, is_first_layer: index == 0 };
         let checksum = LayerReader::open(&folder.join(&layer.file_name), layer)?.read(&mut |extent| {
@@ -108,8 +110,8 @@ impl LayerWriter<'_> {
     }
 }
 
-/// Returns the `qemu-img create` options that reproduce the saved qcow2 image, as far as its settings are known. The
-/// saved image's backing file and separate data file are not reproduced.
+/// Returns the `qemu-img create` options that reproduce the saved qcow2 image, as far as its settings are
+/// known. The saved image's backing file and separate data file are not reproduced.
 fn qcow2_options(folder: &Path, manifest: &BackupManifest, disk: &WritableDisk) -> Vec<String> {
     let name =
         names::image_info_file(&disk.target, names::parse_domain_xml_number(&manifest.domain_xml_file));

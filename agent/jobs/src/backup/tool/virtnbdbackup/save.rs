@@ -1,8 +1,9 @@
 //! Backs up a running guest with virtnbdbackup, and decides between a full and an incremental backup.
 //!
-//! An increment contains the blocks that QEMU's dirty bitmaps report as changed. It is only correct if the bitmaps
-//! started at the last backup of an intact chain. So each successful backup leaves a *mark* with its id in the guest's
-//! QEMU process. If the mark is missing or anything else is in doubt, a full backup starts a new chain.
+//! An increment contains the blocks that QEMU's dirty bitmaps report as changed. It is only correct if the
+//! bitmaps started at the last backup of an intact chain. So each successful backup leaves a *mark* with its
+//! id in the guest's QEMU process. If the mark is missing or anything else is in doubt, a full backup starts
+//! a new chain.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -60,7 +61,7 @@ impl VirtNbdBackup<'_> {
         guest::check_no_backup_job(self.domain)?;
         let guest = RunningGuest::read(self.domain, run)?;
 
-        let mut next = match self.plan_backup(&guest, earlier, &mut intact, run)? {
+        let mut pending = match self.plan_backup(&guest, earlier, &mut intact, run)? {
             BackupPlan::Increment(increment) => *increment,
             BackupPlan::Full { reason } => {
                 eprintln!("making a full backup, because {reason}");
@@ -74,23 +75,24 @@ impl VirtNbdBackup<'_> {
             }
         };
 
-        chains.create_chain(&next.chain)?;
-        // Whatever goes wrong from here on, the next backup is a full one.
+        chains.create_chain(&pending.chain)?;
+        // The marks are removed first, so that the next backup is a full one if this one fails.
         guest.remove_marks(run)?;
-        if next.checkpoint_number == Some(0) {
+        if pending.checkpoint_number == Some(0) {
             guest.remove_checkpoints(run)?;
         }
 
-        let folder = chains.folder(&next.chain);
-        let number = next.checkpoint_number.unwrap_or(0);
-        let id = format!("{}/{number}", next.chain);
+        let folder = chains.folder(&pending.chain);
+        let number = pending.checkpoint_number.unwrap_or(0);
+        let id = format!("{}/{number}", pending.chain);
         let bytes_before = bytes_in(&folder);
-        next.manifest.time =
+        pending.manifest.time =
             humantime::format_rfc3339_millis(SystemTime::now().max(SystemTime::UNIX_EPOCH)).to_string();
-        // The state is captured now but written later, because virtnbdbackup needs an empty folder for a full backup.
+        // The state is captured now but written later, because virtnbdbackup needs an empty folder for a full
+        // backup.
         let state = palisade_guests::backup::capture_state(self.domain)?;
-        self.run_virtnbdbackup(&guest, next.checkpoint_number, &folder, run)?;
-        next.add_state(state, &folder)?;
+        self.run_virtnbdbackup(&guest, pending.checkpoint_number, &folder, run)?;
+        pending.add_state(state, &folder)?;
 
         let guest_after = RunningGuest::read(self.domain, run)?;
         if !guest_after.has_same_process_and_disks(&guest) {
@@ -98,17 +100,17 @@ impl VirtNbdBackup<'_> {
                 .to_owned()
                 .into());
         }
-        if let Some(number) = next.checkpoint_number {
+        if let Some(number) = pending.checkpoint_number {
             guest_after.mark_backup(&id, number, run)?;
         }
 
-        next.read_back(&guest, &folder, &mut intact, run)?;
-        next.blocks.store(&folder)?;
-        chains.add_manifest(&next.chain, number, &next.manifest)?;
+        pending.read_back(&guest, &folder, &mut intact, run)?;
+        pending.blocks.store(&folder)?;
+        chains.add_manifest(&pending.chain, number, &pending.manifest)?;
         intact.store();
         Ok(SavedBackup {
             id,
-            bytes: next.manifest.bytes,
+            bytes: pending.manifest.bytes,
             added_bytes: Some(bytes_in(&folder).saturating_sub(bytes_before)),
             ..SavedBackup::default()
         })
@@ -122,21 +124,22 @@ impl VirtNbdBackup<'_> {
         intact: &mut IntactFiles,
         run: &JobRun<'_>,
     ) -> Result<BackupPlan, JobError> {
-        let next = match self.next_increment(guest, earlier) {
-            Ok(next) => next,
+        let pending = match self.next_increment(guest, earlier) {
+            Ok(pending) => pending,
             Err(reason) => return Ok(BackupPlan::Full { reason }),
         };
-        let folder = self.chains().folder(&next.chain);
-        for name in &next.manifest.files {
-            if let Err(damage) = intact.check(&next.manifest, &folder, name, run)? {
+        let folder = self.chains().folder(&pending.chain);
+        for name in &pending.manifest.files {
+            if let Err(damage) = intact.check(&pending.manifest, &folder, name, run)? {
                 return Ok(BackupPlan::Full { reason: damage.message });
             }
         }
-        Ok(BackupPlan::Increment(Box::new(next)))
+        Ok(BackupPlan::Increment(Box::new(pending)))
     }
 
-    /// Returns the increment that follows the last backup, or the reason why there can be none. The guest's mark
-    /// identifies that backup, so neither a wrong clock nor a changed repository can lead to the wrong one.
+    /// Returns the increment that follows the last backup, or the reason why there can be none. The last
+    /// backup is identified by the guest's mark, so a wrong clock or a replaced repository cannot cause the
+    /// increment to build on a different backup.
     fn next_increment(
         &self,
         guest: &RunningGuest<'_>,
@@ -158,7 +161,8 @@ impl VirtNbdBackup<'_> {
 
         let chain_snapshots: Vec<_> =
             earlier.iter().filter(|snapshot| snapshot.chain.as_deref() == Some(chain)).cloned().collect();
-        // A backup from the future means that the clock was set back, which could keep the chain from ever ageing.
+        // A backup from the future means that the clock was set back, which could keep the chain from ever
+        // ageing.
         let has_future_backup = chain_snapshots.iter().any(|snapshot| snapshot.age().is_none());
         if needs_full(&chain_snapshots, self.full_every) || has_future_backup {
             return Err(
@@ -190,7 +194,8 @@ impl VirtNbdBackup<'_> {
         })
     }
 
-    /// Reads the list from which virtnbdbackup takes the parent of an increment. An unreadable list counts as empty.
+    /// Reads the list from which virtnbdbackup takes the parent of an increment. An unreadable list counts as
+    /// empty.
     fn read_checkpoint_list(&self, folder: &Path) -> Vec<String> {
         let json = fs::read(folder.join(format!("{}.cpt", libvirt_name(self.domain)))).unwrap_or_default();
         serde_json::from_slice(&json).unwrap_or_default()
@@ -236,9 +241,9 @@ impl VirtNbdBackup<'_> {
         let bytes_before = bytes_in(folder);
         GuestBackupGuard::run_guarded(self.domain, &guest.disk_sizes, &scratch, run, |guard| {
             let exit = run.run_polling(&mut command, &mut |_| {}, &mut || {
-                guard.note_repository_answer(run)?;
-                // This write blocks if the repository hangs, which the guard then notices. An error is ignored, because
-                // virtnbdbackup reports it too.
+                guard.record_repository_response(run)?;
+                // This write blocks if the repository hangs, which the guard then notices. An error is
+                // ignored, because virtnbdbackup reports it too.
                 drop(File::open(folder).and_then(|folder| folder.set_modified(SystemTime::now())));
                 run.report_progress(SAVING_STEP, bytes_in(folder).saturating_sub(bytes_before), total_bytes);
                 Ok(())
@@ -261,8 +266,8 @@ pub(super) fn is_disk_full(folder: &Path) -> bool {
     statvfs(folder).is_ok_and(|disk| disk.blocks_available() < MIN_FREE_BLOCKS)
 }
 
-/// Looks for the cause of a failure in virtnbdbackup's newest log file. Its exit status is 1 for every error, and the
-/// last lines of its output rarely show the cause.
+/// Looks for the cause of a failure in virtnbdbackup's newest log file. Its exit status is 1 for every error,
+/// and the last lines of its output rarely show the cause.
 fn diagnose_failure(folder: &Path) -> Option<JobFailure> {
     if is_disk_full(folder) {
         let text = format!("no room in {}. Free some space, or keep fewer backups", folder.display());

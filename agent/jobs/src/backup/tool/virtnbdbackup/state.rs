@@ -39,7 +39,8 @@ impl VirtNbdBackup<'_> {
         run: &JobRun<'_>,
     ) -> Result<(), JobError> {
         let bytes = match fetch.guest_state {
-            // Use what was validated when the restore was planned, because the repository may have changed since.
+            // Use what was validated when the restore was planned, because the repository may have changed
+            // since.
             Some(validated) => validated.to_vec(),
             None if fetch.guest_placement.is_some() => {
                 return Err("the backup has changed. Run the command again".to_owned().into());

@@ -1,9 +1,9 @@
 //! Reads the files in which virtnbdbackup stores a disk, and computes their checksums.
 //!
-//! Each such file is a *layer*: a full backup, or an increment on top of the previous layer. It is either a raw image
-//! or a stream of *frames* (see `sparsestream/types.py` in virtnbdbackup). A stream has a `meta` frame with a JSON
-//! header, then `data` and `zero` frames, and a final `stop` frame. It counts as intact only after it has been read to
-//! its end.
+//! Each such file is a *layer*: a full backup, or an increment on top of the previous layer. It is either a
+//! raw image or a stream of *frames* (see `sparsestream/types.py` in virtnbdbackup). A stream has a `meta`
+//! frame with a JSON header, then `data` and `zero` frames, and a final `stop` frame. It counts as intact
+//! only after it has been read to its end.
 
 use std::fs::File;
 use std::io::{BufReader, ErrorKind, Read};

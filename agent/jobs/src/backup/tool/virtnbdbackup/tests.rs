@@ -28,7 +28,8 @@ fn repository<'a>(root: &Path, own: &'a BackupOrigin) -> ChainRepository<'a> {
     }
 }
 
-/// Writes a chain in the format of release 0.3.0. The disk shrinks and then grows, and its first MiB is zeroed.
+/// Writes a chain in the format of release 0.3.0. The disk shrinks and then grows, and its first MiB is
+/// zeroed.
 fn write_legacy_chain(chains: &ChainRepository<'_>, chain: &str) -> BackupManifest {
     let folder = chains.folder(chain);
     let mut manifest = BackupManifest::default();

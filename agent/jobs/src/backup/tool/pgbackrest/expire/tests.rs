@@ -18,7 +18,7 @@ const WEEK_HOURS: u64 = 7 * 24;
 const SEGMENT_BYTES: u64 = 16 << 20;
 
 #[test]
-fn wal_is_deleted_only_before_a_deleted_backup_and_never_for_a_needed_one() {
+fn wal_is_kept_from_the_newest_deleted_or_oldest_needed_backup_onwards() {
     let fulls = ["b", "d", "f", "h"];
     assert_eq!(full_backups_keeping_wal(&fulls, "a", &["h"]), 4);
     assert_eq!(full_backups_keeping_wal(&fulls, "c", &["h"]), 3);
@@ -34,7 +34,7 @@ enum Event {
     /// A restore to an earlier time. The backup that follows it may fail.
     Restore {
         hours_back: u64,
-        is_saved: bool,
+        is_followed_by_backup: bool,
     },
 }
 
@@ -43,7 +43,8 @@ struct Simulation {
     backup: LocalBackup,
     ledger: BackupLedger,
     timelines: Timelines,
-    /// For each hour, the end of the WAL and the earlier hour whose data it continues.
+    /// For each hour, the end of the WAL and the *parent* hour, whose data the database started from. That is
+    /// the previous hour, except after a restore.
     hours: Vec<(WalPoint, u64)>,
     /// The backups in the repository, each with the hour in which it was made.
     stored: Vec<(u64, BackupSnapshot)>,
@@ -143,7 +144,8 @@ impl Simulation {
     fn check_guarantees(&self) {
         let stored: std::collections::BTreeSet<u64> = self.stored.iter().map(|(hour, _)| *hour).collect();
         let first = self.now().saturating_sub(WEEK_HOURS);
-        // Every other hour in the window continues one of these, so it can be restored if they can.
+        // Only hours whose parent lies before the recovery window are checked. All other hours in the window
+        // descend from one of those, and can be restored if it can.
         for wanted in (first..=self.now()).filter(|hour| self.hours[*hour as usize].1 < first) {
             let mut hour = wanted;
             while !stored.contains(&hour) {
@@ -166,7 +168,7 @@ fn events() -> impl Strategy<Value = Event> {
         80 => Just(Event::Scheduled),
         8 => Just(Event::Manual),
         1 => Just(Event::Pinned),
-        8 => (1..WEEK_HOURS, any::<bool>()).prop_map(|(hours_back, is_saved)| Event::Restore { hours_back, is_saved }),
+        8 => (1..WEEK_HOURS, any::<bool>()).prop_map(|(hours_back, is_followed_by_backup)| Event::Restore { hours_back, is_followed_by_backup }),
     ]
 }
 
@@ -191,9 +193,9 @@ proptest! {
                 Event::Scheduled => simulation.save(None),
                 Event::Manual => simulation.save(Some((RetentionHold::Manual, WEEK_HOURS))),
                 Event::Pinned => simulation.save(Some((RetentionHold::Pinned(String::new()), 1000 * WEEK_HOURS))),
-                Event::Restore { hours_back, is_saved } => {
+                Event::Restore { hours_back, is_followed_by_backup } => {
                     simulation.restore(simulation.now().saturating_sub(hours_back));
-                    if is_saved {
+                    if is_followed_by_backup {
                         simulation.save(None);
                     }
                 }

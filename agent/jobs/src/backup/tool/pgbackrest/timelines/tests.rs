@@ -9,7 +9,8 @@ fn point(timeline: u32, lsn: &str) -> WalPoint {
     WalPoint { timeline, position: parse_position(lsn).unwrap() }
 }
 
-/// Builds four timelines: the original, a failover, a restore with the given `reason`, and a promotion of that data.
+/// Builds four timelines: the original, a failover, a restore with the given `reason`, and a promotion of
+/// that data.
 fn timelines_after_restore(reason: &str) -> Timelines {
     let mut timelines = Timelines::default();
     timelines.add_history_file(

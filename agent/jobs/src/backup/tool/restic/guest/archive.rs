@@ -1,11 +1,12 @@
-//! The archive `guest.tar` in a snapshot of a virtual machine, and the reading of the disks that it describes.
+//! The archive `guest.tar` in a snapshot of a virtual machine, and the reading of the disks that it
+//! describes.
 //!
 //! The archive starts with the *header*, which consists of `guest.json` (the manifest) and `state.json`.
 //!
-//! - In format 2, the archive contains nothing else. Each disk is stored next to it as files of a fixed size, called
-//!   *pieces*.
-//! - In format 1, which is now only read, a raw image of each disk follows, such as `vda.raw`. The images may be
-//!   separated by padding, and followed by a copy of the header.
+//! - In format 2, the archive contains nothing else. Each disk is stored next to it as files of a fixed
+//!   size, called *pieces*.
+//! - In format 1, which is now only read, a raw image of each disk follows, such as `vda.raw`. The images
+//!   may be separated by padding, and followed by a copy of the header.
 
 use std::io::{self, Read};
 use std::ops::Range;
@@ -19,7 +20,8 @@ use super::pieces;
 use crate::backup::guest::restore::FileOwnership;
 
 pub(super) const ARCHIVE_FILE: &str = "/guest.tar";
-/// A copy of the archive. Its name sorts after the disks, so restic stores it in another pack file than the original.
+/// A copy of the archive. Its name sorts after the disks, so restic stores it in a different pack file from
+/// the original.
 pub(super) const HEADER_COPY_FILE: &str = "/zz-copy-of-guest.tar";
 const MANIFEST_ENTRY: &str = "guest.json";
 const STATE_ENTRY: &str = "state.json";
@@ -64,7 +66,7 @@ pub(super) struct SavedDisk {
     pub(super) path: PathBuf,
     pub(super) bytes: u64,
     pub(super) ownership: Option<FileOwnership>,
-    /// The numbers of the stored pieces, in ascending order. All other pieces are zeros. `None` in format 1.
+    /// The indices of the stored pieces, in ascending order. All other pieces are zeros. `None` in format 1.
     #[serde(default)]
     pub(super) pieces: Option<Vec<Range<u64>>>,
 }
@@ -101,8 +103,8 @@ impl SavedDisk {
         ranges.map(|range| range.end - range.start).sum()
     }
 
-    /// Returns the names of the disk's entries in the dump of [`Self::dump_path`], each with its byte range on the
-    /// disk.
+    /// Returns the names of the disk's entries in the dump of [`Self::dump_path`], each with its byte range
+    /// on the disk.
     fn entries(&self) -> Vec<(String, Range<u64>)> {
         let Some(ranges) = &self.pieces else { return vec![(format!("{}.raw", self.target), 0..self.bytes)] };
         let entry =
@@ -151,8 +153,8 @@ impl ArchiveHeader {
         Ok(Self { manifest, guest_state, encoded_bytes })
     }
 
-    /// Searches backwards for the copy of the header in an archive of format 1. Returns `None` if the copy is missing
-    /// or damaged.
+    /// Searches backwards for the copy of the header in an archive of format 1. Returns `None` if the copy is
+    /// missing or damaged.
     pub(super) fn read_trailing_copy(read: ReadAt<'_>, archive_bytes: u64) -> Option<Self> {
         let max_blocks = (MAX_HEADER_ENTRY_BYTES / TAR_BLOCK_BYTES) as usize;
         let mut block = [0; TAR_BLOCK_BYTES as usize];
@@ -332,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn the_manifest_format_is_stable_and_a_missing_or_short_piece_is_an_error() {
+    fn format_2_round_trips_and_rejects_missing_or_short_pieces() {
         let golden = r#"{"format":2,"description":"","state":"/s","disks":[{"target":"vda","path":"/d","bytes":8388612,"ownership":null,"pieces":[{"start":2,"end":3}]}],"gap_bytes":0}"#;
         let archive = build_archive(&[(MANIFEST_ENTRY, golden.as_bytes()), (STATE_ENTRY, b"{}")]).unwrap();
         let header = ArchiveHeader::read(archive.as_slice()).unwrap();

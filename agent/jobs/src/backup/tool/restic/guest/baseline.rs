@@ -1,7 +1,9 @@
-//! Remembers the previous backup of a virtual machine, so that the next one can skip unchanged pieces of its disks.
+//! Remembers the previous backup of a virtual machine, so that the next one can skip unchanged pieces of its
+//! disks.
 //!
-//! The *baseline* is a local file that lists the pieces which were presented to restic. A unique token ties it to the
-//! resulting snapshot and to QEMU's dirty bitmaps. A backup skips pieces only if all three carry the same token.
+//! restic sees each disk as many files of a fixed size, called *pieces*. The *baseline* is a local file that
+//! lists the pieces of the previous backup. A unique token ties the baseline to the resulting snapshot and to
+//! QEMU's dirty bitmaps. A backup skips pieces only if all three carry the same token.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,7 +27,8 @@ const FULL_READ_INTERVAL_S: u64 = 7 * 24 * 3600;
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct BackupBaseline {
     pub(super) token: String,
-    /// The modification time given to the pieces that were new or changed in this backup, as a Unix timestamp.
+    /// The modification time given to the pieces that were new or changed in this backup, as a Unix
+    /// timestamp.
     pub(super) time_s: u64,
     /// The `time_s` of the last backup that read all pieces. Zero forces the next backup to do so.
     #[serde(rename = "full_read_s")]
@@ -45,8 +48,8 @@ fn baseline_path(restic: &Restic<'_>) -> PathBuf {
 }
 
 impl BackupBaseline {
-    /// Reads the baseline and deletes its file, so that a failed backup leaves none behind. Returns an empty baseline
-    /// unless the stored one belongs to `parent`, and that snapshot is complete.
+    /// Reads the baseline and deletes its file, so that a failed backup leaves none behind. Returns an empty
+    /// baseline unless the stored one belongs to `parent`, and that snapshot is complete.
     pub(super) fn take(restic: &Restic<'_>, parent: Option<&BackupSnapshot>) -> Result<Self, String> {
         let path = baseline_path(restic);
         // An unreadable baseline only means that all pieces are read.

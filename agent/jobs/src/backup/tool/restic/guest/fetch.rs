@@ -1,8 +1,9 @@
-//! Fetches the pieces of a saved disk with `restic restore`, which is fast because it downloads pack files in parallel.
+//! Fetches the pieces of a saved disk with `restic restore`, which is fast because it downloads pack files in
+//! parallel.
 //!
-//! A disk is stored as files of a fixed size, called *pieces*. restic restores them into a FUSE directory, which
-//! forwards each write to the right offset of the disk. So the pieces need no space of their own, and the data is
-//! written once.
+//! A disk is stored as files of a fixed size, called *pieces*. restic restores them into a FUSE directory,
+//! which forwards each write to the right offset of the disk. So the pieces need no space of their own, and
+//! the data is written once.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -25,8 +26,8 @@ struct ReceivedData {
     bytes: u64,
 }
 
-/// Passes the stored data of `disk` to `on_data` in any order, together with its offset on the disk. The rest of the
-/// disk is zeros. Progress is reported under the name `step`.
+/// Passes the stored data of `disk` to `on_data` in any order, together with its offset on the disk. The rest
+/// of the disk is zeros. Progress is reported under the name `step`.
 pub(super) fn fetch_pieces(
     restic: &Restic<'_>,
     snapshot: &BackupSnapshot,

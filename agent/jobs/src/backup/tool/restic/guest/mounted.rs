@@ -1,7 +1,7 @@
 //! Reads the snapshot of a virtual machine through `restic mount`.
 //!
-//! Unlike `restic dump`, a mount allows reads at any offset and from many threads, and can read past a damaged blob.
-//! The layout of the snapshot is described in [`super::archive`].
+//! Unlike `restic dump`, a mount allows reads at any offset and from many threads, and can read past a
+//! damaged blob. The layout of the snapshot is described in [`super::archive`].
 
 use std::fs::{self, File};
 use std::io;
@@ -23,7 +23,8 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::{program, with_path};
 
-/// restic fetches one blob for each read, so parallel reads are needed to hide the latency of a remote repository.
+/// The number of reads to issue at once. restic fetches one blob for each read, so parallel reads are needed
+/// to hide the latency of a remote repository.
 pub(crate) const PARALLEL_READS: usize = 16;
 /// The restic backends that connect to a server. Each has a `connections` option.
 const REMOTE_BACKENDS: [&str; 8] = ["rest", "s3", "sftp", "b2", "azure", "gs", "swift", "rclone"];
@@ -53,8 +54,8 @@ impl MountedSnapshot {
         program::find("fusermount").or_else(|| program::find("fusermount3")).is_some()
     }
 
-    /// Mounts the snapshot. The mount disappears when restic exits, which happens at the latest with the calling
-    /// thread.
+    /// Mounts the snapshot. The mount disappears when restic exits, and restic is killed at the latest when
+    /// the calling thread ends.
     pub(super) fn open(
         restic: &Restic<'_>,
         snapshot: &BackupSnapshot,
@@ -65,7 +66,8 @@ impl MountedSnapshot {
         if let Some((backend, _)) = restic.repository.location.split_once(':')
             && REMOTE_BACKENDS.contains(&backend)
         {
-            // In a live restore, the running guest's reads must not queue behind those of the background copy.
+            // In a live restore, the running guest's reads must not queue behind those of the background
+            // copy.
             command.arg(format!("--option={backend}.connections={}", 2 * PARALLEL_READS));
         }
         command.stdout(Stdio::null()).stderr(Stdio::null());

@@ -1,15 +1,18 @@
-//! Divides a disk into pieces, so that restic reads only the parts that have changed. This module does no I/O.
+//! Divides a disk into pieces, so that restic reads only the parts that have changed. This module does no
+//! I/O.
 //!
-//! Each *piece* is presented to restic as a file, such as `vda/00001/00000300`. A piece keeps its modification time
-//! until the guest writes to it, so restic considers it unchanged and reuses it from the previous snapshot. If restic
-//! does read a piece, it always gets the current data. Pieces that QEMU knows to be all zeros are left out.
+//! Each *piece* is presented to restic as a file, such as `vda/00001/00000300`. A piece keeps its
+//! modification time until the guest writes to it, so restic considers it unchanged and reuses it from the
+//! previous snapshot. If restic does read a piece, it always gets the current data. Pieces that QEMU knows to
+//! be all zeros are left out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-/// Any write makes the next backup read a whole piece. Smaller pieces would mean more files for restic to track.
+/// The size of a piece. Any write makes the next backup read a whole piece. Smaller pieces would mean more
+/// files for restic to track.
 pub(crate) const PIECE_BYTES: u64 = 4 << 20;
 /// restic stores a directory again whenever one of its files changes, so directories are kept small.
 const PIECES_PER_FOLDER: u64 = 256;
@@ -47,7 +50,8 @@ pub(super) fn overlapping_pieces(bytes: Range<u64>) -> Range<u64> {
     bytes.start / PIECE_BYTES..bytes.end.div_ceil(PIECE_BYTES)
 }
 
-/// The pieces of a disk in the previous backup, and which of them QEMU's dirty bitmap reports as changed since.
+/// The pieces of a disk in the previous backup, and which of them QEMU's dirty bitmap reports as changed
+/// since.
 pub(super) struct PreviousPieces {
     pub(super) pieces: DiskPieces,
     pub(super) changed_numbers: BTreeSet<u64>,
@@ -93,13 +97,14 @@ impl DiskPieces {
         ranges
     }
 
-    /// Returns the size of the disk without its blocks of zeros, or `None` if restic has not read every changed piece.
+    /// Returns the size of the disk without its blocks of zeros, or `None` if restic has not read every
+    /// changed piece.
     pub(super) fn non_zero_bytes(&self) -> Option<u64> {
         self.by_number.values().map(|piece| piece.non_zero_bytes).sum()
     }
 
-    /// Whether a piece has changed although the dirty bitmap does not say so. `has_different_content` tells whether
-    /// restic found the piece with a given number to be modified.
+    /// Whether a piece has changed although the dirty bitmap does not say so. `has_different_content` tells
+    /// whether restic found the piece with a given number to be modified.
     pub(super) fn has_untracked_change(
         &self,
         previous: &PreviousPieces,

@@ -1,9 +1,9 @@
 //! Backs up a running or stopped virtual machine with restic.
 //!
-//! QEMU serves the disks over NBD, and restic reads them through a FUSE directory as files of a fixed size, called
-//! *pieces*. QEMU's dirty bitmaps tell which pieces have changed since the *baseline*, which describes the previous
-//! backup. The snapshot is accepted only if restic has read every changed piece and stored the expected number of
-//! bytes.
+//! QEMU serves the disks over NBD, and restic reads them through a FUSE directory as files of a fixed size,
+//! called *pieces*. QEMU's dirty bitmaps tell which pieces have changed since the *baseline*, which describes
+//! the previous backup. The snapshot is accepted only if restic has read every changed piece and stored the
+//! expected number of bytes.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +41,7 @@ struct GuestBackup<'a> {
     parent_id: &'a str,
     /// The baseline that this backup leaves for the next one.
     baseline: BackupBaseline,
-    /// Has entries only for the disks with a usable dirty bitmap.
+    /// The pieces of the previous backup, for the disks that have a usable dirty bitmap.
     previous_pieces: BTreeMap<String, PreviousPieces>,
     connections: BTreeMap<String, NbdConnection>,
     disks: Vec<SavedDisk>,
@@ -66,8 +66,8 @@ impl ResticGuest<'_> {
         let parent = if earlier.is_empty() || is_repository_damaged() { None } else { earlier.last() };
         let previous_baseline = BackupBaseline::take(restic, parent)?;
 
-        // This command takes the same kind of lock as a backup. If another host is pruning, we wait for it now,
-        // before the guest is affected.
+        // This command takes the same kind of lock as a backup. If another host is pruning, we wait for it
+        // now, before the guest is affected.
         let mut lock_probe = restic.command(&["cat", "config"])?;
         restic.check_exit(&restic.run_when_unlocked(run, LOCK_TIMEOUT, &mut lock_probe, &mut |_| {})?)?;
 
@@ -127,10 +127,10 @@ impl ResticGuest<'_> {
                         .insert(disk.target.clone(), PreviousPieces { pieces, changed_numbers });
                 }
                 backup.add_disk(disk, bytes, &export.address(disk)?)?;
-                guard.note_repository_answer(run)?;
+                guard.record_repository_response(run)?;
             }
             backup.run_restic(&export.xml, state, &|progress| match progress {
-                Progress::Advanced => guard.note_repository_answer(run),
+                Progress::Advanced => guard.record_repository_response(run),
                 Progress::Stalled => guard.check_may_continue(run),
             })
         })
@@ -160,7 +160,8 @@ impl ResticGuest<'_> {
     }
 }
 
-/// Turns a failure into the default value. Without a bitmap the whole disk is read, which is slower but still correct.
+/// Turns a failure into the default value. Without a bitmap the whole disk is read, which is slower but still
+/// correct.
 fn ignore_bitmap_failure<T: Default>(result: Result<T, JobError>) -> Result<T, JobError> {
     let Err(JobError::Failed(error)) = &result else { return result };
     eprintln!("the disk is read in full, because its bitmap cannot be used: {error}");
@@ -315,7 +316,8 @@ impl GuestBackup<'_> {
         })
     }
 
-    /// Returns `None` if restic has not read every changed piece.
+    /// Returns the amount of non-zero data on each disk, or `None` if restic has not read every changed
+    /// piece.
     fn non_zero_bytes_by_path(&self) -> Option<BTreeMap<PathBuf, u64>> {
         let mut sizes = BTreeMap::new();
         for disk in &self.disks {
@@ -324,8 +326,9 @@ impl GuestBackup<'_> {
         Some(sizes)
     }
 
-    /// Checks that the dirty bitmaps have not missed a change. If they have, the snapshot `id` is incomplete, unless it
-    /// read all pieces. In that case only earlier backups are affected, and a warning is returned.
+    /// Checks that the dirty bitmaps have not missed a change. If they have, and this backup relied on them,
+    /// the snapshot `id` is marked as incomplete. If this backup has read all pieces, only earlier backups
+    /// are affected, and a warning is returned.
     fn check_bitmaps(&self, id: &str) -> Result<Option<String>, JobError> {
         let target = match self.find_disk_with_untracked_changes(id) {
             Ok(Some(target)) => target,
@@ -342,7 +345,7 @@ impl GuestBackup<'_> {
         if !self.baseline.needs_full_read() {
             return Err(self.restic.mark_incomplete(id, &message));
         }
-        // If the journal cannot be written, the operator still gets the warning.
+        // If the audit log cannot be written, the operator still gets the warning.
         drop(self.restic.backup.write_to_journal(&message));
         Ok(Some(message))
     }

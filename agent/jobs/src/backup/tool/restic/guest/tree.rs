@@ -1,8 +1,8 @@
 //! The FUSE directory from which restic reads a virtual machine during a backup.
 //!
-//! The directory contains the header archive, a copy of it, and the *pieces* of each disk, which are files of a fixed
-//! size. Reads of a piece are forwarded to QEMU's NBD export. They are also tracked, so that the caller can check
-//! afterwards that restic has read every changed piece.
+//! The directory contains the header archive, a copy of it, and the *pieces* of each disk, which are files of
+//! a fixed size. Reads of a piece are forwarded to QEMU's NBD export. They are also tracked, so that the
+//! caller can check afterwards that restic has read every changed piece.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -51,7 +51,7 @@ impl VirtualGuestTree {
         connections: BTreeMap<String, NbdConnection>,
     ) -> Result<Self, String> {
         let header = header.encode().map_err(|error| format!("{ARCHIVE_FILE}: {error}"))?;
-        // The copy is padded, because restic would deduplicate an identical one.
+        // The copy is padded, because restic would deduplicate an identical file.
         let header_copy = [header.as_slice(), &ZERO_BLOCK].concat();
         let header_files =
             [(ARCHIVE_FILE, header), (HEADER_COPY_FILE, header_copy)].map(|(path, bytes)| VirtualFile {

@@ -1,8 +1,8 @@
 //! Gives random access to the disks in a virtual machine's backup, without restoring them.
 //!
-//! The restore test, a live restore and `palisade backup files` all read through this view. Reads go through a FUSE
-//! mount, so a failure is only a generic I/O error. [`BackupView::read_piece_again`] repeats a failed read in a slower
-//! way that reveals the cause.
+//! The restore test, a live restore and `palisade backup files` all read through this view. Reads go through
+//! a FUSE mount, so a failure is only a generic I/O error. [`BackupView::read_piece_again`] repeats a failed
+//! read in a slower way that reveals the cause.
 
 use std::io::{self, Read as _};
 use std::ops::Range;
@@ -83,7 +83,8 @@ impl BackupView {
         self.mounted.read_disk(&self.header, self.saved_disk(disk)?, buffer, offset)
     }
 
-    /// Reads a stored piece with `restic dump`, whose errors distinguish damaged data from an unreachable repository.
+    /// Reads a stored piece with `restic dump`, whose errors distinguish damaged data from an unreachable
+    /// repository.
     pub(crate) fn read_piece_again(&self, piece: PieceId, run: &JobRun<'_>) -> Result<Vec<u8>, JobError> {
         let disk = self.saved_disk(piece.disk).map_err(|error| error.to_string())?;
         let Range { start, end } = pieces::piece_range(piece.number, disk.bytes);

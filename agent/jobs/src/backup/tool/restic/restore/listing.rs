@@ -1,7 +1,8 @@
 //! Lists the files of a snapshot with `restic ls --json`, and checks the restored files against that list.
 //!
-//! The list tells in advance how much space a restore needs. The check is needed because `restic restore --verify` only
-//! covers the content of regular files, and restic 0.14 exits with status 0 even if it could not set a mode or a time.
+//! The list tells in advance how much space a restore needs. The check is needed because
+//! `restic restore --verify` only covers the content of regular files, and restic 0.14 exits with status 0
+//! even if it could not set a mode or a time.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
@@ -19,11 +20,14 @@ use super::{FetchRequest, Restic, go_mode_to_permissions, parse_time_ns, sparse}
 use crate::job::JobError;
 use crate::run::JobRun;
 
-/// A longer list is read twice instead of being kept in memory. An entry takes about 300 bytes.
+/// The maximum number of entries kept in memory. A longer list is read twice instead. An entry takes about
+/// 300 bytes.
 const MAX_CACHED_NODES: usize = 100_000;
-/// A path has at most 4096 bytes, which JSON may escape to six characters each. The first line lists all backup paths.
+/// The maximum length of an output line. It is generous, because JSON may escape each byte of a path to six
+/// characters, and because the first line lists all backup paths.
 const MAX_LINE_BYTES: u64 = 4 << 20;
-/// Files are remembered (8 bytes each) so that hard links count once. Beyond this limit, every name counts.
+/// The maximum number of inodes remembered (8 bytes each) to count the size of hard-linked files only once.
+/// Beyond this limit, each link is counted separately.
 const MAX_TRACKED_INODES: usize = 4 << 20;
 /// The limit for the cache in [`LossyNameResolver`].
 const MAX_CACHED_FOLDERS: usize = 256;
@@ -61,7 +65,8 @@ enum NodeKind {
     Fifo,
     Dev,
     Chardev,
-    /// restic does not restore sockets, nor files of an unknown type, which it lists with an empty name for the type.
+    /// restic does not restore sockets, nor files of an unknown type, which it lists with an empty name for
+    /// the type.
     #[serde(alias = "")]
     Socket,
     #[serde(other)]
@@ -93,8 +98,8 @@ impl SnapshotListing {
             fetch.paths().map(|path| name_as_listed(path.as_os_str())).collect();
 
         for_each_node(restic, fetch, run, &mut |node| {
-            // If restic reports no inode numbers, files with the same size and times are mistaken for hard links.
-            // The estimate is then too low, but the free space is also monitored during the restore.
+            // If restic reports no inode numbers, files with the same size and times are mistaken for hard
+            // links. The estimate is then too low, but the free space is also monitored during the restore.
             let inode_hash = hasher.hash_one((node.inode, node.size, &node.mtime, &node.ctime));
             if seen_inodes.contains(&inode_hash) {
                 listing.add_hard_link(&node);
@@ -136,8 +141,8 @@ impl SnapshotListing {
         }
     }
 
-    /// Compares the restored files with the list, and calls `on_regular_file` with the path and size of each regular
-    /// file. Returns a message if any file has the wrong owner, mode or modification time.
+    /// Compares the restored files with the list, and calls `on_regular_file` with the path and size of each
+    /// regular file. Returns a message if any file has the wrong owner, mode or modification time.
     ///
     /// # Errors
     /// Fails if a file is missing, or has the wrong type or size.
@@ -161,7 +166,7 @@ impl SnapshotListing {
                 }
             }
 
-            // `None` sorts first, so one candidate without a mismatch is enough.
+            // `None` sorts first, so `min` yields no mismatch if any candidate has the right attributes.
             let Some(mismatch) =
                 candidates.iter().map(|(_, metadata)| node.attribute_mismatch(metadata)).min()
             else {
@@ -283,8 +288,8 @@ pub(super) fn name_as_listed(name: &OsStr) -> String {
     chunks.map(|chunk| chunk.valid().to_owned() + &"\u{fffd}".repeat(chunk.invalid().len())).collect()
 }
 
-/// Finds the restored files for a listed path. If a name is not valid UTF-8, several files can have the same listed
-/// name.
+/// Finds the restored files for a listed path. If a name is not valid UTF-8, several files can have the same
+/// listed name.
 #[derive(Default)]
 struct LossyNameResolver {
     /// For each directory, its entries whose listed name contains U+FFFD, keyed by that name.

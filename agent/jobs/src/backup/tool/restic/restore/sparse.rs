@@ -1,8 +1,9 @@
 //! Keeps sparse files sparse when they are restored.
 //!
-//! restic stores a hole as blobs of zeros. Since version 0.15, `restic restore --sparse` turns them back into holes,
-//! but version 0.14 allocates every byte. With that version, files with large holes are streamed through `restic dump`
-//! and written sparsely by Palisade. All other files are restored normally, and have their holes punched afterwards.
+//! restic stores a hole as blobs of zeros. Since version 0.15, `restic restore --sparse` turns them back into
+//! holes, but version 0.14 allocates every byte. With that version, files with large holes are streamed
+//! through `restic dump` and written sparsely by Palisade. All other files are restored normally, and have
+//! their holes punched afterwards.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::OsString;
@@ -24,18 +25,21 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::with_path;
 
-/// restic cuts a run of zeros into blobs of this size (`chunker.MinSize`). The id of such a blob is its SHA-256.
+/// restic cuts a run of zeros into blobs of this size (`chunker.MinSize`). The id of such a blob is its
+/// SHA-256.
 const ZERO_BLOB_BYTES: u64 = 512 << 10;
 const ZERO_BLOB_ID: &str = "07854d2fef297a06ba81685e660c332de36d5d18d546927d30daad6d7fda1541";
 /// Smaller files are not made sparse.
 pub(super) const MIN_SPARSE_BYTES: u64 = 2 * ZERO_BLOB_BYTES;
 /// Up to this size, scanning the restored files for zeros is faster than asking restic where the holes are.
 const MAX_BYTES_TO_SCAN: u64 = 256 << 20;
-/// If the disk has enough space, writing fewer zeros than this is faster than starting another restic process.
+/// If the disk has enough space, writing fewer zeros than this is faster than starting another restic
+/// process.
 const MIN_HOLE_BYTES_TO_DUMP: u64 = 64 << 20;
-/// Each dumped file adds an argument to the command line of `restic restore`, which has a limited length.
+/// The maximum number of files restored with `restic dump`. Each one adds an argument to the command line of
+/// `restic restore`, which has a limited length.
 const MAX_DUMPED_FILES: usize = 400;
-/// Holes in further files are ignored, to bound the memory usage.
+/// The maximum number of files whose holes are tracked, which bounds the memory usage.
 const MAX_FILES_WITH_HOLES: usize = 100_000;
 /// Limits for a path in the output of `restic find`, and for a tree blob.
 const MAX_PATH_BYTES: u64 = 64 << 10;
@@ -48,8 +52,8 @@ pub(super) struct SparsePlan {
     pub(super) uses_restic_sparse: bool,
     /// The files to restore with `restic dump`, keyed by the tree id of their directory.
     dumped: BTreeMap<String, Vec<PathBuf>>,
-    /// The staged files to punch holes into. `None` if we did not search for holes, so that any large file may have
-    /// some.
+    /// The staged files to punch holes into. `None` if we did not search for holes, so that any large file
+    /// may have some.
     files_to_punch: Option<HashSet<PathBuf>>,
 }
 
@@ -98,8 +102,8 @@ impl SparsePlan {
     ) -> Result<(SnapshotListing, Self), JobError> {
         let supports_sparse =
             run.query(Command::new("restic").args(["restore", "--help"]))?.contains("--sparse");
-        // The search for holes always reads the whole snapshot. Start it in parallel only if it will probably be
-        // needed.
+        // The search for holes always reads the whole snapshot. Start it in parallel only if it will probably
+        // be needed.
         let search_early = |run: &JobRun<'_>| {
             if fetch.is_whole_backup && !supports_sparse {
                 Ok(Some(find_holes(restic, fetch, run)))
@@ -133,7 +137,8 @@ impl SparsePlan {
                 files_to_punch.insert(path_below(fetch.staging_folder, &file));
                 continue;
             }
-            // This file's holes are never allocated. Additional hard links were not counted in the first place.
+            // This file's holes are never allocated. Nothing is subtracted for an additional hard link,
+            // because its size was never added to `needed_bytes`.
             if !listing.hard_links.contains(&name_as_listed(file.as_os_str())) {
                 plan.needed_bytes = plan.needed_bytes.saturating_sub(bytes);
             }
@@ -190,7 +195,8 @@ impl SparsePlan {
         Ok(())
     }
 
-    /// Turns the zeros in a restored file into holes, unless the file is already sparse or is known to have none.
+    /// Turns the zeros in a restored file into holes, unless the file is already sparse or is known to have
+    /// none.
     pub(super) fn make_holes(&self, file: &Path, bytes: u64) -> Result<(), String> {
         let is_candidate = self.files_to_punch.as_ref().is_none_or(|files| files.contains(file));
         if self.uses_restic_sparse || bytes < MIN_SPARSE_BYTES || !is_candidate {
@@ -204,8 +210,8 @@ impl SparsePlan {
     }
 }
 
-/// Returns the lowest hole size that at most [`MAX_DUMPED_FILES`] files reach. Choosing files by a threshold ensures
-/// that all hard links to a file are restored in the same way.
+/// Returns the lowest threshold such that at most [`MAX_DUMPED_FILES`] files have that many bytes of holes.
+/// Choosing files by a threshold ensures that all hard links to a file are restored in the same way.
 fn lowest_dump_threshold(holes: &HashMap<PathBuf, FileHoles>) -> u64 {
     let mut sizes: Vec<u64> = holes.values().map(|holes| holes.bytes).collect();
     sizes.sort_unstable_by_key(|bytes| std::cmp::Reverse(*bytes));
@@ -245,8 +251,8 @@ impl TreeNode {
 
 /// Finds the requested files that have holes, by searching the snapshot for the blob of zeros.
 ///
-/// For each occurrence, restic prints ` ... in file PATH` and then `     (tree ID)`. We parse this text because
-/// restic's JSON output would mangle names that are not valid UTF-8.
+/// For each occurrence, restic prints ` ... in file PATH` and then `     (tree ID)`. We parse this text
+/// because restic's JSON output would mangle names that are not valid UTF-8.
 fn find_holes(
     restic: &Restic<'_>,
     fetch: &FetchRequest<'_>,
@@ -301,7 +307,8 @@ fn parse_tree_line(line: &[u8]) -> Option<String> {
     Some(String::from_utf8_lossy(id).into_owned())
 }
 
-/// Whether `file` is part of the restore. A path with `..` is rejected, because it could leave the staging folder.
+/// Whether `file` is part of the restore. A path with `..` is rejected, because it could leave the staging
+/// folder.
 fn is_requested(fetch: &FetchRequest<'_>, file: &Path) -> bool {
     fetch.paths().any(|path| file.starts_with(path))
         && !fetch.excluded_folders.iter().any(|folder| file.starts_with(folder))

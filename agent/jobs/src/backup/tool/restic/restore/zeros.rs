@@ -1,4 +1,5 @@
-//! Makes files sparse, either by skipping zeros while writing or by punching holes afterwards (see fallocate(2)).
+//! Makes files sparse, either by skipping zeros while writing or by punching holes afterwards (see
+//! fallocate(2)).
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -10,7 +11,7 @@ use nix::fcntl::{FallocateFlags, fallocate};
 const READ_CHUNK_BYTES: u64 = 1 << 20;
 /// The granularity at which zeros are detected.
 const BLOCK_BYTES: usize = 4096;
-/// A shorter hole would only fragment the file.
+/// The minimum size of a punched hole. A shorter hole would only fragment the file.
 const MIN_HOLE_BYTES: usize = 64 << 10;
 /// The unit of `st_blocks`.
 const STAT_BLOCK_BYTES: u64 = 512;
