@@ -60,8 +60,8 @@ impl PgCluster {
         let folder = folder.canonicalize().map_err(|error| ReadError { path: folder.to_owned(), error })?;
         let is_same_folder = |path: &Path| path.canonicalize().is_ok_and(|real_path| real_path == folder);
         let uses_folder = |other: &Self| {
-            // A cluster that is broken, or belongs to another user, must not block this one. So only what can
-            // be read of it is compared.
+            // A cluster that is broken, or belongs to another user, must not block this one, so paths that
+            // cannot be read are skipped.
             let Ok(data) = other.data_dir() else { return false };
             let (wal, tablespaces) = DataFolders::read(&data)
                 .map(|folders| (folders.wal, folders.tablespaces))

@@ -1,4 +1,5 @@
-//! Names the files that Palisade uses in a cluster's folders, and classifies configuration files by owner.
+//! Defines the names of the files that Palisade uses in a cluster's folders, and classifies configuration
+//! files by owner.
 //!
 //! The setup, the keeper (the process that supervises a replica) and major upgrades share this classification
 //! to decide which files they may copy, replace or delete. Paths are relative to the cluster's configuration
@@ -12,17 +13,17 @@ use palisade_os::destroy::{KnownContent, OwnershipCheck, WORK_NAME_MARKER};
 pub const AUTO_CONF_FILE: &str = "postgresql.auto.conf";
 /// In the data directory: the WAL positions that this replica has seen on the other hosts.
 pub const WAL_POSITIONS_FILE: &str = "palisade-positions.json";
-/// In a timeline history file: marks a timeline that began with a restore. The marker follows the reason,
-/// and is followed by the time. Later timelines inherit the line.
+/// In a timeline history file: marks a timeline that began with a restore. The marker is appended to the
+/// line's "reason" column, and is followed by the time of the restore. Later timelines inherit the line.
 pub const RESTORED_AT_MARKER: &str = "; restored by Palisade at ";
-/// Says whether Debian starts the cluster at boot.
+/// The file that controls whether Debian starts the cluster at boot.
 pub const START_CONF_FILE: &str = "start.conf";
 /// A link to the server's log (`man pg_ctlcluster`).
 pub const LOG_LINK: &str = "log";
 /// The settings that an administrator writes for one host.
 pub const HOST_SETTINGS_FILE: &str = "conf.d/palisade-host.conf";
-/// An administrator creates this file to accept a replica whose collations differ, so that its indexes may
-/// be wrong.
+/// An administrator creates this file to allow a replica on a host with different collation rules, accepting
+/// the risk that index lookups miss rows there.
 pub const ACCEPT_COLLATIONS_FILE: &str = "palisade-other-collations";
 
 /// Declares a constant for each file that Palisade writes, and collects them all in `GENERATED`.
@@ -48,35 +49,40 @@ generated! {
     REPLACED_CONFIG_FOLDER = "palisade-replaced";
     /// While this file exists, the data directory is a mix of two replicas, which `pg_rewind` cannot repair.
     MIXED_DATA_MARKER = "palisade-mixed";
-    /// While this file exists, the old data must be saved in the folder that the file names. A file is needed
-    /// because the agent forgets this requirement once the replica is marked as partial.
+    /// While this file exists, a rebuild must move the old data to the folder whose path the file contains.
+    /// The agent requests this only once, so the request has to survive an interrupted rebuild.
     KEEP_OLD_DATA_MARKER = "palisade-keep";
-    /// [`KEEP_OLD_DATA_MARKER`] is renamed to this once the old data is saved, until the agent has been informed.
+    /// [`KEEP_OLD_DATA_MARKER`] is renamed to this once the old data is saved, until the agent has been
+    /// informed.
     OLD_DATA_KEPT_MARKER = "palisade-kept";
-    /// While this file exists, the next promotion also leaves a slow crash recovery to another host.
+    /// While this file exists, the next promotion fails on purpose if PostgreSQL is still recovering from a
+    /// crash, so that another host takes over sooner.
     ///
-    /// The keeper cannot hold this in memory, because the agent kills it after a failed start. The agent moves
-    /// the workload after three failures: the crash, and two promotions that yield. If this host is asked
-    /// again after that, no other host can take over.
+    /// This must be a file, because the agent kills the keeper after a failed start. The agent moves a
+    /// workload after three failures, here the crash and two failed promotions. A further promotion on this
+    /// host means that no other host can take over, so that promotion waits for the recovery.
     YIELD_RECOVERY_MARKER = "palisade-gives-way";
     /// The script that archives a WAL segment. `palisade-jobs` writes it after it has checked who owns the
     /// backup repository.
     ARCHIVE_SCRIPT = "palisade-pgbackrest.sh";
-    /// Until [`ARCHIVE_SCRIPT`] exists, PostgreSQL archives with this configuration of pgBackRest, as in version 0.3.
+    /// Until [`ARCHIVE_SCRIPT`] exists, PostgreSQL archives with this pgBackRest configuration, as it did in
+    /// Palisade 0.3.
     LEGACY_PGBACKREST_FILE = "palisade-pgbackrest.conf";
-    /// The configuration of pgBackRest for the first repository.
+    /// The pgBackRest configuration for the first backup repository.
     FIRST_REPOSITORY_FILE = "palisade-pgbackrest-1.conf";
-    /// The configuration of pgBackRest for the second repository.
+    /// The pgBackRest configuration for the second backup repository.
     SECOND_REPOSITORY_FILE = "palisade-pgbackrest-2.conf";
     /// While this file exists, PostgreSQL archives nothing, because a restore has just run and may be undone.
     RESTORING_MARKER = "palisade-restoring";
-    /// While this file exists, the folder named in [`OLD_DATA_KEPT_MARKER`] holds acknowledged writes that the
-    /// primary lacks. Later, the folder's name is stored in this file.
+    /// While this file exists, the folder named in [`OLD_DATA_KEPT_MARKER`] holds acknowledged writes that
+    /// the primary lacks. This file is empty until the rebuild has finished, and then contains the path of
+    /// that folder.
     LOST_WRITES_MARKER = "palisade-lost-writes";
     /// Lists the WAL segments that are missing from an administrator's own archive. An alarm is raised until
     /// the administrator deletes the file.
     UNARCHIVED_WAL_FILE = "palisade-unarchived";
-    /// Lists the logical replication slots that a failover or a move has lost, one name per line. Each name raises an alarm on the primary.
+    /// Lists the logical replication slots that were lost in a failover or a planned switchover, one name per
+    /// line. Each name raises an alarm on the primary.
     LOST_SLOTS_FILE = "palisade-lost-slots";
     /// Marks the data as corrupt. The next reinitialisation of the replica sets that data aside.
     CORRUPT_DATA_MARKER = "palisade-corrupt";
@@ -87,8 +93,8 @@ generated! {
 pub enum ConfigFileOwnership {
     /// Written by an administrator for all hosts, and copied from the primary to the standbys.
     Shared,
-    /// Written by an administrator or by Debian for this host. Never copied from the primary, but carried over
-    /// by a major upgrade.
+    /// Written by an administrator or by Debian for this host. Never copied from the primary, but carried
+    /// over by a major upgrade.
     OfHost,
     /// Written by Palisade, separately for each host and each major version.
     Generated,

@@ -1,7 +1,7 @@
 //! Finds and inspects PostgreSQL clusters that use Debian's layout, and runs their programs.
 //!
-//! Settings are always read by asking PostgreSQL. This crate never parses configuration files, because a value
-//! also depends on includes, `ALTER SYSTEM` and the command line.
+//! Settings are always read by asking PostgreSQL. This crate never parses configuration files, because a
+//! value also depends on includes, `ALTER SYSTEM` and the command line.
 
 mod control;
 mod data_folders;

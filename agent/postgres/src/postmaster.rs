@@ -1,7 +1,7 @@
 //! Decides whether a server runs in a data directory: yes, no, or unknown.
 //!
-//! A server keeps running if its `postmaster.pid` is deleted, damaged or unreadable. The file can therefore prove that a server runs, but
-//! only the process table can prove that none does.
+//! A server keeps running if its `postmaster.pid` is deleted, damaged or unreadable. The file can therefore
+//! prove that a server runs, but only the process table can prove that none does.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,10 +13,11 @@ use palisade_os::host;
 
 use crate::{PgCluster, RunningServer};
 
-/// The main process of the server in a data directory.
+/// Whether the postmaster (the server's main process) is running in a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PostmasterState {
-    /// No server runs. A server that was killed may have left `postmaster.pid` and some child processes behind.
+    /// No server runs. A server that was killed may have left `postmaster.pid` and some child processes
+    /// behind.
     Absent,
     /// A server runs, and `postmaster.pid` describes it.
     Running(RunningServer),
@@ -34,7 +35,7 @@ impl PostmasterState {
             return Ok(Self::Running(running));
         }
         for process in ServerProcess::all()? {
-            if process.uses(data)? {
+            if process.uses_data_dir(data)? {
                 // The server may have started since the file was read.
                 return Ok(RunningServer::from_data_dir(data)
                     .map_or(Self::WithoutPidFile(process.pid), Self::Running));
@@ -63,7 +64,8 @@ impl PgCluster {
         Ok(self.running_server().is_some() || self.running_data_dir()?.is_some())
     }
 
-    /// The data directory of a running server that was started with this cluster's configuration. No file of the cluster is read.
+    /// The data directory of a running server that was started with this cluster's configuration. No file of
+    /// the cluster is read.
     ///
     /// # Errors
     /// The process table cannot be read.
@@ -74,7 +76,8 @@ impl PgCluster {
     }
 }
 
-/// A PostgreSQL process with PostgreSQL children. This excludes `postgres -C`, `postgres --single` and the orphans of a killed server.
+/// A PostgreSQL process with PostgreSQL children. This excludes `postgres -C`, `postgres --single` and the
+/// orphans of a killed server.
 struct ServerProcess {
     pid: Pid,
     arguments: Vec<String>,
@@ -89,7 +92,8 @@ impl ServerProcess {
             }
             let status = host::read_process_file(pid, "status")?;
             let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name));
-            // A server in a container has one ID in each namespace, and may use the same paths for other data.
+            // Skip servers in containers, where the same paths may refer to other data. Such a process has
+            // several IDs, one for each PID namespace.
             let is_in_container = field("NSpid:").is_some_and(|ids| ids.split_whitespace().count() > 1);
             if !is_in_container && let Some(Ok(parent)) = field("PPid:").map(|id| id.trim().parse::<i32>()) {
                 parents.insert(pid, parent);
@@ -108,14 +112,16 @@ impl ServerProcess {
         self.arguments.iter().skip_while(|argument| *argument != "-D").nth(1).map(Path::new)
     }
 
-    fn uses(&self, data: &Path) -> Result<bool, ReadError> {
-        // Debian and Palisade always pass the directory. This finds the server even if the directory has been moved or cannot be read.
+    fn uses_data_dir(&self, data: &Path) -> Result<bool, ReadError> {
+        // Debian and Palisade always pass the data directory with `-D`. Comparing that argument finds the
+        // server even if the directory has been moved or cannot be read.
         if self.data_argument() == Some(data) {
             return Ok(true);
         }
         let directory = match file::link_target(Path::new(&format!("/proc/{}/cwd", self.pid))) {
             Err(failure) if failure.error.raw_os_error() == Some(ESRCH) => None,
-            // A process that cannot be inspected belongs to another user, who cannot run a server in this directory.
+            // A process that cannot be inspected belongs to another user, who cannot run a server in this
+            // directory.
             result => result.or_else(ReadError::default_if_denied)?,
         };
         let real_path = data.canonicalize().unwrap_or_else(|_| data.to_owned());

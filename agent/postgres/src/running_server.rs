@@ -39,8 +39,9 @@ pub struct RunningServer {
 }
 
 impl RunningServer {
-    /// The server that `postmaster.pid` in this data directory describes. `None` does not prove that no server runs: use
-    /// [`PostmasterState::find`](crate::PostmasterState::find) before a start, a stop or a deletion.
+    /// The server that `postmaster.pid` in this data directory describes. `None` does not prove that no
+    /// server runs: use [`PostmasterState::find`](crate::PostmasterState::find) before a start, a stop or a
+    /// deletion.
     #[must_use]
     pub fn from_data_dir(data: &Path) -> Option<Self> {
         let pid_file = fs::read_to_string(data.join("postmaster.pid")).ok()?;
@@ -70,7 +71,8 @@ impl RunningServer {
         pid_file.lines().nth(STATUS_LINE).map(str::trim) == Some("ready")
     }
 
-    /// Each of [`Self::processes`] with its title, such as `postgres: 15/main: walsender palisade 10.0.0.2(40112) streaming 0/3000148`.
+    /// Returns each of [`Self::processes`] with its title, such as `postgres: 15/main: walsender palisade
+    /// 10.0.0.2(40112) streaming 0/3000148`.
     pub fn process_titles(data: &Path) -> impl Iterator<Item = (Pid, String)> {
         Self::processes(data).filter_map(|pid| {
             let title = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
@@ -107,8 +109,8 @@ impl PgCluster {
             .or_else(|| RunningServer::from_data_dir(Path::new(&self.read_setting("data_directory").ok()?)))
     }
 
-    /// Whether any PostgreSQL process on this host may belong to this cluster. This works even if the cluster's
-    /// settings and data cannot be read.
+    /// Whether any PostgreSQL process on this host may belong to this cluster. This works even if the
+    /// cluster's settings and data cannot be read.
     ///
     /// # Errors
     /// The processes or the clusters cannot be listed.
@@ -135,22 +137,23 @@ fn is_postgres(pid: Pid) -> bool {
     fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|program| program.starts_with("postgres"))
 }
 
-/// Takes the contents of `/proc/PID/status`. A child process is judged by its parent, because under Palisade
-/// the titles of child processes do not name the cluster.
+/// Whether the parent of a process is also a PostgreSQL process. `status` is the content of
+/// `/proc/PID/status`. Callers skip such children and check the parent instead, because under Palisade the
+/// title of a child does not contain the cluster's name.
 fn has_postgres_parent(status: &str) -> bool {
     let parent = status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok());
     parent.is_some_and(|parent| is_postgres(Pid::from_raw(parent)))
 }
 
-/// Judges a PostgreSQL process by its command line. Debian names the cluster in the command line of a server
-/// and in the titles of its children.
+/// Whether the PostgreSQL process with this command line may belong to a cluster that is not among `others`.
+/// Debian puts the cluster's name in the command line of a server and in the titles of its children.
 fn may_belong_to_this_cluster(cmdline: &str, others: &[PgCluster]) -> bool {
-    let names_cluster = |other: &PgCluster| {
+    let mentions_cluster = |other: &PgCluster| {
         cmdline.contains(&format!("config_file={}", other.config_file().display()))
             || cmdline.starts_with(&format!("postgres: {other}: "))
     };
     // A process that has ended has no command line, and one with `-C` only prints a setting.
-    !cmdline.is_empty() && !cmdline.contains("\0-C\0") && !others.iter().any(names_cluster)
+    !cmdline.is_empty() && !cmdline.contains("\0-C\0") && !others.iter().any(mentions_cluster)
 }
 
 #[cfg(test)]

@@ -46,7 +46,8 @@ impl AgentLink {
     }
 
     /// Sends a message, or drops it if no agent is connected. Nothing is lost, because the keeper reports its
-    /// whole state again when the next agent triggers [`crate::keeper::ReplicaStore::configure`].
+    /// whole state again when the next agent sends its settings, in
+    /// [`crate::keeper::ReplicaStore::configure`].
     pub(crate) fn send(&self, message: &ReplicaKeeperMessage) {
         let Ok(mut line) = serde_json::to_vec(message) else { return };
         line.push(b'\n');
@@ -100,7 +101,7 @@ pub(crate) fn unbind(path: &Path) {
 pub(crate) fn listen(path: &Path, events: Sender<AgentEvent>) -> Result<AgentLink, String> {
     let listener = bind(path)?;
     let agent = AgentLink::default();
-    let listener_link = agent.clone();
+    let listener_agent = agent.clone();
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             let Ok(reader) = stream.try_clone() else { continue };
@@ -109,7 +110,7 @@ pub(crate) fn listen(path: &Path, events: Sender<AgentEvent>) -> Result<AgentLin
                 return;
             }
             // Only one agent is served at a time. The next one is accepted when this connection closes.
-            forward_commands(reader, &events, &listener_link);
+            forward_commands(reader, &events, &listener_agent);
         }
     });
     Ok(agent)

@@ -64,19 +64,20 @@ pub(crate) struct DrbdReplica {
     fence_handlers: FencePeerHandlers,
     /// Whether the socket for the `fence-peer` handlers is open.
     is_listening: bool,
-    /// The hosts that must have a write before it is acknowledged, or `None` until the engine names them.
+    /// The hosts that must have a write before it is acknowledged, or `None` until the engine has sent the
+    /// list.
     writes_wait_for: Option<Vec<HostId>>,
     config_check: Option<ConfigCheck>,
-    /// The number of a `WaitForStandbys` order, which is confirmed once the peer is in sync.
+    /// The sequence number of a `WaitForStandbys` order, which is confirmed once the peer is in sync.
     pending_wait_order: Option<u64>,
-    /// The host and number of an `AwaitCatchUp` order, which is confirmed once the peer is in sync.
+    /// The host and sequence number of an `AwaitCatchUp` order, which is confirmed once the peer is in sync.
     pending_catch_up_order: Option<(HostId, u64)>,
     promotion: Option<DrbdPromotion>,
-    /// Whether this host has stored a sync set with a new generation, which means that an operator has
-    /// accepted a loss of writes. The next promotion resets this flag.
-    accepts_loss: bool,
+    /// Whether an operator has accepted a loss of writes. The engine signals this by adding a *generation*
+    /// (an ID for one such decision) to the sync set. The next promotion resets this flag.
+    is_loss_accepted: bool,
     /// The primary that this standby was ordered to follow.
-    following_host: Option<HostId>,
+    followed_host: Option<HostId>,
     /// Whether the local disk was detached while the resource kept accepting writes.
     has_missed_writes: bool,
     /// Why the local disk is not in use, and how to repair it.
@@ -93,7 +94,8 @@ pub(crate) struct DrbdReplica {
     has_tried_connecting: bool,
     /// Whether the local writes have been discarded since this standby was last in sync.
     was_reinitialised: bool,
-    /// Set when this standby reports that it cannot follow the primary, and used by the engine's answer.
+    /// The permission to discard this standby's own writes. It is set when the standby reports that it cannot
+    /// follow the primary, and consumed by the engine's `Reinitialise` order.
     discardable_writes: Option<DiscardableWrites>,
     /// Whether an operator has ordered a full resynchronisation.
     is_rebuild_ordered: bool,
@@ -145,8 +147,8 @@ impl DrbdReplica {
             pending_wait_order: None,
             pending_catch_up_order: None,
             promotion: None,
-            accepts_loss: false,
-            following_host: None,
+            is_loss_accepted: false,
+            followed_host: None,
             has_missed_writes: false,
             disk_problem: None,
             address_problem: None,
@@ -210,8 +212,8 @@ impl DrbdReplica {
         keeper_socket(Path::new(fence_peer::SOCKET_FOLDER), "drbd", &self.resource.name)
     }
 
-    /// Whether a full poll can be skipped: none is due, both replicas are still in sync, and no role is
-    /// changing.
+    /// Whether the slower checks of a poll (the configuration and the replica file) can be skipped: they are
+    /// not due, both replicas are still in sync, and no role is changing.
     fn is_steady(&self, state: ResourceState, now: Instant) -> bool {
         now < self.next_full_poll_at
             && self.promotion.is_none()
@@ -293,7 +295,8 @@ impl DrbdReplica {
         }
 
         if must_wait_for_peer {
-            // With a valid configuration, DRBD waits for the peer or the handler from its first write on.
+            // This host is not the primary yet, so the order can be confirmed at once. With a valid
+            // configuration, DRBD will make every write wait for the peer or for the `fence-peer` handler.
             self.check_config_cached()?;
         } else if was_waiting_for_peer
             && is_primary
@@ -385,10 +388,10 @@ impl ReplicaStore for DrbdReplica {
                 let file = self.read_replica_file()?;
                 let is_new = |generation| !file.sync_set.generations.contains(generation);
                 if sync_set.written_by.is_some_and(|writer| writer.host == file.host) {
-                    // The flag accumulates, because a new generation may be stored some time before the
-                    // takeover that uses it.
-                    self.accepts_loss |= sync_set.generations.iter().any(is_new);
-                    self.clear_following()?;
+                    // Never clear the flag here. Further sync sets may be stored between the operator's
+                    // decision and the promotion that needs the flag.
+                    self.is_loss_accepted |= sync_set.generations.iter().any(is_new);
+                    self.clear_followed_marker()?;
                 }
                 self.write_replica_file(&ReplicaFile { sync_set: sync_set.clone(), ..file })?;
                 agent.report(ReplicaReport::SyncSetStored(sync_set));
@@ -400,7 +403,7 @@ impl ReplicaStore for DrbdReplica {
                 self.pending_catch_up_order = Some((host, order_number));
             }
             ReplicaOrder::FollowPrimary(host) => {
-                self.following_host = Some(host);
+                self.followed_host = Some(host);
                 self.has_tried_connecting = false;
             }
             ReplicaOrder::Reinitialise { keeps_old_replica, .. } => {
@@ -435,9 +438,9 @@ impl ReplicaStore for DrbdReplica {
             return Err(format!("the disk of DRBD resource {name} is not complete on this host"));
         }
 
-        let accepts_loss = std::mem::take(&mut self.accepts_loss)
+        let is_loss_accepted = std::mem::take(&mut self.is_loss_accepted)
             && self.writes_wait_for.as_ref().is_some_and(Vec::is_empty);
-        if state.disk == DiskState::Outdated && !accepts_loss {
+        if state.disk == DiskState::Outdated && !is_loss_accepted {
             return Err(format!(
                 "DRBD knows that the disk of resource {name} lacks writes on this host. Start the other host, or accept the loss by `palisade workload start` with --accept-loss"
             ));
@@ -445,7 +448,7 @@ impl ReplicaStore for DrbdReplica {
 
         // An outdated disk gets this far only if an operator has accepted the loss, so force it.
         self.promotion = Some(DrbdPromotion::begin(&self.resource, state.disk == DiskState::Outdated));
-        self.following_host = None;
+        self.followed_host = None;
         self.peer_progress.last_report = None;
         self.update_fence_answer(true);
         Ok(())
@@ -490,7 +493,7 @@ impl ReplicaStore for DrbdReplica {
                 Err(_) => pause(Duration::from_millis(50)),
             }
         }
-        self.close_after_migration()
+        self.remove_migration_marker()
     }
 
     /// A standby that is in sync is polled less often, because no client waits for what it observes.

@@ -55,8 +55,9 @@ pub(crate) trait ReplicaStore {
     /// Carries out one order. Reports about it may be sent later.
     ///
     /// On [`ReplicaOrder::Rebuild`], the store stops its server, and the next [`ReplicaOrder::Reinitialise`]
-    /// removes the old replica before copying anything. From that order on, the agent considers the replica
-    /// partial, so the store must report its state again even if the order fails or has no effect.
+    /// removes the old replica before copying anything. Once it has sent `Reinitialise`, the agent considers
+    /// the replica partial, so the store must report its state again even if the order fails or has no
+    /// effect.
     fn handle_order(&mut self, order: ReplicaOrder, agent: &AgentLink) -> Result<(), String>;
 
     /// Makes the replica accept writes. The promotion may continue after this returns, and
@@ -134,7 +135,7 @@ pub(crate) fn keep_replica(
     // An order can fail temporarily, for example because the disk is full.
     let mut failed_orders: Vec<ReplicaOrder> = Vec::new();
     let mut next_retry_at = Instant::now();
-    let mut is_stop_ordered = false;
+    let mut is_shutdown_ordered = false;
     let mut next_keepalive_at = Instant::now();
     // Events that arrived while the disk was hung.
     let mut deferred_events = VecDeque::new();
@@ -170,15 +171,15 @@ pub(crate) fn keep_replica(
             }
             Ok(AgentEvent::Command(ReplicaKeeperCommand::Configure(settings))) => {
                 is_configured = true;
-                is_stop_ordered = false;
+                is_shutdown_ordered = false;
                 last_sent_details = ReplicaDetails::default();
                 store.configure(settings, agent)
             }
             Ok(AgentEvent::Command(ReplicaKeeperCommand::Order(ReplicaOrder::StopReplicating))) => {
-                is_stop_ordered = true;
+                is_shutdown_ordered = true;
                 Ok(())
             }
-            Err(RecvTimeoutError::Timeout) if is_stop_ordered => {
+            Err(RecvTimeoutError::Timeout) if is_shutdown_ordered => {
                 match shut_down_unless_primary(&mut *store) {
                     Ok(()) => return,
                     Err(error) => {

@@ -72,8 +72,8 @@ pub fn run(action: KeeperAction, kind: &str, name: &str, socket: &Path) -> Resul
         Ok(store) => store,
         Err(error) => {
             return match action {
-                KeeperAction::Status if error.is_stopped()? => Ok(ExitCode::from(EXIT_STOPPED)),
-                KeeperAction::Stop if error.is_stopped()? => Ok(ExitCode::SUCCESS),
+                KeeperAction::Status if error.is_replica_stopped()? => Ok(ExitCode::from(EXIT_STOPPED)),
+                KeeperAction::Stop if error.is_replica_stopped()? => Ok(ExitCode::SUCCESS),
                 KeeperAction::Start
                 | KeeperAction::Supervise
                 | KeeperAction::Keep
@@ -194,7 +194,7 @@ pub fn declare_origin(kind: &str, name: &str, host: HostId) -> Result<(), String
 
 /// The state file of a scripted replica, saved before a backup is restored into its folder.
 ///
-/// The file describes this host's current part in the replication, so the older version in a backup must
+/// The file describes this host's current role in the replication, so the older version in a backup must
 /// never replace it.
 #[derive(Debug)]
 pub struct SavedReplicaFile {
@@ -251,9 +251,10 @@ enum OpenStoreError {
 }
 
 impl OpenStoreError {
-    /// Whether this error proves that the replica accepts no writes. SAFE-1: a failure to read the replica's
-    /// settings is not enough, because its server may still be running.
-    fn is_stopped(&self) -> Result<bool, String> {
+    /// Whether the replica is certain to accept no writes despite this error. A failure to read its settings
+    /// does not prove that, because its server may still be running, and two primaries must never run at once
+    /// (SAFE-1).
+    fn is_replica_stopped(&self) -> Result<bool, String> {
         match self {
             Self::Postgres(PostgresError::NoSuchCluster(_)) => Ok(true),
             // A typo in the configuration of a host without a running server must not keep the workload from

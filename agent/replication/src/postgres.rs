@@ -112,8 +112,8 @@ impl PostgresKeeper {
     fn new(server: LocalServer, settings: ReplicaSettings) -> Self {
         let mut positions = PositionsFile::new(&server.data_folder);
         let seen = positions.read(settings.local_host);
-        // For a stopped server, this is done just before its start, because an administrator may still be
-        // working on the files.
+        // Remove a leftover `recovery.signal` only if the server is running. An administrator may still be
+        // working on the files of a stopped server, so there the file is removed just before the start.
         if server.pid().is_some() {
             server.remove_stale_recovery_signal().unwrap_or_else(|error| eprintln!("{error}"));
         }
@@ -202,7 +202,7 @@ impl ReplicaStore for PostgresReplica {
             self.keeper.get_or_insert_with(|| PostgresKeeper::new(self.server.clone(), settings.clone()));
         keeper.standby.schedule_immediate_poll();
         if let Some(primary) = &mut keeper.primary {
-            primary.renew_login();
+            primary.schedule_password_update();
         }
         let local_state = keeper.read_local_state();
         let steps = keeper.state_machine.configure(settings, local_state.as_ref().ok());

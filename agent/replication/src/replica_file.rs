@@ -29,8 +29,8 @@ pub(crate) struct ReplicaFile {
     pub(crate) has_complete_files: bool,
     #[serde(rename = "register")]
     pub(crate) sync_set: SyncSet,
-    /// If set, the data must be kept under this name before it is replaced. A scripted replica passes the
-    /// name to its `follow` program.
+    /// If set, the data must be kept under this name before it is replaced. A replica that is managed by an
+    /// administrator's scripts passes the name to the script that copies the data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "keep_as")]
     pub(crate) set_aside_name: Option<String>,

@@ -36,15 +36,15 @@ use crate::replica_file::ReplicaFile;
 
 /// How often `state` runs.
 const STATE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long `state` may take. This blocks the keeper, and the agent considers a keeper hung if it does not
-/// start a command within 10 s.
+/// How long `state` may take. This blocks the *keeper* (the process that runs this module), and the agent
+/// considers a keeper hung if it does not start a command within 10 s.
 const STATE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long `stop` may take. In practice the agent's own `stop_timeout` expires first, and kills the program.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The delay before a failed `follow` is run again.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Without a configured interval, `follow` sets up replication that continues by itself. Running it again
-/// once a year does no harm.
+/// The interval at which `follow` runs if none is configured. In that case `follow` sets up replication that
+/// continues by itself, so the interval is long enough to mean "practically never".
 const DEFAULT_FOLLOW_INTERVAL: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The exit status of `state` for data that accepts no writes on this host.
@@ -54,7 +54,7 @@ const EXIT_DIVERGED: i32 = 4;
 /// The prefix of the line in which `state` prints how far a standby is behind.
 const LAG_PREFIX: &str = "behind_ms=";
 
-/// This host's replica of a workload part of kind `copy`.
+/// This host's replica of data that a workload declares with the kind `copy`.
 pub(crate) struct ScriptedReplica {
     programs: CustomReplica,
     settings: Option<ReplicaSettings>,
@@ -63,13 +63,13 @@ pub(crate) struct ScriptedReplica {
     promotion: Option<RunningProgram>,
     followed_host: Option<HostId>,
     follow: Option<RunningProgram>,
-    /// Records the running `follow` process, so that the next keeper can kill it.
+    /// The file that records the running `follow` process, so that the next keeper can kill it.
     follow_pid_file: Option<PathBuf>,
     next_follow_at: Instant,
     /// Whether `follow` may overwrite data that only this host has.
-    may_replace: bool,
+    may_replace_data: bool,
     /// Whether that data includes acknowledged writes, so that `follow` must set it aside first.
-    keeps_old: bool,
+    must_keep_old_data: bool,
     /// The last error of `follow`, which is kept until it succeeds.
     follow_error: Option<String>,
     /// Whether this replica has reported that it cannot follow the primary, and is waiting for the answer.
@@ -91,8 +91,8 @@ impl ScriptedReplica {
             follow: None,
             follow_pid_file: None,
             next_follow_at: now,
-            may_replace: false,
-            keeps_old: false,
+            may_replace_data: false,
+            must_keep_old_data: false,
             follow_error: None,
             awaits_reinitialise_order: false,
             details: ReplicaDetails::default(),
@@ -107,8 +107,8 @@ impl ScriptedReplica {
         PathBuf::from(&self.programs.folder)
     }
 
-    /// SAFE-14: a folder that cannot be read must not count as absent, or `follow` would be allowed to
-    /// replace it.
+    /// Whether the data folder exists. SAFE-14: a folder that cannot be read must not count as absent, or
+    /// `follow` would be allowed to replace it.
     fn has_folder(&self) -> Result<bool, String> {
         match fs::metadata(self.folder()) {
             Ok(metadata) => Ok(metadata.is_dir()),
@@ -170,7 +170,7 @@ impl ScriptedReplica {
         self.next_follow_at = Instant::now() + RETRY_DELAY;
         let file = self.file()?;
         let was_primary = file.sync_set.written_by.is_some_and(|writer| writer.host == file.host);
-        if !self.may_replace && (was_primary || file.state != ReplicaState::Usable) {
+        if !self.may_replace_data && (was_primary || file.state != ReplicaState::Usable) {
             // The data may have writes that the new primary lacks, or may be unrelated to that primary's
             // data.
             "waits until the data on this host may be replaced".clone_into(&mut self.details.activity);
@@ -184,11 +184,11 @@ impl ScriptedReplica {
         let mut environment = self.environment();
         environment.insert("PALISADE_PRIMARY", primary_host.name.clone());
         environment.insert("PALISADE_PRIMARY_ADDRESS", primary_host.address.to_string());
-        environment.insert("PALISADE_REPLACE", if self.may_replace { "yes" } else { "" }.to_owned());
+        environment.insert("PALISADE_REPLACE", if self.may_replace_data { "yes" } else { "" }.to_owned());
         let keep_as = match file.set_aside_name {
-            Some(name) if self.may_replace => name,
+            Some(name) if self.may_replace_data => name,
             // Every attempt uses the same name, so that repeated failures do not fill the disk.
-            Some(_) | None if self.keeps_old => format!("old-{}", file.sync_set.term),
+            Some(_) | None if self.must_keep_old_data => format!("old-{}", file.sync_set.term),
             Some(_) | None => String::new(),
         };
         environment.insert("PALISADE_KEEP_AS", keep_as);
@@ -257,7 +257,7 @@ impl ScriptedReplica {
         // SAFE-13: this replica has only ever followed, so the primary once had these writes and has lost
         // them, for example because its disk was restored from a snapshot. They must be set aside.
         let file = self.file()?;
-        if !self.may_replace && file.set_aside_name.is_none() {
+        if !self.may_replace_data && file.set_aside_name.is_none() {
             let set_aside_name = Some(format!("old-{}", time::unix_now().as_secs()));
             self.write(&ReplicaFile { set_aside_name, ..file }, agent)?;
         }
@@ -267,8 +267,8 @@ impl ScriptedReplica {
 
     /// Withdraws the permission to replace the data, and clears the last error of `follow`.
     fn reset_follow_state(&mut self) {
-        self.may_replace = false;
-        self.keeps_old = false;
+        self.may_replace_data = false;
+        self.must_keep_old_data = false;
         self.follow_error = None;
     }
 
@@ -421,8 +421,8 @@ impl ReplicaStore for ScriptedReplica {
                         agent,
                     )?;
                 }
-                self.may_replace = true;
-                self.keeps_old = keeps_old_replica;
+                self.may_replace_data = true;
+                self.must_keep_old_data = keeps_old_replica;
                 self.next_follow_at = Instant::now();
             }
             // The order is stale, because the replica has been reinitialised since it last asked.

@@ -4,8 +4,8 @@
 //! The upgrade creates a new cluster next to the old one, which stays intact so that the operator can go
 //! back. The *origin* host runs `pg_upgrade`, and the other hosts then copy its data.
 //!
-//! Each host keeps an [`UpgradeRecord`] of what it has created. It deletes only a cluster that this record
-//! names, and never one that may have accepted writes.
+//! Each host keeps an [`UpgradeRecord`] of what it has created. It deletes only a cluster that is listed in
+//! this record, and never one that may have accepted writes.
 
 mod configuration;
 mod data;
@@ -27,9 +27,9 @@ use palisade_postgres::{OWNER_USER, PgCluster};
 use palisade_proto::HostId;
 use serde::{Deserialize, Serialize};
 
-/// Holds one [`UpgradeRecord`] for each workload.
+/// The folder that holds one [`UpgradeRecord`] for each workload.
 const RECORDS_FOLDER: &str = "/var/lib/palisade/upgrades";
-/// Twice the time that PostgreSQL is given to stop.
+/// How long to wait for a cluster to stop. This is twice the timeout of the stop itself.
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -50,14 +50,16 @@ pub struct MajorUpgrade {
     pub has_backup: bool,
 }
 
-/// What this host has created for an upgrade. The record is written before the folders that it names.
+/// What this host has created for an upgrade. The record is written before the folders that it lists are
+/// created.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct UpgradeRecord {
     /// The upgrade that this record belongs to.
     pub upgrade: MajorUpgrade,
     #[serde(rename = "places")]
     folders: UpgradeFolders,
-    /// Whether Palisade's configuration names the new cluster, or has named it. If so, it may have writes.
+    /// Whether Palisade's configuration refers to the new cluster, or once did. If so, the cluster may have
+    /// accepted writes, and must not be deleted.
     is_reserved: bool,
 }
 
@@ -113,11 +115,11 @@ impl MajorUpgrade {
         data::run_upgrade_check(&self.record()?)
     }
 
-    /// Records that Palisade's configuration is about to name the new cluster, which protects it from
+    /// Records that Palisade's configuration is about to refer to the new cluster, which protects it from
     /// deletion.
     pub fn reserve_new_cluster(&self, local_host: HostId) -> Result<(), String> {
         let record = UpgradeRecord { upgrade: self.clone(), is_reserved: true, ..self.record()? };
-        // Fail early if another cluster has taken the place of ours.
+        // Fail early if another cluster has replaced the one that this upgrade created.
         record.new_cluster()?;
         record.write()?;
         become_data_owner()?;
@@ -144,7 +146,7 @@ impl MajorUpgrade {
         Ok(record.is_reserved && marks::may_have_writes(&old_data, &record.folders.data, local_host)?)
     }
 
-    /// Records that the new cluster has no writes, and that Palisade's configuration no longer names it.
+    /// Records that the new cluster has no writes, and that Palisade's configuration no longer refers to it.
     pub fn release_new_cluster(&self) -> Result<(), String> {
         UpgradeRecord { upgrade: self.clone(), is_reserved: false, ..self.record()? }.write()
     }

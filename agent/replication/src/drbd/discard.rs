@@ -5,8 +5,8 @@
 
 use super::resource::DrbdResource;
 
-/// Proof that the standby's own writes may be discarded (SAFE-14): either none of them was acknowledged to a
-/// client, or an operator has given them up.
+/// Proof that the standby's own writes may be discarded without destroying needed data (SAFE-14): either none
+/// of them was acknowledged to a client, or an operator has given them up.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct DiscardableWrites(());
 
@@ -37,14 +37,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_14_acknowledged_writes_are_discarded_only_for_an_operator() {
-        for (is_rebuild_ordered, has_acknowledged, may_discard) in [
+    fn safe_14_acknowledged_writes_are_discarded_only_on_an_operators_order() {
+        for (is_rebuild_ordered, has_acknowledged_writes, may_discard) in [
             (false, Ok(false), Some(true)),
             (false, Ok(true), Some(false)),
             (true, Ok(true), Some(true)),
             (false, Err("drbdadm has failed".to_owned()), None),
         ] {
-            let result = DiscardableWrites::check(is_rebuild_ordered, || has_acknowledged);
+            let result = DiscardableWrites::check(is_rebuild_ordered, || has_acknowledged_writes);
             assert_eq!(result.ok().map(|writes| writes.is_some()), may_discard);
         }
     }

@@ -120,7 +120,7 @@ impl DrbdReplica {
     /// Updates the replica file when the primary's disk fails, and when it is back in sync.
     pub(super) fn poll_disk(&mut self, state: ResourceState, agent: &AgentLink) -> Result<(), String> {
         if state.disk == DiskState::Absent {
-            self.replica_file_folder = self.replica_file_folder.take().or_else(|| self.last_folder());
+            self.replica_file_folder = self.replica_file_folder.take().or_else(|| self.newest_state_folder());
         } else if self.last_state.is_none_or(|last| last.disk == DiskState::Absent) {
             // The disk has just been attached, and may be a replacement.
             self.replica_file_folder = Some(self.state_folder()?);
@@ -148,11 +148,12 @@ impl DrbdReplica {
                 "the disk {disks} has failed, and the workload moves as soon as the other host can run it. Then repair the disk, or replace it and run `drbdadm create-md {name}`"
             ));
         }
-        // Report before writing the replica file, which may be behind the same failed controller.
+        // Report first. The replica file may be on a disk with the same failed controller, so writing it
+        // could hang or fail.
         self.report_disk(state.disk, agent)?;
 
-        // Writes can continue only on the peer's disk. If that was not in sync, no write has succeeded, and
-        // the local disk will be complete if it comes back.
+        // From now on, writes go only to the peer's disk, so the local disk misses them. However, if the peer
+        // was not in sync either, all writes fail, and the local disk is still complete when it comes back.
         let has_second_complete_replica = self.read_replica_file()?.sync_set.complete_replicas.len() > 1;
         let was_peer_in_sync =
             previous_state.map_or(has_second_complete_replica, ResourceState::is_peer_in_sync);
@@ -166,16 +167,18 @@ impl DrbdReplica {
 
     /// Finds the state folder of a failed disk, whose ID cannot be read. The most recently modified folder of
     /// this resource belongs to the disk with which this host became the primary.
-    fn last_folder(&self) -> Option<PathBuf> {
+    fn newest_state_folder(&self) -> Option<PathBuf> {
         let prefix = format!("drbd-{}-", self.resource.name);
-        let is_own = |name: &str| {
+        let belongs_to_resource = |name: &str| {
             name.strip_prefix(&prefix).is_some_and(|disks| disks.split('-').all(super::resource::is_disk_id))
         };
-        // Errors are ignored, because this folder may be behind the failed controller too, and the failure
-        // must be reported anyway. The next poll tries again.
+        // Errors are ignored, because this folder may be on failed hardware too, and the disk failure must be
+        // reported anyway. The next poll tries again.
         let folders: Vec<_> = file::entries(REPLICAS_FOLDER.as_ref()).collect::<Result<_, _>>().ok()?;
-        let own = folders.into_iter().filter(|entry| entry.file_name().to_str().is_some_and(is_own));
-        own.max_by_key(|entry| entry.metadata().and_then(|folder| folder.modified()).ok())
+        let resource_folders =
+            folders.into_iter().filter(|entry| entry.file_name().to_str().is_some_and(belongs_to_resource));
+        resource_folders
+            .max_by_key(|entry| entry.metadata().and_then(|folder| folder.modified()).ok())
             .map(|entry| entry.path())
     }
 
@@ -200,7 +203,7 @@ impl DrbdReplica {
 
     /// Removes [`HAS_FOLLOWED_MARKER`] before this host becomes the primary. The next write of the replica
     /// file makes the removal durable.
-    pub(super) fn clear_following(&self) -> Result<(), String> {
+    pub(super) fn clear_followed_marker(&self) -> Result<(), String> {
         let path = self.attached_folder()?.join(HAS_FOLLOWED_MARKER);
         PrivateFiles.remove(&path).map_err(with_path(&path))
     }

@@ -115,7 +115,7 @@ impl FencePeerHandlers {
         let listener = agent_link::bind(&socket_path(resource))?;
         let handlers = self.clone();
         std::thread::spawn(move || {
-            // DRBD starts one handler each time that it loses the other host.
+            // DRBD starts one handler each time it loses the peer.
             for mut stream in listener.incoming().flatten().take_while(|_| !handlers.state().is_closed) {
                 let handlers = handlers.clone();
                 std::thread::spawn(move || {

@@ -24,8 +24,8 @@ impl DrbdReplica {
         open_marker_file(&self.socket_path())
     }
 
-    /// The state is kept in a marker file, because it must survive a restart of this process, and because the
-    /// agent reads it too.
+    /// Whether this replica is open for an incoming migration. The state is kept in a marker file, because it
+    /// must survive a restart of this process, and because the agent reads it too.
     pub(super) fn is_open_for_migration(&self) -> bool {
         self.migration_marker().exists()
     }
@@ -57,7 +57,7 @@ impl DrbdReplica {
             return Ok(false);
         }
 
-        self.following_host = None;
+        self.followed_host = None;
         self.peer_progress.last_report = None;
         self.peer_progress.last_in_sync_at = Instant::now();
         PrivateFiles
@@ -66,16 +66,18 @@ impl DrbdReplica {
             .map_err(with_path(&self.migration_marker()))
     }
 
-    /// Removes the marker file. Call this only after the resource has become secondary.
-    pub(super) fn close_after_migration(&mut self) -> Result<(), String> {
+    /// Records that the replica is no longer open for migration. Call this only after the resource has become
+    /// secondary.
+    pub(super) fn remove_migration_marker(&mut self) -> Result<(), String> {
         if !file::exists(&self.migration_marker())? {
             return Ok(());
         }
         PrivateFiles.remove(&self.migration_marker()).map_err(with_path(&self.migration_marker()))
     }
 
-    /// Reminds the agent periodically that the replica is open. Killing the workload may fail to close the
-    /// replica, and the agent's own status checks see an open replica as stopped.
+    /// Reminds the agent periodically that the replica is open for migration. If closing the replica has
+    /// failed after an aborted migration, the agent would otherwise not notice, because its own status checks
+    /// report an open replica as stopped.
     pub(super) fn poll_migration(&mut self, state: ResourceState, now: Instant, agent: &AgentLink) {
         if now > self.migration_open_reported_at + REPORT_INTERVAL {
             self.migration_open_reported_at = now;
@@ -89,8 +91,9 @@ impl DrbdReplica {
 
     /// Assumes that two primaries are allowed whenever the connection has just been lost.
     ///
-    /// The peer may have enabled the option for both hosts, and can no longer disable it here. DRBD refuses
-    /// to reconnect while the two hosts disagree about it.
+    /// The peer may have enabled `allow-two-primaries` on both hosts, and can no longer disable it here. DRBD
+    /// refuses to reconnect while the two hosts disagree about the option, so this host has to disable it
+    /// itself.
     pub(super) fn handle_lost_connection(&mut self, state: ResourceState) {
         let was_connected = self.last_state.is_some_and(|last| last.connection == ConnectionState::Connected);
         if was_connected && state.connection == ConnectionState::Connecting {

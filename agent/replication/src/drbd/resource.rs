@@ -27,25 +27,25 @@ pub(super) struct DrbdResource {
     pub(super) name: String,
     minors: OnceCell<Vec<u32>>,
     /// The modification time of `/etc/drbd.d` when it was last checked.
-    configured_at: Option<SystemTime>,
+    config_modified_at: Option<SystemTime>,
 }
 
 impl DrbdResource {
     pub(super) fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), minors: OnceCell::new(), configured_at: None }
+        Self { name: name.to_owned(), minors: OnceCell::new(), config_modified_at: None }
     }
 
     /// Picks up a volume that was added to the configuration, for example by `palisade guest add-disk`.
     /// Returns whether there was one.
     pub(super) fn reload_if_volume_added(&mut self) -> bool {
         let modified_at = std::fs::metadata("/etc/drbd.d").and_then(|folder| folder.modified()).ok();
-        if modified_at == self.configured_at {
+        if modified_at == self.config_modified_at {
             return false;
         }
-        self.configured_at = modified_at;
+        self.config_modified_at = modified_at;
         let Some(old_minors) = self.minors.get() else { return false };
 
-        let reloaded = Self { configured_at: modified_at, ..Self::new(&self.name) };
+        let reloaded = Self { config_modified_at: modified_at, ..Self::new(&self.name) };
         let has_new_volume = reloaded
             .minors()
             .is_ok_and(|minors| minors.len() > old_minors.len() && minors.starts_with(old_minors));
@@ -200,16 +200,16 @@ impl DrbdResource {
         Ok(ids.join("-"))
     }
 
-    /// Names the resource's backing devices, for use in messages.
+    /// Returns the names of the resource's backing devices, for use in messages.
     pub(super) fn backing_disks(&self) -> String {
         let output =
             self.run_drbdadm(&["sh-ll-dev"]).unwrap_or_else(|_| format!("of DRBD resource {}", self.name));
         output.lines().collect::<Vec<_>>().join(" or ")
     }
 
-    /// Whether a write is waiting for the peer. During an online verification, DRBD also counts the
-    /// verification's requests as pending, even while they wait for the local disk, so more evidence is
-    /// needed.
+    /// Whether a write is waiting for the peer. During an online verification, DRBD's counter of pending
+    /// requests also includes those of the verification. The counter is then trusted only if the local disk
+    /// is idle and the kernel shows a write in flight.
     pub(super) fn has_write_awaiting_peer(&self, state: ResourceState) -> bool {
         let has_write_in_flight =
             || self.minors().is_ok_and(|minors| minors.iter().any(|minor| state::is_writing(*minor)));

@@ -1,7 +1,7 @@
 //! The process `palisade keep-drbd`, which manages all DRBD resources of a host.
 //!
-//! The agent requests each resource at a common socket. The resource then gets its own thread and its own
-//! socket, so that a hung disk does not delay the other resources.
+//! The agent connects to a shared socket to ask this process to manage a resource. The resource then gets its
+//! own thread and its own socket, so that a hung disk does not delay the other resources.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};

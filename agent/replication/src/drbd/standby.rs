@@ -36,7 +36,7 @@ impl DrbdReplica {
             self.mark_following()?;
         }
 
-        if self.following_host.is_none() {
+        if self.followed_host.is_none() {
             "waits for a primary".clone_into(&mut self.details.activity);
             return Ok(());
         }

@@ -28,7 +28,8 @@ pub(super) fn read_since(minors: &[u32], since: Instant) -> Result<(Instant, Opt
     Ok((*read_at, volumes.combined_state(minors)))
 }
 
-/// Whether a reading shows a resource as primary. SAFE-1: an error means that this is unknown.
+/// Whether a reading shows a resource as primary. An error means that this is unknown, and must not be
+/// treated as "no", because two hosts could then write at once (SAFE-1).
 ///
 /// Finding the resource's `minors` runs a program, so it is skipped on a host that has no primary at all.
 pub(super) fn is_primary<'a>(

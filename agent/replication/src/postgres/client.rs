@@ -18,8 +18,8 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Config, Error, NoTls};
 
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// The agent expects its keeper (the process that runs this code) to start on a command within 10 s, so a
-/// login and a query together must take less than that.
+/// The agent expects its keeper (the process that runs this code) to begin executing a command within 10 s,
+/// so a login and a query together must take less than that.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Extra time in which the server can cancel a slow query itself, so that the connection stays usable.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -41,7 +41,7 @@ const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 /// errors and internal errors such as corrupt data (PostgreSQL's manual, "Error Codes").
 const BROKEN_SERVER_CLASSES: [&str; 4] = ["53", "57", "58", "XX"];
 
-/// A server, and how to log in there.
+/// A server to connect to, with the credentials for it.
 pub(super) enum ConnectTarget {
     /// The server in this data directory, as its superuser.
     Local { data: PathBuf, database: String },
@@ -86,7 +86,7 @@ impl PostgresClient {
                     .user(REPLICATION_ROLE)
                     .password(password)
                     .dbname("postgres");
-                // That host may die during a long query.
+                // Enable TCP keepalives, because the remote host may die during a long query.
                 config.keepalives_idle(LOGIN_TIMEOUT).keepalives_interval(LOGIN_TIMEOUT);
                 Self::connect(config.tcp_user_timeout(LOGIN_TIMEOUT * 3).options(options(REMOTE_OPTIONS)))
             }

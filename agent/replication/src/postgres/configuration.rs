@@ -88,7 +88,8 @@ enum ConfigFileKind {
     AutoConf,
     /// `pg_hba.conf`.
     Hba,
-    /// A certificate or a key. A standby that cannot overwrite the file may use its own.
+    /// A certificate or a key. A standby that cannot overwrite its own version of the file keeps using that
+    /// version.
     Certificate,
     /// A certificate that belongs to another user and is outside PostgreSQL's folders. A standby compares it,
     /// but never replaces it.

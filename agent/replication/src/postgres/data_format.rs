@@ -5,7 +5,7 @@
 //! `pg_rewind.c`). An administrator can change two other properties on a single host, and the WAL carries
 //! neither to the standbys: data checksums with `pg_checksums`, and the size of WAL segments with
 //! `pg_resetwal`. The remaining sizes in the control file are fixed when PostgreSQL is compiled, and a server
-//! refuses data with other ones.
+//! refuses data that was written with different sizes.
 
 use palisade_postgres::ControlData;
 use serde::Deserialize;
@@ -20,7 +20,7 @@ pub(super) struct DataFormat {
 }
 
 impl DataFormat {
-    /// Returns one row with the format of a running server.
+    /// A query that returns one row with the format of a running server.
     pub(super) const QUERY: &str = "select current_setting('data_checksums') = 'on' as has_checksums, \
         pg_size_bytes(current_setting('wal_segment_size')) as segment_bytes";
 
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_difference_is_named_with_both_values() {
+    fn a_difference_is_described_with_both_values() {
         let default_format = DataFormat { has_checksums: false, segment_bytes: 16 << 20 };
         let with_checksums = DataFormat { has_checksums: true, ..default_format };
         let large_segments = DataFormat { segment_bytes: 64 << 20, ..default_format };

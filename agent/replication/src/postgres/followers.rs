@@ -36,8 +36,8 @@ pub(super) struct StandbyProgress {
     pub(super) replayed: Lsn,
 }
 
-/// A replication client that uses the slot of a standby, or a name for which commits may wait. PostgreSQL
-/// identifies synchronous standbys only by name, ignoring case.
+/// A replication client that uses the slot of a standby, or an `application_name` that Palisade may list in
+/// `synchronous_standby_names`. PostgreSQL identifies synchronous standbys only by name, ignoring case.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize)]
 pub(super) struct WalSender {
     pub(super) pid: i32,
@@ -80,7 +80,8 @@ impl WalSender {
     /// SAFE-13: returns `None` for any other client that merely uses a standby's name.
     pub(super) fn as_standby(&self, settings: &ReplicaSettings) -> Option<StandbyProgress> {
         let host = (0..).map_while(HostId::new).find(|host| self.name == standby_name(*host))?;
-        // Commits still wait for a host that was just removed from the configuration, so it is accepted.
+        // A host that was just removed from the configuration has no address to compare. Its standby is still
+        // accepted, because commits may still be waiting for it.
         let is_from_host =
             settings.hosts.get(&host).is_none_or(|configured| Some(configured.address) == self.address);
         let is_server = self.replayed.is_some() || self.is_synchronous.is_none();
@@ -104,11 +105,12 @@ pub(super) struct FollowerTracker {
     max_flushed: Lsn,
     /// When the standby last made progress or was fully caught up.
     last_progress_at: Instant,
-    /// A standby that has hung or was not synchronous counts as following only after it has flushed this
-    /// position.
+    /// The position that the standby must have flushed to count as following. It is set to the end of the WAL
+    /// when the standby hangs, or is first seen while it is not synchronous.
     pub(super) must_flush_lsn: Lsn,
-    /// SAFE-13: commits may have completed without this standby. It is reported as lagging until the primary
-    /// stops waiting for it, and must then catch up like a new standby.
+    /// Whether commits may have completed without this standby. Such a standby must not take over (SAFE-13),
+    /// so it is reported as lagging until the primary stops waiting for it, and must then catch up like a new
+    /// standby.
     pub(super) may_have_missed_commits: bool,
     pub(super) last_progress: Option<StandbyProgress>,
     /// The state that was last reported to the agent.
@@ -165,12 +167,12 @@ impl FollowerTracker {
             self.must_flush_lsn = wal_end;
         }
 
-        let is_near = standby
+        let is_nearly_caught_up = standby
             .is_some_and(|standby| standby.is_streaming && wal_end.bytes_since(flushed) < MAX_JOIN_LAG_BYTES);
         if standby.is_some()
             && !self.may_have_missed_commits
             && flushed >= self.must_flush_lsn
-            && (is_waited_for || is_near)
+            && (is_waited_for || is_nearly_caught_up)
         {
             self.last_followed_at = now;
             return Some(true);

@@ -81,8 +81,8 @@ fn move_back(from: &Path, to: &Path, has_mixed_files: bool) -> Result<(), String
         if file.is_dir() {
             return move_back(file, &destination, has_mixed_files);
         }
-        // SAFE-14: the last intact copy must not be deleted. A move between two disks was interrupted, and
-        // either of the two files may be incomplete.
+        // If the destination did not come from the primary, it is left over from an interrupted move between
+        // two disks. Either file may then be incomplete, so neither may be deleted (SAFE-14).
         if !has_mixed_files && exists(&destination)? {
             return Err(format!("{} exists too", destination.display()));
         }

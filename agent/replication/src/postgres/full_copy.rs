@@ -40,7 +40,8 @@ pub(super) type TablespaceSizes = BTreeMap<String, (u64, PathBuf)>;
 pub(super) struct OutdatedReplica(());
 
 impl OutdatedReplica {
-    /// Obtains the proof. An old replica that has to be kept is moved away first.
+    /// Makes sure that the data in this host's folders may be deleted. An old replica that has to be kept is
+    /// moved away first.
     fn check(
         server: &LocalServer,
         primary: &mut RemoteServer<'_>,
@@ -76,7 +77,8 @@ pub(super) fn mark_old_replica_as_kept(server: &LocalServer) -> Result<(), Strin
     )
 }
 
-/// Whether an earlier attempt has left the old replica in a state that rules out a rewind.
+/// Whether a full copy is needed, because an earlier attempt has left the old replica in a state that rules
+/// out `pg_rewind`.
 pub(super) fn is_needed(server: &LocalServer) -> bool {
     // A marker that cannot be read must not permit a rewind.
     [KEEP_OLD_DATA_MARKER, MIXED_DATA_MARKER]
@@ -171,7 +173,7 @@ pub(super) fn copy_all(
     Ok(RebuildOutcome { description: "all data was copied from the primary".to_owned(), set_aside_folder })
 }
 
-/// Fails if this host has no place for one of the primary's tablespaces.
+/// Returns the locations of the primary's tablespaces. Fails if one of them cannot be used on this host.
 pub(super) fn plan_tablespaces(
     server: &LocalServer,
     old_replica: &OldReplica<'_>,
@@ -216,8 +218,8 @@ fn move_aside(server: &LocalServer, old_replica: &OldReplica<'_>) -> Result<(), 
 
 /// Creates a folder for data that has to be kept, with `label` and a timestamp in its name.
 ///
-/// The folder is outside the data directory, where it would be copied to other hosts and deleted by
-/// `pg_rewind`.
+/// The folder must be outside the data directory, because anything inside it would be copied to other hosts
+/// and deleted by `pg_rewind`.
 pub(super) fn create_set_aside_folder(server: &LocalServer, label: &str) -> Result<PathBuf, String> {
     let now = unix_now().as_secs();
     create_first_possible(set_aside_paths(server, &format!("{label}-{now}"))?)
@@ -231,6 +233,7 @@ pub(super) fn set_aside_paths(server: &LocalServer, suffix: &str) -> Result<[Pat
     Ok([data, server.cluster.default_data_dir()].map(|data| data.with_file_name(&name)))
 }
 
+/// Creates the first folder, or the second if that fails. Returns the folder that was created.
 pub(super) fn create_first_possible([first, second]: [PathBuf; 2]) -> Result<PathBuf, String> {
     let create = |folder: PathBuf| {
         DirBuilder::new()

@@ -74,7 +74,8 @@ pub fn remove_settings(cluster: &PgCluster, is_primary: bool) -> Result<(), Stri
         return server.make_standby();
     }
 
-    // Under Palisade, clients on other hosts could connect. That has to remain possible.
+    // Palisade's settings made the server listen on all addresses. Keep that, so that clients on other hosts
+    // can still connect.
     if required_settings::is_forbidden_setting("listen_addresses", &cluster.read_setting("listen_addresses")?)
     {
         let config_path = cluster.config_file();

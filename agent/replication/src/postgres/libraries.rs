@@ -22,13 +22,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const LOCALES_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of databases per poll, because each one costs PostgreSQL a new process.
 const DATABASES_MAX: usize = 8;
-/// The maximum number of missing items that an alarm names.
-const NAMED_MAX: usize = 5;
-/// The settings that name libraries.
+/// The maximum number of missing items that an alarm lists.
+const LISTED_ITEMS_MAX: usize = 5;
+/// The settings that list libraries to load.
 const LIBRARY_SETTINGS: [&str; 4] =
     ["shared_preload_libraries", "session_preload_libraries", "local_preload_libraries", "archive_library"];
 
-/// The libraries that the settings of the primary name.
+/// The libraries that the primary is configured to load.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PreloadLibraries {
     /// The value of each setting.
@@ -51,7 +51,7 @@ impl PreloadLibraries {
             .settings
             .iter()
             .flat_map(|(setting, value)| missing_libraries(cluster, search_path, setting, value));
-        let missing: Vec<String> = missing.take(NAMED_MAX).collect();
+        let missing: Vec<String> = missing.take(LISTED_ITEMS_MAX).collect();
         if missing.is_empty() { Ok(()) } else { Err(format!("{} is not installed", missing.join(", and "))) }
     }
 }
@@ -136,11 +136,11 @@ impl LibraryInventory {
         if missing.is_empty() {
             return None;
         }
-        let unnamed_count = missing.len().saturating_sub(NAMED_MAX);
+        let unnamed_count = missing.len().saturating_sub(LISTED_ITEMS_MAX);
         let suffix = if unnamed_count > 0 { format!(", and {unnamed_count} more") } else { String::new() };
         Some(format!(
             "after a failover, PostgreSQL would lack on this host: {}{}. Install the same packages for PostgreSQL {} as on the primary, and the same locales",
-            missing.iter().copied().take(NAMED_MAX).collect::<Vec<_>>().join(", "),
+            missing.iter().copied().take(LISTED_ITEMS_MAX).collect::<Vec<_>>().join(", "),
             suffix,
             cluster.pg_cluster.version
         ))

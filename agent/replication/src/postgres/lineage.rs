@@ -40,8 +40,8 @@ const CHUNK_BYTES: u64 = 64 << 10;
 const TIMELINE_DIGITS: usize = 8;
 const SEGMENT_NAME_DIGITS: usize = 24;
 
-const HAS_OWN_WRITES: &str = "it has writes that the primary lacks";
-const IS_STUCK: &str = "it cannot get or apply the primary's next WAL record, even after a restart";
+const REASON_DIVERGED: &str = "it has writes that the primary lacks";
+const REASON_STUCK: &str = "it cannot get or apply the primary's next WAL record, even after a restart";
 
 /// Whether a standby can follow a primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,8 +53,8 @@ pub(super) enum Lineage {
     /// SAFE-13: the standby has writes that the primary once had and has lost. Only an operator may discard
     /// them.
     AheadOfPrimary,
-    /// The standby has such writes, but the primary's data is of a newer generation. An operator has
-    /// therefore given them up, and the standby's data is set aside.
+    /// The standby has writes that the primary has lost, but the primary's data is of a newer generation. An
+    /// operator has therefore given those writes up, and the standby's data is set aside.
     OlderGeneration,
 }
 
@@ -75,7 +75,7 @@ pub(super) fn compare_with_primary(
     )?;
     // Only well-formed names are kept, because they are interpolated into queries.
     let primary_files: Vec<&str> =
-        listing.split(' ').filter(|name| is_history(name) || is_wal_segment(name)).collect();
+        listing.split(' ').filter(|name| is_history_file(name) || is_wal_segment(name)).collect();
     if primary_files.is_empty() {
         return Err("it is not promoted yet".to_owned());
     }
@@ -85,7 +85,7 @@ pub(super) fn compare_with_primary(
     let mut rebuild_reason =
         compare_wal(&folder, segment_bytes, wal_end, &primary_files, remote_comparer(primary))?;
     if rebuild_reason.is_none() && is_stuck {
-        rebuild_reason = Some(IS_STUCK);
+        rebuild_reason = Some(REASON_STUCK);
     }
     let Some(reason) = rebuild_reason else {
         let timeline = primary
@@ -119,7 +119,7 @@ pub(super) fn compare_with_primary(
                 &primary_files,
                 remote_comparer(primary),
             )? {
-                Some(reason) if reason == HAS_OWN_WRITES => true,
+                Some(reason) if reason == REASON_DIVERGED => true,
                 // The primary has recycled that WAL, so only its record of restarts can reveal a rollback.
                 Some(_) => {
                     let file = primary.query_value(&format!(
@@ -221,7 +221,7 @@ fn remote_comparer(primary: &mut RemoteServer<'_>) -> impl FnMut(&str, u64, &[u8
 
 /// The newest timeline of which this data directory has WAL.
 pub(super) fn newest_timeline(data_folder: &Path) -> Result<u32, String> {
-    let names = names_in(&data_folder.join("pg_wal"))?;
+    let names = list_wal_folder(&data_folder.join("pg_wal"))?;
     let newest = names.iter().filter(|name| is_wal_segment(name)).max();
     let timeline = newest.and_then(|name| u32::from_str_radix(name.get(..TIMELINE_DIGITS)?, 16).ok());
     timeline.ok_or_else(|| format!("{} has no WAL", data_folder.display()))
@@ -231,18 +231,19 @@ pub(super) fn newest_timeline(data_folder: &Path) -> Result<u32, String> {
 /// fetched them from another server.
 pub(super) fn foreign_history_files(data_folder: &Path) -> Result<Vec<PathBuf>, String> {
     let folder = data_folder.join("pg_wal");
-    let names = names_in(&folder)?;
+    let names = list_wal_folder(&folder)?;
     let Some(newest) = names.iter().filter(|name| is_wal_segment(name)).max() else { return Ok(Vec::new()) };
     let is_foreign =
-        |name: &&String| is_history(name) && name.get(..TIMELINE_DIGITS) > newest.get(..TIMELINE_DIGITS);
+        |name: &&String| is_history_file(name) && name.get(..TIMELINE_DIGITS) > newest.get(..TIMELINE_DIGITS);
     Ok(names.iter().filter(is_foreign).map(|name| folder.join(name)).collect())
 }
 
-/// Whether `palisade restore` has made this data, and no promotion has begun a timeline since.
+/// Whether this data was created by `palisade restore`, and has not been promoted since.
 pub(super) fn is_restored(data_folder: &Path) -> bool {
     let folder = data_folder.join("pg_wal");
     // A read error can be ignored, because PostgreSQL does not start with unreadable WAL anyway.
-    let newest = names_in(&folder).unwrap_or_default().into_iter().filter(|name| is_history(name)).max();
+    let newest =
+        list_wal_folder(&folder).unwrap_or_default().into_iter().filter(|name| is_history_file(name)).max();
     let history = newest.and_then(|name| fs::read(folder.join(name)).ok()).unwrap_or_default();
     String::from_utf8_lossy(&history)
         .trim_end()
@@ -253,7 +254,7 @@ pub(super) fn is_restored(data_folder: &Path) -> bool {
 
 /// Lists a WAL folder. A missing folder is an error, because an empty list would show no difference from the
 /// primary.
-fn names_in(folder: &Path) -> Result<Vec<String>, String> {
+fn list_wal_folder(folder: &Path) -> Result<Vec<String>, String> {
     file::entries(folder).map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
@@ -269,7 +270,7 @@ fn compare_wal(
     primary_files: &[&str],
     mut primary_has_bytes: impl FnMut(&str, u64, &[u8]) -> Result<bool, String>,
 ) -> Result<Option<&'static str>, String> {
-    if let Some(history) = names_in(folder)?.iter().filter(|name| is_history(name)).max() {
+    if let Some(history) = list_wal_folder(folder)?.iter().filter(|name| is_history_file(name)).max() {
         let text = fs::read(folder.join(history)).map_err(with_path(folder))?;
         if !primary_files.contains(&history.as_str()) || !primary_has_bytes(history, 0, &text)? {
             return Ok(Some("it is on a timeline that the primary does not have"));
@@ -301,7 +302,7 @@ fn compare_records(
     let mut differs = false;
     // Several timelines can have a segment for this position, and the newest may be incomplete. One match is
     // enough.
-    for name in names_in(folder)?.iter().filter(|name| contains_position(name, last)) {
+    for name in list_wal_folder(folder)?.iter().filter(|name| contains_position(name, last)) {
         let file = File::open(folder.join(name)).map_err(with_path(folder))?;
         let Some((offset, bytes)) =
             last_records(&file, last.0 % segment_bytes + 1).map_err(with_path(folder))?
@@ -313,14 +314,14 @@ fn compare_records(
         }
         differs = true;
     }
-    Ok(if differs { Some(HAS_OWN_WRITES) } else { None })
+    Ok(if differs { Some(REASON_DIVERGED) } else { None })
 }
 
 /// Returns the offset and the content of the last WAL data before `end`, skipping a long run of trailing
 /// zeros.
 ///
-/// Some of the zeros are included. Otherwise the segment of an earlier timeline would match the primary's,
-/// although it says nothing about the WAL after its last record.
+/// Some of the zeros are included. A segment that was abandoned at a timeline switch ends in zeros where the
+/// primary has later records, and would wrongly match if only its non-zero bytes were compared.
 fn last_records(file: &File, mut end: u64) -> std::io::Result<Option<(u64, Vec<u8>)>> {
     let replayed_end = end;
     while end > 0 {
@@ -346,7 +347,7 @@ pub(super) fn is_wal_segment(name: &str) -> bool {
     is_hex(name, SEGMENT_NAME_DIGITS)
 }
 
-fn is_history(name: &str) -> bool {
+fn is_history_file(name: &str) -> bool {
     name.strip_suffix(".history").is_some_and(|timeline| is_hex(timeline, TIMELINE_DIGITS))
 }
 
@@ -381,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_history_beyond_the_newest_wal_is_foreign() {
+    fn only_history_files_newer_than_all_wal_are_foreign() {
         let data_folder = tempfile::tempdir().unwrap();
         let wal = data_folder.path().join("pg_wal");
         fs::create_dir(&wal).unwrap();
@@ -398,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn data_is_restored_only_until_its_first_promotion() {
+    fn data_counts_as_restored_until_its_first_promotion() {
         let data_folder = tempfile::tempdir().unwrap();
         let write = |name, text: &str| fs::write(data_folder.path().join("pg_wal").join(name), text).unwrap();
         fs::create_dir(data_folder.path().join("pg_wal")).unwrap();
@@ -411,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn safe_14_a_rebuild_needs_evidence_from_the_files_of_the_primary() {
+    fn safe_14_only_diverged_or_missing_wal_calls_for_a_rebuild() {
         type Files<'a> = &'a [(&'a str, &'a str)];
         let diverged = Some("it has writes");
         let lacks_wal = Some("does not have the WAL");

@@ -62,8 +62,12 @@ impl ServerMonitor {
     pub(super) fn spawn(server: LocalServer) -> Self {
         let (tasks, task_receiver) = channel();
         let latest = Arc::default();
-        let reader =
-            StatusReader { server, session: None, config_assessment: None, unreplayed: VecDeque::new() };
+        let reader = StatusReader {
+            server,
+            session: None,
+            config_assessment: None,
+            unreplayed_positions: VecDeque::new(),
+        };
         let thread_latest = Arc::clone(&latest);
         std::thread::spawn(move || reader.run(&task_receiver, &thread_latest));
         Self { tasks, latest }
@@ -125,8 +129,9 @@ struct StatusReader {
     server: LocalServer,
     session: Option<LocalSession>,
     config_assessment: Option<pending_restart::ConfigAssessment>,
-    /// The positions that a standby has received but not replayed, each with the time when it was first seen.
-    unreplayed: VecDeque<(Lsn, Instant)>,
+    /// The WAL positions that a standby has received but not replayed, each with the time when it was first
+    /// seen.
+    unreplayed_positions: VecDeque<(Lsn, Instant)>,
 }
 
 impl StatusReader {
@@ -186,7 +191,7 @@ impl StatusReader {
         let reading =
             self.query_server().or_else(|error| if had_session { self.query_server() } else { Err(error) });
         reading.unwrap_or_else(|error| {
-            self.unreplayed.clear();
+            self.unreplayed_positions.clear();
             let exit_error = if self.server.pid().is_none() {
                 self.server.cluster.last_error(&self.server.data_folder)
             } else {
@@ -223,19 +228,19 @@ impl StatusReader {
 
         let config_assessment =
             pending_restart::assess_config(&mut session, cluster, self.config_assessment.take())?;
-        let minimums = || {
+        let read_minimums = || {
             if !is_standby {
                 return None;
             }
             cluster.read_control_data(data).ok().map(|control| control.standby_minimums)
         };
-        let changes = config_assessment.pending_settings(minimums);
+        let changes = config_assessment.pending_settings(read_minimums);
         let mut restart_pending = programs::replaced_binaries(pid, &cluster.program_path("postgres"));
         restart_pending.truncate(ENTRIES_MAX);
         restart_pending
             .extend(changes.iter().take(ENTRIES_MAX).map(pending_restart::PendingSetting::describe));
 
-        let lowered = changes.iter().filter(|change| change.is_lowered());
+        let lowering_changes = changes.iter().filter(|change| change.is_lowered());
         let server = DatabaseServerStatus {
             started_at_ms: Some(started_ms),
             version,
@@ -247,7 +252,7 @@ impl StatusReader {
                 .chain(pending_restart::auth_file_errors(&mut session))
                 .take(ENTRIES_MAX)
                 .collect(),
-            lowered_settings: lowered.map(|change| change.name.clone()).collect(),
+            lowered_settings: lowering_changes.map(|change| change.name.clone()).collect(),
             ..DatabaseServerStatus::default()
         };
         self.session = Some(session);
@@ -259,18 +264,22 @@ impl StatusReader {
     /// last replayed commit, which also gets old when the primary is idle.
     fn replay_delay_ms(&mut self, received: Option<Lsn>, applied: Option<Lsn>) -> Option<u64> {
         let Some(applied) = applied else {
-            self.unreplayed.clear();
+            self.unreplayed_positions.clear();
             return None;
         };
-        if self.unreplayed.len() == POSITIONS_MAX
-            && let Some(((newest_position, _), received)) = self.unreplayed.back_mut().zip(received)
+        if self.unreplayed_positions.len() == POSITIONS_MAX
+            && let Some(((newest_position, _), received)) = self.unreplayed_positions.back_mut().zip(received)
         {
             *newest_position = received;
         } else {
-            self.unreplayed.extend(received.map(|received| (received, Instant::now())));
+            self.unreplayed_positions.extend(received.map(|received| (received, Instant::now())));
         }
-        self.unreplayed.retain(|(position, _)| *position > applied);
-        let delay = self.unreplayed.front().map(|(_, received_at)| received_at.elapsed()).unwrap_or_default();
+        self.unreplayed_positions.retain(|(position, _)| *position > applied);
+        let delay = self
+            .unreplayed_positions
+            .front()
+            .map(|(_, received_at)| received_at.elapsed())
+            .unwrap_or_default();
         Some(duration_ms(delay))
     }
 

@@ -82,8 +82,8 @@ pub(super) struct OldReplica<'a> {
     log_folder: Option<PathBuf>,
 }
 
-/// SAFE-14: foreign files must not be destroyed. This type proves that `pg_rewind` would change only
-/// PostgreSQL's own files.
+/// Proof that `pg_rewind` would change only PostgreSQL's own files. Foreign files must not be destroyed
+/// (SAFE-14).
 pub(super) struct RewindableReplica(());
 
 /// Permits the deletion of PostgreSQL's own files in an outdated replica.
@@ -221,8 +221,8 @@ impl<'a> OldReplica<'a> {
         Ok(())
     }
 
-    /// SAFE-14: deletes only PostgreSQL's own files, and only with proof that they are outdated. The server's
-    /// log is kept, unless the staging folder contains a replacement.
+    /// Deletes the old replica. Only PostgreSQL's own files are deleted, and only with proof that they are
+    /// outdated (SAFE-14). The server's log is kept, unless the staging folder contains a replacement.
     pub(super) fn remove(&self, _: &OutdatedReplica, staging: &Path) -> Result<(), String> {
         let data = &self.folders.data;
         let remove = |path: &Path| OutdatedFiles(self).remove_all(path).map_err(with_path(path));
@@ -309,8 +309,8 @@ impl<'a> OldReplica<'a> {
             {
                 files.extend(list(&file)?.into_iter().filter(|file| is_wal_entry(file_name(file))));
             } else if is_mount_point(&file) {
-                // A disk that an administrator has mounted may belong to root. PostgreSQL's programs cannot
-                // touch it then either, so it counts as empty.
+                // An administrator may have mounted a disk here that only root can read. PostgreSQL's
+                // programs cannot change such a disk either, so it is treated as empty.
                 let children = list(&file).or_else(|error| {
                     if self.belongs_to_postgres(&file) { Err(error) } else { error.default_if_denied() }
                 })?;
@@ -436,7 +436,7 @@ mod tests {
         ["data/lost+found/#12", "wal/notes.txt", "wal/lost+found/#13", "fast/PG_14_1/1/3"];
 
     #[test]
-    fn a_new_replica_replaces_only_the_files_of_postgres() {
+    fn a_new_replica_replaces_only_postgres_files() {
         let (disks, cluster) = create_old_replica();
         let root = disks.path();
         let data = root.join("data");

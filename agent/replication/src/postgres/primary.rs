@@ -52,8 +52,9 @@ pub(super) struct PrimaryWatch {
     probe: WriteProbe,
     gate: Option<SyncGate>,
     last_reading: Option<CachedReading>,
-    /// Whether the last reading showed nothing in progress, so that it may be reused.
-    is_settled: bool,
+    /// Whether the last reading may be reused, because it showed connected standbys, no pending change of
+    /// settings, and no pending order from the agent.
+    is_reading_reusable: bool,
     peers: PeerStatusCache,
     next_maintenance: Instant,
     /// The fingerprint of the replication role when the keeper last set it up. `None` if it has to be set up
@@ -81,6 +82,7 @@ struct PeerStatusCache {
     answer: Option<(Instant, Vec<ReplicaStatus>)>,
 }
 
+/// Returns how long the primary may be unable to write before it counts as hung.
 pub(super) fn hang_timeout(settings: &ReplicaSettings) -> Duration {
     Duration::from_millis(
         settings.hang_timeout_ms.unwrap_or(palisade_config::part::Postgres::DEFAULT_HANG_TIMEOUT.0),
@@ -88,7 +90,7 @@ pub(super) fn hang_timeout(settings: &ReplicaSettings) -> Duration {
 }
 
 impl PeerStatusCache {
-    /// Asks again when that is due, and returns a recent answer.
+    /// Requests the statuses again if that is due. Returns the latest answer, or nothing if it is too old.
     fn poll(&mut self, agent: &AgentLink) -> Vec<ReplicaStatus> {
         if let (Some(requested_at), Some(statuses)) = (self.requested_at, agent.take_peer_statuses()) {
             self.answer = Some((requested_at, statuses));
@@ -111,8 +113,8 @@ impl PrimaryWatch {
     ) -> Self {
         let now = Instant::now();
         Self {
-            // The role is needed right away, because the standbys log in as soon as the agent reports the
-            // start. After a failure, the next poll tries again.
+            // Create the replication role right away, because the standbys log in as soon as the agent
+            // announces the new primary. After a failure, the next poll tries again.
             role_fingerprint: session
                 .as_mut()
                 .and_then(|session| session.ensure_replication_role(settings).ok()),
@@ -122,7 +124,7 @@ impl PrimaryWatch {
             probe: WriteProbe::new(server.clone()),
             gate: None,
             last_reading: None,
-            is_settled: false,
+            is_reading_reusable: false,
             peers: PeerStatusCache::default(),
             next_maintenance: now,
             name_collision: None,
@@ -131,14 +133,14 @@ impl PrimaryWatch {
     }
 
     /// Makes the next poll set the replication password again, because the cluster's key may have changed.
-    pub(super) fn renew_login(&mut self) {
+    pub(super) fn schedule_password_update(&mut self) {
         self.role_fingerprint = None;
     }
 
-    pub(super) fn record_new_settings(&mut self) {
-        self.is_settled = false;
-        // An idle server releases waiting sessions only at the next write. A failure is harmless, because the
-        // write probe also writes soon.
+    pub(super) fn handle_new_settings(&mut self) {
+        self.is_reading_reusable = false;
+        // Commit a write, because an idle server releases the sessions that wait for a standby only at its
+        // next write. A failure is harmless, because the write probe also writes soon.
         drop(self.session.as_mut().map(LocalSession::test_write));
     }
 
@@ -184,14 +186,14 @@ impl PrimaryWatch {
         }
         let Some(session) = &mut self.session else { return Ok(None) };
 
-        let was_settled = std::mem::take(&mut self.is_settled) && primary.is_idle();
+        let was_reading_reusable = std::mem::take(&mut self.is_reading_reusable) && primary.is_idle();
         let summary: [String; 2] = session.prepared_row(SUMMARY_QUERY)?;
         if let Some(cached) = &self.last_reading
-            && was_settled
+            && was_reading_reusable
             && cached.summary == summary
             && cached.taken_at.elapsed() < IDLE_INTERVAL
         {
-            self.is_settled = true;
+            self.is_reading_reusable = true;
             return Ok(Some((cached.reading.clone(), true)));
         }
 
@@ -218,7 +220,7 @@ impl PrimaryWatch {
             _ => SyncGateProgress::Waiting,
         };
 
-        self.is_settled =
+        self.is_reading_reusable =
             settings_status == SettingsStatus::InEffect && primary.is_idle() && !senders.is_empty();
         let reading =
             ReplicationReading { wal_end, first_wal_end, senders, settings: settings_status, gate_progress };
@@ -242,7 +244,8 @@ impl PrimaryWatch {
             let fingerprint = session.role_fingerprint()?;
             self.role_fingerprint.take_if(|expected| *expected != fingerprint);
             let weak_subscription = session.weak_subscription()?;
-            // Asynchronous replication accepts the loss of recent commits anyway.
+            // `reports_data_age` means that replication is asynchronous. Recent commits can then be lost
+            // anyway, so no alarm is needed.
             self.weak_subscription = if settings.reports_data_age { None } else { weak_subscription };
         }
         if self.role_fingerprint.is_none() {
@@ -385,8 +388,8 @@ impl PostgresKeeper {
 fn read_liveness(server: &LocalServer) -> ServerLiveness {
     match server.postmaster() {
         Ok(PostmasterState::Running(running)) if running.is_stopping => ServerLiveness::Stopping,
-        // SAFE-1: two primaries must never run at once, and a failed reading does not prove that this one has
-        // exited.
+        // An error does not prove that the server has exited. It counts as running, so that no second primary
+        // is started (SAFE-1).
         Ok(PostmasterState::Running(_) | PostmasterState::WithoutPidFile(_)) | Err(_) => {
             ServerLiveness::Running
         }

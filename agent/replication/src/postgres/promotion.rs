@@ -49,7 +49,7 @@ impl PostgresKeeper {
         Ok(())
     }
 
-    /// Returns whether there was a session that no longer answers.
+    /// Drops the session if it no longer answers. Returns whether it was dropped.
     fn drop_session_if_lost(&mut self) -> bool {
         self.standby.session.take_if(|session| session.query_rows("select").is_err()).is_some()
     }

@@ -60,7 +60,7 @@ pub(super) struct RebuildOutcome {
     pub(super) set_aside_folder: Option<String>,
 }
 
-/// A replica was not rewound, so all data has to be copied.
+/// Explains why a replica was not rewound, in which case all data has to be copied.
 #[derive(Default)]
 struct NotRewound {
     /// Empty if no rewind was attempted.
@@ -78,7 +78,7 @@ impl From<String> for NotRewound {
 /// The primary from which a replica was rebuilt. The replica becomes consistent only after it has replayed
 /// this primary's WAL.
 pub(super) struct RebuildSource {
-    primary_start: String,
+    primary_start_time: String,
     /// Whether the replica was rewound. If so, a full copy may still help should it fail to start.
     pub(super) was_rewound: bool,
 }
@@ -86,15 +86,15 @@ pub(super) struct RebuildSource {
 impl RebuildSource {
     /// Whether the primary has restarted since the rebuild. Its WAL may then not continue from the copied
     /// data, for example after a restore.
-    pub(super) fn has_primary_changed(
+    pub(super) fn has_primary_restarted(
         &self,
         server: &LocalServer,
         settings: &ReplicaSettings,
         primary: HostId,
     ) -> bool {
-        let primary_start = RemoteServer::new(server, settings, primary)
-            .and_then(|primary| Ok(primary.start_time_quickly()?));
-        primary_start.is_ok_and(|primary_start| primary_start != self.primary_start)
+        let primary_start_time = RemoteServer::new(server, settings, primary)
+            .and_then(|primary| Ok(primary.start_time_with_short_timeout()?));
+        primary_start_time.is_ok_and(|primary_start_time| primary_start_time != self.primary_start_time)
     }
 }
 
@@ -133,7 +133,7 @@ pub(super) fn reinitialise(
     foreign_files::put_back(server)?;
     let primary = &mut RemoteServer::new(server, settings, primary)?;
     server.write_password(settings)?;
-    let primary_start = primary.start_time()?;
+    let primary_start_time = primary.start_time()?;
 
     let rewound = match old_data {
         OldDataPolicy::Rewind if file::exists(&control_path)? && !full_copy::is_needed(server) => {
@@ -141,7 +141,7 @@ pub(super) fn reinitialise(
         }
         OldDataPolicy::Rewind | OldDataPolicy::Keep | OldDataPolicy::Remove => Err(NotRewound::default()),
     };
-    let source = RebuildSource { primary_start, was_rewound: rewound.is_ok() };
+    let source = RebuildSource { primary_start_time, was_rewound: rewound.is_ok() };
     let outcome = match rewound {
         Ok(outcome) => outcome,
         Err(NotRewound { reason, set_aside_folder }) => {
@@ -170,7 +170,7 @@ pub(super) fn reinitialise(
     Ok((outcome, source))
 }
 
-/// The inner error says why all data has to be copied instead.
+/// Tries to rewind the replica with `pg_rewind`. The inner error says why all data has to be copied instead.
 fn try_to_rewind(
     server: &LocalServer,
     primary: &mut RemoteServer<'_>,
@@ -179,7 +179,7 @@ fn try_to_rewind(
     // Check for unusable tablespace locations now, because `pg_rewind` would notice them only after changing
     // the data.
     full_copy::plan_tablespaces(server, &old_replica, &full_copy::read_primary_sizes(primary)?)?;
-    await_checkpoint(primary)?;
+    wait_for_checkpoint(primary)?;
     let primary_format = DataFormat::read(primary)?;
 
     let checked = foreign_files::set_aside(server, &old_replica).and_then(|()| {
@@ -199,7 +199,7 @@ fn try_to_rewind(
 ///
 /// Until then, `pg_rewind` mistakes the primary's previous timeline for its current one, and produces a
 /// replica that never starts. By default, PostgreSQL spreads that checkpoint over 4.5 minutes.
-fn await_checkpoint(primary: &mut RemoteServer<'_>) -> Result<(), String> {
+fn wait_for_checkpoint(primary: &mut RemoteServer<'_>) -> Result<(), String> {
     let has_checkpoint_query = "select left(redo_wal_file, 8) = left(pg_walfile_name(pg_current_wal_lsn()), 8) from pg_control_checkpoint()";
     let deadline = Instant::now() + CHECKPOINT_TIMEOUT;
     if !primary.query_bool(has_checkpoint_query)? {
@@ -324,7 +324,8 @@ fn save_diverged_writes(
         for entry in file::entries(&wal_folder) {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            // The first eight digits are the timeline. If the first segment is unknown, all segments are saved.
+            // The first eight digits are the timeline. If the first segment is unknown, all segments are
+            // saved.
             let is_after_divergence =
                 first_segment.as_ref().is_none_or(|first| name.get(..8) == first.get(..8) && name >= *first);
             if is_wal_segment(&name) && is_after_divergence {

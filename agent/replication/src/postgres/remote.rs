@@ -67,7 +67,7 @@ impl<'a> RemoteServer<'a> {
     }
 
     /// Like [`RemoteServer::start_time`], but with a short timeout, for callers that must not block for long.
-    pub(super) fn start_time_quickly(&self) -> Result<String, PostgresClientError> {
+    pub(super) fn start_time_with_short_timeout(&self) -> Result<String, PostgresClientError> {
         PostgresClient::log_in(&self.target, REPLICATION_ROLE)?
             .run(async |client| client.query_one(START_TIME_QUERY, &[]).await?.try_get(0))
     }
@@ -117,7 +117,7 @@ impl<'a> RemoteServer<'a> {
         self.run_psql("database", limit, query)
     }
 
-    /// `replication` is the value of the connection parameter with that name.
+    /// Runs a query with `psql`. `replication` is the value of the connection parameter with that name.
     fn run_psql(&self, replication: &str, limit: Duration, query: &str) -> Result<String, String> {
         let mut psql = self.local_server.program("psql");
         psql.args([

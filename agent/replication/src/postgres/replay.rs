@@ -11,8 +11,8 @@ use serde::Deserialize;
 
 use super::session::LocalSession;
 
-/// The time needed to prove that the primary's host is off, and to promote a standby that has replayed
-/// everything.
+/// The time needed to fence the primary's host (confirm that it is powered off), and to promote a standby
+/// that has replayed everything.
 pub(super) const MIN_TAKEOVER_TIME: Duration = Duration::from_secs(3);
 /// The assumed replay rate in bytes per second, until it has been measured.
 const DEFAULT_RATE: u64 = 32 << 20;
@@ -125,7 +125,7 @@ pub(super) struct ReplayTracker {
     last_progress_at: Instant,
     /// The estimated replay rate in bytes per second.
     rate: u64,
-    /// Since when the standby has made no progress, although it has WAL to replay and nothing blocks it.
+    /// When the replay stopped making progress, although it has WAL to replay and nothing blocks it.
     stalled_since: Option<Instant>,
 }
 
@@ -140,8 +140,9 @@ impl ReplayTracker {
             self.last_progress_at = now;
             self.stalled_since = None;
         }
-        let has_work = reading.is_receiving && reading.blocker.is_none() && reading.behind_bytes() > 0;
-        self.stalled_since = if has_work { Some(self.stalled_since.unwrap_or(now)) } else { None };
+        let could_make_progress =
+            reading.is_receiving && reading.blocker.is_none() && reading.behind_bytes() > 0;
+        self.stalled_since = if could_make_progress { Some(self.stalled_since.unwrap_or(now)) } else { None };
 
         // The rate can only be measured if the standby had a backlog during the whole interval.
         if let Some((previous_time, previous)) = previous
@@ -197,7 +198,8 @@ pub(super) fn default_takeover_estimate(behind_bytes: u64) -> Duration {
     estimate_takeover(behind_bytes, DEFAULT_RATE)
 }
 
-/// The estimate allows twice the expected replay time, because some records take much longer than others.
+/// Estimates the takeover time for this backlog and replay rate. The estimate allows twice the expected
+/// replay time, because some records take much longer than others.
 fn estimate_takeover(behind_bytes: u64, rate: u64) -> Duration {
     MIN_TAKEOVER_TIME + Duration::from_secs(behind_bytes.saturating_mul(2) / rate)
 }

@@ -14,8 +14,8 @@ use super::role::KeeperRole;
 use crate::replica_file::ReplicaFile;
 
 impl PostgresKeeper {
-    /// Reads the replica file. The data cannot be exchanged while the same server process is running, so a
-    /// file that was edited or deleted in that time is restored.
+    /// Reads the replica file. The data directory cannot be replaced while the same server process is
+    /// running, so a file that was edited or deleted in that time is restored.
     pub(super) fn read_replica_file(&mut self) -> Result<ReplicaFile, String> {
         let local_host = self.state_machine.settings.local_host;
         // SAFE-14: data that cannot be read must not be reported as absent, or the agent would have it

@@ -23,12 +23,12 @@ pub(super) const COMMAND_LINE_SETTINGS: [(&str, &str); 11] = [
     ("recovery_end_command", ""),
     ("archive_cleanup_command", ""),
 ];
-/// Only Palisade's own file may set these.
+/// Settings that only Palisade's own settings file may set.
 pub(super) const RESERVED_SETTINGS: [&str; 4] =
     ["synchronous_standby_names", "primary_conninfo", "primary_slot_name", "promote_trigger_file"];
 /// With these values of `synchronous_commit`, a commit does not wait for the standby's disk.
 pub(crate) const WEAK_COMMIT_MODES: [&str; 6] = ["off", "false", "no", "0", "local", "remote_write"];
-/// `pg_basebackup` uses one WAL sender for the data and one for the WAL.
+/// The number of WAL senders that `pg_basebackup` uses: one for the data and one for the WAL.
 pub(crate) const BASE_BACKUP_SENDERS: usize = 2;
 /// Settings that only take effect at a start, each with a value that works. [`is_forbidden_setting`]
 /// recognizes the values that do not.
@@ -39,13 +39,13 @@ pub(crate) const STARTUP_SETTINGS: [(&str, &str); 5] = [
     ("max_wal_senders", "10"),
     ("unix_socket_directories", "/var/run/postgresql"),
 ];
-/// Describes a database whose indexes were built with a different collation version than this host's glibc
-/// provides. Queries could miss rows in it.
+/// A query that describes a database whose indexes were built with a different collation version than this
+/// host's glibc provides. Queries could miss rows in it.
 pub(crate) const COLLATION_MISMATCH_QUERY: &str = "select format('database %s was made with version %s, and this host has %s', \
      datname, datcollversion, pg_database_collation_actual_version(oid)) from pg_database \
      where datcollversion <> pg_database_collation_actual_version(oid) order by datname limit 1";
 
-/// Whether a file other than Palisade's own must not set this effective value.
+/// Whether this value would break replication if a file other than Palisade's own set it.
 pub(crate) fn is_forbidden_setting(name: &str, value: &str) -> bool {
     let lowercase = value.to_lowercase();
     let mut entries = lowercase.split(',').map(|entry| entry.trim().trim_matches('"'));

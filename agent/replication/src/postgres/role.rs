@@ -47,7 +47,7 @@ pub(super) struct ReplicaMachine {
     orders: PendingOrders,
     /// The content of the replica file that was last reported to the agent.
     reported_file: Option<ReplicaFile>,
-    /// Set after the primary has crashed. If its recovery lasts beyond this time, a takeover by a standby
+    /// The time by which a crashed primary has to finish its recovery. After that, a takeover by a standby
     /// would have been faster.
     recovery_deadline: Option<Instant>,
 }
@@ -64,11 +64,11 @@ pub(super) enum KeeperRole {
 /// The agent's latest orders, which take effect when the server is promoted.
 #[derive(Default)]
 struct PendingOrders {
-    /// The hosts that commits must wait for, or `None` if the agent has not named them yet.
+    /// The hosts that commits must wait for, or `None` if the agent has not sent them yet.
     sync_standbys: Option<Vec<HostId>>,
-    /// The number of the order that named these hosts.
+    /// The sequence number of the order that listed these hosts.
     wait_order_number: Option<u64>,
-    /// The standby whose catching up is to be reported, and the number of that order.
+    /// The host and sequence number of an order to report when that host's standby has caught up.
     catch_up_order: Option<(HostId, u64)>,
 }
 
@@ -160,7 +160,7 @@ pub(super) enum KeeperStep {
         old_data: OldDataPolicy,
         has_lost_writes: bool,
     },
-    /// Create or remove the marker that makes the next promotion fail too while a crash recovery is still
+    /// Create or remove a marker file. While it exists, the next promotion fails if a crash recovery is still
     /// running, so that another host takes over.
     SetYieldRecoveryMarker(bool),
     ResumeReplay,
@@ -219,7 +219,8 @@ impl ReplicaMachine {
         }
     }
 
-    /// Called when a new agent connects, to which the numbers of earlier orders mean nothing.
+    /// Forgets the sequence numbers of pending orders. Called when a new agent connects, because that agent
+    /// starts its own numbering.
     pub(super) fn forget_order_numbers(&mut self) {
         self.orders.wait_order_number = None;
         self.orders.catch_up_order = None;
@@ -287,7 +288,7 @@ impl ReplicaMachine {
     /// Stops the server from accepting writes.
     pub(super) fn demote(&mut self, now: Instant) -> Vec<KeeperStep> {
         let mut steps = match &self.role {
-            KeeperRole::Primary(primary) => primary.end_idle_senders(&self.settings, now),
+            KeeperRole::Primary(primary) => primary.terminate_unneeded_senders(&self.settings, now),
             KeeperRole::Standby(_) | KeeperRole::Rebuilding(_) | KeeperRole::Promoting(_) => Vec::new(),
         };
         self.reset_to_standby(now);
@@ -360,8 +361,8 @@ impl ReplicaMachine {
     /// were mistaken for a standby, the order would be confirmed without making commits wait.
     fn handle_running_primary(&mut self, server: &ServerProcess, now: Instant) -> Vec<KeeperStep> {
         match server {
-            // Someone has promoted the server by hand during a takeover, when the agent does not stop it. It
-            // will restart as a standby.
+            // Someone has promoted the server by hand. The agent does not stop such a server while it is
+            // taking over the workload, so it is stopped here, and restarts as a standby.
             ServerProcess::UnexpectedPrimary(SyncStandbys::NotPromoted) => vec![KeeperStep::Stop],
             ServerProcess::UnexpectedPrimary(sync_standbys) => self.adopt_primary(sync_standbys, now),
             ServerProcess::Stopped | ServerProcess::Standby { .. } | ServerProcess::Primary => Vec::new(),

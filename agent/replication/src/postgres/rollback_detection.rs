@@ -40,7 +40,8 @@ pub(super) fn is_older_generation(peer: &ReplicaStatus, generation: Option<u64>)
 /// Returns the status of the other replicas, after waiting for those of this generation to finish reading
 /// their WAL.
 pub(super) fn query_peer_statuses(agent: &AgentLink, generation: Option<u64>) -> Vec<ReplicaStatus> {
-    let is_awaited = |peer: &ReplicaStatus| may_know_more(peer) && !is_older_generation(peer, generation);
+    let is_awaited =
+        |peer: &ReplicaStatus| may_report_later_position(peer) && !is_older_generation(peer, generation);
     let mut statuses = None;
     wait::until_true(PEERS_TIMEOUT, POLL_INTERVAL, || {
         agent.request_peer_statuses();
@@ -56,8 +57,9 @@ pub(super) fn query_peer_statuses(agent: &AgentLink, generation: Option<u64>) ->
 
 /// Returns the position that a peer has seen on this host.
 ///
-/// A standby that was in sync has only seen its primary, which may have been rolled back together with this
-/// host. Such a peer therefore expects this host to have everything that it has itself.
+/// A standby records a position only for its primary, so it may have none for this host. If that standby was
+/// in sync, the position that it saw on its primary is used instead, because the primary may have been rolled
+/// back together with this host.
 pub(super) fn position_expected_by(peer: ReplicaStatus, local_host: HostId) -> Option<(String, WalPosition)> {
     let mut seen_on = peer.server?.wal_seen_by_host;
     let position = match seen_on.remove(&local_host) {
@@ -74,7 +76,7 @@ pub(super) fn host_ahead<'a>(expected: &'a ExpectedPositions, own: &WalPosition)
 }
 
 /// Whether the positions that a peer reports may still increase.
-fn may_know_more(peer: &ReplicaStatus) -> bool {
+fn may_report_later_position(peer: &ReplicaStatus) -> bool {
     match &peer.server {
         Some(server) => server.is_reading_wal,
         // With Palisade 0.5, a host that has just booted reports an absent replica until it has polled its
@@ -90,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_13_a_peer_expects_the_position_it_saw_here_or_else_its_own_if_it_is_in_sync() {
+    fn safe_13_expected_position_falls_back_to_that_of_an_in_sync_peer() {
         let [other_host, local_host] = [0, 1].map(|number| HostId::new(number).unwrap());
         for (seen, is_in_sync, expected) in [
             (vec![(other_host, 90), (local_host, 50)], true, Some(50)),

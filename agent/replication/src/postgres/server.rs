@@ -40,8 +40,8 @@ pub(crate) struct LocalServer {
     pub(crate) port: u16,
     pub(crate) data_folder: PathBuf,
     pub(crate) config_folder: PathBuf,
-    /// The wanted `wal_keep_size`. Zero until this process has chosen a value, in which case the settings
-    /// file has the current one.
+    /// The desired `wal_keep_size` in MiB. Zero until this process has chosen a value, in which case the
+    /// settings file has the current one.
     pub(super) kept_wal_mib: Arc<AtomicU64>,
     pub(super) desired_settings: Arc<Mutex<DesiredSettings>>,
     /// When the primary last refused a connection from this replica.
@@ -54,7 +54,7 @@ pub(crate) fn standby_name(host: HostId) -> String {
 }
 
 impl LocalServer {
-    /// Looks for a cluster such as `15/main`.
+    /// Looks up the data directory and the port of a cluster such as `15/main`.
     pub(crate) fn find(cluster: PgCluster) -> Result<Self, SettingError> {
         let (data, port) = find_data_and_port(&cluster)?;
         Ok(Self {
@@ -102,8 +102,8 @@ impl LocalServer {
             .map_err(|error| format!("cannot tell whether PostgreSQL {} is running: {error}", self.cluster))
     }
 
-    /// The process that `postmaster.pid` names. Only [`LocalServer::postmaster`] can prove that no server
-    /// runs.
+    /// Returns the process ID in `postmaster.pid`, if that server is running. Only
+    /// [`LocalServer::postmaster`] can prove that no server runs.
     pub(crate) fn pid(&self) -> Option<Pid> {
         self.running_server().map(|running| running.pid)
     }
@@ -148,9 +148,10 @@ impl LocalServer {
         }
     }
 
-    /// Kills a hung server, and returns its disk if that is the cause. The disk is only tested if `sync_set`
-    /// is known, and only reported once the postmaster has exited, because the agent considers the server to
-    /// be running until then.
+    /// Kills a hung server, and returns its disk if that has stopped responding. The disk is tested only if
+    /// `sync_set` (the stored list of complete replicas) is known, because the report about a hung disk
+    /// includes it. A hung disk is returned only if the postmaster has exited, because until then Palisade's
+    /// agent considers the server to be running.
     pub(super) fn kill_hung(&self, sync_set: Option<SyncSet>) -> Option<HungDisk> {
         self.kill();
         let mut disk = self.detect_hung_disk(sync_set?, hung_disk::WRITE_TIMEOUT);
@@ -162,7 +163,8 @@ impl LocalServer {
         disk
     }
 
-    /// Returns `None` if the disks of the data and the WAL accept a write within `timeout`.
+    /// Tests the disks that hold the data and the WAL. Returns `None` if both complete a write within
+    /// `timeout`.
     pub(super) fn detect_hung_disk(&self, sync_set: SyncSet, timeout: Duration) -> Option<HungDisk> {
         HungDisk::detect(vec![self.data_folder.clone(), self.data_folder.join("pg_wal")], sync_set, timeout)
     }

@@ -20,8 +20,8 @@ const LOCAL_WRITE: &str = "select from pg_am where amname = 'heap' for key share
 /// MultiXact.
 const CLIENT_WRITE: &str =
     "set synchronous_commit = on; select from pg_am where amname = 'btree' for key share";
-/// Returns the system identifier as an unsigned number, as `pg_controldata` prints it. SQL shows it as
-/// signed.
+/// A query that returns the system identifier as an unsigned number, as `pg_controldata` prints it. SQL shows
+/// it as signed.
 pub(super) const SYSTEM_IDENTIFIER_QUERY: &str = "select ((system_identifier + 18446744073709551616) % 18446744073709551616)::text from pg_control_system()";
 /// The timeout for a checkpoint, or for a commit that waits for a standby.
 pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(3600);

@@ -27,18 +27,20 @@ pub(super) const HBA_BEGIN: &str =
     "# Palisade: logins of the other copies. The agent writes the lines up to \"Palisade: end\".";
 pub(super) const HBA_END: &str = "# Palisade: end";
 
-/// WAL is archived at least this often. Each time starts a new 16 MiB segment, which also has to be kept for
-/// an absent standby.
+/// WAL is archived at least this often. The interval is long, because each forced archiving starts a new 16
+/// MiB segment, which also has to be retained for an absent standby.
 const ARCHIVE_TIMEOUT_S: u32 = 240;
-/// Used after the backup was removed from Palisade's configuration. `archive_mode` stays on until the next
-/// start, and without a command the WAL would fill the disk.
-const DISCARD_WAL: &str = "archive_command = 'true'\n";
+/// An `archive_command` that discards the WAL. It is used after the backup was removed from Palisade's
+/// configuration. `archive_mode` stays on until the next start, and without a command the WAL would fill the
+/// disk.
+const DISCARD_WAL_SETTING: &str = "archive_command = 'true'\n";
 /// A dummy standby that never connects. The commits of a server that the agent has not promoted wait for it.
 const NOT_PROMOTED_STANDBY_NAME: &str = "palisade_not_promoted";
 /// A dummy standby that commits wait for while the keeper tests the settings (see `sync_gate.rs`).
 pub(super) const TEST_STANDBY_NAME: &str = "palisade_test";
-/// A dummy standby that marks the list for `synchronous_strict` without synchronous standbys, in which any
-/// one of the other hosts may confirm a commit.
+/// A dummy standby that is listed when `synchronous_strict` is set and no standby is synchronous. Any one of
+/// the other hosts may then confirm a commit, and this name distinguishes that list from a list of
+/// synchronous standbys.
 const STRICT_STANDBY_NAME: &str = "palisade_strict";
 
 /// The standbys that must have a write before PostgreSQL acknowledges it.
@@ -193,7 +195,7 @@ impl LocalServer {
         lock(&self.desired_settings)
     }
 
-    /// Returns the host that the settings name as the primary.
+    /// Returns the host that the server is configured to follow.
     pub(super) fn configured_primary(&self, settings: &ReplicaSettings) -> Option<HostId> {
         let conninfo = self.desired_value("primary_conninfo")?;
         settings
@@ -214,8 +216,9 @@ impl LocalServer {
         Some(self.connection_string(settings.hosts.get(&primary)?.address, name.as_deref()))
     }
 
-    /// Whether a standby that Palisade 0.4 started is still running. Its name has to stay in the file until
-    /// it stops or disconnects.
+    /// Whether a standby that Palisade 0.4 started is still running. Such a standby gets its name from
+    /// `application_name` in `primary_conninfo`, which therefore has to stay until the standby stops or
+    /// disconnects.
     pub(super) fn has_legacy_standby_name(&self) -> bool {
         self.desired_value("primary_conninfo").is_some_and(|conninfo| conninfo.contains(" application_name="))
             && self.pid().is_some()
@@ -246,7 +249,9 @@ impl LocalServer {
         let name = "synchronous_standby_names";
         let live_value = LocalSession::open(self, REPLICATION_ROLE)
             .and_then(|mut session| session.query_value(&format!("show {name}")));
-        // An `ALTER SYSTEM` must not make a manual promotion look like one that the agent has ordered.
+        // If the keeper's file says that the server was never promoted, trust the file unless the live value
+        // lists Palisade's standbys. Otherwise an administrator who promotes the server and overrides the
+        // setting with `ALTER SYSTEM` would make it look like a primary that the agent has promoted.
         match self.desired_value(name) {
             Some(names)
                 if names.contains(NOT_PROMOTED_STANDBY_NAME)
@@ -268,7 +273,7 @@ impl LocalServer {
     fn archive_settings(&self, settings: &ReplicaSettings) -> String {
         let Some(backup) = &settings.wal_archive_backup else {
             let still_archives = self.desired_value("archive_command").is_some() && self.pid().is_some();
-            return if still_archives { DISCARD_WAL.to_owned() } else { String::new() };
+            return if still_archives { DISCARD_WAL_SETTING.to_owned() } else { String::new() };
         };
 
         let [restoring, config, script] = [RESTORING_MARKER, LEGACY_PGBACKREST_FILE, ARCHIVE_SCRIPT]
@@ -301,7 +306,7 @@ impl LocalServer {
         self.config_folder.join(REPLICATION_PASSWORD_FILE)
     }
 
-    /// Writes the file that [`LocalServer::connection_string`] names.
+    /// Writes the password file that [`LocalServer::connection_string`] refers to.
     pub(crate) fn write_password(&self, settings: &ReplicaSettings) -> Result<(), String> {
         write_if_changed(&self.password_file(), &password_line(settings), 0o600)
     }
@@ -311,11 +316,11 @@ impl LocalServer {
         self.desired_value("archive_command").is_some_and(|command| command.contains("archive-push"))
     }
 
-    /// Removes [`DISCARD_WAL`] from the settings, so that it does not override an administrator's own
+    /// Removes [`DISCARD_WAL_SETTING`] from the settings, so that it does not override an administrator's own
     /// `archive_command`.
     pub(super) fn stop_discarding_wal(&self) -> Result<(), String> {
         let Some((text, settings)) = self.lock_desired().files.clone() else { return Ok(()) };
-        text.strip_suffix(DISCARD_WAL).map_or(Ok(()), |rest| self.write_files(rest, &settings))
+        text.strip_suffix(DISCARD_WAL_SETTING).map_or(Ok(()), |rest| self.write_files(rest, &settings))
     }
 
     /// Lets the other hosts log in, for replication and for `pg_rewind`.

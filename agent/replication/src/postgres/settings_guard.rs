@@ -31,7 +31,7 @@ const CLUSTER_NAME_SETTING: &str = "cluster_name";
 const ROUNDS_MAX: usize = 16;
 /// How often the files are checked even without a reload, so that a harmful line is found before it takes
 /// effect.
-const FILES_INTERVAL: Duration = Duration::from_secs(2);
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the alarm about a restored setting stays active.
 pub(super) const ALARM_DURATION: Duration = Duration::from_secs(60);
 /// If the keeper's settings are not in effect after this long, the server may have rejected its files.
@@ -54,12 +54,12 @@ struct ConfigLine {
 #[derive(Default)]
 pub(super) struct SettingsGuard {
     last_check: Option<FileCheck>,
-    /// Since when the server's settings have differed from the keeper's.
+    /// When the server's settings were first seen to differ from the keeper's.
     differs_since: Option<Instant>,
     /// When a setting was last restored, and the message about it.
     last_repair: Option<(Instant, String)>,
     /// A problem that the guard could not repair.
-    fault: Option<String>,
+    unrepaired_problem: Option<String>,
     /// Why the server must not be restarted with its current files.
     pub(super) path_problem: Option<String>,
 }
@@ -101,9 +101,9 @@ impl SettingsGuard {
         )?;
         // SAFE-13: the settings are compared with what the keeper wants, and not with its file, which anyone
         // could have edited.
-        let is_wanted = |name, value| server.desired_value(name).is_none_or(|wanted| wanted == value);
-        let is_in_effect =
-            is_wanted("synchronous_standby_names", names) && is_wanted("primary_conninfo", conninfo);
+        let matches_desired = |name, value| server.desired_value(name).is_none_or(|wanted| wanted == value);
+        let is_in_effect = matches_desired("synchronous_standby_names", names)
+            && matches_desired("primary_conninfo", conninfo);
 
         let now = Instant::now();
         self.differs_since = if is_in_effect { None } else { Some(self.differs_since.unwrap_or(now)) };
@@ -113,7 +113,7 @@ impl SettingsGuard {
             fs::metadata(server.data_folder.join(AUTO_CONF_FILE)).and_then(|file| file.modified()).ok();
         let is_check_due = self.last_check.as_ref().is_none_or(|check| {
             check.last_reload != last_reload
-                || now > check.checked_at + FILES_INTERVAL
+                || now > check.checked_at + FILE_CHECK_INTERVAL
                 || check.auto_conf_modified != auto_conf_modified
         });
         let mut may_have_bypassed_sync = false;
@@ -121,10 +121,11 @@ impl SettingsGuard {
             let is_first_check = self.last_check.is_none();
             self.last_check = Some(FileCheck { checked_at: now, last_reload, auto_conf_modified });
             let restored = server.rewrite_changed_files();
-            // SAFE-13: a harmful line counts even if this session has seen no reload. One may have happened
-            // since, or have reached other sessions first.
+            // SAFE-13: a line that weakens synchronous commits is assumed to have taken effect, even if this
+            // session has seen no reload. A reload may have happened since the query above, or may have
+            // reached other sessions first.
             may_have_bypassed_sync = self.repair_files(server, session, is_overdue, is_first_check)?;
-            self.fault = restored.err().or(self.fault.take());
+            self.unrepaired_problem = restored.err().or(self.unrepaired_problem.take());
         }
 
         if let Some(edit) = server.take_external_edit() {
@@ -141,7 +142,7 @@ impl SettingsGuard {
             server.reload()?;
         }
         if self.differs_since.is_some_and(|since| now > since + RELOAD_TIMEOUT) {
-            self.fault.get_or_insert_with(|| {
+            self.unrepaired_problem.get_or_insert_with(|| {
                 format!(
                     "PostgreSQL does not apply the settings in {}. Check that postgresql.conf has the line `{INCLUDE_LINE}`, and reload",
                     server.config_folder.join(SETTINGS_FILE).display()
@@ -172,7 +173,7 @@ impl SettingsGuard {
     ) -> Result<bool, String> {
         let own_file = server.config_folder.join(SETTINGS_FILE).display().to_string();
         let mut affects_sync_commit = false;
-        self.fault = None;
+        self.unrepaired_problem = None;
         for _ in 0..ROUNDS_MAX {
             let lines = read_lines(session)?;
             if lines
@@ -184,9 +185,10 @@ impl SettingsGuard {
                 server.stop_discarding_wal().unwrap_or_else(|error| eprintln!("{error}"));
             }
 
-            let broken = lines.iter().find(|line| line.error.is_some());
+            let invalid_line = lines.iter().find(|line| line.error.is_some());
             let is_own_file_ignored = lines.iter().all(|line| line.file != own_file);
-            if is_overdue && is_own_file_ignored && broken.is_none() && include_own_file(server).is_ok() {
+            if is_overdue && is_own_file_ignored && invalid_line.is_none() && include_own_file(server).is_ok()
+            {
                 let message = format!(
                     "postgresql.conf has lost the line `{INCLUDE_LINE}`. Palisade has added it again"
                 );
@@ -195,9 +197,9 @@ impl SettingsGuard {
                 continue;
             }
 
-            let blocking_line = if is_overdue { broken } else { None };
+            let blocking_line = if is_overdue { invalid_line } else { None };
             let Some(line) = blocking_line.or_else(|| find_overriding_line(&lines, &own_file)) else {
-                self.fault = broken.map(|line| {
+                self.unrepaired_problem = invalid_line.map(|line| {
                     format!(
                         "{}. Until you correct it, PostgreSQL neither reloads nor starts",
                         line.describe()
@@ -213,7 +215,7 @@ impl SettingsGuard {
 
             affects_sync_commit |= line.name.starts_with("synchronous_");
             if let Err(error) = comment_out(line) {
-                self.fault = Some(format!(
+                self.unrepaired_problem = Some(format!(
                     "{}, and Palisade cannot change that: {error}. Remove the line, and reload",
                     line.describe()
                 ));
@@ -236,7 +238,7 @@ impl SettingsGuard {
     pub(super) fn problem(&self) -> Option<String> {
         let last_repair =
             self.last_repair.as_ref().filter(|(repaired_at, _)| repaired_at.elapsed() < ALARM_DURATION);
-        self.fault
+        self.unrepaired_problem
             .as_ref()
             .or(self.path_problem.as_ref())
             .or(last_repair.map(|(_, message)| message))
@@ -261,8 +263,8 @@ impl ConfigLine {
 /// Returns the lines of all files, in the order in which PostgreSQL reads them.
 fn read_lines(session: &mut LocalSession) -> Result<Vec<ConfigLine>, String> {
     // The query keeps only errors that make PostgreSQL reject the whole configuration. Others, such as a
-    // value that needs a restart, affect just one line. If such a line was removed, its row has no name
-    // either.
+    // value that needs a restart, affect just one line. A row without a name is a syntax error, unless it
+    // reports the removal of a setting that needs a restart.
     let rows = session.prepared_rows(
         "select coalesce(lower(name), ''), coalesce(setting, ''), coalesce(sourcefile, ''), coalesce(sourceline, 0)::text, \
          coalesce(case when name is null and error not like '%without restarting%' or error like 'unrecognized%' then error end, '') \

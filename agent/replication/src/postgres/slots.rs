@@ -3,7 +3,7 @@
 //!
 //! Each standby keeps a copy of the primary's physical slots. From version 17 on, PostgreSQL copies logical
 //! failover slots itself, provided that the standby streams through a slot. Only in that case does Palisade
-//! create slots of its own, called *managed* slots, and only for standbys that are present.
+//! create slots of its own, called *managed* slots, and only for standbys that are connected.
 
 mod droppable;
 mod lost;
@@ -92,10 +92,10 @@ pub(super) fn user_slot_names(slots: &[ReplicationSlot]) -> BTreeSet<String> {
 }
 
 /// Returns a note about the primary's slots that cannot be copied to a standby, if there are any.
-pub(super) fn describe_unmovable_slots(cluster: &LocalCluster, slots: &[ReplicationSlot]) -> Vec<String> {
-    let unmovable =
+pub(super) fn describe_uncopyable_slots(cluster: &LocalCluster, slots: &[ReplicationSlot]) -> Vec<String> {
+    let uncopyable =
         slots.iter().filter(|slot| slot.is_user_slot() && slot.plugin.is_some() && !slot.failover);
-    let names: Vec<&str> = unmovable.map(|slot| slot.slot_name.as_str()).collect();
+    let names: Vec<&str> = uncopyable.map(|slot| slot.slot_name.as_str()).collect();
     let reason = if cluster.pg_cluster.version < FAILOVER_SLOTS_VERSION {
         "PostgreSQL copies logical slots to a standby only from version 17 on. A subscriber then needs a new slot and a new copy of its tables"
     } else {
@@ -195,8 +195,8 @@ fn query_position(server: &mut LazyConnection, query: &str) -> Result<Lsn, Strin
     server.query_first_column(query, &[])?.concat().parse()
 }
 
-/// Whether a slot that retains `kept_bytes` of WAL is about to fill the disk, because that is more than the
-/// free space.
+/// Whether a slot that retains `kept_bytes` of WAL threatens to fill the disk. That is assumed once it
+/// retains more than the remaining free space.
 fn fills_disk(cluster: &LocalCluster, kept_bytes: u64) -> bool {
     crate::files::free_bytes(&cluster.data_folder.join("pg_wal")).is_ok_and(|free| kept_bytes > free)
 }

@@ -1,10 +1,11 @@
 //! Detects a standby that makes no progress and cannot make any, whatever is wrong with the WAL: a file may
 //! be missing or renamed, a history file may be gone, or a record may be damaged.
 //!
-//! Standing still proves nothing, because a standby also waits for an idle primary, a query or a slow
-//! network. The evidence is a series of cause outside the WAL before each of these attempts. This module only
-//! gives a verdict. `lineage` still decides whether the data may be discarded, because acknowledged writes
-//! must not be lost (SAFE-13).
+//! A lack of progress alone proves nothing, because a standby also waits for an idle primary, a query or a
+//! slow network. A standby counts as stuck only after several failed attempts to get more WAL. An attempt is
+//! counted only if [`check_preconditions`] has just ruled out every cause other than the WAL itself. This
+//! module only recommends a remedy. The module `lineage` decides whether the data may be discarded, because
+//! acknowledged writes must not be lost (SAFE-13).
 
 use std::fs::{self, File};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -23,15 +24,15 @@ use super::server::{LocalServer, standby_name};
 use super::write_probe;
 use crate::files::with_path;
 
-/// The number of failed attempts that make a verdict. A restart of the primary or a broken connection causes
-/// only one.
+/// The number of failed attempts after which a standby counts as stuck. A restart of the primary or a broken
+/// connection causes only one.
 const FAILED_ATTEMPTS: u32 = 4;
 /// The shortest time between two checks of the preconditions, which also spreads the counted attempts over
 /// time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A WAL receiver that lives this long was not refused. It is on a slow network, or it waits for a primary
 /// that hangs.
-const SLOW_ATTEMPT: Duration = Duration::from_secs(10);
+const SLOW_ATTEMPT_DURATION: Duration = Duration::from_secs(10);
 /// A connection that has held the standby's slot for this long is not one of the failing attempts. It may be
 /// left from before a reboot.
 const SLOT_HOLDER_AGE_S: u32 = 5;
@@ -55,7 +56,8 @@ pub(super) enum StandbyActivity {
     Replaying,
 }
 
-/// One reading of a standby that is told to stream, and whose replay is neither paused nor held by a query.
+/// One reading of a standby that is configured to stream, and whose replay is neither paused nor blocked by a
+/// query.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StallSample {
     pub(super) server_pid: Pid,
@@ -64,7 +66,7 @@ pub(super) struct StallSample {
     pub(super) activity: StandbyActivity,
 }
 
-/// The remedy for a standby that stands still.
+/// The remedy for a standby that makes no progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StallRemedy {
     Wait,
@@ -78,7 +80,7 @@ pub(super) enum StallRemedy {
 pub(super) struct StandbyStallDetector {
     stall: Option<Stall>,
     /// The server that was last told to restart, and its position at that time.
-    restarted: Option<(Pid, ReplayPosition)>,
+    last_restart: Option<(Pid, ReplayPosition)>,
 }
 
 /// A period in which one server has made no progress.
@@ -86,30 +88,31 @@ struct Stall {
     first: StallSample,
     /// The last WAL receiver, and when it was first seen.
     receiver: Option<(Pid, Instant)>,
-    /// An attempt has failed since the last check began. A standby that is merely slow causes no checks.
+    /// Whether an attempt has failed since the last check of the preconditions began. A standby that is
+    /// merely slow causes no checks.
     needs_check: bool,
     next_check: Instant,
-    /// The preconditions were met after the last attempt that was counted.
-    is_checked: bool,
+    /// Whether the preconditions have been confirmed since the last attempt that was counted.
+    are_preconditions_met: bool,
     failed_attempts: u32,
 }
 
 impl StandbyStallDetector {
     pub(super) fn handle_sample(&mut self, sample: StallSample, now: Instant) {
-        // The position may also fall, because PostgreSQL reads a record that spans two segments from its
-        // start at each attempt.
+        // Only a higher position counts as progress. The position may also decrease, because PostgreSQL reads
+        // a record that spans two segments from its start at each attempt.
         self.stall.take_if(|Stall { first, .. }| {
             first.server_pid != sample.server_pid
                 || first.primary != sample.primary
                 || sample.position > first.position
         });
-        self.restarted.take_if(|(_, position)| sample.position > *position);
+        self.last_restart.take_if(|(_, position)| sample.position > *position);
         let stall = self.stall.get_or_insert(Stall {
             first: sample,
             receiver: None,
             needs_check: false,
             next_check: now,
-            is_checked: false,
+            are_preconditions_met: false,
             failed_attempts: 0,
         });
         stall.handle_activity(sample.activity, now);
@@ -133,7 +136,7 @@ impl StandbyStallDetector {
 
     pub(super) fn handle_precondition_result(&mut self, has_passed: bool) {
         let Some(stall) = &mut self.stall else { return };
-        stall.is_checked = has_passed;
+        stall.are_preconditions_met = has_passed;
         if !has_passed {
             stall.failed_attempts = 0;
         }
@@ -141,14 +144,14 @@ impl StandbyStallDetector {
 
     /// Records that the server is about to be restarted because of [`StallRemedy::Restart`].
     pub(super) fn handle_restart(&mut self) {
-        self.restarted = self.stall.take().map(|stall| (stall.first.server_pid, stall.first.position));
+        self.last_restart = self.stall.take().map(|stall| (stall.first.server_pid, stall.first.position));
     }
 
     pub(super) fn remedy(&self) -> StallRemedy {
         let Some(stall) = self.stall.as_ref().filter(|stall| stall.failed_attempts >= FAILED_ATTEMPTS) else {
             return StallRemedy::Wait;
         };
-        let was_restarted = self.restarted.is_some_and(|(server, _)| server != stall.first.server_pid);
+        let was_restarted = self.last_restart.is_some_and(|(server, _)| server != stall.first.server_pid);
         // A new replica has only just started, so a restart would not help.
         let is_new = matches!(stall.first.position, ReplayPosition::Segment(_));
         if was_restarted || is_new { StallRemedy::Rebuild } else { StallRemedy::Restart }
@@ -161,7 +164,7 @@ impl Stall {
             (StandbyActivity::WaitingToRetry, _) => true,
             (StandbyActivity::Replaying, _) => false,
             (StandbyActivity::Receiving(pid), Some((previous, since))) if pid == previous => {
-                if now >= since + SLOW_ATTEMPT {
+                if now >= since + SLOW_ATTEMPT_DURATION {
                     self.failed_attempts = 0;
                 }
                 false
@@ -177,8 +180,8 @@ impl Stall {
             return;
         }
         self.needs_check = true;
-        if self.is_checked {
-            self.is_checked = false;
+        if self.are_preconditions_met {
+            self.are_preconditions_met = false;
             self.failed_attempts = self.failed_attempts.saturating_add(1);
         }
     }
@@ -226,8 +229,9 @@ pub(super) fn check_preconditions(
     )
 }
 
-/// The free space does not reveal a quota, a lack of inodes or a read-only folder. The test file has no name,
-/// so it is never left behind.
+/// Fails if a file of the size of a WAL segment cannot be created in `folder`. Checking the free space would
+/// not reveal a quota, a lack of inodes or a read-only folder. The test file has no name, so it is never left
+/// behind.
 fn check_segment_fits(folder: &Path, segment_bytes: u64) -> Result<(), String> {
     let opened = File::options().write(true).custom_flags(OFlag::O_TMPFILE.bits()).open(folder);
     let file = match opened {
@@ -258,8 +262,8 @@ pub(super) fn read_starting_standby(data: &Path) -> Option<(ReplayPosition, Stan
     let position = segment_in_title(&title)?;
     let activity = match find_process(data, "walreceiver") {
         Some((receiver, _)) => StandbyActivity::Receiving(receiver),
-        // Before the data is consistent, no query or pause can hold the replay. A process that waits for a
-        // disk has another state.
+        // Before the data is consistent, neither a query nor a pause can block the replay, and a process that
+        // waits for a disk is in uninterruptible sleep. So a sleeping process can only be waiting to retry.
         None if is_sleeping(startup) => StandbyActivity::WaitingToRetry,
         None => StandbyActivity::Replaying,
     };
@@ -279,7 +283,7 @@ fn segment_in_title(title: &str) -> Option<ReplayPosition> {
     u64::from_str_radix(name.get(8..)?, 16).ok().map(ReplayPosition::Segment)
 }
 
-/// A process whose state cannot be read gives no evidence.
+/// Whether the process is in an interruptible sleep. Returns `false` if its state cannot be read.
 fn is_sleeping(pid: Pid) -> bool {
     fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| status.contains("\nState:\tS"))
 }
@@ -366,19 +370,23 @@ mod tests {
             [],
             "the stream times out"
         );
-        let crawls = |second: i32| ReplayPosition::Exact(Lsn((second / 5).try_into().unwrap()));
-        assert_eq!(remedies(crawls, retries, |_| true), [], "connections break, but it makes progress");
+        let slowly_advancing = |second: i32| ReplayPosition::Exact(Lsn((second / 5).try_into().unwrap()));
+        assert_eq!(
+            remedies(slowly_advancing, retries, |_| true),
+            [],
+            "connections break, but it makes progress"
+        );
     }
 
     #[test]
-    fn safe_14_a_restart_that_has_helped_is_no_reason_for_a_later_rebuild() {
+    fn safe_14_progress_after_a_restart_prevents_a_rebuild() {
         let position = |second: i32| ReplayPosition::Exact(Lsn((second / 14).try_into().unwrap()));
         let remedies = remedies(position, |_| StandbyActivity::WaitingToRetry, |_| true);
         assert!(remedies.len() > 1 && !remedies.contains(&StallRemedy::Rebuild), "{remedies:?}");
     }
 
     #[test]
-    fn the_title_of_the_startup_process_names_its_segment() {
+    fn the_segment_is_parsed_from_the_startup_process_title() {
         let title = "postgres: palisade_1: startup waiting for 0000000200000001000000A3";
         assert_eq!(segment_in_title(title), Some(ReplayPosition::Segment(0x1_0000_00A3)));
         assert_eq!(segment_in_title("postgres: palisade_1: startup"), None);

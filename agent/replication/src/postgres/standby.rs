@@ -62,13 +62,13 @@ pub(super) struct StandbyWatch {
     /// The result of the last comparison.
     pub(super) last_lineage: Option<Result<Lineage, String>>,
     pub(super) stall_detector: StandbyStallDetector,
-    /// The check that is in progress for `stall_detector`.
+    /// The running check for causes of a stall that a rebuild would not repair.
     pub(super) stall_check: Option<Receiver<Result<(), String>>>,
     /// Why the last of these checks failed. It is kept so that each reason is logged only once.
-    pub(super) stall_cause: Option<String>,
+    pub(super) stall_check_error: Option<String>,
     pub(super) pending_rebuild: Option<Receiver<Result<(RebuildOutcome, RebuildSource), String>>>,
-    /// The primary from which a replica that does not answer yet was rebuilt, and when to check next whether
-    /// it has restarted.
+    /// The primary from which this replica was rebuilt, and when to check next whether that primary has
+    /// restarted. Cleared once the replica answers queries.
     pub(super) source: Option<(RebuildSource, Instant)>,
 }
 
@@ -88,7 +88,7 @@ impl StandbyWatch {
             last_lineage: None,
             stall_detector: StandbyStallDetector::default(),
             stall_check: None,
-            stall_cause: None,
+            stall_check_error: None,
             pending_rebuild: None,
             source: None,
         }
@@ -108,7 +108,7 @@ impl StandbyWatch {
     fn forget_stall(&mut self) {
         self.stall_detector.reset();
         self.stall_check = None;
-        self.stall_cause = None;
+        self.stall_check_error = None;
     }
 
     fn take_lineage(&mut self) -> Option<Result<Lineage, String>> {
@@ -208,7 +208,7 @@ impl PostgresKeeper {
             );
         }
 
-        if self.has_lost_source() {
+        if self.may_never_become_consistent() {
             return (StandbyReading::LacksWal, None);
         }
         let Some(running) = self.server.running_server() else { return (self.read_stopped(file), None) };
@@ -232,8 +232,8 @@ impl PostgresKeeper {
     }
 
     fn read_stopped(&mut self, file: &ReplicaFile) -> StandbyReading {
-        // An administrator may exchange the data of a stopped server, so the positions are read again once
-        // they are saved.
+        // An administrator may replace the data directory of a stopped server. So read the WAL positions from
+        // it again, once any pending changes to them have been saved.
         if self.wal_positions.save(&self.state_machine.positions, SaveUrgency::AtOnce) {
             self.state_machine.positions = self.wal_positions.read(self.state_machine.settings.local_host);
         }
@@ -248,8 +248,8 @@ impl PostgresKeeper {
         failure: &PostgresClientError,
         file: &ReplicaFile,
     ) -> StandbyReading {
-        let silence = self.standby.last_answered_at.elapsed();
-        if silence <= SHOW_ERROR_AFTER {
+        let time_without_answer = self.standby.last_answered_at.elapsed();
+        if time_without_answer <= SHOW_ERROR_AFTER {
             return StandbyReading::NotResponding;
         }
 
@@ -261,7 +261,7 @@ impl PostgresKeeper {
                     .set(ReplicaProblemKind::LoginRefused, Some(write_probe::describe_refusal(error)));
             }
             PostgresClientError::Broken(_)
-                if silence > HANG_TIMEOUT
+                if time_without_answer > HANG_TIMEOUT
                     && self.server.running_server().is_some_and(|running| !accepts_connections(&running)) =>
             {
                 return StandbyReading::Hung;
@@ -358,8 +358,8 @@ impl PostgresKeeper {
         Ok(is_disconnected && self.server.refresh_port())
     }
 
-    /// Whether a standby that answers queries is stuck. If the restart does not help, the next comparison
-    /// with the primary leads to a rebuild.
+    /// Whether a standby that answers queries is stuck and should be restarted. If the restart does not help,
+    /// the next comparison with the primary leads to a rebuild.
     fn must_restart_for_stall(&mut self, pid: Pid, replay: ReplayReading, now: Instant) -> bool {
         if replay.blocker.is_some() || self.standby.replay.idle_for(now) < STALL_DELAY {
             self.standby.forget_stall();
@@ -403,18 +403,19 @@ impl PostgresKeeper {
         if let Some(result) = take_result(&mut watch.stall_check) {
             watch.stall_detector.handle_precondition_result(result.is_ok());
             if let Err(cause) = &result
-                && watch.stall_cause.as_ref() != Some(cause)
+                && watch.stall_check_error.as_ref() != Some(cause)
             {
                 eprintln!("the standby receives no WAL, and a rebuild would not help: {cause}");
             }
-            watch.stall_cause = result.err();
+            watch.stall_check_error = result.err();
         }
 
         watch.stall_detector.handle_sample(StallSample { server_pid: pid, primary, position, activity }, now);
         if watch.stall_check.is_none() && watch.stall_detector.poll_precondition_check(now) {
             let replayed = match position {
                 ReplayPosition::Exact(replayed) => replayed,
-                // A replica that is not consistent yet always lacks some of the primary's WAL.
+                // The exact position is unknown. Zero is good enough, because a replica that is not
+                // consistent yet is always behind the primary.
                 ReplayPosition::Segment(_) => Lsn::default(),
             };
             let server = self.server.clone();
@@ -434,7 +435,7 @@ impl PostgresKeeper {
 
     /// Whether a rebuilt replica may never become consistent, because its primary restarted before the
     /// replica had received enough WAL, or because its server exited after a rewind.
-    fn has_lost_source(&mut self) -> bool {
+    fn may_never_become_consistent(&mut self) -> bool {
         let now = Instant::now();
         let (Some((source, next_check)), Some(primary)) =
             (&mut self.standby.source, self.state_machine.followed_host())
@@ -447,7 +448,7 @@ impl PostgresKeeper {
         *next_check = now + SOURCE_POLL_INTERVAL;
         let has_died = source.was_rewound && self.server.pid().is_none();
         has_died
-            || (source.has_primary_changed(&self.server, &self.state_machine.settings, primary)
+            || (source.has_primary_restarted(&self.server, &self.state_machine.settings, primary)
                 && LocalSession::open(&self.server, "palisade").is_err())
     }
 }

@@ -141,18 +141,22 @@ impl PostgresKeeper {
     /// effect.
     fn assess_running(&mut self, stream: &StreamReading) -> Result<(), String> {
         let now = Instant::now();
-        let connected = self.primary_link().connected_primary();
+        let connected_primary_host = self.primary_link().connected_primary();
         let Some(session) = &mut self.standby.session else { return Ok(()) };
         self.standby.settings_guard.enforce(&self.server, session)?;
         if stream.replay.is_receiving && wal_retention::adjust_keep_size(&self.server, session, false)? {
-            self.server.configure(&self.state_machine.settings, connected, &SyncStandbys::NotPromoted)?;
+            self.server.configure(
+                &self.state_machine.settings,
+                connected_primary_host,
+                &SyncStandbys::NotPromoted,
+            )?;
         }
 
-        let collation = collation_mismatch(&self.server, session)?;
+        let collation_alarm = collation_mismatch(&self.server, session)?;
         let full_disk = write_probe::check_free_space(&self.server).err();
         self.details.takeover_obstacle = if self.standby.replay.is_stalled(now) {
             Some("its replay of the WAL stands still".to_owned())
-        } else if collation.is_some() {
+        } else if collation_alarm.is_some() {
             Some("this host sorts text in another way".to_owned())
         } else {
             full_disk.clone()
@@ -166,7 +170,7 @@ impl PostgresKeeper {
             (ReplicaProblemKind::LoginRefused, None),
             (ReplicaProblemKind::AheadOfPrimary, self.describe_lost_writes()),
             (ReplicaProblemKind::Settings, self.standby.settings_guard.problem()),
-            (ReplicaProblemKind::CollationMismatch, collation),
+            (ReplicaProblemKind::CollationMismatch, collation_alarm),
             (ReplicaProblemKind::DiskSpace, full_disk),
             (ReplicaProblemKind::Replay, self.standby.replay.problem(now)),
         ] {
@@ -225,8 +229,9 @@ impl PostgresKeeper {
     }
 }
 
-/// Returns an alarm if this host may sort text differently than when the indexes were built, as can happen
-/// after an upgrade of the operating system. An operator can accept the risk by creating a file.
+/// Returns an alarm if this host may sort text in a different order from the one that the indexes were built
+/// with, as can happen after an upgrade of the operating system. An operator can accept the risk by creating
+/// a file.
 pub(super) fn collation_mismatch(
     server: &LocalServer,
     session: &mut LocalSession,

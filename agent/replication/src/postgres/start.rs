@@ -39,8 +39,8 @@ impl OwnershipCheck for ForeignHistories {
 }
 
 impl LocalServer {
-    /// Classifies the data. Unreadable data counts as a standby's, so that the attempt to start it reports
-    /// the error.
+    /// Classifies the data. Unreadable data is classified as `Standby`, so that the attempt to start it
+    /// reports the error.
     pub(super) fn stopped_data(&self) -> StoppedData {
         if lineage::is_restored(&self.data_folder) {
             return StoppedData::Restored;
@@ -81,8 +81,8 @@ impl LocalServer {
         }
     }
 
-    /// Removes a `recovery.signal` that asks for no recovery. PostgreSQL keeps it if `standby.signal` exists
-    /// too, and then fails to start as a primary.
+    /// Removes a `recovery.signal` if no recovery is configured. PostgreSQL keeps the file if
+    /// `standby.signal` exists too, and then fails to start as a primary.
     pub(super) fn remove_stale_recovery_signal(&self) -> Result<(), String> {
         let path = self.recovery_signal_path();
         // Fail if it is unknown whether the data is a backup, so that no server starts.
@@ -97,9 +97,9 @@ impl LocalServer {
     /// Removes the history files of timelines that this replica has never been on. A standby fetches them
     /// again if it needs them.
     ///
-    /// SAFE-13: a standby fetches the history of a restored primary as soon as that primary runs. At its next
-    /// start, it would head for that timeline, and either fail or skip its own later WAL, which may contain
-    /// acknowledged writes.
+    /// SAFE-13: when a primary is restored from a backup, its standbys immediately fetch the history file of
+    /// its new timeline. At its next start, such a standby would try to switch to that timeline. It would
+    /// then either fail or skip its own later WAL, which may contain acknowledged writes.
     fn remove_foreign_histories(&self) -> Result<(), String> {
         // If the WAL cannot be read, the start fails and reports why.
         let foreign = ForeignHistories(lineage::foreign_history_files(&self.data_folder).unwrap_or_default());
@@ -139,7 +139,7 @@ impl LocalServer {
         }
 
         // Only a start as a primary keeps the rows of unlogged tables, and can lower a setting such as
-        // `max_connections`. The data is classified again, because it may have been exchanged before the lock
+        // `max_connections`. The data is classified again, because it may have been replaced before the lock
         // was taken. SAFE-13: no commit may complete before Palisade has configured the synchronous standbys.
         let resumes_as_primary = mode == StartMode::ResumePrimary
             && matches!(self.stopped_data(), StoppedData::StoppedPrimary(_))
@@ -207,7 +207,7 @@ impl LocalServer {
         Ok(settings)
     }
 
-    /// Takes a shared lock on the configuration folder, which `palisade restore` locks while it exchanges the
+    /// Takes a shared lock on the configuration folder, which `palisade restore` locks while it replaces the
     /// data.
     fn lock(&self) -> Result<File, String> {
         let folder = File::open(&self.config_folder).map_err(with_path(&self.config_folder))?;

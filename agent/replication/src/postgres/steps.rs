@@ -75,7 +75,7 @@ impl PostgresKeeper {
             KeeperStep::Configure { primary, sync_standbys } => {
                 self.server.configure(&self.state_machine.settings, *primary, sync_standbys)?;
                 if let Some(watch) = &mut self.primary {
-                    watch.record_new_settings();
+                    watch.handle_new_settings();
                 }
             }
             KeeperStep::Start { mode, primary } => {
@@ -122,7 +122,7 @@ impl PostgresKeeper {
             KeeperStep::Promote => {
                 drop(self.session()?.query_rows("select pg_promote(false) where pg_is_in_recovery()")?)
             }
-            KeeperStep::PromoteWithoutLogin(hosts) => self.promote_by_signal(hosts)?,
+            KeeperStep::PromoteWithoutLogin(hosts) => self.promote_with_pg_ctl(hosts)?,
             KeeperStep::FailPromotion(error) => return Err(self.describe_promotion_error(error)),
             KeeperStep::BeginSyncGate(hosts) => {
                 let primary = self.primary.as_mut().ok_or("PostgreSQL is not the primary")?;
@@ -157,7 +157,8 @@ impl PostgresKeeper {
     fn start(&mut self, mode: StartMode, primary: Option<HostId>) -> Result<(), String> {
         self.server.clean_up_orphans()?;
         if mode == StartMode::StandbyAfterSwitchover {
-            // The stop could not remove the slots if the archiver was still running then.
+            // Remove Palisade's replication slots. Stopping the primary normally does that, but not if its
+            // archiver was still running at the time.
             slots::remove_managed(&LocalCluster::from_server(&self.server));
         }
         self.server.refresh_port();
@@ -206,9 +207,9 @@ impl PostgresKeeper {
         self.details.replay_behind_bytes = None;
     }
 
-    fn promote_by_signal(&self, hosts: &[HostId]) -> Result<(), String> {
-        let wanted = SyncStandbys::Hosts(hosts.to_vec()).setting_value(&self.state_machine.settings);
-        if self.server.cluster.read_setting("synchronous_standby_names")? != wanted {
+    fn promote_with_pg_ctl(&self, hosts: &[HostId]) -> Result<(), String> {
+        let expected_names = SyncStandbys::Hosts(hosts.to_vec()).setting_value(&self.state_machine.settings);
+        if self.server.cluster.read_setting("synchronous_standby_names")? != expected_names {
             return Err("Palisade cannot log in to PostgreSQL, and a file overrides its `synchronous_standby_names`. Remove that line".to_owned());
         }
         if !self.server.accepts_writes()? {

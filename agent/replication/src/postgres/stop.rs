@@ -34,7 +34,8 @@ const SESSIONS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for the archiver if it writes to a Palisade backup. The next primary sends whatever is
 /// missing.
 const PALISADE_ARCHIVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for an administrator's own archiver, whose work no other server completes.
+/// How long to wait for an administrator's own archiver, because no other server will archive the remaining
+/// files.
 const ARCHIVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a stop does once only an administrator's archiver is still running.
@@ -47,7 +48,8 @@ pub(super) enum ArchiverPolicy {
 }
 
 impl LocalServer {
-    /// Begins a fast shutdown (PostgreSQL's manual, "Shutting Down the Server").
+    /// Begins a fast shutdown (PostgreSQL's manual, "Shutting Down the Server"). Returns the server's process
+    /// ID, or `None` if no server is running.
     pub(super) fn begin_stop(&self) -> Result<Option<Pid>, String> {
         let pid = self.postmaster()?.pid();
         Ok(pid.filter(|pid| kill(*pid, Signal::SIGINT) != Err(nix::errno::Errno::ESRCH)))
@@ -64,8 +66,8 @@ impl LocalServer {
         // A server whose role is unknown must also come back as a standby.
         let was_primary = self.accepts_writes().unwrap_or(true);
         self.shut_down(archiver)?;
-        // `standby.signal` cannot be created on a full disk. The next start tries again, but a server that is
-        // still archiving would count as the primary until then, so it is stopped completely.
+        // Creating `standby.signal` fails on a full disk. Without that file, a server that is still archiving
+        // would be reported as a primary, so stop it completely. The next start creates the file.
         if was_primary && self.make_standby().is_err() {
             return self.stop();
         }
@@ -87,7 +89,7 @@ impl LocalServer {
         let archiver_timeout =
             if self.uses_palisade_archive() { PALISADE_ARCHIVER_TIMEOUT } else { ARCHIVER_TIMEOUT };
         let mut next_check = started_at + BLOCKER_CHECK_INTERVAL;
-        let mut only_archives_since = None;
+        let mut only_archiving_since = None;
         let mut stalls = SenderStallDetector::default();
 
         while self.postmaster()? != PostmasterState::Absent {
@@ -98,13 +100,13 @@ impl LocalServer {
             if now > next_check {
                 next_check = now + BLOCKER_CHECK_INTERVAL;
                 if now > started_at + SUBSCRIBERS_TIMEOUT {
-                    self.end_blocking_senders(&mut stalls);
+                    self.terminate_blocking_senders(&mut stalls);
                 }
                 if self.is_only_archiving() {
                     if archiver == ArchiverPolicy::LeaveRunning && !self.uses_palisade_archive() {
                         return Ok(());
                     }
-                    if now > *only_archives_since.get_or_insert(now) + archiver_timeout {
+                    if now > *only_archiving_since.get_or_insert(now) + archiver_timeout {
                         self.stop_archiver();
                     }
                 }
@@ -154,7 +156,7 @@ impl LocalServer {
     ///
     /// SAFE-13: a replica that is in sync already has every commit that waited for it, so it loses none of
     /// them with its connection.
-    fn end_blocking_senders(&self, stalls: &mut SenderStallDetector) {
+    fn terminate_blocking_senders(&self, stalls: &mut SenderStallDetector) {
         let mut replica_senders = Vec::new();
         for (pid, title) in RunningServer::process_titles(&self.data_folder) {
             if is_replica_sender(&title) {
@@ -216,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_process_of_a_client_is_a_session() {
+    fn only_client_backends_count_as_sessions() {
         for (title, expected) in [
             ("app shop 10.0.0.9(40112) COPY", true),
             ("postgres postgres [local] idle", true),

@@ -22,7 +22,7 @@ pub(super) struct SyncGate {
     started_at: Instant,
     /// The backend process ID of the test session.
     writer_pid: String,
-    /// Returns the test session when its commit has completed.
+    /// The channel on which the test session is handed back once its commit has completed.
     write_result: Receiver<Result<LocalSession, String>>,
     /// A WAL position at or after the test write, once the session has been seen waiting.
     position: Option<Lsn>,
@@ -75,31 +75,32 @@ impl SyncGate {
         );
         let is_waiting = !session.query_rows(&query)?.is_empty();
         let is_late = self.started_at.elapsed() >= TIMEOUT;
-        // Only a position from an earlier poll is used, because `standbys` was read before any position that
-        // is read now.
-        let written = if is_waiting { self.position } else { None };
+        // Use only a position that an earlier poll has read. `standbys` was read before this call, so it
+        // cannot be compared with a position that is read now.
+        let write_position = if is_waiting { self.position } else { None };
         if is_waiting && self.position.is_none() {
             self.position = Some(session.wal_position()?);
         }
         if is_late && self.position.is_none() {
-            // PostgreSQL lets no commit wait below a position that a diverged standby has once reported.
-            // Switching to a new segment moves the WAL past that position sooner.
+            // The test write has never waited. A diverged standby may have reported a position ahead of this
+            // server's WAL, and PostgreSQL treats all commits below that position as confirmed. Switching to
+            // a new segment moves the WAL past that position sooner.
             session.query_rows("select pg_switch_wal()")?;
         }
         let missed_target = if is_late { Some(self.position.unwrap_or(wal_end)) } else { None };
-        Ok(evaluate(&test.hosts, standbys, written, missed_target))
+        Ok(evaluate(&test.hosts, standbys, write_position, missed_target))
     }
 }
 
 /// Decides the state of the test. SAFE-13: a standby may only be trusted to have every acknowledged commit
 /// once the wait is confirmed.
 ///
-/// `written` is the position of the test write, if its session is still waiting. `missed_target` is the
-/// position that the standbys should have reached, if the time is up.
+/// `write_position` is the position of the test write, if its session is still waiting. `missed_target` is
+/// the position that the standbys should have reached, if the time is up.
 pub(super) fn evaluate(
     hosts: &[HostId],
     standbys: &[StandbyProgress],
-    written: Option<Lsn>,
+    write_position: Option<Lsn>,
     missed_target: Option<Lsn>,
 ) -> SyncGateProgress {
     let hosts_behind = |target: Lsn| -> Vec<HostId> {
@@ -107,7 +108,7 @@ pub(super) fn evaluate(
             |host: &HostId| standbys.iter().any(|standby| standby.host == *host && standby.flushed >= target);
         hosts.iter().copied().filter(|host| !has_flushed(host)).collect()
     };
-    if written.is_some_and(|written| hosts_behind(written).is_empty()) {
+    if write_position.is_some_and(|write_position| hosts_behind(write_position).is_empty()) {
         return SyncGateProgress::WaitConfirmed;
     }
     match missed_target {
@@ -128,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_13_the_wait_is_confirmed_only_if_it_continues_after_every_standby_has_flushed() {
+    fn safe_13_confirmation_needs_a_waiting_commit_that_every_standby_has_flushed() {
         let [b, c] = [1, 2].map(|number| HostId::new(number).unwrap());
         let [before, write]: [Lsn; 2] = ["0/3000060", "0/3000148"].map(|text| text.parse().unwrap());
         let progress = |host, flushed| StandbyProgress {
@@ -138,7 +139,7 @@ mod tests {
             flushed,
             replayed: before,
         };
-        for (standbys, written, missed_target, expected) in [
+        for (standbys, write_position, missed_target, expected) in [
             (
                 vec![progress(b, write), progress(c, write)],
                 Some(write),
@@ -172,7 +173,7 @@ mod tests {
                 SyncGateProgress::StandbysLate(vec![b], write),
             ),
         ] {
-            assert_eq!(evaluate(&[b, c], &standbys, written, missed_target), expected, "{standbys:?}");
+            assert_eq!(evaluate(&[b, c], &standbys, write_position, missed_target), expected, "{standbys:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Places the tablespaces of a replica that is being rebuilt.
+//! Sets up the tablespace folders of a replica that is being rebuilt.
 //!
 //! `pg_basebackup` only writes to empty folders, but the old replica still has its files in the same
 //! locations. The new files therefore go to a staging folder inside each location, where PostgreSQL's user is
@@ -39,12 +39,12 @@ impl Tablespaces {
             }
             // Files that the old replica has no link to may belong to another cluster.
             let is_linked = old.tablespaces.values().any(|old| old == location);
-            if let Some(unknown) = cluster.tablespace_folders(location)?.first()
+            if let Some(unlinked_folder) = cluster.tablespace_folders(location)?.first()
                 && !is_linked
             {
                 return Err(format!(
                     "{} is in the way of a tablespace. If no other cluster uses it, delete it",
-                    unknown.display()
+                    unlinked_folder.display()
                 ));
             }
         }

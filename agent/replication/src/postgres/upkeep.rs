@@ -30,10 +30,10 @@ use super::server::LocalServer;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The shorter pause while the keeper is waiting for the thread, before it stops a primary or starts a
 /// standby.
-const HAND_OVER_INTERVAL: Duration = Duration::from_millis(50);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a primary delays its stop if a standby lacks the latest change. Clients can still write during
 /// that time.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
+const STANDBY_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the start of a standby waits for the files of a primary that does not answer.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// A failure that lasts this long raises an alarm. Shorter ones occur at every start and stop of a server.
@@ -112,7 +112,7 @@ impl UpkeepFindings {
 #[derive(Default)]
 pub(super) struct SharedUpkeepState {
     /// Becomes `true` when the thread's role has ended. The thread holds this lock while it changes files.
-    is_dismissed: Mutex<bool>,
+    has_role_ended: Mutex<bool>,
     findings: Mutex<UpkeepFindings>,
     /// The hosts for which the primary waits.
     sync_standbys: Mutex<Vec<HostId>>,
@@ -123,17 +123,17 @@ impl SharedUpkeepState {
     /// Returns a guard that the thread must hold while it changes files. Fails once the thread's role has
     /// ended.
     pub(super) fn permit_file_changes(&self) -> Result<MutexGuard<'_, bool>, String> {
-        let is_dismissed = lock(&self.is_dismissed);
-        if *is_dismissed {
+        let has_role_ended = lock(&self.has_role_ended);
+        if *has_role_ended {
             return Err("the role of this host has changed".to_owned());
         }
-        Ok(is_dismissed)
+        Ok(has_role_ended)
     }
 }
 
 /// The work of one role.
 trait UpkeepTask {
-    /// Runs one round. Returns whether the keeper has nothing left to wait for.
+    /// Runs one round. Returns whether the work is complete, so that a waiting keeper may continue.
     fn poll(&mut self, shared: &SharedUpkeepState) -> bool;
 
     fn findings(&self) -> UpkeepFindings;
@@ -148,25 +148,28 @@ pub(super) struct UpkeepThread {
     settings: ReplicaSettings,
     role: UpkeepRole,
     shared: Arc<SharedUpkeepState>,
-    /// Requests an immediate round. The reply is sent once there is nothing left to wait for.
+    /// The channel on which the keeper requests an immediate round. The thread replies once it has no work
+    /// left.
     requests: Sender<Sender<()>>,
-    /// The reply that a start of the server is waiting for, and the deadline for it.
-    before_start: Option<(Receiver<()>, Instant)>,
+    /// While a standby is waiting to start: the channel for the thread's reply, and the deadline for that
+    /// reply.
+    pending_start_request: Option<(Receiver<()>, Instant)>,
 }
 
 impl UpkeepThread {
-    /// Makes `slot` hold a thread for this role and these settings, or no thread if `role` is `None`.
+    /// Makes `current_thread` hold a thread for this role and these settings, or no thread if `role` is
+    /// `None`.
     fn ensure_for_role(
-        slot: &mut Option<Self>,
+        current_thread: &mut Option<Self>,
         local_cluster: LocalCluster,
         settings: &ReplicaSettings,
         role: Option<UpkeepRole>,
     ) {
-        let current = slot.as_ref().map(|thread| (&thread.cluster, &thread.settings, thread.role));
+        let current = current_thread.as_ref().map(|thread| (&thread.cluster, &thread.settings, thread.role));
         if current != role.map(|role| (&local_cluster, settings, role)) {
             // The old thread has to stop changing files before the new one starts.
-            *slot = None;
-            *slot = role.map(|role| Self::spawn(local_cluster, settings.clone(), role));
+            *current_thread = None;
+            *current_thread = role.map(|role| Self::spawn(local_cluster, settings.clone(), role));
         }
     }
 
@@ -179,7 +182,7 @@ impl UpkeepThread {
             role,
             shared: Arc::clone(&shared),
             requests,
-            before_start: None,
+            pending_start_request: None,
         };
         std::thread::spawn(move || match role {
             UpkeepRole::Primary => {
@@ -216,14 +219,16 @@ impl UpkeepThread {
     /// Whether a stopped standby may start. The first call makes the thread fetch the primary's files, and
     /// the start is allowed once that has finished or timed out.
     fn may_start(&mut self) -> bool {
-        let (answer, deadline) =
-            self.before_start.take().unwrap_or_else(|| (self.request(), Instant::now() + START_TIMEOUT));
-        if answer.recv_timeout(HAND_OVER_INTERVAL).is_ok() || Instant::now() > deadline {
+        let (answer, deadline) = self
+            .pending_start_request
+            .take()
+            .unwrap_or_else(|| (self.request(), Instant::now() + START_TIMEOUT));
+        if answer.recv_timeout(FAST_POLL_INTERVAL).is_ok() || Instant::now() > deadline {
             // Clear the flag, because this start already uses the new files.
             self.take_files_changed();
             return true;
         }
-        self.before_start = Some((answer, deadline));
+        self.pending_start_request = Some((answer, deadline));
         false
     }
 
@@ -231,7 +236,7 @@ impl UpkeepThread {
     pub(super) fn wait_for_standbys(self) {
         if self.role() == UpkeepRole::Primary && self.cluster.running().is_some() {
             // After a timeout, the server is stopped anyway.
-            let _ = self.request().recv_timeout(HAND_OVER_TIMEOUT);
+            let _ = self.request().recv_timeout(STANDBY_SYNC_TIMEOUT);
         }
     }
 
@@ -244,7 +249,7 @@ impl UpkeepThread {
 
 impl Drop for UpkeepThread {
     fn drop(&mut self) {
-        *lock(&self.shared.is_dismissed) = true;
+        *lock(&self.shared.has_role_ended) = true;
     }
 }
 
@@ -259,7 +264,7 @@ fn run(mut task: impl UpkeepTask, shared: &SharedUpkeepState, requests: &Receive
             let _ = reply.send(());
         }
 
-        match requests.recv_timeout(if pending_reply.is_some() { HAND_OVER_INTERVAL } else { POLL_INTERVAL })
+        match requests.recv_timeout(if pending_reply.is_some() { FAST_POLL_INTERVAL } else { POLL_INTERVAL })
         {
             Ok(request) => {
                 pending_reply = Some(request);

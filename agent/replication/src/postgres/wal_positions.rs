@@ -30,6 +30,7 @@ pub(super) struct SeenPositions {
     /// The host that wrote the file. A newly rebuilt replica has a copy of its primary's file, which must be
     /// ignored.
     host: Option<HostId>,
+    /// The latest WAL position that this replica has seen on each of the other hosts.
     pub(super) seen_on: BTreeMap<HostId, WalPosition>,
     /// The host from which all WAL of this standby has come.
     #[serde(rename = "source")]
@@ -77,7 +78,8 @@ impl SeenPositions {
         }
     }
 
-    /// Whether this host resumed from a position before `seen` at a time after `seen_ms`.
+    /// Whether this host has lost WAL. That is the case if another host saw it at `seen` at the time
+    /// `seen_ms`, and it later resumed as the primary from an earlier position.
     pub(super) fn was_rolled_back(&self, seen: &WalPosition, seen_ms: u64) -> bool {
         self.resumed.iter().any(|(position, resumed_ms)| position.is_before(seen) && *resumed_ms > seen_ms)
     }
@@ -110,8 +112,8 @@ impl SeenPositions {
         self.was_unreplicated_primary = false;
     }
 
-    /// On a standby, credits the WAL source with the local WAL that has been replayed. The source may have
-    /// started a new timeline since the last reading.
+    /// On a standby, advances the position seen on `wal_source` to the end of the locally replayed WAL, all
+    /// of which came from that host. The source may have started a new timeline since the last reading.
     pub(super) fn record_own_replay(&mut self, timeline: u32, replayed: Lsn) {
         let seen = self.wal_source.and_then(|source| self.seen_on.get_mut(&source));
         if let Some(seen) = seen.filter(|seen| seen.timeline <= timeline && seen.lsn < replayed.0) {
@@ -193,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn safe_13_a_host_is_credited_only_with_wal_that_it_has_had() {
+    fn safe_13_replayed_wal_is_attributed_only_to_its_source() {
         let [b, c] = [1, 2].map(|number| HostId::new(number).unwrap());
         let mut positions = SeenPositions::default();
         positions.record_standby(c, position(1, 50));
@@ -214,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn safe_13_wal_received_between_two_readings_is_credited_to_the_primary() {
+    fn safe_13_wal_received_between_readings_is_attributed_to_the_primary() {
         let primary = HostId::new(0).unwrap();
         let mut positions = SeenPositions::default();
         positions.begin_to_follow(primary, position(3, 40));

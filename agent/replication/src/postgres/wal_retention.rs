@@ -17,7 +17,7 @@ use crate::files::free_and_total_bytes;
 /// The amount that is retained while every replica follows. It is enough for a restart, and for `pg_rewind`
 /// after a takeover.
 pub(super) const DEFAULT_KEEP_MIB: u64 = 1024;
-/// The name of a segment begins with its timeline.
+/// The number of hexadecimal digits at the start of a segment's name that give its timeline.
 const TIMELINE_DIGITS: usize = 8;
 
 /// Chooses `wal_keep_size` for the current free space. `needs_old_wal` means that a standby is absent or far
@@ -31,12 +31,12 @@ pub(super) fn adjust_keep_size(
     // PostgreSQL may remove a segment after the listing.
     let name_and_size =
         |path: &PathBuf| Some((path.file_name()?.to_str()?.to_owned(), path.metadata().ok()?.len()));
-    let used = span_bytes(file::list(&folder)?.iter().filter_map(name_and_size));
+    let used = distinct_segment_bytes(file::list(&folder)?.iter().filter_map(name_and_size));
     let (free, disk_bytes) = free_and_total_bytes(&folder)?;
     let [max_wal_size] =
         session.prepared_row("select (pg_size_bytes(current_setting('max_wal_size')) >> 20)::text")?;
 
-    let wanted = wanted_mib(
+    let new_mib = compute_keep_size_mib(
         (used + free) >> 20,
         disk_bytes >> 20,
         max_wal_size.parse().unwrap_or(DEFAULT_KEEP_MIB),
@@ -44,17 +44,17 @@ pub(super) fn adjust_keep_size(
     );
 
     // Small changes are ignored, because each change costs a reload.
-    let kept = server.kept_wal_mib();
-    let has_changed = wanted.abs_diff(kept) > kept / 16;
+    let current_mib = server.kept_wal_mib();
+    let has_changed = new_mib.abs_diff(current_mib) > current_mib / 16;
     if has_changed {
-        server.kept_wal_mib.store(wanted, Ordering::Relaxed);
+        server.kept_wal_mib.store(new_mib, Ordering::Relaxed);
     }
     Ok(has_changed)
 }
 
 /// Returns the amount of WAL in these files, as `wal_keep_size` counts it. Each takeover leaves a second
 /// segment for the same position, which uses space but is not counted.
-fn span_bytes(files: impl Iterator<Item = (String, u64)>) -> u64 {
+fn distinct_segment_bytes(files: impl Iterator<Item = (String, u64)>) -> u64 {
     let segments = files.filter(|(name, _)| is_wal_segment(name));
     let by_position: BTreeMap<String, u64> =
         segments.map(|(mut name, bytes)| (name.split_off(TIMELINE_DIGITS), bytes)).collect();
@@ -63,12 +63,12 @@ fn span_bytes(files: impl Iterator<Item = (String, u64)>) -> u64 {
 
 /// Computes `wal_keep_size` in MiB. `available_mib` is the current size of the WAL plus the free space.
 ///
-/// The reserve is a fifth of the disk, plus twice what PostgreSQL writes between two checkpoints, which is
-/// when it removes files.
-fn wanted_mib(available_mib: u64, disk_mib: u64, max_wal_mib: u64, needs_old_wal: bool) -> u64 {
-    let usual = DEFAULT_KEEP_MIB.min(available_mib / 2).max(1);
-    let allowed = available_mib.saturating_sub(disk_mib / 5 + 2 * max_wal_mib);
-    if needs_old_wal { usual.max(allowed) } else { usual }
+/// Some space is always left free: a fifth of the disk, plus twice `max_wal_size`, because PostgreSQL removes
+/// old WAL only at checkpoints.
+fn compute_keep_size_mib(available_mib: u64, disk_mib: u64, max_wal_mib: u64, needs_old_wal: bool) -> u64 {
+    let default_mib = DEFAULT_KEEP_MIB.min(available_mib / 2).max(1);
+    let max_mib = available_mib.saturating_sub(disk_mib / 5 + 2 * max_wal_mib);
+    if needs_old_wal { default_mib.max(max_mib) } else { default_mib }
 }
 
 #[cfg(test)]
@@ -76,11 +76,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_absent_host_gets_as_much_wal_as_the_disk_allows() {
-        assert_eq!(wanted_mib(60_000, 100_000, 1000, false), 1024);
-        assert_eq!(wanted_mib(60_000, 100_000, 1000, true), 38_000);
-        assert_eq!(wanted_mib(15_000, 100_000, 1000, true), 1024);
-        assert_eq!(wanted_mib(600, 100_000, 1000, true), 300);
+    fn wal_is_retained_for_an_absent_standby_as_disk_space_allows() {
+        assert_eq!(compute_keep_size_mib(60_000, 100_000, 1000, false), 1024);
+        assert_eq!(compute_keep_size_mib(60_000, 100_000, 1000, true), 38_000);
+        assert_eq!(compute_keep_size_mib(15_000, 100_000, 1000, true), 1024);
+        assert_eq!(compute_keep_size_mib(600, 100_000, 1000, true), 300);
         let files = [
             "000000010000000000000003",
             "000000020000000000000003",
@@ -88,7 +88,7 @@ mod tests {
             "00000002.history",
         ];
         assert_eq!(
-            span_bytes(files.into_iter().map(|name| (name.to_owned(), 16))),
+            distinct_segment_bytes(files.into_iter().map(|name| (name.to_owned(), 16))),
             32,
             "one position in two timelines"
         );

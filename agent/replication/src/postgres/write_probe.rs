@@ -30,10 +30,11 @@ pub(super) const MIN_FREE_BYTES: u64 = 32 << 20;
 struct Attempt {
     spare: Option<LocalSession>,
     result: Result<(), PostgresClientError>,
-    /// Describes a full disk. The server may be about to crash then, although it still commits.
+    /// A description of the disk that is full, if any. The server may then be about to crash, even though it
+    /// still commits.
     full_disk: Option<String>,
     /// After a failure, the time of the last write to the WAL, which can be read without a login.
-    wal_written: Option<SystemTime>,
+    wal_modified_at: Option<SystemTime>,
 }
 
 /// What the probe knows about the server.
@@ -62,7 +63,7 @@ pub(super) struct WriteProbe {
     last_attempt_at: Instant,
     /// When the server last showed any sign of life.
     last_alive_at: Instant,
-    /// The last failure, and since when the attempts have failed in this way.
+    /// The last failure, and when the attempts began to fail in this way.
     failure: Option<(Instant, PostgresClientError)>,
 }
 
@@ -87,9 +88,9 @@ impl WriteProbe {
 
     /// Starts the next write when it is due, and returns the server's health.
     ///
-    /// `has_advanced` means that the server has flushed more WAL since the last call. The server counts as
-    /// hung if no client could write for `hang_timeout`.
-    pub(super) fn poll(&mut self, has_advanced: bool, hang_timeout: Duration) -> WriteHealth {
+    /// `has_wal_advanced` means that the server has flushed more WAL since the last call. The server counts
+    /// as hung if no client could write for `hang_timeout`.
+    pub(super) fn poll(&mut self, has_wal_advanced: bool, hang_timeout: Duration) -> WriteHealth {
         let now = Instant::now();
         match self.running_attempt.as_ref().map(Receiver::try_recv) {
             None if now > self.last_attempt_at + WRITE_INTERVAL => {
@@ -106,19 +107,19 @@ impl WriteProbe {
             }
             Some(Ok(attempt)) => self.record_attempt(attempt, now),
         }
-        if has_advanced {
+        if has_wal_advanced {
             self.last_alive_at = now;
         }
         self.health(hang_timeout, now)
     }
 
     fn record_attempt(&mut self, attempt: Attempt, now: Instant) {
-        let Attempt { spare, result, full_disk, wal_written } = attempt;
+        let Attempt { spare, result, full_disk, wal_modified_at } = attempt;
         self.running_attempt = None;
         self.spare = spare;
         self.last_attempt_at = now;
 
-        if let Some(written_at) = wal_written.and_then(|time| now.checked_sub(time.elapsed().ok()?)) {
+        if let Some(written_at) = wal_modified_at.and_then(|time| now.checked_sub(time.elapsed().ok()?)) {
             self.last_alive_at = self.last_alive_at.max(written_at);
         }
         if !matches!(result, Err(PostgresClientError::Broken(_))) {
@@ -177,8 +178,8 @@ impl WriteProbe {
 
 fn run_attempt(server: &LocalServer, mut spare: Option<LocalSession>, hang_timeout: Duration) -> Attempt {
     let result = write(server, &mut spare, hang_timeout);
-    let wal_written = if result.is_err() { last_wal_write(server) } else { None };
-    Attempt { spare, result, full_disk: check_free_space(server).err(), wal_written }
+    let wal_modified_at = if result.is_err() { last_wal_write(server) } else { None };
+    Attempt { spare, result, full_disk: check_free_space(server).err(), wal_modified_at }
 }
 
 /// Logs in and commits a write. The new session becomes the spare. If the login is refused, the previous
@@ -231,7 +232,7 @@ pub(super) fn describe_refusal(error: &str) -> String {
     )
 }
 
-/// Fails if the disk of the data or of the WAL is full.
+/// Fails if the disk that holds the data or the WAL is full.
 pub(super) fn check_free_space(server: &LocalServer) -> Result<(), String> {
     for folder in [server.data_folder.clone(), server.data_folder.join("pg_wal")] {
         if free_bytes(&folder)? < MIN_FREE_BYTES {

@@ -53,13 +53,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_13_an_unreadable_record_does_not_prove_that_follow_has_ended() {
+    fn safe_13_an_unreadable_pid_file_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         assert!(kill_recorded(dir.path()).is_err());
     }
 
     #[test]
-    fn safe_13_only_the_recorded_follow_is_killed_and_its_children_with_it() {
+    fn safe_13_only_the_recorded_process_group_is_killed() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("follow");
         kill_recorded(&file).unwrap();

@@ -28,7 +28,7 @@ pub(super) fn run(
     let running = spawn(argv, environment, Stdio::piped())?.with_output_max(OUTPUT_MAX);
     let result = running.wait::<ProgramError>(TimeLimit::After(timeout), &mut || Ok(()), &mut collect_output);
     let status = result.map_err(|error| match error.kind {
-        // All four programs are often the same script, so only the arguments show which one has hung.
+        // The configured programs are often the same script, so only the arguments show which one has hung.
         ProgramErrorKind::TimedOut(_) => ProgramError { program: argv.join(" "), ..error },
         ProgramErrorKind::NotStarted(_)
         | ProgramErrorKind::TooMuchOutput

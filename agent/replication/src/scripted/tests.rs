@@ -69,7 +69,7 @@ fn promotion_and_demotion_are_verified_with_the_state_program() {
 }
 
 #[test]
-fn safe_13_writes_that_the_primary_has_lost_are_put_aside() {
+fn safe_13_writes_that_the_primary_has_lost_are_set_aside() {
     let folder = tempfile::tempdir().unwrap();
     let agent = AgentLink::default();
     let primary = HostId::new(1).unwrap();

@@ -75,12 +75,12 @@ fn restore_from(backup: &Path, cluster: &PgCluster) -> Result<(), String> {
 
     // Keep a copy of the current files, because an administrator may have written some of them. If this
     // fails, the saved files are still restored, but no file without a copy is removed.
-    let undone_copy = backup.with_extension("undone-setup");
-    if PrivateFiles.remove_all(&undone_copy).is_ok() {
-        drop(save_config_to(&undone_copy, cluster));
+    let pre_undo_copy = backup.with_extension("undone-setup");
+    if PrivateFiles.remove_all(&pre_undo_copy).is_ok() {
+        drop(save_config_to(&pre_undo_copy, cluster));
     }
     let remove_if_copied = |file: &Path, relative_path: PathBuf| {
-        CopiedFile(&undone_copy.join(relative_path)).remove(file).map_err(with_path(file))
+        CopiedFile(&pre_undo_copy.join(relative_path)).remove(file).map_err(with_path(file))
     };
 
     if exists(&saved_config)? {
@@ -109,7 +109,7 @@ fn restore_from(backup: &Path, cluster: &PgCluster) -> Result<(), String> {
         } else {
             // Copy the file again, because the restored configuration may name a different data directory
             // than the one that was copied above.
-            copy_if_exists(&file, &undone_copy.join(name))?;
+            copy_if_exists(&file, &pre_undo_copy.join(name))?;
             remove_if_copied(&file, name.into())?;
         }
     }

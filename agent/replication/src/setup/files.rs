@@ -81,7 +81,8 @@ pub fn prepare(cluster: &PgCluster, requirements: &DatabaseRequirements) -> Resu
     create_folder(data, 0o700, &owner)?;
     // The folder may be the root of a new file system, which belongs to root.
     set_owner_and_mode(data, 0o700, &owner).map_err(with_path(data))?;
-    // An old replica is set aside here if that is not possible next to the data directory.
+    // Create Debian's default parent folder too. An old replica is moved there if it cannot be kept next to
+    // the data directory.
     create_folder(cluster.default_data_dir().parent().unwrap_or(data), 0o755, &owner)?;
 
     let Some(wal) = requirements.new_wal_folder(&DataFolders::read(data)?)? else { return Ok(()) };

@@ -205,7 +205,7 @@ fn read_requirements(cluster: &PgCluster, data: &Path) -> Result<DatabaseRequire
     })
 }
 
-/// Returns the libraries and TLS files that the server reads, each with the setting that names it.
+/// Returns the libraries and TLS files that the server reads, each with the setting that refers to it.
 fn required_files(cluster: &PgCluster, data: &Path) -> Result<Vec<(String, PathBuf)>, String> {
     let mut files = Vec::new();
     for name in LIBRARY_SETTINGS {
@@ -224,8 +224,8 @@ fn required_files(cluster: &PgCluster, data: &Path) -> Result<Vec<(String, PathB
     Ok(files)
 }
 
-/// Returns the folders outside the data directory that the server writes to, each with the setting that names
-/// it.
+/// Returns the folders outside the data directory that the server writes to, each with the setting that
+/// refers to it.
 fn required_folders(cluster: &PgCluster, data: &Path) -> Result<Vec<(String, PathBuf)>, String> {
     let mut settings = Vec::new();
     if cluster.read_setting("logging_collector")? == "on" {

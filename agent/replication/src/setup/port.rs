@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use palisade_os::wait;
 use serde::{Deserialize, Serialize};
 
-/// Both sides are started at the same time, but ssh may be slow on a busy host.
+/// How long each side waits for the other. Both are started over ssh at the same time, but that may be slow
+/// on a busy host.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

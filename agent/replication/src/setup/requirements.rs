@@ -19,7 +19,7 @@ use palisade_postgres::files::AUTO_CONF_FILE;
 use palisade_postgres::{DataFolders, LOST_AND_FOUND, OWNER_USER, PgCluster, is_mount_point};
 use serde::{Deserialize, Serialize};
 
-/// The setting that names the TLS key. PostgreSQL rejects the key if other users can read it.
+/// The setting that holds the path of the TLS key. PostgreSQL rejects the key if other users can read it.
 pub(super) const SSL_KEY_SETTING: &str = "ssl_key_file";
 
 /// What a database needs of a host.
@@ -74,7 +74,8 @@ impl DatabaseRequirements {
         let mut findings = SetupFindings::default();
         findings.objections.extend(self.check_port(cluster)?);
         findings.objections.extend(self.files.iter().filter_map(|(setting, file)| check_file(setting, file)));
-        for (setting, folder) in self.folders.iter().filter(|(_, folder)| !postgres_user_passes("-w", folder))
+        for (setting, folder) in
+            self.folders.iter().filter(|(_, folder)| !postgres_user_has_access("-w", folder))
         {
             let folder = folder.display();
             findings.objections.push(format!(
@@ -82,7 +83,7 @@ impl DatabaseRequirements {
             ));
         }
         let lost_and_found = self.data.path.join(LOST_AND_FOUND);
-        if lost_and_found.exists() && !postgres_user_passes("-r", &lost_and_found) {
+        if lost_and_found.exists() && !postgres_user_has_access("-r", &lost_and_found) {
             findings.objections.push(format!(
                 "PostgreSQL cannot copy a data directory with {0}, which it cannot read. Run `chown {OWNER_USER}: {0}`",
                 lost_and_found.display()
@@ -223,7 +224,7 @@ fn check_file(setting: &str, file: &Path) -> Option<String> {
             "`{setting}` needs {shown_path}, which does not exist. Install its package, or copy the file"
         ));
     };
-    if !postgres_user_passes("-r", file) {
+    if !postgres_user_has_access("-r", file) {
         return Some(format!(
             "`{setting}` needs {shown_path}, which the user {OWNER_USER} cannot read. Correct its permissions"
         ));
@@ -246,7 +247,7 @@ fn check_tablespace_location(
 ) -> Result<Option<String>, ReadError> {
     let shown_path = location.display();
     // A tablespace inside the data directory is created when the data is copied.
-    if !location.starts_with(&local.data) && !postgres_user_passes("-w", location) {
+    if !location.starts_with(&local.data) && !postgres_user_has_access("-w", location) {
         return Ok(Some(format!(
             "{cluster} has a tablespace in {shown_path}, where the user {OWNER_USER} cannot write. Mount its disk, and run `install -d -o {OWNER_USER} -g {OWNER_USER} -m 0700 {shown_path}`"
         )));
@@ -271,8 +272,9 @@ fn first_entry(folder: &Path, except: &[&str]) -> Result<Option<String>, ReadErr
     Ok(file::list_names(folder)?.into_iter().find(|name| !except.contains(&name.as_str())))
 }
 
-/// Runs `test` with a flag such as `-r` or `-w` as PostgreSQL's user, with all of that user's groups.
-fn postgres_user_passes(flag: &str, path: &Path) -> bool {
+/// Whether PostgreSQL's user may access `path`. This runs test(1) with a `flag` such as `-r` or `-w` as that
+/// user, with all of its groups.
+fn postgres_user_has_access(flag: &str, path: &Path) -> bool {
     program::stdout(
         Command::new("runuser").args(["-u", OWNER_USER, "--", "test", flag]).arg(path),
         TimeLimit::QUICK_QUERY,

@@ -25,7 +25,7 @@ const STANDALONE_OPTIONS: &str = "-c synchronous_standby_names= -c ssl=off";
 const UPDATE_EXTENSIONS_SCRIPT: &str = "update_extensions.sql";
 /// With this file, PostgreSQL starts as a standby.
 const STANDBY_SIGNAL: &str = "standby.signal";
-/// The most lines that are quoted from the output of `pg_upgrade`, and from its report files.
+/// The maximum number of lines that are quoted from the output of `pg_upgrade`, and from its report files.
 const LINES_MAX: usize = 12;
 
 /// Creates an empty data directory that is compatible with the old one. The encoding and the locale do not
@@ -156,8 +156,9 @@ pub(super) fn remove(record: &UpgradeRecord, path: &Path) -> Result<(), String> 
 
 fn pg_upgrade(record: &UpgradeRecord, data: &Path, options: &[&str]) -> Result<(), String> {
     let MajorUpgrade { old, new, .. } = &record.upgrade;
-    // The temporary server needs the libraries and limits of the new configuration. That is included from a
-    // separate file, so that the agent does not mistake this server for the one it manages.
+    // The temporary server needs the libraries and limits of the new configuration. The server is started
+    // with a separate file that includes that configuration. Palisade's agent identifies servers by their
+    // configuration file, and would otherwise mistake this one for the server that it manages.
     let quoted =
         |path: &Path| format!("'{}'", path.to_string_lossy().replace('\\', r"\\").replace('\'', "''"));
     let settings = data.join("postgresql.conf");

@@ -104,14 +104,16 @@ impl UpgradeFolders {
         Ok(())
     }
 
-    /// Marks the empty data directory as ours. This must happen before its server first runs.
+    /// Marks the empty data directory as created by this upgrade. This must happen before its server first
+    /// runs.
     pub(super) fn mark_empty_data(&self) -> Result<(), String> {
-        let mark = self.data.join(UPGRADE_MARKER);
-        fs::write(&mark, "").map_err(with_path(&mark))
+        let marker = self.data.join(UPGRADE_MARKER);
+        fs::write(&marker, "").map_err(with_path(&marker))
     }
 
-    /// SAFE-14: Palisade deletes only what it has created. This fails if an administrator's cluster has taken
-    /// over the name or the folders of the cluster that the upgrade created.
+    /// Returns the permission to delete the new cluster. Palisade deletes only what it has created (SAFE-14),
+    /// so this fails if an administrator's cluster has taken over the name or the folders of the cluster that
+    /// the upgrade created.
     pub(super) fn verify_ownership<'a>(
         &'a self,
         old: &PgCluster,
@@ -123,7 +125,8 @@ impl UpgradeFolders {
         // it.
         let has_foreign_content = !is_marked
             && (contains("postmaster.opts")? || contains("backup_label")? || has_user_data(&self.data)?);
-        // The old data directory is not foreign, because a copied setting may still point to it.
+        // A `data_directory` that points elsewhere indicates an administrator's cluster. The old data
+        // directory is an exception, because the copied configuration may still point to it.
         let is_foreign_data_dir =
             |data: PathBuf| data != self.data && old.data_dir().is_ok_and(|previous| previous != data);
         if has_foreign_content
@@ -152,8 +155,8 @@ impl UpgradedCluster<'_> {
     /// interrupted deletion can still find them.
     fn data_folders(&self) -> Result<Vec<PathBuf>, ReadError> {
         let mut folders = Vec::new();
-        // These tablespace folders are ours, because `pg_upgrade` links to a tablespace only if that has no
-        // folder of the new version yet.
+        // The upgrade has created these tablespace folders, because `pg_upgrade` refuses a tablespace
+        // location that already has a folder for the new version.
         for data in [self.folders.staging_folder(), self.folders.data.clone()] {
             folders.extend(tablespaces(&data, self.cluster)?);
             folders.push(data);
@@ -237,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_14_a_cluster_that_has_run_without_the_mark_is_not_ours() {
+    fn safe_14_a_used_cluster_without_the_upgrade_marker_is_not_deleted() {
         let old = "15/test".parse().unwrap();
         let new = "17/test".parse().unwrap();
         for (files, is_ours) in [

@@ -16,9 +16,9 @@ fn read_replica_file(data: &Path, host: HostId) -> Result<ReplicaFile, String> {
     ReplicaFile::read(data, host, exists(&data.join("PG_VERSION"))?)
 }
 
-/// Marks the empty data in `new` as a partial replica. The replica inherits the old sync set, so that the
-/// cluster does not think that this host has lost its disk. That lets the upgraded replica start even after a
-/// reboot.
+/// Marks the empty data in `new` as a partial replica. The replica inherits the old sync set, because a host
+/// without one looks as if it had lost its disk. After a reboot, Palisade would then refuse to start the
+/// upgraded replica.
 pub(super) fn mark_empty(old: &Path, new: &Path, host: HostId) -> Result<(), String> {
     ReplicaFile::new(host, ReplicaState::Partial, read_replica_file(old, host)?.sync_set).write(new)
 }
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_13_new_data_has_writes_once_it_has_been_started() {
+    fn safe_13_upgraded_data_may_have_writes_once_its_term_has_changed() {
         let host = HostId::new(0).unwrap();
         let file = |state, term| ReplicaFile::new(host, state, SyncSet { term, ..SyncSet::default() });
         for (state, term, has_writes) in [

@@ -28,7 +28,7 @@ const UNREPORTED_BYTES_MAX: u64 = 256 << 10;
 /// The maximum number of entries that are read below a folder. It is low because the files are checked twice
 /// a second.
 const ENTRIES_MAX: usize = 256;
-/// The settings that name certificates and keys, with their defaults.
+/// The settings that hold the paths of certificates and keys, with their defaults.
 const TLS_FILES: [(&str, &str); 5] = [
     ("ssl_cert_file", "server.crt"),
     ("ssl_key_file", "server.key"),
@@ -58,14 +58,14 @@ pub(super) fn read_setting_lines(local: &mut LazyConnection) -> Result<Vec<Setti
 /// Returns a warning if `ALTER SYSTEM` overrides a setting in this host's own settings file.
 pub(super) fn describe_overridden(cluster: &LocalCluster, lines: &[SettingLine]) -> Option<String> {
     let host_file = cluster.config_folder().join(HOST_SETTINGS_FILE);
-    let winner = lines
+    let overriding_line = lines
         .iter()
         .filter(|line| line.sourcefile == host_file)
         .filter_map(|host_line| lines.iter().rfind(|line| line.name == host_line.name))
         .find(|last_line| last_line.sourcefile == cluster.data_folder.join(AUTO_CONF_FILE))?;
     Some(format!(
         "`ALTER SYSTEM` overrides `{0}` in {1}. Run `alter system reset {0}` on the primary, and set it in postgresql.conf",
-        winner.name,
+        overriding_line.name,
         host_file.display()
     ))
 }
@@ -211,7 +211,7 @@ fn add_unreported_files(
     Ok(())
 }
 
-/// Whether PostgreSQL reads Palisade's own settings.
+/// Whether the configuration includes Palisade's own settings file.
 pub(super) fn includes_palisade_file(cluster: &LocalCluster, lines: &[SettingLine]) -> bool {
     let palisade_file = cluster.config_folder().join(SETTINGS_FILE);
     lines.iter().any(|line| line.sourcefile == palisade_file)
@@ -226,13 +226,13 @@ pub(super) fn folder_entries(folder: &Path) -> Result<Vec<PathBuf>, ReadError> {
     Ok(paths)
 }
 
-/// Excludes the temporary files of editors, links such as Debian's `log` and `pgdata`, the data directory,
-/// and host-specific files.
+/// Whether an entry of the configuration folder is copied to the standbys. This excludes the temporary files
+/// of editors, links such as Debian's `log` and `pgdata`, the data directory, and host-specific files.
 fn should_share(cluster: &LocalCluster, path: &Path) -> bool {
     let Some(name) = path.file_name().and_then(|name| name.to_str()) else { return false };
     let is_editor_file = name.starts_with(['.', '#']) || name.ends_with('~');
-    let is_other_link = path.is_symlink() && !name.ends_with(".conf") && name != "conf.d";
-    !is_editor_file && !is_other_link && path != cluster.data_folder && !is_host_specific(cluster, path)
+    let is_non_config_link = path.is_symlink() && !name.ends_with(".conf") && name != "conf.d";
+    !is_editor_file && !is_non_config_link && path != cluster.data_folder && !is_host_specific(cluster, path)
 }
 
 /// Classifies a TLS file. Returns `None` if it cannot be inspected, or if each host has its own.

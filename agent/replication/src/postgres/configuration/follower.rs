@@ -20,7 +20,7 @@ use crate::postgres::upkeep::{LazyConnection, LocalCluster, SharedUpkeepState, U
 
 /// How often unchanged files are checked again, because a certificate can expire and a package can be
 /// removed.
-const EXAMINE_INTERVAL: Duration = Duration::from_secs(30);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The size limit for an offer.
 const OFFER_BYTES_MAX: u64 = 8 * collect::FILE_BYTES_MAX;
 
@@ -30,7 +30,7 @@ pub(in crate::postgres) struct ConfigFollower {
     /// The `application_name` of this host's session on the primary.
     session_name: String,
     /// The state of this host from which `findings` were derived, and the time of that check.
-    examined: Option<(LocalConfigState, Instant)>,
+    last_check: Option<(LocalConfigState, Instant)>,
     findings: UpkeepFindings,
 }
 
@@ -103,7 +103,7 @@ impl ConfigFollower {
             let version = sealed_offer::version(&file);
             let offer = sealed_offer::open(file, &settings.password, &server_start);
             self.fetched = Some(FetchedOffer { version, server_start, offer });
-            self.examined = None;
+            self.last_check = None;
         }
         Ok(())
     }
@@ -130,10 +130,10 @@ impl ConfigFollower {
         let Some(FetchedOffer { offer: Some(offer), .. }) = &self.fetched else { return Ok(false) };
         let is_server_responding = local.query("select", &[]).is_ok();
         let is_unchanged = |(known, checked_at): &(LocalConfigState, Instant)| {
-            checked_at.elapsed() < EXAMINE_INTERVAL
+            checked_at.elapsed() < RECHECK_INTERVAL
                 && *known == read_local_state(cluster, offer, is_server_responding)
         };
-        if self.examined.as_ref().is_some_and(is_unchanged) {
+        if self.last_check.as_ref().is_some_and(is_unchanged) {
             return Ok(false);
         }
 
@@ -168,7 +168,7 @@ impl ConfigFollower {
         }
         drop(permit);
 
-        self.examined = Some((read_local_state(cluster, offer, is_server_responding), Instant::now()));
+        self.last_check = Some((read_local_state(cluster, offer, is_server_responding), Instant::now()));
         self.findings = pass.findings;
         self.findings.notes.extend(collect::describe_overridden(
             cluster,
@@ -229,8 +229,8 @@ fn surplus_files(
     let included = collect::folder_entries(&folder.join("conf.d")).unwrap_or_default().into_iter();
     let included = included.filter(|path| path.extension().is_some_and(|extension| extension == "conf"));
     let mut candidates: Vec<PathBuf> = included.collect();
-    // If the offer has no access rules, a file from the ledger that is missing in it may be one of those, and
-    // has to stay.
+    // The ledger also lists the files with access rules, such as `pg_hba.conf`. An offer without access rules
+    // omits those files, and they must not be removed for that reason.
     if offer.access_rules.is_some() {
         candidates.extend(ledger.file_digests.keys().cloned());
     }

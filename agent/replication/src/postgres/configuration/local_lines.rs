@@ -55,8 +55,8 @@ pub(super) fn split(kind: ConfigFileKind, content: &[u8]) -> SplitContent {
         part.push(b'\n');
     }
 
-    // The shared content has `cluster_name` enabled. Each host comments it out for itself, except one that
-    // runs Palisade 0.4.
+    // Share the `cluster_name` line uncommented, because a host that runs Palisade 0.4 needs it. Later
+    // releases comment it out when they write the file.
     if kind == ConfigFileKind::PostgresqlConf {
         shared = settings_guard::with_cluster_name(&shared, ClusterNameLine::Enabled);
     }

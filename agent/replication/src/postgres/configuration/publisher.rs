@@ -79,14 +79,14 @@ impl ConfigPublisher {
         self.last_read
             .take_if(|(read_at, previous)| *previous != stamps || read_at.elapsed() > READ_INTERVAL);
 
-        let mut is_stable = true;
+        let mut were_files_stable = true;
         if self.last_read.is_none() {
-            // A failure is tolerable. It only lets settings that come after `conf.d` override the host's own.
+            // A failure is ignored. At worst, settings after the `include_dir` line override this host's own.
             drop(
                 shared.permit_file_changes().and_then(|_permit| local_lines::include_host_file_last(cluster)),
             );
-            is_stable = self.update_offer(cluster, local, shared)?;
-            if is_stable && self.settings_error.is_none() && self.access_error.is_none() {
+            were_files_stable = self.update_offer(cluster, local, shared)?;
+            if were_files_stable && self.settings_error.is_none() && self.access_error.is_none() {
                 self.last_read = Some((Instant::now(), stamps));
             }
         }
@@ -102,8 +102,9 @@ impl ConfigPublisher {
             .filter(|name| name.strip_prefix(CONFIRMATION_NAME_PREFIX) == Some(&version))
             .count();
         if confirmations > 0 && !self.is_confirmed {
-            // The files enter the ledger only now. A change that has reached no standby thus gets a backup if
-            // this host later follows another primary.
+            // Record the files in the ledger only now that a standby has them. If this host later follows
+            // another primary, files that match the ledger are overwritten without a backup, which would lose
+            // a change that no standby had received.
             let _permit = shared.permit_file_changes()?;
             let mut ledger = SyncLedger::read(cluster)?;
             let files = self.offer.groups().flat_map(|group| &group.files);
@@ -112,7 +113,7 @@ impl ConfigPublisher {
             ledger.write(cluster)?;
             self.is_confirmed = true;
         }
-        Ok(is_stable && confirmations == standbys.len())
+        Ok(were_files_stable && confirmations == standbys.len())
     }
 
     /// Writes the offer file unless it is up to date, and returns its version.
@@ -211,15 +212,15 @@ impl ConfigPublisher {
     ) -> Result<bool, String> {
         let lines = collect::read_setting_lines(local)?;
         self.override_warning = collect::describe_overridden(cluster, &lines);
-        let mut is_stable = true;
+        let mut were_files_stable = true;
         let paths = collect::access_paths(local)?;
         match collect::access_files(cluster, &paths) {
             Ok(group) if self.offer.access_rules.as_ref() == Some(&group) => self.access_error = None,
             Ok(group) => {
                 self.access_error = validation::find_access_error(local)?;
-                is_stable =
+                were_files_stable =
                     collect::access_files(cluster, &collect::access_paths(local)?).as_ref() == Ok(&group);
-                if is_stable && self.access_error.is_none() {
+                if were_files_stable && self.access_error.is_none() {
                     self.offer.access_rules = Some(group);
                 }
             }
@@ -230,7 +231,7 @@ impl ConfigPublisher {
             Ok(group) => group,
             Err(error) => {
                 self.settings_error = Some(error);
-                return Ok(is_stable);
+                return Ok(were_files_stable);
             }
         };
         let is_rejected = |(rejected, checked_at): &(ConfigFileGroup, Instant)| {
@@ -257,6 +258,6 @@ impl ConfigPublisher {
                 Some(_) => self.rejected = Some((group, Instant::now())),
             }
         }
-        Ok(is_stable)
+        Ok(were_files_stable)
     }
 }

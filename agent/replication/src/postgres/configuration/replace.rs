@@ -20,8 +20,8 @@ use crate::postgres::upkeep::LocalCluster;
 /// The limit on the number of backups, since a configuration management tool may keep restoring its own file.
 /// Beyond it, only the latest version of each file is added.
 const BACKUPS_MAX: usize = 50;
-/// The maximum number of backups that are named in a message.
-const NAMED_MAX: usize = 5;
+/// The maximum number of backups that are listed in a message.
+const LISTED_BACKUPS_MAX: usize = 5;
 
 /// What happens to the previous version of a file when a change is committed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -110,7 +110,8 @@ impl ConfigFileChanges {
 
 impl FileChange {
     fn undo(&self) -> io::Result<()> {
-        // The claim fails if an editor has replaced the file in the meantime, so that the edit is not lost.
+        // `claim` checks that the file is still the one that this change wrote. If an editor has replaced it
+        // in the meantime, the rollback fails, so that the edit is not lost.
         let current = self
             .written
             .map_or_else(|| DatalessFile.claim(&self.path), |written| written.claim(&self.path))?;
@@ -121,7 +122,7 @@ impl FileChange {
     }
 }
 
-/// Replaces a file, and makes its folder if that is missing.
+/// Replaces a file, and creates its folder if that is missing.
 pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     file::replace(path, content, FileAccess::Mode(mode), Durability::PowerFailure)
@@ -166,7 +167,7 @@ pub(in crate::postgres) fn describe_replaced_files(cluster: &LocalCluster) -> Op
     let names: Vec<String> = paths
         .iter()
         .filter_map(|path| Some(path.file_name()?.to_string_lossy().into_owned()))
-        .take(NAMED_MAX)
+        .take(LISTED_BACKUPS_MAX)
         .collect();
     if names.is_empty() {
         return None;

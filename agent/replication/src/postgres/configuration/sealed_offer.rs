@@ -52,7 +52,7 @@ fn key(password: &str) -> Option<LessSafeKey> {
     Some(LessSafeKey::new(UnboundKey::from(secret.expand(&[], &CHACHA20_POLY1305).ok()?)))
 }
 
-/// Serializes file contents as Base64 strings.
+/// Serde functions that represent file contents as Base64 strings.
 pub(super) mod as_base64 {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;

@@ -19,6 +19,7 @@ use super::replace::{ConfigFileChanges, PreviousVersion};
 use super::{ConfigFileGroup, ConfigFileKind, OfferedFile, local_lines, validation};
 use crate::postgres::upkeep::{LazyConnection, LocalCluster, UpkeepFindings};
 
+/// One attempt to bring this host's configuration files in line with the primary's.
 pub(super) struct ConfigSyncPass<'a> {
     pub(super) cluster: &'a LocalCluster,
     /// The name of the primary's host.
@@ -57,15 +58,15 @@ impl ConfigSyncPass<'_> {
 
         let validation_before = validation::check_settings(cluster);
         let PendingChanges { changes, ledger, failures } = self.write_group(group, surplus);
-        let (same_data, validation_after) = if changes.is_empty() {
+        let (data_directory_check, validation_after) = if changes.is_empty() {
             (Ok(()), validation_before.clone())
         } else {
-            (validation::check_same_data(cluster), validation::check_settings(cluster))
+            (validation::check_data_directory_unchanged(cluster), validation::check_settings(cluster))
         };
 
         // A rollback is pointless if the previous files did not work either.
-        let no_regression = if validation_before.is_ok() { validation_after.clone() } else { Ok(()) };
-        if let Err(error) = same_data.and(no_regression) {
+        let regression_check = if validation_before.is_ok() { validation_after.clone() } else { Ok(()) };
+        if let Err(error) = data_directory_check.and(regression_check) {
             self.findings.problems.push(format!(
                 "this host keeps its previous settings of PostgreSQL, because those of {primary} do not work here: {error}. Add what is missing on this host, or give it a value of its own in {}",
                 cluster.config_folder().join(HOST_SETTINGS_FILE).display()
@@ -89,8 +90,8 @@ impl ConfigSyncPass<'_> {
         local: &mut LazyConnection,
     ) -> Result<(), String> {
         let primary = self.primary_host;
-        // If the server does not answer, the previous rules do not count as working, and the new ones are
-        // kept.
+        // Invalid new rules are rolled back only if the previous ones are known to be valid. If the server
+        // does not answer, that is unknown, so the new rules are kept.
         let were_rules_valid = validation::find_access_error(local) == Ok(None);
         let PendingChanges { changes, ledger, mut failures } = self.write_group(group, &BTreeSet::new());
         let rule_error = validation::find_access_error(local).ok().flatten();
@@ -180,8 +181,8 @@ impl ConfigSyncPass<'_> {
             return if is_same { Ok(()) } else { Err("it belongs to another user".to_owned()) };
         }
         if is_same {
-            // The mode is copied only to files that we own, because PostgreSQL requires different permissions
-            // for a key that belongs to root.
+            // The mode is copied only to files that PostgreSQL's user owns, because PostgreSQL requires
+            // different permissions for a key that belongs to root.
             let has_other_mode = fs::metadata(&path).is_ok_and(|metadata| {
                 metadata.uid() == geteuid().as_raw() && metadata.mode() & 0o777 != file.mode
             });

@@ -45,8 +45,8 @@ pub(super) fn check_settings(cluster: &LocalCluster) -> Result<(), String> {
 }
 
 /// Fails if the configuration points to a data directory other than that of this replica.
-pub(super) fn check_same_data(cluster: &LocalCluster) -> Result<(), String> {
-    // `check_settings` reports files that cannot be read.
+pub(super) fn check_data_directory_unchanged(cluster: &LocalCluster) -> Result<(), String> {
+    // An unreadable configuration is not an error here, because `check_settings` reports it.
     let Ok(data) = cluster.pg_cluster.read_setting("data_directory").map(PathBuf::from) else {
         return Ok(());
     };

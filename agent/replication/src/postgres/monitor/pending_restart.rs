@@ -29,7 +29,7 @@ struct Candidate {
     name: String,
     setting: Option<String>,
     is_from_command_line: bool,
-    /// Only used to notice changes in the files.
+    /// The value in the configuration files. It is only compared with earlier results, to detect edits.
     in_files: Option<String>,
 }
 
@@ -52,23 +52,23 @@ pub(super) struct PendingSetting {
 }
 
 impl PendingSetting {
-    /// Returns the current and the wanted value, if this setting has a standby minimum.
-    fn limit_values(&self) -> Option<(u32, u32)> {
+    /// Returns the value in use and the configured value, if this setting has a standby minimum.
+    fn current_and_new_value(&self) -> Option<(u32, u32)> {
         if !has_standby_minimum(&self.name) {
             return None;
         }
         self.in_use.parse().ok().zip(self.wanted.parse().ok())
     }
 
-    /// Whether the change lowers a setting with a standby minimum, which only takes effect in a start as a
-    /// primary.
+    /// Whether the change lowers a setting with a standby minimum, which takes effect only when the server
+    /// next starts as a primary.
     pub(super) fn is_lowered(&self) -> bool {
-        self.limit_values().is_some_and(|(in_use, wanted)| wanted < in_use)
+        self.current_and_new_value().is_some_and(|(in_use, wanted)| wanted < in_use)
     }
 
     pub(super) fn describe(&self) -> String {
         let name = &self.name;
-        self.limit_values()
+        self.current_and_new_value()
             .map_or_else(|| name.clone(), |(in_use, wanted)| format!("{name} from {in_use} to {wanted}"))
     }
 }
@@ -83,13 +83,15 @@ impl ConfigAssessment {
         let has_lowered_setting = self.differences.iter().any(PendingSetting::is_lowered);
         let minimums =
             if has_lowered_setting { read_minimums().unwrap_or_default() } else { BTreeMap::new() };
-        let clamp_to_minimum =
-            |change: &PendingSetting| match change.limit_values().zip(minimums.get(change.name.as_str())) {
-                Some(((_, wanted), minimum)) => {
-                    PendingSetting { wanted: wanted.max(*minimum).to_string(), ..change.clone() }
-                }
-                None => change.clone(),
-            };
+        let clamp_to_minimum = |change: &PendingSetting| match change
+            .current_and_new_value()
+            .zip(minimums.get(change.name.as_str()))
+        {
+            Some(((_, wanted), minimum)) => {
+                PendingSetting { wanted: wanted.max(*minimum).to_string(), ..change.clone() }
+            }
+            None => change.clone(),
+        };
         self.differences
             .iter()
             .map(clamp_to_minimum)
@@ -126,7 +128,7 @@ pub(super) fn assess_config(
             let [name, _, file, line, error] = row.as_slice() else { continue };
             let only_needs_restart = candidates.iter().any(|candidate| candidate.name == *name);
             if !file.is_empty() && !only_needs_restart {
-                errors.push(shortened(&format!("{file}, line {line}: {error}")));
+                errors.push(truncate_error(&format!("{file}, line {line}: {error}")));
             }
         }
     } else {
@@ -157,13 +159,13 @@ pub(super) fn auth_file_errors(session: &mut LocalSession) -> Vec<String> {
         session.query_rows(&query).map_or_else(|error| vec![error], |rows| rows.concat())
     };
     let views = [("hba_file", "pg_hba_file_rules"), ("ident_file", "pg_ident_file_mappings")];
-    views.into_iter().flat_map(errors_in).map(|error| shortened(&error)).collect()
+    views.into_iter().flat_map(errors_in).map(|error| truncate_error(&error)).collect()
 }
 
 fn has_standby_minimum(name: &str) -> bool {
     STANDBY_MINIMUMS.iter().any(|(setting, _)| *setting == name)
 }
 
-fn shortened(error: &str) -> String {
+fn truncate_error(error: &str) -> String {
     error.chars().filter(|character| !character.is_control()).take(ERROR_CHARS_MAX).collect()
 }

@@ -18,12 +18,12 @@ pub(super) fn replaced_binaries(server: Pid, program: &Path) -> Vec<String> {
         return vec![format!("new program {}", program.display())];
     }
     let maps = fs::read_to_string(format!("/proc/{server}/maps")).unwrap_or_default();
-    deleted_code(&maps).into_iter().map(|library| format!("new library {library}")).collect()
+    deleted_executable_files(&maps).into_iter().map(|library| format!("new library {library}")).collect()
 }
 
 /// Returns the deleted files that are mapped as code (`man proc_pid_maps`). Shared memory is also shown as
 /// deleted, but is not executable.
-fn deleted_code(maps: &str) -> BTreeSet<&str> {
+fn deleted_executable_files(maps: &str) -> BTreeSet<&str> {
     let code = maps.lines().filter(|line| line.split(' ').nth(1) == Some("r-xp"));
     code.filter_map(|line| line.get(line.find('/')?..)?.strip_suffix(" (deleted)")).collect()
 }
@@ -38,6 +38,6 @@ mod tests {
                     7f10-7f20 r--p 00000000 fe:01 12     /usr/lib/my libs/audit.so (deleted)\n\
                     7f20-7f30 r-xp 00002000 fe:01 13     /usr/lib/libc.so.6\n\
                     7f30-7f40 rw-s 00000000 00:01 14     /dev/zero (deleted)\n";
-        assert_eq!(Vec::from_iter(deleted_code(maps)), ["/usr/lib/my libs/audit.so"]);
+        assert_eq!(Vec::from_iter(deleted_executable_files(maps)), ["/usr/lib/my libs/audit.so"]);
     }
 }

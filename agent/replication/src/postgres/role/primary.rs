@@ -31,7 +31,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// If the server cannot be queried for this long, its standbys are no longer trusted.
 const NO_READING_TIMEOUT: Duration = Duration::from_secs(10);
 /// After a switchover, the previous primary is usually back within this time.
-const USUAL_ARRIVAL_TIME: Duration = Duration::from_millis(500);
+const USUAL_RECONNECT_TIME: Duration = Duration::from_millis(500);
 const MIB: u64 = 1 << 20;
 
 pub(in crate::postgres) struct PrimaryRole {
@@ -41,13 +41,13 @@ pub(in crate::postgres) struct PrimaryRole {
     /// The hosts that commits must wait for.
     sync_standbys: Vec<HostId>,
     /// Whether the sync gate has proved that commits wait for these hosts.
-    is_proved: bool,
+    is_sync_verified: bool,
     /// Whether the settings have to be written again.
     needs_reconfigure: bool,
     /// Whether the server is currently unable to write.
     is_stalled: bool,
     pub(in crate::postgres) gate_test: Option<SyncGateTest>,
-    catching_up: Option<CatchUp>,
+    catch_up_order: Option<CatchUpOrder>,
     followers: BTreeMap<HostId, FollowerTracker>,
     /// The WAL senders at the last reading.
     senders: Vec<WalSender>,
@@ -61,13 +61,13 @@ pub(in crate::postgres) struct PrimaryRole {
 pub(in crate::postgres) struct SyncGateTest {
     pub(in crate::postgres) hosts: Vec<HostId>,
     order_number: u64,
-    /// Whether commits are proved to wait for `hosts`. The test ends once the dummy standby that it has added
-    /// is out of the settings again.
+    /// Whether commits are proved to wait for `hosts`. The test temporarily lists a dummy standby in the
+    /// settings, and ends once that entry has been removed again.
     pub(in crate::postgres) is_confirmed: bool,
 }
 
 /// An order to tell the agent when this standby has all writes.
-struct CatchUp {
+struct CatchUpOrder {
     host: HostId,
     order_number: u64,
     /// The position that the standby has to reach. It is set at the first reading after the order.
@@ -116,11 +116,11 @@ impl PrimaryRole {
             started_at: now,
             last_answered_at: now,
             sync_standbys,
-            is_proved: true,
+            is_sync_verified: true,
             needs_reconfigure: false,
             is_stalled: false,
             gate_test: None,
-            catching_up: None,
+            catch_up_order: None,
             followers: BTreeMap::new(),
             senders: Vec::new(),
             wal_end: Lsn::default(),
@@ -144,7 +144,7 @@ impl PrimaryRole {
 
     /// Whether no order is waiting for a reading.
     pub(in crate::postgres) fn is_idle(&self) -> bool {
-        self.is_proved && self.gate_test.is_none() && self.catching_up.is_none()
+        self.is_sync_verified && self.gate_test.is_none() && self.catch_up_order.is_none()
     }
 
     /// Whether commits are waiting for a standby that is taking longer than usual to connect after the
@@ -155,20 +155,20 @@ impl PrimaryRole {
                 .get(host)
                 .is_some_and(|follower| follower.last_progress.is_none() && !follower.may_have_missed_commits)
         };
-        (self.started_at + USUAL_ARRIVAL_TIME..self.started_at + STANDBY_ARRIVAL_TIMEOUT).contains(&now)
+        (self.started_at + USUAL_RECONNECT_TIME..self.started_at + STANDBY_ARRIVAL_TIMEOUT).contains(&now)
             && self.sync_standbys.iter().any(is_absent)
     }
 
-    /// Returns for how long there has been neither a synchronous nor a streaming standby.
+    /// Returns how long there has been neither a synchronous nor a streaming standby.
     pub(in crate::postgres) fn time_without_standby(&self, now: Instant) -> Duration {
         if self.sync_standbys.is_empty() { now - self.last_streamed_at } else { Duration::ZERO }
     }
 
-    /// Whether a standby is absent or far behind.
+    /// Whether old WAL has to be retained, because a standby is absent or far behind.
     pub(in crate::postgres) fn needs_old_wal(&self) -> bool {
-        let is_near =
+        let is_nearly_caught_up =
             |standby: StandbyProgress| self.wal_end.bytes_since(standby.flushed) < MAX_JOIN_LAG_BYTES;
-        !self.followers.values().all(|follower| follower.last_progress.is_some_and(is_near))
+        !self.followers.values().all(|follower| follower.last_progress.is_some_and(is_nearly_caught_up))
     }
 
     /// Returns how many bytes each standby is behind, rounded down to whole MiB so that the status does not
@@ -181,11 +181,12 @@ impl PrimaryRole {
     }
 
     pub(super) fn forget_order_numbers(&mut self) {
-        self.catching_up = None;
+        self.catch_up_order = None;
         self.forget_reports();
         if let Some(test) = self.gate_test.take() {
-            // The next order will repeat the test.
-            self.is_proved = false;
+            // Commits may or may not wait for the hosts under test, so the agent's next order has to run the
+            // sync gate again.
+            self.is_sync_verified = false;
             self.sync_standbys.extend(test.hosts);
             self.sync_standbys.sort_unstable();
             self.sync_standbys.dedup();
@@ -201,8 +202,9 @@ impl PrimaryRole {
 
     /// Makes commits wait for these hosts. The order is confirmed once PostgreSQL is known to do so.
     pub(super) fn set_sync_standbys(&mut self, hosts: Vec<HostId>, order_number: u64) -> Vec<KeeperStep> {
-        let is_already_proved = self.is_proved && hosts.iter().all(|host| self.sync_standbys.contains(host));
-        if is_already_proved || hosts.is_empty() {
+        let is_already_verified =
+            self.is_sync_verified && hosts.iter().all(|host| self.sync_standbys.contains(host));
+        if is_already_verified || hosts.is_empty() {
             self.gate_test = None;
             self.sync_standbys = hosts;
             return vec![
@@ -215,7 +217,7 @@ impl PrimaryRole {
     }
 
     pub(super) fn begin_catch_up(&mut self, host: HostId, order_number: u64) {
-        self.catching_up = Some(CatchUp { host, order_number, target: None });
+        self.catch_up_order = Some(CatchUpOrder { host, order_number, target: None });
     }
 
     pub(super) fn handle_failed_step(&mut self, step: &KeeperStep) {
@@ -225,10 +227,10 @@ impl PrimaryRole {
         self.needs_reconfigure = true;
     }
 
-    /// SAFE-13: a standby that may have missed an acknowledged commit must not take over. This withdraws the
-    /// trust in all standbys until they pass the sync gate again.
+    /// Marks all standbys as untrusted until they pass the sync gate again. A standby that may have missed an
+    /// acknowledged commit must not take over (SAFE-13).
     pub(super) fn distrust_standbys(&mut self, now: Instant) {
-        self.is_proved = false;
+        self.is_sync_verified = false;
         for host in self.sync_standbys.iter().chain(self.gate_test.iter().flat_map(|test| &test.hosts)) {
             let follower =
                 self.followers.entry(*host).or_insert_with(|| FollowerTracker::new(now, Lsn::default()));
@@ -241,7 +243,11 @@ impl PrimaryRole {
     ///
     /// The newest connection of a synchronous standby is spared, and so is that of an asynchronous standby
     /// that makes progress.
-    pub(super) fn end_idle_senders(&self, settings: &ReplicaSettings, now: Instant) -> Vec<KeeperStep> {
+    pub(super) fn terminate_unneeded_senders(
+        &self,
+        settings: &ReplicaSettings,
+        now: Instant,
+    ) -> Vec<KeeperStep> {
         let is_progressing =
             |host: &HostId| self.followers.get(host).is_some_and(|follower| follower.is_progressing(now));
         let is_needed = |host: &HostId| {
@@ -286,15 +292,15 @@ impl PrimaryRole {
         let (standbys, mut steps) = self.classify_senders(&reading.senders, settings, now);
         steps.extend(self.report_followers(&standbys, settings, now));
 
-        if let Some(CatchUp { host, order_number, target }) = &mut self.catching_up {
+        if let Some(CatchUpOrder { host, order_number, target }) = &mut self.catch_up_order {
             let host = *host;
             let order_number = *order_number;
             let target = *target.get_or_insert(reading.wal_end);
             let has_caught_up = |standby: &StandbyProgress| {
                 standby.host == host && standby.is_streaming && standby.flushed >= target
             };
-            if self.is_proved && standbys.iter().any(has_caught_up) {
-                self.catching_up = None;
+            if self.is_sync_verified && standbys.iter().any(has_caught_up) {
+                self.catch_up_order = None;
                 steps.push(KeeperStep::Report(ReplicaReport::CaughtUp { host, order_number }));
             }
         }
@@ -327,7 +333,7 @@ impl PrimaryRole {
                 // This is an older, broken connection. Commits would wait for it until `wal_sender_timeout`.
                 steps.push(KeeperStep::TerminateSender(sender.pid));
             } else if sender.is_unlisted_in_settings
-                && self.is_proved
+                && self.is_sync_verified
                 && self.sync_standbys.contains(&standby.host)
             {
                 self.distrust_standbys(now);
@@ -365,11 +371,11 @@ impl PrimaryRole {
             let standby = standbys.iter().find(|standby| standby.host == host).copied();
             // A stalled server cannot serve its standby either. Dropping the standby would not help the
             // clients, and would leave no host that can take over.
-            let is_excused = self.is_stalled && is_waited_for && !follower.may_have_missed_commits;
+            let is_lag_tolerated = self.is_stalled && is_waited_for && !follower.may_have_missed_commits;
             let Some(follows) = follower.check_following(standby, self.wal_end, is_waited_for, now) else {
                 continue;
             };
-            if !follows && is_excused {
+            if !follows && is_lag_tolerated {
                 continue;
             }
             if follower.reported_as_following != Some(follows) {
@@ -398,7 +404,7 @@ impl PrimaryRole {
             }
             sync_gate::SyncGateProgress::Passed => {
                 self.sync_standbys = test.hosts;
-                self.is_proved = true;
+                self.is_sync_verified = true;
                 vec![KeeperStep::Report(ReplicaReport::WaitOrderConfirmed(test.order_number))]
             }
             sync_gate::SyncGateProgress::StandbysLate(late, target) => {
@@ -422,7 +428,11 @@ impl PrimaryRole {
 
     /// Stops waiting for a former primary that is still archiving its WAL. That host becomes synchronous
     /// again once it has caught up.
-    fn release_archiving(&mut self, peer_statuses: &[ReplicaStatus], settings: &ReplicaSettings) {
+    fn stop_waiting_for_archiving_hosts(
+        &mut self,
+        peer_statuses: &[ReplicaStatus],
+        settings: &ReplicaSettings,
+    ) {
         let is_archiving = |name: &str| {
             peer_statuses.iter().any(|peer| {
                 peer.host == name && peer.server.as_ref().is_some_and(|server| server.is_archiving)
@@ -462,7 +472,7 @@ impl ReplicaMachine {
     ) -> Vec<KeeperStep> {
         let KeeperRole::Primary(primary) = &mut self.role else { return Vec::new() };
         let mut steps = Vec::new();
-        primary.release_archiving(&reading.peer_statuses, &self.settings);
+        primary.stop_waiting_for_archiving_hosts(&reading.peer_statuses, &self.settings);
         primary.is_stalled = matches!(reading.health, WriteHealth::Stalled | WriteHealth::Hung(_));
 
         if let Some(replication) = &reading.replication {
@@ -481,13 +491,13 @@ impl ReplicaMachine {
         );
         steps.push(KeeperStep::SavePositions(SaveUrgency::WhenDue));
 
-        let takeover = primary.takeover_time();
+        let takeover_duration = primary.takeover_time();
         let rewrite_step = if primary.needs_reconfigure { Some(primary.configure_step()) } else { None };
         primary.needs_reconfigure = false;
 
         if matches!(reading.liveness, ServerLiveness::HasStopped | ServerLiveness::HasCrashed) {
             if reading.liveness == ServerLiveness::HasCrashed && self.recovery_deadline.is_none() {
-                self.recovery_deadline = takeover.map(|takeover| now + takeover);
+                self.recovery_deadline = takeover_duration.map(|takeover_duration| now + takeover_duration);
             }
             self.reset_to_standby(now);
             return vec![KeeperStep::SavePositions(SaveUrgency::AtOnce), KeeperStep::ReportWritesEnded];
@@ -503,7 +513,7 @@ impl ReplicaMachine {
             }
             WriteHealth::NotReady(time)
                 if reading.liveness == ServerLiveness::Running
-                    && takeover.is_some_and(|takeover| *time > takeover) =>
+                    && takeover_duration.is_some_and(|takeover_duration| *time > takeover_duration) =>
             {
                 Some((
                     "it needs longer to recover from a crash than another host needs to take over".to_owned(),
@@ -517,8 +527,9 @@ impl ReplicaMachine {
             | WriteHealth::NotReady(_) => None,
         };
         if let Some((reason, time_spent)) = fault {
-            self.recovery_deadline = takeover.map(|takeover| now + takeover.saturating_sub(time_spent));
-            // The kill goes first, because a failing step would skip it.
+            self.recovery_deadline =
+                takeover_duration.map(|takeover_duration| now + takeover_duration.saturating_sub(time_spent));
+            // The kill goes first, because it would be skipped if an earlier step failed.
             steps.insert(0, KeeperStep::Kill(reason));
         }
         steps.extend(rewrite_step);
@@ -536,7 +547,7 @@ impl ReplicaMachine {
             return Vec::new();
         };
         let mut primary = PrimaryRole::new(hosts.clone(), now);
-        primary.is_proved = !matches!(sync_standbys, SyncStandbys::HostsAndTestStandby(_));
+        primary.is_sync_verified = !matches!(sync_standbys, SyncStandbys::HostsAndTestStandby(_));
         let steps = vec![primary.configure_step()];
         self.role = KeeperRole::Primary(primary);
         steps
@@ -548,7 +559,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_primary_drops_a_missing_standby_only_while_it_can_write_itself() {
+    fn a_stalled_primary_does_not_report_a_missing_standby_as_lagging() {
         let settings = r#"{"me":0,"hosts":{"1":{"name":"b","address":"10.0.0.2"}},"password":""}"#;
         let standby = HostId::new(1).unwrap();
         let started_at = Instant::now();

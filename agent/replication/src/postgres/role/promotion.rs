@@ -1,8 +1,8 @@
 //! The state machine for a promotion, which turns a stopped server or a standby into the primary.
 //!
 //! Before the server may accept writes, the promotion checks that this replica has all WAL that other hosts
-//! have seen on it, and that commits will wait for the standbys that Palisade's agent has named. A promotion
-//! also fails on purpose if another host could take over sooner.
+//! have seen on it, and that commits will wait for the standbys that Palisade's agent has specified. A
+//! promotion also fails on purpose if another host could take over sooner.
 
 use std::time::{Duration, Instant};
 
@@ -38,19 +38,19 @@ const CHECKPOINT_BYTES: u64 = 256;
 
 pub(in crate::postgres) struct PromotingRole {
     pub(in crate::postgres) phase: PromotionPhase,
-    /// The role to which a failure returns.
+    /// The role to return to if the promotion fails.
     pub(super) previous_role: StandbyRole,
     /// The hosts that commits must wait for.
     hosts: Vec<HostId>,
     file: ReplicaFile,
     started_at: Instant,
-    expected: ExpectedPositions,
+    expected_positions: ExpectedPositions,
     start_count: u32,
     /// Whether another file has overridden the setting that makes commits wait.
     was_sync_commit_bypassed: bool,
 }
 
-/// Each phase has its own kind of [`PromotionReading`].
+/// The phases of a promotion. Each phase takes its own kind of [`PromotionReading`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::postgres) enum PromotionPhase {
     /// The other hosts are being asked about their replicas. `full_disk` describes a full disk on this host.
@@ -61,10 +61,10 @@ pub(in crate::postgres) enum PromotionPhase {
     Starting,
     /// PostgreSQL is running a recovery that an administrator has prepared, and will end it by itself.
     Recovering,
-    /// SAFE-13: a replica that has lost WAL must not be promoted. The standby replays until it reaches the
-    /// positions that other hosts have seen on it.
+    /// The standby replays until it reaches the WAL positions that other hosts have seen on it. If it cannot
+    /// reach them, it has lost WAL and must not be promoted (SAFE-13).
     ReplayingToExpected {
-        was_at_end: bool,
+        was_at_wal_end: bool,
     },
     /// Waiting until the server has loaded the list of synchronous standbys.
     Configuring,
@@ -81,7 +81,8 @@ pub(in crate::postgres) enum PromotionReading {
     },
     /// The previous server process has stopped, except for its archiver.
     OnlyArchiving,
-    /// The server is not ready yet. For the marker, see [`KeeperStep::SetYieldRecoveryMarker`].
+    /// The server is not ready yet. `has_yield_marker` means that the previous promotion failed because of a
+    /// slow crash recovery, and that this one should fail too, so that another host takes over.
     Starting {
         has_yield_marker: bool,
     },
@@ -167,7 +168,7 @@ impl ReplicaMachine {
             hosts,
             file: local_state.file,
             started_at: now,
-            expected: Vec::new(),
+            expected_positions: Vec::new(),
             start_count: 0,
             was_sync_commit_bypassed: false,
         }));
@@ -197,7 +198,7 @@ impl ReplicaMachine {
                     let generation = promotion.file.sync_set.generation();
                     let peers =
                         peer_statuses.into_iter().filter(|peer| !is_older_generation(peer, generation));
-                    promotion.expected =
+                    promotion.expected_positions =
                         peers.filter_map(|peer| position_expected_by(peer, local_host)).collect();
                 }
                 promotion.phase = PromotionPhase::Starting;
@@ -208,7 +209,8 @@ impl ReplicaMachine {
                 vec![KeeperStep::StopArchiver]
             }
             (_, PromotionReading::OnlyArchiving) => Vec::new(),
-            // However long the recovery takes, no other host has the data that the administrator wants.
+            // Keep waiting however long the recovery takes, because no other host has the data that the
+            // administrator is restoring.
             (PromotionPhase::Recovering, PromotionReading::Starting { .. }) => Vec::new(),
             (_, PromotionReading::Starting { has_yield_marker }) => {
                 promotion.phase = PromotionPhase::Starting;
@@ -242,20 +244,22 @@ impl ReplicaMachine {
                 steps
             }
             (_, PromotionReading::Responding { is_in_recovery: true, .. })
-                if !promotion.expected.is_empty() =>
+                if !promotion.expected_positions.is_empty() =>
             {
-                promotion.phase = PromotionPhase::ReplayingToExpected { was_at_end: false };
+                promotion.phase = PromotionPhase::ReplayingToExpected { was_at_wal_end: false };
                 Vec::new()
             }
             (_, PromotionReading::Responding { .. }) => promotion.configure(PromotionPhase::Configuring),
             (phase, PromotionReading::Replaying { replay, position }) => {
-                let Some(host) = host_ahead(&promotion.expected, &position).map(str::to_owned) else {
+                let Some(host) = host_ahead(&promotion.expected_positions, &position).map(str::to_owned)
+                else {
                     return promotion.configure(PromotionPhase::Configuring);
                 };
-                if phase == (PromotionPhase::ReplayingToExpected { was_at_end: true }) {
+                if phase == (PromotionPhase::ReplayingToExpected { was_at_wal_end: true }) {
                     return self.yield_to_newer_replica(host, now);
                 }
-                promotion.phase = PromotionPhase::ReplayingToExpected { was_at_end: replay.is_at_wal_end };
+                promotion.phase =
+                    PromotionPhase::ReplayingToExpected { was_at_wal_end: replay.is_at_wal_end };
                 match replay.blocker {
                     Some(ReplayBlocker::Paused) => vec![KeeperStep::ResumeReplay],
                     Some(ReplayBlocker::ConflictingQueries) => vec![KeeperStep::TerminateBlockingQueries],
@@ -311,7 +315,7 @@ impl ReplicaMachine {
                 // SAFE-13: a primary that has lost WAL must not start, because it would write different
                 // records at the lost positions.
                 let wal_end = WalPosition { lsn: checkpoint.lsn + CHECKPOINT_BYTES, ..checkpoint };
-                if let Some(host) = host_ahead(&promotion.expected, &wal_end).map(str::to_owned) {
+                if let Some(host) = host_ahead(&promotion.expected_positions, &wal_end).map(str::to_owned) {
                     return self.yield_to_newer_replica(host, now);
                 }
                 self.positions.resume_at(wal_end, now_ms);
@@ -328,8 +332,8 @@ impl ReplicaMachine {
         }
     }
 
-    /// SAFE-13: any WAL that is added from now on does not come from the last primary, and must never be
-    /// recorded as seen on that host.
+    /// Stops attributing this replica's WAL to its last primary. SAFE-13: any WAL that is added from now on
+    /// does not come from the last primary, and must never be recorded as seen on that host.
     pub(super) fn forget_wal_source(&mut self) -> KeeperStep {
         self.positions.wal_source = None;
         KeeperStep::SavePositions(SaveUrgency::AndWait)

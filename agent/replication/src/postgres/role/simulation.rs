@@ -48,17 +48,17 @@ struct SimulatedCluster {
     hosts: [SimulatedHost; 2],
     now: Instant,
     random_state: u64,
-    /// The last number that was given to a WAL record, a process or an agent.
-    last_number: u32,
+    /// The last unique ID that was given to a WAL record, a process or an agent.
+    last_id: u32,
     acknowledged_writes: BTreeSet<u32>,
     was_rolled_back: bool,
-    /// An operator has ordered a rebuild.
+    /// Whether an operator has ordered a rebuild.
     was_rebuilt: bool,
     /// Injects a bug: [`SaveUrgency::AndWait`](crate::postgres::wal_positions::SaveUrgency::AndWait) does not
     /// wait for the write.
     delays_position_writes: bool,
-    /// A host has rebooted at the end of a rebuild, before it learned the generation of its data. It keeps
-    /// that data and raises an alarm.
+    /// Whether a host has rebooted at the end of a rebuild, before it learned the generation of its data.
+    /// Such a host keeps that data and raises an alarm.
     has_unknown_generation: bool,
     /// Injects a bug of Palisade 0.5: replacing the data does not begin a new generation.
     ignores_generations: bool,
@@ -78,7 +78,7 @@ impl SimulatedCluster {
             hosts: Default::default(),
             now: Instant::now(),
             random_state: seed,
-            last_number: 0,
+            last_id: 0,
             acknowledged_writes: BTreeSet::new(),
             was_rolled_back: false,
             was_rebuilt: false,
@@ -101,9 +101,9 @@ impl SimulatedCluster {
         usize::try_from((mixed ^ mixed >> 31) % limit as u64).unwrap()
     }
 
-    fn next_number(&mut self) -> u32 {
-        self.last_number += 1;
-        self.last_number
+    fn next_id(&mut self) -> u32 {
+        self.last_id += 1;
+        self.last_id
     }
 
     fn trace(&mut self, index: usize, describe: impl FnOnce() -> String) {
@@ -113,11 +113,11 @@ impl SimulatedCluster {
     }
 
     fn boot(&mut self, index: usize) {
-        if self.has_missed_generation(index) {
+        if self.could_start_with_old_generation(index) {
             self.boot(1 - index);
         }
         if self.hosts[index].agent.is_none() {
-            self.hosts[index].agent = Some(FakeAgent::new(host_id(index), self.next_number()));
+            self.hosts[index].agent = Some(FakeAgent::new(host_id(index), self.next_id()));
         }
     }
 
@@ -126,7 +126,7 @@ impl SimulatedCluster {
         host.server = None;
         host.keeper = None;
         host.agent = None;
-        if self.has_missed_generation(1 - index) {
+        if self.could_start_with_old_generation(1 - index) {
             self.cut_power(1 - index);
         }
     }
@@ -164,7 +164,7 @@ impl SimulatedCluster {
                     Some((self.hosts[index].disk.clone(), self.acknowledged_writes.clone()))
             }
             12 | 13 => self.restore(index),
-            14 => self.set_up(index),
+            14 => self.set_up_replication_again(index),
             15 => self.accept_loss(index),
             16 => self.order_rebuild(index),
             _ => self.roll_back_primary(index),
@@ -210,9 +210,9 @@ impl SimulatedCluster {
         for turn in 0..recovery_turns {
             self.turn()?;
             if turn == RECOVERY_TURNS / 2 {
-                self.start_only_replica();
+                self.start_sole_usable_replica();
             }
-            self.rebuild_unknown_generation();
+            self.rebuild_replica_of_unknown_generation();
             if self.is_healthy() {
                 return Ok(());
             }
@@ -223,7 +223,7 @@ impl SimulatedCluster {
     /// Records that a write was acknowledged, and checks SAFE-13: the primary must have every earlier
     /// acknowledged write, unless a snapshot was restored.
     fn acknowledge(&mut self, index: usize, number: u32) -> InvariantResult {
-        let count_present = || {
+        let count_acknowledged_on_disk = || {
             self.hosts[index]
                 .disk
                 .wal
@@ -231,7 +231,7 @@ impl SimulatedCluster {
                 .filter(|record| self.acknowledged_writes.contains(&record.number))
                 .count()
         };
-        if !self.was_rolled_back && count_present() != self.acknowledged_writes.len() {
+        if !self.was_rolled_back && count_acknowledged_on_disk() != self.acknowledged_writes.len() {
             return Err(format!("host {index} goes on without an acknowledged write"));
         }
         self.acknowledged_writes.insert(number);

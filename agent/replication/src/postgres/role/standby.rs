@@ -40,8 +40,8 @@ const NO_WAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before an inconclusive comparison is repeated. It is short, because the primary's commits may be
 /// waiting for this replica.
 const COMPARISON_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// This many bytes from the start of a WAL record include its checksum, even if a page header interrupts the
-/// record.
+/// The length of a prefix of a WAL record that is sure to include the record's checksum, even if a page
+/// header interrupts the record.
 const RECORD_HEAD_BYTES: u64 = 64;
 /// The archiver of a former primary is stopped if one file takes longer than this. The host cannot be a
 /// standby until the archiver has exited.
@@ -59,10 +59,10 @@ pub(in crate::postgres) struct StandbyRole {
     comparison: Comparison,
     next_start: Instant,
     retry_delay: Duration,
-    /// The server process that has received WAL. The data cannot have been exchanged while this process is
-    /// running.
+    /// The server process that has received WAL. The data directory cannot have been replaced while this
+    /// process is running.
     pub(super) streaming_pid: Option<Pid>,
-    archiving: Option<Archiving>,
+    archiving: Option<ArchivingProgress>,
     /// Whether the settings have to be written again.
     needs_reconfigure: bool,
 }
@@ -70,12 +70,13 @@ pub(in crate::postgres) struct StandbyRole {
 /// The relation of a standby to the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::postgres) enum PrimaryLink {
-    /// The agent has named no primary.
+    /// The agent has not said which host is the primary.
     NoPrimary,
-    /// SAFE-13: a replica that may be ahead of a new primary does not connect until its WAL has been compared
-    /// with the primary's. PostgreSQL would mistake its first position report for a confirmation of commits.
-    /// Also, if two hosts were promoted at the same position, their timelines have the same number, and the
-    /// replica would overwrite its own WAL with different data.
+    /// The replica may be ahead of this primary, and does not connect until their WAL has been compared.
+    /// Connecting earlier could lose acknowledged writes (SAFE-13) in two ways. The primary would mistake the
+    /// replica's first position report for a confirmation of its own commits. And if both hosts were promoted
+    /// at the same position, their timelines have the same number, so the replica would overwrite its own WAL
+    /// with the primary's.
     AwaitingComparison(HostId),
     Connected(HostId),
     /// The replica cannot follow this primary. The agent orders a rebuild once no host needs the data any
@@ -90,14 +91,14 @@ pub(in crate::postgres) enum PrimaryLink {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Comparison {
     NotBefore(Instant),
-    /// A comparison up to this replay position is running. `None` means that it covers the last record of a
-    /// stopped primary.
+    /// A comparison up to this replay position is running. `None` means that this replica is a former primary
+    /// that is still starting, and the comparison ends at its shutdown checkpoint.
     Running(Option<Lsn>),
 }
 
 /// The progress of a former primary that has written its last checkpoint, and is still archiving.
 #[derive(Clone, Copy)]
-struct Archiving {
+struct ArchivingProgress {
     since: Instant,
     files_left: usize,
     last_progress_at: Instant,
@@ -213,7 +214,7 @@ impl StandbyRole {
         self.archiving.is_some_and(|archiving| now > archiving.since + ARCHIVE_GRACE_PERIOD)
     }
 
-    /// The commits of a new primary wait until this replica's WAL has been compared.
+    /// Whether the commits of a new primary are probably waiting for the comparison of this replica's WAL.
     pub(super) fn are_clients_waiting(&self, now: Instant) -> bool {
         matches!(self.link, PrimaryLink::AwaitingComparison(_))
             && now < self.linked_at + STANDBY_ARRIVAL_TIMEOUT
@@ -230,7 +231,7 @@ impl StandbyRole {
         self.retry_delay = MAX_RETRY_DELAY.min(self.retry_delay * 2);
     }
 
-    fn cannot_follow(&mut self) -> Vec<KeeperStep> {
+    fn report_cannot_follow(&mut self) -> Vec<KeeperStep> {
         let (PrimaryLink::AwaitingComparison(host)
         | PrimaryLink::Connected(host)
         | PrimaryLink::NeedsRebuild(host)) = self.link
@@ -254,7 +255,7 @@ impl StandbyRole {
         if !file.has_complete_files && *data != StoppedData::PreparedRecovery && self.link.primary().is_some()
         {
             self.next_start = now + MAX_RETRY_DELAY;
-            return self.cannot_follow();
+            return self.report_cannot_follow();
         }
         if !self.should_start(file, data) || !has_files_for_start {
             return Vec::new();
@@ -281,7 +282,7 @@ impl StandbyRole {
     fn handle_archiving(&mut self, files_left: usize, is_strict: bool, now: Instant) -> Vec<KeeperStep> {
         let is_blocking_commits = is_strict && self.link.primary().is_some();
         let archiving =
-            self.archiving.get_or_insert(Archiving { since: now, files_left, last_progress_at: now });
+            self.archiving.get_or_insert(ArchivingProgress { since: now, files_left, last_progress_at: now });
         if std::mem::replace(&mut archiving.files_left, files_left) != files_left {
             archiving.last_progress_at = now;
         }
@@ -338,12 +339,12 @@ impl StandbyRole {
         match (self.comparison, &stream.lineage) {
             (Comparison::Running(_), None) => Vec::new(),
             (Comparison::Running(position), Some(lineage)) => {
-                let is_urgent = !is_connected
+                let should_retry_soon = !is_connected
                     && !matches!(
                         lineage,
                         Ok(Lineage::NeedsRebuild(_) | Lineage::AheadOfPrimary | Lineage::OlderGeneration)
                     );
-                let delay = if is_urgent { COMPARISON_RETRY_DELAY } else { NO_WAL_TIMEOUT };
+                let delay = if should_retry_soon { COMPARISON_RETRY_DELAY } else { NO_WAL_TIMEOUT };
                 self.comparison = Comparison::NotBefore(now + delay);
                 // The result is out of date if the replay has advanced in the meantime.
                 if position.is_some_and(|position| position != replay.replayed) {
@@ -388,12 +389,12 @@ impl StandbyRole {
                 // The flag must be on disk before the rebuild starts, because it makes the rebuild keep the
                 // old data.
                 let mut steps = vec![KeeperStep::SavePositions(SaveUrgency::AndWait)];
-                let reports = self.cannot_follow();
+                let reports = self.report_cannot_follow();
                 steps.push(self.link.configure_step());
                 steps.extend(reports);
                 steps
             }
-            (Ok(Lineage::NeedsRebuild(_)), _) => self.cannot_follow(),
+            (Ok(Lineage::NeedsRebuild(_)), _) => self.report_cannot_follow(),
             // SAFE-13: the primary may come back with different data, so the earlier verdict must not lead to
             // a rebuild.
             (Err(_), PrimaryLink::NeedsRebuild(_)) => {
@@ -450,7 +451,7 @@ impl ReplicaMachine {
             }
             StandbyReading::NotResponding => Vec::new(),
             StandbyReading::Hung => vec![KeeperStep::Kill("the standby hangs".to_owned())],
-            StandbyReading::LacksWal => standby.cannot_follow(),
+            StandbyReading::LacksWal => standby.report_cannot_follow(),
             StandbyReading::Responding(stream) => self.handle_stream(file, stream, now),
         });
         steps
@@ -499,7 +500,8 @@ impl ReplicaMachine {
     ) -> Vec<KeeperStep> {
         let is_new_primary = match local_state.server {
             ServerProcess::Primary | ServerProcess::UnexpectedPrimary(_) => return Vec::new(),
-            // A known primary may have been rolled back while this server was stopped.
+            // Even the same primary counts as new, because its disk may have been rolled back while this
+            // server was stopped.
             ServerProcess::Stopped => true,
             ServerProcess::Standby { primary, .. } => primary != Some(host),
         };
@@ -547,7 +549,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_13_a_stopped_standby_is_compared_with_its_known_primary_too() {
+    fn safe_13_a_stopped_standby_compares_its_wal_even_with_the_same_primary() {
         let [local_host, primary] = [0, 1].map(|number| HostId::new(number).unwrap());
         let now = Instant::now();
         let settings = serde_json::from_str(r#"{"me":0,"hosts":{},"password":""}"#).unwrap();

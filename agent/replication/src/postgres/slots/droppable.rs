@@ -6,12 +6,12 @@
 use super::ReplicationSlot;
 use crate::postgres::upkeep::LazyConnection;
 
-/// The names of the temporary slots of a standby begin with this.
+/// The name prefix of the temporary slots that Palisade creates on a standby.
 pub(super) const TEMPORARY_SLOT_PREFIX: &str = "palisade_holds_";
 
 /// A slot that Palisade has created, that is left over from a primary, or that would fill a standby's disk.
 ///
-/// SAFE-14: Palisade destroys nothing that is not its own without such a reason.
+/// SAFE-14: any other slot may belong to an administrator, and must not be dropped.
 pub(super) struct DroppableSlot<'a> {
     name: &'a str,
     /// The reason for dropping the slot, for the log.
@@ -33,7 +33,7 @@ pub(super) struct StandbySlotFacts<'a> {
 }
 
 impl<'a> DroppableSlot<'a> {
-    /// Accepts a slot with a name that only Palisade uses.
+    /// Returns `Some` if the slot has a name that only Palisade uses.
     pub(super) fn if_managed(slot: &'a ReplicationSlot) -> Option<Self> {
         let is_own =
             slot.is_managed() || (slot.temporary && slot.slot_name.starts_with(TEMPORARY_SLOT_PREFIX));
@@ -43,8 +43,9 @@ impl<'a> DroppableSlot<'a> {
         Some(Self { name: &slot.slot_name, reason: "Palisade no longer needs it" })
     }
 
-    /// Accepts an inactive copy if only one of the two slots retains WAL. A copy that retains none cannot be
-    /// advanced, and a copy whose origin retains none would never be.
+    /// Returns `Some` if `copy`, an inactive slot on a standby, cannot track `origin`, the primary's slot,
+    /// because only one of them retains WAL. PostgreSQL cannot advance a slot that retains no WAL.
+    /// Conversely, if only the copy retains WAL, there is no position to advance it to.
     pub(super) fn if_mismatched(copy: &'a ReplicationSlot, origin: &ReplicationSlot) -> Option<Self> {
         let is_mismatched =
             !copy.active && copy.restart_position().is_some() != origin.restart_position().is_some();
@@ -54,7 +55,7 @@ impl<'a> DroppableSlot<'a> {
         Some(Self { name: &copy.slot_name, reason: "it cannot follow the primary's slot" })
     }
 
-    /// Accepts a slot on a standby that is obsolete or harmful.
+    /// Returns `Some` if this slot on a standby is obsolete or harmful.
     pub(super) fn on_standby(slot: &'a ReplicationSlot, facts: StandbySlotFacts<'_>) -> Option<Self> {
         let is_logical = slot.plugin.is_some();
         // A standby cannot create a failover slot, and before version 16 it cannot create any logical slot.
@@ -92,15 +93,16 @@ mod tests {
 
     #[test]
     fn safe_14_a_slot_that_an_administrator_created_on_a_standby_is_kept() {
-        let named = |name: &str| ReplicationSlot { slot_name: name.to_owned(), ..ReplicationSlot::default() };
-        let physical = named("archive");
+        let slot_named =
+            |name: &str| ReplicationSlot { slot_name: name.to_owned(), ..ReplicationSlot::default() };
+        let physical = slot_named("archive");
         let local_only = StandbySlotFacts { major_version: 17, ..StandbySlotFacts::default() };
-        let logical = ReplicationSlot { plugin: Some("pgoutput".to_owned()), ..named("archive") };
+        let logical = ReplicationSlot { plugin: Some("pgoutput".to_owned()), ..slot_named("archive") };
         let mirrored = StandbySlotFacts { primary_slot: Some(&physical), is_in_ledger: true, ..local_only };
         for (number, (slot, facts, is_dropped)) in [
             (physical.clone(), local_only, false),
             (logical.clone(), local_only, false),
-            (named("palisade_archive"), local_only, false),
+            (slot_named("palisade_archive"), local_only, false),
             (physical.clone(), mirrored, false),
             (
                 ReplicationSlot { active: true, ..physical.clone() },
@@ -108,7 +110,7 @@ mod tests {
                 false,
             ),
             (ReplicationSlot { synced: true, failover: true, ..logical.clone() }, local_only, false),
-            (named("palisade_1"), local_only, true),
+            (slot_named("palisade_1"), local_only, true),
             (physical.clone(), StandbySlotFacts { is_in_ledger: true, ..local_only }, true),
             (physical.clone(), StandbySlotFacts { fills_disk: true, ..local_only }, true),
             (physical.clone(), StandbySlotFacts { is_abandoned: true, ..mirrored }, true),
@@ -120,6 +122,6 @@ mod tests {
         {
             assert_eq!(DroppableSlot::on_standby(&slot, facts).is_some(), is_dropped, "row {number}");
         }
-        assert!(DroppableSlot::if_managed(&named("palisade_holds_0")).is_none());
+        assert!(DroppableSlot::if_managed(&slot_named("palisade_holds_0")).is_none());
     }
 }

@@ -45,7 +45,8 @@ impl ExpectedSlots {
         let mut ledger = SyncLedger::read(cluster)?;
         ledger.expected_logical_slots.clone_from(&names);
         ledger.write(cluster)?;
-        // A list from this host's time as the primary is out of date.
+        // Remove any list of lost slots that this host wrote while it was the primary, because it is out of
+        // date.
         write_list(&cluster.config_folder(), &BTreeSet::new())?;
         self.recorded = Some(names);
         Ok(())
@@ -56,12 +57,13 @@ impl ExpectedSlots {
 #[derive(Default)]
 pub(in crate::postgres) struct LostSlots {
     names: BTreeSet<String>,
-    /// Whether the names that this host recorded as a standby have been moved from the ledger to the list.
+    /// Whether the names that this host recorded as a standby have been moved from the ledger to
+    /// [`LOST_SLOTS_FILE`].
     has_emptied_ledger: bool,
 }
 
 impl LostSlots {
-    /// Compares the list with the slots that the server has now.
+    /// Updates [`LOST_SLOTS_FILE`] from the slots that the server has now.
     pub(in crate::postgres) fn update(
         &mut self,
         cluster: &LocalCluster,
@@ -71,15 +73,16 @@ impl LostSlots {
         let config = cluster.config_folder();
         let mut ledger =
             if self.has_emptied_ledger { SyncLedger::default() } else { SyncLedger::read(cluster)? };
-        let listed = read_list(&config)?;
-        let expected = &listed | &ledger.expected_logical_slots;
-        // This comes before the writes, so that the alarm is also raised on a full disk.
+        let names_in_file = read_list(&config)?;
+        let expected = &names_in_file | &ledger.expected_logical_slots;
+        // Update the names before writing any file, so that the alarm is also raised on a full disk.
         self.names = &expected - &usable_logical_slots(slots);
-        if self.names != listed {
+        if self.names != names_in_file {
             let _permit = shared.permit_file_changes()?;
             write_list(&config, &self.names)?;
         }
-        // Otherwise a slot that an administrator drops later would count as lost after the next restart.
+        // Clear the ledger's names. Otherwise a slot that an administrator drops later would count as lost
+        // after the next restart.
         if !ledger.expected_logical_slots.is_empty() {
             let _permit = shared.permit_file_changes()?;
             ledger.expected_logical_slots.clear();

@@ -14,9 +14,9 @@ use super::{ReplicationSlot, configure, fills_disk, query_position};
 use crate::postgres::server::standby_name;
 use crate::postgres::upkeep::{LazyConnection, LocalCluster, SharedUpkeepState};
 
-/// How long subscribers wait for a synchronous standby that is disconnected, as can happen with
-/// `synchronous_strict`.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long logical replication subscribers are held back for a synchronous standby that is disconnected, as
+/// can happen with `synchronous_strict`.
+const SUBSCRIBER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The slot of a standby that has been gone for this long is dropped. This is longer than a restart of the
 /// standby takes.
 const ABSENT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -24,8 +24,8 @@ const ABSENT_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Default)]
 pub(in crate::postgres) struct ManagedSlots {
     unused_since: BTreeMap<String, Instant>,
-    /// Since when each lagging slot has been at its position. This is needed because PostgreSQL shows the
-    /// slot of a dead host as active until `wal_sender_timeout`.
+    /// When each lagging slot was first seen at its current position. This is needed because PostgreSQL shows
+    /// the slot of a dead host as active until `wal_sender_timeout`.
     stalled_since: BTreeMap<(String, Lsn), Instant>,
 }
 
@@ -52,26 +52,26 @@ impl ManagedSlots {
 
         // Only usable slots are listed, because PostgreSQL also blocks the subscribers for a slot that is
         // missing or invalid.
-        let awaited = managed
+        let sync_slots = managed
             .iter()
             .filter(|slot| is_synchronous(slot) && slot.is_valid() && slot.restart_position().is_some());
-        let awaited = awaited.filter(|slot| unused_for(slot) < WAIT_TIMEOUT);
-        let names: Vec<&str> = awaited.map(|slot| slot.slot_name.as_str()).collect();
+        let sync_slots = sync_slots.filter(|slot| unused_for(slot) < SUBSCRIBER_WAIT_TIMEOUT);
+        let names: Vec<&str> = sync_slots.map(|slot| slot.slot_name.as_str()).collect();
         let setting = format!("synchronized_standby_slots = '{}'\n", names.join(", "));
         // An error is returned only at the end, so that slots are dropped even if the disk is full.
         let configure_result = configure(cluster, if names.is_empty() { "" } else { &setting }, shared);
 
         let stalled_before = std::mem::take(&mut self.stalled_since);
         for slot in managed {
-            let written = query_position(local, "select pg_current_wal_flush_lsn()::text")?;
-            let restart = slot.restart_position().unwrap_or(written);
+            let wal_end = query_position(local, "select pg_current_wal_flush_lsn()::text")?;
+            let restart = slot.restart_position().unwrap_or(wal_end);
             let key = (slot.slot_name.clone(), restart);
             let stalled_since = stalled_before.get(&key).copied().unwrap_or_else(Instant::now);
-            if restart < written {
+            if restart < wal_end {
                 self.stalled_since.insert(key, stalled_since);
             }
             let is_harmful =
-                stalled_since.elapsed() > ABSENT_TIMEOUT || fills_disk(cluster, written.bytes_since(restart));
+                stalled_since.elapsed() > ABSENT_TIMEOUT || fills_disk(cluster, wal_end.bytes_since(restart));
             if unused_for(slot) > ABSENT_TIMEOUT || !slot.is_valid() || (is_harmful && !is_synchronous(slot))
             {
                 let terminate_query = "select pg_terminate_backend(active_pid, 1000) from pg_replication_slots where slot_name = $1";

@@ -25,8 +25,9 @@ use crate::postgres::upkeep::{LazyConnection, LocalCluster, SharedUpkeepState, U
 /// client does not fill both disks at once. An unused slot that an administrator created on the standby
 /// raises an alarm at this size.
 const UNUSED_BYTES_MAX: u64 = 1 << 30;
-/// The temporary slots on a standby are dropped if the worker has not started its copies after this long.
-const HOLD_TIMEOUT: Duration = Duration::from_secs(60);
+/// The temporary slots on a standby are dropped if the slot sync worker has not created its copies after this
+/// long.
+const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The worker is woken for this long after a failover slot has advanced. The period is limited, because each
 /// of its attempts may write to the log.
 const WAKE_PERIOD: Duration = Duration::from_secs(3);
@@ -42,11 +43,11 @@ pub(in crate::postgres) struct PrimarySlots<'a> {
 
 impl PrimarySlots<'_> {
     fn has_failover_slot(&self, name: &str) -> bool {
-        self.movable().any(|slot| slot.failover && slot.slot_name == name)
+        self.copyable().any(|slot| slot.failover && slot.slot_name == name)
     }
 
     /// Returns the slots that can be copied to a standby.
-    fn movable(&self) -> impl Iterator<Item = &ReplicationSlot> {
+    fn copyable(&self) -> impl Iterator<Item = &ReplicationSlot> {
         self.slots
             .iter()
             .filter(|slot| slot.is_user_slot() && slot.is_valid() && (slot.plugin.is_none() || slot.failover))
@@ -57,8 +58,8 @@ impl PrimarySlots<'_> {
 pub(in crate::postgres) struct SlotMirror {
     /// The positions of the primary's failover slots, and when they last changed.
     last_advance: Option<(Vec<Option<String>>, Instant)>,
-    /// Since when temporary slots have been standing in for failover slots.
-    held_since: Option<Instant>,
+    /// When temporary slots were last created to preserve the positions of failover slots.
+    pinned_since: Option<Instant>,
     findings: UpkeepFindings,
 }
 
@@ -81,23 +82,24 @@ impl SlotMirror {
         let has_copies = slots.as_ref().is_ok_and(|slots| slots.iter().any(|slot| slot.synced));
         let needs_worker = cluster.pg_cluster.version >= FAILOVER_SLOTS_VERSION
             && primary.drops_absent_standby_slots
-            && (has_copies || primary.movable().any(|slot| slot.failover));
+            && (has_copies || primary.copyable().any(|slot| slot.failover));
         // If a local slot has the name of a failover slot, the worker fails and pauses for 10 s.
         let has_conflicting_name =
             |slot: &ReplicationSlot| !slot.synced && primary.has_failover_slot(&slot.slot_name);
         let has_no_conflict = slots.as_ref().is_ok_and(|slots| !slots.iter().any(has_conflicting_name));
         let managed_slot = if needs_worker { Some(standby_name(local_host)) } else { None };
-        let refusal = stream_through_slot(cluster, remote, primary, managed_slot, has_no_conflict, shared)?;
+        let slot_creation_error =
+            stream_through_slot(cluster, remote, primary, managed_slot, has_no_conflict, shared)?;
         let slots = slots?;
         let mut findings = UpkeepFindings::default();
-        if !slots.is_empty() || primary.movable().next().is_some() {
+        if !slots.is_empty() || primary.copyable().next().is_some() {
             // The query returns no row, and so fails, if the server has been promoted in the meantime.
             let replayed =
                 query_position(local, "select pg_last_wal_replay_lsn()::text where pg_is_in_recovery()")?;
-            self.hold_horizon(local, primary, &slots, needs_worker)?;
+            self.pin_failover_slot_positions(local, primary, &slots, needs_worker)?;
             drop_leftovers(cluster, local, primary, &slots, replayed, &mut findings, shared)?;
             let mut failures = copy_physical(local, primary, replayed)?;
-            failures.extend(refusal);
+            failures.extend(slot_creation_error);
             self.wake_worker(local, primary)?;
             findings.notes.extend(describe_incomplete_copies(local, primary, failures.first())?);
         }
@@ -108,7 +110,7 @@ impl SlotMirror {
     /// Wakes the worker after a failover slot has advanced. After an idle period, the worker sleeps for up to
     /// 30 s.
     fn wake_worker(&mut self, local: &mut LazyConnection, primary: &PrimarySlots<'_>) -> Result<(), String> {
-        let origins = primary.movable().filter(|origin| origin.failover);
+        let origins = primary.copyable().filter(|origin| origin.failover);
         let positions: Vec<_> = origins.map(|origin| origin.confirmed_flush_lsn.clone()).collect();
         self.last_advance.take_if(|(previous, _)| *previous != positions);
         let (_, changed_at) = self.last_advance.get_or_insert_with(|| (positions, Instant::now()));
@@ -128,19 +130,21 @@ impl SlotMirror {
     ///
     /// The failover slots have to be dropped before the worker can copy them from the new primary. A copy
     /// starts at the oldest row version and WAL that any slot on the standby retains, and is complete only
-    /// when the subscriber has passed that point.
-    fn hold_horizon(
+    /// when the subscriber has passed that point. The temporary slots keep that point at the old position, so
+    /// that the copy is complete sooner.
+    fn pin_failover_slot_positions(
         &mut self,
         local: &mut LazyConnection,
         primary: &PrimarySlots<'_>,
         slots: &[ReplicationSlot],
         needs_worker: bool,
     ) -> Result<(), String> {
-        let has_begun = |origin: &ReplicationSlot| {
+        let has_synced_copy = |origin: &ReplicationSlot| {
             slots.iter().any(|slot| slot.synced && slot.slot_name == origin.slot_name)
         };
-        let is_needed = needs_worker && !primary.movable().filter(|origin| origin.failover).all(has_begun);
-        if !is_needed || self.held_since.is_none_or(|since| since.elapsed() > HOLD_TIMEOUT) {
+        let is_needed =
+            needs_worker && !primary.copyable().filter(|origin| origin.failover).all(has_synced_copy);
+        if !is_needed || self.pinned_since.is_none_or(|since| since.elapsed() > PIN_TIMEOUT) {
             for slot in slots.iter().filter(|slot| slot.temporary).filter_map(DroppableSlot::if_managed) {
                 slot.drop_on(local)?;
             }
@@ -156,7 +160,7 @@ impl SlotMirror {
             let copy = "select from pg_copy_logical_replication_slot($1::name, $2::name, true)";
             // A failure only makes the copy take longer.
             drop(local.query(copy, &[&slot.slot_name, &format!("{TEMPORARY_SLOT_PREFIX}{number}")]));
-            self.held_since = Some(Instant::now());
+            self.pinned_since = Some(Instant::now());
         }
         Ok(())
     }
@@ -199,7 +203,7 @@ fn drop_leftovers(
     for slot in slots.iter().filter(|slot| !slot.active && !slot.temporary) {
         let name = &slot.slot_name;
         let kept_bytes = slot.restart_position().map_or(0, |restart| replayed.bytes_since(restart));
-        let origin = primary.movable().find(|origin| origin.slot_name == *name);
+        let origin = primary.copyable().find(|origin| origin.slot_name == *name);
         let facts = StandbySlotFacts {
             primary_slot: origin,
             is_abandoned: origin.is_some_and(|origin| is_abandoned(origin, replayed)),
@@ -208,7 +212,8 @@ fn drop_leftovers(
             major_version: cluster.pg_cluster.version,
         };
         if let Some(unwanted) = DroppableSlot::on_standby(slot, facts) {
-            // This fails if the server is about to be promoted, in which case the slot has to stay.
+            // `permit_file_changes` fails if the server is about to be promoted, in which case the slot has
+            // to stay.
             drop(shared.permit_file_changes()?);
             unwanted.drop_on(local)?;
             eprintln!("the replication slot {name} was dropped on this standby, because {}", unwanted.reason);
@@ -227,7 +232,7 @@ fn drop_leftovers(
     let remaining = user_slot_names(&list(local)?);
     let mut ledger = old_ledger.clone();
     ledger.slots.retain(|name| remaining.contains(name));
-    ledger.slots.extend(primary.movable().map(|slot| slot.slot_name.clone()));
+    ledger.slots.extend(primary.copyable().map(|slot| slot.slot_name.clone()));
     if ledger == old_ledger {
         Ok(())
     } else {
@@ -248,7 +253,7 @@ fn copy_physical(
     replayed: Lsn,
 ) -> Result<Vec<String>, String> {
     let mut failures = Vec::new();
-    let physical = || primary.movable().filter(|slot| slot.plugin.is_none());
+    let physical = || primary.copyable().filter(|slot| slot.plugin.is_none());
     let slots = list(local)?;
     for origin in physical() {
         let name = &origin.slot_name;
@@ -297,7 +302,7 @@ fn describe_incomplete_copies(
         })
     };
     let mut names = Vec::new();
-    for origin in primary.movable() {
+    for origin in primary.copyable() {
         // A new copy starts at the last restartpoint. Earlier WAL is only available as long as
         // `wal_keep_size` retains it.
         let lacks_wal =

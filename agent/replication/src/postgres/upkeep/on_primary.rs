@@ -16,7 +16,7 @@ pub(super) struct PrimaryUpkeep {
     local: LazyConnection,
     publisher: ConfigPublisher,
     managed_slots: ManagedSlots,
-    /// Notes about the slots that a failover would lose.
+    /// Status messages about the slots that a failover would lose.
     slots_at_risk: Vec<String>,
     lost_slots: LostSlots,
     failure: DebouncedError,
@@ -49,7 +49,7 @@ impl PrimaryUpkeep {
         }
 
         let slots = slots::list(&mut self.local)?;
-        self.slots_at_risk = slots::describe_unmovable_slots(&self.cluster, &slots);
+        self.slots_at_risk = slots::describe_uncopyable_slots(&self.cluster, &slots);
         let lost_slots_result = self.lost_slots.update(&self.cluster, &slots, shared);
         self.publisher.set_lost_slots(self.lost_slots.names());
         let sync_standbys = lock(&shared.sync_standbys).clone();
@@ -68,7 +68,7 @@ impl UpkeepTask for PrimaryUpkeep {
     fn poll(&mut self, shared: &SharedUpkeepState) -> bool {
         let result = self.run_round(shared);
         self.failure.set(result.clone().err());
-        // After a failure, there is no point in waiting.
+        // A failed round counts as complete, so that it does not delay the stop of the primary.
         result.unwrap_or(true)
     }
 

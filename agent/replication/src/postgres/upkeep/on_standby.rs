@@ -31,8 +31,9 @@ pub(super) struct StandbyUpkeep {
     /// How this replica's data format differed from the primary's when both servers last answered.
     format_difference: Option<String>,
     failure: DebouncedError,
-    /// Holds the primary's name while it publishes no configuration.
-    unpublished: DebouncedError,
+    /// The primary's host name, for as long as that host publishes no configuration. This becomes a status
+    /// note if it lasts.
+    missing_offer: DebouncedError,
 }
 
 impl StandbyUpkeep {
@@ -50,7 +51,7 @@ impl StandbyUpkeep {
             primary_slots: Vec::new(),
             format_difference: None,
             failure: DebouncedError::default(),
-            unpublished: DebouncedError::default(),
+            missing_offer: DebouncedError::default(),
             cluster,
             settings,
         }
@@ -64,8 +65,9 @@ impl StandbyUpkeep {
         self.primary_slots =
             fetched_slots.inspect_err(|_| slots::stream_without_slot(cluster, local, shared))?;
 
-        // The slots are recorded before the confirmation, for which a switchover waits. A slot that was
-        // dropped just before the switchover is then not reported as lost.
+        // Record the primary's slots before confirming its configuration, because a switchover proceeds as
+        // soon as it has the confirmation. Otherwise a slot that was dropped just before the switchover would
+        // be reported as lost.
         let record_result = match self.follower.lost_slots() {
             Some(lost) => {
                 self.expected_slots.record_primary_slots(cluster, &self.primary_slots, lost, shared)
@@ -74,7 +76,7 @@ impl StandbyUpkeep {
         };
 
         let is_published = self.follower.has_primary_published();
-        self.unpublished.set(if is_published { None } else { Some(primary_name.clone()) });
+        self.missing_offer.set(if is_published { None } else { Some(primary_name.clone()) });
         if self.follower.apply_offer(cluster, local, primary_name, shared)? {
             shared.has_changed_files.store(true, Ordering::Relaxed);
         }
@@ -88,7 +90,7 @@ impl StandbyUpkeep {
             self.mirror.sync(cluster, local, remote, &primary, self.settings.local_host, shared);
         let confirm_result = self.follower.confirm_offer(remote);
 
-        // Other alarms report a server that does not answer.
+        // An error is ignored here, because other alarms report a server that does not answer.
         if let Ok(difference) = compare_formats(local, remote) {
             self.format_difference = difference;
         }
@@ -138,7 +140,7 @@ impl UpkeepTask for StandbyUpkeep {
             ));
         }
         findings.notes.extend(describe_replaced_files(&self.cluster));
-        findings.notes.extend(self.unpublished.lasting_error().map(|host| {
+        findings.notes.extend(self.missing_offer.lasting_error().map(|host| {
             format!("{host} does not offer its configuration of PostgreSQL. Until Palisade is upgraded there, make each change on all hosts")
         }));
         findings

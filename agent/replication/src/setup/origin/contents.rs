@@ -13,9 +13,10 @@ use palisade_postgres::{OWNER_USER, PgCluster};
 use crate::postgres::required_settings::{self, COLLATION_MISMATCH_QUERY, WEAK_COMMIT_MODES};
 use crate::setup::SetupFindings;
 
-/// The most table names that are listed in a warning.
+/// The maximum number of table names that are listed in a warning.
 const NAMES_MAX: usize = 5;
-/// The most databases that are searched for unlogged tables. Each search needs its own connection.
+/// The maximum number of databases that are searched for unlogged tables. Each search needs its own
+/// connection.
 const DATABASES_MAX: usize = 500;
 /// From this version on, PostgreSQL can keep logical slots on a standby.
 const FIRST_VERSION_WITH_FAILOVER_SLOTS: u32 = 17;

@@ -45,7 +45,7 @@ pub(super) struct FakeKeeper {
     unsaved_positions: Option<SeenPositions>,
     /// The position up to which the WAL is being compared with the primary's.
     pending_comparison: Option<Lsn>,
-    /// The end of the WAL at the last reading, and since when it has been there.
+    /// The end of the WAL at the last reading, and when it first reached that position.
     replayed: (u64, Instant),
     first_wal_end: Option<WalPosition>,
     /// The position of the sync gate's test write, and when the test began.
@@ -91,16 +91,16 @@ impl SimulatedCluster {
         // Steps without an immediate effect on the disk do not use up the turn, because a crash after them
         // would test nothing new.
         while let Some(step) = keeper.steps.pop_front() {
-            let is_instant = matches!(
+            let is_background_step = matches!(
                 step,
                 KeeperStep::SavePositions(SaveUrgency::WhenDue | SaveUrgency::AtOnce)
                     | KeeperStep::SetYieldRecoveryMarker(_)
             );
-            if !is_instant {
+            if !is_background_step {
                 self.trace(index, || format!("{step:?}"));
             }
             self.run_step(&mut keeper, index, step)?;
-            if !is_instant {
+            if !is_background_step {
                 break;
             }
         }
@@ -388,15 +388,15 @@ impl SimulatedCluster {
     /// Exempts the last few writes from the check for lost writes. The stored positions lag behind the WAL,
     /// so a rollback that loses only these writes cannot be detected. The real rewind saves their WAL, as it
     /// does for unacknowledged writes.
-    fn keep_unnoticed_writes(&mut self, index: usize) {
+    fn exempt_undetectable_losses(&mut self, index: usize) {
         let host = &mut self.hosts[index];
         let Some(seen) =
             stored_positions(&host.disk, index).expected_position_of(host_id(1 - index)).cloned()
         else {
             return;
         };
-        let unnoticed = host.disk.wal.iter().skip(usize::try_from(seen.lsn / RECORD_BYTES).unwrap());
-        host.set_aside_wal.extend(unnoticed.take(UNSAVED_RECORDS_MAX));
+        let unrecorded_writes = host.disk.wal.iter().skip(usize::try_from(seen.lsn / RECORD_BYTES).unwrap());
+        host.set_aside_wal.extend(unrecorded_writes.take(UNSAVED_RECORDS_MAX));
     }
 
     fn run_step(&mut self, keeper: &mut FakeKeeper, index: usize, step: KeeperStep) -> InvariantResult {
@@ -430,9 +430,10 @@ impl SimulatedCluster {
                     self.hosts[index].set_aside_wal.extend(wal);
                 }
                 if old_data == OldDataPolicy::Rewind && self.was_rolled_back {
-                    self.keep_unnoticed_writes(index);
+                    self.exempt_undetectable_losses(index);
                 }
-                // A new replica has not confirmed any write yet.
+                // The check is skipped for a newly copied replica, because no acknowledged write depends on
+                // it yet.
                 if may_be_ahead(&self.hosts[index].disk.replica_file(host_id(index))) {
                     self.check_discard(index)?;
                 }

@@ -2,9 +2,10 @@
 //! data, or orders a rebuild.
 //!
 //! A new *generation* of the data begins whenever an operator deliberately gives up writes, for example by
-//! restoring a backup. Replaced data ends with a record that counts as acknowledged, so the simulation fails
-//! if a later primary lacks it and has thus undone the operator's work. A *sync set* lists the replicas that
-//! are known to have every acknowledged write. The two hosts have the indexes 0 and 1.
+//! restoring a backup. After replacing the data, the operator appends a WAL record that counts as
+//! acknowledged. The simulation therefore fails if a later primary goes back to the old data. A *sync set*
+//! lists the replicas that are known to have every acknowledged write. The two hosts have the indexes 0 and
+//! 1.
 
 use palisade_postgres::ControlState;
 use palisade_proto::replication::{ReplicaState, SyncSet};
@@ -20,14 +21,14 @@ impl SimulatedCluster {
 
     /// Whether this host could start alone with data that an operator has given up. The fake operator keeps
     /// such a host powered on only while the other one is.
-    pub(super) fn has_missed_generation(&self, index: usize) -> bool {
+    pub(super) fn could_start_with_old_generation(&self, index: usize) -> bool {
         let [own, other] =
             [index, 1 - index].map(|index| self.hosts[index].disk.replica_file(host_id(index)).sync_set);
         other.supersedes(&own) && own.contains_host(host_id(index)) && !own.contains_host(host_id(1 - index))
     }
 
-    /// Restores a backup: the primary goes back to an earlier position, on a new timeline. Undoing such a
-    /// restore looks the same to the replicas.
+    /// Restores a backup: the primary goes back to an earlier position, on a new timeline. This also covers
+    /// undoing a restore, which the replicas cannot tell apart from a restore.
     pub(super) fn restore(&mut self, index: usize) {
         if !self.is_idle_primary(index) {
             return;
@@ -47,7 +48,7 @@ impl SimulatedCluster {
 
     /// Takes the database out of Palisade's control, writes to it by hand, and sets up replication again,
     /// which discards the other replica.
-    pub(super) fn set_up(&mut self, index: usize) {
+    pub(super) fn set_up_replication_again(&mut self, index: usize) {
         if !self.is_idle_primary(index) || self.hosts[1 - index].agent.is_none() {
             return;
         }
@@ -85,10 +86,10 @@ impl SimulatedCluster {
         }
     }
 
-    /// Starts the only usable replica by accepting a loss. This is needed if a rebuild removed a replica just
-    /// as it joined the sync set, and the primary then rebooted, because the primary cannot know that nothing
-    /// was lost.
-    pub(super) fn start_only_replica(&mut self) {
+    /// Starts the only usable replica by accepting a possible loss of writes. This is needed if a rebuild
+    /// removed the standby just as it joined the sync set, and the primary then rebooted. The primary would
+    /// wait forever for that standby, which might have had newer writes.
+    pub(super) fn start_sole_usable_replica(&mut self) {
         let is_usable = |index: usize| {
             let file = self.hosts[index].disk.replica_file(host_id(index));
             file.state == ReplicaState::Usable && file.sync_set != SyncSet::default()
@@ -109,17 +110,19 @@ impl SimulatedCluster {
         }
     }
 
-    /// Notes a replica that was rebuilt, but whose agent has rebooted before storing the generation of the
-    /// data.
+    /// Sets `has_unknown_generation` if this replica was rebuilt, but its host has rebooted before storing
+    /// the generation of the data.
     pub(super) fn record_unknown_generation(&mut self, index: usize) {
         let file = self.hosts[index].disk.replica_file(host_id(index));
-        let has_forgotten = self.hosts[index].agent.as_ref().is_some_and(|agent| !agent.remembers_rebuild());
+        let has_forgotten =
+            self.hosts[index].agent.as_ref().is_some_and(|agent| !agent.has_sync_set_from_rebuild());
         self.has_unknown_generation |=
             has_forgotten && file.state == ReplicaState::Usable && file.sync_set == SyncSet::default();
     }
 
-    /// Rebuilds a replica of unknown generation, as the alarm about it advises.
-    pub(super) fn rebuild_unknown_generation(&mut self) {
+    /// Rebuilds a replica that does not know the generation of its data. Such a replica raises an alarm,
+    /// which tells the operator to do this.
+    pub(super) fn rebuild_replica_of_unknown_generation(&mut self) {
         let is_ahead = |index: &usize| {
             self.hosts[*index].disk.positions.as_ref().is_some_and(|positions| positions.is_ahead_of_primary)
         };
@@ -132,10 +135,11 @@ impl SimulatedCluster {
         }
     }
 
-    /// Gives up all writes that the data on this host lacks.
+    /// Begins a new generation from this host's data. This gives up all writes that the data on this host
+    /// lacks.
     fn begin_generation(&mut self, index: usize) {
         self.trace(index, || "a generation begins".to_owned());
-        let random = u64::from(self.next_number());
+        let random = u64::from(self.next_id());
         let other = self.hosts[1 - index].disk.replica_file(host_id(1 - index)).sync_set;
         let Some(agent) = &self.hosts[index].agent else { return };
         let sync_set =

@@ -134,7 +134,7 @@ impl FakeDisk {
 
 impl SimulatedCluster {
     pub(super) fn start_server(&mut self, index: usize, accepts_writes: bool) {
-        let pid = Pid::from_raw(self.next_number().cast_signed());
+        let pid = Pid::from_raw(self.next_id().cast_signed());
         let host = &mut self.hosts[index];
         host.disk.state = if accepts_writes { ControlState::Primary } else { ControlState::Standby };
         host.server =
@@ -145,10 +145,10 @@ impl SimulatedCluster {
         self.hosts[index].server.as_ref().is_some_and(|server| server.accepts_writes)
     }
 
-    pub(super) fn append_wal(&mut self, index: usize, new_timelines: u32) {
+    pub(super) fn append_wal(&mut self, index: usize, timeline_increment: u32) {
         let record = FakeWalRecord {
-            timeline: self.hosts[index].disk.wal_end().timeline + new_timelines,
-            number: self.next_number(),
+            timeline: self.hosts[index].disk.wal_end().timeline + timeline_increment,
+            number: self.next_id(),
         };
         self.hosts[index].disk.wal.push(record);
     }

@@ -29,7 +29,7 @@ impl ReplicaMachine {
     }
 
     /// Handles the agent's order to rebuild from `source_host`. `keeps_old_replica` means that this host was
-    /// the primary of an older generation.
+    /// the primary before an operator deliberately gave up writes, for example by restoring a backup.
     pub(in crate::postgres::role) fn rebuild(
         &mut self,
         source_host: HostId,
@@ -43,7 +43,8 @@ impl ReplicaMachine {
 
         // SAFE-13: a primary that waited for no standby has acknowledged writes that may exist nowhere else.
         let was_unreplicated = self.positions.was_unreplicated_primary;
-        // If this replica has followed another primary since, that host has all of its writes.
+        // A replica with a `wal_source` has since followed another primary, which therefore has all of its
+        // writes.
         let has_own_writes =
             keeps_old_replica && local_state.file.has_complete_files && self.positions.wal_source.is_none();
         let is_discarded = local_state.file.set_aside_name.is_some();
@@ -62,8 +63,9 @@ impl ReplicaMachine {
 
         let was_primary =
             local_state.file.state == ReplicaState::Usable && self.positions.wal_source.is_none();
-        // Asynchronous replication (`max_loss`) accepts such a loss. Incomplete data, such as the default
-        // database of a newly installed host, has never served the workload's clients.
+        // No alarm about lost writes is needed in two cases. With asynchronous replication
+        // (`reports_data_age`), the operator has accepted such a loss. And incomplete data, such as the
+        // default database of a newly installed host, has never served the workload's clients.
         let has_lost_writes = was_unreplicated
             && local_state.file.has_complete_files
             && old_data == OldDataPolicy::Keep
