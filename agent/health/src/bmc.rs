@@ -1,13 +1,14 @@
 //! Checks the sensors and the event log of this host's baseboard management controller (BMC). The BMC is read
-//! through the kernel's IPMI driver if there is one, and otherwise over the network as the host's fence device.
+//! through the kernel's IPMI driver if there is one, and otherwise over the network as the host's fence
+//! device.
 //!
 //! Monitoring must never get in the way of fencing. So the fence device is read only while this host has
 //! quorum, with one request at a time, and never with the BMC's last free sessions. After a timeout or a
-//! refused login, it is left alone for a while.
+//! refused login, the device is not contacted for a while.
 
 mod events;
 mod ipmi;
-mod lasting;
+mod persistent;
 mod redfish;
 mod redfish_log;
 mod sdr;
@@ -36,23 +37,26 @@ use ipmi::IpmiResponse;
 /// Limits a whole reading through the driver. It is long because the first reading fetches every sensor
 /// record in small pieces.
 const LOCAL_READ_TIMEOUT: Duration = Duration::from_secs(240);
-/// Limits the IPMI login together with the first response. `ANSWER_TIMEOUT` limits each later response.
+/// Limits the IPMI login together with the first response. `RESPONSE_TIMEOUT` limits each later response.
 /// A slower BMC is not monitored, so that it stays available for fencing.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const REDFISH_TIMEOUT: Duration = Duration::from_secs(15);
-/// A BMC locks an account after a few failed logins in a short time, and fencing needs that account.
+/// The delay after a refused login. A BMC locks an account after a few failed logins in a short time, and
+/// fencing needs that account.
 const RETRY_AFTER_REFUSAL: Duration = Duration::from_secs(3600);
 /// The delay after any other failure of a fence device.
 const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(300);
-/// How many sessions must stay free besides ours: one for the host that fences, and one for its successor.
+/// How many sessions must stay free besides ours: one for the host that fences this one, and one for a host
+/// that may have to take that fence over.
 const RESERVED_SESSIONS: u8 = 2;
 /// IPMI 2.0, 22.20.
 const GET_SESSION_INFO: u8 = 0x3d;
 const NO_DRIVER: &str =
     "there is no /dev/ipmi0, which `modprobe -a ipmi_si ipmi_devintf` creates on a server with a BMC";
 
-/// The state that is carried from one reading to the next. It is stored in the runtime folder, which a reboot clears.
+/// The state that is carried from one reading to the next. It is stored in the runtime folder, which a reboot
+/// clears.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct BmcCache {
@@ -60,20 +64,25 @@ struct BmcCache {
     sdr_repository: sdr::SdrRepository,
     #[serde(rename = "log")]
     event_log: events::EventLogCursor,
-    /// The IDs of the parts that have had a reading. Some BMCs report nothing about a supply that is pulled out.
+    /// The IDs of the parts that have had a reading. Some BMCs report nothing about a supply that is pulled
+    /// out.
     #[serde(rename = "present")]
     seen_part_ids: BTreeSet<String>,
-    /// The seen parts whose absence also matters after a reboot: power supplies, and parts with a finding.
-    lasting_part_ids: BTreeSet<String>,
+    /// The IDs of the parts that are remembered across a reboot, so that their absence is noticed: power
+    /// supplies, and parts with a finding.
+    #[serde(rename = "lasting_part_ids")]
+    persistent_part_ids: BTreeSet<String>,
     redfish_log: redfish_log::RedfishLog,
-    /// How many of the quick retries after the boot are used up.
-    quick_retries: u8,
+    /// How many failed readings have been retried after a short delay since this host booted.
+    #[serde(rename = "quick_retries")]
+    quick_retry_count: u8,
     /// Whether this reading has reached the end of the event log.
     #[serde(skip)]
     is_log_read: bool,
 }
 
-/// The reading of a part, and how it affects the judgement of the other parts in its group.
+/// The reading of a hardware part, such as a fan or a power supply, and how it affects the judgement of the
+/// other parts in its group.
 #[derive(Debug)]
 struct BmcPart {
     reading: PartReading,
@@ -110,7 +119,7 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     };
     let parts = cache.retry_soon_after_boot(parts);
     if let Ok(parts) = &parts {
-        cache.update_lasting_parts(parts);
+        cache.update_persistent_parts(parts);
     }
     *palisade_os::sync::lock(&host.bmc_progress) = Some(cache.progress());
     let readings = parts.map(|parts| combine_part_readings(parts, &mut cache.seen_part_ids));
@@ -126,12 +135,12 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
 fn read_local(path: &Path, cache: &mut BmcCache) -> Result<Vec<BmcPart>, HostCheckError> {
     let mut device =
         LocalBmc::open(path, Instant::now() + LOCAL_READ_TIMEOUT).map_err(file::with_path(path))?;
-    let mut is_silent = false;
+    let mut is_unresponsive = false;
     let mut send = |request: &Message, lun| match device.query_lun(request, lun) {
         Ok(data) => Ok(IpmiResponse::Data(data)),
         Err(local::LocalBmcError::CompletionCode(code)) => Ok(IpmiResponse::Refused(code)),
         Err(error) => {
-            is_silent = true;
+            is_unresponsive = true;
             Err(HostCheckError::from(format!("{}: {error}", path.display())))
         }
     };
@@ -141,7 +150,7 @@ fn read_local(path: &Path, cache: &mut BmcCache) -> Result<Vec<BmcPart>, HostChe
             error.reason
         );
         let fault = PartReading {
-            fails_bmc_probe: is_silent,
+            fails_bmc_probe: is_unresponsive,
             ..PartReading::ok(PartGroup::Board, ipmi::BMC_PART_NAME, "")
         }
         .with_finding(PartHealth::Fault, "silent", &message);
@@ -152,10 +161,10 @@ fn read_local(path: &Path, cache: &mut BmcCache) -> Result<Vec<BmcPart>, HostChe
 fn read_remote(config: &Path, name: &str, cache: &mut BmcCache) -> Result<Vec<BmcPart>, HostCheckError> {
     let usable = config_file::accepted::load_usable(config)?;
     let cluster = usable.config.cluster();
-    let me = cluster.host_named(name).map(|host| host.id);
-    let mut devices = me.into_iter().flat_map(|me| cluster.devices_of(me));
+    let host_id = cluster.host_named(name).map(|host| host.id);
+    let mut devices = host_id.into_iter().flat_map(|host_id| cluster.devices_of(host_id));
     let opened = devices.find_map(|device| {
-        Some((&device.name, fences::with_driver_context(device, cluster, me, sensors::open)?))
+        Some((&device.name, fences::with_driver_context(device, cluster, host_id, sensors::open)?))
     });
     let Some((device, bmc)) = opened else {
         return Err(HostCheckError {
@@ -175,16 +184,16 @@ fn read_remote(config: &Path, name: &str, cache: &mut BmcCache) -> Result<Vec<Bm
     let result = match bmc? {
         RemoteBmc::Ipmi(mut bmc) => {
             let parts = read_over_lan(&runtime, &mut bmc, cache);
-            runtime.block_on(bmc.close(ANSWER_TIMEOUT));
+            runtime.block_on(bmc.close(RESPONSE_TIMEOUT));
             parts
         }
         RemoteBmc::Redfish(mut bmc) => {
             let parts = runtime
                 .block_on(bmc.find_system_path(REDFISH_TIMEOUT))
-                .map_err(check_error)
+                .map_err(to_check_error)
                 .and_then(|system_path| {
                     let mut get =
-                        |path: &str| runtime.block_on(bmc.get(path, REDFISH_TIMEOUT)).map_err(check_error);
+                        |path: &str| runtime.block_on(bmc.get(path, REDFISH_TIMEOUT)).map_err(to_check_error);
                     read_over_redfish(&system_path, &mut get, cache)
                 });
             runtime.block_on(bmc.close(REDFISH_TIMEOUT));
@@ -225,8 +234,8 @@ fn read_over_lan(
 ) -> Result<Vec<BmcPart>, HostCheckError> {
     let mut next_timeout = LOGIN_TIMEOUT;
     let mut send = |request: &Message, lun| {
-        let timeout = std::mem::replace(&mut next_timeout, ANSWER_TIMEOUT);
-        let (code, data) = runtime.block_on(bmc.query(request, lun, timeout)).map_err(check_error)?;
+        let timeout = std::mem::replace(&mut next_timeout, RESPONSE_TIMEOUT);
+        let (code, data) = runtime.block_on(bmc.query(request, lun, timeout)).map_err(to_check_error)?;
         Ok(if code == 0 { IpmiResponse::Data(data) } else { IpmiResponse::Refused(code) })
     };
     require_spare_sessions(&mut send)?;
@@ -247,7 +256,7 @@ fn require_spare_sessions(send: ipmi::IpmiTransport<'_>) -> Result<(), HostCheck
     Ok(())
 }
 
-fn check_error(failure: DeviceError) -> HostCheckError {
+fn to_check_error(failure: DeviceError) -> HostCheckError {
     let is_refusal = matches!(
         failure,
         DeviceError::LoginRefused { .. }
@@ -274,7 +283,7 @@ impl BmcPart {
     }
 }
 
-/// Draws the conclusions that need all parts: which have disappeared, whether a spare power supply is left,
+/// Compares the parts with each other, to find which have disappeared, whether a spare power supply is left,
 /// and which findings only repeat another one.
 fn combine_part_readings(mut parts: Vec<BmcPart>, seen_part_ids: &mut BTreeSet<String>) -> Vec<PartReading> {
     // An absent part matters only if it has been seen before. Otherwise it is just an empty socket.
@@ -284,7 +293,7 @@ fn combine_part_readings(mut parts: Vec<BmcPart>, seen_part_ids: &mut BTreeSet<S
     report_absent_parts(&mut parts);
     report_missing_spare_supply(&mut parts);
     mark_causes_of_lost_redundancy(&mut parts);
-    resolve_summaries(parts)
+    suppress_explained_summaries(parts)
 }
 
 fn report_absent_parts(parts: &mut [BmcPart]) {
@@ -318,7 +327,7 @@ fn report_missing_spare_supply(parts: &mut [BmcPart]) {
 }
 
 /// Suppresses the alarm of a summary sensor if another part of its group explains it.
-fn resolve_summaries(parts: Vec<BmcPart>) -> Vec<PartReading> {
+fn suppress_explained_summaries(parts: Vec<BmcPart>) -> Vec<PartReading> {
     let explains_summary = |part: &&BmcPart| {
         part.role == SensorRole::RebuildingDrive || (part.role != SensorRole::Summary && part.has_failed())
     };
@@ -343,7 +352,8 @@ fn resolve_summaries(parts: Vec<BmcPart>) -> Vec<PartReading> {
     parts.into_iter().map(resolve).collect()
 }
 
-/// A failed part's alarm replaces that of its group's redundancy sensor, so it must also report that loss.
+/// Marks the failed parts that have caused their group to lose its redundancy. The alarm of such a part
+/// replaces the alarm of the redundancy sensor, so it has to report the loss.
 fn mark_causes_of_lost_redundancy(parts: &mut [BmcPart]) {
     let degraded_groups: BTreeSet<PartGroup> =
         parts.iter().filter(|part| part.reading.has_lost_redundancy).map(|part| part.reading.group).collect();

@@ -33,7 +33,8 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
             PartReading::ok(PartGroup::Storage, &name, &value).with_id(&format!("btrfs {short_uuid}"));
         let name = part.name.clone();
 
-        // A running replacement accounts for one missing device, and for the errors.
+        // While a device is being replaced, one missing device and its errors are expected, and are not
+        // reported.
         if missing > usize::from(is_replacing) {
             let message = format!(
                 "{name} lacks {missing} of its {} devices. The next one that fails can lose its data",
@@ -50,7 +51,7 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
             );
             part = part.with_finding(PartHealth::Warning, &errors.to_string(), &message);
         }
-        parts.push(disk_use.mark(part, Disk::Btrfs(&folder)));
+        parts.push(disk_use.mark_if_unused(part, Disk::Btrfs(&folder)));
     }
     Ok(parts)
 }

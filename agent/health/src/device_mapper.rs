@@ -40,12 +40,13 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
         // Most hosts have only plain volumes, whose names need not be read.
         if folders_by_name.is_empty() {
             for (_, folder) in &mapped_devices {
-                // A device that is just being removed has no name, and counts as used.
+                // A device that is just being removed has no name. Such a device is then assumed to be in use
+                // by a workload.
                 folders_by_name.insert(read_attribute(folder, "dm/name").unwrap_or_default(), folder);
             }
         }
         parts.push(match line.split_once(": ").and_then(|(name, _)| folders_by_name.get(name)) {
-            Some(folder) => disk_use.mark(part, Disk::BlockDevice(folder)),
+            Some(folder) => disk_use.mark_if_unused(part, Disk::BlockDevice(folder)),
             None => part,
         });
     }
@@ -101,7 +102,8 @@ fn judge_paths(name: &str, paths: &[StoragePath]) -> PartReading {
         if failed.is_empty() { String::new() } else { format!(" (failed: {})", join_with_and(&failed)) };
     let problem = match working {
         0 => format!("has no working path{failed_list}. This host cannot reach that storage"),
-        // A single path may be intended. If the kernel has removed a path, the agent sees `link_count` drop.
+        // Having only one path may be intended, so it is no fault. If the kernel removes a path entirely, the
+        // agent notices that `link_count` has dropped.
         _ if failed.is_empty() => return part,
         1 => format!("has only one path{failed_list}. It has no spare path"),
         _ => format!("has {working} of its {} paths{failed_list}", paths.len()),
@@ -207,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn an_nvme_path_that_reconnects_is_lost() {
+    fn reconnecting_nvme_path_is_a_fault() {
         for (state, expected) in [("live", "nqn.x ok"), ("connecting", "nqn.x fault")] {
             let (_folder, host) = fake_host(&[
                 ("class/nvme-subsystem/s0/subsysnqn", "nqn.x"),

@@ -1,6 +1,7 @@
 //! Checks the free bytes and inodes of each file system that holds data, and that it still answers.
 //!
-//! `statvfs` can block forever on a network file system, so it is called in threads that can be left behind.
+//! `statvfs` can block forever on a network file system, so it is called in threads that the check can
+//! abandon.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -88,12 +89,13 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
             ),
             None => part.not_checked(&format!("{name}: it, or another local file system, does not answer")),
         };
-        parts.push(disk_use.mark(part, Disk::FileSystem(mount)));
+        parts.push(disk_use.mark_if_unused(part, Disk::FileSystem(mount)));
     }
     Ok(parts)
 }
 
-/// Returns the results by index into `mounts`. A file system that does not answer in time has no entry.
+/// Reads the usage of each mount, and returns the results keyed by index into `mounts`. A file system that
+/// does not answer in time has no entry.
 fn read_usage_in_threads(
     host: &HostCheckContext,
     mounts: &[&Mount],
@@ -107,7 +109,8 @@ fn read_usage_in_threads(
 
     let (sender, receiver) = mpsc::channel();
     for (group, mount_points) in groups {
-        // If the lock is taken, a thread from an earlier round still hangs on this group.
+        // If the lock is taken, a thread from an earlier run of this check is still blocked on these file
+        // systems.
         let LockOutcome::Acquired(lock) = host.lock(&format!("space-{group}"))? else { continue };
         let sender = sender.clone();
         let reader = thread::spawn(move || {
@@ -188,7 +191,8 @@ struct Usage {
     inodes: FillLevel,
 }
 
-/// As in `df`, the total does not include the space that is reserved for root.
+/// Reads the usage of a file system. As in `df`, the total does not include the space that is reserved for
+/// root.
 #[allow(clippy::useless_conversion, reason = "the numbers have 32 bits on some machines")]
 fn read_usage(mount_point: &Path) -> io::Result<Usage> {
     let stats = statvfs(mount_point)?;
@@ -281,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_and_inodes_have_the_same_limits_and_one_alarm() {
+    fn fill_limits_apply_to_both_bytes_and_inodes() {
         for (used_bytes, (used_inodes, total_inodes), is_probed, state, has_alarm) in [
             (900, (900, 1000), false, PartHealth::Ok, true),
             (901, (0, 0), false, PartHealth::Warning, true),

@@ -1,7 +1,9 @@
-//! Finds the disks that no workload uses, such as one for archives. Their findings raise an alarm, but do not affect placement.
+//! Finds the disks that no workload uses, such as one for archives. A problem with such a disk raises an
+//! alarm, but does not affect where workloads run.
 //!
-//! A file system is in use if the system needs it, or if it holds a path that the configuration or a guest names. A device or a pool is
-//! unused only if everything on it is a mounted file system that is unused. In any doubt, a disk counts as used.
+//! A file system is in use if the system needs it, or if it holds a path that the configuration or a guest
+//! refers to. A device or a pool is unused only if everything on it is a mounted file system that is unused.
+//! When in doubt, a disk counts as used.
 
 use std::cell::OnceCell;
 use std::path::{Component, Path, PathBuf};
@@ -17,7 +19,8 @@ use super::{HostCheckContext, MeasureKind, PartReading, list_entries, read_attri
 const SYSTEM_FOLDERS: [&str; 5] = ["/", "/etc", "/usr", "/var", "/var/log"];
 /// Services, containers and libvirt keep their data here by default, without the configuration naming it.
 const SERVICE_DATA: &str = "/var/lib";
-/// The limit on symbolic links in one path, and on layers of block devices. It bounds the recursion (SAFE-12).
+/// The limit on symbolic links in one path, and on layers of block devices. It bounds the recursion
+/// (SAFE-12).
 const MAX_DEPTH: u32 = 8;
 
 /// A disk, at the level at which a check sees it.
@@ -46,8 +49,8 @@ impl<'a> DiskUse<'a> {
         Self { host, mounts: OnceCell::new() }
     }
 
-    /// Marks the reading of `disk` if no workload uses that disk.
-    pub(super) fn mark(&self, reading: PartReading, disk: Disk<'_>) -> PartReading {
+    /// Sets `is_ignored_by_placement` in the reading of `disk` if no workload uses that disk.
+    pub(super) fn mark_if_unused(&self, reading: PartReading, disk: Disk<'_>) -> PartReading {
         // The agent derives further findings from link counts and from the growth of fill levels.
         let may_raise_alarm = reading.state.is_finding()
             || reading.link_count.is_some()
@@ -116,13 +119,14 @@ impl MountUse {
         }
     }
 
-    /// False if no mount matches.
+    /// Whether at least one mount matches, and all matching mounts are unused.
     fn are_mounts_unused(&self, matches: impl Fn(&Mount) -> bool) -> bool {
         let mut mounts = self.all.iter().filter(|mount| matches(mount)).peekable();
         mounts.peek().is_some() && mounts.all(|mount| !self.used_devices.contains(&mount.device))
     }
 
-    /// A device that holds nothing known counts as used: it may be the disk of a guest, or swap space.
+    /// Whether everything on a block device is unused. A device with no known content counts as used: it may
+    /// be the disk of a guest, or swap space.
     fn is_device_unused(&self, folder: &Path, layers_left: u32) -> Result<bool, ReadError> {
         let name = folder.file_name().unwrap_or_default().to_string_lossy();
         let mut upper_devices = list_entries(&folder.join("holders"), "")?;
@@ -137,7 +141,7 @@ impl MountUse {
         Ok(layers_left > 0 && self.are_devices_unused(&upper_devices, layers_left - 1)?)
     }
 
-    /// False if there are no devices.
+    /// Whether there is at least one device, and all devices are unused.
     fn are_devices_unused(&self, devices: &[(String, PathBuf)], layers_left: u32) -> Result<bool, ReadError> {
         for (_, folder) in devices {
             if !self.is_device_unused(folder, layers_left)? {
@@ -148,7 +152,8 @@ impl MountUse {
     }
 }
 
-/// The mounts of Btrfs have device numbers of their own, so only their source names the block device.
+/// Whether the source of `mount` is the given block device. Btrfs mounts have synthetic device numbers, so
+/// they can only be matched this way.
 fn is_mounted_from(mount: &Mount, device_name: &str) -> bool {
     mount.source == Path::new("/dev").join(device_name)
 }

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_uncorrectable_error_is_found_with_or_without_its_module() {
+    fn uncorrectable_error_is_reported_even_if_its_module_is_unknown() {
         let read = |module_errors, unattributed_errors| {
             let files = [
                 ("dimm0/dimm_ce_count", "3"),

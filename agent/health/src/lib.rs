@@ -1,9 +1,10 @@
 //! Implements `palisade read-health`, which runs one round of checks on this host's hardware, storage and
-//! services. The agent starts it, and confirms its findings over several rounds (`palisade_client::health`).
+//! services. The agent starts it, and raises an alarm only for problems (*findings*) that persist over
+//! several rounds (`palisade_client::health`).
 //!
-//! Each check has one module and one entry in `CHECKS`. A check discovers its *parts*, such as drives or fans,
-//! relies on the kernel or the standard tool to judge them, and changes nothing. Each check runs in its own
-//! thread under a file lock, so one that hangs neither delays the others nor is started a second time.
+//! Each check has one module and one entry in `CHECKS`. A check discovers its *parts*, such as drives or
+//! fans, relies on the kernel or the standard tool to judge them, and changes nothing. Each check runs in its
+//! own thread under a file lock, so one that hangs neither delays the others nor is started a second time.
 
 mod bmc;
 mod btrfs;
@@ -50,7 +51,7 @@ struct Check {
     level: ProbeLevel,
     /// The groups that are reported as "not checked" if the check fails.
     groups: &'static [PartGroup],
-    /// The check's interval is this multiple of the interval of its level.
+    /// The check's interval is this multiple of the interval that is configured for its `level`.
     interval_multiplier: u64,
     read: fn(&HostCheckContext) -> HostCheckResult,
 }
@@ -141,7 +142,8 @@ struct HostCheckContext {
     bmc_progress: Mutex<Option<BmcProgress>>,
 }
 
-/// Reads a [`HostCheckRequest`] from the socket that is the standard input. Answers with an empty line, and a line for each [`CheckResult`].
+/// Reads a [`HostCheckRequest`] from the socket that is the standard input. Answers with an empty line,
+/// followed by one line for each [`CheckResult`].
 ///
 /// # Errors
 ///
@@ -193,7 +195,8 @@ pub fn run() -> Result<(), String> {
 }
 
 impl HostCheckContext {
-    /// Runs one check. Returns `None` if an earlier round is still running it, and it does not count as hanging.
+    /// Runs one check. Returns `None` if an earlier round is still running it, but not yet for longer than
+    /// [`HANG_THRESHOLD`].
     fn run(&self, check: &Check) -> Option<CheckResult> {
         let reading = match self.lock(check.name) {
             Ok(LockOutcome::Acquired(_lock)) => (check.read)(self),
@@ -238,7 +241,8 @@ impl HostCheckContext {
         })
     }
 
-    /// Tries to take a lock that is shared between rounds. The file's modification time records when it was taken.
+    /// Tries to take a lock that is shared between rounds. The file's modification time records when it was
+    /// taken.
     fn lock(&self, name: &str) -> Result<LockOutcome, HostCheckError> {
         let path = self.runtime_dir.join(format!("{name}.lock"));
         let try_lock = || {
@@ -316,7 +320,7 @@ fn with_fill_level(
     subject: &str,
     consequence: &str,
 ) -> PartReading {
-    // The casts lose nothing that a percentage shows.
+    // The precision that these casts lose is too small to show in a percentage.
     let percent = 100.0 * used as f64 / total as f64;
     let permille = (percent * 10.0) as u32;
     // A warning limit of 100 % means that the fill level is only recorded.
@@ -327,7 +331,8 @@ fn with_fill_level(
     }
 
     let state = if permille > limits.fault_permille { PartHealth::Fault } else { PartHealth::Warning };
-    // The key changes every 5 %, so a finding that an operator has accepted returns if the level keeps rising.
+    // An operator can accept a finding, which silences it until its key changes. The key changes every 5 %,
+    // so the alarm returns if the level keeps rising.
     part.with_finding(
         state,
         &format!("{metric} {}", permille / 50),
@@ -335,7 +340,7 @@ fn with_fill_level(
     )
 }
 
-/// A host whose sysfs has these files, for tests.
+/// Creates a test context whose sysfs contains `files`.
 #[cfg(test)]
 fn fake_host(files: &[(&str, &str)]) -> (tempfile::TempDir, HostCheckContext) {
     let folder = tempfile::tempdir().unwrap();
@@ -358,7 +363,7 @@ fn fake_host(files: &[(&str, &str)]) -> (tempfile::TempDir, HostCheckContext) {
     (folder, host)
 }
 
-/// Each part as `id state`, for tests.
+/// Formats each part as `id state`, for tests.
 #[cfg(test)]
 fn format_states(parts: &[PartReading]) -> String {
     parts.iter().map(|part| format!("{} {}", part.id, part.state.name())).collect::<Vec<_>>().join(", ")
@@ -369,7 +374,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hanging_check_is_not_restarted_and_a_missing_tool_does_not_pass() {
+    fn hanging_check_and_missing_tool_are_reported_as_not_checked() {
         let (_folder, host) = fake_host(&[]);
         let check = check("x", ProbeLevel::Readiness, &[PartGroup::Drives], 1, |_| {
             tool_command("no-such-tool", "tools", &[]).map(|_| Vec::new())
@@ -386,7 +391,8 @@ mod tests {
             result.parts[0].finding.clone()
         };
         assert_eq!(finding(), "the check `x` has not ended after 2 min");
-        // A program that another test is just starting may share the open file.
+        // Unlock explicitly. Closing the file is not enough if another test is just forking a child, which
+        // shares the descriptor.
         lock.unlock().unwrap();
         assert_eq!(finding(), "no-such-tool is missing. Install the package tools");
     }

@@ -15,12 +15,13 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
     let disk_use = DiskUse::new(host);
     for (name, device) in host.list_sysfs("block", "md")? {
         let part = read_array(&name, &device.join("md"))?;
-        parts.extend(part.map(|part| disk_use.mark(part, Disk::BlockDevice(&device))));
+        parts.extend(part.map(|part| disk_use.mark_if_unused(part, Disk::BlockDevice(&device))));
     }
     Ok(parts)
 }
 
-/// Returns `None` for an array without redundancy, and for a container that only describes other arrays.
+/// Reads the state of an array. Returns `None` for an array without redundancy, and for a container that only
+/// describes other arrays.
 fn read_array(name: &str, md: &Path) -> Result<Option<PartReading>, HostCheckError> {
     let part = PartReading::ok(PartGroup::Storage, name, "");
     match read_attribute(md, "array_state")?.as_str() {
@@ -146,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_array_that_does_not_run_is_found_unless_it_is_a_container() {
+    fn inactive_array_is_reported_unless_it_is_a_container() {
         for (state, metadata, expected) in [
             ("broken", "1.2", "md0 fault"),
             ("inactive", "1.2", "md0 warning"),
@@ -161,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rebuild_is_no_fault_unless_another_disk_is_missing() {
+    fn rebuild_is_not_a_fault_unless_another_disk_is_missing() {
         for (degraded, state, slot, expected) in [
             ("0", "in_sync", "1", "md0 ok"),
             ("0", "spare", "none", "md0 ok"),

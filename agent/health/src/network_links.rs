@@ -14,7 +14,8 @@ use super::{
 
 /// The flag of an interface that is administratively up.
 const IFF_UP: u32 = 1;
-/// Bounds the recursion through stacked interfaces (SAFE-12). A bridge on a VLAN on a bond on a port has four.
+/// Bounds the recursion through stacked interfaces (SAFE-12). A bridge on a VLAN on a bond on a port has four
+/// layers.
 const MAX_LAYERS: u32 = 8;
 
 pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
@@ -38,7 +39,8 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
 struct NetSysfs(PathBuf);
 
 impl NetSysfs {
-    /// Returns `None` for an interface that is not worth reporting. `is_used` says whether a workload uses it.
+    /// Reads the state of an interface. Returns `None` for one that is not worth reporting. `is_used` says
+    /// whether a workload uses it.
     fn read_interface(&self, name: &str, is_used: bool) -> Result<Option<PartReading>, ReadError> {
         let folder = self.0.join(name);
         if self.has_entry(name, "tun_flags")? || !folder.is_dir() {
@@ -93,7 +95,8 @@ impl NetSysfs {
         }
         let mut dead = Vec::new();
         for member in &members {
-            // A bond without `miimon` never notices a lost link by itself.
+            // Check the member's own link too, because a bond without `miimon` never notices that a link is
+            // lost.
             if read_attribute(&self.0.join(member), "bonding_slave/mii_status")? != "up"
                 || !self.has_link(member)?
             {
@@ -120,7 +123,8 @@ impl NetSysfs {
 
     /// Judges a bridge by its uplinks, because the bridge itself stays up while any guest is attached.
     fn read_bridge(&self, name: &str, mut uplinks: Vec<&str>) -> Result<Option<PartReading>, ReadError> {
-        // Prefer physical uplinks, because the virtual ports of containers would also hide a lost link.
+        // Prefer physical uplinks, because a container's virtual port is always up, and would hide the loss
+        // of the physical link.
         if uplinks.iter().any(|port| self.has_hardware(port, MAX_LAYERS)) {
             uplinks.retain(|port| self.has_hardware(port, MAX_LAYERS));
         }
@@ -159,7 +163,8 @@ impl NetSysfs {
         Ok(u32::from_str_radix(flags.trim_start_matches("0x"), 16).unwrap_or(IFF_UP) & IFF_UP == IFF_UP)
     }
 
-    /// A driver that cannot detect its link reports `unknown`, which counts as up.
+    /// Whether the interface has a link. A driver that cannot detect its link reports `unknown`, which counts
+    /// as up.
     fn has_link(&self, name: &str) -> Result<bool, ReadError> {
         Ok(["up", "unknown"].contains(&read_attribute(&self.0.join(name), "operstate")?.as_str()))
     }
@@ -175,7 +180,7 @@ impl NetSysfs {
                     .any(|(lower, _)| self.has_hardware(lower.trim_start_matches("lower_"), layers_left - 1)))
     }
 
-    /// Many drivers do not report a speed, so that is not an error.
+    /// Returns the speed of the link, or just "up", because many drivers do not report a speed.
     fn describe_speed(&self, name: &str) -> String {
         let speed =
             read_attribute(&self.0.join(name), "speed").ok().and_then(|speed| speed.parse::<u32>().ok());
@@ -189,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_bridge_that_a_workload_uses_needs_its_cable() {
+    fn lost_uplink_is_a_fault_only_on_a_bridge_in_use() {
         for (cable, port, used, expected) in [
             ("up", "vnet0", "", "br0 ok"),
             ("down", "vnet0", "", "br0 fault"),

@@ -29,10 +29,14 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
                 part.name
             );
             parts.push(
-                disk_use.mark(part.with_finding(PartHealth::Fault, "", &message), Disk::FileSystem(mount)),
+                disk_use.mark_if_unused(
+                    part.with_finding(PartHealth::Fault, "", &message),
+                    Disk::FileSystem(mount),
+                ),
             );
         } else if mount.fs_type.starts_with("ext") {
-            // In some kernels, among them those of Debian 12 and 13, this count is the only sign that ext4 takes no writes.
+            // In some kernels, among them those of Debian 12 and 13, the error count is the only sign that
+            // ext4 has stopped accepting writes.
             let device =
                 file::link_target(&host.sysfs.join("dev/block").join(&mount.device))?.unwrap_or_default();
             let errors = read_attribute(
@@ -45,7 +49,7 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
                     part.name
                 );
                 let part = part.with_finding(PartHealth::Fault, &errors, &message);
-                parts.push(disk_use.mark(part, Disk::FileSystem(mount)));
+                parts.push(disk_use.mark_if_unused(part, Disk::FileSystem(mount)));
             }
         }
     }

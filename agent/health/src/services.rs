@@ -1,4 +1,5 @@
-//! Checks that Palisade's own services are running, and those that its workloads and their storage need.
+//! Checks that the required services are running: Palisade's own, and those that the workloads and their
+//! storage need.
 
 use std::path::Path;
 
@@ -65,7 +66,8 @@ fn judge_service(name: &str, is_running: bool, consequence: &str) -> PartReading
     )
 }
 
-/// An idle libvirt daemon exits, and systemd restarts it on demand. So an active socket unit is enough.
+/// Whether libvirt is running or can be started on demand. An idle libvirt daemon exits, and systemd restarts
+/// it on demand. So an active socket unit is enough.
 fn is_libvirt_available() -> Result<bool, HostCheckError> {
     for name in LIBVIRT_DAEMONS {
         if let Ok(pid) = read_attribute(Path::new("/run"), &format!("{name}.pid"))?.parse()

@@ -40,13 +40,13 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
         let controller = host.sysfs.join("class/nvme").join(name);
         let block_device = host.sysfs.join("block").join(name);
         // The path of a drive behind a RAID controller does not tell which volumes the drive belongs to.
-        let mark = |part| match kind {
-            "nvme" => disk_use.mark(part, Disk::NvmeController(&controller)),
+        let mark_if_unused = |part| match kind {
+            "nvme" => disk_use.mark_if_unused(part, Disk::NvmeController(&controller)),
             _ if kind.contains(',') => part,
-            _ => disk_use.mark(part, Disk::BlockDevice(&block_device)),
+            _ => disk_use.mark_if_unused(part, Disk::BlockDevice(&block_device)),
         };
         if let Some(part) = read_if_disabled(host, name)? {
-            parts.push(mark(part));
+            parts.push(mark_if_unused(part));
             continue;
         }
         let is_removable = is_removable(host, name)?;
@@ -63,13 +63,13 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
         }
         arguments.extend(["--device", kind, path]);
         let part = match smartctl(&arguments) {
-            Ok(report) => mark(judge_drive(name, &report)),
+            Ok(report) => mark_if_unused(judge_drive(name, &report)),
             Err(HostCheckError { reason, .. }) => {
                 PartReading::ok(PartGroup::Drives, name, "").not_checked(&format!("{name}: {reason}"))
             }
         };
         let part = if is_removable { PartReading { tracking: PartTracking::Plain, ..part } } else { part };
-        // A drive may be reachable in two ways.
+        // The scan may list one drive twice, for example directly and through its RAID controller.
         if parts.iter().all(|known| known.id != part.id) {
             parts.push(part);
         }
@@ -111,14 +111,16 @@ fn is_removable(host: &HostCheckContext, name: &str) -> Result<bool, HostCheckEr
     let controller = host.sysfs.join("class/nvme").join(name);
     // A USB disk may have been plugged in since `list_drives` ran.
     let is_on_usb = std::fs::read_link(&disk).is_ok_and(|path| path.to_string_lossy().contains("/usb"));
-    // The kernel also calls each drive in a hot-swap bay of a SATA controller removable.
+    // The kernel also flags each drive in a SATA hot-swap bay as removable, although such a drive is meant to
+    // stay.
     let is_sata = read_attribute(&disk, "device/vendor")? == "ATA";
     Ok(is_on_usb
         || (read_attribute(&disk, "removable")? == "1" && !is_sata)
         || read_attribute(&controller, "device/removable")? == "removable")
 }
 
-/// Returns a fault if the kernel has disabled the drive. smartctl cannot open such a drive, so it finds nothing.
+/// Returns a fault if the kernel has disabled the drive. smartctl cannot open such a drive, so it finds
+/// nothing.
 fn read_if_disabled(host: &HostCheckContext, name: &str) -> Result<Option<PartReading>, HostCheckError> {
     let is_disabled = read_attribute(&host.sysfs.join("class/nvme").join(name), "state")? == "dead"
         || read_attribute(&host.sysfs.join("block").join(name), "device/state")? == "offline";
@@ -192,7 +194,8 @@ fn judge_drive(device: &str, report: &Value) -> PartReading {
 fn health_test_result(report: &Value, model: &str) -> Option<bool> {
     let flag = |pointer: &str| report.pointer(pointer).and_then(Value::as_bool);
     let has_passed = flag("/smart_status/passed")?;
-    // A RAID controller's volume passes without its drives being examined. HPE's even claim to support SMART.
+    // The virtual volume of a RAID controller passes the test without its drives being examined. HPE's
+    // volumes even claim to support SMART, so they are recognised by their model name.
     let is_raid_volume =
         flag("/smart_support/available") == Some(false) || model.to_lowercase().contains("logical volume");
     if has_passed && is_raid_volume { None } else { Some(has_passed) }
@@ -288,7 +291,7 @@ mod tests {
         };
         for (report, expected) in [
             (ata(true, "Current_Pending_Sector", 0), "S1 ok"),
-            // Seagate counts corrected errors there.
+            // Seagate counts corrected errors in this attribute, so a large value is normal.
             (ata(true, "Raw_Read_Error_Rate", 123_456_789), "S1 ok"),
             (ata(true, "Current_Pending_Sector", 8), "S1 warning"),
             (ata(false, "Current_Pending_Sector", 0), "S1 fault"),

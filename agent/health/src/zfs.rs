@@ -12,7 +12,8 @@ use super::{
 };
 
 pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
-    // Without the module there is no pool, and `zpool` would load it.
+    // If the kernel module is not loaded, there are no pools. Do not run `zpool` then, because it would load
+    // the module.
     if !file::exists(&host.sysfs.join("module/zfs"))? {
         return Ok(Vec::new());
     }
@@ -28,7 +29,7 @@ pub(super) fn read(host: &HostCheckContext) -> HostCheckResult {
             _ => None,
         };
         let part = judge_pool(name, health, &status, space, host.request.space_limits);
-        parts.push(disk_use.mark(part, Disk::ZfsPool(name)));
+        parts.push(disk_use.mark_if_unused(part, Disk::ZfsPool(name)));
     }
     Ok(parts)
 }
@@ -88,7 +89,8 @@ fn find_problems<'a>(devices: &[Device<'a>], is_pool_resilvering: bool) -> Devic
     problems
 }
 
-/// `health` and `space` come from `zpool list`, and `status` is the output of `zpool status`.
+/// Derives the state of a pool. `health` and `space` come from `zpool list`, and `status` is the output of
+/// `zpool status`.
 fn judge_pool(
     name: &str,
     health: &str,
@@ -207,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_devices_and_data_are_faults_but_a_scrub_or_resilver_is_not() {
+    fn pool_state_is_derived_from_zpool_status() {
         const REPLACING: &str = "    replacing-1 DEGRADED 0 0 0\n\t      old UNAVAIL 0 0 0  was /dev/sdb1\n\t      sdc ONLINE 0 0 0  (resilvering)";
         const SPARE: &str = "    spare-1 DEGRADED 0 0 0\n\t      sdb FAULTED 3 9 0\n\t      sdc ONLINE 0 0 0\n\tspares\n\t  sdc INUSE currently in use";
         let clean = "No known data errors";

@@ -6,12 +6,12 @@ use palisade_client::routes::{self, AgentError, AgentRequest};
 use palisade_client::{AGENT_SOCKET, OrderBody, OrderResponse, Status};
 use palisade_config::OrderKind;
 
-/// The state of the cluster, as this host's agent sees it.
+/// Returns the state of the cluster, as this host's agent sees it.
 pub(crate) fn status() -> Result<Status, String> {
     send(&routes::status())
 }
 
-/// The state of the cluster, as the agent of the named host sees it.
+/// Returns the state of the cluster, as the agent on `host` sees it.
 pub(crate) fn status_at(host: &str) -> Result<Status, String> {
     send(&routes::status().for_host(host))
 }

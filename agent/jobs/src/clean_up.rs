@@ -16,7 +16,7 @@ const INTERVAL: Duration = Duration::from_secs(3600);
 const TIME_LIMIT: Duration = Duration::from_secs(3600);
 
 struct CleanUpJob {
-    /// Only a cluster with backups has a probe that expects regular runs.
+    /// Whether a health probe expects this job to run regularly. Only a cluster with backups has that probe.
     has_probe: bool,
 }
 
@@ -53,7 +53,8 @@ impl Job for CleanUpJob {
         let mut warnings = Vec::new();
         let mut failures = Vec::new();
         for job in &jobs {
-            // If the job is running again, the new run does the cleaning up.
+            // `begin` returns `None` if the interrupted job is running again. That run then cleans up by
+            // itself.
             match JobRun::begin(job)?.map(|run| run.clean_up()) {
                 Some(Ok(messages)) => warnings.extend(messages),
                 Some(Err(error)) => {

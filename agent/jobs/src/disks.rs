@@ -1,7 +1,7 @@
 //! Checks free disk space, and finds the physical disks behind a path.
 //!
-//! A restore must not fill a disk, so it runs under a [`SpaceBudget`]. One broken disk must not destroy both
-//! the data and its backup, so [`share_a_disk`] follows the layers of block devices in /sys (sysfs-block).
+//! A restore must not fill a disk, so it runs under a [`SpaceBudget`]. A backup should not be on the same
+//! disk as its data, which [`share_a_disk`] detects by following the layers of block devices in sysfs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -51,7 +51,8 @@ impl SpaceBudget {
         Ok(budget)
     }
 
-    /// Adds `bytes` to the needed space, and checks that they fit.
+    /// Adds `bytes` to the needed space, and checks that they fit. The check is skipped on a file system that
+    /// may compress them.
     pub(crate) fn require_room_for(&mut self, bytes: u64) -> Result<(), JobFailure> {
         self.needed_bytes = self.needed_bytes.saturating_add(bytes);
         let may_compress = statfs(&self.folder)
@@ -166,7 +167,7 @@ pub(crate) fn share_a_disk(first: &Path, second: &Path) -> io::Result<bool> {
         || !physical_disks(first_device).is_disjoint(&physical_disks(second_device)))
 }
 
-/// Returns the number of the block device that `path` names, or else of the device that holds `path`.
+/// Returns the number of the block device at `path`, or else of the device that holds `path`.
 fn device_number(path: &Path) -> io::Result<u64> {
     let metadata = fs::metadata(path)?;
     Ok(if metadata.file_type().is_block_device() { metadata.rdev() } else { metadata.dev() })

@@ -1,7 +1,8 @@
 //! Drills: deliberate faults that measure how the cluster recovers.
 //!
 //! An operator (`order`) or the schedule (`schedule`) starts a drill if `preflight` has no objection. Three
-//! jobs then carry it out, and coordinate through the note `drill-NUMBER`:
+//! jobs then carry it out, and coordinate through the note `drill-NUMBER`, a small document that all hosts
+//! replicate:
 //!
 //! - `drill-lead` (`lead`) runs on a host that the fault does not affect. The job measures each `round` with
 //!   simulated clients (`client`), and judges the results (`verdict`).
@@ -129,7 +130,8 @@ fn add_event(drill: &mut Drill, event: DrillEvent) {
     drill.events.sort_by_key(|event| event.time_ms);
 }
 
-/// Aborts a drill, so that no fault starts and a current one ends. Only the first reason is kept.
+/// Aborts a drill, so that no further fault is injected and any current fault ends. Only the first reason is
+/// kept.
 fn abort(drill: &mut Drill, reason: &str) {
     if drill.stage < DrillStage::Recovering {
         drill.stage = DrillStage::Recovering;

@@ -18,8 +18,8 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 /// The most backups, restore tests and checks that run on a host at once. More would compete for the same
 /// disks, and all finish late. Short jobs have a separate limit of the same size.
 const MAX_CONCURRENT_JOBS: usize = 2;
-/// How long a backup waits for another one in the same repository, whose lock would keep it from deleting old
-/// backups.
+/// How long a backup waits for another backup to the same repository to finish. The lock of the running
+/// backup would prevent the new one from deleting old backups.
 const MAX_REPOSITORY_WAIT: Duration = Duration::from_secs(3600);
 
 /// When a job runs.
@@ -50,7 +50,7 @@ pub(crate) fn overdue_by(
     let since_last_start = match (&record.last_started_at, schedule) {
         (Some(started_at), _) => now.since(started_at),
         (None, JobSchedule::AtTimes { times, zone, first_run_wait: Some(waited) }) => {
-            return since_earliest_scheduled_time(times, waited, wall_clock, zone);
+            return age_of_earliest_scheduled_time(times, waited, wall_clock, zone);
         }
         (None, JobSchedule::AtTimes { first_run_wait: None, .. } | JobSchedule::Every(_)) => None,
     };
@@ -85,17 +85,18 @@ pub(crate) fn overdue_by_times(
     now: SystemTime,
     zone: &TimeZone,
 ) -> Option<Duration> {
-    // Half a day is subtracted because the last run started a little after its scheduled time.
+    // Half a day is subtracted from the minimum interval, because each run starts a little after its
+    // scheduled time. With the full interval, the next scheduled time would be missed.
     let min_gap = times
         .min_interval
         .map_or(Duration::ZERO, |interval| Duration::from_millis(interval.0).saturating_sub(DAY / 2));
-    since_earliest_scheduled_time(times, since_last_start.checked_sub(min_gap)?, now, zone)
+    age_of_earliest_scheduled_time(times, since_last_start.checked_sub(min_gap)?, now, zone)
 }
 
 /// Finds the earliest of `times` within the `window` that ends now, and returns how long ago it was. The
-/// search goes back one week at most. A time that daylight saving skips counts an hour later, and one that it
-/// repeats counts once.
-fn since_earliest_scheduled_time(
+/// search goes back one week at most. If daylight saving skips a time, the job is due an hour later. If a
+/// time occurs twice, the job is due only once.
+fn age_of_earliest_scheduled_time(
     times: &WeeklyTimes,
     window: Duration,
     now: SystemTime,
@@ -125,8 +126,9 @@ fn timestamp_at(day: Date, minute_of_day: u16, zone: &TimeZone) -> Option<Timest
     zone.to_timestamp(day.at(hour, minute, 0, 0)).ok()
 }
 
-/// Chooses the jobs that start now, and returns their indices in `due`, which has the lane of each job and
-/// how long it has been due. The most overdue job comes first, and backups win ties.
+/// Chooses the jobs that start now, and returns their indices in `due`. Each entry of `due` has the lane of a
+/// job (the class of jobs with which it shares a concurrency limit), and how long the job has been due. The
+/// most overdue job comes first, and backups win ties.
 pub(crate) fn select_next(due: &[(JobLane, Duration)], running: &[JobLane]) -> Vec<usize> {
     let mut by_priority: Vec<_> = due.iter().enumerate().collect();
     by_priority

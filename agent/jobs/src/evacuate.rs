@@ -15,12 +15,12 @@ use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL};
 use crate::run::JobRun;
 use crate::{agent, load_config};
 
-/// Fairly long, because each poll queries every member.
+/// The interval is fairly long, because each poll queries every member.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A move that fails within this time was rejected before anything happened.
 const REJECTED_WITHIN: Duration = Duration::from_secs(3);
 const BACKOFF_AFTER_REJECTION: Duration = Duration::from_secs(30);
-/// Much longer, because each attempt at a live migration slows the guest down.
+/// This backoff is long, because each attempt at a live migration slows the guest down.
 const BACKOFF_AFTER_FAILED_MIGRATION: Duration = Duration::from_secs(600);
 
 struct EvacuateJob;
@@ -58,7 +58,8 @@ impl Job for EvacuateJob {
         // For each pair of workload and target host: when the move failed, and the backoff before a retry.
         let mut failed_moves: BTreeMap<(String, String), (Instant, Duration)> = BTreeMap::new();
         loop {
-            // A restarting agent or a half-edited file must not end the run, which would lose `failed_moves`.
+            // A restarting agent or a half-edited configuration file must not end the run, which would lose
+            // `failed_moves`.
             if let (Ok(cluster), Ok(status)) = (load_config(), agent::status()) {
                 if !is_needed(&cluster, &status) {
                     return Ok("this host is no longer about to fail".to_owned().into());

@@ -64,7 +64,8 @@ impl Job for FailbackJob {
             );
             let home = due_workload.map(|name| (read_home_state(&cluster, &name), name));
             if let Some((HomeState::Failing, name)) = &home {
-                // Recording a successful move restarts the workload's waiting time.
+                // The home host is failing, so the workload's waiting time has to start again. Recording a
+                // successful move has that effect.
                 tracker.record_move(name, true);
             } else if let Some((HomeState::Healthy, name)) = home {
                 run.report_step(&format!("{name} fails back"));
@@ -86,9 +87,11 @@ impl Job for FailbackJob {
 /// The health of the hardware of a workload's home host.
 enum HomeState {
     Healthy,
-    /// The BMC's event log has not been read since the agent started. The home host limits this wait.
+    /// The BMC's event log has not been read since the agent started. The home host reports this state only
+    /// for a limited time.
     AwaitsEventLog,
-    /// The host is or recently was about to fail, has logged a fault, has lost a network, or does not answer.
+    /// The host does not answer, has logged a hardware fault or has lost a network link. This also covers a
+    /// host that is about to fail, or recently was.
     Failing,
 }
 

@@ -42,8 +42,9 @@ impl JobFailure {
     }
 }
 
-/// Lower ranks are more informative. A shrunk backup comes first because it needs an operator's decision. A
-/// server that is full or rejects a password has answered, so those causes outrank `Unreachable`.
+/// Lower ranks are more informative. A backup that is unexpectedly small comes first because it needs an
+/// operator's decision. A server that is full or rejects a password has answered, so those causes outrank
+/// `Unreachable`.
 fn cause_rank(cause: JobFailureCause) -> u8 {
     match cause {
         JobFailureCause::BackupShrank => 0,

@@ -36,15 +36,17 @@ pub trait Job {
         None
     }
 
-    /// Decides which other jobs this one has to wait for.
+    /// Returns the lane of the job, which determines the other jobs that it may have to wait for.
     fn lane(&self) -> JobLane {
         JobLane::Immediate
     }
 
-    /// Fetches the record of the last run on any host. Only jobs that follow a workload need this.
+    /// Fetches the record of the last run, whichever host it was on. Only jobs that move between hosts with
+    /// their workload need this.
     fn fetch_last_record(&self) {}
 
-    /// Sends the record of a finished run to the other hosts. Only jobs that follow a workload need this.
+    /// Sends the record of a finished run to the other hosts. Only jobs that move between hosts with their
+    /// workload need this.
     fn share_record(&self, _: &mut JobRecord) {}
 
     /// A run that takes longer than this is cancelled.
@@ -58,8 +60,8 @@ pub trait Job {
         is_due
     }
 
-    /// The least time between two starts unless the first run succeeded. This prevents a tight loop if the
-    /// process exits before it can record a result.
+    /// The minimum time from the start of an unsuccessful run to the start of the next run. This prevents a
+    /// tight loop if the process exits before it can record a result.
     fn retry_delay(&self) -> Duration {
         Duration::from_secs(50)
     }

@@ -18,8 +18,8 @@ use crate::backup::{LeftoverLock, guest};
 use crate::mounts::{MountLayout, exists};
 use crate::{any_path, time, with_path};
 
-/// How long to keep retrying while the file system of a staging folder is not mounted. The workload may have
-/// taken it to another host.
+/// How long to keep retrying while the file system of a staging folder is not mounted. The file system may
+/// have moved to another host with its workload.
 const STAGING_MOUNT_WAIT_MS: u64 = 24 * 3600 * 1000;
 
 /// Something that must not outlast its run.
@@ -30,7 +30,7 @@ pub(crate) enum Leftover {
     PrivatePath(#[serde(with = "any_path")] PathBuf),
     /// A file that another program has made for the run, in a folder that others use too.
     File(#[serde(with = "any_path")] PathBuf, CreatedFile),
-    /// The VM of a restore test by release 0.3.0.
+    /// The VM of a restore test. Only release 0.3.0 recorded this kind of leftover.
     #[serde(rename = "Guest")]
     RestoreTestGuest(String),
     /// This VM's frozen file systems and its backup job in libvirt, which blocks the next backup and live
@@ -115,8 +115,8 @@ pub(crate) fn remove(path: &Path) -> Result<(), String> {
     PrivateFiles.remove_all(path).map_err(with_path(path))
 }
 
-/// Kills all processes that carry the marker of the named run. Under systemd, they end with the job's unit,
-/// but `palisade restore` has no unit.
+/// Kills all processes whose environment marks them as belonging to the run `run_name`. Under systemd, they
+/// end with the job's unit, but `palisade restore` has no unit.
 pub(crate) fn kill_marked_processes(run_name: &str) {
     for pid in job_processes::marked_pids(run_name).unwrap_or_default() {
         // The process may have exited already.
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_processes_of_this_run_and_this_installation_are_killed() {
+    fn only_processes_with_the_exact_marker_are_killed() {
         let run = format!("test-{}", std::process::id());
         let mut children =
             [marker_value(&run), marker_value("another"), format!("{run}@1:1")].map(|marker| {

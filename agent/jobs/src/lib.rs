@@ -3,7 +3,7 @@
 //!
 //! Fencing never waits for this program, and it changes the cluster only through the orders that an operator
 //! can give. The agent learns about a job from the files that each run writes (`palisade_client::jobs`), and
-//! from the heads of the [`notes`].
+//! from the summaries of the [`notes`], which are small documents that all hosts replicate.
 
 mod agent;
 mod any_path;
@@ -65,8 +65,9 @@ fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     JOB_FACTORIES.iter().flat_map(|factory| factory(cluster, status)).collect()
 }
 
-/// Without arguments, the program runs the scheduler. `run NAME` runs one job now, and `push ID` runs one
-/// step of `palisade push`. `clients` runs a drill's clients on a machine outside the cluster.
+/// The entry point of `palisade-jobs`. Without arguments, the program runs the scheduler. `run NAME` runs one
+/// job now, and `push ID` runs one step of `palisade push`. `clients` runs a drill's clients on a machine
+/// outside the cluster.
 #[must_use]
 pub fn main() -> ExitCode {
     if let Some(exit_code) = sandbox::run_if_sandbox_process() {
@@ -93,7 +94,8 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Loads this host's configuration. Like the agent, jobs use the last accepted one while the file is invalid.
+/// Loads this host's configuration. Like the agent, jobs fall back to the last accepted configuration while
+/// the file is invalid.
 fn load_config() -> Result<Cluster, String> {
     let usable = palisade_os::config_file::accepted::load_usable(Path::new(CONFIG_PATH))?;
     Ok(Cluster::clone(usable.config.cluster()))

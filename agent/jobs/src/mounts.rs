@@ -34,8 +34,9 @@ pub(crate) struct MountLayout(Vec<Mount>);
 
 /// A mount or btrfs subvolume below some path.
 #[derive(Debug)]
-pub(crate) struct Inner {
+pub(crate) struct NestedMount {
     pub(crate) mount_point: PathBuf,
+    /// False for a virtual file system such as `proc`, into which nothing is restored.
     pub(crate) has_data: bool,
 }
 
@@ -86,12 +87,12 @@ impl MountLayout {
     }
 
     /// Returns the outermost file systems below `path`.
-    pub(crate) fn mounts_below(&self, path: &Path) -> Vec<Inner> {
+    pub(crate) fn mounts_below(&self, path: &Path) -> Vec<NestedMount> {
         let mounts =
             self.0.iter().filter(|mount| mount.mount_point.starts_with(path) && mount.mount_point != path);
         let visible = mounts.filter(|mount| self.mount_of(&mount.mount_point) == Some(mount));
-        let mut nested: Vec<Inner> = visible
-            .map(|mount| Inner {
+        let mut nested: Vec<NestedMount> = visible
+            .map(|mount| NestedMount {
                 mount_point: mount.mount_point.clone(),
                 has_data: !VIRTUAL_FS_TYPES.contains(&mount.fs_type.as_str()),
             })
@@ -139,13 +140,13 @@ impl MountLayout {
 }
 
 /// Finds the outermost btrfs subvolumes below `path`, without entering `mounts`.
-fn find_subvolumes(path: &Path, mounts: &[Inner]) -> Vec<Inner> {
+fn find_subvolumes(path: &Path, mounts: &[NestedMount]) -> Vec<NestedMount> {
     let root_device = device_number(path);
     let mut folders = vec![path.to_owned()];
     let mut subvolumes = Vec::new();
     while let Some(folder) = folders.pop() {
         // Errors are ignored, because a restore must be able to replace damaged data. A subvolume that is
-        // missed is kept together with the folder around it.
+        // missed is treated as part of its parent folder.
         for entry in file::entries(&folder).flatten() {
             let child = entry.path();
             let is_folder = entry.file_type().is_ok_and(|file_type| file_type.is_dir());
@@ -153,7 +154,7 @@ fn find_subvolumes(path: &Path, mounts: &[Inner]) -> Vec<Inner> {
                 continue;
             }
             if device_number(&child).is_some_and(|device| Some(device) != root_device) {
-                subvolumes.push(Inner { mount_point: child, has_data: true });
+                subvolumes.push(NestedMount { mount_point: child, has_data: true });
             } else {
                 folders.push(child);
             }
@@ -165,7 +166,7 @@ fn find_subvolumes(path: &Path, mounts: &[Inner]) -> Vec<Inner> {
 /// Whether the directory that is covered by a mount has any entries.
 ///
 /// The directory is read through a clone of the parent mount, which has no nested mounts (open_tree(2)). Some
-/// hosts forbid that, and this must not roll a restore back, so any failure gives `false`.
+/// hosts forbid such a clone. That is no reason to fail a restore, so any error results in `false`.
 pub(crate) fn hides_files(mount_point: &Path) -> bool {
     const OPEN_TREE_CLONE: i32 = 1;
     let Some((folder, name)) = mount_point.parent().zip(mount_point.file_name()) else { return false };

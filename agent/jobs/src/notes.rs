@@ -28,8 +28,8 @@ use crate::time::now_ms;
 
 /// The content of a note.
 pub(crate) trait NoteContent: Clone + Serialize + DeserializeOwned {
-    /// Returns the state, summary, working host and alarm for the note's head. The protocol fills in the
-    /// rest.
+    /// Returns the note's head with its state, summary and alarm, and the host that is working on the note.
+    /// The protocol fills in the other fields.
     fn head(&self) -> NoteHead;
 }
 
@@ -48,10 +48,11 @@ pub(crate) enum RequiredHosts {
 pub(crate) struct NoteChange<T> {
     pub(crate) content: T,
     pub(crate) journal_record: Option<record::Job>,
-    /// With [`RequiredHosts::AllMembersPersisted`]: an unreachable host has to get the change too, unless it
-    /// is proven gone.
+    /// Whether unreachable hosts have to store the change too, unless they are known to be dead or to have
+    /// left. Only used with [`RequiredHosts::AllMembersPersisted`].
     pub(crate) waits_for_unreachable: bool,
-    /// The change has to replace the versions of absent hosts, however many changes they have made alone.
+    /// Whether the change must win over the copies on absent hosts, however many changes those hosts have
+    /// made on their own.
     pub(crate) overrides_absent_hosts: bool,
 }
 

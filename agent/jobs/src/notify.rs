@@ -1,14 +1,16 @@
 //! Notifies people about problems by mail, by webhook or through a command.
 //!
-//! A *problem* is one thing that is wrong, such as a workload that is down. Problems that start close together form an
-//! *incident*. Incidents and one-off messages are stored as *notices* in a *note*, which is a small document that the
-//! hosts replicate. So any host can send a notice, and all hosts know what has been sent.
+//! A *problem* is one thing that is wrong, such as a workload that is down. Problems that start close
+//! together form an *incident*. Incidents and one-off messages are stored as *notices* in a *note*, which is
+//! a small document that the hosts replicate. So any host can send a notice, and all hosts know what has been
+//! sent.
 //!
-//! - [`incident_watcher`] polls the cluster, and [`problems`] and [`ups_incident`] derive problems from its status.
+//! - [`incident_watcher`] polls the cluster, and [`problems`] and [`ups_incident`] derive problems from its
+//!   status.
 //! - [`debounce`] waits until a problem has lasted long enough, and [`incidents`] adds it to an incident.
 //! - [`incident_note`] chooses the note, and [`delivery_schedule`] decides when which host sends.
-//! - [`job`] sends to one channel. [`message`] and [`webhook_formats`] build the message, and [`send`] and [`curl`]
-//!   transmit it.
+//! - [`job`] sends to one channel. [`message`] and [`webhook_formats`] build the message, and [`send`] and
+//!   [`curl`] transmit it.
 
 mod curl;
 mod debounce;
@@ -41,7 +43,7 @@ pub(crate) use job::jobs;
 pub use job::request_test;
 
 /// A server's response is truncated to this length before it is stored.
-const MAX_ANSWER_BYTES: usize = 240;
+const MAX_RESPONSE_BYTES: usize = 240;
 const MAX_MUTE_MS: u64 = 24 * 3_600_000;
 
 /// Returns the cluster's notices, followed by those that this host recorded while it had no quorum.
@@ -69,8 +71,8 @@ fn read_notices(note: &str, status: &Status) -> Result<Notices, String> {
     Ok(notes::read(note)?.unwrap_or_default())
 }
 
-/// Queues a one-off message about a drill or a plan for the channels that subscribe to `event`. A second message with
-/// the same `key` is dropped.
+/// Queues a one-off message about a drill or a plan for the channels that subscribe to `event`. A second
+/// message with the same `key` is dropped.
 pub(crate) fn post_message(
     cluster: &Cluster,
     event: NotifyEvent,
@@ -90,7 +92,8 @@ pub(crate) fn post_message(
 pub(crate) fn acknowledge(operator: &str) -> Result<String, String> {
     let mut reply = "acknowledged: the alarm ends on this host".to_owned();
     let status = crate::agent::status().unwrap_or_default();
-    // The agent ends these alarms when it records the order, so the order is useful even without an incident.
+    // The agent clears these alarms when it records the acknowledgement, so the order succeeds even if no
+    // incident is open.
     let ends_alarm =
         [AlarmCode::DataLost, AlarmCode::SplitBrain].into_iter().any(|code| status.alarm(code).is_some());
 
@@ -115,8 +118,8 @@ pub(crate) fn acknowledge(operator: &str) -> Result<String, String> {
     Ok(reply)
 }
 
-/// Carries out an operator's order to mute notifications, or to unmute them if `length_ms` is zero. Returns the reply
-/// for the operator.
+/// Carries out an operator's order to mute notifications, or to unmute them if `length_ms` is zero. Returns
+/// the reply for the operator.
 pub(crate) fn mute(length_ms: u64, operator: &str, reason: &str) -> Result<String, String> {
     if length_ms > MAX_MUTE_MS {
         return Err("notifications can be muted for at most 24 h".to_owned());
@@ -124,7 +127,7 @@ pub(crate) fn mute(length_ms: u64, operator: &str, reason: &str) -> Result<Strin
     let is_unmute = length_ms == 0;
     let ordered_at_ms = now_ms();
     let until_ms = ordered_at_ms + length_ms;
-    let operator_and_reason = crate::truncate_line(&format!("{operator} ({reason})"), MAX_ANSWER_BYTES);
+    let operator_and_reason = crate::truncate_line(&format!("{operator} ({reason})"), MAX_RESPONSE_BYTES);
 
     update_notices(NOTICES_NOTE, |notices| {
         let muted_since_ms = notices.mute_at(ordered_at_ms).map(|mute| mute.from_ms);
@@ -146,8 +149,8 @@ pub(crate) fn mute(length_ms: u64, operator: &str, reason: &str) -> Result<Strin
     }
 }
 
-/// Makes the coordinator rewrite the note after a mute has expired. The summary in the note's head is only computed on
-/// a write, so the status would otherwise keep showing the mute.
+/// On the coordinator, rewrites the note after a mute has expired. The summary in the note's head is only
+/// computed on a write, so the status would otherwise keep showing the mute.
 fn clear_expired_mute(status: &Status) -> Result<(), String> {
     let is_shown_as_muted = status.notes.iter().any(|head| head.state == NoteState::Muted);
     if is_shown_as_muted

@@ -9,7 +9,7 @@ use crate::job::{Job, JobAssignment, JobError, JobOutput};
 use crate::run::JobRun;
 use crate::secrets;
 
-/// Short, so that the alarm clears soon after a secret is changed.
+/// The interval is short, so that the alarm clears soon after a secret is changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(600);
 const SECONDS_PER_DAY: u64 = 24 * 3600;
 
@@ -92,8 +92,8 @@ fn describe_old_secrets(cluster: &Cluster, kind: SecretKind, max_age: Duration) 
     descriptions
 }
 
-/// The file's modification time is a usable age, because `palisade push` does not rewrite an unchanged file.
-/// A credential without a file has no age.
+/// Returns the time since the secret's file was last modified, or `None` for a credential without a file.
+/// `palisade push` does not rewrite an unchanged file, so this is the age of the secret itself.
 fn secret_age(secret: &SecretRef) -> Option<Duration> {
     secrets::original_path(secret).metadata().ok()?.modified().ok()?.elapsed().ok()
 }

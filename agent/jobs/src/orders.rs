@@ -22,7 +22,7 @@ use crate::{JobAssignment, agent, drill, jobs, load_config, notify, plan};
 
 /// SAFE-12: requests are bounded. The largest one is a chunk of a push.
 const MAX_REQUEST_BYTES: u64 = palisade_client::push::REQUEST_BYTES_MAX as u64 + 1024;
-/// The agent sends its request at once.
+/// The timeout is short, because the agent sends its request as soon as it has connected.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Starts a thread that serves the agent's requests. Only root can enter the socket's folder.

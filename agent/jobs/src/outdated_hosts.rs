@@ -12,12 +12,13 @@ use crate::run::JobRun;
 
 /// The job has to poll, because a returning host with outdated keys can only be detected over ssh.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
-const POLL_INTERVAL_WHILE_HEARD: Duration = Duration::from_secs(10);
+/// The interval while an outdated host is waiting to join.
+const POLL_INTERVAL_WHILE_HOST_WAITS: Duration = Duration::from_secs(10);
 const TIME_LIMIT: Duration = Duration::from_secs(600);
 
 struct OutdatedHostsJob {
     /// Whether an outdated host's agent is already sending heartbeats, and so is waiting to join.
-    is_outdated_host_heard: bool,
+    is_outdated_host_waiting: bool,
 }
 
 pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
@@ -27,8 +28,8 @@ pub(crate) fn jobs(cluster: &Cluster, status: &Status) -> Vec<Box<dyn Job>> {
     if cluster.revision == 0 || candidates.is_empty() {
         return Vec::new();
     }
-    let is_outdated_host_heard = candidates.iter().any(|host| host.same_configuration.is_some());
-    vec![Box::new(OutdatedHostsJob { is_outdated_host_heard })]
+    let is_outdated_host_waiting = candidates.iter().any(|host| host.same_configuration.is_some());
+    vec![Box::new(OutdatedHostsJob { is_outdated_host_waiting })]
 }
 
 impl Job for OutdatedHostsJob {
@@ -37,7 +38,7 @@ impl Job for OutdatedHostsJob {
     }
 
     fn interval(&self) -> Duration {
-        if self.is_outdated_host_heard { POLL_INTERVAL_WHILE_HEARD } else { POLL_INTERVAL }
+        if self.is_outdated_host_waiting { POLL_INTERVAL_WHILE_HOST_WAITS } else { POLL_INTERVAL }
     }
 
     fn time_limit(&self) -> Duration {
@@ -49,7 +50,8 @@ impl Job for OutdatedHostsJob {
     }
 
     fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
-        // The joining host may become the coordinator before the push to it has finished.
+        // The joining host may become the coordinator, and so take over this job, before it has received all
+        // files. This run must still finish.
         run.keep_on_this_host();
         let mut last_line = String::new();
         let mut keep_last_line = |line: &str| line.clone_into(&mut last_line);

@@ -1,8 +1,8 @@
 //! Plans: runbooks that the cluster executes step by step, and that continue on another host if one is lost.
 //!
-//! The state of a run is kept in the note `plan-NAME`, which `begin_run` creates. The job of the same name
-//! works through the steps. No process runs while a plan waits for an operator: the answer changes the note,
-//! and the job starts again.
+//! The state of a run is kept in the note `plan-NAME`, a small document that all hosts replicate. `begin_run`
+//! creates that note. The job of the same name works through the steps. No process runs while a plan waits
+//! for an operator: the answer changes the note, and the job starts again.
 //!
 //! - `runner` is that job, `step` implements each kind of step, and `rules` ensures that no step runs twice.
 //! - `preflight` checks whether a plan could run, and `operator_answer` applies operators' answers.
@@ -100,7 +100,7 @@ pub fn find_plan(cluster: &Cluster, name: &str) -> Result<Plan, String> {
 /// Checks that an operator may choose the point in time to which this plan restores.
 ///
 /// # Errors
-/// The plan would ignore the choice.
+/// The plan has no step that asks for a restore time.
 pub fn check_accepts_restore_point(plan: &Plan) -> Result<(), String> {
     if plan.asks_restore_time() {
         return Ok(());

@@ -139,8 +139,8 @@ pub(crate) fn run(
     }
 }
 
-/// Since version 0.17, restic with `--json` prints its fatal error as one line of JSON, including any stack
-/// trace.
+/// Extracts the message from restic's fatal error. Since version 0.17, restic with `--json` prints that error
+/// as one line of JSON, including any stack trace.
 fn parse_restic_exit_error(line: &str) -> Option<String> {
     let json: serde_json::Value = serde_json::from_str(line).ok()?;
     if json.get("message_type")? != "exit_error" {
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_errors_are_kept() {
+    fn last_lines_of_stderr_are_kept() {
         let (exit, stdout) =
             run_shell("echo one; seq 10 >&2; echo >&2; exit 3", ProgramTimeLimit::SameAsRun).unwrap();
         assert_eq!(stdout, "one\n");
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stack_trace_is_left_out_also_within_json() {
+    fn stack_trace_is_dropped_from_plain_and_json_errors() {
         let error = format!("id 1 not found{}", "\nrestic.LoadTree\n\trestic/tree.go:115".repeat(20));
         let json = serde_json::json!({ "message_type": "exit_error", "code": 1, "message": error });
         for printed in [json.to_string(), error] {

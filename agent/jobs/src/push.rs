@@ -1,8 +1,8 @@
 //! Executes the steps of `palisade push` that another host sends through the agents instead of over ssh.
 //!
-//! The scheduler may not write to /etc/palisade. So it stores each step's arguments and input in files below
-//! /run, and starts `palisade-push@ID.service`, which runs the step and writes a result file. The sender
-//! polls for that result.
+//! The scheduler process, which receives the steps, is not allowed to write to /etc/palisade. So it stores
+//! each step's arguments and input in files below /run, and starts `palisade-push@ID.service`, which runs the
+//! step and writes a result file. The sender polls for that result.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -55,8 +55,8 @@ fn prepare_for_push() -> Result<(), String> {
     let config_path = Path::new(CONFIG_PATH);
     let allows_push =
         |path: &Path| load_usable(path).is_ok_and(|usable| usable.config.cluster().allows_agent_push);
-    // A push that removes `push_by = "agents"` still has to finish or roll back. Until it has, the previous
-    // version of the file exists.
+    // A push that removes `push_by = "agents"` still has to finish or roll back. So the previous version of
+    // the file, which is kept until then, also counts.
     if !allows_push(config_path)
         && !StagedFile::new(config_path).previous_version().is_some_and(|previous| allows_push(&previous))
     {

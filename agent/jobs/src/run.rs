@@ -40,24 +40,27 @@ const MAX_KEPT_LINE_BYTES: usize = 200;
 /// name exists at a time.
 pub struct JobRun<'a> {
     pub(crate) files: JobFiles<'a>,
-    /// An operator asked for this run, so it does its work even if that is not due.
+    /// Whether an operator asked for this run, in which case it does its work even if that is not due.
     pub(crate) is_requested_by_operator: bool,
     /// Data that is carried from one run of the job to the next.
     pub(crate) history: RefCell<JobHistory>,
     /// The limit for the folder that the run is currently filling.
     pub(crate) space_budget: RefCell<Option<SpaceBudget>>,
-    /// Leftovers of an earlier run that this one could not remove. The job `clean-up` deals with them.
+    /// Leftovers (temporary things) of an earlier run that this run could not remove. The job `clean-up`
+    /// deals with them.
     inherited_leftovers: RefCell<Vec<Leftover>>,
     job: Option<&'a dyn Job>,
     /// Whether the run is cancelled when its job is assigned to another host.
     ends_on_reassignment: Cell<bool>,
-    /// Only on the second thread of [`Self::in_parallel`]. The flag is set when the first thread gives up.
+    /// Only present on the second thread of [`Self::in_parallel`]. The first thread sets the flag to cancel
+    /// the second.
     cancel_flag: Option<&'a AtomicBool>,
     query_timeout: Duration,
     started_at: Instant,
     assignment_checked_at: Cell<Instant>,
     reported_progress: RefCell<JobProgress>,
-    /// The current step reports its own byte count, so it is not estimated from the free space.
+    /// Whether the current step reports its own byte count. Otherwise the count is estimated from the free
+    /// space.
     step_counts_bytes: Cell<bool>,
     _lock: Option<File>,
 }
@@ -459,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn second_parallel_task_is_cancelled_by_a_failure_of_the_first_or_the_time_limit() {
+    fn parallel_task_is_cancelled_on_failure_or_timeout() {
         let sleep_forever = |run: &JobRun<'_>| run.run_checked(Command::new("/bin/sleep").arg("1000"));
         let failed =
             JobRun::for_queries().in_parallel(|| Err::<(), _>("the first".to_owned().into()), sleep_forever);

@@ -1,4 +1,5 @@
-//! Confines programs that work on a restored copy, so that they cannot change anything else on the host.
+//! Confines programs that work on data restored from a backup, so that they cannot change anything else on
+//! the host.
 //!
 //! The kernel enforces this with namespaces. A confined program sees every file system read-only except for
 //! its own folders, and has only a private loopback network. The host's sockets, devices and processes are
@@ -50,7 +51,7 @@ impl Sandbox {
         }
     }
 
-    /// Shows `folder` at `mount_point`, in place of what the host has there. Sockets in the folder stay
+    /// Bind-mounts `folder` at `mount_point`, in place of what the host has there. Sockets in the folder stay
     /// reachable.
     #[must_use]
     pub(crate) fn with_bind_mount(mut self, folder: &Path, mount_point: &Path) -> Self {
@@ -58,21 +59,21 @@ impl Sandbox {
         self
     }
 
-    /// The program may use this device, if the host has it.
+    /// Lets the program use this device, if the host has it.
     #[must_use]
     pub(crate) fn with_device(mut self, device: &Path) -> Self {
         self.devices.push(device.to_owned());
         self
     }
 
-    /// The program runs as this user and group, without other groups.
+    /// Runs the program as this user and group, without other groups.
     #[must_use]
     pub(crate) fn for_user(self, user: u32, group: u32) -> Self {
         Self { user: Some((user, group)), ..self }
     }
 
-    /// The program keeps `CAP_SETPCAP`, which libvirt needs to start QEMU. This cannot restore a capability
-    /// that the sandbox has dropped.
+    /// Lets the program keep `CAP_SETPCAP`, which libvirt needs to start QEMU. This cannot restore a
+    /// capability that the sandbox has dropped.
     #[must_use]
     pub(crate) fn with_setpcap(self) -> Self {
         Self { may_drop_capabilities: true, ..self }

@@ -1,5 +1,5 @@
-//! The scheduler: the resident process that starts each job when it is due, or when a note or the cluster's
-//! state calls for it.
+//! The scheduler: the resident process that starts each job when it is due, or when the cluster's state or a
+//! *note* calls for it. Notes are small documents that all hosts replicate.
 //!
 //! Each run is a separate process, so the scheduler itself never runs a job's programs. Its loop also drives
 //! the watchers for incidents, backups and scheduled drills.
@@ -23,13 +23,13 @@ use crate::job::JobLane;
 use crate::start::start;
 use crate::{Job, JobAssignment, backup, drill, jobs, load_config, notes, notify, orders, time};
 
-/// How often the scheduler checks whether a job is due. After a failover, the new host starts within this
-/// time.
+/// How often the scheduler checks whether a job is due. After a failover, the workload's new host starts its
+/// jobs within this time.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the notes of the members are compared while the members stay the same.
 const NOTE_SYNC_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Runs until the process is ended.
+/// Runs the scheduler until the process is killed.
 pub(crate) fn run() -> Result<(), String> {
     let lock = become_scheduler().map_err(|error| error.to_string())?;
     let Some(_held_lock) = lock else {
@@ -97,8 +97,8 @@ fn spawn_wake_sources(wake_receiver: mpsc::Receiver<()>) -> mpsc::Receiver<WakeR
 struct JobStarter {
     last_started_at: BTreeMap<String, Instant>,
     first_seen_at: BTreeMap<String, Instant>,
-    /// Runs that have not ended. Their locks are not enough, because a run that has just started has none
-    /// yet.
+    /// The jobs whose run has been started and has not ended. Checking a job's lock is not enough, because a
+    /// run that has just started has not taken the lock yet.
     unfinished_runs: BTreeSet<String>,
     end_sender: mpsc::Sender<String>,
     end_receiver: mpsc::Receiver<String>,
@@ -198,10 +198,11 @@ impl JobStarter {
             }
         }
 
-        let known_for =
+        let time_since_first_seen =
             self.first_seen_at.entry(job.name().to_owned()).or_insert_with(Instant::now).elapsed();
         // A first backup does not wait for its time of day.
-        let first_run_wait = if matches!(job.lane(), JobLane::BackupTo(_)) { None } else { Some(known_for) };
+        let first_run_wait =
+            if matches!(job.lane(), JobLane::BackupTo(_)) { None } else { Some(time_since_first_seen) };
         let schedule = match job.times_of_day() {
             Some(times) => JobSchedule::AtTimes { times, zone: &zone, first_run_wait },
             None => JobSchedule::Every(job.interval()),
@@ -255,7 +256,7 @@ struct NoteSync {
 }
 
 impl NoteSync {
-    /// Syncs the notes if that is due, and returns a status that includes their heads.
+    /// Syncs the notes if that is due, and returns a status that includes their latest versions.
     fn sync_and_read_status(&mut self) -> Result<Status, String> {
         let current = status()?;
         let incarnations: Vec<_> =

@@ -16,16 +16,16 @@ use crate::with_path;
 
 /// Where systemd looks for the credential of a service.
 pub(crate) const CREDENTIALS_FOLDER: &str = "/etc/credstore";
-/// Where the running agent's credentials are visible: to a job in palisade-job@.service, and to a command run
-/// by root.
+/// The folders in which the running agent's credentials are visible. The first is for jobs in
+/// palisade-job@.service, and the second for commands that root runs.
 const AGENT_CREDENTIAL_FOLDERS: [&str; 2] =
     ["/run/palisade/credentials", "/run/credentials/palisade.service"];
 /// SAFE-12: the size of a secret is bounded. A login for object storage with its certificate takes a tenth of
 /// this.
 const MAX_SECRET_BYTES: u64 = 64 * 1024;
 
-/// Reads the files of secrets. The function maps a configured path to the file that is actually read, so that
-/// `palisade push` can check a new file before it replaces the current one.
+/// Reads the files of secrets. The wrapped function maps a configured path to the file that is actually read,
+/// so that `palisade push` can check a new file before it replaces the current one.
 #[derive(Clone, Copy)]
 pub struct SecretFiles(pub fn(&Path) -> PathBuf);
 

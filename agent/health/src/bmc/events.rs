@@ -1,8 +1,8 @@
 //! Reads the new entries of the BMC's system event log (SEL) through IPMI. Many servers report a memory error
 //! only there, and not through a sensor. Section numbers refer to the IPMI 2.0 specification.
 //!
-//! The position in the log is remembered as the last entry that was read, because the BMC's clock is often not
-//! set. The very first reading starts at the end of the log, because older entries may be years old.
+//! The position in the log is remembered as the last entry that was read, because the BMC's clock is often
+//! not set. The very first reading starts at the end of the log, because older entries may be years old.
 
 pub(super) mod meaning;
 #[cfg(test)]
@@ -20,7 +20,7 @@ use meaning::EventKind;
 const GET_SEL_ENTRY: u8 = 0x43;
 const FIRST_ENTRY_ID: u16 = 0;
 const LAST_ENTRY_ID: u16 = 0xffff;
-/// Bounds the work of one round (SAFE-12). The next round continues where this one stopped.
+/// Bounds the work of one round of health checks (SAFE-12). The next round continues where this one stopped.
 const MAX_ENTRIES_PER_ROUND: usize = 256;
 /// How many lower IDs are searched for a renumbered entry, which bounds the work of a round (SAFE-12).
 const MAX_RENUMBERING_DISTANCE: u16 = 64;
@@ -30,7 +30,7 @@ const SYSTEM_EVENT: u8 = 0x02;
 const FIRST_TYPE_WITHOUT_TIME: u8 = 0xe0;
 /// Timestamps up to this value count from the start of the BMC, because its clock is not set (37.1).
 const UNSET_CLOCK_MAX: u32 = 0x2000_0000;
-/// The bytes of an entry (32.1).
+/// The size of an entry (32.1).
 const ENTRY_BYTES: u64 = 16;
 /// From this percentage on, a log counts as full.
 const FULL_PERCENT: u64 = 90;
@@ -50,20 +50,23 @@ pub(super) struct LogInfo {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct EventLogCursor {
+    /// Whether the log has ever been read.
     has_begun: bool,
     /// The last entry that was read.
     newest: Option<Entry>,
-    /// The first entry of the log at that time.
+    /// The first entry of the log when `newest` was read.
     oldest: Option<Entry>,
     /// Whether entries were left for the next round.
     has_unread_entries: bool,
-    /// If `newest` vanishes, the log is read again from its beginning. Entries up to this time then count as old.
+    /// If `newest` disappears, the log is read again from its beginning. Entries with a timestamp up to this
+    /// one are then skipped as already seen.
     known_until: u32,
-    /// While the log is read again, entries below this ID also count as old.
+    /// While the log is read again from its beginning, entries with an ID below this one are also skipped.
     known_below_id: u16,
     /// Whether the full log has been seen to overwrite its oldest entry.
     is_circular: bool,
-    /// The last entry of each kind that matters. Clearing the log does not end its finding.
+    /// The latest entry of each kind that indicates a hardware problem. These are kept here, so that clearing
+    /// the log does not clear their alarms.
     events: Vec<Entry>,
 }
 
@@ -76,7 +79,8 @@ impl EventLogCursor {
         !self.has_unread_entries
     }
 
-    /// Reads the new entries. Returns a part for the log itself, and one for each finding.
+    /// Reads the new entries. Returns one reading for the log itself, and one for each hardware problem found
+    /// in it.
     pub(super) fn read(
         &mut self,
         send: IpmiTransport<'_>,
@@ -129,7 +133,8 @@ impl EventLogCursor {
         Ok(())
     }
 
-    /// Returns the ID of the entry that follows `newest`, or [`FIRST_ENTRY_ID`] if `newest` is gone from the log.
+    /// Returns the ID of the entry that follows `newest`, or [`FIRST_ENTRY_ID`] if `newest` is gone from the
+    /// log.
     fn find_next_id(
         &mut self,
         send: IpmiTransport<'_>,
@@ -172,11 +177,14 @@ impl EventLogCursor {
     /// Whether the log is full and discards new events. IPMI does not say whether a log is circular, and a
     /// circular log is always full, so further evidence is needed.
     fn drops_events(&self, info: LogInfo) -> bool {
-        let has_lost_its_start = self
+        let has_overwritten_first_entry = self
             .oldest
             .is_some_and(|oldest| oldest.id() > 1 && oldest.kind() != Some(EventKind::LOG_CLEARED));
-        let has_stopped = self.newest.is_some_and(|newest| newest.kind() == Some(EventKind::LOG_FULL));
-        info.is_full() && !self.is_circular && (has_stopped || (info.has_overflowed && !has_lost_its_start))
+        let ends_with_log_full_event =
+            self.newest.is_some_and(|newest| newest.kind() == Some(EventKind::LOG_FULL));
+        info.is_full()
+            && !self.is_circular
+            && (ends_with_log_full_event || (info.has_overflowed && !has_overwritten_first_entry))
     }
 }
 

@@ -14,7 +14,7 @@ use super::{BmcPart, HostCheckError, PartGroup, PartHealth, PartReading, SensorR
 /// Bounds the requests of one reading (SAFE-12). A service needs about a second for each.
 const MAX_RESOURCES: usize = 48;
 
-/// Up to this temperature in °C, an alarm is not about heat.
+/// An alarm at or below this temperature, in °C, means that the part is too cold rather than too hot.
 const COLD_MAX: f64 = 25.0;
 /// A service may still rate a temperature as critical when it has fallen this many °C below the limit.
 const HYSTERESIS_MAX: f64 = 10.0;
@@ -52,7 +52,7 @@ struct ServiceReader<'a> {
     parts: Vec<BmcPart>,
 }
 
-/// `system_path` is the path of this host's ComputerSystem.
+/// Reads all parts of the host whose `ComputerSystem` resource is at `system_path`.
 pub(super) fn read(system_path: &str, get: GetResource<'_>) -> Result<Vec<BmcPart>, HostCheckError> {
     let system = get(system_path)?.unwrap_or_default();
     let mut service = ServiceReader { get, requests_left: MAX_RESOURCES, parts: Vec::new() };
@@ -66,15 +66,16 @@ pub(super) fn read(system_path: &str, get: GetResource<'_>) -> Result<Vec<BmcPar
         service.add(PartKind::Storage, &format!("the storage {}", name(&storage)), &storage);
     }
     // On some servers, the system's own status is the only sign of a failed vendor-specific part.
-    let is_explained = service.parts.iter().any(|known| known.reading.state.is_finding());
-    if !is_explained {
+    let has_other_finding = service.parts.iter().any(|known| known.reading.state.is_finding());
+    if !has_other_finding {
         service.add(PartKind::System, "the server", &system);
     }
     Ok(service.parts)
 }
 
 impl ServiceReader<'_> {
-    /// Since 2020, a service may offer `PowerSubsystem` and `ThermalSubsystem` instead of `Power` and `Thermal`.
+    /// Reads the power supplies and voltages. Since 2020, a service may offer `PowerSubsystem` instead of
+    /// `Power`.
     fn read_power(&mut self, chassis: &Value) -> Result<(), HostCheckError> {
         let power = self.follow(field(chassis, "Power"))?;
         if power.is_null() {
@@ -89,6 +90,8 @@ impl ServiceReader<'_> {
         Ok(())
     }
 
+    /// Reads the fans and temperatures. Since 2020, a service may offer `ThermalSubsystem` instead of
+    /// `Thermal`.
     fn read_cooling(&mut self, chassis: &Value) -> Result<(), HostCheckError> {
         let thermal = self.follow(field(chassis, "Thermal"))?;
         if thermal.is_null() {
@@ -202,7 +205,8 @@ fn measured_value(kind: PartKind, part: &Value) -> (Option<f64>, &'static str) {
     }
 }
 
-/// Returns `None` if the part is absent, and its absence does not matter.
+/// Derives the state of a part from its resource. Returns `None` if the part is absent, and its absence does
+/// not matter.
 fn judge_part(kind: PartKind, name: &str, part: &Value) -> Option<BmcPart> {
     let status = field(part, "Status");
     let state = field(status, "State").as_str().unwrap_or_default().to_lowercase();
@@ -255,7 +259,8 @@ fn with_alarm(reading: PartReading, kind: PartKind, value: Option<f64>, is_criti
             let is_hot = kind == PartKind::Temperature && value.is_some_and(|degrees| degrees > COLD_MAX);
             let limit = if is_hot { CrossedLimit::UpperTemperature } else { CrossedLimit::Unspecified };
             let reading = with_crossed_limit(reading, kind == PartKind::Fan, limit, is_critical);
-            // A failed probe may drain the host, which a sensor without a reading must not cause.
+            // A failure of the `bmc` probe may move all workloads off this host. A sensor that has no reading
+            // must not cause that.
             return PartReading { fails_bmc_probe: is_critical && value.is_some(), ..reading };
         }
         PartKind::Memory if is_critical => {
@@ -272,7 +277,8 @@ fn with_alarm(reading: PartReading, kind: PartKind, value: Option<f64>, is_criti
     reading.with_lost_redundancy(matches!(kind, PartKind::Redundancy(_))).with_finding(state, "", &message)
 }
 
-/// Whether the alarm of a sensor is about the sensor itself. OpenBMC rates a sensor as critical if it cannot read it.
+/// Whether the alarm of a sensor is about the sensor itself. OpenBMC rates a sensor as critical if it cannot
+/// read it.
 fn is_sensor_broken(
     kind: PartKind,
     part: &Value,

@@ -1,7 +1,8 @@
 //! Reads the new entries of the BMC's event log through Redfish (DSP0268, "LogService" and "LogEntry").
 //!
-//! Services list their entries from the oldest or from the newest, in pages, and some list only links. So each reading walks back from the
-//! newest entry until it meets a known one. The very first reading starts at the end of the log.
+//! Services list their entries in pages, either oldest first or newest first, and some list only links to the
+//! entries. So each reading walks back from the newest entry until it meets a known one. The very first
+//! reading starts at the end of the log.
 
 mod meaning;
 #[cfg(test)]
@@ -17,18 +18,20 @@ use super::events::{is_full, log_part};
 use super::redfish::{GetResource, entries, field};
 use super::{BmcPart, HostCheckError, PartGroup, PartReading, SensorRole};
 
-/// The names of the log with the hardware's events, the most specific first: those of HPE, Lenovo, Dell and others, Supermicro, and OpenBMC.
+/// The names of the log with the hardware's events, the most specific first: those of HPE, Lenovo, Dell and
+/// others, Supermicro, and OpenBMC.
 const LOG_NAMES: [&str; 8] =
     ["iml", "platformlog", "standardlog", "sel", "log1", "eventlog", "systemlog", "log"];
 /// Bounds on the requests of one reading (SAFE-12): for pages, and for entries that are listed only as links.
 const MAX_PAGES: usize = 32;
 const MAX_LINKS: usize = 32;
-/// The position is remembered as several entries, because an operator may delete the newest ones.
+/// The position in the log is remembered as up to this many entries (*marks*), because an operator may delete
+/// the newest ones.
 const MAX_MARKS: usize = 4;
-/// How many rounds skip the log after a failure, and after a search that has found no log.
-const PAUSE_AFTER_FAILURE: u32 = 5;
-const PAUSE_WITHOUT_LOG: u32 = 120;
-/// An earlier `Created` comes from a clock that is not set.
+/// For how many rounds of health checks the log is skipped after a failure, and after no log was found.
+const SKIPPED_ROUNDS_AFTER_FAILURE: u32 = 5;
+const SKIPPED_ROUNDS_WITHOUT_LOG: u32 = 120;
+/// A `Created` timestamp before this year comes from a clock that is not set.
 const FIRST_VALID_YEAR: &str = "2010";
 
 /// The state of the log reader, which is kept until the next reboot.
@@ -59,11 +62,12 @@ pub(super) struct LogPosition {
     page_path: String,
     /// The last entries that were read, the newest first.
     marks: Vec<EntryMark>,
-    /// The last finding of each kind. Clearing the log does not end it.
+    /// The latest hardware problem of each kind. These are kept here, so that clearing the log does not clear
+    /// their alarms.
     findings: Vec<PartReading>,
 }
 
-/// Identifies an entry, also after a cleared log has used its id again.
+/// Identifies an entry, even if its ID is reused after the log has been cleared.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct EntryMark {
     id: String,
@@ -86,8 +90,9 @@ impl RedfishLog {
         self.failure.is_none()
     }
 
-    /// Returns a part for the log itself, and one for each finding. A failure is reported as a part, so that it
-    /// does not discard the sensor readings.
+    /// Reads the new entries. Returns one reading for the log itself, and one for each hardware problem
+    /// (*finding*) in it. A failure to read the log is returned as a reading too, so that the caller keeps
+    /// its sensor readings.
     pub(super) fn read(&mut self, system_path: &str, get: GetResource<'_>) -> Vec<BmcPart> {
         let mut parts = Vec::new();
         if self.paused_rounds > 0 {
@@ -96,11 +101,11 @@ impl RedfishLog {
             self.failure = None;
             match self.read_log(system_path, get) {
                 Ok(Some(log)) => parts.push(log),
-                Ok(None) => self.paused_rounds = PAUSE_WITHOUT_LOG,
+                Ok(None) => self.paused_rounds = SKIPPED_ROUNDS_WITHOUT_LOG,
                 Err(error) => {
                     self.failure = Some(format!("the BMC's event log: {}", error.reason));
                     self.service = None;
-                    self.paused_rounds = PAUSE_AFTER_FAILURE;
+                    self.paused_rounds = SKIPPED_ROUNDS_AFTER_FAILURE;
                 }
             }
         }
@@ -143,14 +148,15 @@ impl RedfishLog {
 impl LogPosition {
     /// Fetches the pages from the known position to the newest entry.
     fn list(&self, get: GetResource<'_>, is_first_reading: bool) -> Result<Listing, HostCheckError> {
-        let has_position = |page: &Value| {
+        let contains_newest_mark = |page: &Value| {
             self.marks.first().is_some_and(|mark| members(page).any(|entry| id_of(entry) == mark.id))
         };
-        // A long log that begins with its oldest entry is read from its last page, as long as the position is there.
+        // If the log is listed oldest first, start at the page that was last at the previous reading,
+        // provided that it still has the newest known entry.
         let mut path = self.page_path.clone();
         let mut last_page = None;
         if !path.is_empty() && path != self.entries_path {
-            last_page = get(&path).ok().flatten().filter(has_position);
+            last_page = get(&path).ok().flatten().filter(contains_newest_mark);
         }
         let is_from_last_page = last_page.is_some();
         let mut page = match last_page {
@@ -166,7 +172,7 @@ impl LogPosition {
         for pages in 1.. {
             listed.extend(members(&page).cloned());
             let has_enough =
-                is_newest_first && (is_first_reading || has_position(&page) || pages == MAX_PAGES);
+                is_newest_first && (is_first_reading || contains_newest_mark(&page) || pages == MAX_PAGES);
             // Some services link to a further page from each page, even from an empty one.
             let is_last =
                 members(&page).next().is_none() || total.is_some_and(|total| listed.len() as u64 >= total);
@@ -191,7 +197,8 @@ impl LogPosition {
         Ok(Listing { total: total.unwrap_or(listed.len() as u64), newest_first: listed, page_path: path })
     }
 
-    /// Takes the findings of the entries that are newer than the position, and moves the position to the end.
+    /// Records the findings of the entries that are newer than the position, and moves the position to the
+    /// end.
     fn advance(
         &mut self,
         listing: Listing,
@@ -201,7 +208,7 @@ impl LogPosition {
         let limit = if is_first_reading { MAX_MARKS } else { usize::MAX };
         let mut new_entries = Vec::new();
         let mut links_left = MAX_LINKS;
-        let mut has_met_mark = false;
+        let mut has_reached_mark = false;
         for mut entry in listing.newest_first.into_iter().take(limit) {
             let is_only_link = field(&entry, "Id").is_null() && field(&entry, "Message").is_null();
             if is_only_link && let Some(path) = link(&entry) {
@@ -211,14 +218,14 @@ impl LogPosition {
                 links_left -= 1;
                 entry = get_required(get, path)?;
             }
-            has_met_mark = self.marks.contains(&EntryMark::from_entry(&entry));
-            if has_met_mark {
+            has_reached_mark = self.marks.contains(&EntryMark::from_entry(&entry));
+            if has_reached_mark {
                 break;
             }
             new_entries.push(entry);
         }
         let marks: Vec<EntryMark> = new_entries.iter().take(MAX_MARKS).map(EntryMark::from_entry).collect();
-        if !has_met_mark
+        if !has_reached_mark
             && let Some(index) = new_entries.iter().position(|entry| self.is_renumbered_mark(entry))
         {
             new_entries.truncate(index);
@@ -235,7 +242,8 @@ impl LogPosition {
         Ok(())
     }
 
-    /// Some circular logs renumber their entries whenever they drop the oldest one.
+    /// Whether `entry` has been read before under another ID. Some circular logs renumber their entries
+    /// whenever they drop the oldest one.
     fn is_renumbered_mark(&self, entry: &Value) -> bool {
         let EntryMark { created, message, repeats, .. } = EntryMark::from_entry(entry);
         created.as_str() >= FIRST_VALID_YEAR
@@ -257,7 +265,8 @@ impl EntryMark {
     }
 }
 
-/// Looks among the logs of the system, and then among those of its BMC.
+/// Finds the log with the hardware events. The logs of the system are preferred to those of its BMC with the
+/// same name.
 fn find_service(system_path: &str, get: GetResource<'_>) -> Result<Option<LogService>, HostCheckError> {
     let system = get(system_path)?.unwrap_or_default();
     let manager = entries(field(field(&system, "Links"), "ManagedBy")).next().unwrap_or(&Value::Null);
@@ -267,7 +276,7 @@ fn find_service(system_path: &str, get: GetResource<'_>) -> Result<Option<LogSer
         logs.extend(members(&follow(get, field(owner, "LogServices"))?).cloned());
     }
     for name in LOG_NAMES {
-        // One log of the system, and one of the BMC.
+        // The name can occur twice: once for the system, and once for the BMC.
         for log in logs.iter().filter(|log| id_of(log).eq_ignore_ascii_case(name)).take(2) {
             let log = follow(get, log)?;
             let Some(entries_path) = link(field(&log, "Entries")) else { continue };
@@ -283,21 +292,22 @@ fn find_service(system_path: &str, get: GetResource<'_>) -> Result<Option<LogSer
     Ok(None)
 }
 
-/// Whether a page begins with its newest entry. The ids decide if they are numbers, because a clock can go back.
+/// Whether a page begins with its newest entry. The ids decide if they are numbers, because a clock can go
+/// back.
 fn is_descending(page: &Value) -> bool {
-    let mut balance = 0;
+    let mut descending_minus_ascending = 0;
     for (entry, next) in members(page).zip(members(page).skip(1)) {
         let order = match (id_of(entry).parse::<u64>(), id_of(next).parse::<u64>()) {
             (Ok(id), Ok(next_id)) => id.cmp(&next_id),
             _ => text(entry, "Created").cmp(text(next, "Created")),
         };
-        balance += match order {
+        descending_minus_ascending += match order {
             Ordering::Greater => 1,
             Ordering::Equal => 0,
             Ordering::Less => -1,
         };
     }
-    balance > 0
+    descending_minus_ascending > 0
 }
 
 fn members(collection: &Value) -> impl Iterator<Item = &Value> {
@@ -314,7 +324,8 @@ fn hpe_field<'a>(entry: &'a Value, name: &str) -> &'a Value {
     field(field(oem, vendor), name)
 }
 
-/// HPE counts a repeated event in its existing entry.
+/// Returns how often the event has recurred. HPE increments a counter in the existing entry instead of adding
+/// a new one.
 fn repeat_count(entry: &Value) -> u64 {
     hpe_field(entry, "Count").as_u64().unwrap_or(0).saturating_sub(1)
 }

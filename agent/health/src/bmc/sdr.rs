@@ -1,8 +1,8 @@
 //! Reads and parses a BMC's sensor data records (SDRs), which describe its sensors.
 //!
-//! The parser of ipmi-rs is not used, because it reads past the end of a short record. Numbers refer to IPMI 2.0:
-//! see 33 "SDR Repository", 43.1 "Full Sensor Record", 43.2 "Compact Sensor Record", and 36.3 "Sensor Reading
-//! Conversion Formula".
+//! The parser of ipmi-rs is not used, because it reads past the end of a short record. Numbers refer to IPMI
+//! 2.0: see 33 "SDR Repository", 43.1 "Full Sensor Record", 43.2 "Compact Sensor Record", and 36.3 "Sensor
+//! Reading Conversion Formula".
 
 use ipmi_rs_core::connection::{Message, NetFn};
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,8 @@ const HEADER_BYTES: u8 = 5;
 // Record types.
 const FULL: u8 = 0x01;
 const COMPACT: u8 = 0x02;
-/// The address of the BMC. The sensors of the BIOS reuse its numbers, and cannot be read.
+/// The address of the BMC. Sensors with another owner, such as the BIOS, cannot be read, and their numbers
+/// may collide with those of the BMC.
 const BMC_ADDRESS: u8 = 0x20;
 /// The bit for the upper critical threshold in the mask of readable thresholds.
 const UPPER_CRITICAL: u8 = 1 << 4;
@@ -67,7 +68,7 @@ pub(super) struct SensorRecord {
     conversion: Option<LinearConversion>,
 }
 
-/// y = (m x + b 10^b_exponent) 10^exponent.
+/// Converts a raw reading `x` to `(m * x + b * 10^b_exponent) * 10^exponent`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct LinearConversion {
     format: RawFormat,
@@ -116,12 +117,12 @@ impl SdrRepository {
 struct RecordReader<'a> {
     send: IpmiTransport<'a>,
     reservation: [u8; 2],
-    reservations: usize,
+    reservation_count: usize,
 }
 
 impl RecordReader<'_> {
     fn reserve(&mut self) -> Result<(), HostCheckError> {
-        self.reservations += 1;
+        self.reservation_count += 1;
         let reservation =
             request_data(self.send, &Message::new_request(NetFn::Storage, RESERVE_SDR, Vec::new()))?;
         self.reservation = *reservation.first_chunk().ok_or_else(invalid_response)?;
@@ -139,7 +140,7 @@ impl RecordReader<'_> {
         loop {
             let request = [self.reservation, record.to_le_bytes(), [offset, length]].concat();
             match (self.send)(&Message::new_request(NetFn::Storage, GET_SDR, request), 0)? {
-                IpmiResponse::Refused(RESERVATION_CANCELLED) if self.reservations < MAX_RESERVATIONS => {
+                IpmiResponse::Refused(RESERVATION_CANCELLED) if self.reservation_count < MAX_RESERVATIONS => {
                     self.reserve()?
                 }
                 IpmiResponse::Refused(_) => return Ok(None),
@@ -156,7 +157,7 @@ impl RecordReader<'_> {
 
 fn read_records(send: IpmiTransport<'_>) -> Result<Vec<Vec<u8>>, HostCheckError> {
     const LAST_RECORD_ID: u16 = 0xffff;
-    let mut reader = RecordReader { send, reservation: [0; 2], reservations: 0 };
+    let mut reader = RecordReader { send, reservation: [0; 2], reservation_count: 0 };
     reader.reserve()?;
 
     let mut records = Vec::new();
@@ -216,7 +217,8 @@ impl SensorRecord {
         (0..sensor_count).map(nth_sensor).collect()
     }
 
-    /// Parses the first sensor of a record. The indexes are the byte numbers of tables 43-1 and 43-2, minus one.
+    /// Parses the first sensor of a record. The indexes are the byte numbers of tables 43-1 and 43-2, minus
+    /// one.
     fn parse_first(record: &[u8]) -> Option<Self> {
         let byte = |index: usize| record.get(index).copied();
         let is_full = byte(3)? == FULL;
@@ -334,7 +336,8 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// A temperature of a processor: y = x / 2 - 10, critical from 95 °C on.
+    /// The record of a processor temperature sensor. A raw reading `x` means `x / 2 - 10` °C, and 95 °C is
+    /// critical.
     pub(in super::super) const RECORD: [u8; 56] = [
         1, 0, 0x51, 1, 51, 0x20, 0, 7, 3, 1, 0x7f, 0x68, 1, 1, 0, 0, 0, 0, 0x3f, 0x3f, 0, 1, 0, 0, 5, 0,
         0x9c, 0xc0, 0, 0xf0, 0, 0, 0, 0, 255, 0, 230, 210, 190, 0, 0, 0, 2, 2, 0, 0, 0, 0xc8, b'C', b'P',
@@ -343,30 +346,31 @@ pub(super) mod tests {
 
     #[test]
     fn a_record_gives_the_name_unit_and_conversion() {
-        let with = |changes: &[(usize, u8)]| {
+        let parse_modified = |changes: &[(usize, u8)]| {
             let mut record = RECORD;
             for (index, byte) in changes {
                 record[*index] = *byte;
             }
             SensorRecord::parse(&record).pop()
         };
-        let sensor = with(&[]).unwrap();
+        let sensor = parse_modified(&[]).unwrap();
         assert_eq!((sensor.name.as_str(), sensor.number, sensor.unit()), ("CPU Temp", 7, "°C"));
         assert_eq!((sensor.convert_raw(0), sensor.convert_raw(100)), (Some(-10.0), Some(40.0)));
         assert_eq!(sensor.upper_critical(), Some(95.0));
-        // Two's and ones' complement; a curve; a percentage; no readable threshold.
-        assert_eq!(with(&[(20, 0x80)]).unwrap().convert_raw(0xfe), Some(-11.0));
-        assert_eq!(with(&[(20, 0x40)]).unwrap().convert_raw(0xfe), Some(-10.5));
-        assert_eq!(with(&[(23, 1)]).unwrap().convert_raw(9), None);
-        assert_eq!(with(&[(20, 0x01)]).unwrap().unit(), "%");
-        assert_eq!(with(&[(18, 0)]).unwrap().upper_critical(), None);
+        // The cases are two's complement, ones' complement, a non-linear sensor, a percentage, and no
+        // readable threshold.
+        assert_eq!(parse_modified(&[(20, 0x80)]).unwrap().convert_raw(0xfe), Some(-11.0));
+        assert_eq!(parse_modified(&[(20, 0x40)]).unwrap().convert_raw(0xfe), Some(-10.5));
+        assert_eq!(parse_modified(&[(23, 1)]).unwrap().convert_raw(9), None);
+        assert_eq!(parse_modified(&[(20, 0x01)]).unwrap().unit(), "%");
+        assert_eq!(parse_modified(&[(18, 0)]).unwrap().upper_critical(), None);
         // The tenth bit of M is a sign.
-        assert_eq!(with(&[(24, 0xff), (25, 0xc0)]).unwrap().convert_raw(100), Some(-20.0));
+        assert_eq!(parse_modified(&[(24, 0xff), (25, 0xc0)]).unwrap().convert_raw(100), Some(-20.0));
         // A sensor of another controller, a sensor of the BIOS, and another type of record.
         for other in [(5, 0x2c), (5, 0xb1), (3, 3)] {
-            assert_eq!(with(&[other]), None, "{other:?}");
+            assert_eq!(parse_modified(&[other]), None, "{other:?}");
         }
-        assert_eq!(with(&[(47, 0x08)]).unwrap().name, "sensor 7", "packed in another way");
+        assert_eq!(parse_modified(&[(47, 0x08)]).unwrap().name, "sensor 7", "packed in another way");
     }
 
     proptest! {

@@ -35,13 +35,13 @@ const BATTERY: u8 = 0x29;
 const IN_CRITICAL_ARRAY: u8 = 5;
 const IN_FAILED_ARRAY: u8 = 6;
 const REBUILDING: u8 = 7;
-/// The offset of a redundancy that has too few working parts to do its job.
+/// The state offset by which a redundancy sensor reports that too few parts are working.
 const TOO_FEW_PARTS: u8 = 5;
 
 pub(super) const MAY_CRASH_WARNING: &str = "The host may crash at any moment";
 pub(super) const TOO_HOT: &str = "The host may switch itself off";
 
-/// For each state that is a finding: its offset, its severity and its description.
+/// For each sensor state that indicates a problem: its offset, its severity and its description.
 type Meanings = &'static [(u8, PartHealth, &'static str)];
 
 fn meanings(sensor_type: u8, reading_type: u8) -> Meanings {
@@ -199,13 +199,14 @@ fn judge_threshold_sensor(sensor: &SensorRecord, raw: u8, crossed: u16) -> BmcPa
     BmcPart { reading: part, role: SensorRole::Plain }
 }
 
-/// Whether a limit is crossed by a reading that a working sensor cannot have.
+/// Whether the sensor reports a crossed threshold with a reading that no working sensor could produce.
 fn is_threshold_sensor_broken(sensor: &SensorRecord, raw: u8, is_below: bool, is_above: bool) -> bool {
     if is_below && is_above {
         return true;
     }
     let value = sensor.convert_raw(raw);
-    // A chip that does not answer reads as all ones. As a signed number, that is a valid margin just below a limit.
+    // A chip that does not answer reads as all ones. But for a signed sensor, all ones is a small negative
+    // number, which is a valid reading.
     let is_full_scale = raw == u8::MAX && value.is_none_or(|value| value > 0.0);
     if is_above && is_full_scale && sensor.sensor_type != FAN {
         return true;
@@ -218,7 +219,8 @@ fn is_threshold_sensor_broken(sensor: &SensorRecord, raw: u8, is_below: bool, is
     }
 }
 
-/// Reports a sensor whose alarm cannot be true. Nothing is known about the part behind it, so no workload moves for it.
+/// Reports a sensor whose alarm cannot be true. Nothing is known about the part behind it, so the warning
+/// does not make workloads move to another host.
 pub(super) fn with_broken_sensor(part: PartReading, value: Option<f64>, unit: &str) -> PartReading {
     let (value, symptom) = match value {
         Some(value) => {
@@ -235,7 +237,8 @@ pub(super) fn with_broken_sensor(part: PartReading, value: Option<f64>, unit: &s
     )
 }
 
-/// Sets the displayed value of a part, and records it as a metric. `critical` is the upper critical threshold.
+/// Sets the displayed value of a part, and records it as a metric. `critical` is the upper critical
+/// threshold.
 pub(super) fn with_value(
     part: PartReading,
     value: Option<f64>,
@@ -288,7 +291,7 @@ pub(super) fn with_crossed_limit(
 }
 
 fn judge_discrete_sensor(sensor: &SensorRecord, states: u16) -> Option<BmcPart> {
-    // No part is in its first eight states at once. A chip that does not answer reads as all ones.
+    // A chip that does not answer reads as all ones. No real part has all of the first eight states at once.
     if states & 0xff == 0xff {
         let reading = with_broken_sensor(healthy_part(sensor, &label(sensor), ""), None, "");
         let role = if is_power_supply(sensor) { SensorRole::PowerSupply } else { SensorRole::Plain };
@@ -359,7 +362,8 @@ fn describe_consequence(sensor: &SensorRecord, state: PartHealth) -> String {
     }
 }
 
-/// Builds a recognisable name, such as "power supply 2 (PS2 Status)". Some vendors call every sensor "Status".
+/// Builds a recognisable name, such as "power supply 2 (PS2 Status)". Some vendors call every sensor
+/// "Status".
 fn label(sensor: &SensorRecord) -> String {
     let name = &sensor.name;
     let digits = name.split(|c: char| !c.is_ascii_digit()).find(|digits| !digits.is_empty());

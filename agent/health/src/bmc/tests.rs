@@ -7,14 +7,14 @@ use serde_json::{Value, json};
 use super::sdr::tests::RECORD;
 use super::*;
 
-/// Name, type of sensor, type of reading, and the bits of its states.
+/// A sensor's name, sensor type, reading type and state bits.
 type Sensor = (&'static str, u8, u8, u16);
 /// A value of the states which means that the sensor has no reading.
 const NO_READING: u16 = u16::MAX;
 
 #[derive(Default)]
 struct FakeBmc {
-    /// Each record with the answer to a reading.
+    /// The record of each sensor, and the BMC's response when that sensor is read.
     sensors: Vec<(Vec<u8>, Vec<u8>)>,
     log: Vec<[u8; 16]>,
     cache: BmcCache,
@@ -210,17 +210,20 @@ fn healthy_servers_of_eight_vendors_raise_no_alarm() {
 #[test]
 fn each_fault_has_one_alarm_with_its_consequence() {
     let first = ("PS1 Status", 8, 0x6f, 1);
-    let lost = ("PS Redundancy", 8, 0x0b, 2);
+    let lost_redundancy = ("PS Redundancy", 8, 0x0b, 2);
     let faults: [(&[Sensor], &str); 10] = [
         (
-            &[first, ("PS2 Status", 8, 0x6f, 3), lost],
+            &[first, ("PS2 Status", 8, 0x6f, 3), lost_redundancy],
             "fault: power supply 2 (PS2 Status) has failed. The host has no spare supply",
         ),
         (
             &[first, ("Status", 8, 0x6f, 9), ("Status", 8, 0x6f, 1)],
             "fault: power supply 2 (Status) has no input power",
         ),
-        (&[first, lost], "fault: PS Redundancy has lost its redundancy. The host has no spare supply"),
+        (
+            &[first, lost_redundancy],
+            "fault: PS Redundancy has lost its redundancy. The host has no spare supply",
+        ),
         (
             &[("DIMM A1", 0x0c, 0x6f, 0x42)],
             "failing: memory DIMM A1 has had an uncorrectable error. The host may crash at any moment",
@@ -255,7 +258,7 @@ fn a_supply_that_is_pulled_out_raises_an_alarm() {
 }
 
 #[test]
-fn a_sensor_that_falls_silent_is_not_checked() {
+fn sensor_that_loses_its_reading_is_reported_as_not_checked() {
     let mut bmc = FakeBmc::with(&[("PS1", 8, 0x6f, 1), ("FAN1", 4, 1, 0xc3), ("FAN2", 4, 1, NO_READING)]);
     bmc.read();
     bmc.set(&[("PS1", 8, 0x6f, NO_READING), ("FAN1", 4, 1, NO_READING), ("FAN2", 4, 1, NO_READING)]);
@@ -270,14 +273,14 @@ fn one_record_can_describe_many_drives() {
 }
 
 #[test]
-fn only_an_event_since_the_first_reading_counts() {
+fn events_from_before_the_first_reading_are_ignored() {
     let mut bmc = FakeBmc::default();
     let failing = |bmc: &mut FakeBmc| {
         bmc.read().iter().filter(|reading| reading.state == PartHealth::HostFailing).count()
     };
     bmc.log(0x0c, 0x6f, 1, 1);
     assert_eq!([failing(&mut bmc), failing(&mut bmc)], [0, 0]);
-    // A corrected error, the end of a state, and a supply.
+    // None of these endangers the host: a corrected error, a deassertion, and a power supply failure.
     for (kind, reading_type, offset) in [(0x0c, 0x6f, 0), (0x0c, 0xef, 1), (8, 0x6f, 1)] {
         bmc.log(kind, reading_type, offset, 2);
     }
@@ -292,7 +295,7 @@ fn only_an_event_since_the_first_reading_counts() {
 }
 
 #[test]
-fn the_last_sessions_are_left_to_the_fences() {
+fn last_free_sessions_are_reserved_for_fencing() {
     for (possible, active, is_read) in [(4, 2, true), (4, 3, false), (1, 1, false), (0, 1, true)] {
         assert_eq!(
             require_spare_sessions(&mut |_, _| Ok(IpmiResponse::Data(vec![1, possible, active]))).is_ok(),
@@ -332,13 +335,14 @@ fn thermometer(reading: Value, state: &str, health: &str) -> Value {
     thermometer
 }
 
-/// The state of a sensor, and whether a probe of kind `bmc` or the placement reacts to it.
-fn effect(reading: &PartReading) -> (PartHealth, bool) {
+/// Returns the state of a sensor, and whether it can move workloads, either by failing the `bmc` probe or by
+/// affecting their placement.
+fn state_and_may_move_workloads(reading: &PartReading) -> (PartHealth, bool) {
     (reading.state, reading.fails_bmc_probe || !reading.is_ignored_by_placement)
 }
 
 #[test]
-fn a_broken_sensor_moves_no_workload_by_redfish() {
+fn broken_redfish_sensor_does_not_move_workloads() {
     let broken = (PartHealth::Warning, false);
     let hot = (PartHealth::HostFailing, true);
     for (reading, state, expected) in [
@@ -355,17 +359,21 @@ fn a_broken_sensor_moves_no_workload_by_redfish() {
         (json!(2), "Enabled", (PartHealth::Fault, true)),
     ] {
         let thermal = json!({ "Temperatures": [thermometer(reading, state, "Critical")] });
-        assert_eq!(effect(&read_redfish(&json!({}), &Value::Null, &thermal)[0]), expected, "{thermal}");
+        assert_eq!(
+            state_and_may_move_workloads(&read_redfish(&json!({}), &Value::Null, &thermal)[0]),
+            expected,
+            "{thermal}"
+        );
     }
     let power = json!({ "Voltages": [part("12V", "UnavailableOffline", "Critical")] });
-    assert_eq!(effect(&read_redfish(&json!({}), &power, &Value::Null)[0]), broken);
+    assert_eq!(state_and_may_move_workloads(&read_redfish(&json!({}), &power, &Value::Null)[0]), broken);
     let thermal = json!({ "Fans": [part("Fan 1", "UnavailableOffline", "Critical")] });
     let fan = &read_redfish(&json!({}), &Value::Null, &thermal)[0];
     assert_eq!((fan.state, fan.fails_bmc_probe), (PartHealth::Fault, false));
 }
 
 #[test]
-fn a_broken_sensor_moves_no_workload_by_ipmi() {
+fn broken_ipmi_sensor_does_not_move_workloads() {
     let broken = (PartHealth::Warning, false);
     // The thermometer reads half of the raw value, minus 10 °C.
     for (sensor, raw, expected) in [
@@ -377,7 +385,7 @@ fn a_broken_sensor_moves_no_workload_by_ipmi() {
     ] {
         let mut bmc = FakeBmc::with(&[sensor]);
         bmc.sensors[0].1[0] = raw;
-        assert_eq!(effect(&bmc.read()[1]), expected, "{sensor:?} {raw}");
+        assert_eq!(state_and_may_move_workloads(&bmc.read()[1]), expected, "{sensor:?} {raw}");
     }
 }
 
@@ -427,7 +435,7 @@ fn the_quirks_of_healthy_redfish_services_raise_no_alarm() {
 }
 
 #[test]
-fn a_fan_that_is_pulled_out_is_not_checked_by_redfish() {
+fn removed_redfish_fan_is_reported_as_not_checked() {
     let mut seen_part_ids = BTreeSet::new();
     for (state, expected) in [("Absent", ""), ("Enabled", "fan0 ok"), ("Absent", "fan0 not checked")] {
         let parts =
@@ -437,7 +445,7 @@ fn a_fan_that_is_pulled_out_is_not_checked_by_redfish() {
 }
 
 #[test]
-fn redfish_names_each_fault_once() {
+fn redfish_reports_each_fault_once() {
     let system =
         json!({ "Status": { "Health": "Critical" }, "MemorySummary": part("", "Enabled", "Critical") });
     let power = json!({

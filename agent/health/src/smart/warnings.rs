@@ -1,27 +1,33 @@
 //! Warns about bad blocks, wear and heat on a drive that still passes its own health test.
 //!
-//! A drive fails that test very late, often only after thousands of reallocated sectors. The key of a warning
-//! contains a step number that rises as the drive gets worse, so an accepted warning returns at the next step.
+//! A drive fails that test very late, often only after thousands of reallocated sectors. An operator can
+//! accept a warning, which silences it until its key changes. So the key contains a step number that rises as
+//! the drive gets worse.
 
 use palisade_config::sample::is_plausible_temperature;
 use serde_json::Value;
 
 use super::{PartHealth, PartReading, sanitize_device_text, string_at};
 
-/// The attributes of ATA that smartd also watches by default: sectors that are pending, and those that are uncorrectable.
+/// The attributes of ATA that smartd also watches by default: sectors that are pending, and those that are
+/// uncorrectable.
 const BAD_SECTORS: [&str; 2] = ["Current_Pending_Sector", "Offline_Uncorrectable"];
-/// Drives work for years with a few replaced sectors. The next steps are at twice, four times and eight times as many, and so on.
+/// The number of reallocated sectors that causes the first warning. Drives work for years with a few of them.
+/// The warning returns each time the number doubles.
 const REALLOCATED_WARNING: u64 = 50;
-/// In percent of the rated endurance. The only further step is 100 %, at which a drive may still work.
+/// The wear that causes the first warning, in percent of the rated endurance. The warning returns once more
+/// at 100 %.
 const WEAR_WARNING: u64 = 90;
-/// In °C, for a drive that does not report its own limit. An NVMe drive also fails its health test at its limit.
+/// The temperature limits in °C for drives that do not report their own. An NVMe drive also fails its health
+/// test when it reaches its own limit.
 const HARD_DISK_HOT: u64 = 60;
 const SSD_HOT: u64 = 70;
 const NVME_HOT: u64 = 80;
 /// A reported limit below this, in °C, is treated as absent.
 const MIN_PLAUSIBLE_LIMIT: u64 = 40;
 
-/// The ATA attributes whose normalised value falls from 100 with wear, by their names in smartmontools' drivedb.h.
+/// The ATA attributes whose normalised value falls from 100 with wear, by their names in smartmontools'
+/// drivedb.h.
 const LIFE_LEFT: [&str; 7] = [
     "Media_Wearout_Indicator",
     "Wear_Leveling_Count",
@@ -52,7 +58,8 @@ pub(super) fn add_to(mut part: PartReading, subject: &str, report: &Value) -> Pa
         let message = format!("is too hot ({degrees} °C, with a limit of {limit} °C). Check its cooling");
         warnings.push(("hot".to_owned(), message));
     }
-    // The health test ignores attributes of the kind `Old_age`. smartd reports them.
+    // Like smartd, report any attribute that has reached its threshold. The health test ignores those of the
+    // type `Old_age`.
     if warnings.is_empty()
         && let Some(attribute) =
             attributes(report).find(|attribute| string_at(attribute, "/when_failed") == "now")
@@ -69,7 +76,7 @@ pub(super) fn add_to(mut part: PartReading, subject: &str, report: &Value) -> Pa
     part
 }
 
-/// In °C. `None`: the drive has no thermometer, or a broken one.
+/// Returns the temperature in °C, or `None` if the drive has no working sensor.
 pub(super) fn temperature(report: &Value) -> Option<u32> {
     let degrees = u32::try_from(number_at(report, "/temperature/current")?).ok()?;
     if degrees > 0 && is_plausible_temperature(degrees.into()) { Some(degrees) } else { None }
@@ -80,7 +87,8 @@ pub(super) fn wear_percent(report: &Value) -> Option<u64> {
     let mut wear_attributes =
         attributes(report).filter(|attribute| LIFE_LEFT.contains(&string_at(attribute, "/name"))).peekable();
     if wear_attributes.peek().is_some() {
-        // smartctl guesses `endurance_used` from these attributes, but also trusts those that a drive leaves at 0.
+        // Do not use `endurance_used` here. smartctl derives it from these attributes, and mistakes an unused
+        // attribute with the value 0 for a worn-out drive.
         return wear_attributes.filter_map(life_left_percent).min().map(|left| 100 - left);
     }
     [
@@ -97,7 +105,8 @@ fn life_left_percent(attribute: &Value) -> Option<u64> {
     match string_at(attribute, "/name") {
         // Attribute 230 of WD and SanDisk has this name too, and rises with wear.
         "Media_Wearout_Indicator" if number_at(attribute, "/id") == Some(230) => None,
-        // smartctl gives these names also to unknown attributes, which are often 0. The real ones stop at 1.
+        // smartctl gives these names also to unknown attributes, which are often 0. A real wear attribute
+        // never falls below 1.
         "Media_Wearout_Indicator" | "Wear_Leveling_Count" if value == 0 => None,
         // Some drives have the remaining life in the raw value, and the used life in the normalised one.
         "SSD_Life_Left" | "Remaining_Lifetime_Perc" => {
@@ -168,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_blocks_wear_and_heat_are_warnings_in_steps() {
+    fn bad_blocks_wear_and_heat_cause_warnings() {
         let nvme = |used: u64, degrees: u64| json!({ "nvme_smart_health_information_log": { "percentage_used": used }, "temperature": { "current": degrees } });
         let attribute = |attribute: Value| json!({ "ata_smart_attributes": { "table": [attribute] } });
         for (report, key) in [

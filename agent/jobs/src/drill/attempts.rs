@@ -6,11 +6,11 @@ pub(super) const STEADY_MS: u64 = 2000;
 /// The attempts of one client.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClientAttempts {
-    /// For each finished attempt, when it started and when it was answered, if at all. Times are in ms since
-    /// the clients started.
+    /// The start time of each finished attempt, and the time of its answer if there was one. Times are in ms
+    /// since the clients started.
     pub(super) start_and_answer_ms: Vec<(u64, Option<u64>)>,
-    /// The interface through which the last answered attempt entered this host, if it used the
-    /// `ClientIngress`.
+    /// The network interface through which the last answered attempt entered this host. Only set if the
+    /// attempt went through the [`ClientIngress`](super::ingress::ClientIngress).
     pub(super) entry_interface: Option<String>,
 }
 

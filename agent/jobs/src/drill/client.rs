@@ -24,9 +24,10 @@ use crate::agent;
 /// An attempt fails if it has no answer within this time. After a full second, the kernel would retransmit
 /// the SYN, which would hide the outage.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(900);
-/// Applies to clients that run a program or query an agent.
+/// The pause between two attempts of a client that runs a program or queries an agent.
 const PAUSE_BETWEEN_ATTEMPTS: Duration = Duration::from_millis(50);
-/// A program that takes long to fail would hide the moment at which the service came back.
+/// The limit is short, because a program that is slow to fail would hide the moment at which the service came
+/// back.
 const PROGRAM_TIME_LIMIT: TimeLimit = TimeLimit::After(Duration::from_secs(5));
 
 /// The attempts of all clients, in the order of their checks.
@@ -78,7 +79,7 @@ impl DrillClients {
         lock(&self.attempts).fill(ClientAttempts::default());
     }
 
-    /// Why the attempts of the other machine are missing or late.
+    /// Returns why the reports of the remote clients are missing or late, if they are.
     pub(super) fn remote_problem(&self) -> Option<String> {
         self.remote.as_ref()?.problem()
     }
@@ -144,7 +145,8 @@ impl AttemptRecorder {
     /// Starts a client that makes one blocking attempt after another.
     ///
     /// Such a client may wait through an outage instead of failing. So an answer that takes longer than both
-    /// [`ATTEMPT_TIMEOUT`] and twice the first attempt is recorded as a failure followed by an answer.
+    /// [`ATTEMPT_TIMEOUT`] and twice the duration of the first attempt is recorded as a failed attempt
+    /// followed by a successful one.
     fn spawn_sequential_client(&self, client_index: usize, try_once: impl Fn() -> bool + Send + 'static) {
         let recorder = self.clone();
         let attempt = move |started_at, is_answered| FinishedAttempt {

@@ -63,7 +63,7 @@ pub(super) fn describe<'a>(checks: impl Iterator<Item = &'a ClientCheck>) -> Str
 /// Where clients reach a workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ServiceEndpoint {
-    /// There are several if each site has its own. An answer from any of them counts.
+    /// The service has several addresses if each site has its own. An answer from any address counts.
     pub(super) addresses: Vec<SocketAddr>,
     /// The path of an HTTP request. With `None`, an accepted TCP connection counts as an answer.
     #[serde(rename = "path")]
@@ -71,8 +71,9 @@ pub(super) struct ServiceEndpoint {
 }
 
 impl ServiceEndpoint {
-    /// Prefers the `client` address in the workload's `target`, with the path of an HTTP check on the same
-    /// port. Otherwise uses the first network check that a client can reach.
+    /// Chooses the endpoint of a workload. Prefers the `client` address in the workload's `target`, with the
+    /// path of an HTTP check on the same port. Otherwise uses the first network check that a client can
+    /// reach.
     fn for_workload(workload: &Workload) -> Option<Self> {
         let mut candidates = network_checks(workload);
         if let Some(client_address) = workload.recovery_target.client_address {

@@ -21,14 +21,16 @@ use crate::run::JobRun;
 use crate::{agent, program};
 
 const TABLE: &str = "palisade_drill";
-/// How long a host stays silent after its `fence_delay`. A working fence finishes much sooner.
+/// How long a host's traffic stays blocked after the `fence_delay` has passed. A working fence finishes much
+/// sooner.
 const MAX_SILENCE_AFTER_FENCE_DELAY: Duration = Duration::from_secs(30);
 /// A link's heartbeats are dropped for this multiple of the `suspect` timeout.
 const LINK_CUT_SUSPECT_TIMEOUTS: u32 = 3;
 /// Lets the hosts notice that one link works again before the next one is cut.
 const PAUSE_BETWEEN_LINKS: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The time that the note which starts a site cut needs to reach the other site.
+/// How long a host waits before it cuts its site off, so that the announcement of the cut reaches the other
+/// site first.
 const NOTE_PROPAGATION_TIME: Duration = Duration::from_secs(2);
 const NFT_TIME_LIMIT: Duration = Duration::from_secs(10);
 
@@ -86,9 +88,11 @@ impl Job for DrillFaultJob {
             + max_silence_duration(&self.cluster).max(site_isolation_duration(&self.cluster))
     }
 
-    /// SAFE-8: a fault runs only on the incarnation that the members have exempted from the fence budget, and
-    /// only while the exemption lasts. A site cut needs no exemption, because the site's hosts leave without
-    /// a fence.
+    /// Assigns the job to the hosts that the fault affects.
+    ///
+    /// The cluster limits the number of fences (SAFE-8), so a host injects a fault only while its current
+    /// incarnation is exempt from that limit. Cutting off a site needs no exemption, because the site's hosts
+    /// leave the cluster without being fenced.
     fn assignment(&self, status: &Status) -> JobAssignment {
         let is_in_cut_site = read_drill(self.drill_number)
             .is_ok_and(|drill| drill.site_incarnations.contains_key(&status.host));
@@ -130,7 +134,7 @@ impl Job for DrillFaultJob {
         let mut members = Vec::new();
         let drill = update_drill(self.drill_number, |drill, status| {
             members.clone_from(&status.view);
-            match self.last_minute_objection(drill, status) {
+            match self.final_objection(drill, status) {
                 Some(reason) => {
                     abort(drill, &reason);
                     drill.has_fault_ended = true;
@@ -174,10 +178,10 @@ impl Job for DrillFaultJob {
 
 impl DrillFaultJob {
     /// Checks once more, just before the fault, that it is safe to inject.
-    fn last_minute_objection(&self, drill: &Drill, status: &Status) -> Option<String> {
+    fn final_objection(&self, drill: &Drill, status: &Status) -> Option<String> {
         let host = &status.host;
         let needed_exemption = MAX_SILENCE_AFTER_FENCE_DELAY * 4 + fence_delay(&self.cluster);
-        let has_time = status
+        let exemption_lasts_long_enough = status
             .budget_exemption
             .as_ref()
             .is_some_and(|exemption| Duration::from_millis(exemption.remaining_ms) > needed_exemption);
@@ -185,7 +189,7 @@ impl DrillFaultJob {
             && drill.incarnation.as_ref() == Some(&status.incarnation);
         if drill.has_fault_begun {
             Some(format!("the program that caused the fault on {host} was interrupted"))
-        } else if !is_target || !has_time {
+        } else if !is_target || !exemption_lasts_long_enough {
             Some(format!("the command for the fault has reached {host} too late"))
         } else if !status.quorate || status.view != status.electorate {
             Some(format!("{host} does not reach every member"))
@@ -196,8 +200,8 @@ impl DrillFaultJob {
         }
     }
 
-    /// Drops all of this host's traffic. Normally the host is powered off long before this returns. If the
-    /// drill has failed, the result is the reason.
+    /// Drops all of this host's traffic. Normally the host is fenced before this returns. Returns
+    /// `Some(reason)` if the drill has failed because no fence came.
     fn silence_host(&self, run: &JobRun<'_>) -> Result<Option<String>, JobError> {
         // Virtual machines on a bridge must fall silent with their host.
         let interfaces = file::list("/sys/class/net".as_ref())?;
@@ -214,8 +218,8 @@ impl DrillFaultJob {
         Ok(Some(format!("the silent host was not powered off within {} s", duration.as_secs())))
     }
 
-    /// Drops the heartbeats on each of this host's links in turn. If the drill has failed, the result is the
-    /// reason.
+    /// Drops the heartbeats on each of this host's links in turn. Returns `Some(reason)` if the drill has
+    /// failed because the remaining links did not work.
     fn cut_links(
         &self,
         host: &str,
@@ -251,8 +255,8 @@ impl DrillFaultJob {
     }
 
     /// Cuts this host off from the other site. All hosts of the site wait for each other and start together,
-    /// because a single silent host would be fenced. No note reaches them afterwards, so the cut cannot be
-    /// ended early.
+    /// because a single silent host would be fenced. The cut cannot be ended early, because no order from the
+    /// other site reaches these hosts while it lasts.
     fn cut_site(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
         let this_host = agent::status()?.host;
         let mut drill = update_drill(self.drill_number, |drill, status| {
@@ -310,9 +314,10 @@ const ALL_IP_PACKETS: PacketSet = PacketSet { element_type: "nf_proto", elements
 const BRIDGED_FRAMES: PacketSet =
     PacketSet { element_type: "ether_type", elements: &["ip", "ip6", "arp", "vlan"] };
 
-/// Builds a table that drops the packets in `set` for `duration`. Each chain is a hook and an expression that
-/// is looked up in the set. The chains run before connection tracking and all other firewalls.
-fn drop_table(family: &str, set: &PacketSet, duration: Duration, chains: &[(&str, &str)]) -> String {
+/// Builds a table that drops the packets in `set` for `duration`. Each entry of `chains` is a netfilter hook,
+/// and an expression whose value is looked up in the set. The chains run before connection tracking and all
+/// other firewalls.
+fn build_drop_table(family: &str, set: &PacketSet, duration: Duration, chains: &[(&str, &str)]) -> String {
     let element_type = set.element_type;
     let elements: Vec<String> =
         set.elements.iter().map(|element| format!("{element} timeout {}ms", duration.as_millis())).collect();
@@ -328,9 +333,9 @@ fn drop_table(family: &str, set: &PacketSet, duration: Duration, chains: &[(&str
 
 fn silence_rules(has_bridge: bool, duration: Duration) -> String {
     let chains = [("prerouting", "iif != lo meta nfproto"), ("postrouting", "oif != lo meta nfproto")];
-    let mut rules = drop_table("inet", &ALL_IP_PACKETS, duration, &chains);
+    let mut rules = build_drop_table("inet", &ALL_IP_PACKETS, duration, &chains);
     if has_bridge {
-        rules += &drop_table("bridge", &BRIDGED_FRAMES, duration, &[("forward", "ether type")]);
+        rules += &build_drop_table("bridge", &BRIDGED_FRAMES, duration, &[("forward", "ether type")]);
     }
     rules
 }
@@ -342,7 +347,12 @@ fn link_rules(link: SocketAddr, duration: Duration) -> String {
     let port = link.port();
     let [incoming, outgoing] =
         ["d", "s"].map(|end| format!("{family} {end}addr {ip} udp {end}port {port} meta nfproto"));
-    drop_table("inet", &ALL_IP_PACKETS, duration, &[("prerouting", &incoming), ("postrouting", &outgoing)])
+    build_drop_table(
+        "inet",
+        &ALL_IP_PACKETS,
+        duration,
+        &[("prerouting", &incoming), ("postrouting", &outgoing)],
+    )
 }
 
 /// Drops all traffic between this host and the links of the other site. The witness and the clients stay
@@ -355,5 +365,5 @@ fn site_rules(other_site_ips: &[IpAddr], duration: Duration) -> String {
         .flat_map(|ip| [("prerouting", expression(ip, "s")), ("postrouting", expression(ip, "d"))])
         .collect();
     let chains: Vec<_> = expressions.iter().map(|(hook, expression)| (*hook, expression.as_str())).collect();
-    drop_table("inet", &ALL_IP_PACKETS, duration, &chains)
+    build_drop_table("inet", &ALL_IP_PACKETS, duration, &chains)
 }

@@ -1,9 +1,9 @@
 //! Lets a drill's client reach an address on this host as if it came from the network.
 //!
 //! A local connection would bypass the firewall, and so could succeed while real clients fail. The client
-//! therefore gets its own network namespace, and a filter on its veth redirects each packet to the interface
-//! that has the address. No other interface is changed, and the kernel removes everything with the namespace,
-//! even if this process is killed.
+//! therefore gets its own network namespace, and a filter on its virtual Ethernet (veth) pair redirects each
+//! packet to the interface that has the address. No other interface is changed, and the kernel removes
+//! everything with the namespace, even if this process is killed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -17,7 +17,7 @@ use serde_json::Value;
 /// The client's addresses, from the ranges for benchmarks (RFC 2544 and RFC 5180), which no network routes.
 pub(super) const SOURCE_ADDRESSES: [&str; 2] = ["198.18.0.2", "2001:2::2"];
 const VETH: &str = "palisade-drill";
-/// Both ends of the veth have this address, so neither needs ARP, which a firewall might drop.
+/// Both ends of the veth pair have this MAC address, so neither needs ARP, which a firewall might drop.
 const VETH_MAC: &str = "02:70:61:6c:00:01";
 const OWN_NAMESPACE: &str = "/proc/thread-self/ns/net";
 
@@ -29,7 +29,8 @@ pub(super) struct ClientIngress {
 }
 
 impl ClientIngress {
-    /// Returns `None` if none of the addresses has an interface on this host.
+    /// Sets up the namespace for clients of `addresses`. Returns `None` if no interface of this host leads to
+    /// any of them.
     pub(super) fn open(addresses: BTreeSet<IpAddr>) -> Result<Option<Self>, String> {
         let interfaces: BTreeMap<_, _> =
             addresses.into_iter().filter_map(|ip| Some((ip, interface_of(ip)?))).collect();
@@ -120,7 +121,7 @@ fn open_current_namespace() -> Result<File, String> {
     File::open(OWN_NAMESPACE).map_err(|error| format!("{OWN_NAMESPACE}: {error}"))
 }
 
-/// The interface that has the address, or else the one to its network.
+/// Returns the interface that has the address `ip`, or else the interface through which `ip` is routed.
 fn interface_of(ip: IpAddr) -> Option<String> {
     let query_field = |line: String, field: &str| {
         let entries: Vec<Value> = serde_json::from_str(&run_command_line(&line).ok()?).ok()?;

@@ -1,7 +1,7 @@
 //! The job `drill-lead`: leads a drill from a host that the fault does not affect, and writes the report.
 //!
 //! If the job is killed, its next run aborts the drill, waits until the affected host is back, and writes the
-//! report. If the leading host is lost, the coordinator does that.
+//! report. If the leading host is lost, the coordinator takes over and does the same.
 
 use std::time::{Duration, Instant};
 
@@ -19,14 +19,15 @@ use crate::run::JobRun;
 use crate::time::now_ms;
 use crate::{agent, notes, notify};
 
-/// How long the fence of the drilled host is exempt from the fence budget, in addition to `fence_delay`.
+/// How long the fence of the drilled host is exempt from the fence budget (the limit on the number of
+/// fences), in addition to `fence_delay`.
 const EXEMPTION_AFTER_FENCE_DELAY: Duration = Duration::from_secs(300);
 /// The longest exemption that an agent accepts.
 const MAX_EXEMPTION: Duration = Duration::from_secs(600);
 /// Servers with a lot of memory need ten minutes to boot.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(900);
 /// A fenced host that is still off after this time is powered on, because the coordinator may have been lost
-/// between `off` and `on`.
+/// between powering the host off and powering it on again.
 const POWER_ON_AFTER: Duration = Duration::from_secs(20);
 /// How long a drill waits for a backup that started just before it. The wait is limited, because the drill
 /// holds up all other backups.
@@ -118,7 +119,7 @@ impl DrillLeadJob {
     fn measure(&self, drill: &Drill, run: &JobRun<'_>) -> Result<(), JobError> {
         self.wait_for_backups(drill, run)?;
         let round = |is_failback| DrillRound { cluster: &self.cluster, drill, run, is_failback };
-        round(false).measure(|| Ok(self.cause_fault(drill).map(|()| None)?))?;
+        round(false).measure(|| Ok(self.inject_fault(drill).map(|()| None)?))?;
         if let Some(site) = drill.fault.site() {
             for host in drill.site_incarnations.keys() {
                 self.record_host_outcome(&self.wait_for_host(host, drill, run)?)?;
@@ -173,9 +174,10 @@ impl DrillLeadJob {
     }
 
     /// Repeats the preflight checks, exempts the drilled host from the fence budget, and starts the fault.
-    fn cause_fault(&self, drill: &Drill) -> Result<(), String> {
+    fn inject_fault(&self, drill: &Drill) -> Result<(), String> {
         let status = agent::status()?;
-        let objections = preflight::evaluate_running(&self.cluster, &drill.fault, &status)?.refusal_reasons();
+        let objections = preflight::evaluate_ignoring_running_drill(&self.cluster, &drill.fault, &status)?
+            .refusal_reasons();
         if !objections.is_empty() {
             return Err(order::describe_objections(&objections));
         }
@@ -197,7 +199,7 @@ impl DrillLeadJob {
             DrillKind::Site => {
                 Some((OrderKind::SiteAway, format!("the workloads leave site {}", body.subject)))
             }
-            // The job `drill-fault` causes these.
+            // The job `drill-fault` injects these faults.
             DrillKind::Host | DrillKind::Link | DrillKind::SiteCut => None,
         };
         update_drill(self.drill_number, |drill, _| {
@@ -218,8 +220,8 @@ impl DrillLeadJob {
         Ok(())
     }
 
-    /// Runs `palisade site back`, which waits for replicas and backups. If that command fails, the result is
-    /// the reason.
+    /// Runs `palisade site back`, which waits for replicas and backups. Returns `Some(reason)` if that
+    /// command fails.
     fn fail_back_site(&self, site: &str, run: &JobRun<'_>) -> Result<Option<String>, JobError> {
         if let Some(abort_reason) = read_drill(self.drill_number)?.abort_reason {
             return Err(abort_reason.into());
@@ -232,8 +234,8 @@ impl DrillLeadJob {
         Ok(exit.check_success().err())
     }
 
-    /// Waits for the drilled host, ends its exemption or the drain of the drilled site, and writes the
-    /// report.
+    /// Waits for the drilled host to come back, and ends its exemption from the fence budget. After the drill
+    /// of a site, undrains that site instead. Then writes the report.
     fn finish_drill(&self, run: &JobRun<'_>) -> Result<Drill, JobError> {
         let drill = read_drill(self.drill_number)?;
         if drill.has_fault_begun
@@ -283,7 +285,7 @@ impl DrillLeadJob {
             drill.ended_ms = Some(now_ms());
             Ok(())
         })?;
-        // A drill that raises an alarm is already sent as an incident.
+        // If the drill raises an alarm, operators are notified of that alarm, and need no second message.
         if notes::NoteContent::head(&drill).alarm.is_none() {
             notify::post_message(
                 &self.cluster,
@@ -299,18 +301,19 @@ impl DrillLeadJob {
     /// be.
     fn wait_for_host(&self, host: &str, drill: &Drill, run: &JobRun<'_>) -> Result<HostOutcome, JobError> {
         let started_at = Instant::now();
-        let mut power_on_timer = Instant::now();
+        let mut power_on_wait_started_at = Instant::now();
         loop {
             let status = agent::status().unwrap_or_default();
             let current_drill = read_drill(self.drill_number).unwrap_or_else(|_| drill.clone());
             let state = status.host_named(host).map(|host| &host.state);
             match (state, drill.has_incarnation_ended(host, &status)) {
-                // The host need not have rebooted, because a host also leaves by itself when it hears of its
-                // fence.
+                // A new incarnation does not prove a reboot, because a host also leaves the cluster and
+                // rejoins when it learns that it is being fenced.
                 (Some(HostState::Member), true) => {
                     return Ok(HostOutcome::Back(format!("{host} is a member again")));
                 }
-                // A host that has just fallen silent still counts as a member.
+                // A host that has just fallen silent is still listed as a member, so wait until the fault is
+                // over.
                 (Some(HostState::Member), false)
                     if current_drill.has_fault_ended
                         || started_at.elapsed() > fault::max_silence_duration(&self.cluster) =>
@@ -323,9 +326,9 @@ impl DrillLeadJob {
                         "{host} has not come back: its state is `{state}`. `palisade why {host}` shows what happened"
                     )));
                 }
-                (Some(HostState::Dead), _) if power_on_timer.elapsed() > POWER_ON_AFTER => {
-                    // Move the timer past the end of this wait, so that the order is sent only once.
-                    power_on_timer = Instant::now() + REJOIN_TIMEOUT;
+                (Some(HostState::Dead), _) if power_on_wait_started_at.elapsed() > POWER_ON_AFTER => {
+                    // Move the start time past the end of this loop, so that the order is sent only once.
+                    power_on_wait_started_at = Instant::now() + REJOIN_TIMEOUT;
                     // A failure is ignored here, because it shows in the host's state.
                     drop(agent::send_order(
                         OrderKind::Unfence,

@@ -20,15 +20,15 @@ use super::ingress::ClientIngress;
 
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// An attempt has one connection for each address of its service. The client index and the start time
-/// identify the attempt.
+/// One TCP connection of an attempt. An attempt has a connection for each address of its service, and is
+/// identified by its client index and start time.
 struct Connection {
     client_index: usize,
     started_at: Instant,
     address: SocketAddr,
     entry_interface: Option<String>,
     stream: TcpStream,
-    /// The start of the response, or `None` until the request has been sent.
+    /// The bytes of the response that have arrived so far, or `None` until the request has been sent.
     response: Option<Vec<u8>>,
 }
 
@@ -38,7 +38,8 @@ pub(super) fn run_clients(
     ingress: Option<&ClientIngress>,
     record: impl Fn(Vec<FinishedAttempt>) -> bool,
 ) {
-    // Each service that hangs ties up 90 sockets. Running out of descriptors would look like an outage.
+    // Each service that hangs ties up 90 sockets, one for each attempt that has not timed out yet. Running
+    // out of descriptors would look like an outage.
     let _ = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, hard_limit)| setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit));
 
@@ -177,8 +178,8 @@ impl Connection {
         Some(response.starts_with(b"HTTP/") && b"23".contains(status_class))
     }
 
-    /// Completes the connect, and sends the HTTP request if there is one. The result is that of
-    /// [`Self::advance`].
+    /// Completes the connect, and sends the HTTP request if there is one. The return value has the same
+    /// meaning as for [`Self::advance`].
     fn send_request(&mut self, service: &ServiceEndpoint) -> Option<bool> {
         let is_connected = matches!(self.stream.take_error(), Ok(None));
         if !is_connected {
@@ -211,7 +212,7 @@ mod tests {
         let refusing = SocketAddr::from(([127, 0, 0, 1], 1));
         for (addresses, is_answered) in [([refusing, listening], true), ([refusing, refusing], false)] {
             let answers = RefCell::new(Vec::new());
-            // This returns, because each attempt finishes within its timeout.
+            // `run_clients` cannot hang, because each attempt finishes within its timeout.
             run_clients(
                 &[(0, ServiceEndpoint { addresses: addresses.to_vec(), http_path: None })].into(),
                 None,

@@ -1,4 +1,5 @@
-//! Starts and stops drills. Starting one creates its note, on which the drill's jobs then act.
+//! Starts and stops drills. Starting a drill creates its note, a small document that all hosts replicate. The
+//! drill's jobs start when they see that note.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,7 @@ use crate::{agent, truncate_line};
 
 /// Only the first few objections are shown, because they usually cause the others.
 const MAX_SHOWN_OBJECTIONS: usize = 4;
-/// The name of the schedule in reports.
+/// Shown in the report of a scheduled drill, in place of the name of an operator.
 const SCHEDULE_OPERATOR_NAME: &str = "the schedule in [drills]";
 
 /// Starts a drill for an operator.
@@ -52,8 +53,8 @@ pub(super) fn begin_scheduled(cluster: &Cluster, fault: DrillFault, status: &Sta
 /// Runs the preflight checks, and returns the status from which the new drill gets its number.
 fn check_allowed(cluster: &Cluster, fault: &DrillFault) -> Result<Status, String> {
     notes::fetch_newer_notes(&agent::status()?);
-    // The status is read before the checks. A drill that starts in between then takes the same number, so one
-    // of the two is refused.
+    // The status is read before the checks. If another drill starts during the checks, both drills get the
+    // same number, and only one of them can create its note.
     let status = agent::status()?;
     let mut objections = preflight::evaluate(cluster, fault)?.refusal_reasons();
     let leader = choose_leader(&status, fault);
@@ -72,8 +73,8 @@ pub(super) fn describe_objections(objections: &[String]) -> String {
     shown.join("; ")
 }
 
-/// Chooses the unaffected host that would take over the fewest workloads, so that its clients reach them over
-/// the network. This host wins a tie.
+/// Chooses the host that leads the drill and runs its clients. This is the unaffected host that would take
+/// over the fewest workloads, because clients should reach a workload over the network. This host wins a tie.
 fn choose_leader(status: &Status, fault: &DrillFault) -> String {
     let affected_hosts = fault.hosts(status);
     let is_unaffected = |host: &&String| !affected_hosts.contains(&host.as_str());

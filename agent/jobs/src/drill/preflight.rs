@@ -1,8 +1,9 @@
 //! Predicts what a drill would do now, and collects the reasons to refuse it.
 //!
 //! The agent's forecast says what losing a host or site would lead to. This module adds the rules that are
-//! specific to drills: the allowed hours, the quorum margin required by `[drills]`, a cluster without other
-//! problems, and that the drilled host must come back.
+//! specific to drills. A drill must start within the allowed hours, and leave the quorum margin that
+//! `[drills]` requires. The cluster must have no other problems, and the drilled host must be able to come
+//! back.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,7 +23,8 @@ use super::{fault, writes};
 use crate::agent;
 use crate::time::{local_weekday_and_minute, now_ms};
 
-/// Alarms that do not affect a failover. The first two are reasons to repeat a drill.
+/// Alarms that do not prevent a drill, because they do not affect a failover. A failed drill and a missed
+/// recovery target are even reasons to run another drill.
 const HARMLESS_ALARMS: [AlarmCode; 5] = [
     AlarmCode::DrillFailed,
     AlarmCode::RecoveryTargetMissed,
@@ -95,7 +97,7 @@ struct ClusterFacts<'a> {
 /// The fault names something that is not configured, or this host's agent does not answer.
 pub fn evaluate(cluster: &Cluster, fault: &DrillFault) -> Result<Outlook, String> {
     let status = agent::status()?;
-    let mut outlook = evaluate_running(cluster, fault, &status)?;
+    let mut outlook = evaluate_ignoring_running_drill(cluster, fault, &status)?;
     if let Some(running) = status.newest_drill().filter(|head| head.runs_on.is_some()) {
         outlook.objections =
             vec![format!("{}. Wait for its end, or run `palisade drill stop`", running.summary)];
@@ -103,9 +105,9 @@ pub fn evaluate(cluster: &Cluster, fault: &DrillFault) -> Result<Outlook, String
     Ok(outlook)
 }
 
-/// Like [`evaluate`], but does not object to a running drill. That drill uses it to check again before its
-/// fault.
-pub(super) fn evaluate_running(
+/// Like [`evaluate`], but does not object if a drill is already running. A running drill calls this to repeat
+/// the checks just before it injects its fault.
+pub(super) fn evaluate_ignoring_running_drill(
     cluster: &Cluster,
     fault: &DrillFault,
     status: &Status,
@@ -173,7 +175,8 @@ pub(super) fn is_within_hours(cluster: &Cluster) -> bool {
 }
 
 impl ClusterFacts<'_> {
-    /// `forecast` is for the loss of the drilled host or site, or of the host that runs the drilled workload.
+    /// Predicts the drill. `forecast` is for the loss of the drilled host or site, or of the host that runs
+    /// the drilled workload.
     fn outlook(&self, fault: &DrillFault, forecast: Option<&Forecast>) -> Outlook {
         let mut outlook = Outlook { objections: self.general_objections(), ..Outlook::default() };
         let hosts = fault.hosts(self.status);
@@ -239,7 +242,8 @@ impl ClusterFacts<'_> {
         match &problem.topic {
             ProblemTopic::Alarm(code, _) => HARMLESS_ALARMS.contains(code) || problem.planned,
             ProblemTopic::FailingProbe(name) => self.is_harmless_probe(name),
-            // The drill has its own forecast, and needs no fence budget.
+            // A coverage gap means that some failover would not work. The drill's own forecast shows whether
+            // its failover would, and the drill is exempt from the limit on the number of fences.
             ProblemTopic::CoverageGap(..) => true,
             ProblemTopic::Down(_)
             | ProblemTopic::HostMissing(_)
@@ -358,7 +362,7 @@ impl ClusterFacts<'_> {
         }
 
         let Some(forecast) = forecast else { return };
-        // Hosts that are cut off report their own departure, so no other proof is needed.
+        // Hosts that are cut off announce that they have left, so no fence has to prove that they are gone.
         let departure = if is_cut { DepartureKind::Drill } else { DepartureKind::Drain };
         outlook.objections.extend(forecast.quorum_objection());
         outlook.objections.extend(forecast.workload_objections());
@@ -522,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_cannot_be_asked_may_be_making_a_backup() {
+    fn unreachable_host_is_assumed_to_be_running_a_backup() {
         let backups_after_http_status = |status| {
             describe_running_backups("b", Err(AgentError::Refused { status, reason: "no answer".to_owned() }))
         };

@@ -1,8 +1,8 @@
 //! Runs a drill's clients on a machine outside the cluster.
 //!
-//! The leader starts `palisade-jobs clients` there over ssh, and sends the checks as one line of JSON. Every
-//! 50 ms, the remote program prints a line with the new attempts of all clients. It exits when its standard
-//! input is closed.
+//! The host that leads the drill starts `palisade-jobs clients` there over ssh, and sends the checks as one
+//! line of JSON. Every 50 ms, the remote program prints a line with the new attempts of all clients. It exits
+//! when its standard input is closed.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -21,11 +21,11 @@ use super::client_check::ClientCheck;
 const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 /// An older report says nothing about the current state of the services.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(1);
-/// SAFE-12: lines are bounded in both directions.
+/// SAFE-12: the length of a line is bounded, both for the checks and for the reports.
 const MAX_LINE_BYTES: u64 = 1 << 20;
 
-/// The ms since the remote clients started, and the attempts that each client has finished since the last
-/// report.
+/// One line from the remote program: the time in ms since its clients started, and the attempts that each
+/// client has finished since the previous line.
 type AttemptReport = (u64, Vec<Vec<(u64, Option<u64>)>>);
 
 /// The ssh connection to the remote clients. Dropping this stops them.
@@ -108,7 +108,7 @@ fn receive_reports(
 ) {
     let mut output = BufReader::new(output);
     let mut line = String::new();
-    let mut remote_start: Option<Instant> = None;
+    let mut remote_started_at: Option<Instant> = None;
     while output.by_ref().take(MAX_LINE_BYTES).read_line(&mut line).is_ok_and(|length| length > 0) {
         // Other lines are skipped, because a login script may print something too.
         let Ok((elapsed_ms, new_attempts)) =
@@ -124,9 +124,9 @@ fn receive_reports(
         // The report with the least delay gives the best estimate of when the remote clients started.
         let elapsed = Duration::from_millis(elapsed_ms);
         if let Some(estimate) = Instant::now().checked_sub(elapsed) {
-            remote_start = Some(remote_start.map_or(estimate, |best| best.min(estimate)));
+            remote_started_at = Some(remote_started_at.map_or(estimate, |best| best.min(estimate)));
         }
-        *lock(last_report) = remote_start
+        *lock(last_report) = remote_started_at
             .and_then(|start| start.checked_add(elapsed))
             .ok_or_else(|| "their clock is not valid".to_owned());
     }

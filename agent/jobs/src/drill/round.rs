@@ -27,17 +27,18 @@ use crate::run::JobRun;
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A drill or fault that has not started within this time of its order is abandoned.
 pub(super) const MAX_ORDER_AGE: Duration = Duration::from_secs(30);
-/// How long the clients run before the fault. If one has no result by then, the wait is extended to
-/// [`FIRST_ANSWER_TIMEOUT`].
+/// How long the clients run before the fault. If any client has not finished an attempt by then, the wait is
+/// extended to [`FIRST_ANSWER_TIMEOUT`].
 const WARM_UP: Duration = Duration::from_secs(1);
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
-/// A workload without a recovery target has failed if it is not back within this time. A fault has as long to
-/// take effect.
+/// A workload without a recovery target has failed if it is not back within this time. This also limits how
+/// long a fault may take to have an effect.
 const DEFAULT_RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 /// A workload is watched this long after its recovery target, so that the report can say by how much it
 /// missed the target.
 const WATCH_BEYOND_TARGET: Duration = Duration::from_secs(20);
-/// Long, because a live migration copies all of a guest's memory.
+/// How long a site's workloads may take to move. This is long, because a live migration copies all of a
+/// guest's memory.
 pub(super) const MOVE_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
 /// SAFE-12: the number of workloads in a report is bounded. The worst results are kept.
 const MAX_MEASUREMENTS: usize = 100;
@@ -51,8 +52,8 @@ pub(super) struct DrillRound<'a> {
 }
 
 impl DrillRound<'_> {
-    /// Measures the effect of `trigger`, which returns a reason if the drill has failed. An error aborts the
-    /// drill.
+    /// Calls `trigger`, which injects the fault or starts the failback, and measures the effect. `trigger`
+    /// returns `Some(reason)` if the drill has failed, and an error if the drill has to be aborted.
     pub(super) fn measure(
         &self,
         trigger: impl FnOnce() -> Result<Option<String>, JobError>,
@@ -233,7 +234,8 @@ impl DrillRound<'_> {
         Ok(())
     }
 
-    /// Requests numbered writes to each affected database, and waits until they have started.
+    /// Requests test writes (numbered rows that reveal lost writes) to each affected database, and waits
+    /// until they have started.
     fn begin_writes(&self, watched: &[WatchedWorkload<'_>], before: &Status) -> Result<(), JobError> {
         let requests: BTreeMap<String, TestWrites> = watched
             .iter()
@@ -267,7 +269,7 @@ impl DrillRound<'_> {
         }
     }
 
-    /// Stops the numbered writes, and returns their results by workload.
+    /// Stops the test writes, and returns their results by workload.
     fn end_writes(&self) -> Result<BTreeMap<String, TestWrites>, JobError> {
         if read_drill(self.drill.number)?.test_writes.is_empty() {
             return Ok(BTreeMap::new());
@@ -310,8 +312,8 @@ impl DrillRound<'_> {
     }
 
     /// Waits until the fault has taken effect and each workload has recovered or run out of time. Lost hosts
-    /// are not waited for. If the drill has failed for another reason than a workload, the result is that
-    /// reason.
+    /// are not waited for. Returns `Some(reason)` if the drill as a whole has failed. The failures of single
+    /// workloads are judged later.
     fn wait_for_recovery(
         &self,
         before: &Status,
@@ -323,7 +325,7 @@ impl DrillRound<'_> {
         let lost_hosts = self.lost_hosts(before);
         let started_at = Instant::now();
         let mut took_effect_at = None;
-        let mut previous = before.clone();
+        let mut previous_status = before.clone();
         let effect_timeout = match drill.fault.kind {
             DrillKind::Site => MOVE_TIMEOUT,
             DrillKind::SiteCut => fault::site_isolation_duration(self.cluster) + MAX_ORDER_AGE,
@@ -332,12 +334,13 @@ impl DrillRound<'_> {
 
         loop {
             self.run.pause(POLL_INTERVAL)?;
-            let now = agent::status()?;
+            let current_status = agent::status()?;
             let current_drill = read_drill(drill.number)?;
-            events.extend(events_between(&previous, &now, drill, &lost_hosts));
-            previous = now.clone();
-            if let Some(reason) =
-                current_drill.abort_reason.or_else(|| unrelated_fault(before, &now, &lost_hosts, watched))
+            events.extend(events_between(&previous_status, &current_status, drill, &lost_hosts));
+            previous_status = current_status.clone();
+            if let Some(reason) = current_drill
+                .abort_reason
+                .or_else(|| unrelated_fault(before, &current_status, &lost_hosts, watched))
             {
                 return Err(reason.into());
             }
@@ -349,7 +352,8 @@ impl DrillRound<'_> {
                 .into());
             }
 
-            let have_hosts_left = lost_hosts.iter().all(|host| drill.has_incarnation_ended(host, &now));
+            let have_hosts_left =
+                lost_hosts.iter().all(|host| drill.has_incarnation_ended(host, &current_status));
             let has_taken_effect = match drill.fault.kind {
                 _ if self.is_failback => true,
                 DrillKind::Host => have_hosts_left || current_drill.has_fault_ended,
@@ -359,11 +363,11 @@ impl DrillRound<'_> {
                 DrillKind::Link => current_drill.has_fault_ended,
                 // The workload still appears to run for a moment after the kill.
                 DrillKind::Workload => started_at.elapsed() > WARM_UP * 2,
-                DrillKind::Site => now
+                DrillKind::Site => current_status
                     .workloads
                     .iter()
                     .flat_map(|workload| &workload.busy_hosts)
-                    .all(|host| now.site_of(host) != drill.fault.site()),
+                    .all(|host| current_status.site_of(host) != drill.fault.site()),
                 DrillKind::SiteCut => have_hosts_left,
             };
             if has_taken_effect && took_effect_at.is_none() {
@@ -379,7 +383,7 @@ impl DrillRound<'_> {
                 continue;
             };
 
-            if self.are_all_settled(watched, clients, &now, took_effect_at) {
+            if self.are_all_settled(watched, clients, &current_status, took_effect_at) {
                 return Ok(None);
             }
         }
@@ -390,21 +394,22 @@ impl DrillRound<'_> {
         &self,
         watched: &[WatchedWorkload<'_>],
         clients: &DrillClients,
-        now: &Status,
+        current_status: &Status,
         took_effect_at: Instant,
     ) -> bool {
         let is_steady = clients.map_attempts(ClientAttempts::is_steady);
         let are_clients_reporting = clients.remote_problem().is_none();
         watched.iter().all(|watched| {
-            let is_running = now.workload_named(&watched.workload.name).is_some_and(|state| !state.is_down());
+            let is_running =
+                current_status.workload_named(&watched.workload.name).is_some_and(|state| !state.is_down());
             let is_answering = are_clients_reporting
                 && watched
                     .clients
                     .iter()
                     .flatten()
                     .all(|(client_index, _)| is_steady.get(*client_index) == Some(&true));
-            let is_unreachable =
-                self.cluster.drills.client_machine.is_none() && watched.unreachable_reason(now).is_some();
+            let is_unreachable = self.cluster.drills.client_machine.is_none()
+                && watched.unreachable_reason(current_status).is_some();
             let timeout = match watched.workload.recovery_target.max_downtime {
                 Some(target) => Duration::from_millis(target.0) + WATCH_BEYOND_TARGET,
                 None => DEFAULT_RECOVERY_TIMEOUT,
@@ -417,12 +422,12 @@ impl DrillRound<'_> {
 /// Describes a failure of a host or workload that the drill has not caused.
 fn unrelated_fault(
     before: &Status,
-    now: &Status,
+    current_status: &Status,
     lost_hosts: &[&str],
     watched: &[WatchedWorkload<'_>],
 ) -> Option<String> {
     let mut other_members = before.view.iter().filter(|host| !lost_hosts.contains(&host.as_str()));
-    if let Some(host) = other_members.find(|host| !now.view.contains(host)) {
+    if let Some(host) = other_members.find(|host| !current_status.view.contains(host)) {
         return Some(format!("host {host} has failed too"));
     }
 
@@ -431,25 +436,33 @@ fn unrelated_fault(
             && watched.status_before.running_host().is_none_or(|host| !lost_hosts.contains(&host))
     };
     let is_down = |watched: &&WatchedWorkload<'_>| {
-        now.quorate && now.workload_named(&watched.workload.name).is_some_and(WorkloadStatus::is_down)
+        current_status.quorate
+            && current_status.workload_named(&watched.workload.name).is_some_and(WorkloadStatus::is_down)
     };
     let failed = watched.iter().filter(should_keep_running).find(is_down)?;
     Some(format!("workload {} has failed too", failed.workload.name))
 }
 
 /// Returns an event for each step that the cluster has taken between two polls.
-fn events_between(previous: &Status, now: &Status, drill: &Drill, lost_hosts: &[&str]) -> Vec<DrillEvent> {
+fn events_between(
+    previous_status: &Status,
+    current_status: &Status,
+    drill: &Drill,
+    lost_hosts: &[&str],
+) -> Vec<DrillEvent> {
     let mut events = Vec::new();
     for host in lost_hosts {
         let is_member = |status: &Status| status.view.iter().any(|member| member == host);
-        if is_member(previous) && !is_member(now) {
+        if is_member(previous_status) && !is_member(current_status) {
             events.push(new_event(&format!("the other hosts have noticed the loss of {host}")));
         }
-        if !drill.has_incarnation_ended(host, previous) && drill.has_incarnation_ended(host, now) {
+        if !drill.has_incarnation_ended(host, previous_status)
+            && drill.has_incarnation_ended(host, current_status)
+        {
             events.push(new_event(&format!("{host} is confirmed off")));
         }
     }
-    for (old, new) in previous.workloads.iter().zip(&now.workloads) {
+    for (old, new) in previous_status.workloads.iter().zip(&current_status.workloads) {
         if old.running_host() != new.running_host()
             && let Some(host) = new.running_host()
         {

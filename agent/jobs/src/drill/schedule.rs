@@ -1,7 +1,7 @@
 //! Starts drills automatically, at the interval and within the hours set in `[drills]`.
 //!
-//! The coordinator runs the schedule. The time of the next drill is kept in the note `schedule`, so it
-//! survives a change of coordinator.
+//! The coordinator runs the schedule. The time of the next drill is kept in the note `schedule`, a small
+//! document that all hosts replicate, so it survives a change of coordinator.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -20,14 +20,15 @@ use crate::time::{format_utc_ms, local_weekday_and_minute, now_ms};
 
 const NOTE_NAME: &str = "schedule";
 const MINUTE_MS: u64 = 60_000;
-/// Daylight saving can skip the allowed hours on one day, so the next ones may be two weeks away.
+/// How far ahead to search for allowed hours. If they occur once a week and daylight saving skips them, the
+/// next ones are two weeks away.
 const MAX_SEARCH_MINUTES: u64 = 15 * 24 * 60;
 /// A refused drill is tried again in the first allowed hours after this time.
 const RETRY_DELAY_MS: u64 = 12 * 60 * MINUTE_MS;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct ScheduleNote {
-    /// The storage key of the settings from which the times were calculated.
+    /// A fingerprint of the settings from which `next_ms` was calculated, which shows when they have changed.
     settings: String,
     /// When the next drill starts, in Unix ms, or `None` if there is no schedule.
     next_ms: Option<u64>,
@@ -160,8 +161,8 @@ fn fault_for_turn(cluster: &Cluster, settings: &DrillSchedule, turn: usize) -> O
     faults.get(turn.checked_rem(faults.len())?).cloned()
 }
 
-/// Returns the first minute within `hours` from `earliest_ms` on. With `random`, returns a random minute of
-/// the same window instead, less than `interval_ms` later.
+/// Returns the first minute at or after `earliest_ms` that is within `hours`. If `random` is given, it
+/// selects a minute of the same window instead, less than `interval_ms` after the first one.
 ///
 /// The search steps through real minutes and converts each to local time, so it never returns a time that
 /// daylight saving skips.
@@ -201,10 +202,10 @@ mod tests {
 
     const HOUR_MS: u64 = 60 * MINUTE_MS;
     /// Day 0 is a Monday. On the first Sunday, the clock jumps from 02:00 to 03:00.
-    const JUMP_MS: u64 = (6 * 24 + 2) * HOUR_MS;
+    const CLOCK_CHANGE_MS: u64 = (6 * 24 + 2) * HOUR_MS;
 
     fn local_time_in_spring(time_ms: u64) -> Option<(u8, u16)> {
-        let minutes = (time_ms + if time_ms >= JUMP_MS { HOUR_MS } else { 0 }) / MINUTE_MS;
+        let minutes = (time_ms + if time_ms >= CLOCK_CHANGE_MS { HOUR_MS } else { 0 }) / MINUTE_MS;
         Some((u8::try_from(minutes / 1440 % 7).ok()?, u16::try_from(minutes % 1440).ok()?))
     }
 
@@ -218,15 +219,15 @@ mod tests {
 
     #[test]
     fn a_drill_never_falls_into_the_hour_that_daylight_saving_skips() {
-        let saturday_noon = JUMP_MS - 14 * HOUR_MS;
-        for (settings, after_jump_h) in [
+        let saturday_noon = CLOCK_CHANGE_MS - 14 * HOUR_MS;
+        for (settings, hours_after_change) in [
             ("hours = \"02:00-03:00\"", 23),
             ("hours = \"02:00-03:00\"\ndays = [\"sun\"]", 7 * 24 - 1),
             ("hours = \"02:00-04:00\"", 0),
         ] {
             assert_eq!(
                 next_start_ms(&hours(settings), saturday_noon, 1000 * HOUR_MS, None, local_time_in_spring),
-                Some(JUMP_MS + after_jump_h * HOUR_MS),
+                Some(CLOCK_CHANGE_MS + hours_after_change * HOUR_MS),
                 "{settings}"
             );
         }

@@ -21,7 +21,7 @@ pub(super) struct WatchedWorkload<'a> {
     pub(super) workload: &'a Workload,
     pub(super) status_before: &'a WorkloadStatus,
     pub(super) impact: DrillImpact,
-    /// The index and check of each of the workload's clients, or why there are none.
+    /// The index and the check of each client of the workload, or why there are none.
     pub(super) clients: Result<Vec<(usize, ClientCheck)>, String>,
 }
 
@@ -44,14 +44,16 @@ pub(super) struct RoundObservation<'a> {
     pub(super) status_after: &'a Status,
     /// The hosts that the fault has taken out of the cluster.
     pub(super) lost_hosts: &'a [&'a str],
-    /// The machine named by `clients_on`.
+    /// The machine outside the cluster on which the clients run, if the `clients_on` setting names one.
     pub(super) client_machine: Option<&'a str>,
-    /// Why clients could not use the ingress to reach addresses on this host.
+    /// Why clients on this host could not send their requests through a network interface, as outside clients
+    /// do (see [`super::ingress`]).
     pub(super) no_ingress_reason: Option<&'a str>,
 }
 
 impl WatchedWorkload<'_> {
-    /// Returns `None` if the fault did not affect the workload and its clients noticed nothing.
+    /// Judges the workload. Returns `None` if the fault did not affect the workload and its clients noticed
+    /// nothing.
     pub(super) fn measure(&self, observation: &RoundObservation<'_>) -> Option<WorkloadMeasurement> {
         let name = &self.workload.name;
         let target = &self.workload.recovery_target;
@@ -244,7 +246,8 @@ impl WatchedWorkload<'_> {
 /// Why a workload has failed a drill. The displayed text follows the workload's name.
 enum RecoveryFailure {
     NotRunning,
-    /// After a real loss, that host would not have come back to run the workload.
+    /// The workload was restarted on the drilled host. After a real failure, that host would not have come
+    /// back.
     RunsOnLostHost,
     NotAnswering,
     NotAcknowledgingWrites,
@@ -290,7 +293,7 @@ mod tests {
         let workload =
             client_check::tests::workload(r#"target = { recovery = "1s", client = "10.0.0.5:80" }"#);
         let outage = |ms| vec![(0, Some(1)), (10, None), (ms, Some(ms)), (ms + 2000, Some(ms + 2001))];
-        let unbroken = || vec![(0, Some(1))];
+        let no_outage = || vec![(0, Some(1))];
         let counted_writes = |lost, outage_ms| {
             Some(TestWritesStage::Counted(WriteCounts {
                 acknowledged: 9,
@@ -311,10 +314,10 @@ mod tests {
             (Killed, "a", outage(1500), None, None, None, Some(Failed)),
             (Killed, "b", outage(500), None, None, counted_writes(1, 500), Some(Failed)),
             (Killed, "b", outage(500), None, None, Some(TestWritesStage::Stopping), Some(NoData)),
-            (Unaffected, "a", unbroken(), None, None, None, None),
-            (LosesReplica, "b", unbroken(), None, None, None, Some(NoData)),
-            (LosesReplica, "b", unbroken(), None, None, counted_writes(0, 900), Some(Passed)),
-            (LosesReplica, "b", unbroken(), None, None, counted_writes(0, 1500), Some(Failed)),
+            (Unaffected, "a", no_outage(), None, None, None, None),
+            (LosesReplica, "b", no_outage(), None, None, None, Some(NoData)),
+            (LosesReplica, "b", no_outage(), None, None, counted_writes(0, 900), Some(Passed)),
+            (LosesReplica, "b", no_outage(), None, None, counted_writes(0, 1500), Some(Failed)),
         ] {
             let state = WorkloadStatus {
                 name: "web".to_owned(),

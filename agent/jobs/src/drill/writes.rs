@@ -1,9 +1,10 @@
 //! The job `drill-writes`: inserts numbered rows into each replicated PostgreSQL database during a drill.
 //! This shows how many acknowledged writes are lost, and for how long writes are blocked.
 //!
-//! The primary's host creates the table. A host that has a replica, and so the login, and that survives the
-//! fault then writes to whichever host is the primary. At the end, that host counts the rows and drops the
-//! table. The hosts coordinate through the stages in the drill's note.
+//! The primary's host creates the table. The rows are written by a host that survives the fault and has a
+//! replica, because such a host has the replication login. That host always writes to the current primary. At
+//! the end, it counts the rows and drops the table. The hosts coordinate through a [`TestWritesStage`] in the
+//! drill's replicated state (its *note*).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Write};
@@ -31,10 +32,11 @@ const TABLE: &str = "public.palisade_drill";
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A gap between two acknowledgements is an outage if it exceeds both this and three times the longest gap
-/// during the trial writes.
+/// during the warm-up writes.
 const MIN_OUTAGE_MS: u64 = 250;
-/// The writes before the fault, which show that the login works and how long a write normally takes.
-const TRIAL_WRITES: usize = 10;
+/// The number of warm-up writes before the fault, which show that the login works and how long a write
+/// normally takes.
+const WARM_UP_WRITES: usize = 10;
 /// How long writes may take to succeed, both before the fault and after it.
 pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 const QUERY_TIME_LIMIT: TimeLimit = TimeLimit::After(Duration::from_secs(10));
@@ -137,7 +139,8 @@ impl DrillWritesJob {
         self.set_stage(&workload.name, &next_stage);
     }
 
-    /// A failure is ignored, because the leader waits for a stage only for a limited time.
+    /// Records the stage of the writes to a database. A failure is ignored, because the host that leads the
+    /// drill waits only a limited time for each stage.
     fn set_stage(&self, name: &str, stage: &TestWritesStage) {
         drop(update_drill(self.drill_number, |drill, _| {
             if let Some(writes) = drill.test_writes.get_mut(name) {
@@ -155,9 +158,9 @@ impl DrillWritesJob {
         let mut session: Option<PsqlSession> = None;
         let mut number = 0;
         let mut note_checked_at = started_at;
-        // Known once the trial writes have succeeded.
+        // Known once the warm-up writes have succeeded.
         let mut outage_threshold_ms = None;
-        // Only the trial writes and the wait after the order to stop have a deadline.
+        // Only the warm-up writes and the wait after the order to stop have a deadline.
         let mut deadline = Some(started_at + SETTLE_TIMEOUT);
 
         while deadline.is_none_or(|deadline| Instant::now() < deadline) {
@@ -176,7 +179,7 @@ impl DrillWritesJob {
                 }
             }
 
-            if outage_threshold_ms.is_none() && acknowledged.len() >= TRIAL_WRITES {
+            if outage_threshold_ms.is_none() && acknowledged.len() >= WARM_UP_WRITES {
                 let longest_gap_ms = gaps(&acknowledged).map(|(_, gap_ms)| gap_ms).max().unwrap_or(0);
                 outage_threshold_ms = Some(MIN_OUTAGE_MS.max(3 * longest_gap_ms));
                 deadline = None;
@@ -251,8 +254,8 @@ fn find_primary(workload: &str) -> Option<Primary> {
     Some(Primary { host: host.to_owned(), is_local: host == status.host })
 }
 
-/// Creates the table on the primary. Refuses if the database has logical replication, because a subscriber
-/// would stop at rows of a table that it lacks.
+/// Creates the table on the primary. Refuses if the database has logical replication, because replication to
+/// a subscriber would stop at the first row of a table that the subscriber does not have.
 fn create_table(database: &Database) -> Result<(), String> {
     let logical_replication = "select from pg_publication union all select from pg_replication_slots where database = current_database()";
     if run_query(&mut database.psql_command(&format!("select exists ({logical_replication})"))?)?.trim()
@@ -368,7 +371,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_writes_are_counted_and_a_write_that_waits_is_an_outage() {
+    fn lost_writes_and_outages_are_counted() {
         // Number 4 was never acknowledged, so it does not matter whether it is stored.
         let acknowledged = [(1, 0), (2, 20), (3, 40), (5, 1550), (6, 1570)];
         for (stored, end_ms, expected) in [

@@ -5,7 +5,7 @@ use super::*;
 use crate::time;
 
 #[test]
-fn a_job_runs_once_at_its_time_and_sooner_after_a_failure() {
+fn job_is_due_after_its_interval_or_sooner_after_a_failure() {
     const HOUR: u64 = 3_600_000;
     let timestamp = |boot: &str, unix_ms: u64, uptime_ms: u64| DualTimestamp {
         unix_ms,
@@ -58,7 +58,8 @@ fn a_job_runs_once_at_its_time_and_sooner_after_a_failure() {
 #[test]
 fn time_of_day_fires_once_per_scheduled_day_across_daylight_saving() {
     let berlin = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
-    // 2026-03-29 and 2026-10-25 are the Sundays on which the clocks change. The runs are in UTC.
+    // 2026-03-29 and 2026-10-25 are the Sundays on which the clocks change. The expected start times are in
+    // UTC.
     for (settings, first_day, days, expected_starts) in [
         ("at = \"02:30\"", "2026-03-27", 3, "03-28T01:30 03-29T01:30 03-30T00:30"),
         ("at = \"02:30\"", "2026-10-23", 3, "10-24T00:30 10-25T00:30 10-26T01:30"),
@@ -92,7 +93,7 @@ fn time_of_day_fires_once_per_scheduled_day_across_daylight_saving() {
 }
 
 #[test]
-fn two_jobs_run_at_a_time_and_the_most_overdue_one_first() {
+fn most_overdue_jobs_start_first_within_the_lane_limits() {
     // Each letter is a lane. A capital letter is a backup to the repository of that name. The number is how
     // many minutes the job is overdue.
     let lane = |letter: char| match letter {

@@ -1,5 +1,5 @@
-//! The protocol by which hosts change a note. The numbered rules are those of ARCHITECTURE.md, "How the hosts
-//! agree on a run".
+//! The protocol by which hosts change a note, which is a small versioned document that all members replicate.
+//! The numbered rules are those of ARCHITECTURE.md, "How the hosts agree on a run".
 //!
 //! A host reads the note from every member, applies its change to the newest version, and sends the result as
 //! an *offer* to the *arbiter*, which is normally the coordinator. The arbiter accepts only the first offer
@@ -17,14 +17,14 @@ use palisade_core::record;
 
 use super::{NoteChange, NoteContent, NoteError, RequiredHosts};
 
-/// A change with a quorum raises the version by this much, and one without by 1. So after a split, the side
-/// that had the quorum wins.
+/// A change with a quorum raises the version by this much, and one without by 1. So after a network
+/// partition, the side that had the quorum wins.
 const QUORUM_VERSION_STEP: u64 = 1000;
 /// How long a change is retried. The agent waits a little longer than this for the answer to an order.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(6);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The pause between two attempts to get a change onto every disk.
-const ROUND_DELAY: Duration = Duration::from_secs(1);
+const PERSIST_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The agents of a cluster, as one host reaches them. After an error, a request may have been carried out, or
 /// may still be.
@@ -55,7 +55,7 @@ struct MemberVersions<T> {
     newest: Option<Note<T>>,
     /// The members that have answered, and lack the newest version.
     outdated_members: Vec<String>,
-    /// The host that decides between two changes of one version.
+    /// The host that decides which of two competing offers is accepted.
     arbiter: String,
 }
 
@@ -68,13 +68,13 @@ pub(crate) async fn update<T: NoteContent>(
     mut change: impl FnMut(Option<T>, &Status) -> Result<NoteChange<T>, String>,
 ) -> Result<T, NoteError> {
     let deadline = transport.elapsed() + CHANGE_TIMEOUT;
-    let mut unanswered = None;
+    let mut unanswered_offer = None;
     let mut accepted = loop {
-        match try_offer(transport, name, required_hosts, &mut unanswered, &mut change).await {
+        match try_offer(transport, name, required_hosts, &mut unanswered_offer, &mut change).await {
             Err(NoteError::Unreachable(_)) if transport.elapsed() < deadline => {
                 transport.pause(RETRY_DELAY).await
             }
-            Err(NoteError::Unreachable(error)) if unanswered.is_some() => {
+            Err(NoteError::Unreachable(error)) if unanswered_offer.is_some() => {
                 return Err(NoteError::Unreachable(describe_unknown_outcome(&error)));
             }
             result => break result?,
@@ -84,7 +84,7 @@ pub(crate) async fn update<T: NoteContent>(
     if required_hosts == RequiredHosts::AllMembersPersisted {
         // The loop ends, because a host that does not answer is either fenced or comes back.
         while !persist_on_all_hosts(transport, &accepted).await? {
-            transport.pause(ROUND_DELAY).await;
+            transport.pause(PERSIST_RETRY_DELAY).await;
         }
     } else if let Ok(status) = transport.status().await {
         accepted.write.requires_higher_version = false;
@@ -96,20 +96,21 @@ pub(crate) async fn update<T: NoteContent>(
     Ok(accepted.write.note.content)
 }
 
-/// Makes one attempt to get a change accepted by the arbiter. `unanswered` carries an offer that the arbiter
-/// may have accepted over to the next attempt.
+/// Makes one attempt to get a change accepted by the arbiter. `unanswered_offer` carries an offer that the
+/// arbiter may have accepted over to the next attempt.
 async fn try_offer<T: NoteContent>(
     transport: &impl NoteTransport<T>,
     name: &str,
     required_hosts: RequiredHosts,
-    unanswered: &mut Option<Offer<T>>,
+    unanswered_offer: &mut Option<Offer<T>>,
     change: &mut impl FnMut(Option<T>, &Status) -> Result<NoteChange<T>, String>,
 ) -> Result<Offer<T>, NoteError> {
     let MemberVersions { status, newest, outdated_members, arbiter } =
         read_member_versions(transport, name, required_hosts).await?;
     let base = newest.as_ref().map(|note| note.head.clone());
-    // Rule 3: an unanswered offer is repeated unchanged. A new one could apply the change to its own result.
-    let (offer, is_repeated) = match unanswered.take() {
+    // Rule 3: an unanswered offer is repeated unchanged. The arbiter may have accepted it, in which case
+    // building a new offer would apply the change twice.
+    let (offer, is_repeated) = match unanswered_offer.take() {
         Some(offer) if is_same_version(base.as_ref(), &offer.write.note.head) => return Ok(offer),
         Some(offer) if offer.base == base => (offer, true),
         Some(_) if required_hosts != RequiredHosts::LocalOnly => {
@@ -124,8 +125,9 @@ async fn try_offer<T: NoteContent>(
         }
     };
 
-    // Rule 4: all members get the previous version before a new one gives a host work. A lost host is then at
-    // most one such version ahead, and cannot set a run back when it returns.
+    // Rule 4: before a new version assigns work to a host, all members get the previous version. A host that
+    // is lost is then at most one such version ahead of the others, so its copy cannot undo their progress
+    // when it returns.
     let assigns_work = required_hosts == RequiredHosts::Quorum && offer.write.note.head.runs_on.is_some();
     let needs_base_everywhere = assigns_work || required_hosts == RequiredHosts::AllMembersPersisted;
     if needs_base_everywhere
@@ -143,12 +145,12 @@ async fn try_offer<T: NoteContent>(
         Ok(false) => {
             // The arbiter may have rejected a repeated offer because it accepted the first attempt.
             if is_repeated {
-                *unanswered = Some(offer);
+                *unanswered_offer = Some(offer);
             }
             Err(NoteError::Unreachable(format!("other hosts keep changing the note {name}")))
         }
         Err(error) => {
-            *unanswered = Some(offer);
+            *unanswered_offer = Some(offer);
             Err(unreachable_error(&arbiter, &error))
         }
     }
@@ -186,8 +188,8 @@ async fn read_member_versions<T>(
     }
 
     if required_hosts != RequiredHosts::LocalOnly {
-        // A host that was gone before the reading may have returned, and may have written the version that
-        // was read.
+        // Check that the members have not changed during the read. Otherwise `status` could show a host as
+        // gone, although it has returned and written the version that was just read.
         let status_after = transport.status().await.map_err(NoteError::Unreachable)?;
         if !status_after.quorate || !member_incarnations(&status_after).eq(member_incarnations(&status)) {
             return Err(NoteError::Unreachable("the members of the cluster are changing".to_owned()));
@@ -216,7 +218,8 @@ fn new_offer<T: NoteContent>(
     let version_step = if status.quorate { QUORUM_VERSION_STEP } else { 1 };
     let mut version = base.as_ref().map_or(0, |head| head.version).saturating_add(version_step);
     if overrides_absent_hosts {
-        // Rule 7: no change takes less than a millisecond, so this number exceeds all earlier versions.
+        // Rule 7: derive the version from the clock. Every change takes at least a millisecond, so the result
+        // exceeds any version that an absent host can have reached.
         version = version.max(time_ms.saturating_mul(QUORUM_VERSION_STEP));
     }
 
@@ -246,7 +249,7 @@ async fn persist_on_all_hosts<T>(
     };
     // An isolated host cannot become a member again in its current incarnation, so there is no need to wait
     // for it.
-    let suspects = status.hosts.iter().filter(|host| {
+    let unreachable_hosts = status.hosts.iter().filter(|host| {
         offer.waits_for_unreachable
             && !status.view.contains(&host.name)
             && !is_host_dead_or_departed(&host.name, &status)
@@ -256,7 +259,7 @@ async fn persist_on_all_hosts<T>(
     let head = &offer.write.note.head;
     let mut is_complete = true;
     let mut is_replaced = false;
-    for host in suspects.map(|host| &host.name).chain(members_local_last(&status)) {
+    for host in unreachable_hosts.map(|host| &host.name).chain(members_local_last(&status)) {
         match transport.store(host, &offer.write).await {
             Ok(true) => {}
             Ok(false) => match transport.fetch(host, &head.name).await {
@@ -330,8 +333,9 @@ pub(super) fn newer_note<T>(first: Option<Note<T>>, second: Option<Note<T>>) -> 
     }
 }
 
-/// The version number alone is not enough, because two processes on one host can use the same number. Whole
-/// heads cannot be compared either, because an agent of another release may drop fields.
+/// Whether `found` is the same version as `head`. Comparing the numbers is not enough, because two processes
+/// on one host can use the same number. Whole heads cannot be compared either, because an agent of another
+/// release may drop fields.
 fn is_same_version(found: Option<&NoteHead>, head: &NoteHead) -> bool {
     found.is_some_and(|found| {
         found.version == head.version && found.written_by == head.written_by && found.time_ms == head.time_ms

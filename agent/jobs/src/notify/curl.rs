@@ -1,7 +1,8 @@
 //! Sends HTTP requests and SMTP mails with `curl`.
 //!
-//! SAFE-6: the options may contain secrets, so `curl` gets them as a configuration file on its standard input, and not
-//! on its command line. Servers sometimes echo a secret, so their responses are redacted before they are shown.
+//! SAFE-6: the options may contain secrets, so `curl` gets them as a configuration file on its standard
+//! input, and not on its command line. Servers sometimes echo a secret, so their responses are redacted
+//! before they are shown.
 
 use std::io::Write as _;
 use std::os::fd::AsRawFd;
@@ -20,11 +21,12 @@ use crate::job::JobError;
 use crate::run::JobRun;
 use crate::secrets::{self, SecretFiles};
 
-/// A backstop, which is longer than the time limits that `curl` itself is given.
+/// A last-resort limit for the process, which is longer than the time limits that `curl` itself is given.
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(60);
 /// The exit statuses of `curl` for an unknown proxy, an unknown host, a failed connection and a timeout.
 const UNREACHABLE_EXIT_STATUSES: [i32; 4] = [5, 6, 7, 28];
-/// Shorter fragments of a secret are not redacted, because they reveal little and occur in many ordinary words.
+/// Shorter fragments of a secret are not redacted, because they reveal little and occur in many ordinary
+/// words.
 const MIN_SECRET_FRAGMENT_BYTES: usize = 4;
 
 /// The options for one run of `curl`.
@@ -44,8 +46,8 @@ impl CurlRequest {
             MaybeSecret::Plain(url) => url.clone(),
             MaybeSecret::Secret(secret) => SecretFiles::CURRENT.read_webhook_url(secret)?,
         };
-        // The login and the path count as secrets even in a plain URL. For example, ntfy's topic acts as a password,
-        // and ntfy echoes it.
+        // The login and the path count as secrets even in a plain URL. For example, ntfy's topic acts as a
+        // password, and ntfy echoes it.
         let mut parts = url.splitn(4, '/').skip(2);
         let login = parts.next().and_then(|server| server.rsplit_once('@')).map(|(login, _)| login);
         curl.secrets.extend(login.into_iter().chain(parts).map(str::to_owned));
@@ -65,8 +67,8 @@ impl CurlRequest {
         }
         curl.set_ca_file(webhook.ca.as_deref());
 
-        // Retry once if a busy server asks for a short pause. The limits keep the attempt within about one turn, after
-        // which the next host sends.
+        // Retry once if a busy server asks for a short pause. The limits keep the attempt short, because
+        // another host sends the same message if this one has not succeeded after about ten seconds.
         curl.config += "max-time = 10\nretry = 1\nretry-max-time = 4\nmax-filesize = 1000000\nwrite-out = \"\\n%{http_code} %header{retry-after}\"\n";
         Ok((curl, url))
     }
@@ -174,7 +176,8 @@ impl CurlRequest {
         file.write_all(text.replace('\n', "\r\n").as_bytes()).map_err(memory_error)?;
         curl.set("upload-file", &format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()));
 
-        // One rejected recipient must not stop the mail to the others. `dump-header` prints the relay's responses.
+        // One rejected recipient must not stop the mail to the others. `dump-header` prints the relay's
+        // responses.
         curl.config += "max-time = 45\nmail-rcpt-allowfails\ndump-header = \"-\"\n";
         let responses = curl.run(run)?;
         let confirmation = responses
@@ -216,8 +219,8 @@ impl CurlRequest {
         Ok(lines)
     }
 
-    /// Replaces each word of `answer` that contains a fragment of a secret. This works on words because a server may
-    /// echo only a part of a secret, or encode its punctuation.
+    /// Replaces each word of `response` that contains a fragment of a secret. This works on words because a
+    /// server may echo only a part of a secret, or encode its punctuation.
     fn redact(&self, response: &str) -> String {
         let is_separator = |character: char| !character.is_ascii_alphanumeric();
         let secrets = self.secrets.join(" ").to_ascii_lowercase();
@@ -244,8 +247,8 @@ impl CurlRequest {
     }
 }
 
-/// Converts a `Retry-After` header, which has seconds or a date (RFC 9110, section 10.2.3), to a delay. Returns zero
-/// for anything else, such as the unexpanded variable that curl prints before version 7.84.
+/// Converts a `Retry-After` header, which has seconds or a date (RFC 9110, section 10.2.3), to a delay.
+/// Returns zero for anything else, such as the unexpanded variable that curl prints before version 7.84.
 fn parse_retry_after_ms(retry_after: &str, now_ms: u64) -> u64 {
     match retry_after.parse::<u64>() {
         Ok(seconds) => seconds.saturating_mul(1000),
@@ -260,8 +263,9 @@ fn parse_http_date_ms(text: &str) -> Option<u64> {
 
 /// Returns the addresses that a relay has rejected, each with the relay's response.
 ///
-/// The responses for the recipients are the last ones before the 354 that asks for the mail's text. Only the last line
-/// of each response is used, which is the one without a hyphen after its code (RFC 5321, sections 3.3 and 4.2.1).
+/// The responses for the recipients are the last ones before the 354 that asks for the mail's text. Only the
+/// last line of each response is used, which is the one without a hyphen after its code (RFC 5321, sections
+/// 3.3 and 4.2.1).
 fn rejected_recipients(responses: &[String], addresses: &[String]) -> Vec<String> {
     let before_text: Vec<&str> = responses
         .iter()
@@ -313,6 +317,7 @@ mod tests {
         assert_eq!(found, ["x@lan (550 unknown)"]);
     }
 
+    /// Checks safety rule SAFE-6 of ARCHITECTURE.md, which keeps secrets out of messages and logs.
     #[test]
     fn safe_6_secrets_are_redacted_from_responses() {
         let curl = CurlRequest {

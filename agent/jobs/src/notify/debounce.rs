@@ -1,8 +1,8 @@
 //! Tracks how long problems have lasted, and when it is this host's turn to send. This module does no I/O.
 //!
-//! A problem is reported only after it has lasted for its *hold time*, and is resolved only after it has been absent
-//! for a while. That keeps short or flapping problems from causing a stream of messages. The state is in memory, and
-//! each host has its own.
+//! A problem is reported only after it has lasted for its *hold time*, and is resolved only after it has been
+//! absent for a while. That keeps short or flapping problems from causing a stream of messages. The state is
+//! in memory, and each host has its own.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,8 @@ pub(super) struct PollTime {
     pub(super) unix_ms: u64,
 }
 
-/// The stored times are those of a monotonic clock, unless noted otherwise.
+/// One host's record of how long problems have lasted. Times are those of a monotonic clock, unless noted
+/// otherwise.
 #[derive(Default)]
 pub(super) struct ProblemDebouncer {
     /// When each current problem was first seen, by its key. Each workload that is down has a key of its own.
@@ -61,7 +62,7 @@ pub(super) struct IncidentChanges {
     outages: Vec<ObservedProblem>,
     pub(super) other_problems: Vec<ObservedProblem>,
     resolved_keys: Vec<String>,
-    /// Whether this host sees all problems, and so can count those that do not fit into any incident.
+    /// Whether this host sees all problems, and so can count the problems for which no incident has room.
     pub(super) sees_all_problems: bool,
 }
 
@@ -90,8 +91,8 @@ impl ProblemDebouncer {
         self.has_held_problem || !self.absent_since_ms.is_empty()
     }
 
-    /// Takes the problems that exist now, and returns the resulting changes to `notices`. An open problem that is no
-    /// longer among the `candidates` is only resolved if `may_resolve` allows it.
+    /// Takes the problems that exist now, and returns the resulting changes to `notices`. An open problem
+    /// that is no longer among the `candidates` is only resolved if `may_resolve` allows it.
     pub(super) fn poll(
         &mut self,
         candidates: &[ProblemCandidate],
@@ -127,8 +128,9 @@ impl ProblemDebouncer {
 
             let mut down_workloads = problem.down_workloads.clone();
             down_workloads.retain(|name| record_and_check_age(workload_down_key(name)));
-            // The original summary names all workloads, so it is wrong for a subset. The replacement is only used if
-            // one workload remains, because `incidents` writes its own summary for several.
+            // The original summary lists all the workloads, so it is wrong if some were filtered out. The new
+            // summary only has to be right for a single workload, because `incidents` writes its own summary
+            // for several.
             let summary = if down_workloads == problem.down_workloads {
                 problem.summary.clone()
             } else {
@@ -170,8 +172,8 @@ impl ProblemDebouncer {
             .collect()
     }
 
-    /// Returns the channels to which the host `own_id` has to send now. `sender_ids` lists the hosts in the order in
-    /// which they take turns.
+    /// Returns the channels to which the host `own_id` has to send now. `sender_ids` lists the hosts in the
+    /// order in which they take turns.
     pub(super) fn due_channels<'c>(
         &mut self,
         notices: &Notices,
@@ -191,8 +193,8 @@ impl ProblemDebouncer {
                 let mut starts_at_ms =
                     now.monotonic_ms + delivery_schedule::send_delay_ms(delivery, sender_ids, own_id);
 
-                // Another host's failed attempt can bring an upcoming turn forward, but never postpones it. A turn that
-                // has passed is replaced once there has been a new attempt.
+                // If another host's attempt fails, this host's turn may come sooner, but never later. So keep
+                // the earlier start time, unless it has passed and some host has made an attempt since.
                 if let Some(previous) = previous_turns.get(&key)
                     && (previous.last_attempt_ms == last_attempt_ms
                         || previous.starts_at_ms >= now.monotonic_ms)

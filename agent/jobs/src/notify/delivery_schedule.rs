@@ -1,8 +1,9 @@
-//! Decides when a channel gets a message about a notice, and which host sends it. This module does no I/O.
+//! Decides when a channel gets a message about a notice (an incident or a one-off message), and which host
+//! sends it. This module does no I/O.
 //!
-//! Updates about an incident become rarer with each message, but a new urgent problem is sent at once. The hosts take
-//! *turns*: the first one sends immediately, and each further one only if the message is still due some seconds later.
-//! So a message normally arrives once, and still arrives if a host cannot send.
+//! Updates about an incident become rarer with each message, but a new urgent problem is sent at once. The
+//! hosts take *turns*: the first one sends immediately, and each further one only if the message is still due
+//! some seconds later. So a message normally arrives once, and still arrives if a host cannot send.
 
 use palisade_client::notices::{Notice, NoticeDelivery, NoticeProblem, Notices, Service};
 use palisade_config::{NotifyChannel, NotifyTransport, WebhookFormat};
@@ -18,7 +19,7 @@ const MAX_UNSENT_AGE_MS: u64 = 24 * 3_600_000;
 const TURN_MS: u64 = 11_000;
 /// The delay before a host that has failed tries again.
 pub(super) const FAST_RETRY_DELAY_MS: u64 = 5_000;
-/// Replaces the fast delay after [`MAX_FAST_RETRIES`] consecutive failures.
+/// The retry delay after [`MAX_FAST_RETRIES`] consecutive failures.
 pub(super) const SLOW_RETRY_DELAY_MS: u64 = 60_000;
 const MAX_FAST_RETRIES: u32 = 30;
 /// The longest pause that a service can request.
@@ -51,7 +52,8 @@ pub(super) fn due_notices<'a>(
     channel: &'a NotifyChannel,
     now_ms: u64,
 ) -> impl Iterator<Item = &'a Notice> {
-    // The lower bound keeps a clock that was set back from prolonging the pause.
+    // The service may have asked for a pause. If the end of the pause is implausibly far away, the clock was
+    // set back, and the pause is ignored.
     let is_service_busy = notices.services.get(&channel.name).is_some_and(|service| {
         (service.busy_until_ms.saturating_sub(2 * MAX_RETRY_AFTER_MS)..service.busy_until_ms)
             .contains(&now_ms)
@@ -64,7 +66,7 @@ pub(super) fn due_notices<'a>(
     })
 }
 
-/// An incident that started and ended during a mute is not sent afterwards.
+/// Whether an incident started and ended while notifications were muted. Such an incident is never sent.
 fn is_hidden_by_mute(notice: &Notice, notices: &Notices) -> bool {
     !notice.is_open()
         && notices.mute_at(notice.began_ms).is_some()
@@ -117,20 +119,23 @@ fn update_delay_ms(delivery: &NoticeDelivery) -> u64 {
     (FIRST_UPDATE_DELAY_MS << doublings).min(MAX_UPDATE_DELAY_MS)
 }
 
-/// Alertmanager forgets its alerts when it restarts. Repeating them disturbs nobody, because it has its own silences.
+/// Whether acknowledged incidents are still repeated to this channel. Alertmanager needs that, because it
+/// forgets its alerts when it restarts. The repeats disturb nobody, because operators silence alerts in
+/// Alertmanager itself.
 fn needs_reminders_after_acknowledgement(channel: &NotifyChannel) -> bool {
     channel.webhook().and_then(|webhook| webhook.known_format()) == Some(WebhookFormat::Alertmanager)
 }
 
-/// Whether an urgent problem has started or returned since the last message, and that message did not list it as open.
+/// Whether an urgent problem has started or returned since the last message, and that message did not list it
+/// as open.
 pub(super) fn is_urgent_and_unreported(problem: &NoticeProblem, delivery: &NoticeDelivery) -> bool {
     is_urgent(problem.event)
         && problem.added_in_revision.max(problem.returned_in_revision) > delivery.delivered_revision
         && !delivery.open_problem_revisions.contains(&problem.added_in_revision)
 }
 
-/// Returns how long a message has to be due before the host `own_id` sends it. `sender_ids` lists the hosts in the
-/// order in which they take turns.
+/// Returns how long a message has to be due before the host `own_id` sends it. `sender_ids` lists the hosts
+/// in the order in which they take turns.
 pub(super) fn send_delay_ms(delivery: Option<&NoticeDelivery>, sender_ids: &[u8], own_id: u8) -> u64 {
     let failed_hosts_mask = delivery.map_or(0, |delivery| delivery.failed_hosts_mask);
     let failure_count = delivery.map_or(0, |delivery| delivery.consecutive_failures);

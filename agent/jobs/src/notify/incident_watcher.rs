@@ -1,11 +1,12 @@
 //! Watches the cluster for problems, records them as incidents, and starts the jobs that send them.
 //!
-//! The coordinator does this for all members. The next two members also watch for outages, in case `palisade-jobs` is
-//! not running on the coordinator. A host without quorum watches for itself, unless it can reach a host that has quorum
-//! (see [`super::incident_note`]).
+//! Incidents are stored in *notes*, which are small documents that the hosts replicate. The coordinator
+//! watches on behalf of all members. The next two members also watch for outages, in case `palisade-jobs` is
+//! not running on the coordinator. A host without quorum watches for itself, unless it can reach a host that
+//! has quorum (see [`super::incident_note`]).
 //!
-//! Most problems come from the current status (see [`super::problems`]). Lost hosts come from the journal instead,
-//! because a fenced host may already be back at the next poll.
+//! Most problems come from the current status (see [`super::problems`]). Lost hosts come from the journal
+//! instead, because a fenced host may already be back at the next poll.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -84,7 +85,8 @@ struct JournalEntry {
 }
 
 impl IncidentWatcher {
-    /// Updates the incidents, and requests a job for each channel that is due. Returns whether any job was requested.
+    /// Updates the incidents, and requests a job for each channel that is due. Returns whether any job was
+    /// requested.
     pub(crate) fn poll(&mut self, cluster: &Cluster, status: &Status) -> Result<bool, String> {
         self.is_idle = cluster.notify_channels.is_empty();
         super::clear_expired_mute(status)?;
@@ -106,7 +108,8 @@ impl IncidentWatcher {
         Ok(has_requested_job)
     }
 
-    /// Records new and resolved problems in the note that `host` uses. Returns its notices, with the cluster's mute.
+    /// Records new and resolved problems in the note that `host` uses. Returns the notices in that note,
+    /// together with the mute period from the cluster's note.
     fn update_incidents(
         &mut self,
         host: &NotifierHost,
@@ -139,7 +142,8 @@ impl IncidentWatcher {
         Ok(after)
     }
 
-    /// Compares the current problems with `notices`, which are the `cluster_notices` if this host has quorum.
+    /// Compares the current problems with those recorded in `notices`. If this host has quorum, `notices` and
+    /// `cluster_notices` are the same.
     fn find_changes(
         &mut self,
         host: &NotifierHost,
@@ -216,8 +220,8 @@ impl IncidentWatcher {
         self.host_states.as_ref().is_some_and(|hosts| hosts.changed_at.elapsed() > JOURNAL_INTERVAL)
     }
 
-    /// Reads new journal records. Urgent ones only appear when the state of a host changes, so while all hosts are
-    /// stable, the journal is read less often.
+    /// Reads new journal records. Urgent ones only appear when the state of a host changes, so while all
+    /// hosts are stable, the journal is read less often.
     fn read_journal(&mut self, status: &Status) {
         let states: Vec<_> =
             status.hosts.iter().map(|host| (host.state.clone(), host.incarnation.clone())).collect();
@@ -249,7 +253,8 @@ impl IncidentWatcher {
         Ok(notices)
     }
 
-    /// Tracks the targets of drills, and queues a problem for each host that this host itself has confirmed off.
+    /// Tracks the targets of drills, and queues a problem for each host that this host itself has confirmed
+    /// to be powered off.
     fn process_journal_entry(&mut self, entry: &JournalEntry) {
         self.next_record = entry.n.saturating_add(1);
         let Ok(event) = Event::deserialize(&entry.event) else { return };
@@ -286,8 +291,9 @@ impl IncidentWatcher {
     }
 }
 
-/// Whether any new outage would change this host's status. Another host signals problems with a single flag, so once
-/// that is set, a further outage there is only found by polling.
+/// Whether any new outage would change this host's status. Other hosts signal problems with the single flag
+/// `needs_attention`. Once a host has set that flag, a further outage on it changes nothing here, and is only
+/// found by polling.
 fn would_status_show_any_outage(status: &Status) -> bool {
     let mut other_busy_hosts = status
         .workloads
@@ -298,14 +304,14 @@ fn would_status_show_any_outage(status: &Status) -> bool {
     status.quorate && other_busy_hosts.all(|host| !host.needs_attention)
 }
 
-/// Moves the incidents that this host recorded without quorum to the cluster's note, so that any member can resolve
-/// them. Returns whether any were moved.
+/// Moves the incidents that this host recorded without quorum to the cluster's note, so that any member can
+/// resolve them. Returns whether any were moved.
 fn hand_over_local_incidents(local_note: &str, status: &Status) -> Result<bool, String> {
     let local = super::read_notices(local_note, status)?;
     if local.all.is_empty() {
         return Ok(false);
     }
-    // Try it on a copy first, so that nothing is written while the cluster's note is full.
+    // Try the move on a copy first, so that nothing is written while the cluster's note is full.
     let mut copy = super::read_notices(NOTICES_NOTE, status)?;
     if incidents::adopt_local_incidents(&mut copy, &local, now_ms()).is_empty() {
         return Ok(false);
@@ -323,8 +329,8 @@ fn hand_over_local_incidents(local_note: &str, status: &Status) -> Result<bool, 
     Ok(true)
 }
 
-/// Whether this host's job failed while the channel's service was down, and the service has since recovered. Running
-/// the job with nothing to send then clears its alarm.
+/// Whether this host's job failed while the channel's service was down, and the service has since recovered.
+/// Running the job with nothing to send then clears its alarm.
 fn has_obsolete_failure(channel: &NotifyChannel, notices: &Notices) -> bool {
     let Some(service) = notices.services.get(&channel.name).filter(|service| !service.is_down) else {
         return false;
@@ -340,7 +346,7 @@ fn is_host_still_down(problem: &NoticeProblem, status: &Status) -> bool {
     let lost_host = problem.key.strip_prefix(LOST_KEY_PREFIX).and_then(|rest| rest.split(' ').next());
     lost_host
         .into_iter()
-        .chain(ups_incident::shut_down_hosts(problem))
+        .chain(ups_incident::hosts_in_ups_shutdown(problem))
         .filter_map(|name| status.host_named(name))
         .any(|host| !matches!(host.state, HostState::Member | HostState::Maintenance))
 }
@@ -385,7 +391,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_another_host_that_needs_attention_can_hide_the_outage_of_its_workload() {
+    fn outage_is_hidden_only_on_a_peer_that_already_needs_attention() {
         use palisade_client::status::{HostStatus, WorkloadStatus};
         for (workload_host, needs_attention, is_shown) in
             [("a", true, true), ("b", false, true), ("b", true, false)]

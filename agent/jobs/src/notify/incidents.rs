@@ -1,10 +1,11 @@
 //! Groups problems into incidents. This module does no I/O.
 //!
-//! Problems that start close together form one incident. Workloads that go down together for the same cause form one
-//! problem, called an *outage*. Each change raises the incident's *revision*, from which a sender can tell what a
-//! channel has not heard yet.
+//! Problems that start close together form one incident. Workloads that go down together for the same cause
+//! form one problem, called an *outage*. Each change raises the incident's *revision*, from which a sender
+//! can tell what a channel has not heard yet.
 //!
-//! The note that stores the incidents has a limited size. If it fills up, urgent problems displace less important ones.
+//! Incidents and one-off messages are stored as *notices* in a replicated document of limited size, the
+//! *note*. If the note fills up, urgent problems displace less important ones.
 
 use palisade_client::join_with_and;
 use palisade_client::notices::{Notice, NoticeProblem, Notices, NotifyEvent};
@@ -52,8 +53,8 @@ impl ObservedProblem {
         }
     }
 
-    /// Returns the problem to store for an outage of these workloads with this cause. A single workload is named only
-    /// by the key, and several by `down_workloads`.
+    /// Returns the problem to store for an outage of these workloads with this cause. The name of a single
+    /// workload is stored only in the key. The names of several are stored in `down_workloads`.
     fn for_workloads(&self, names: Vec<String>) -> Self {
         let (key, summary) = match names.as_slice() {
             [name] if self.down_workloads == names => (workload_down_key(name), self.summary.clone()),
@@ -100,8 +101,8 @@ pub(super) fn down_workloads(problem: &NoticeProblem) -> Vec<&str> {
     single_workload.into_iter().chain(problem.workloads_down.iter().map(String::as_str)).collect()
 }
 
-/// Adds one problem for each cause, with those of its workloads that are not reported as down yet. Returns the number
-/// of problems that did not fit into any incident.
+/// Adds one problem for each cause, with those of its workloads that are not reported as down yet. Returns
+/// the number of problems that did not fit into any incident.
 pub(super) fn add_workload_outages(notices: &mut Notices, causes: &[ObservedProblem], now_ms: u64) -> usize {
     let mut new_outages: Vec<(&ObservedProblem, Vec<String>)> = Vec::new();
     for cause in causes {
@@ -130,8 +131,8 @@ pub(super) fn add_workload_outages(notices: &mut Notices, causes: &[ObservedProb
     unlisted_count
 }
 
-/// Removes the workloads from `names` that an open problem already reports. That problem gets the remedy of `cause` if
-/// it has none, because the remedy is often known only after the first message.
+/// Removes the workloads from `names` that an open problem already reports. If that problem has no remedy
+/// yet, it gets the remedy of `cause`, because the remedy is often known only after the first message.
 fn merge_into_reported_outages(notices: &mut Notices, cause: &ObservedProblem, names: &mut Vec<String>) {
     for notice in &mut notices.all {
         for problem in &mut notice.problems {
@@ -148,7 +149,8 @@ fn merge_into_reported_outages(notices: &mut Notices, cause: &ObservedProblem, n
     }
 }
 
-/// If `observed` is already open under another key, gives it that key. Release 0.3 derived some keys from the text.
+/// If `observed` is already open under another key, gives it that key. Release 0.3 derived some keys from the
+/// text.
 pub(super) fn adopt_existing_key(notices: &Notices, observed: &mut ObservedProblem) {
     let open_problems =
         || notices.all.iter().flat_map(|notice| &notice.problems).filter(|problem| !problem.is_over);
@@ -160,7 +162,8 @@ pub(super) fn adopt_existing_key(notices: &Notices, observed: &mut ObservedProbl
     }
 }
 
-/// Adds a problem to an incident, or updates its existing entry. Returns `false` if no incident has room for it.
+/// Adds a problem to an incident, or updates its existing entry. Returns `false` if no incident has room for
+/// it.
 pub(super) fn add_problem(notices: &mut Notices, observed: &ObservedProblem, now_ms: u64) -> bool {
     for notice in notices.all.iter_mut().rev() {
         if update_existing_problem(notice, observed, now_ms) {
@@ -178,7 +181,8 @@ pub(super) fn add_problem(notices: &mut Notices, observed: &ObservedProblem, now
     true
 }
 
-/// Looks for an entry for `observed` in `notice`, and reopens it or adds a remedy to it. Returns whether there is one.
+/// Looks for an entry for `observed` in `notice`, and reopens it or adds a remedy to it. Returns whether
+/// there is one.
 fn update_existing_problem(notice: &mut Notice, observed: &ObservedProblem, now_ms: u64) -> bool {
     let is_recent_incident = !notice.is_one_off_message && has_changed_recently(notice, now_ms);
     let is_same_problem = |problem: &&mut NoticeProblem| {
@@ -187,7 +191,8 @@ fn update_existing_problem(notice: &mut Notice, observed: &ObservedProblem, now_
         } else if problem.is_over {
             is_recent_incident && (problem.description == observed.summary || !is_urgent(observed.event))
         } else {
-            // The key for several workloads may be truncated, so an equal key does not mean the same workloads.
+            // The key for several workloads may be truncated, so an equal key does not mean the same
+            // workloads.
             observed.down_workloads.is_empty()
         }
     };
@@ -265,7 +270,8 @@ fn is_resolution_delivered(problem: &NoticeProblem, notice: &Notice) -> bool {
             .all(|delivery| delivery.delivered_revision >= problem.changed_in_revision)
 }
 
-/// If the incident is full, removes the least important problem that `may_evict` allows. Returns whether there is room.
+/// If the incident is full, removes the least important problem that `may_evict` allows. Returns whether
+/// there is room.
 fn make_room(notice: &mut Notice, may_evict: impl Fn(&NoticeProblem, &Notice) -> bool) -> bool {
     if notice.problems.len() < MAX_PROBLEMS_PER_NOTICE {
         return true;
@@ -284,7 +290,8 @@ fn must_keep(notice: &Notice, now_ms: u64) -> bool {
     notice.is_open() || (has_open_alert && now_ms.abs_diff(notice.changed_ms) <= UNRESOLVED_RETENTION_MS)
 }
 
-/// Records in the newest open incident how many problems did not fit anywhere. An increase causes an update message.
+/// Records in the newest open incident how many problems did not fit anywhere. An increase causes an update
+/// message.
 pub(super) fn set_unlisted_count(notices: &mut Notices, count: usize) {
     let mut count = u32::try_from(count).unwrap_or(u32::MAX);
     for notice in notices.all.iter_mut().rev() {
@@ -299,8 +306,8 @@ pub(super) fn set_unlisted_count(notices: &mut Notices, count: usize) {
     }
 }
 
-/// Ends the problems whose key satisfies `is_resolved`. An outage of several workloads shrinks with each workload that
-/// recovers, and ends with the last one.
+/// Ends the problems whose key satisfies `is_resolved`. An outage of several workloads shrinks with each
+/// workload that recovers, and ends with the last one.
 pub(super) fn resolve_problems(notices: &mut Notices, is_resolved: impl Fn(&str) -> bool, now_ms: u64) {
     for notice in &mut notices.all {
         for problem in notice.problems.iter_mut().filter(|problem| !problem.is_over) {
@@ -358,8 +365,9 @@ pub(super) fn acknowledge(notices: &mut Notices, operator: &str) -> Vec<String> 
     labels
 }
 
-/// An urgent problem is sent at once, and cancels an earlier acknowledgement of its incident. A plan counts as urgent
-/// because it may be waiting for an operator's answer.
+/// Whether problems of this kind are urgent. An urgent problem is sent at once, and cancels an earlier
+/// acknowledgement of its incident. A plan counts as urgent because it may be waiting for an operator's
+/// answer.
 pub(super) fn is_urgent(event: NotifyEvent) -> bool {
     [NotifyEvent::WorkloadOrQuorumDown, NotifyEvent::HostLost, NotifyEvent::Plan].contains(&event)
 }
@@ -381,8 +389,8 @@ pub(super) fn new_notice_problem(observed: &ObservedProblem, revision: u32) -> N
     }
 }
 
-/// Copies the incidents that a host recorded without quorum into the cluster's `notices`, as far as they fit. Returns
-/// the numbers of those that were copied.
+/// Copies the incidents that a host recorded without quorum into the cluster's `notices`, as long as there is
+/// room. Returns the numbers of those that were copied.
 pub(super) fn adopt_local_incidents(notices: &mut Notices, local: &Notices, now_ms: u64) -> Vec<u32> {
     let mut adopted_numbers = Vec::new();
     for notice in &local.all {
@@ -398,15 +406,16 @@ pub(super) fn adopt_local_incidents(notices: &mut Notices, local: &Notices, now_
     adopted_numbers
 }
 
-/// One notice is always reserved for one-off messages, and another one for urgent problems.
+/// Whether a new incident for `event` fits into the note. One slot is always reserved for one-off messages,
+/// and another one for urgent problems.
 fn has_room_for_incident(notices: &Notices, event: NotifyEvent, now_ms: u64) -> bool {
     let kept_count = notices.all.iter().filter(|notice| must_keep(notice, now_ms)).count();
     let reserved_count = if is_urgent(event) { 1 } else { 2 };
     kept_count + reserved_count < MAX_NOTICES
 }
 
-/// If the note is full, removes the least important notice. Returns how many undelivered notices are lost with it,
-/// which includes the count that it carried from earlier evictions.
+/// If the note is full, removes the least important notice. If that notice was undelivered, returns one plus
+/// the number of earlier dropped notices that it would have reported. Otherwise returns zero.
 fn evict_notice_if_full(notices: &mut Notices, now_ms: u64) -> u32 {
     if notices.all.len() < MAX_NOTICES {
         return 0;

@@ -1,8 +1,8 @@
 //! The job `notify-NAME`, which sends to one channel.
 //!
-//! A run sends a test message if one was requested, and otherwise all notices that are due. The incident watcher
-//! requests these runs. A *health ping* channel works the other way round: it is pinged regularly while nothing is
-//! wrong, and an outside service raises the alarm when the pings stop.
+//! A run sends a test message if one was requested, and otherwise all notices that are due. The incident
+//! watcher requests these runs. A *health ping* channel works the other way round: it is pinged regularly
+//! while nothing is wrong, and an outside service raises the alarm when the pings stop.
 
 use std::time::Duration;
 
@@ -16,15 +16,17 @@ use super::delivery_schedule::{
 };
 use super::message::{NotificationMessage, NotificationOrigin};
 use super::send::{self, DeliveryAccepted, DeliveryError};
-use super::{MAX_ANSWER_BYTES, update_notices};
+use super::{MAX_RESPONSE_BYTES, update_notices};
 use crate::job::{Job, JobAssignment, JobError, JobOutput, ON_DEMAND_INTERVAL};
 use crate::notes;
 use crate::run::JobRun;
 use crate::time::now_ms;
 
-/// If the service asks for a pause, this many consecutive failures are tolerated before the job raises an alarm.
+/// If the service asks for a pause, this many consecutive failures are tolerated before the job raises an
+/// alarm.
 const MAX_TOLERATED_PAUSES: u32 = 3;
-/// Appended to the job's name to request a test. This cannot collide, because no channel has a plus in its name.
+/// Appended to the job's name to request a test. The result cannot be the name of another job, because a
+/// channel's name cannot contain `+`.
 const TEST_REQUEST_SUFFIX: &str = "+test";
 
 struct NotifyJob {
@@ -32,7 +34,7 @@ struct NotifyJob {
     channel: NotifyChannel,
     origin: NotificationOrigin,
     host_id: u8,
-    /// The name of the note in which this host currently records incidents.
+    /// The name of the note (a replicated document) in which this host currently records incidents.
     note: String,
     is_coordinator: bool,
 }
@@ -70,7 +72,7 @@ impl NotifyJob {
         matches!(self.channel.transport, NotifyTransport::HealthPing(_))
     }
 
-    /// Reads this host's current note, with the mute from the cluster's note.
+    /// Reads this host's current note, and takes the mute period from the cluster's note.
     fn read_notices(&self) -> Result<Notices, String> {
         let read = |note| notes::read::<Notices>(note).map(Option::unwrap_or_default);
         Ok(Notices { mute: read(NOTICES_NOTE)?.mute, ..read(&self.note)? })
@@ -94,7 +96,7 @@ impl NotifyJob {
             }
             Err(DeliveryError { failure, fault }) => ("could not send", &failure.message, Some(*fault)),
         };
-        let response = crate::truncate_line(response, MAX_ANSWER_BYTES);
+        let response = crate::truncate_line(response, MAX_RESPONSE_BYTES);
         let text = format!("{host} {verb} {label} to channel {channel}: {response}");
         update_notices(&self.note, |notices| {
             if let Some(notice) = notice {
@@ -123,8 +125,8 @@ impl NotifyJob {
         }
     }
 
-    /// Sends a health ping, unless there is an open problem that the channel subscribes to. During a mute, the ping is
-    /// always sent, so that the outside service stays quiet too.
+    /// Sends a health ping, unless there is an open problem that the channel subscribes to. During a mute,
+    /// the ping is always sent, so that the outside service stays quiet too.
     fn ping(&self, webhook: &Webhook, run: &JobRun<'_>) -> Result<String, JobError> {
         let notices = self.read_notices()?;
         let open_problem = notices
@@ -140,8 +142,8 @@ impl NotifyJob {
         send::ping(webhook, run)
     }
 
-    /// Sends the notices that are due, newest first, and returns the first error. A rejected message does not hold back
-    /// the others, unless the service asks for a pause.
+    /// Sends the notices that are due, newest first, and returns the first error. A rejected message does not
+    /// hold back the others, unless the service asks for a pause.
     fn send_due(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
         let notices = self.read_notices()?;
         let due_notices: Vec<_> = delivery_schedule::due_notices(&notices, &self.channel, now_ms()).collect();
@@ -185,8 +187,8 @@ impl Job for NotifyJob {
         Duration::from_secs(600)
     }
 
-    /// Only the coordinator pings. Any host may run the job for other purposes, because a run is only requested on the
-    /// host that has to send.
+    /// Assigns regular health pings to the coordinator. All other runs are allowed on any host, because they
+    /// are only requested on the host that has to send.
     fn assignment(&self, _: &Status) -> JobAssignment {
         if self.is_ping()
             && !self.is_coordinator

@@ -1,7 +1,7 @@
 //! Builds the text of a notification, and renders it as a mail or as JSON.
 //!
-//! A notification quotes the configuration and the responses of devices. These texts are encoded so that they cannot
-//! add mail headers or otherwise change the structure of the message.
+//! A notification quotes the configuration and the responses of devices. These texts are encoded so that they
+//! cannot add mail headers or otherwise change the structure of the message.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -26,7 +26,7 @@ const MAX_ENCODED_WORD_BYTES: usize = 39;
 pub(super) struct NotificationOrigin {
     pub(super) cluster: String,
     pub(super) host: String,
-    /// The URL of the cluster's page.
+    /// The URL of the cluster's web UI.
     pub(super) page_url: Option<String>,
 }
 
@@ -43,7 +43,7 @@ pub(super) struct NotificationMessage {
     /// The kind of the worst problem.
     pub(super) event: NotifyEvent,
     pub(super) subject: String,
-    /// The readable text, which chat programs display. It has at most [`MAX_TEXT_BYTES`].
+    /// The human-readable text, which chat programs display. Its length is at most [`MAX_TEXT_BYTES`].
     pub(super) text: String,
     began: String,
     pub(super) sent_by: String,
@@ -55,8 +55,8 @@ pub(super) struct NotificationMessage {
     pub(super) began_ms: u64,
     #[serde(skip)]
     pub(super) sent_ms: u64,
-    /// Whether this is the first message about the incident, or has an urgent problem that the channel has not heard
-    /// of.
+    /// Whether this is the first message about the incident, or has an urgent problem that the channel has
+    /// not heard of.
     #[serde(skip)]
     pub(super) needs_new_alert: bool,
     #[serde(skip)]
@@ -100,8 +100,8 @@ impl NotificationMessage {
         Self::new(notice, &delivery, channel.repeat_interval, origin, now_ms)
     }
 
-    /// Builds a test message that looks like a real one, and is as large as a real one can be. A short and harmless
-    /// message might pass a spam filter or a size limit that a real one does not.
+    /// Builds a test message that looks like a real one, and is as large as a real one can be. A short and
+    /// harmless message might pass a spam filter or a size limit that a real one does not.
     pub(super) fn test_message(origin: &NotificationOrigin, now_ms: u64) -> Self {
         let details = "Its host is lost, and no fence device has confirmed that the host is off. `palisade status` shows what helps. ".repeat(6);
         let example_problem = |number| {
@@ -126,7 +126,8 @@ impl NotificationMessage {
         Self { id: format!("{}-test-{now_ms}", origin.cluster), state: NoticeState::Test, ..message }
     }
 
-    /// `delivery` describes the channel's previous message about this notice.
+    /// Builds the message about `notice`. `delivery` describes the previous message about it to the same
+    /// channel.
     fn new(
         mut notice: Notice,
         delivery: &NoticeDelivery,
@@ -170,8 +171,9 @@ impl NotificationMessage {
         message
     }
 
-    /// Returns the longest version of the text that fits into `max_bytes` after it has been escaped. The details of the
-    /// last problems are dropped first, then those problems themselves, and finally everything but the subject.
+    /// Returns the longest version of the text that fits into `max_bytes` after it has been escaped. The
+    /// details of the last problems are dropped first, then those problems themselves, and finally everything
+    /// but the subject.
     pub(super) fn text_within(&self, max_bytes: usize, escape: impl Fn(&str) -> String) -> String {
         let count = self.problems.len();
         let with_fewer_details =
@@ -220,8 +222,8 @@ impl NotificationMessage {
         }
     }
 
-    /// Renders a mail (RFC 5322) with the line endings that `sendmail` expects. All mails about an incident refer to
-    /// the same id, so that they form one thread.
+    /// Renders a mail (RFC 5322) with the line endings that `sendmail` expects. All mails about an incident
+    /// refer to the same id, so that they form one thread.
     pub(super) fn to_mail(&self, to: &[String], from: Option<&str>) -> String {
         let Self { id, sent_by, sent_ms, .. } = self;
         let text = self.text_within(usize::MAX, str::to_owned);
@@ -314,8 +316,8 @@ fn footer(notice: &Notice, repeat_interval: Option<Duration>, origin: &Notificat
     footer
 }
 
-/// Encodes one line of text for a mail header (RFC 2047). ASCII is left as it is, unless it contains `=?`, which a mail
-/// program would take for the start of an encoded word.
+/// Encodes one line of text for a mail header (RFC 2047). ASCII is left as it is, unless it contains `=?`,
+/// which a mail program would take for the start of an encoded word.
 pub(super) fn encode_header(text: &str) -> String {
     if text.is_ascii() && !text.contains("=?") {
         return text.to_owned();

@@ -1,8 +1,9 @@
 //! Derives the problems to report from the status of the cluster.
 //!
-//! These are the same problems that `palisade status` shows. This module gives each one a *key*, which identifies it
-//! across polls and hosts, and a *hold time*, for which it has to last before it is reported. The hold time is longer
-//! whenever the problem is likely to go away by itself, for example during a drill or after a reboot.
+//! These are the same problems that `palisade status` shows. This module gives each one a *key*, which
+//! identifies it across polls and hosts, and a *hold time*, for which it has to last before it is reported.
+//! The hold time is longer whenever the problem is likely to go away by itself, for example during a drill or
+//! after a reboot.
 
 use std::time::Duration;
 
@@ -20,23 +21,25 @@ use super::incidents::{self, ObservedProblem};
 use super::ups_incident;
 use crate::agent;
 
-/// The hold time for an outage. With one poll per second, no outage of more than 4 seconds is missed. Most failovers
-/// are faster, in which case only the lost host is reported.
+/// The hold time for an outage. With one poll per second, no outage of more than 4 seconds is missed. Most
+/// failovers are faster, in which case only the lost host is reported.
 pub(super) const OUTAGE_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// The usual hold time for an alarm.
 const ALARM_DELAY: Duration = Duration::from_secs(30);
-/// The hold time while something is in progress, such as a workload that is starting or a host that has just booted.
+/// The hold time while something is in progress, such as a workload that is starting or a host that has just
+/// booted.
 const TRANSITION_DELAY: Duration = Duration::from_secs(300);
 /// The hold time for the expected consequences of a fence, after which a server needs minutes to boot.
 const FENCE_RECOVERY_DELAY: Duration = Duration::from_secs(900);
 /// The key for a host that is not a member is this prefix, followed by the host's name.
 pub(super) const MISSING_KEY_PREFIX: &str = "missing ";
 
-/// Returns the current problems. The host with `rank` 0 reports all problems of the cluster and of each member. Hosts
-/// with a higher rank only report outages, and wait one more poll for each rank.
+/// Returns the current problems. The host with `rank` 0 reports all problems of the cluster and of each
+/// member. Hosts with a higher rank only report outages, and wait one more poll for each rank.
 pub(super) fn observe(status: &Status, rank: usize) -> Vec<ProblemCandidate> {
-    let is_first = rank == 0;
-    let peer_statuses = if is_first && status.quorate { query_troubled_members(status) } else { Vec::new() };
+    let is_rank_zero = rank == 0;
+    let peer_statuses =
+        if is_rank_zero && status.quorate { query_unhealthy_members(status) } else { Vec::new() };
     let cluster_verdict = ClusterVerdict::for_cluster(&with_guest_details(status), |name| {
         peer_statuses.iter().any(|peer| peer.host == name)
     });
@@ -52,9 +55,10 @@ pub(super) fn observe(status: &Status, rank: usize) -> Vec<ProblemCandidate> {
             let mut observed = to_observed_problem(problem, reporter);
             let is_duplicate = candidates.iter().any(|candidate| candidate.problem.key == observed.key);
             let is_outage = !observed.down_workloads.is_empty();
-            if !is_duplicate && (is_first || is_outage) {
-                // This lets the first host, which knows more about the cause, replace the text later.
-                observed.has_remedy &= is_first;
+            if !is_duplicate && (is_rank_zero || is_outage) {
+                // Only the host with rank 0 marks its text as having a remedy. That host knows more about the
+                // cause, and can then still replace the text of another host.
+                observed.has_remedy &= is_rank_zero;
                 let hold_ms = duration_ms(hold_time(problem, reporter)) + rank_delay_ms;
                 candidates.push(ProblemCandidate { problem: observed, hold_ms });
             }
@@ -63,18 +67,20 @@ pub(super) fn observe(status: &Status, rank: usize) -> Vec<ProblemCandidate> {
     candidates
 }
 
-/// Fetches the status of each other member that is unhealthy or needs attention. Unreachable ones are skipped.
-fn query_troubled_members(status: &Status) -> Vec<Status> {
-    let is_troubled = |name: &&String| {
+/// Fetches the status of each other member that is unhealthy or needs attention. Unreachable ones are
+/// skipped.
+fn query_unhealthy_members(status: &Status) -> Vec<Status> {
+    let is_unhealthy = |name: &&String| {
         status
             .host_named(name)
             .is_some_and(|host| host.needs_attention || host.health != Some(HostHealth::Healthy))
     };
     let other_members = status.view.iter().filter(|name| **name != status.host);
-    other_members.filter(is_troubled).filter_map(|name| agent::status_at(name).ok()).collect()
+    other_members.filter(is_unhealthy).filter_map(|name| agent::status_at(name).ok()).collect()
 }
 
-/// Adds what other hosts know about their virtual machines, so that one that is migrating is not mistaken for down.
+/// Adds what other hosts know about their virtual machines, so that one that is migrating is not mistaken for
+/// down.
 fn with_guest_details(status: &Status) -> Status {
     let mut merged = status.clone();
     for host in status.hosts_with_guest_details() {
@@ -126,8 +132,8 @@ fn to_observed_problem(problem: &Problem, status: &Status) -> ObservedProblem {
             )
         },
         ProblemTopic::Alarm(code @ AlarmCode::PlanWaits, subject) => {
-            // The version of the note is part of the key, so that each question and each halt of a plan is a new
-            // problem.
+            // The version of the note is part of the key, so that each question and each halt of a plan is a
+            // new problem.
             let note =
                 note_of_alarm(status, *code, subject).map(|head| format!("{} {}", head.name, head.version));
             cluster_problem(format!("waits {}", note.unwrap_or_default()), NotifyEvent::Plan)
@@ -160,10 +166,11 @@ fn to_observed_problem(problem: &Problem, status: &Status) -> ObservedProblem {
     }
 }
 
-/// Joins the remedy, the reason and the consequences of a problem. The remedy comes first, in case the text is
-/// truncated.
+/// Joins the remedy, the reason and the consequences of a problem. The remedy comes first, in case the text
+/// is truncated.
 fn describe_details(problem: &Problem) -> String {
-    // Coverage gaps are left out, because they change with each step of a failover and must not cause more messages.
+    // Coverage gaps (workloads that could not fail over now) are left out, because they change with each step
+    // of a failover and must not cause more messages.
     let consequences = problem
         .consequences
         .iter()
@@ -178,8 +185,8 @@ fn describe_details(problem: &Problem) -> String {
     parts.join(". ")
 }
 
-/// Finds the note of the plan or drill that has raised an alarm. Release 0.3 does not name it in the alarm, in which
-/// case any note with that alarm matches.
+/// Finds the note of the plan or drill that has raised an alarm. The alarms of release 0.3 do not identify
+/// the plan or drill, in which case any note with that alarm matches.
 fn note_of_alarm<'a>(status: &'a Status, code: AlarmCode, subject: &AlarmSubject) -> Option<&'a NoteHead> {
     status.notes.iter().find(|head| {
         head.alarm == Some(code) && subject.plan_or_drill.as_ref().is_none_or(|name| head.name == *name)
@@ -221,7 +228,8 @@ fn hold_time(problem: &Problem, status: &Status) -> Duration {
         {
             TRANSITION_DELAY
         }
-        // Each fence spends the budget, and the fence itself has already been reported.
+        // Every fence uses up part of the limit on the number of fences. This gap is therefore expected after
+        // a fence, which has already been reported.
         ProblemTopic::CoverageGap(CoverageGapCause::FenceBudgetSpent, _) => FENCE_RECOVERY_DELAY,
         ProblemTopic::CoverageGap(..) if has_rebooted_member(status) => TRANSITION_DELAY,
         // A start has its own time limit, after which the workload is reported as down.
@@ -236,8 +244,8 @@ fn hold_time(problem: &Problem, status: &Status) -> Duration {
     }
 }
 
-/// A host that is still joining gets time to do so. A member waits for as long as the cluster tolerates one host being
-/// cut off.
+/// Returns the hold time for a loss of quorum. A host that is still joining the cluster gets time to finish.
+/// A member waits for as long as the cluster tolerates one host being cut off.
 fn quorum_loss_hold_time(status: &Status) -> Duration {
     if !status.admitted {
         return TRANSITION_DELAY;
@@ -268,8 +276,8 @@ fn has_rebooted_member(status: &Status) -> bool {
     })
 }
 
-/// Whether a failed job is running again, or has just succeeded. The probe that watches the job runs too rarely to
-/// know.
+/// Whether a failed job is running again, or has just succeeded. The probe that monitors the job runs rarely,
+/// so it may still report the old failure.
 fn may_have_recovered(job: &JobStatus) -> bool {
     if job.failure.is_some() {
         return job.progress.is_some();

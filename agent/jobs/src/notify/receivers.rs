@@ -1,7 +1,8 @@
 //! Tests which alerts PagerDuty and Alertmanager show during network partitions, mutes and failures to send.
 //!
-//! Both services are fakes that keep the state which their documentation describes, and get the real requests. Each
-//! simulated host has its own copies of the notes.
+//! Both services are fakes that keep the state which their documentation describes, and get the real
+//! requests. Each simulated host has its own copies of the notes, the replicated documents in which incidents
+//! are stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +25,8 @@ const HOSTS: [u8; 3] = [0, 1, 2];
 const STEP_MS: u64 = 5000;
 /// An outage must have an alert after this time, which lets all members try after their longest retry delay.
 const ALERT_DEADLINE_MS: u64 = 120_000;
-/// All alerts must be resolved after this time, which is the longest delay between updates plus some time to send.
+/// All alerts must be resolved after this time, which is the longest delay between updates plus some time to
+/// send.
 const RESOLVE_DEADLINE_MS: u64 = 1_100_000;
 const RETRY_AFTER_MS: u64 = 30_000;
 
@@ -38,6 +40,7 @@ struct Phase {
     failing_hosts: u8,
     /// One bit for each workload that is down.
     down_workloads: u8,
+    /// The number of active alarms.
     alarms: u8,
     /// The services answer with status 429.
     is_busy: bool,
@@ -46,16 +49,18 @@ struct Phase {
     has_message: bool,
 }
 
-/// Events API v2: a trigger opens the alert of its key, and pages a person only if that alert was not open.
+/// A fake of the PagerDuty Events API v2. A `trigger` event opens the alert with its key, unless that alert
+/// is already open.
 #[derive(Default)]
 struct PagerDuty {
     open: BTreeMap<String, String>,
 }
 
-/// API v2: an alert is identified by its labels, and fires until its `endsAt`.
+/// A fake of the Alertmanager API v2. An alert is identified by its labels, and fires until its `endsAt`.
 #[derive(Default)]
 struct Alertmanager {
-    ends_ms: BTreeMap<String, (u64, String)>,
+    /// The end time in ms and the summary of each alert, keyed by its labels.
+    alerts: BTreeMap<String, (u64, String)>,
 }
 
 trait Receiver {
@@ -89,12 +94,12 @@ impl Receiver for Alertmanager {
             let ends: jiff::Timestamp = alert["endsAt"].as_str().unwrap().parse().unwrap();
             let state =
                 (ends.as_millisecond().try_into().unwrap(), alert["annotations"]["summary"].to_string());
-            self.ends_ms.insert(alert["labels"].to_string(), state);
+            self.alerts.insert(alert["labels"].to_string(), state);
         }
     }
 
     fn open_alerts(&self, now_ms: u64) -> BTreeMap<&str, &str> {
-        let firing = self.ends_ms.iter().filter(|(_, (ends_ms, _))| *ends_ms > now_ms);
+        let firing = self.alerts.iter().filter(|(_, (ends_ms, _))| *ends_ms > now_ms);
         firing.map(|(labels, (_, text))| (labels.as_str(), text.as_str())).collect()
     }
 }
@@ -113,9 +118,9 @@ struct Simulation {
 
 impl Simulation {
     fn members(&self) -> Vec<u8> {
-        let together: Vec<u8> =
+        let connected_hosts: Vec<u8> =
             HOSTS.into_iter().filter(|host| self.phase.isolated_hosts & (1 << host) == 0).collect();
-        if together.len() > 1 { together } else { Vec::new() }
+        if connected_hosts.len() > 1 { connected_hosts } else { Vec::new() }
     }
 
     fn read(&self, host: u8, note: &str) -> Notices {
@@ -305,7 +310,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn an_outage_has_an_open_alert_while_it_lasts_and_none_is_open_when_all_is_well(
+    fn every_outage_opens_an_alert_that_is_eventually_resolved(
         phases in prop::collection::vec(phase(), 1..12),
         is_pagerduty in any::<bool>(),
         only_outages in any::<bool>(),

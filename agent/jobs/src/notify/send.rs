@@ -87,8 +87,8 @@ pub(super) fn ping(webhook: &Webhook, run: &JobRun<'_>) -> Result<String, JobErr
 fn sendmail(Mail { to, from, .. }: &Mail, text: &str, run: &JobRun<'_>) -> Result<String, JobError> {
     let missing_message = "`sendmail` is missing. Install a mail program, such as the package msmtp-mta or postfix, or name a relay in `smtp`";
     let mut command = Command::new(program::find("sendmail").ok_or(missing_message.to_owned())?);
-    // Without `-odi`, Exim delivers in a background process, which is killed when this job ends. Others ignore the
-    // option.
+    // Without `-odi`, Exim delivers in a background process, which is killed when this job ends. Other mail
+    // programs ignore the option.
     command.args(["-i", "-odi"]);
     if let Some(from) = from {
         command.args(["-f", from]);

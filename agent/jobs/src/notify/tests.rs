@@ -1,5 +1,5 @@
-//! Simulates three hosts that watch one cluster and share its note, second by second, and checks the messages that
-//! arrive.
+//! Simulates three hosts that watch one cluster and share one list of incidents, second by second, and checks
+//! the messages that arrive.
 
 use palisade_client::notes::NOTE_BYTES_MAX;
 use palisade_client::notices::{MutePeriod, NoticeState, Notices, NotifyEvent};
@@ -32,13 +32,13 @@ pub(super) fn origin(cluster: &str) -> message::NotificationOrigin {
 #[test]
 fn changes_are_pending_only_while_a_problem_is_about_to_start_or_end() {
     let mut simulation = Simulation::new("", [SendBehaviour::Works; 3]);
-    for (seconds, causes, is_waiting) in
+    for (seconds, causes, expects_pending_changes) in
         [(1, &[][..], false), (1, &["db"], true), (5, &["db"], false), (5, &[], true), (10, &[], false)]
     {
         simulation.run_for(seconds, causes);
         assert_eq!(
             simulation.hosts[0].0.has_pending_changes(),
-            is_waiting,
+            expects_pending_changes,
             "at second {}",
             simulation.second
         );
@@ -80,7 +80,8 @@ impl Simulation {
         }
     }
 
-    /// Simulates `seconds` with exactly these problems. Each is a list of workloads that are down, or `!` and an alarm.
+    /// Simulates `seconds` during which exactly the problems in `causes` exist. Each entry is either a
+    /// space-separated list of workloads that are down, or the name of an alarm prefixed with `!`.
     fn run_for(&mut self, seconds: u64, causes: &[&str]) {
         let to_problem = |cause: &&str| match cause.strip_prefix('!') {
             Some(alarm) => ObservedProblem::new(alarm, NotifyEvent::Alarm, alarm, ""),
@@ -163,8 +164,9 @@ impl Simulation {
 
 const ALL_WORKING: [SendBehaviour; 3] = [SendBehaviour::Works; 3];
 
+/// An acknowledged incident is sent again only if it gets worse.
 #[test]
-fn an_incident_is_repeated_until_it_is_acknowledged_and_again_when_it_gets_worse() {
+fn incident_is_repeated_until_it_is_acknowledged() {
     use NoticeState::{Acknowledged, Open, Resolved};
     let mut simulation = Simulation::new("", ALL_WORKING);
     simulation.run_for(1000, &["db", "!clock"]);
@@ -191,8 +193,9 @@ fn an_incident_is_repeated_until_it_is_acknowledged_and_again_when_it_gets_worse
     assert_eq!(simulation.states(), expected);
 }
 
+/// A problem that returns after its resolution was sent reopens the incident at once.
 #[test]
-fn a_flapping_problem_is_one_incident_with_few_messages_and_reopens_at_once() {
+fn flapping_problem_causes_one_incident_and_few_messages() {
     let mut simulation = Simulation::new("", ALL_WORKING);
     for _ in 0..60 {
         let is_resolved = simulation.sent.last().is_some_and(|(_, last)| last.state == NoticeState::Resolved);
@@ -293,12 +296,14 @@ fn after_a_mute_only_problems_that_are_still_open_are_sent() {
     assert_eq!(simulation.states(), [(2000, 2, NoticeState::Open)]);
 }
 
+/// Checks safety rule SAFE-12 of ARCHITECTURE.md (bounded memory). The stored notices stay within the size
+/// limit, and all outages are kept.
 #[test]
-fn safe_12_the_note_fits_into_a_request_and_keeps_the_worst() {
+fn safe_12_stored_notices_fit_into_one_request() {
     let mut notices = Notices::default();
     let long_text = "ä".repeat(2000);
     let mut channel = channel("mail = ['root']");
-    let response = crate::truncate_line(&long_text, super::MAX_ANSWER_BYTES);
+    let response = crate::truncate_line(&long_text, super::MAX_RESPONSE_BYTES);
     for round in 0..20 {
         let now_ms = round * 600_000;
         for index in 0..40 {
@@ -373,12 +378,13 @@ proptest! {
 
     /// An outage needs no new message if the previous one still lists the workload as down.
     #[test]
-    fn every_outage_is_named_within_30_s_while_a_member_can_send(
+    fn every_outage_is_reported_within_30_s_if_any_host_can_send(
         senders in senders(),
         phases in prop::collection::vec((prop::collection::vec(0..24_u8, 24), 0..24_u8, 1..60_u64, any::<bool>()), 1..12),
     ) {
         let mut simulation = Simulation::new("", senders);
-        // For each absent host, the next one needs one more poll. Without the coordinator, no outage is resolved.
+        // Each host reports an outage one second later than the host before it. So the shortest outage that
+        // must be reported grows by a second for each absent host at the front.
         let min_outage_seconds = 4 + senders.iter().take_while(|sender| **sender == SendBehaviour::Absent).count() as u64;
         let mut outages = Vec::new();
         let mut down_since = [None; 24];

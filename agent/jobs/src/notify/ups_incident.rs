@@ -1,7 +1,8 @@
-//! Reports that hosts are shutting down because their UPS is empty.
+//! Notifies operators when hosts shut down because the battery of their UPS is running out.
 //!
-//! The message has to go out before the last host is off, so the shutdown can ask whether it has been sent. The
-//! incident is resolved when all the hosts are back.
+//! The notification has to be sent before the last host is off. So a host that is shutting down calls
+//! [`is_shutdown_notice_unsent`] to decide whether to stay on a little longer. The incident is resolved when
+//! all these hosts are back.
 
 use palisade_client::Status;
 use palisade_client::notices::{NOTICES_NOTE, NoticeProblem, Notices, NotifyEvent};
@@ -15,7 +16,7 @@ use crate::time::now_ms;
 /// The key of the problem is this prefix, followed by the names of the hosts.
 const POWER_DOWN_KEY_PREFIX: &str = "power-down ";
 
-/// Returns a problem while hosts are shutting down for their UPS.
+/// Returns the problem to report if hosts are shutting down because of a low UPS battery.
 pub(super) fn observe_ups_shutdown(status: &Status) -> Option<ObservedProblem> {
     let head = status
         .notes
@@ -31,38 +32,42 @@ pub(super) fn observe_ups_shutdown(status: &Status) -> Option<ObservedProblem> {
         "The order is from {}: {}. The workloads start by themselves when the power returns",
         plan_run.ordered_by, plan_run.reason
     );
-    // The key changes if a host that stays on is removed from the plan. The summary is constant, so that
-    // `adopt_existing_key` still recognises the problem.
+    // The key lists the hosts, so it changes if one of them stays on after all. The summary never changes,
+    // which lets `incidents::adopt_existing_key` match the new key to the problem that is already open.
     let summary = "the UPS is empty, and its hosts shut down";
     let key = format!("{POWER_DOWN_KEY_PREFIX}{}", hosts.join(" "));
     Some(ObservedProblem::new(&key, NotifyEvent::WorkloadOrQuorumDown, summary, &details))
 }
 
 /// Returns the hosts that were told to shut down, or none if `problem` is not about a UPS.
-pub(super) fn shut_down_hosts(problem: &NoticeProblem) -> impl Iterator<Item = &str> {
+pub(super) fn hosts_in_ups_shutdown(problem: &NoticeProblem) -> impl Iterator<Item = &str> {
     problem.key.strip_prefix(POWER_DOWN_KEY_PREFIX).into_iter().flat_map(|hosts| hosts.split(' '))
 }
 
-/// Whether the message about the shutdown still has to reach a channel, so that it is worth waiting for.
+/// Whether any subscribed channel is still waiting for the notification about the shutdown. Returns `false`
+/// if notifications are muted or the agent does not answer, because waiting would not help.
 pub(crate) fn is_shutdown_notice_unsent(channels: &[NotifyChannel]) -> bool {
     let is_subscribed = |channel: &&NotifyChannel| {
         channel.events.contains(&NotifyEvent::WorkloadOrQuorumDown)
             && !matches!(channel.transport, NotifyTransport::HealthPing(_))
     };
-    let subscribed: Vec<_> = channels.iter().filter(is_subscribed).collect();
-    if subscribed.is_empty() {
+    let subscribed_channels: Vec<_> = channels.iter().filter(is_subscribed).collect();
+    if subscribed_channels.is_empty() {
         return false;
     }
     let Ok(status) = crate::agent::status() else { return false };
 
-    let notes = [NOTICES_NOTE, &super::local_note_name(&status)]
+    let cluster_and_local_notices = [NOTICES_NOTE, &super::local_note_name(&status)]
         .map(|note| super::read_notices(note, &status).unwrap_or_default());
-    if notes.iter().any(|notices| notices.mute_at(now_ms()).is_some()) {
+    if cluster_and_local_notices.iter().any(|notices| notices.mute_at(now_ms()).is_some()) {
         return false;
     }
-    !subscribed.iter().all(|channel| notes.iter().any(|notices| was_delivered(notices, channel)))
+    !subscribed_channels
+        .iter()
+        .all(|channel| cluster_and_local_notices.iter().any(|notices| was_delivered(notices, channel)))
 }
 
+/// Whether `channel` has been told about the current UPS shutdown.
 fn was_delivered(notices: &Notices, channel: &NotifyChannel) -> bool {
     let Some((notice, problem)) =
         incidents::find_open_problem(notices, |key| key.starts_with(POWER_DOWN_KEY_PREFIX))

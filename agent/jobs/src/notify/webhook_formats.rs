@@ -1,7 +1,7 @@
 //! Converts a message into the HTTP requests that each supported service expects.
 //!
-//! The text is shortened to the service's limit. It is also escaped, so that quotes from devices and operators cannot
-//! turn into markup or mentions.
+//! The text is shortened to the service's limit. It is also escaped, so that quotes from devices and
+//! operators cannot turn into markup or mentions.
 
 use palisade_client::format_versions::NOTIFICATION;
 use palisade_client::notices::{NoticeState, NotifyEvent};
@@ -11,14 +11,16 @@ use serde_json::{Value, json};
 
 use super::message::{MAX_TEXT_BYTES, NotificationMessage, ReportedProblem, encode_header};
 
-/// Slack truncates a longer text. Telegram rejects more than 4096 characters, and ntfy turns more than 4096 bytes into
-/// an attachment.
+/// Slack truncates a longer text. Telegram rejects more than 4096 characters, and ntfy turns more than 4096
+/// bytes into an attachment.
 const MAX_CHAT_BYTES: usize = 4000;
 /// Teams accepts 28 KB, including the JSON around the text.
 const MAX_TEAMS_BYTES: usize = 12_000;
 /// How long the Alertmanager alert for a one-off message or a test fires.
 const SHORT_ALERT_MS: u64 = 300_000;
-/// Alertmanager reports an alert as resolved when it expires, so an open one must outlast a mute or a cluster failure.
+/// How long the Alertmanager alert for an open problem fires. Alertmanager treats an expired alert as
+/// resolved, so this has to outlast any time in which the cluster sends nothing, such as a mute or a total
+/// failure.
 const OPEN_ALERT_MS: u64 = 365 * 24 * 3_600_000;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -124,7 +126,8 @@ fn severity(event: NotifyEvent, message: &NotificationMessage) -> &'static str {
     }
 }
 
-/// Escapes Markdown for Discord. Paired backticks are kept, because Discord shows the text between them verbatim.
+/// Escapes Markdown for Discord. Paired backticks are kept, because Discord shows the text between them
+/// verbatim.
 fn escape_markdown(text: &str) -> String {
     let mut escaped = String::new();
     for line in text.split_inclusive('\n') {
@@ -156,8 +159,9 @@ fn teams_card(text: &str) -> Value {
 
 /// Builds the events for PagerDuty's Events API v2.
 ///
-/// Triggering an alert that is already open pages nobody. So if an incident gets worse, its alert is resolved and
-/// triggered again. A new incident does the same, because a rebuilt cluster reuses the numbers of earlier incidents.
+/// Triggering an alert that is already open pages nobody. So if an incident gets worse, its alert is resolved
+/// and triggered again. A new incident also starts with a `resolve`, because a rebuilt cluster reuses
+/// incident numbers, and an old alert with the same key may still be open.
 fn pagerduty_posts(routing_key: &str, message: &NotificationMessage) -> Vec<HttpPost> {
     let event = |action: &str| {
         let payload = json!({
@@ -182,13 +186,14 @@ fn pagerduty_posts(routing_key: &str, message: &NotificationMessage) -> Vec<Http
     }
 }
 
-/// Builds the Alertmanager alert for one problem. Each problem has its own alert, because the labels of an alert cannot
-/// change.
+/// Builds the Alertmanager alert for one problem. Each problem has its own alert, because the labels of an
+/// alert cannot change.
 fn alertmanager_alert(problem: &ReportedProblem, message: &NotificationMessage) -> Value {
     let ends_ms = if matches!(message.state, NoticeState::Message | NoticeState::Test) {
         message.sent_ms + SHORT_ALERT_MS
     } else if problem.is_over {
-        // Alertmanager keeps the later end time, unless the new one has passed by its own clock, which may be behind.
+        // Alertmanager accepts an earlier end time for an alert only if that time has passed by its own
+        // clock. Its clock may be behind ours, so the end time is backdated.
         message.began_ms.max(message.sent_ms.saturating_sub(SHORT_ALERT_MS))
     } else {
         message.sent_ms + OPEN_ALERT_MS
@@ -351,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_is_detected_from_the_url_of_a_service_that_needs_one() {
+    fn format_is_detected_from_the_url() {
         for (url, format) in [
             ("https://Discord.com/api/webhooks/1/x?wait=true", WebhookFormat::Discord),
             ("https://discord.com/api/webhooks/1/x/slack", WebhookFormat::Json),

@@ -1,6 +1,6 @@
 //! The job `end-plans`: cleans up after runs that an operator has stopped.
 //!
-//! The job kills any processes that are left of the interrupted step, and then records that the step has
+//! The job kills any processes that remain from the interrupted step, and then records that the step has
 //! ended. When an operator later undrains a host that the run had drained, the job records that too.
 
 use std::time::{Duration, Instant};
@@ -24,14 +24,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct EndPlansJob {
     pub(super) status: Status,
-    /// The notes of the runs that an operator has stopped.
+    /// The names of the notes (replicated documents) that store the runs that an operator has stopped.
     pub(super) stopped_run_notes: Vec<String>,
 }
 
 impl EndPlansJob {
-    /// Returns the run if this host has to confirm that its step has ended. The coordinator does so for a
-    /// host that is gone, whose processes have ended with it.
-    fn run_to_end(&self, note: &str) -> Option<PlanRun> {
+    /// Returns the stopped run in `note`, if this host has to confirm that the run's step has ended. Normally
+    /// the host that ran the step confirms this. If that host is gone, its processes are gone too, and the
+    /// coordinator confirms it.
+    fn run_awaiting_step_end(&self, note: &str) -> Option<PlanRun> {
         let status = &self.status;
         let is_coordinator = status.coordinator.as_ref() == Some(&status.host);
         let is_responsible_for = |host: &String| {
@@ -42,8 +43,8 @@ impl EndPlansJob {
             .filter(|run| run.step_may_run_on.as_ref().is_some_and(is_responsible_for))
     }
 
-    /// Returns the hosts that a stopped run left drained, and that have been undrained since. Recording this
-    /// keeps a later drain from being attributed to the run. Only the coordinator does so.
+    /// Returns the hosts that a stopped run left drained, and that have been undrained since. The coordinator
+    /// records this, so that a later drain is not attributed to the run. On other hosts, the list is empty.
     fn undrained_hosts(&self, note: &str) -> Vec<&String> {
         let status = &self.status;
         if status.coordinator.as_ref() != Some(&status.host) {
@@ -66,9 +67,9 @@ impl EndPlansJob {
         let change = |plan: Option<PlanRun>, _: &Status| {
             let mut plan = plan.filter(PlanRun::is_over).ok_or("the plan has begun again")?;
             for step in &mut plan.steps {
-                let drained_one_of_them =
+                let is_drain_of_undrained_host =
                     hosts.iter().any(|host| step.host_for_action("drain") == Some(host));
-                if rules::needs_undo(step.state) && drained_one_of_them {
+                if rules::needs_undo(step.state) && is_drain_of_undrained_host {
                     step.state = StepState::Undone;
                     step.result = "an operator has ended the drain".to_owned();
                 }
@@ -84,7 +85,7 @@ impl EndPlansJob {
         loop {
             // List the processes before reading the note, so that no process of the next run is killed.
             let remaining_pids = job_processes::job_pids(note).map_err(|error| format!("/proc: {error}"))?;
-            let Some(stopped_run) = self.run_to_end(note) else { return Ok(()) };
+            let Some(stopped_run) = self.run_awaiting_step_end(note) else { return Ok(()) };
             if remaining_pids.is_empty() {
                 let change = |plan: Option<PlanRun>, _: &Status| {
                     let plan = plan.filter(|plan| *plan == stopped_run).ok_or("the plan has begun again")?;
@@ -125,7 +126,7 @@ impl Job for EndPlansJob {
     fn should_start(&self, _: bool) -> bool {
         self.stopped_run_notes
             .iter()
-            .any(|note| self.run_to_end(note).is_some() || !self.undrained_hosts(note).is_empty())
+            .any(|note| self.run_awaiting_step_end(note).is_some() || !self.undrained_hosts(note).is_empty())
     }
 
     fn retry_delay(&self) -> Duration {

@@ -1,7 +1,7 @@
 //! Applies an operator's answer to a plan that is waiting, or an operator's order to stop a plan.
 //!
-//! A run waits at a question or after a step has halted. An answer can name the question that it is for, so
-//! that a late or repeated answer is not applied to the next one.
+//! A run waits at a question or after a step has halted. An answer can carry the ID of its question, so that
+//! a late or repeated answer is not applied to the next question.
 
 use std::time::SystemTime;
 
@@ -17,7 +17,8 @@ use crate::truncate_line;
 pub(crate) enum OperatorAnswer<'a> {
     /// Answer yes to a question, or skip a step that has halted.
     ConfirmOrSkip,
-    /// Restore to this point. Accepted at the question for the time, and after the restore has halted.
+    /// Restore to this point. Accepted while the plan asks for a restore time, and after the restore step has
+    /// halted.
     Restore(&'a RestorePoint),
     /// Repeat a step that has halted.
     RetryStep,
@@ -53,7 +54,7 @@ pub(super) fn apply_answer(
 
     let operator = truncate_line(operator, 200);
     let step = run.describe_step();
-    let action = transition(&mut run, answer, &operator)?;
+    let action = update_run_for_answer(&mut run, answer, &operator)?;
     run.accepts_restore_point = false;
     run.answer_count = run.answer_count.saturating_add(1);
     run.host.clone_from(&status.host);
@@ -61,7 +62,7 @@ pub(super) fn apply_answer(
 }
 
 /// Checks that the answer is for the question at which the run is waiting. Scripts written for earlier
-/// releases do not name a question.
+/// releases do not send a question ID.
 fn check_question(
     run: &PlanRun,
     answer: OperatorAnswer<'_>,
@@ -77,7 +78,8 @@ fn check_question(
         Some(named_question) if run.question() != Some(named_question) => {
             format!("the plan does not wait at question {named_question}")
         }
-        // "Yes" and "skip" are the same order, so this may be a repeated "yes" to the earlier question.
+        // Operators use the same command to answer "yes" and to skip a halted step. Without a question ID,
+        // this may be a repeated "yes" to an earlier question, which must not skip the step.
         None if answer == OperatorAnswer::ConfirmOrSkip
             && matches!(run.state, PlanRunState::Halted(_))
             && has_passed_question() =>
@@ -90,7 +92,11 @@ fn check_question(
 }
 
 /// Changes the run as the answer demands. Returns a description of the operator's action for the journal.
-fn transition(run: &mut PlanRun, answer: OperatorAnswer<'_>, operator: &str) -> Result<String, String> {
+fn update_run_for_answer(
+    run: &mut PlanRun,
+    answer: OperatorAnswer<'_>,
+    operator: &str,
+) -> Result<String, String> {
     let is_at_question = matches!(run.state, PlanRunState::AwaitsAnswer(_));
     let action = match answer {
         _ if run.is_over() => return Err(run.summary()),
@@ -112,7 +118,8 @@ fn transition(run: &mut PlanRun, answer: OperatorAnswer<'_>, operator: &str) -> 
             run.restore_point = Some(point.clone());
             run.state = PlanRunState::Running;
             if !is_at_question {
-                // The restore has halted. Go back to the question before it, whose result shows the choice.
+                // The restore step has halted. Go back to the preceding step, which asks for the time, and
+                // record the new choice as its result.
                 set_step_state(run, StepState::Pending, "");
                 run.step_index = run.step_index.saturating_sub(1);
             }

@@ -1,5 +1,5 @@
-//! Shuts this host down, either for a plan (the job `power-off`) or for the local `upsmon`
-//! ([`shut_down_for_ups`]).
+//! Shuts this host down, either for a plan (the job `power-off`) or for the local `upsmon`, the UPS monitor
+//! of Network UPS Tools ([`shut_down_for_ups`]).
 //!
 //! The agent first stops the workloads, without changing their desired state. So the cluster starts them
 //! again when the power returns, whatever has become of the plan's run.
@@ -21,7 +21,8 @@ use crate::time::now_ms;
 use crate::{agent, notify, truncate_line};
 
 const JOB_NAME: &str = "power-off";
-/// When an operator orders the power-down, the mains are on, so each workload gets its own full time to stop.
+/// The time for stopping the workloads when an operator orders the power-down. Mains power is available then,
+/// so this is long enough for each workload to use its own stop timeout.
 pub(super) const MAINS_STOP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The time that the agent needs to kill the workloads at the deadline, or to answer again after a restart.
 const AGENT_MARGIN: Duration = Duration::from_secs(6);
@@ -29,8 +30,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const UPS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Created when systemd is told to shut this host down. The file disappears at the next boot.
 const SHUTDOWN_ORDERED_FILE: &str = "/run/palisade/jobs/shuts-down";
-/// Created when this host's `upsmon` gives its order. The job then leaves the shutdown to that command,
-/// because the job may not write to /etc, where the `POWERDOWNFLAG` is.
+/// Created when this host's `upsmon` calls [`shut_down_for_ups`]. The job then leaves the shutdown to that
+/// call. A shutdown may have to remove `upsmon`'s `POWERDOWNFLAG` file from /etc, and the job is not allowed
+/// to write there.
 const UPSMON_ORDERED_FILE: &str = "/run/palisade/jobs/upsmon-has-ordered";
 /// How long a host stays on so that the notification can be sent. This is enough for two members to try.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -44,14 +46,14 @@ fn is_recent(file: &str) -> bool {
 }
 
 pub(super) struct PowerOffJob {
-    /// The notes of the plans that are running.
+    /// The names of the notes (replicated documents) that store the running plans.
     pub(super) running_plan_notes: Vec<String>,
     pub(super) channels: Vec<NotifyChannel>,
 }
 
 impl PowerOffJob {
-    /// Finds a run that wants this host off. A run names an incarnation, so it does not apply to a host that
-    /// has rebooted since.
+    /// Finds a run that wants this host off. The run records the incarnation (one boot) of each host, so it
+    /// does not apply to a host that has rebooted since.
     fn run_requesting_shutdown(&self, status: &Status) -> Option<PlanRun> {
         let mut plans =
             self.running_plan_notes.iter().filter_map(|note| notes::read::<PlanRun>(note).ok().flatten());
@@ -99,14 +101,14 @@ impl Job for PowerOffJob {
 
         let mut shutdown =
             Shutdown::new(plan.ups_stop_timeout_ms.map(Duration::from_millis), &plan.reason, &self.channels);
-        let mut is_wanted = true;
+        let mut is_shutdown_requested = true;
         let decision = shutdown.stop_workloads(run, |ups_state| {
             // A restarting agent does not answer for a moment, which must not be taken for the end of the
             // plan.
             let requesting_run = agent::status().ok().map(|_| self.run_requesting_shutdown(&status));
-            is_wanted = !matches!(requesting_run, Some(None));
+            is_shutdown_requested = !matches!(requesting_run, Some(None));
             match (ups_state, requesting_run.flatten()) {
-                _ if !is_wanted => Some("the plan was ended"),
+                _ if !is_shutdown_requested => Some("the plan was ended"),
                 (Some(ups_state), _) if !ups_state.is_critical => Some("its UPS is not empty"),
                 (None, Some(plan)) if plan.ups_has_mains => Some("the mains are back"),
                 (Some(_) | None, _) => None,
@@ -119,7 +121,7 @@ impl Job for PowerOffJob {
             ShutdownDecision::StayOn(reason) => reason,
         };
         let text = format!("{} stays on, because {reason}", status.host);
-        if is_wanted {
+        if is_shutdown_requested {
             update_power_down_run(&format!("plan {}: {text}", plan.plan), |plan| {
                 drop(plan.shutdown_incarnations.remove(&status.host))
             })?;
@@ -141,8 +143,8 @@ pub fn shut_down_for_ups(cluster: &Cluster, reason: &str) -> Result<String, Stri
     shutdown.awaits_upsmon = false;
     shutdown.order_workloads_stopped();
 
-    // A separate thread, because hosts that have lost power do not answer, and this one must not wait for
-    // them.
+    // Tell the other hosts from a separate thread. Hosts that have lost power do not answer, and this host
+    // must not wait for them.
     let owned_cluster = cluster.clone();
     let owned_reason = reason.to_owned();
     std::thread::spawn(move || {
@@ -151,8 +153,9 @@ pub fn shut_down_for_ups(cluster: &Cluster, reason: &str) -> Result<String, Stri
         }
     });
 
-    // The job may already be running for another host's order, and may decide to leave this host on. `upsmon`
-    // has exited and gives no second order, so wait for the job's lock and then shut down anyway.
+    // The job `power-off` may already be running because of another host's order, and may decide to leave
+    // this host on. But `upsmon` orders a shutdown only once. So wait until the job releases its lock, and
+    // then shut down in any case.
     let run = loop {
         match JobRun::begin(JOB_NAME) {
             Ok(Some(run)) => break run,
@@ -206,10 +209,11 @@ struct Shutdown<'a> {
     ups_stop_timeout: Option<Duration>,
     reason: String,
     started_at: Instant,
+    /// Whether the agent has accepted the order to stop the workloads.
     has_agent_accepted: bool,
     /// The last successful reading of the UPS.
     ups_state: Option<ups::UpsState>,
-    /// The order has come from another host, and this host's `upsmon` may still have to give its own.
+    /// Whether the order came from elsewhere, so that the local `upsmon` may still order a shutdown too.
     awaits_upsmon: bool,
     channels: &'a [NotifyChannel],
 }
@@ -286,8 +290,9 @@ impl<'a> Shutdown<'a> {
     /// Whether the host has to stay on although its workloads have stopped, for `upsmon` or for a
     /// notification.
     ///
-    /// Without the flag that `upsmon` writes, the UPS would never cycle its outlets. An `upsmon` that is
-    /// later than its configured delays is assumed to have failed.
+    /// `upsmon` has to write its `POWERDOWNFLAG` file first. Otherwise the UPS would not switch its outlets
+    /// off and on again, which is what restarts the hosts. If `upsmon` takes longer than its configured
+    /// delays, it is assumed to have failed.
     fn must_stay_on_longer(&self) -> bool {
         let elapsed = self.started_at.elapsed();
         let waits_for_upsmon = self.awaits_upsmon
@@ -301,8 +306,9 @@ impl<'a> Shutdown<'a> {
         waits_for_upsmon || (may_notify && notify::ups_incident::is_shutdown_notice_unsent(self.channels))
     }
 
-    /// Reads the UPS. The UPS's primary host, which decides whether the outlets keep their power, also
-    /// records changes of the mains in the run, for the hosts that monitor no UPS.
+    /// Reads the state of the UPS. If this host is the one that controls the UPS's outlets (the primary), it
+    /// also records in the plan's run when mains power goes or returns. Hosts that monitor no UPS read it
+    /// there.
     fn read_ups(&mut self) {
         if self.ups_stop_timeout.is_none() {
             return;
@@ -322,9 +328,9 @@ impl<'a> Shutdown<'a> {
         }
     }
 
-    /// Powers the host off, or reboots it if the mains are back, because nothing would then power it on
-    /// again. The reboot is needed because `upsmon` has exited and `upsd` keeps the `FSD` (forced shutdown)
-    /// mark.
+    /// Powers the host off, or reboots it if mains power is back. With mains power, the UPS keeps its outlets
+    /// on, so nothing would start the host again after a power-off. The host cannot simply keep running
+    /// either, because `upsmon` has exited and `upsd` still reports a forced shutdown (`FSD`).
     fn power_off_or_reboot(&self, run: &JobRun<'_>) -> Result<String, JobError> {
         let should_reboot =
             self.ups_state.as_ref().is_some_and(|ups| ups.has_mains && ups.remove_powerdown_flag());

@@ -133,7 +133,8 @@ impl Job for CheckPlansJob {
         JobAssignment::Assigned
     }
 
-    /// Checks only the plans in cluster.toml, because a cluster may have no use for a shipped plan.
+    /// Checks the plans in cluster.toml. The plans that ship with Palisade are skipped, because a cluster may
+    /// never use them.
     fn run(&self, run: &JobRun<'_>) -> Result<JobOutput, JobError> {
         let cluster = crate::load_config()?;
         let status = agent::status()?;

@@ -1,8 +1,10 @@
-//! The rules that decide which host works on a run, and whether it may begin a step. This module does no I/O.
+//! The rules that decide which host works on a run of a plan, and whether it may begin a step. This module
+//! does no I/O.
 //!
-//! Before a step begins, every member has on disk that it may have begun. Its result is on every disk before
-//! the next step begins. So a host that takes over after an interruption knows which step is in doubt, and
-//! repeats that step only if it can see that the step is not done, or if repeating it is harmless.
+//! The state of a run is stored in a *note*, a small document that all members replicate. Before a step
+//! begins, every member stores that the step has begun, and before the next step begins, every member stores
+//! the result. So a host that takes over after an interruption knows which step may have been interrupted.
+//! That host repeats the step only if it can see that the step is not done, or if repeating it is harmless.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +17,8 @@ use super::{MAX_RESULT_BYTES, saved_steps, set_step_state};
 use crate::notes::{NoteChange, is_host_dead_or_departed, member_incarnations};
 use crate::truncate_line;
 
-/// More answers than operators ever give in one run. See [`skip_unseen_answers`].
+/// The size of the block of answer numbers that each host uses while other hosts are absent. No run gets this
+/// many answers. See [`skip_unseen_answers`].
 const ANSWER_BLOCK_SIZE: u32 = 1000;
 
 /// An operator's order to run a plan.
@@ -81,7 +84,7 @@ impl PlanOrder<'_> {
     pub(super) fn new_ups_shutdown_run(
         &self,
         last: Option<PlanRun>,
-        within_ms: u64,
+        stop_timeout_ms: u64,
         status: &Status,
     ) -> Result<NoteChange<PlanRun>, String> {
         let mut hosts_to_shut_down = BTreeMap::new();
@@ -105,14 +108,14 @@ impl PlanOrder<'_> {
         });
         let mut change = self.new_run(last, status)?;
         change.content.shutdown_incarnations = hosts_to_shut_down;
-        change.content.ups_stop_timeout_ms = Some(within_ms);
+        change.content.ups_stop_timeout_ms = Some(stop_timeout_ms);
         begin_step(&mut change.content);
         Ok(change)
     }
 }
 
-/// Whether the run is a power-down of this release. One of an earlier release first stops the workloads
-/// permanently, and has to start them again.
+/// Whether the run is a power-down whose first step shuts the hosts down. Earlier releases began a power-down
+/// with steps that stop the workloads, so their runs also have to start the workloads again.
 pub(super) fn starts_with_power_off(run: &PlanRun) -> bool {
     run.steps.first().is_some_and(|step| step.matches_step(&PlanStep::PowerOff))
 }
@@ -124,15 +127,16 @@ fn hosts_still_up(run: &PlanRun, status: &Status) -> impl Iterator<Item = (Strin
         .filter(|(host, incarnation)| run.shutdown_incarnations.get(host) == Some(incarnation))
 }
 
-/// A power-down that is only waiting for the cluster to come back, or for an operator, does not block the
-/// next one.
+/// Whether a new run may replace `run` although it has not ended. This applies to a power-down that is only
+/// waiting for the cluster to come back, or for an operator.
 fn may_be_superseded(run: &PlanRun, status: &Status) -> bool {
     let is_past_shutdown = run.step_index > 0
         || (!run.shutdown_incarnations.is_empty() && hosts_still_up(run, status).next().is_none());
     starts_with_power_off(run) && (is_past_shutdown || run.awaits_operator())
 }
 
-/// The first change that each process makes to a run. `steps` are the steps of that run.
+/// Assigns the run to this host. Each runner process makes this change before any other. `steps` are the
+/// steps of the run.
 ///
 /// A new version is written even if the run stays on the same host, because a lost host may hold a version
 /// that no other host has received.
@@ -152,10 +156,10 @@ pub(super) fn take_over(
     // A host that is unreachable, but not proven dead, may already have taken the run over.
     let waits_for_unreachable = previous_host != status.host || has_rebooted;
     match absent_host_possibly_ahead(&run, status) {
-        // The old members stay in the run, so that the next change also sees the absent host and overrides
-        // its versions.
+        // Do not update `member_incarnations` yet. The next change then also detects that the absent host may
+        // be ahead, and overrides the versions of that host.
         Some(absent) => {
-            mark_steps_in_doubt(&mut run, steps, absent);
+            mark_steps_as_possibly_run(&mut run, steps, absent);
             run.answer_count = skip_unseen_answers(run.answer_count, status);
         }
         None => run.member_incarnations = current_members(status),
@@ -182,8 +186,8 @@ fn continuous_members<'a>(run: &PlanRun, status: &'a Status) -> impl Iterator<It
         .map(|(host, _)| host)
 }
 
-/// If every current member has been away since the run was last changed, a host that is absent now may have
-/// continued the run alone. Returns such a host.
+/// Returns an absent host that may have continued the run on its own. That is possible only if every current
+/// member has been out of the cluster at some time since the run was last changed.
 fn absent_host_possibly_ahead<'a>(run: &PlanRun, status: &'a Status) -> Option<&'a String> {
     let have_all_been_away =
         !run.member_incarnations.is_empty() && continuous_members(run, status).next().is_none();
@@ -196,9 +200,9 @@ fn first_absent_host(status: &Status) -> Option<&String> {
 
 /// Returns the answer count with which a run continues.
 ///
-/// The count is part of a question's ID. An absent host may have asked questions in a run with the same
-/// number, so the count skips past the IDs that it may have used. That host may skip too, so each host skips
-/// to a block of numbers of its own.
+/// The count is part of each question's ID. An absent host may have continued the run and asked questions of
+/// its own, whose IDs must not be reused. So the count jumps ahead to the next block of numbers that is
+/// reserved for this host.
 fn skip_unseen_answers(answer_count: u32, status: &Status) -> u32 {
     if first_absent_host(status).is_none() {
         return answer_count;
@@ -211,17 +215,17 @@ fn skip_unseen_answers(answer_count: u32, status: &Status) -> u32 {
 }
 
 /// Marks each remaining step that must not run twice as begun, because it may have run on the `absent` host.
-fn mark_steps_in_doubt(run: &mut PlanRun, steps: &[PlanStep], absent: &str) {
+fn mark_steps_as_possibly_run(run: &mut PlanRun, steps: &[PlanStep], absent: &str) {
     let (begun, _) = begun_and_ended_states(run);
     for (index, (step_run, step)) in run.steps.iter_mut().zip(steps).enumerate() {
-        let is_in_doubt = if run.is_undoing {
+        let may_have_run = if run.is_undoing {
             index <= run.step_index
                 && needs_undo(step_run.state)
                 && StepExecutor::inverse(step).is_some_and(|inverse| needs_run_once_guard(&inverse))
         } else {
             index >= run.step_index && step_run.state == StepState::Pending && needs_run_once_guard(step)
         };
-        if is_in_doubt {
+        if may_have_run {
             step_run.state = begun;
             step_run.result = format!("it may have run on {absent}");
         }
@@ -257,8 +261,8 @@ pub(super) fn next_action(run: &PlanRun, step: &PlanStep, is_done: Option<bool>)
     }
 }
 
-/// Whether only the note keeps the step from running twice, because there is no way to check whether it is
-/// done.
+/// Whether the step must not run twice, and has no way to check whether it is done. Only the recorded state
+/// then prevents a second run.
 pub(super) fn needs_run_once_guard(step: &PlanStep) -> bool {
     matches!(step, PlanStep::Restore(_) | PlanStep::RestoreChosen(_) | PlanStep::RotateKeys)
         || matches!(step, PlanStep::RunProgram(program) if program.done_check.is_none())
@@ -269,7 +273,8 @@ pub(super) fn needs_undo(state: StepState) -> bool {
     [StepState::Begun, StepState::Failed, StepState::Done, StepState::Undoing].contains(&state)
 }
 
-/// The states of a step that has begun and of one that has ended, in the direction of the run.
+/// Returns the states that mark a step as begun and as ended: `Undoing` and `Undone` while the run is being
+/// undone, and otherwise `Begun` and `Done`.
 pub(super) fn begun_and_ended_states(run: &PlanRun) -> (StepState, StepState) {
     if run.is_undoing { (StepState::Undoing, StepState::Undone) } else { (StepState::Begun, StepState::Done) }
 }
@@ -349,7 +354,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn separated_hosts_never_skip_to_the_same_question_id() {
+    fn partitioned_hosts_never_use_the_same_question_id() {
         let skips = |host: &str| {
             let hosts = ["a", "b"].map(|name| HostStatus { name: name.to_owned(), ..HostStatus::default() });
             let status = Status {

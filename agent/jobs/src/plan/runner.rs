@@ -19,7 +19,7 @@ use crate::{agent, leftovers, truncate_line};
 
 pub(super) struct PlanRunnerJob {
     pub(super) cluster: Cluster,
-    /// The name of the note, and of this job.
+    /// The name of this job, and of the note (a replicated document) that stores the run.
     pub(super) note_name: String,
 }
 
@@ -101,7 +101,8 @@ impl PlanRunnerJob {
             }
         };
         if matches!(step, PlanStep::RestoreChosen(_)) && plan.restore_point.is_none() {
-            // A host of release 0.3 has answered the question with yes, or has dropped the answer.
+            // No restore time is recorded. Release 0.3 does not know restore times, so a host with that
+            // release may have accepted a plain "yes", or dropped the chosen time.
             let return_to_question = |plan: &mut PlanRun, _: &Status| {
                 plan.step_index = plan.step_index.saturating_sub(1);
                 set_step_state(plan, StepState::Pending, "");
@@ -245,7 +246,7 @@ impl PlanRunnerJob {
         self.persist_with(false, last_written, run, apply, text)
     }
 
-    /// Like [`Self::persist`], with a choice of [`NoteChange::waits_for_unreachable`].
+    /// Like [`Self::persist`], but lets the caller set [`NoteChange::waits_for_unreachable`].
     fn persist_with(
         &self,
         waits_for_unreachable: bool,

@@ -1,8 +1,9 @@
-//! Lets a run keep the steps with which it began, even if a new configuration is pushed in the meantime.
+//! Lets a run of a plan keep the steps with which it began, even if a new configuration is pushed in the
+//! meantime.
 //!
-//! The job `keep-plans` saves a copy of each host's own `cluster.toml` for this. The run's note only
-//! identifies the steps. It never contains a program, because the cluster's key must not be enough to run one
-//! as root.
+//! The job `keep-plans` saves a copy of each host's own `cluster.toml` for this. The run's note, which the
+//! hosts replicate, only identifies the steps and never contains a command line. Otherwise anyone with the
+//! cluster's key could write a note that runs a program as root.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,8 +23,8 @@ use crate::{notes, with_path};
 
 const SAVED_CONFIG_FOLDER: &str = "/var/lib/palisade/plans";
 
-/// Distinguishes steps that have the same [`PlanStep::storage_key`], and is empty if the key is enough. The
-/// digest is stored in notes, so its calculation must never change.
+/// Returns a digest that distinguishes steps with the same [`PlanStep::storage_key`], or an empty string if
+/// the key is enough. The digest is stored in notes, so its calculation must never change.
 pub(super) fn step_digest(step: &PlanStep) -> String {
     let details = if let PlanStep::RunProgram(program) = step {
         serde_json::json!([program.run, program.done_check, program.undo, program.timeout.0])
@@ -49,8 +50,8 @@ fn steps_in(cluster: &Cluster, run: &PlanRun) -> Option<Vec<PlanStep>> {
     if is_same { Some(steps) } else { None }
 }
 
-/// Returns `None` for an invalid plan name. The name comes from another host, so it has to be checked before
-/// it is used in a path.
+/// Returns the path of the configuration that is saved for `run`, or `None` if the plan's name is invalid.
+/// The name comes from another host, so it has to be checked before it is used in a path.
 fn saved_config_path(run: &PlanRun) -> Option<PathBuf> {
     if !palisade_client::order::is_valid_name(&run.plan) {
         return None;
@@ -67,8 +68,8 @@ pub(super) fn load_steps(cluster: &Cluster, run: &PlanRun) -> Option<Vec<PlanSte
     steps_in(cluster, run).or_else(|| saved_steps(run)).or_else(|| legacy_power_down_steps(cluster, run))
 }
 
-/// Reconstructs the steps of a power-down that a host of an earlier release began. They name no program, so
-/// the note alone can be trusted.
+/// Reconstructs the steps of a power-down that a host of an earlier release began. These steps run no
+/// configurable program, so it is safe to derive them from the note alone.
 fn legacy_power_down_steps(cluster: &Cluster, run: &PlanRun) -> Option<Vec<PlanStep>> {
     if run.plan != POWER_DOWN_PLAN {
         return None;

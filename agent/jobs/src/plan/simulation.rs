@@ -1,4 +1,5 @@
-//! A deterministic simulation of one plan on two to five hosts, using the real rules for notes and plans.
+//! A deterministic simulation of one plan on two to five hosts, using the real code that replicates and runs
+//! plans.
 //!
 //! Each seed gives a *history*: a period of random faults and operator orders, followed by a calm period in
 //! which the plan must end. `world` simulates the hosts, their disks and the network. `programs` has the
@@ -20,8 +21,9 @@ use crate::notes;
 use world::{SimulatedHostState, SimulatedPlanCluster, SimulatedTransport};
 
 const SEEDS: std::ops::Range<u64> = 0..300;
-/// The length of the period with faults, and the time within which the plan has to end afterwards.
+/// The length of the period with faults.
 const FAULTY_TURNS: usize = 2500;
+/// The time within which the plan has to end after the faults.
 const MAX_CALM_TURNS: usize = 20_000;
 const MAX_PROGRAMS: usize = 10;
 
@@ -60,6 +62,7 @@ struct History<'a> {
     turn: usize,
 }
 
+/// Checks safety rule SAFE-1 of ARCHITECTURE.md for the steps of a plan.
 #[test]
 fn safe_1_no_history_runs_a_step_twice() {
     let seeds = std::env::var("PALISADE_HISTORIES").map_or(SEEDS, |seeds| {
@@ -77,10 +80,11 @@ fn safe_1_no_history_runs_a_step_twice() {
     assert!(steps >= 2 * seeds.count(), "the histories do too little");
 }
 
-/// In these histories, separated hosts halt at the same step: either of one run whose result was lost, or of
-/// two runs with the same number.
+/// With these seeds, hosts that cannot reach each other halt at the same step. Either the result of the step
+/// was lost, or the hosts have two different runs with the same number. An answer to one halt must not be
+/// applied to the other.
 #[test]
-fn an_answer_counts_only_for_its_question_after_hosts_were_apart() {
+fn answer_applies_only_to_its_own_question_after_a_partition() {
     let plan = crate::backup::testing::cluster(PLAN).plans.remove(0);
     for seed in [190_119_057, 195_702_714, 32_433_728] {
         History { world: &SimulatedPlanCluster::new(seed), plan: &plan, programs: Vec::new(), turn: 0 }
@@ -153,7 +157,8 @@ impl<'a> History<'a> {
             (0, SimulatedHostState::Member) => {
                 self.take_host_down(host, SimulatedHostState::CrashedUnnoticed)
             }
-            // A clean departure: the agent announces it only after the steps have ended.
+            // The host leaves cleanly. The real agent announces this only after the processes of any step
+            // have ended.
             (1, SimulatedHostState::Member) => self.take_host_down(host, SimulatedHostState::Gone),
             (2, _) => self.programs.retain(|program| program.host != host),
             (3..=5, SimulatedHostState::Member) => {

@@ -70,7 +70,7 @@ impl StepExecutor<'_> {
     }
 
     /// Whether it is harmless to run the step twice, even if there is no way to check that it is done. A
-    /// repeated notification is sent only once anyway.
+    /// `Notify` step qualifies because duplicate notifications are dropped.
     pub(super) fn may_be_repeated(step: &PlanStep) -> bool {
         matches!(
             step,
@@ -173,7 +173,7 @@ impl StepExecutor<'_> {
                 true
             }
             PlanStep::WaitUnlessStopped(name)
-                if rules::starts_with_power_off(self.plan_run) && is_stopped(name) =>
+                if rules::starts_with_power_off(self.plan_run) && is_meant_to_be_stopped(name) =>
             {
                 true
             }
@@ -272,7 +272,7 @@ impl StepExecutor<'_> {
 
         // If an earlier step has stopped the workload, starting it is left to a later step.
         if matches!(step, PlanStep::Restore(_) | PlanStep::RestoreChosen(_))
-            && self.backup_workload(step).is_some_and(is_stopped)
+            && self.backup_workload(step).is_some_and(is_meant_to_be_stopped)
         {
             argv.push("--no-start".to_owned());
         }
@@ -301,7 +301,8 @@ impl StepExecutor<'_> {
                 )
                 .into());
             }
-            // Other hosts change a power-down when one of them stays on, or when the power fails again.
+            // Other hosts update the run of a power-down when one of them stays on, or when the power fails
+            // again. This copy of the run is then out of date.
             if rules::starts_with_power_off(self.plan_run)
                 && let Ok(Some(stored_run)) = notes::read::<PlanRun>(&note_name(&self.plan_run.plan))
                 && stored_run != *self.plan_run
@@ -325,7 +326,7 @@ impl StepExecutor<'_> {
             program::command_from_argv(argv).env("PALISADE_PLAN", &self.plan_run.plan),
             b"",
         )?;
-        // A program that was killed by a signal has given no answer.
+        // A program that was killed by a signal has neither succeeded nor failed, so this is the outer error.
         if exit.status.code().is_none() {
             exit.check_success()?;
         }
@@ -334,7 +335,7 @@ impl StepExecutor<'_> {
 }
 
 /// Whether operators want a workload to stay stopped.
-fn is_stopped(name: &str) -> bool {
+fn is_meant_to_be_stopped(name: &str) -> bool {
     agent::status().is_ok_and(|status| {
         status.workload_named(name).is_some_and(|state| state.desired == DesiredState::Stopped)
     })

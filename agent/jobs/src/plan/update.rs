@@ -26,11 +26,11 @@ use obstacles::{UpdateObstacle, UpdatePhase};
 
 /// The script that runs apt or dnf.
 const UPDATE_SCRIPT: &str = "/usr/lib/palisade/update";
-/// This file exists from an update that needs a reboot until that reboot.
+/// Created by an update that needs a reboot. The reboot removes the file, because it is in /run.
 const REBOOT_REQUIRED_FILE: &str = "/run/palisade/jobs/wants-reboot";
 /// After a move or a boot, the hosts need some time to agree, and to test their devices and workloads.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// If this process is still running so long after the order, the reboot has not started.
+/// If this process is still running this long after the reboot was ordered, the reboot has not started.
 const REBOOT_START_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -101,14 +101,15 @@ impl HostUpdate<'_> {
     }
 
     /// Polls until there is no obstacle. Fails at once if an operator is needed, and otherwise after
-    /// `fault_timeout`. That time does not count while work is going on, up to the update's own timeout.
+    /// `fault_timeout`. While an obstacle is [`UpdateObstacle::OngoingWork`], the timeout keeps being
+    /// restarted, until the update's own timeout has passed.
     fn wait_until_clear(
         &self,
         fault_timeout: Duration,
         find_obstacles: impl Fn() -> Result<Vec<UpdateObstacle>, String>,
     ) -> Result<(), JobError> {
         let started_at = Instant::now();
-        let mut fault_timer = Instant::now();
+        let mut fault_wait_started_at = Instant::now();
         loop {
             let obstacles =
                 find_obstacles().unwrap_or_else(|reason| vec![UpdateObstacle::TransientFault(reason)]);
@@ -123,9 +124,9 @@ impl HostUpdate<'_> {
             let needs_operator =
                 obstacles.iter().any(|obstacle| matches!(obstacle, UpdateObstacle::NeedsOperator(_)));
             if has_ongoing_work && started_at.elapsed() < self.timeout() {
-                fault_timer = Instant::now();
+                fault_wait_started_at = Instant::now();
             }
-            if fault_timer.elapsed() > fault_timeout || needs_operator {
+            if fault_wait_started_at.elapsed() > fault_timeout || needs_operator {
                 return Err(description.into());
             }
             self.executor.job_run.report_step(&description);
@@ -158,7 +159,8 @@ impl HostUpdate<'_> {
         Ok(last_line)
     }
 
-    /// Never returns on success: the shutdown ends this process, and another host continues the plan.
+    /// Reboots this host. Never returns on success: the shutdown ends this process, and another host
+    /// continues the plan.
     fn reboot(&self) -> Result<(), JobError> {
         let run = self.executor.job_run;
         if run.run_checked(&mut systemctl(&["is-enabled", "--quiet", "palisade"])).is_err() {
@@ -226,7 +228,8 @@ fn obstacles_to_leaving(
 
     let mut forecast =
         request_forecast(Path::new(AGENT_SOCKET), HostsToLose::Host(host), DepartureKind::Leave);
-    // Unprotected guests are stopped only by a reboot.
+    // Guests that the cluster does not manage are only stopped by a reboot, so they are no obstacle if the
+    // update never reboots.
     if let (Ok(forecast), RebootPolicy::Never) = (&mut forecast, cluster.update.reboot_policy) {
         forecast.unprotected_guests.clear();
     }

@@ -1,6 +1,6 @@
 //! Reads the state of this host's power supply from Network UPS Tools (NUT).
 //!
-//! `upsmon.conf` already names the UPSs, so Palisade needs no setting of its own.
+//! `upsmon.conf` already lists the UPSs, so Palisade needs no setting of its own.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -14,18 +14,18 @@ use palisade_os::program::{TimeLimit, output};
 const UPSMON_CONF_PATHS: [&str; 2] = ["/etc/nut/upsmon.conf", "/etc/ups/upsmon.conf"];
 /// `upsmon -K` accepts a file as its flag only if it contains this text.
 const FLAG_TEXT: &[u8] = b"upsmon-shutdown-file";
-/// Short, because the UPS's server may already be off.
+/// The limit is short, because the UPS's server may already be off.
 const QUERY_TIME_LIMIT: TimeLimit = TimeLimit::After(Duration::from_secs(2));
 
 /// The combined state of the UPSs that feed this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct UpsState {
-    /// `upsmon` will shut this host down. Once a UPS is marked `FSD` (forced shutdown), that happens even
-    /// with mains.
+    /// Whether `upsmon` will shut this host down. Once a UPS is marked `FSD` (forced shutdown), that happens
+    /// even if mains power is back.
     pub(super) is_critical: bool,
     pub(super) has_mains: bool,
-    /// This host is the one that tells a UPS to switch its outlets off. A secondary does not know whether
-    /// that will happen.
+    /// Whether this host is the one that tells a UPS to switch its outlets off. The other hosts (secondaries)
+    /// cannot know whether that will happen.
     pub(super) is_primary: bool,
     /// The path of the `POWERDOWNFLAG` file.
     powerdown_flag: Option<PathBuf>,
@@ -44,7 +44,7 @@ impl UpsState {
     }
 }
 
-/// Returns `None` if this host monitors no UPS, or if none answers.
+/// Queries the UPSs. Returns `None` if this host monitors no UPS, or if none answers.
 pub(super) fn read() -> Option<UpsState> {
     let text = UPSMON_CONF_PATHS.iter().find_map(|path| std::fs::read(path).ok())?;
     evaluate_supplies(&String::from_utf8_lossy(&text), |ups| {
@@ -53,15 +53,15 @@ pub(super) fn read() -> Option<UpsState> {
     })
 }
 
-/// Counts as upsmon(8) does under "Power values": each UPS feeds some power supplies, and the host needs
-/// `MINSUPPLIES` of them.
+/// Derives the state from `upsmon.conf` and the status of each UPS, as upsmon(8) describes under "Power
+/// values". Each UPS feeds some power supplies, and the host needs `MINSUPPLIES` of them.
 fn evaluate_supplies(upsmon_conf: &str, status_of: impl Fn(&str) -> Option<String>) -> Option<UpsState> {
     let mut needed_supplies = 1;
     let mut healthy_supplies = 0_u32;
     let mut supplies_on_mains = 0_u32;
     let mut has_any_answered = false;
-    // The defaults from upsmon.conf(5). Two polling intervals count, because the primary and each secondary
-    // poll in turn.
+    // The defaults from upsmon.conf(5). Both polling intervals add to the delay, because first the primary
+    // and then each secondary has to notice the new state.
     let mut delays = [("POLLFREQ", 5), ("POLLFREQALERT", 5), ("HOSTSYNC", 15), ("FINALDELAY", 5_u32)];
     let mut powerdown_flag = None;
     let mut is_primary = false;

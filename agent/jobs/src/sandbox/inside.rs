@@ -46,7 +46,7 @@ const MAX_SEARCH_DEPTH: usize = 3;
 const MOUNT_ATTR_RDONLY: u64 = 0x1;
 const MOUNT_ATTR_NODEV: u64 = 0x4;
 
-/// Returns the exit status of the program.
+/// Runs `argv` in the sandbox, and returns its exit status.
 pub(super) fn run(sandbox: &Sandbox, argv: &[OsString]) -> Result<u8, String> {
     // A file that is opened before `unshare` keeps showing the host's mounts.
     let mut host_mountinfo = File::open(MOUNTINFO_PATH).map_err(with_path(Path::new(MOUNTINFO_PATH)))?;
@@ -93,8 +93,9 @@ fn read_mounts(file: &mut File) -> Result<Vec<Mount>, String> {
     Ok(host::parse_mounts(&text))
 }
 
-/// Mounts propagated from the host arrive writable, so they are made read-only. A mount that the host has
-/// removed stays here if the sandbox has another mount on top of it, so it is detached.
+/// Reacts to a change of the host's mounts. Mounts propagated from the host arrive writable, so they are made
+/// read-only. A mount that the host has removed stays here if the sandbox has another mount on top of it, so
+/// it is detached.
 fn apply_host_mount_changes(previous_mounts: &[Mount], current_mounts: &[Mount]) {
     // Errors are ignored, because both calls fail for a mount that is not visible in the sandbox.
     for removed in previous_mounts
@@ -119,14 +120,14 @@ fn find_sockets_and_fifos() -> Result<BTreeSet<PathBuf>, String> {
     let socket_table = file::read_text_or_empty(Path::new("/proc/net/unix"))?;
     let parse_path = |line: &str| Some(PathBuf::from(line.get(line.find(" /")? + 1..)?));
     let mut found: BTreeSet<PathBuf> = socket_table.lines().filter_map(parse_path).collect();
-    // A path such as /proc/self/fd/5/socket meant something else to the process that has bound it.
+    // A path such as /proc/self/fd/5/socket is only valid in the process that bound the socket.
     found.retain(|path| !path.starts_with("/proc"));
 
     // The table lacks named pipes and the sockets of containers, so search /run as well.
     let mut folders = vec![(PathBuf::from("/run"), 0)];
     while let Some((folder, depth)) = folders.pop() {
-        // Folders come and go here. What root cannot list, such as the FUSE mount of a user, the sandbox
-        // cannot list either.
+        // Errors are ignored. Folders may vanish during the search, and a folder that root cannot list, such
+        // as a user's FUSE mount, is not accessible from the sandbox either.
         for entry in file::entries(&folder).flatten() {
             match entry.file_type() {
                 Ok(file_type) if file_type.is_dir() && depth < MAX_SEARCH_DEPTH => {
@@ -230,7 +231,7 @@ fn spawn_confined(sandbox: &Sandbox, argv: &[OsString]) -> io::Result<Child> {
                 Err(error) => return Err(error.into()),
             }
         }
-        inherit_no_capability()?;
+        clear_inheritable_capabilities()?;
         if let Some((user, group)) = user {
             setgroups(&[])
                 .and_then(|()| setgid(Gid::from_raw(group)))
@@ -245,7 +246,7 @@ fn spawn_confined(sandbox: &Sandbox, argv: &[OsString]) -> io::Result<Child> {
 
 /// Clears the inheritable capabilities. A program run by root gets them in addition to the bounding set, and
 /// systemd makes a unit's capabilities inheritable.
-fn inherit_no_capability() -> Result<(), Errno> {
+fn clear_inheritable_capabilities() -> Result<(), Errno> {
     // See capget(2). The header selects version 3 and the calling thread. The data has the effective,
     // permitted and inheritable sets, once for each half of the capabilities.
     let mut header = [0x2008_0522_u32, 0];

@@ -45,8 +45,8 @@ pub(super) fn filter_variables(
     Ok(kept)
 }
 
-/// Returns the variables that must be empty for the tool. An administrator who restores may have them set in
-/// the shell, for another repository.
+/// Returns the variables that must be empty for the tool. An administrator who runs a restore may have set
+/// them in the shell for another repository.
 pub(super) fn variables_to_clear(repository: &Repository) -> &'static [&'static str] {
     if repository.tool == "restic" { &["RESTIC_REPOSITORY_FILE", "RESTIC_PASSWORD_COMMAND"] } else { &[] }
 }
@@ -110,8 +110,8 @@ fn check_restic_variable(
     }
 }
 
-/// Normalises the address of a restic repository for comparison. An `sftp` user is kept, because relative
-/// paths start in that user's home directory.
+/// Removes the login from the address of a restic repository, so that addresses can be compared. An `sftp`
+/// user is kept, because relative paths start in that user's home directory.
 fn without_login(address: &str) -> String {
     let address = address.strip_prefix("local:").unwrap_or(address).trim_end_matches('/');
     let Some((scheme, rest)) = address.split_once("://").filter(|(scheme, _)| *scheme != "sftp") else {
@@ -188,7 +188,7 @@ struct SettingComparison {
     agrees: bool,
 }
 
-/// Returns `None` if no setting covers `option`.
+/// Compares a pgBackRest option with cluster.toml. Returns `None` if no setting there covers `option`.
 fn compare_with_setting(
     option: &str,
     value: &str,
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn no_variable_changes_the_repository_or_the_password_of_restic() {
+    fn restic_variables_cannot_override_cluster_toml() {
         assert_outcomes(
             "restic = { repository = \"rest:https://b.lan/shop\", paths = [\"/srv\"], password = { file = \"/own\" } }",
             &[
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn no_option_changes_the_repository_the_password_or_the_retention_of_pgbackrest() {
+    fn pgbackrest_options_cannot_override_cluster_toml() {
         assert_outcomes(
             "pgbackrest = { repository = \"s3:/shop\", password = { file = \"/own\" } }",
             &[

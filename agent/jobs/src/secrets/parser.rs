@@ -1,8 +1,8 @@
 //! Parses `environment` and `webhook` files, in the syntaxes that people use for a shell, systemd or
 //! pgBackRest.
 //!
-//! Nothing is ever expanded or executed, so a line that a shell would read differently is rejected where that
-//! matters. Error messages never include a value (SAFE-6).
+//! Nothing is ever expanded or executed, so a value that only makes sense to a shell, such as `$(command)`,
+//! is rejected. Error messages never include a value (SAFE-6).
 
 use std::fmt;
 
@@ -84,8 +84,8 @@ fn is_valid_name(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte))
 }
 
-/// Whether the variable encrypts backups, which would be lost if its value were parsed differently than by
-/// earlier releases.
+/// Whether the variable holds the passphrase that encrypts backups. Existing backups would become unreadable
+/// if such a value were parsed differently than in earlier releases.
 fn is_passphrase_variable(name: &str) -> bool {
     let name = name.to_ascii_lowercase().replace('_', "-");
     name.ends_with("cipher-pass") || name.contains("passphrase")
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_are_read_as_people_write_them() {
+    fn common_syntax_variants_are_accepted() {
         for text in [
             "A=b=c",
             "# login\r\n\r\n A = b=c \r\n",

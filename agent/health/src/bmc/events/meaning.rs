@@ -1,7 +1,8 @@
-//! Decides which entries of the event log are findings (IPMI 2.0, tables 42-2 and 42-3).
+//! Decides which entries of the event log are *findings*, that is, hardware problems to report (IPMI 2.0,
+//! tables 42-2 and 42-3).
 //!
-//! Only errors of the memory, the processors and the buses count. Power supplies, fans, temperatures and drives
-//! have sensors, which are better because they also show when a fault has ended.
+//! Only errors of the memory, the processors and the buses count. Power supplies, fans, temperatures and
+//! drives have sensors, which are better because they also show when a fault has ended.
 
 use palisade_client::health::PartHealth::{Fault, HostFailing, Warning};
 use palisade_client::health::{LOG_ENTRY_ID_PREFIX, PartGroup, PartHealth, PartReading, PartTracking};
@@ -18,7 +19,7 @@ const PREDICTIVE: u8 = 0x04;
 pub(in crate::bmc) const SEVERITY: u8 = 0x07;
 pub(in crate::bmc) const REDUNDANCY: u8 = 0x0b;
 pub(in crate::bmc) const SENSOR_SPECIFIC: u8 = 0x6f;
-/// Intel's boards log fatal and corrected errors of PCI Express with these.
+/// Intel's boards log fatal and corrected errors of PCI Express with these event types.
 const VENDOR_BUS_ERROR: u8 = 0x70;
 const VENDOR_BUS_WARNING: u8 = 0x71;
 
@@ -100,7 +101,8 @@ impl EventKind {
             (BUS, SENSOR_SPECIFIC, 7) | (BUS, VENDOR_BUS_WARNING, _) => (Warning, "has had corrected errors"),
             (BUS, SENSOR_SPECIFIC, 11) => (Warning, "runs at a reduced speed"),
             (MEMORY | PROCESSOR, PREDICTIVE, 1) => (Warning, "expects to fail"),
-            // Dell logs the rate of corrected errors in this way, so "critical" does not yet move workloads.
+            // Dell uses these events for the rate of corrected errors. So even "critical" is only a `Fault`,
+            // and not `HostFailing`, which would move workloads away.
             (MEMORY | PROCESSOR | BUS, SEVERITY, 1) => (Warning, "has reached a warning level"),
             (MEMORY | PROCESSOR | BUS, SEVERITY, 2 | 3 | 6) => (Fault, "has reached a critical level"),
             _ => return None,

@@ -9,7 +9,7 @@ const UNCORRECTABLE: Event = (0x0c, 0x6f, 1);
 const CORRECTED: Event = (0x0c, 0x6f, 0);
 const HARMLESS: Event = (0x12, 0x6f, 1);
 const CAPACITY: usize = 400;
-const SET_CLOCK: u32 = 1_800_000_000;
+const VALID_TIMESTAMP: u32 = 1_800_000_000;
 
 #[derive(Clone, Copy, Default, PartialEq)]
 enum WhenFull {
@@ -80,7 +80,7 @@ impl FakeLog {
 }
 
 #[test]
-fn early_warnings_are_findings() {
+fn memory_processor_and_bus_errors_are_reported() {
     for (event, expected) in [
         (CORRECTED, ", event-12.0 warning"),
         ((0x0c, 0x07, 2), ", event-12.7.2 fault"),
@@ -89,7 +89,8 @@ fn early_warnings_are_findings() {
         ((0x07, 0x07, 6), ", event-7.7.6 failing"),
         ((0x13, 0x6f, 10), ", event-19.10 fault"),
         ((0x13, 0x71, 3), ", event-19.113 warning"),
-        // The end of a state, a return to OK, a module's presence, the NMI button, and a supply, which has a sensor.
+        // These are harmless: a deassertion, a return to OK, the presence of a memory module, and the NMI
+        // button. The last event is about a power supply, which is monitored through its sensor instead.
         ((0x0c, 0xef, 1), ""),
         ((0x0c, 0x07, 0), ""),
         ((0x0c, 0x6f, 6), ""),
@@ -103,8 +104,9 @@ fn early_warnings_are_findings() {
     }
 }
 
+/// The entry is found even if more entries precede it than one round reads.
 #[test]
-fn the_entry_of_a_crash_is_read_after_the_boot_behind_a_flood() {
+fn error_logged_before_a_reboot_is_reported_afterwards() {
     let mut log = FakeLog::default();
     log.add(CORRECTED, 1);
     assert!(!log.cache.progress().is_log_pending);
@@ -120,7 +122,7 @@ fn the_entry_of_a_crash_is_read_after_the_boot_behind_a_flood() {
 
 #[test]
 fn a_cleared_log_is_read_from_its_beginning_whatever_the_clock_says() {
-    for (before, after) in [(500, 3), (SET_CLOCK, 3), (SET_CLOCK, SET_CLOCK - 3600)] {
+    for (before, after) in [(500, 3), (VALID_TIMESTAMP, 3), (VALID_TIMESTAMP, VALID_TIMESTAMP - 3600)] {
         let mut log = FakeLog { time: before, ..FakeLog::default() };
         log.add(CORRECTED, 2);
         log.read();
@@ -134,10 +136,12 @@ fn a_cleared_log_is_read_from_its_beginning_whatever_the_clock_says() {
 }
 
 #[test]
-fn a_circular_log_is_no_fault_and_its_old_entries_stay_old() {
-    for (when_full, time, new_entries) in
-        [(WhenFull::Overwrites, 0, 3), (WhenFull::Renumbers, 0, 3), (WhenFull::Renumbers, SET_CLOCK, 100)]
-    {
+fn circular_log_reports_only_new_entries() {
+    for (when_full, time, new_entries) in [
+        (WhenFull::Overwrites, 0, 3),
+        (WhenFull::Renumbers, 0, 3),
+        (WhenFull::Renumbers, VALID_TIMESTAMP, 100),
+    ] {
         let mut log = FakeLog { when_full, time, ..FakeLog::default() };
         log.add(UNCORRECTABLE, CAPACITY);
         assert_eq!(log.read(), "event-log ok");
@@ -163,7 +167,8 @@ fn an_overflow_is_a_finding_unless_the_log_has_wrapped() {
 fn a_supply_is_remembered_across_a_reboot_and_a_healthy_fan_is_not() {
     let mut log = FakeLog::default();
     let part = |name, role| BmcPart { reading: PartReading::ok(PartGroup::Power, name, ""), role };
-    log.cache.update_lasting_parts(&[part("PS2", SensorRole::PowerSupply), part("FAN1", SensorRole::Plain)]);
+    log.cache
+        .update_persistent_parts(&[part("PS2", SensorRole::PowerSupply), part("FAN1", SensorRole::Plain)]);
     log.reboot();
     assert_eq!(Vec::from_iter(log.cache.seen_part_ids), ["PS2"]);
 }

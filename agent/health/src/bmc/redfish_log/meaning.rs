@@ -1,5 +1,6 @@
-//! Decides which entries of a Redfish log are findings. Each vendor has its own message IDs, so an entry is
-//! classified by keywords in its message, and mapped to the IPMI event for the same error.
+//! Decides which entries of a Redfish log are *findings*, that is, hardware problems to report. Each vendor
+//! has its own message IDs, so an entry is classified by keywords in its message, and mapped to the IPMI
+//! event for the same error.
 
 use palisade_client::health::{PartReading, sanitize_device_text};
 use serde_json::Value;
@@ -49,14 +50,15 @@ pub(super) fn finding(entry: &Value) -> Option<PartReading> {
     if repeat_count(entry) > 0 {
         key = format!("{key} repeated {}", repeat_count(entry));
     }
-    // `palisade why` quotes the first sentence of a finding.
+    // Make the message a single sentence, because `palisade why` quotes only the first sentence of a finding.
     let message = sanitize_device_text(text(entry, "Message")).trim_end_matches('.').replace(". ", "; ");
     let details = format!("entry {id}: {message}");
     let by_code = kind_by_code(entry).and_then(|kind| kind.finding(&key, &details));
     by_code.or_else(|| kind_by_words(entry, &words)?.finding(&key, &details))
 }
 
-/// An entry that comes from IPMI's log may have its event type and its three bytes of data as `MessageId`.
+/// Classifies an entry by its `MessageId`. For an entry that the BMC has copied from its IPMI log, this may
+/// hold the event type and the three bytes of event data.
 fn kind_by_code(entry: &Value) -> Option<EventKind> {
     let sensor_type = match text(entry, "SensorType") {
         "Memory" => MEMORY,
@@ -80,7 +82,7 @@ fn kind_by_words(entry: &Value, words: &Words) -> Option<EventKind> {
     let specific = |sensor_type, offset| Some(EventKind { sensor_type, event_type: SENSOR_SPECIFIC, offset });
 
     let sensor_type = sensor_type_by_words(words)?;
-    // The offsets are those of `EventKind::meaning`.
+    // The numbers are IPMI event offsets, which `EventKind::meaning` interprets.
     match sensor_type {
         BUS if is_corrected || words.has_any(&["non fatal", "nonfatal"]) => specific(BUS, 7),
         BUS if words.has_any(&["fatal"]) => specific(BUS, 10),

@@ -31,7 +31,8 @@ impl FakeService {
         }
     }
 
-    /// Numbers its entries from 1, as a log does that is cleared or that renumbers.
+    /// Returns the resource at `path`. Entries are always numbered from 1, so removing the oldest ones
+    /// renumbers the rest.
     fn answer(&self, path: &str) -> Option<Value> {
         let entry = |index: usize| {
             let mut entry = self.entries[index].clone();
@@ -91,7 +92,7 @@ impl FakeService {
 }
 
 #[test]
-fn only_new_entries_count_in_each_kind_of_listing() {
+fn only_new_entries_are_reported_in_any_listing_format() {
     for (is_newest_first, lists_only_links) in [(false, false), (true, false), (false, true), (true, true)] {
         let mut service = FakeService { is_newest_first, lists_only_links, ..FakeService::default() };
         service.add(UNCORRECTABLE, 12);
@@ -116,14 +117,14 @@ fn only_new_entries_count_in_each_kind_of_listing() {
 }
 
 #[test]
-fn a_log_that_cannot_be_read_is_not_checked_and_loses_no_entry() {
+fn entries_are_not_lost_while_the_log_is_unreadable() {
     let mut service = FakeService::default();
     service.read();
     service.add(UNCORRECTABLE, 1);
     service.is_broken = true;
     assert_eq!(service.read(), "event-log not checked");
     service.is_broken = false;
-    for _ in 0..PAUSE_AFTER_FAILURE {
+    for _ in 0..SKIPPED_ROUNDS_AFTER_FAILURE {
         assert_eq!(service.read(), "event-log not checked");
         assert!(service.requests == 0 && !service.log.is_at_end());
     }
@@ -131,7 +132,7 @@ fn a_log_that_cannot_be_read_is_not_checked_and_loses_no_entry() {
 }
 
 #[test]
-fn an_error_that_is_counted_in_the_newest_entry_is_a_new_finding() {
+fn increased_hpe_repeat_count_is_a_new_finding() {
     let mut service = FakeService::default();
     service.add(UNCORRECTABLE, 1);
     service.entries[0]["Oem"] = json!({ "Hpe": { "Count": 1 } });

@@ -14,12 +14,12 @@ impl NoteContent for u32 {
     }
 }
 
-/// The hosts a and b, as a sees them.
+/// A fake cluster with the hosts `a` and `b`. The code under test runs on `a`.
 #[derive(Default)]
 struct TwoHosts {
     disks: RefCell<[Option<Note<u32>>; 2]>,
     loses_next_answer: Cell<bool>,
-    /// A note that reaches b just before a's first write.
+    /// A note that `b` stores just before the first write from `a`.
     competing_note: RefCell<Option<Note<u32>>>,
 }
 
@@ -85,7 +85,7 @@ fn a_change_whose_answer_is_lost_is_applied_once() {
 }
 
 #[test]
-fn another_version_with_the_same_number_does_not_count_as_ours() {
+fn competing_change_with_the_same_version_number_is_detected() {
     let head = NoteHead { version: QUORUM_VERSION_STEP, written_by: "b".to_owned(), ..NoteHead::default() };
     let hosts = TwoHosts { competing_note: Some(Note { head, content: 7 }).into(), ..TwoHosts::default() };
     assert!(matches!(

@@ -1,8 +1,9 @@
 //! The simulated hosts and their disks, and a network that splits and that loses or delays messages.
 //!
-//! Only two guarantees of the real cluster are assumed: at most one side of a split has quorum, and a host
-//! counts as gone only when nothing runs on it. Any side may get the quorum, and any host may start a cluster
-//! alone once all others are gone.
+//! The disks hold the *note*, the replicated document with the state of the plan. Only two guarantees of the
+//! real cluster are assumed: at most one side of a split has quorum, and a host counts as gone only when
+//! nothing runs on it. Any side may get the quorum, and any host may start a cluster alone once all others
+//! are gone.
 
 use std::cell::{Cell, RefCell};
 use std::task::Poll;
@@ -23,17 +24,17 @@ const TURN_DURATION: Duration = Duration::from_millis(40);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SimulatedHostState {
     Member,
-    /// The host has crashed, but is still in the view of the others.
+    /// The host has crashed, but the other hosts still count it as a member.
     CrashedUnnoticed,
-    /// The host has crashed and left the view, but is not yet proven dead.
+    /// The host has crashed and no longer counts as a member, but is not yet proven dead.
     CrashedUnproven,
     Gone,
 }
 
 struct Host {
     state: Cell<SimulatedHostState>,
-    boots: Cell<u32>,
-    /// Whether it is on the side of a split that has no quorum.
+    boot_count: Cell<u32>,
+    /// Whether the host is on the side of a network split that has no quorum.
     is_cut_off: Cell<bool>,
     disk: RefCell<Option<Note<PlanRun>>>,
 }
@@ -44,9 +45,9 @@ pub(super) struct SimulatedPlanCluster {
     turn: Cell<u32>,
     hosts: Vec<Host>,
     /// On average, one in this many messages is lost. With 0, none is.
-    loss_period: Cell<usize>,
-    /// Writes that arrive after their sender has given up: the target, the note and
-    /// `requires_higher_version`.
+    message_loss_odds: Cell<usize>,
+    /// The writes that are still in flight after their sender has timed out. Each has the index of the target
+    /// host, the note and the flag `requires_higher_version`.
     delayed_writes: RefCell<Vec<(usize, Note<PlanRun>, bool)>>,
     events: RefCell<Vec<String>>,
     pub(super) steps: RefCell<ExecutedSteps>,
@@ -56,7 +57,7 @@ impl SimulatedPlanCluster {
     pub(super) fn new(seed: u64) -> Self {
         let host = |_| Host {
             state: SimulatedHostState::Member.into(),
-            boots: 1.into(),
+            boot_count: 1.into(),
             is_cut_off: false.into(),
             disk: None.into(),
         };
@@ -65,14 +66,14 @@ impl SimulatedPlanCluster {
             rng_state: seed.into(),
             turn: 0.into(),
             hosts: (0..2 + seed % 4).map(host).collect(),
-            loss_period: 0.into(),
+            message_loss_odds: 0.into(),
             delayed_writes: RefCell::default(),
             events: RefCell::default(),
             steps: RefCell::default(),
         }
     }
 
-    /// SplitMix64.
+    /// Returns a pseudo-random number below `end`, using SplitMix64.
     pub(super) fn random_below(&self, end: usize) -> usize {
         self.rng_state.set(self.rng_state.get().wrapping_add(0x9e37_79b9_7f4a_7c15));
         let mixed = (self.rng_state.get() ^ (self.rng_state.get() >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -123,7 +124,7 @@ impl SimulatedPlanCluster {
             .iter()
             .any(|other| other.state.get() == SimulatedHostState::Member && !other.is_cut_off.get());
         if has_quorum || self.hosts.iter().all(|other| other.state.get() == SimulatedHostState::Gone) {
-            self.hosts[host].boots.update(|boots| boots + 1);
+            self.hosts[host].boot_count.update(|boot_count| boot_count + 1);
             self.hosts[host].is_cut_off.set(false);
             self.set_host_state(host, SimulatedHostState::Member);
         }
@@ -144,19 +145,19 @@ impl SimulatedPlanCluster {
     }
 
     pub(super) fn change_loss_rate(&self) {
-        self.loss_period.set([0, 0, 60, 15, 5][self.random_below(5)]);
+        self.message_loss_odds.set([0, 0, 60, 15, 5][self.random_below(5)]);
     }
 
     pub(super) fn end_faults(&self) {
         self.log("all hosts return".to_owned());
-        self.loss_period.set(0);
+        self.message_loss_odds.set(0);
         self.heal();
-        let away =
+        let absent_hosts =
             || (0..self.host_count()).filter(|host| self.host_state(*host) != SimulatedHostState::Member);
-        for host in away() {
+        for host in absent_hosts() {
             self.set_host_state(host, SimulatedHostState::Gone);
         }
-        for host in away() {
+        for host in absent_hosts() {
             self.join(host);
         }
     }
@@ -194,7 +195,7 @@ impl SimulatedPlanCluster {
             if state == HostState::Member {
                 view.push(name.to_owned());
             }
-            let incarnation = Some(host.boots.get().to_string());
+            let incarnation = Some(host.boot_count.get().to_string());
             hosts.push(HostStatus { name: name.to_owned(), state, incarnation, ..HostStatus::default() });
         }
         let quorate = !observer_host.is_cut_off.get();
@@ -252,7 +253,7 @@ impl SimulatedTransport<'_> {
         let Self { world, host } = self;
         let is_connected = world.host_state(target) == SimulatedHostState::Member
             && world.hosts[target].is_cut_off == world.hosts[host].is_cut_off;
-        if is_connected && !world.one_in(world.loss_period.get()) {
+        if is_connected && !world.one_in(world.message_loss_odds.get()) {
             Ok(())
         } else {
             Err("no answer".to_owned())

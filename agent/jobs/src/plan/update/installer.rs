@@ -1,8 +1,8 @@
 //! Runs the program that installs updates in a systemd unit of its own.
 //!
-//! A package manager must never be killed halfway. But the plan's unit ends when the plan is stopped, and may
-//! end when Palisade's own package is updated. So the step only watches the separate unit, and finds it again
-//! after an interruption.
+//! A package manager must never be killed halfway. But the unit that runs the plan is stopped when an
+//! operator stops the plan, and may be stopped when Palisade's own package is updated. So the step only
+//! watches the separate unit, and finds it again after an interruption.
 
 use std::process::Command;
 use std::time::{Duration, Instant};

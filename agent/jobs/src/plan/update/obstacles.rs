@@ -32,8 +32,8 @@ pub(super) enum UpdatePhase {
     AfterDrain,
 }
 
-/// Returns the obstacles that the forecast does not cover, such as a workload that is failing on a host that
-/// was updated earlier.
+/// Returns the obstacles to taking `host` out that the agent's failover forecast does not cover, such as a
+/// workload that is failing on a host that was updated earlier.
 pub(super) fn cluster_obstacles(host: &str, members: &[Status], phase: UpdatePhase) -> Vec<UpdateObstacle> {
     let mut obstacles = Vec::new();
     match members.iter().find(|member| member.host == host).and_then(|member| member.host_named(host)) {
@@ -104,7 +104,8 @@ pub(super) fn host_obstacles(cluster: &Cluster, status: &Status) -> Vec<UpdateOb
         else {
             continue;
         };
-        // Writes never wait for an asynchronous replica, so it is never in sync.
+        // Writes never wait for an asynchronous replica, so it never counts as in sync. It only has to be
+        // following the primary.
         let is_following_async =
             replica.state.is_usable() && (workload.replicates_async || replica.data_age_ms.is_some());
         let exit_error = replica.server.as_ref().and_then(|server| server.exit_error.as_ref());
@@ -128,7 +129,8 @@ mod tests {
 
     use super::*;
 
-    /// The initials of the obstacles' kinds before the drain, after it, and after the update.
+    /// Applies `change` to a healthy status, and returns the obstacles before the drain, after the drain and
+    /// after the update. Each obstacle is shown as the first letter of its variant's name.
     fn obstacle_initials(change: fn(&mut Status)) -> [String; 3] {
         let cluster = crate::backup::testing::cluster(
             "[[workload]]\nid = 1\nname = \"db\"\nhosts = [\"a\"]\nsystemd = \"db.service\"",
@@ -166,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_waits_for_work_and_stops_at_a_fault() {
+    fn obstacles_are_classified_in_each_phase() {
         assert_eq!(obstacle_initials(|_| {}), ["", "", ""]);
         assert_eq!(obstacle_initials(|status| status.hosts[0].drained = true), ["N", "", ""]);
         assert_eq!(obstacle_initials(|status| status.host = "b".to_owned()), ["T", "T", ""]);
