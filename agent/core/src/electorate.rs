@@ -259,7 +259,7 @@ impl Electorate {
 
     /// Forgets all voters and isolations, so that this host can join a newly formed cluster. Recent deaths
     /// are kept.
-    pub(crate) fn clear_counted(&mut self) {
+    pub(crate) fn forget_voters_and_isolations(&mut self) {
         self.voters.clear();
         self.isolated.clear();
         self.forget_old_deaths();

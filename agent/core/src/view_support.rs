@@ -133,12 +133,12 @@ impl ViewSupport {
     /// meantime.
     pub(crate) fn note_view_change(&mut self, has_grown: bool) {
         if !has_grown && !mutant::is_active(Mutant::ReuseVotesWhenViewReverts) {
-            self.void_all();
+            self.discard_all();
         }
     }
 
     /// Discards all votes and unanswered requests.
-    pub(crate) fn void_all(&mut self) {
+    pub(crate) fn discard_all(&mut self) {
         self.requests.clear();
         self.grants.clear();
         self.witness_requests.clear();

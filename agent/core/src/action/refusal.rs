@@ -31,8 +31,8 @@ pub enum RequestRefusedError {
     CannotDeclareSelfDead,
     /// The target has no fence device.
     NoFenceDevice,
-    /// The operator's statement that the target is off was rejected for this reason.
-    DeathStatementRejected(String),
+    /// The command was rejected for a reason that has no variant of its own.
+    Rejected(String),
     /// The configuration lists operators' keys, and the command is not signed with any of them (SAFE-7).
     Unsigned,
     /// The command must be logged before it is carried out (SAFE-5), but writing the audit log fails with
@@ -103,7 +103,7 @@ impl RequestRefusedError {
             Self::NotInElectorate => RefusalCode::NotInElectorate,
             Self::CannotFenceSelf { .. } | Self::CannotDeclareSelfDead => RefusalCode::TargetsLocalHost,
             Self::NoFenceDevice => RefusalCode::NoDevice,
-            Self::DeathStatementRejected(_) => RefusalCode::NotValid,
+            Self::Rejected(_) => RefusalCode::NotValid,
             Self::Unsigned => RefusalCode::NotSigned,
             Self::JournalFailing(_) => RefusalCode::JournalFailed,
             Self::FenceUnderWay => RefusalCode::FenceInProgress,
@@ -141,7 +141,7 @@ impl core::fmt::Display for RequestRefusedError {
             Self::JournalFailing(error) => {
                 write!(f, "the command was not carried out, because the audit log cannot be written ({error}): check the disk of /var/lib/palisade")
             }
-            Self::DeathStatementRejected(reason) | Self::ReplicaStateForbids { reason } => f.write_str(reason),
+            Self::Rejected(reason) | Self::ReplicaStateForbids { reason } => f.write_str(reason),
             Self::Unsigned => f.write_str(
                 "an operator whose key is in the configuration ([[operator]]) must sign this command: add `--key FILE` to it",
             ),

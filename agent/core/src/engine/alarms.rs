@@ -83,7 +83,7 @@ impl From<DeviceId> for AlarmScope {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct AlarmKey {
     scope: AlarmScope,
-    #[serde(serialize_with = "AlarmCode::to_snapshot", deserialize_with = "AlarmCode::of_snapshot")]
+    #[serde(serialize_with = "AlarmCode::to_snapshot", deserialize_with = "AlarmCode::from_snapshot")]
     code: AlarmCode,
 }
 

@@ -64,7 +64,7 @@ impl Engine {
         self.forget_devices();
         self.peers.reconfigure(&new, self.me.host, self.next_seq);
         self.health.reconfigure(&old, &new);
-        self.forget_removed_probes(&new);
+        self.forget_removed_probes_and_workloads(&new);
         self.alarms.reconfigure(&mut self.actions, &new);
         self.operator_state.reset_alarmed_hosts();
         if new.watchdog != old.watchdog {

@@ -339,7 +339,7 @@ impl AlarmCode {
     }
 
     /// Deserialises a code from its name in engine snapshots.
-    pub(crate) fn of_snapshot<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+    pub(crate) fn from_snapshot<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let name = String::deserialize(deserializer)?;
         let entry = SNAPSHOT_NAMES.iter().find(|(_, candidate)| *candidate == name);
         entry

@@ -33,7 +33,7 @@ pub struct RecordedStep {
     /// Whether to compare only the decisions and ignore the digest. This is set for recordings from an
     /// earlier release, which serialised its actions differently. The decisions still include every fence
     /// command and workload start.
-    pub compares_records_only: bool,
+    pub ignores_action_digest: bool,
 }
 
 impl RecordedStep {
@@ -82,7 +82,7 @@ impl StepOutcome {
     }
 
     fn matches_recorded(&self, step: &RecordedStep) -> bool {
-        if step.compares_records_only {
+        if step.ignores_action_digest {
             self.decisions().eq(step.outcome.decisions())
         } else {
             *self == step.outcome

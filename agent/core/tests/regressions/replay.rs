@@ -58,7 +58,7 @@ impl Recording {
             time,
             input,
             outcome: StepOutcome::from_engine(&self.bench.engine),
-            compares_records_only: false,
+            ignores_action_digest: false,
         });
         self.bench.process_actions();
     }
@@ -189,7 +189,7 @@ fn a_replay_reports_the_first_input_with_a_different_outcome() {
     // must still be detected.
     let mut other_victim = recording.steps.clone();
     for step in &mut other_victim {
-        step.compares_records_only = true;
+        step.ignores_action_digest = true;
     }
     for event in &mut other_victim[fence_step].outcome.events {
         if let Event::FenceDecided(record::FenceDecided { victim, .. }) = event {
@@ -213,7 +213,7 @@ fn alarms_are_not_compared_in_a_recording_of_an_earlier_release() {
     for records_only in [false, true] {
         let mut steps = recording.steps.clone();
         for step in &mut steps {
-            step.compares_records_only = records_only;
+            step.ignores_action_digest = records_only;
         }
         let alarm =
             Event::Alarm(record::Alarm { message: "of old".into(), code: None, subject: Default::default() });

@@ -257,8 +257,8 @@ impl SegmentReader {
         self.offset += length;
         self.time_ms = self.time_ms.saturating_add(since_previous_ms);
         // The actions of an older layout were serialised differently, so their digests cannot be compared.
-        let compares_records_only = self.head.layout_version < LAYOUT_VERSION;
-        Ok(RecordedStep { time: Time(self.time_ms), input, outcome, compares_records_only })
+        let ignores_action_digest = self.head.layout_version < LAYOUT_VERSION;
+        Ok(RecordedStep { time: Time(self.time_ms), input, outcome, ignores_action_digest })
     }
 
     /// Returns the complete bytes of an input, or `None` if a stored difference cannot be applied.

@@ -167,7 +167,7 @@ impl Engine {
     }
 
     /// Forgets the probes and workloads that the new configuration does not have.
-    pub(in crate::engine) fn forget_removed_probes(&mut self, new: &Cluster) {
+    pub(in crate::engine) fn forget_removed_probes_and_workloads(&mut self, new: &Cluster) {
         let removed_workloads: Vec<WorkloadId> =
             self.health.stuck_workloads.iter().filter(|id| new.workload(*id).is_none()).collect();
         for id in removed_workloads {

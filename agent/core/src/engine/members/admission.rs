@@ -177,7 +177,7 @@ impl Engine {
         if is_other_lineage {
             self.membership.cold_start_id = heartbeat.lineage;
             self.membership.cold_start_seq = self.next_seq;
-            self.electorate.clear_counted();
+            self.electorate.forget_voters_and_isolations();
             self.has_unsent_changes = true;
         }
         self.copy_deaths_from(heartbeat);

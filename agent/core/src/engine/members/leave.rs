@@ -152,7 +152,7 @@ impl Engine {
         // The peers withdraw their votes for this host when they hear of the restart. So this host must
         // discard those votes before it announces the restart.
         if !mutant::is_active(Mutant::KeepVotesOfRestartingAgent) {
-            self.view_support.void_all();
+            self.view_support.discard_all();
         }
         if self.is_admitted() {
             if self.is_view_undisputed() && !mutant::is_active(Mutant::DelayFenceAfterAcknowledgedRestart) {
@@ -239,7 +239,7 @@ impl Engine {
             {
                 return;
             }
-            self.stop_outside_workloads();
+            self.mark_unmanaged_workloads_stopped();
             self.give_up_membership();
         }
 
@@ -258,7 +258,7 @@ impl Engine {
     /// Drops all votes and promises of this incarnation, which never again votes or runs a workload.
     fn give_up_membership(&mut self) {
         self.membership.presence = MemberPresence::Left;
-        self.view_support.void_all();
+        self.view_support.discard_all();
         self.voter.clear();
         for peer in self.peers.by_host.values_mut() {
             peer.last_grant = None;

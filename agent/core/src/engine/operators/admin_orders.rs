@@ -120,7 +120,7 @@ impl Engine {
         operator: &str,
     ) -> Result<String, RequestRefusedError> {
         self.check_admin_change(self.wire_version_for_admin_orders())?;
-        let refuse = |reason: String| Err(RequestRefusedError::DeathStatementRejected(reason));
+        let refuse = |reason: String| Err(RequestRefusedError::Rejected(reason));
         let Some(site) = self.cluster.site_named(name) else {
             return refuse(format!("the configuration has no site {name}"));
         };

@@ -86,7 +86,7 @@ impl Engine {
         self.check_journal_writable()?;
         let name = self.named_workload(id);
         if self.workloads.local_phases().get(&id) != Some(&WorkloadPhase::Running) {
-            return Err(RequestRefusedError::DeathStatementRejected(format!(
+            return Err(RequestRefusedError::Rejected(format!(
                 "workload {name} is not running on this host"
             )));
         }

@@ -45,7 +45,7 @@ impl Engine {
         if let Some(reason) =
             self.cluster.workload(id).and_then(|workload| self.reason_to_stay_managed(workload))
         {
-            return Err(RequestRefusedError::DeathStatementRejected(reason));
+            return Err(RequestRefusedError::Rejected(reason));
         }
 
         self.operator_state.admin_state.unmanaged_until.insert(id, self.now.after(duration));
@@ -120,7 +120,7 @@ impl Engine {
             return Ok(());
         }
         let name = self.named_workload(id);
-        Err(RequestRefusedError::DeathStatementRejected(format!(
+        Err(RequestRefusedError::Rejected(format!(
             "workload {name} is unmanaged: first run `palisade workload manage {name}`"
         )))
     }

@@ -75,7 +75,7 @@ impl Engine {
 
     /// Marks all workloads that are outside the agent's control as stopped, just before this host leaves the
     /// cluster.
-    pub(in crate::engine) fn stop_outside_workloads(&mut self) {
+    pub(in crate::engine) fn mark_unmanaged_workloads_stopped(&mut self) {
         if mutant::is_active(Mutant::LeaveWhileRemovedWorkloadRuns) {
             self.workloads.outside_control.clear();
             return;
