@@ -23,7 +23,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::Mutex;
 
-use errors::{error_lines, explain_failure, lacks_package, stdout_or_error, version_mismatch};
+use errors::{
+    error_lines, explain_failure, is_permission_denied, lacks_package, stdout_or_error, version_mismatch,
+};
 use login::{SshAccount, SshLogin, SudoMode};
 use palisade_agent::identity;
 use palisade_agent::run::active_config;
@@ -298,11 +300,9 @@ impl HostConnections {
                 _ => {}
             }
             // If the file cannot be read, the message falls back to the exit status.
-            ssh_error = explain_failure(
-                destination,
-                &Output { stderr: std::fs::read(&stderr_path).unwrap_or_default(), ..output },
-            );
-            if !ssh_error.contains("Permission denied") {
+            let output = Output { stderr: std::fs::read(&stderr_path).unwrap_or_default(), ..output };
+            ssh_error = explain_failure(destination, &output);
+            if !is_permission_denied(&output) {
                 break;
             }
         }

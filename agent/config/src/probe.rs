@@ -289,6 +289,9 @@ impl Probe {
     }
 
     /// Whether `reason`, from a finding of this probe, says that the UPS has lost mains power.
+    ///
+    /// This has to search our own text (an exception to STYLE 12). Recordings store only the text of a
+    /// finding, and replaying a recording of an earlier release must lead to the same decisions.
     #[must_use]
     pub fn is_mains_failure(&self, reason: &str) -> bool {
         self.watches_mains() && upsc::NO_MAINS_REASONS.iter().any(|cause| reason.contains(cause))

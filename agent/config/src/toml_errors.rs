@@ -27,6 +27,58 @@ const SERDE_TYPE_NAMES: [(&str, ValueType); 6] = [
     ("a map", ValueType::Table),
 ];
 
+/// What a message of the deserialiser is about.
+#[derive(Debug, PartialEq, Eq)]
+enum SerdeErrorKind<'a> {
+    /// A plain value stands in place of a reference to a secret.
+    InlineSecret,
+    UnknownField,
+    MissingField,
+    /// The value does not have the given basic type.
+    WrongType(ValueType),
+    Overflow,
+    UnexpectedValue(ExpectedValue<'a>),
+    Other,
+}
+
+/// The parts of the `expecting` text of one of our types.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ExpectedValue<'a> {
+    kind: &'a str,
+    /// Empty if the text has no example.
+    example: &'a str,
+    is_plan_step: bool,
+}
+
+impl<'a> SerdeErrorKind<'a> {
+    /// Classifies a message. This also has to search the `expecting` texts of our own types (an exception to
+    /// STYLE 12), because Serde has no other way to report which type it expected.
+    fn classify(message: &'a str) -> Self {
+        if message.ends_with("a table that names the file of the secret")
+            || message.ends_with("a table that names the file of the key")
+        {
+            return Self::InlineSecret;
+        }
+        if message.starts_with("unknown field") {
+            return Self::UnknownField;
+        }
+        if message.starts_with("missing field") {
+            return Self::MissingField;
+        }
+        if let Some((_, expected)) = message.split_once(", expected ")
+            && let Some((_, value_type)) = SERDE_TYPE_NAMES.iter().find(|(name, _)| *name == expected)
+        {
+            return Self::WrongType(*value_type);
+        }
+        if message.contains("overflow") {
+            return Self::Overflow;
+        }
+        let Some((_, expected)) = message.rsplit_once(", expected ") else { return Self::Other };
+        let (kind, example) = expected.split_once(", such as ").unwrap_or((expected, ""));
+        Self::UnexpectedValue(ExpectedValue { kind, example, is_plan_step: kind == "a step" })
+    }
+}
+
 /// Whether a string that stands in place of a secret is clearly a path. A leading slash is not enough,
 /// because a secret could have one too.
 fn is_path_of_secret(text: &str) -> bool {
@@ -56,36 +108,27 @@ impl ConfigReader<'_> {
             return self
                 .error_without_span(printable_prefix(&serde_message, MAX_SERDE_MESSAGE_CHARS), GENERIC_HINT);
         };
-        // This must test the message before it is shortened, because a long secret would push its end out.
-        if serde_message.ends_with("a table that names the file of the secret")
-            || serde_message.ends_with("a table that names the file of the key")
-        {
-            return self.inline_secret_error(span);
-        }
-
         // The message has each key that it mentions between backticks.
         let mut keys = serde_message.split('`').skip(1).step_by(2);
-        if serde_message.starts_with("unknown field") {
-            let key = keys.next().unwrap_or_default();
-            let valid: Vec<&str> = keys.chain(self.sibling_settings.iter().copied()).collect();
-            return self.unknown_nested_key_error(span, key, &valid);
+        // The message is classified before it is shortened, because a long secret would push its end out.
+        match SerdeErrorKind::classify(&serde_message) {
+            SerdeErrorKind::InlineSecret => self.inline_secret_error(span),
+            SerdeErrorKind::UnknownField => {
+                let key = keys.next().unwrap_or_default();
+                let valid: Vec<&str> = keys.chain(self.sibling_settings.iter().copied()).collect();
+                self.unknown_nested_key_error(span, key, &valid)
+            }
+            SerdeErrorKind::MissingField => self.missing_setting_error(span, keys.next().unwrap_or_default()),
+            SerdeErrorKind::WrongType(expected) => self.wrong_type_error(span, expected),
+            SerdeErrorKind::Overflow => {
+                self.error(span, "this number is too large", "write a smaller number")
+            }
+            SerdeErrorKind::UnexpectedValue(expected) => self.unexpected_value_error(span, expected),
+            SerdeErrorKind::Other => {
+                let help = suggest_rewrite("", ValueType::Text.example(), self.text_unless_secret(&span));
+                self.error(span, printable_prefix(&serde_message, MAX_SERDE_MESSAGE_CHARS), help)
+            }
         }
-        if serde_message.starts_with("missing field") {
-            return self.missing_setting_error(span, keys.next().unwrap_or_default());
-        }
-        if let Some((_, expected)) = serde_message.split_once(", expected ")
-            && let Some((_, value_type)) = SERDE_TYPE_NAMES.iter().find(|(name, _)| *name == expected)
-        {
-            return self.wrong_type_error(span, *value_type);
-        }
-        if serde_message.contains("overflow") {
-            return self.error(span, "this number is too large", "write a smaller number");
-        }
-        if let Some((_, expected)) = serde_message.rsplit_once(", expected ") {
-            return self.unexpected_value_error(span, expected);
-        }
-        let help = suggest_rewrite("", ValueType::Text.example(), self.text_unless_secret(&span));
-        self.error(span, printable_prefix(&serde_message, MAX_SERDE_MESSAGE_CHARS), help)
     }
 
     /// Builds the error for a plain value in place of a reference to a secret.
@@ -122,12 +165,9 @@ impl ConfigReader<'_> {
         self.error(span, format!("this value must be {}", expected.describe()), help)
     }
 
-    /// `expected` is the `expecting` text of one of our types, which may end with an example.
-    fn unexpected_value_error(&self, span: Range<usize>, expected: &str) -> ConfigError {
-        let (kind, example) = expected.split_once(", such as ").unwrap_or((expected, ""));
-        let help = if kind == "a step"
-            && let Some(step) = step_as_table(self.text_unless_secret(&span))
-        {
+    fn unexpected_value_error(&self, span: Range<usize>, expected: ExpectedValue<'_>) -> ConfigError {
+        let ExpectedValue { kind, example, is_plan_step } = expected;
+        let help = if is_plan_step && let Some(step) = step_as_table(self.text_unless_secret(&span)) {
             format!("write {step}")
         } else if example.is_empty() {
             GENERIC_HINT.to_owned()
@@ -142,5 +182,32 @@ impl ConfigReader<'_> {
         let is_printable = SourceExcerpt::from_span(self.text, span).is_printable();
         let text = if is_printable { self.text.get(span.clone()) } else { None };
         text.unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_of_the_deserialiser_are_classified() {
+        let step = ExpectedValue { kind: "a step", example: "{ stop = 1 }", is_plan_step: true };
+        for (message, expected) in [
+            (
+                "invalid type: string \"overflow\", expected a table that names the file of the key",
+                SerdeErrorKind::InlineSecret,
+            ),
+            ("unknown field `prot`, expected `port`", SerdeErrorKind::UnknownField),
+            ("missing field `id`", SerdeErrorKind::MissingField),
+            ("invalid type: integer `1`, expected a string", SerdeErrorKind::WrongType(ValueType::Text)),
+            ("integer number overflowed", SerdeErrorKind::Overflow),
+            (
+                "invalid type: integer `1`, expected a step, such as { stop = 1 }",
+                SerdeErrorKind::UnexpectedValue(step),
+            ),
+            ("invalid length 0", SerdeErrorKind::Other),
+        ] {
+            assert_eq!(SerdeErrorKind::classify(message), expected, "{message}");
+        }
     }
 }

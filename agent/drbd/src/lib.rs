@@ -4,6 +4,8 @@
 
 #![forbid(unsafe_code)]
 
+pub mod messages;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fmt, fs, io};

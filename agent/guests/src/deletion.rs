@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use palisade_client::guests::{GuestSpec, is_drbd_volume};
+use palisade_libvirt::VirshRefusal;
 use palisade_libvirt::definition::{GuestDefinition, GuestDisk};
 use palisade_os::file;
 use serde::{Deserialize, Serialize};
@@ -98,7 +99,7 @@ pub fn find_leftovers(guest: &GuestSpec) -> Result<GuestLeftovers, String> {
 fn are_all_disks_missing(host: &GuestHost, guest: &GuestDefinition) -> bool {
     let is_missing = |disk: &GuestDisk| match host.path_of(&disk.source) {
         Ok(Some(path)) => file::exists(&path).is_ok_and(|exists| !exists),
-        Err(VirshError::Refused(message)) => message.contains("Storage volume not found"),
+        Err(VirshError::Refused(message)) => VirshRefusal::VolumeNotFound.is_reported_in(&message),
         Ok(None) | Err(VirshError::NoAnswer(_)) => false,
     };
     let mut writable_disks = guest.disks.iter().filter(|disk| disk.is_writable).peekable();

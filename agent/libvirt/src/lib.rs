@@ -8,6 +8,7 @@
 pub mod backup_xml;
 pub mod definition;
 mod domain;
+mod errors;
 pub mod network;
 pub mod processor;
 mod state;
@@ -16,6 +17,7 @@ pub mod unprotected_mark;
 mod xml;
 
 pub use domain::{DomainRef, LIST_ALL_ARGS, parse_list, quote_for_shell, shutdown_shell_command};
+pub use errors::{VirshRefusal, extract_errors, has_errors, is_connection_error};
 pub use state::{DomainState, PauseReason, has_migrated, is_running_in_status_xml, was_never_handed_over};
 
 /// The libvirt connection for the QEMU guests of this host.
@@ -30,22 +32,6 @@ pub const DEFINITIONS_FOLDER: &str = "/etc/libvirt/qemu";
 #[must_use]
 pub fn connect_args(uri: &str) -> [&str; 3] {
     ["--quiet", "--connect", uri]
-}
-
-/// Joins the error messages that `virsh` has printed into one line.
-#[must_use]
-pub fn extract_errors(stderr: &str) -> String {
-    let lines = stderr.lines().map(|line| line.trim().trim_start_matches("error: "));
-    lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ")
-}
-
-/// Whether `errors` mean that libvirt was unreachable, or that the connection broke before libvirt answered.
-/// In that case, the command may still have taken effect.
-#[must_use]
-pub fn is_connection_error(errors: &str) -> bool {
-    ["failed to connect", "Disconnected from", "Cannot recv data", "End of file"]
-        .iter()
-        .any(|phrase| errors.contains(phrase))
 }
 
 /// Extracts the guest's UUID from a file that libvirt has written into [`STATUS_FOLDER`] or
@@ -79,17 +65,6 @@ pub fn parse_disk_capacity(output: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn connection_errors_are_distinguished_from_refusals() {
-        let stderr = "error: failed to connect to the hypervisor\nerror: Failed to connect socket to '/var/run/libvirt/libvirt-sock': No such file or directory\n\n";
-        assert!(
-            extract_errors(stderr)
-                .starts_with("failed to connect to the hypervisor; Failed to connect socket to ")
-        );
-        assert!(is_connection_error(&extract_errors(stderr)));
-        assert!(!is_connection_error(&extract_errors("error: failed to get domain 'db'\n\n")));
-    }
 
     #[test]
     fn disk_capacity_is_unknown_unless_virsh_prints_it() {

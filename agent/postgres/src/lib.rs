@@ -8,6 +8,7 @@ mod data_folders;
 pub mod files;
 mod log;
 mod lsn;
+pub mod messages;
 mod postmaster;
 mod running_server;
 

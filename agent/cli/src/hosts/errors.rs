@@ -19,7 +19,7 @@ pub(super) fn explain_failure(destination: &str, output: &Output) -> String {
     let message = lines.join("; ");
     let host = destination.rsplit('@').next().unwrap_or(destination);
     match output.status.code() {
-        Some(SSH_FAILED) if message.contains("HOST IDENTIFICATION HAS CHANGED") => {
+        Some(SSH_FAILED) if has_host_key_changed(&stderr) => {
             format!(
                 "the ssh host key of {host} has changed. If {host} is a new machine, or was reinstalled, run `ssh-keygen -R {host}`, then `ssh {destination}` once"
             )
@@ -40,6 +40,22 @@ pub(super) fn explain_failure(destination: &str, output: &Output) -> String {
         }
         _ if message.is_empty() => output.status.to_string(),
         _ => message,
+    }
+}
+
+fn has_host_key_changed(stderr: &str) -> bool {
+    stderr.contains("HOST IDENTIFICATION HAS CHANGED")
+}
+
+/// Whether a command has failed for lack of permission, so that another way to log in may succeed.
+pub(super) fn is_permission_denied(output: &Output) -> bool {
+    const DENIED: &str = "Permission denied";
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    if output.status.code() == Some(SSH_FAILED) {
+        // ssh prints the reason for its own failure last.
+        !has_host_key_changed(&stderr) && stderr.lines().last().is_some_and(|line| line.contains(DENIED))
+    } else {
+        !lacks_package(output) && stderr.contains(DENIED)
     }
 }
 
@@ -105,5 +121,20 @@ mod tests {
         }
         assert_eq!(version_mismatch(concat!("palisade ", env!("CARGO_PKG_VERSION"), "\n")), None);
         assert!(version_mismatch("palisade 0.1.0\n").unwrap().contains("has version 0.1.0 of palisade"));
+    }
+
+    #[test]
+    fn denied_permission_is_distinguished_from_other_failures() {
+        for (code, stderr, expected) in [
+            (SSH_FAILED, "root@b: Permission denied (publickey).\n", true),
+            (SSH_FAILED, "REMOTE HOST IDENTIFICATION HAS CHANGED!\nroot@b: Permission denied.\n", false),
+            (SSH_FAILED, "Load key: Permission denied\nConnection closed\n", false),
+            (COMMAND_NOT_FOUND, ".bashrc: Permission denied\npalisade: command not found\n", false),
+            (1, "sh: Permission denied\n", true),
+        ] {
+            let output =
+                Output { status: ExitStatus::from_raw(code << 8), stdout: Vec::new(), stderr: stderr.into() };
+            assert_eq!(is_permission_denied(&output), expected, "{stderr}");
+        }
     }
 }

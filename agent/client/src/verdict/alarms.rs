@@ -149,11 +149,19 @@ fn attribute_drain_to_plan(drain: &mut Problem, host: &str, status: &Status) {
     }
 }
 
+/// Whether the probe has no result only because its host has not joined the cluster yet.
+///
+/// This has to compare our own text (an exception to STYLE 12), because the status that released agents send
+/// has no code for the reason.
+fn is_waiting_for_membership(unhealthy: &UnhealthyProbeStatus) -> bool {
+    unhealthy.reason == NOT_A_MEMBER
+}
+
 /// Returns the current state of an unhealthy probe, or `None` if the probe is not worth reporting.
 ///
 /// Probes of the cluster's state run rarely, so their result is recomputed from `status`.
 fn refresh_probe(unhealthy: &UnhealthyProbeStatus, status: &Status) -> Option<UnhealthyProbeStatus> {
-    if unhealthy.reason == NOT_A_MEMBER {
+    if is_waiting_for_membership(unhealthy) {
         return None;
     }
     let Some(cluster_probe) = ClusterProbe::ALL.into_iter().find(|probe| probe.label() == unhealthy.probe)

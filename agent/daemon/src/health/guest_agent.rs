@@ -6,7 +6,7 @@
 //! shutting down, or that the guest agent is stopped. If libvirt itself does not answer, nothing is known
 //! about the VM.
 
-use palisade_libvirt::{DomainRef, LIST_ALL_ARGS, SYSTEM_URI};
+use palisade_libvirt::{DomainRef, LIST_ALL_ARGS, SYSTEM_URI, VirshRefusal};
 
 use super::libvirt::virsh_command;
 use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
@@ -14,9 +14,6 @@ use super::sampler::{Duration, ProbeContext, ProbeDriver, ProbeSample, probe};
 /// The extra time that `virsh` is given. libvirt first waits up to 5 s for the guest agent to synchronise,
 /// regardless of the command's timeout.
 const AGENT_SYNC_ALLOWANCE: Duration = Duration::from_secs(6);
-/// The errors that libvirt reports if the channel is open but the guest agent does not answer (see
-/// `qemuAgentSend` and `qemuDomainAgentAvailable` in libvirt).
-const SILENT_AGENT_MESSAGES: [&str; 2] = ["Guest agent not available for now", "Guest agent didn't respond"];
 
 impl ProbeDriver for probe::GuestAgent {
     async fn sample(&self, context: &mut ProbeContext, timeout: Duration) -> ProbeSample {
@@ -38,7 +35,7 @@ impl ProbeDriver for probe::GuestAgent {
         let ping = virsh_command(SYSTEM_URI, &domain.command_args(&ping));
         match context.run_program(&ping, timeout + AGENT_SYNC_ALLOWANCE).await {
             Ok((exit, took_us)) if exit.status.success() => ProbeSample::Answered { took_us },
-            Ok((exit, _)) if SILENT_AGENT_MESSAGES.iter().any(|message| exit.output.contains(message)) => {
+            Ok((exit, _)) if VirshRefusal::GuestAgentSilent.is_reported_in(&exit.output) => {
                 ProbeSample::Refused("the guest agent does not answer".to_owned())
             }
             Ok((exit, _)) => ProbeSample::NotMeasurable(format!(

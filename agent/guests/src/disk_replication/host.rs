@@ -5,7 +5,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use palisade_drbd::{ConnectionState, DiskState, DrbdStateError, ResourceState, VolumeStates};
+use palisade_drbd::{ConnectionState, DiskState, DrbdStateError, ResourceState, VolumeStates, messages};
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_os::destroy::{KnownContent, OwnedPath, OwnershipCheck as _, PrivateFiles};
 use palisade_os::file::{self, Durability, FileAccess};
@@ -166,7 +166,7 @@ fn check_prerequisites() -> Result<VolumeStates, String> {
 
 fn dump_drbd_config() -> Result<String, String> {
     match stdout(&mut command("drbdadm", &["dump"]), Unlimited) {
-        Err(error) if error.to_string().contains("no resources defined") => Ok(String::new()),
+        Err(error) if messages::is_config_empty(&error.to_string()) => Ok(String::new()),
         result => Ok(result?),
     }
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use palisade_libvirt::VirshRefusal;
 use palisade_libvirt::definition::{GuestDisk, LibvirtSecret};
 use palisade_os::file;
 use palisade_os::program::{self, ProcessGroup, TimeLimit};
@@ -58,7 +59,7 @@ pub(super) fn read_secret(
     }
     match virsh(&["secret-get-value", "--secret", uuid]) {
         Ok(value) => SecretValue::Known(value.trim().to_owned()),
-        Err(VirshError::Refused(message)) if message.contains("does not have a value") => {
+        Err(VirshError::Refused(message)) if VirshRefusal::SecretHasNoValue.is_reported_in(&message) => {
             SecretValue::NotSet(uuid.to_owned())
         }
         Err(_) => SecretValue::Unknown,

@@ -29,7 +29,7 @@ use palisade_client::guests::status_file;
 use palisade_client::jobs::JobFailureCause;
 use palisade_libvirt::definition::GuestDefinition;
 use palisade_libvirt::{
-    DomainRef, DomainState, PauseReason, STATUS_FOLDER, SYSTEM_URI, backup_xml, connect_args,
+    DomainRef, DomainState, PauseReason, STATUS_FOLDER, SYSTEM_URI, VirshRefusal, backup_xml, connect_args,
 };
 use palisade_os::{file, wait};
 use serde_json::{Value, json};
@@ -159,8 +159,7 @@ pub(super) fn running_definition(name: &str) -> Result<Option<GuestDefinition>, 
 /// Returns the XML description of the guest's backup job, if there is one.
 fn backup_job_xml(name: &str) -> Result<Option<String>, String> {
     match query_running_guest(name, &["backup-dumpxml"]) {
-        // This is libvirt's message for `VIR_ERR_NO_DOMAIN_BACKUP`.
-        Err(error) if error.contains("backup job id not found") => Ok(None),
+        Err(error) if VirshRefusal::NoBackupJob.is_reported_in(&error) => Ok(None),
         result => result,
     }
 }

@@ -11,6 +11,7 @@ use palisade_client::{OrderBody, Status};
 use palisade_config::{OrderKind, ScrubTool};
 use palisade_drbd::VolumeStates;
 use palisade_postgres::files::CORRUPT_DATA_MARKER;
+use palisade_postgres::messages;
 
 use super::database::{LiveDatabase, write_as_postgres};
 use super::{LocalBackup, format_size};
@@ -73,9 +74,9 @@ fn scrub_postgres(
         }
     })?;
 
-    let was_interrupted = findings.iter().any(|line| is_interruption(line));
+    let was_interrupted = findings.iter().any(|line| messages::is_amcheck_interruption(line));
     let findings = findings.join(" ");
-    if is_standby && exit.stderr_lines.iter().any(|line| line.ends_with(": no relations to check")) {
+    if is_standby && exit.stderr_lines.iter().any(|line| messages::is_nothing_to_check(line)) {
         return Err(JobError::NoLongerAssigned(
             "the primary has not installed the extension amcheck yet".to_owned(),
         ));
@@ -97,20 +98,6 @@ fn scrub_postgres(
     order_rebuild(workload, host, &message).map_err(corruption_error)?;
     // The job keeps failing until the rebuilt replica has passed a scrub.
     Err(corruption_error(format!("{message}. It is kept aside, and rebuilt from {primary}")))
-}
-
-/// Whether a line from `pg_amcheck` shows that the server has interrupted the check, which gives the same
-/// exit status as corruption. This happens when a server stops, or when a query on a standby conflicts with
-/// the primary's writes. Only the start of the message is compared, because other lines contain table names.
-fn is_interruption(line: &str) -> bool {
-    let error = line.split_once(":  ").map_or(line, |(_, error)| error);
-    [
-        "canceling statement due to conflict with recovery",
-        "terminating connection",
-        "server closed the connection",
-    ]
-    .iter()
-    .any(|prefix| error.starts_with(prefix))
 }
 
 /// Returns the host of the primary. Fails unless the primary has passed its last scrub.

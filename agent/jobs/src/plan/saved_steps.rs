@@ -69,6 +69,9 @@ pub(super) fn load_steps(cluster: &Cluster, run: &PlanRun) -> Option<Vec<PlanSte
 
 /// Reconstructs the steps of a power-down that a host of an earlier release began. They name no program, so
 /// the note alone can be trusted.
+///
+/// The last step is also recognised by the description that the earlier release has stored (an exception to
+/// STYLE 12).
 fn legacy_power_down_steps(cluster: &Cluster, run: &PlanRun) -> Option<Vec<PlanStep>> {
     if run.plan != POWER_DOWN_PLAN {
         return None;

@@ -239,6 +239,22 @@ pub(super) fn operator_name(ordered_by: &str) -> &str {
     ordered_by.split_once(" (process ").map_or(ordered_by, |(name, _)| name)
 }
 
+/// Returns the agent's reason if the agent itself gave an order, or `None` if an operator gave it.
+///
+/// This has to search our own text (an exception to STYLE 12), because stored records have no other field that
+/// distinguishes the agent from an operator.
+pub(super) fn reason_of_agent_order(ordered_by: &str) -> Option<&str> {
+    ordered_by.strip_prefix("the agent, because ")
+}
+
+/// Returns the detail of a workload's record, without the reason that is repeated at its end in parentheses.
+///
+/// This has to search our own text (an exception to STYLE 12), because records store both parts in one string.
+pub(super) fn detail_without_reason<'a>(detail: &'a str, reason: Option<&WorkloadChangeReason>) -> &'a str {
+    let Some(reason) = reason else { return detail };
+    detail.strip_suffix(&format!(" ({reason})")).unwrap_or(detail)
+}
+
 /// Returns the code of the first pattern that matches `text`, and the subject that `text` names.
 fn match_pattern<T: Copy>(
     patterns: &[(&str, &str, SubjectKind, T)],
@@ -389,5 +405,34 @@ fn parse_workload_reason(detail: &str) -> Option<WorkloadChangeReason> {
         Some(WorkloadChangeReason::AlreadyRunning)
     } else {
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_order_of_the_agent_has_a_reason() {
+        for (ordered_by, expected) in [
+            ("the agent, because the guest was started in libvirt", Some("the guest was started in libvirt")),
+            ("root (process 12)", None),
+        ] {
+            assert_eq!(reason_of_agent_order(ordered_by), expected);
+        }
+    }
+
+    #[test]
+    fn only_a_repeated_reason_is_removed_from_the_detail() {
+        let reason =
+            WorkloadChangeReason::Evacuated { reason: "a disk has failed".to_owned(), drained: false };
+        let repeating = format!("exit status 1 ({reason})");
+        for (detail, reason, expected) in [
+            (repeating.as_str(), Some(&reason), "exit status 1"),
+            (repeating.as_str(), None, repeating.as_str()),
+            ("killed (signal 9)", Some(&reason), "killed (signal 9)"),
+        ] {
+            assert_eq!(detail_without_reason(detail, reason), expected);
+        }
     }
 }

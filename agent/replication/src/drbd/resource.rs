@@ -8,7 +8,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::process::Command;
 use std::time::SystemTime;
 
-use palisade_drbd::{ResourceState, VolumeStates};
+use palisade_drbd::{ResourceState, VolumeStates, messages};
 use palisade_os::program::{self, ProgramError, ProgramErrorKind, TimeLimit};
 
 use super::settings;
@@ -17,9 +17,6 @@ use super::state;
 /// No time limit applies, because a promotion waits until the peer is fenced, and `drbdadm` has its own
 /// timeouts.
 const TIME_LIMIT: TimeLimit = TimeLimit::Unlimited;
-
-/// How `drbdsetup` prints the code of the error "Device is held open by someone".
-const DEVICE_IN_USE_CODE: &str = "(-12)";
 
 /// One resource of DRBD's configuration.
 #[derive(Clone, Debug)]
@@ -117,7 +114,7 @@ impl DrbdResource {
     }
 
     fn describe_demotion_error(&self, minor: u32, error: &ProgramError) -> String {
-        if error.to_string().contains(DEVICE_IN_USE_CODE) {
+        if messages::is_device_in_use(&error.to_string()) {
             format!(
                 "another program has /dev/drbd{minor} open. `fuser -v /dev/drbd{minor}` and `lsblk /dev/drbd{minor}` name it"
             )

@@ -40,8 +40,26 @@ const CHUNK_BYTES: u64 = 64 << 10;
 const TIMELINE_DIGITS: usize = 8;
 const SEGMENT_NAME_DIGITS: usize = 24;
 
-const HAS_OWN_WRITES: &str = "it has writes that the primary lacks";
-const IS_STUCK: &str = "it cannot get or apply the primary's next WAL record, even after a restart";
+/// Why a standby cannot follow its primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RebuildReason {
+    HasOwnWrites,
+    ForeignTimeline,
+    PrimaryLacksWal,
+    Stuck,
+}
+
+impl RebuildReason {
+    /// Returns a clause about the standby that can follow "because".
+    pub(super) fn describe(self) -> &'static str {
+        match self {
+            Self::HasOwnWrites => "it has writes that the primary lacks",
+            Self::ForeignTimeline => "it is on a timeline that the primary does not have",
+            Self::PrimaryLacksWal => "the primary does not have the WAL that it needs",
+            Self::Stuck => "it cannot get or apply the primary's next WAL record, even after a restart",
+        }
+    }
+}
 
 /// Whether a standby can follow a primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +67,7 @@ pub(super) enum Lineage {
     /// Nothing prevents the standby from following. The value is the primary's current timeline.
     CanFollow(u32),
     /// The standby has to be rebuilt, for the given reason.
-    NeedsRebuild(&'static str),
+    NeedsRebuild(RebuildReason),
     /// SAFE-13: the standby has writes that the primary once had and has lost. Only an operator may discard
     /// them.
     AheadOfPrimary,
@@ -85,7 +103,7 @@ pub(super) fn compare_with_primary(
     let mut rebuild_reason =
         compare_wal(&folder, segment_bytes, wal_end, &primary_files, remote_comparer(primary))?;
     if rebuild_reason.is_none() && is_stuck {
-        rebuild_reason = Some(IS_STUCK);
+        rebuild_reason = Some(RebuildReason::Stuck);
     }
     let Some(reason) = rebuild_reason else {
         let timeline = primary
@@ -119,9 +137,11 @@ pub(super) fn compare_with_primary(
                 &primary_files,
                 remote_comparer(primary),
             )? {
-                Some(reason) if reason == HAS_OWN_WRITES => true,
+                Some(RebuildReason::HasOwnWrites) => true,
                 // The primary has recycled that WAL, so only its record of restarts can reveal a rollback.
-                Some(_) => {
+                Some(
+                    RebuildReason::PrimaryLacksWal | RebuildReason::ForeignTimeline | RebuildReason::Stuck,
+                ) => {
                     let file = primary.query_value(&format!(
                         "select encode(pg_read_binary_file('{WAL_POSITIONS_FILE}', 0, 1048576, true), 'escape')"
                     ))?;
@@ -268,11 +288,11 @@ fn compare_wal(
     wal_end: Lsn,
     primary_files: &[&str],
     mut primary_has_bytes: impl FnMut(&str, u64, &[u8]) -> Result<bool, String>,
-) -> Result<Option<&'static str>, String> {
+) -> Result<Option<RebuildReason>, String> {
     if let Some(history) = names_in(folder)?.iter().filter(|name| is_history(name)).max() {
         let text = fs::read(folder.join(history)).map_err(with_path(folder))?;
         if !primary_files.contains(&history.as_str()) || !primary_has_bytes(history, 0, &text)? {
-            return Ok(Some("it is on a timeline that the primary does not have"));
+            return Ok(Some(RebuildReason::ForeignTimeline));
         }
     }
     compare_records(folder, segment_bytes, wal_end, primary_files, primary_has_bytes)
@@ -285,7 +305,7 @@ fn compare_records(
     wal_end: Lsn,
     primary_files: &[&str],
     mut primary_has_bytes: impl FnMut(&str, u64, &[u8]) -> Result<bool, String>,
-) -> Result<Option<&'static str>, String> {
+) -> Result<Option<RebuildReason>, String> {
     let last = Lsn(wal_end.0.saturating_sub(1));
     let contains_position = |name: &str, position: Lsn| {
         is_wal_segment(name) && name.ends_with(&position.segment_name(segment_bytes))
@@ -295,7 +315,7 @@ fn compare_records(
         if primary_files.iter().any(|name| contains_position(name, wal_end)) {
             return Ok(None);
         }
-        return Ok(Some("the primary does not have the WAL that it needs"));
+        return Ok(Some(RebuildReason::PrimaryLacksWal));
     };
 
     let mut differs = false;
@@ -313,7 +333,7 @@ fn compare_records(
         }
         differs = true;
     }
-    Ok(if differs { Some(HAS_OWN_WRITES) } else { None })
+    Ok(if differs { Some(RebuildReason::HasOwnWrites) } else { None })
 }
 
 /// Returns the offset and the content of the last WAL data before `end`, skipping a long run of trailing
@@ -413,11 +433,11 @@ mod tests {
     #[test]
     fn safe_14_a_rebuild_needs_evidence_from_the_files_of_the_primary() {
         type Files<'a> = &'a [(&'a str, &'a str)];
-        let diverged = Some("it has writes");
-        let lacks_wal = Some("does not have the WAL");
-        let other_timeline = Some("timeline");
+        let diverged = Some(RebuildReason::HasOwnWrites);
+        let lacks_wal = Some(RebuildReason::PrimaryLacksWal);
+        let other_timeline = Some(RebuildReason::ForeignTimeline);
         // Each case has the local files, the replayed bytes, the primary's files, and the expected reason.
-        let cases: [(Files<'_>, u64, Files<'_>, Option<&str>); 8] = [
+        let cases: [(Files<'_>, u64, Files<'_>, Option<RebuildReason>); 8] = [
             (&[(TIMELINE_1_SEGMENT, "shared--")], 8, &[(TIMELINE_1_SEGMENT, "shared--more")], None),
             (
                 &[(TIMELINE_1_SEGMENT, "shared--")],
@@ -485,12 +505,7 @@ mod tests {
             let wal_end = Lsn(3 * SEGMENT_BYTES + replayed_bytes);
             let reason =
                 compare_wal(folder.path(), SEGMENT_BYTES, wal_end, &names, primary_has_bytes).unwrap();
-            assert!(
-                reason
-                    .zip(expected)
-                    .map_or(reason == expected, |(reason, expected_text)| reason.contains(expected_text)),
-                "{local_files:?} {primary_files:?}: {reason:?}"
-            );
+            assert_eq!(reason, expected, "{local_files:?} {primary_files:?}");
             // If the primary does not answer, the comparison fails instead of reporting a difference.
             let without_answer =
                 compare_wal(folder.path(), SEGMENT_BYTES, wal_end, &names, |_, _, _| Err(String::new()));

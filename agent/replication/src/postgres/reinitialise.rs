@@ -14,7 +14,7 @@ use palisade_client::replication::ReplicaSettings;
 use palisade_os::destroy::{DatalessFile, OwnershipCheck as _};
 use palisade_os::file;
 use palisade_os::program::{self, OutputStream, ProcessGroup, TimeLimit};
-use palisade_postgres::Lsn;
+use palisade_postgres::{Lsn, messages};
 use palisade_proto::HostId;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
@@ -47,10 +47,6 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// `synchronous_strict`, the primary frees some in the meantime (see `connection_limit.rs`).
 const LOGIN_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// The start of `pg_rewind`'s message about a failed login. The rest is in the server's language, so it
-/// cannot be matched.
-const LOGIN_ERROR_PREFIX: &str = "connection to server at";
 
 /// The result of a successful rebuild.
 pub(super) struct RebuildOutcome {
@@ -231,7 +227,7 @@ fn rewind(
         loop {
             let output = program::output(&mut command, TimeLimit::Unlimited)?;
             // Retrying is safe, because `pg_rewind` logs in before it changes anything.
-            if !output.stderr.contains(LOGIN_ERROR_PREFIX) || Instant::now() > deadline {
+            if !messages::is_login_failure(&output.stderr) || Instant::now() > deadline {
                 return Ok::<_, String>(output);
             }
             server.note_connection_refused();
@@ -240,18 +236,18 @@ fn rewind(
     };
 
     let dry_run = run_pg_rewind(&["--dry-run"])?;
-    if dry_run.stderr.contains(LOGIN_ERROR_PREFIX) {
+    if messages::is_login_failure(&dry_run.stderr) {
         return Err(format!("pg_rewind cannot log in: {}", dry_run.stderr.trim().replace('\n', "; ")).into());
     }
     // `pg_rewind` prints its progress to stderr.
-    let messages = dry_run.stderr + &dry_run.stdout;
-    if messages.contains("no rewind required") {
+    let dry_run_output = dry_run.stderr + &dry_run.stdout;
+    if messages::is_rewind_unnecessary(&dry_run_output) {
         return Err("the replica cannot follow the primary, although it has no writes of its own"
             .to_owned()
             .into());
     }
 
-    let set_aside_folder = match parse_divergence(&messages) {
+    let set_aside_folder = match messages::parse_divergence(&dry_run_output) {
         Some((position, timeline)) => save_diverged_writes(server, &position, &timeline)?,
         None => None,
     };
@@ -270,14 +266,6 @@ fn rewind(
         description: "the replica was changed back to where it had left the primary's data".to_owned(),
         set_aside_folder,
     })
-}
-
-/// Extracts the position and the timeline from a message such as `servers diverged at WAL location 0/3000060
-/// on timeline 1`.
-fn parse_divergence(messages: &str) -> Option<(String, String)> {
-    let (_, location) = messages.split_once("diverged at WAL location ")?;
-    let (position, rest) = location.split_once(" on timeline ")?;
-    Some((position.to_owned(), rest.split_whitespace().next()?.to_owned()))
 }
 
 /// Saves a list of the transactions that only this replica has, together with their WAL. No client was told
@@ -351,11 +339,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_point_of_divergence_is_parsed_from_the_output_of_pg_rewind() {
-        let messages =
-            "pg_rewind: servers diverged at WAL location 0/3000060 on timeline 1\npg_rewind: rewinding";
-        assert_eq!(parse_divergence(messages), Some(("0/3000060".to_owned(), "1".to_owned())));
-        assert_eq!(parse_divergence("pg_rewind: no rewind required"), None);
+    fn a_segment_is_named_after_its_timeline_and_position() {
         assert_eq!(segment_name("16/B374D848", "2", 16 << 20).as_deref(), Some("0000000200000016000000B3"));
     }
 }

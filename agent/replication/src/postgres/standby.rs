@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use nix::unistd::Pid;
 use palisade_core::action::ReplicaReport;
-use palisade_postgres::Lsn;
 use palisade_postgres::files::{CORRUPT_DATA_MARKER, LOST_WRITES_MARKER};
+use palisade_postgres::{Lsn, messages};
 use palisade_proto::replication::ReplicaState;
 
 use super::client::{PostgresClientError, accepts_connections};
@@ -272,7 +272,7 @@ impl PostgresKeeper {
                 // rebuild, which the primary may have removed.
                 let error = self.server.cluster.last_error(&self.server.data_folder);
                 if file.state == ReplicaState::Partial
-                    && error.is_some_and(|message| message.contains("has already been removed"))
+                    && error.is_some_and(|message| messages::is_wal_removed(&message))
                 {
                     return StandbyReading::LacksWal;
                 }

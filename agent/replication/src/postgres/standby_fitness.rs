@@ -201,6 +201,7 @@ impl PostgresKeeper {
         let blocker = if stream.replay_idle_for > Duration::ZERO { stream.replay.blocker } else { None };
         self.details.activity = match (link, &self.standby.last_lineage, blocker) {
             (PrimaryLink::NeedsRebuild(_), Some(Ok(Lineage::NeedsRebuild(reason))), _) => {
+                let reason = reason.describe();
                 let activity = format!("has to be rebuilt from {name}, because {reason}");
                 if stream.lineage.is_some() {
                     eprintln!("the replica {activity}");

@@ -87,7 +87,7 @@ impl Virsh {
         let (command_output, running_domains) = output.rsplit_once(LIST_SEPARATOR).unwrap_or((&output, ""));
         let name = self.name();
         let is_running = running_domains.lines().any(|line| line == name);
-        if is_running || !command_output.contains("error: ") {
+        if is_running || !palisade_libvirt::has_errors(command_output) {
             return Ok(is_running);
         }
         Err(format!("virsh {command} {}: {}", self.name(), extract_errors(command_output)))

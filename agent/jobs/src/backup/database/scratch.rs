@@ -16,7 +16,7 @@ use nix::sys::signal::Signal;
 use palisade_os::program::RunningProgram;
 use palisade_os::time::checked_unix_ms;
 use palisade_os::wait;
-use palisade_postgres::{ControlData, ControlState};
+use palisade_postgres::{ControlData, ControlState, messages};
 
 use super::tablespaces::StagedTablespaces;
 use super::wal_requests::{WalProvider, WalRequests};
@@ -167,7 +167,7 @@ impl<'a> ScratchDatabase<'a> {
             // from the last checkpoint that this one has reached.
             let log_tail = self.log_tail();
             earlier_commit_ms = last_commit_ms(&log_tail).or(earlier_commit_ms);
-            if target.is_some() && log_tail.contains("recovery ended before configured recovery target") {
+            if target.is_some() && messages::is_recovery_target_unreached(&log_tail) {
                 target = None;
                 continue;
             }

@@ -66,7 +66,9 @@ impl StagedTablespaces {
     /// If the server has failed to create a tablespace during WAL replay, makes that location available to
     /// the next server. Returns whether another attempt is worthwhile.
     pub(super) fn expose_missing_location(&mut self, server_log: &str) -> Result<bool, String> {
-        let Some(location) = failed_tablespace_location(server_log) else { return Ok(false) };
+        let Some(location) = palisade_postgres::messages::failed_tablespace_location(server_log) else {
+            return Ok(false);
+        };
         if !self.tablespaces.iter().any(|tablespace| tablespace.location == location) {
             self.add(location)?;
         }
@@ -329,12 +331,4 @@ fn staging_folder_for(location: &Path, layout: &MountLayout) -> PathBuf {
         Some(parent) if !layout.is_mount_point(location) => parent.join(name),
         Some(_) | None => location.join(name),
     }
-}
-
-/// Extracts the location from the last log line such as `CONTEXT:  WAL redo at 0/3000148 for
-/// Tablespace/CREATE: 16384 "/srv/fast"`.
-fn failed_tablespace_location(server_log: &str) -> Option<&Path> {
-    let (_, record) =
-        server_log.lines().rev().find_map(|line| line.split_once(" for Tablespace/CREATE: "))?;
-    Some(Path::new(record.split_once('"')?.1.strip_suffix('"')?)).filter(|location| location.is_absolute())
 }

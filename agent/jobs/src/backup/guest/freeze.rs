@@ -2,7 +2,7 @@
 //!
 //! A frozen guest cannot write, so the file systems count as thawed only if the guest agent confirms it.
 
-use palisade_libvirt::backup_xml;
+use palisade_libvirt::{VirshRefusal, backup_xml};
 use serde_json::Value;
 
 use super::{query_guest, query_running_guest};
@@ -36,7 +36,7 @@ impl FreezeState {
             (Some("thawed"), _) => Self::Thawed,
             (Some("frozen"), _) => Self::Frozen,
             // The guest agent itself has refused. A frozen agent always allows this request.
-            (_, Err(error)) if error.contains("unable to execute QEMU agent command") => Self::Unavailable,
+            (_, Err(error)) if VirshRefusal::GuestAgentRefused.is_reported_in(&error) => Self::Unavailable,
             (_, Ok(text) | Err(text)) => Self::Unknown(text),
         }
     }

@@ -4,7 +4,7 @@ use palisade_client::duration::format_precise_duration;
 use palisade_core::record::{Alarm, DataLoss, Desired, Operator, Replicas, Workload};
 
 use super::super::TimedRecord;
-use super::super::legacy_records::operator_name;
+use super::super::legacy_records::{detail_without_reason, operator_name, reason_of_agent_order};
 use super::super::typed_record::TypedRecord;
 use super::super::workload::{ChangeDetails, FinalState};
 use super::{operator_order, time_of_day};
@@ -71,7 +71,7 @@ pub(in super::super) fn desired_state_changed(
     final_state: &FinalState<'_>,
 ) -> String {
     let action = if matches!(final_state, FinalState::Stopped) { "stopped it" } else { "let it run again" };
-    match desired.ordered_by.strip_prefix("the agent, because ") {
+    match reason_of_agent_order(&desired.ordered_by) {
         Some(reason) => format!("the agent {action}: {reason}"),
         None => format!("an operator {action}, as {} reports", operator_name(&desired.ordered_by)),
     }
@@ -103,8 +103,7 @@ pub(in super::super) fn previous_location(details: &ChangeDetails<'_>) -> String
 pub(in super::super) fn failed(name: &str, count: usize, last: &TypedRecord<'_, Workload>) -> String {
     let host = last.timed.writer();
     let time = time_of_day(last.timed);
-    let count_suffix = last.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
-    let reason = last.detail.strip_suffix(&count_suffix).unwrap_or(&last.detail);
+    let reason = detail_without_reason(&last.detail, last.reason.as_ref());
     match count {
         0 | 1 => format!("{name} failed on {host} at {time}: {reason}"),
         _ => format!("{name} failed {count} times on {host}, the last time at {time}: {reason}"),

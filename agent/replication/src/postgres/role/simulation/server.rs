@@ -12,7 +12,7 @@ use palisade_proto::HostId;
 use palisade_proto::replication::{ReplicaState, SyncSet};
 
 use super::{InvariantResult, SimulatedCluster, host_id};
-use crate::postgres::lineage::{Lineage, PositionFate, position_fate};
+use crate::postgres::lineage::{Lineage, PositionFate, RebuildReason, position_fate};
 use crate::postgres::role::StoppedData;
 use crate::postgres::settings::SyncStandbys;
 use crate::postgres::wal_positions::SeenPositions;
@@ -121,7 +121,7 @@ impl FakeDisk {
         });
         let files = primary.replica_file.as_ref().zip(self.replica_file.as_ref());
         if !is_lost {
-            Lineage::NeedsRebuild("it has writes that the primary lacks")
+            Lineage::NeedsRebuild(RebuildReason::HasOwnWrites)
         } else if files
             .is_some_and(|(primary_file, local_file)| primary_file.sync_set.supersedes(&local_file.sync_set))
         {
