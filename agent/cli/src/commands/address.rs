@@ -1,7 +1,7 @@
 //! `palisade address list`: shows which host holds each virtual IP.
 //!
-//! The local agent knows where every workload runs. Only the host that holds an address knows how long it has held
-//! the address and when it last announced it, so the command asks the other hosts for those times.
+//! The local agent knows where every workload runs. Only the host that holds an address knows how long it has
+//! held the address and when it last announced it, so the command asks the other hosts for those times.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -25,8 +25,8 @@ struct AddressRow<'a> {
     host: Option<&'a str>,
     /// How long that host has held the address. `None` if the host cannot be asked.
     held_ms: Option<u64>,
-    /// How long ago that host last announced the address. `None` if the host cannot be asked, or has not announced
-    /// the address yet.
+    /// How long ago that host last announced the address. `None` if the host cannot be asked, or has not
+    /// announced the address yet.
     announced_ms: Option<u64>,
 }
 
@@ -79,7 +79,7 @@ fn address_rows(status: &Status) -> Vec<AddressRow<'_>> {
             let host = if is_held_locally {
                 Some(status.host.as_str())
             } else {
-                peer_running(status, workload).filter(|host| status.is_address_used_on(address, host))
+                peer_running_workload(status, workload).filter(|host| status.is_address_used_on(address, host))
             };
             rows.push(AddressRow {
                 address: address.ip,
@@ -115,8 +115,9 @@ fn add_peer_times(rows: &mut [AddressRow<'_>], peer_status: &Status) {
     }
 }
 
-/// Returns the other host that runs `workload`. A host that is still starting or stopping it does not count.
-fn peer_running<'a>(status: &Status, workload: &'a WorkloadStatus) -> Option<&'a str> {
+/// Returns the peer that runs `workload`, if any. A host that is still starting or stopping it does not
+/// count.
+fn peer_running_workload<'a>(status: &Status, workload: &'a WorkloadStatus) -> Option<&'a str> {
     let is_running_peer =
         |host: &&String| **host != status.host && !workload.transitioning_hosts.contains(host);
     workload.busy_hosts.iter().find(is_running_peer).map(String::as_str)

@@ -32,8 +32,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 
 /// Returns the path of the agent's executable.
 ///
-/// After a package upgrade, the kernel appends ` (deleted)` to the path of this executable. Replacing the whole
-/// file name gives the right path in that case too.
+/// After a package upgrade, the kernel appends ` (deleted)` to the path of this executable. Replacing the
+/// whole file name gives the right path in that case too.
 fn agent_program_path() -> PathBuf {
     match std::env::current_exe() {
         Ok(own_path) => own_path.with_file_name(AGENT_PROGRAM),

@@ -1,8 +1,9 @@
 //! `palisade audit`: exports incidents from the audit log, and verifies exports and whole logs.
 //!
-//! Each host's audit log (the *journal*) is a hash chain of numbered records. A *fence certificate* is the excerpt
-//! of that chain that covers one incident, and can be verified on any machine. Root on a host could rewrite the
-//! host's whole chain, so the certificates of several hosts are also compared with each other.
+//! Each host's audit log (the *journal*) is a hash chain of numbered records. A *fence certificate* is the
+//! excerpt of that chain that covers one incident, such as the fencing (forced power-off) of a host. A
+//! certificate can be verified on any machine. Root on a host could rewrite the host's whole chain, so the
+//! certificates of several hosts are also compared with each other.
 
 use std::fs::File;
 use std::io::Read;
@@ -26,8 +27,8 @@ use crate::command::{CommandError, CommandResult, print};
 use crate::config_files::{CONFIG_PATH, JOURNAL_PATH, load_config};
 use crate::{drills, incidents};
 
-/// The most records from before an incident that its certificate includes. These records show the membership and
-/// the state of the cluster when the incident began.
+/// The maximum number of records from before an incident that its certificate includes. These records show
+/// the membership and the state of the cluster when the incident began.
 const CONTEXT_RECORDS: u64 = 500;
 /// The exit status of [`CommandError::usage`]. Here it means that an argument could not be checked at all.
 const USAGE_EXIT_STATUS: u8 = 2;
@@ -108,8 +109,8 @@ fn export(options: &ExportOptions) -> CommandResult {
 
 /// Returns the numbers of the first and the last record for the certificate of `incident`.
 ///
-/// The range begins up to [`CONTEXT_RECORDS`] before the incident, but stays within the incarnation (one run of
-/// the agent) that wrote the incident's first record.
+/// The range begins up to [`CONTEXT_RECORDS`] before the incident, but stays within the incarnation (one run
+/// of the agent) that wrote the incident's first record.
 fn records_to_export(incident: &IncidentReport, records: &[JournalLine]) -> Option<(u64, u64)> {
     let incident_records = || incident.record_indices.iter().filter_map(|index| records.get(*index));
     let start = incident_records().min_by_key(|record| record.number)?;
@@ -273,7 +274,8 @@ fn describe_limits_of_verification(certificate: &VerifiedCertificate, certificat
     )
 }
 
-/// Verifies the hash chain and the operators' signatures of the whole audit log in `dir`, and describes the result.
+/// Verifies the hash chain and the operators' signatures of the whole audit log in `dir`, and describes the
+/// result.
 fn verify_journal(dir: &Path, operators: &[Operator]) -> Result<String, CommandError> {
     let summary = journal::verify(dir).map_err(|error| {
         let could_not_open = matches!(error.kind, ChainErrorKind::Unreadable(_)) && error.line == 0;
@@ -343,7 +345,8 @@ fn explain_chain_error(error: &ChainError) -> String {
     format!("{error}{explanation}")
 }
 
-/// Returns the operators whose signatures are accepted: those in the configuration, and one for each key file.
+/// Returns the operators whose signatures are accepted: those in the configuration, and one for each key
+/// file.
 fn load_trusted_operators(
     config: Option<&Path>,
     key_files: &[PathBuf],
@@ -429,7 +432,8 @@ mod tests {
         assert_eq!(verify_paths(&[&a, &c, &dir.path().join("a")]).unwrap(), ExitCode::SUCCESS);
         let text = describe_certificate(&a, &verify_certificate(&a, &[]).unwrap());
         assert!(text.lines().skip(1).all(|line| line.starts_with("  ")), "{text}");
-        // A completely rewritten audit log is valid on its own. Only the certificate of `c` contradicts it.
+        // A completely rewritten audit log is valid on its own. The forgery only shows when that log lacks a
+        // proof that the certificate of `c` attributes to host `a`.
         let rewritten = TempDir::new();
         let a = export_events(&rewritten, "a", &[dead_event("left", "its own word")]);
         assert_eq!(verify_paths(&[&a]).unwrap(), ExitCode::SUCCESS);

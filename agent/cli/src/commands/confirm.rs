@@ -1,8 +1,8 @@
 //! `palisade confirm`: lets an operator declare that a host, or every host of a site, is powered off.
 //!
-//! The cluster accepts the operator's *statement* in place of a successful fence, and starts the host's workloads
-//! elsewhere. A false statement can therefore run a workload twice. The command shows the statement before sending
-//! it, and can sign it with the operator's key.
+//! The cluster accepts the operator's *statement* in place of a successful fence, and starts the host's
+//! workloads elsewhere. A false statement can therefore run a workload twice. The command shows the statement
+//! before sending it, and can sign it with the operator's key.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -90,8 +90,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         let signature =
             options.key.as_deref().map(|key| sign(key, STATEMENT_NAMESPACE, &text)).transpose()?;
         let body = OrderBody { statement: Some(text), signature, ..OrderBody::new(host, &reason) };
-        // If any host of the site has power, the operator is mistaken about the whole site. The agent therefore
-        // also reads the power of the remaining hosts before it accepts this statement.
+        // If any host of the site has power, the operator is mistaken about the whole site. The agent
+        // therefore also reads the power of the remaining hosts before it accepts this statement.
         let hosts_confirmed_next = hosts.iter().skip(index + 1).cloned().collect();
         let request = routes::confirm_host_off(
             &body,
@@ -119,8 +119,9 @@ fn check_key_is_readable(key: &Path) -> Result<(), CommandError> {
 
 /// Returns the status of a host that has a quorum, or `local_status` if no such host answers.
 ///
-/// If this host has no quorum, the statement is handled by a host that has one. The statement must therefore name
-/// the incarnation (the particular boot) of the dead host that is known there.
+/// A statement identifies the incarnation (the particular boot) of the host that is off. If this host has no
+/// quorum, a peer with a quorum handles the statement, so the incarnation has to be taken from that peer's
+/// status.
 fn prefer_quorate_status(socket: &Path, local_status: Status) -> Status {
     if local_status.quorate {
         return local_status;
@@ -149,7 +150,8 @@ fn statement_text(status: &Status, host: &str, evidence: &str, reason: &str) -> 
     statement.text()
 }
 
-/// Returns the hosts of `site` that are not yet known to be off. Fails if a host of the site is evidently running.
+/// Returns the hosts of `site` that are not yet known to be off. Fails if this host is at the site, or is
+/// connected to a host there.
 fn unconfirmed_hosts_at(status: &Status, site: &str) -> Result<Vec<String>, CommandError> {
     require_known_site(status, site)?;
     let host_names = || status.hosts_at(site).map(|host| &host.name);

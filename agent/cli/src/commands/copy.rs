@@ -1,4 +1,5 @@
-//! `palisade replica`: the subcommands that manage the replicas of workloads' data. `palisade copy` is an alias.
+//! `palisade replica`: the subcommands that manage the replicas of workloads' data. `palisade copy` is an
+//! alias.
 
 mod servers;
 

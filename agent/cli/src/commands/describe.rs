@@ -1,7 +1,8 @@
-//! `palisade describe`: prints the `[[host]]` and `[[device]]` tables for this host, ready to paste into cluster.toml.
+//! `palisade describe`: prints the `[[host]]` and `[[device]]` tables for this host, ready to paste into
+//! cluster.toml.
 //!
-//! The values come from the machine itself and from its BMC (the management controller that switches its power).
-//! The command changes nothing, unless `--make-login` asks it to create an account in the BMC.
+//! The values come from the machine itself and from its BMC (the management controller that switches its
+//! power). The command changes nothing, unless `--make-login` asks it to create an account in the BMC.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -61,11 +62,12 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Creates the BMC account that [`format_tables`] refers to, saves its password, and tests it over the network.
-/// Returns a TOML comment with the result.
+/// Creates the BMC account that [`format_tables`] refers to, saves its password, and tests it over the
+/// network. Returns a TOML comment with the result.
 ///
-/// A BMC may report a different identity or other cipher suites over the network than it does to its own host. Other
-/// hosts use the network, so a successful login overwrites `bmc_identity` and the suites in `lan`.
+/// A BMC may report a different identity or other cipher suites over the network than it does to its own
+/// host. Other hosts use the network, so a successful login overwrites `bmc_identity` and the suites in
+/// `lan`.
 fn create_bmc_account(
     name: &str,
     machine_uuid: &str,
@@ -98,7 +100,8 @@ fn describe_login_test(
         Ok(()) => {
             "The new BMC account was tested over the network and works. The address and the GUID belong to this host's BMC."
         }
-        // Many BMCs share a network port with their host, and can then be reached from every host but that one.
+        // Many BMCs share a network port with their host, and are then reachable from every machine except
+        // their own host.
         Err((DeviceError::NoAnswer { .. } | DeviceError::Unreachable { .. }, _)) => {
             "The new BMC account was not tested, because this host cannot reach its own BMC over the network. Run `palisade check fences` on another host."
         }
@@ -114,8 +117,8 @@ fn describe_login_test(
     ))
 }
 
-/// Returns the local addresses from which the `peers` are reached. Without peers, returns all local addresses that
-/// other machines could reach.
+/// Returns the local addresses from which the `peers` are reached. Without peers, returns all local addresses
+/// that other machines could reach.
 fn link_addresses(peers: &[IpAddr]) -> Result<Vec<IpAddr>, CommandError> {
     let mut addresses = Vec::new();
     for peer in peers {
@@ -143,7 +146,8 @@ fn format_tables(
     let links = links.iter().filter(|link| seen.insert(**link));
     let links: Vec<String> =
         links.map(|link| format!("\"{}\"", SocketAddr::new(*link, DEFAULT_AGENT_PORT))).collect();
-    // Quoting keeps any name from breaking the TOML. `palisade check config` validates the name later.
+    // The name is quoted, so that special characters in it cannot break the TOML. `palisade check config`
+    // validates the name later.
     let mut text = format!(
         "[[host]]\nid = {id}                               # a different number for each host. Never change it\nname = {}\n\
          machine = \"{machine_uuid}\"\nlinks = [{}]\n",

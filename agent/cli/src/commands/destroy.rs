@@ -2,8 +2,10 @@
 //!
 //! The order of the steps keeps the hosts safe if the command is interrupted:
 //!
-//! 1. Fencing is disarmed and the workloads are stopped while all agents still run, so that nothing fails over.
-//! 2. All agents are stopped before any file is removed, so that no agent mistakes a cleaned host for a failed one.
+//! 1. Fencing is disarmed and the workloads are stopped while all agents still run, so that nothing fails
+//!    over.
+//! 2. All agents are stopped before any file is removed, so that no agent mistakes a cleaned host for a
+//!    failed one.
 //! 3. This host is cleaned last, so that it still has the configuration if the command has to be repeated.
 
 mod witness;
@@ -94,8 +96,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Loads the configuration. Returns `None` if it is missing, or if it is unusable and `--local` was given. In those
-/// cases, only this host's leftovers can be removed.
+/// Loads the configuration. Returns `None` if it is missing, or if it is unusable and `--local` was given. In
+/// those cases, only this host's leftovers can be removed.
 fn read_cluster(is_local: bool) -> Result<Option<Cluster>, CommandError> {
     match load_config(Path::new(CONFIG_PATH)) {
         Ok(cluster) => Ok(Some(cluster)),
@@ -108,7 +110,8 @@ fn read_cluster(is_local: bool) -> Result<Option<Cluster>, CommandError> {
 
 /// Connects to all hosts of `cluster`, with this host last, or only to this host if there is no cluster.
 ///
-/// Every host must be reachable. A host that was left out would keep its configuration, and later fence the others.
+/// Every host must be reachable. A host that was left out would keep its configuration, and later fence the
+/// others.
 fn connect_to_hosts(cluster: Option<&Cluster>) -> Result<HostConnections, CommandError> {
     let Some(cluster) = cluster else {
         return HostConnections::connect_all(vec![TargetHost {
@@ -128,10 +131,11 @@ fn connect_to_hosts(cluster: Option<&Cluster>) -> Result<HostConnections, Comman
     })
 }
 
-/// Fails unless ssh has reached the configured machines, and their own configurations still include this host.
+/// Checks that ssh has reached the configured machines, and that their own configurations still include this
+/// host.
 ///
-/// A host that was removed from a cluster may still have a file that lists the remaining hosts. Without this check,
-/// running the command on the removed host would destroy the live cluster.
+/// A host that was removed from a cluster may still have a file that lists the remaining hosts. Without this
+/// check, running the command on the removed host would destroy the live cluster.
 fn check_same_cluster(
     cluster: &Cluster,
     hosts: &HostConnections,
@@ -158,8 +162,9 @@ fn check_same_cluster(
     Err(combine_errors(&errors))
 }
 
-/// Fails if this host's agent hears other agents. If only this host were cleaned, they would fence it for being
-/// silent when the cluster next starts.
+/// Fails if this host's agent receives heartbeats from other agents. Those agents would still have this host
+/// in their configuration after it was cleaned. At the next start of the cluster, they would get no heartbeat
+/// from this host, and would fence it.
 fn check_no_running_peers(status: &Status) -> Result<(), CommandError> {
     let peers = status.hosts.iter().filter(|host| host.name != status.host && !host.is_out_of_cluster());
     let running_peers: Vec<&str> =
@@ -215,7 +220,8 @@ fn describe_consequences(
     text
 }
 
-/// Disarms fencing, and stops each managed workload. Merely stopping an agent would move its workloads to another host.
+/// Disarms fencing, and stops each managed workload. Merely stopping an agent would move its workloads to
+/// another host.
 fn stop_workloads(status: &Status) -> Result<(), CommandError> {
     let send_order = |kind, body: &OrderBody| {
         agent_socket::give_order(Path::new(AGENT_SOCKET), kind, body, orders::unknown_host_error)
@@ -237,8 +243,8 @@ fn stop_workloads(status: &Status) -> Result<(), CommandError> {
 
 /// Disables and stops the agents.
 ///
-/// All agents are disabled first, so that none of them can start alone after an interruption and a reboot. They are
-/// then stopped one at a time, so that the remaining agents see each host leave cleanly.
+/// All agents are disabled first, so that none of them can start alone after an interruption and a reboot.
+/// The agents are then stopped one at a time, so that the remaining ones see each host leave cleanly.
 fn stop_agents(hosts: &HostConnections, facts: &[HostFacts]) -> Result<(), CommandError> {
     for action in ["disable", "stop"] {
         for (host, _) in
@@ -253,7 +259,8 @@ fn stop_agents(hosts: &HostConnections, facts: &[HostFacts]) -> Result<(), Comma
     hosts.ask_all(&remote_tasks::check_agent_has_left()).map(drop)
 }
 
-/// Removes the cluster's files from each host. Returns the workloads that are still running, such as unmanaged ones.
+/// Removes the cluster's files from each host. Returns the workloads that are still running, such as
+/// unmanaged ones.
 fn clean_hosts(hosts: &HostConnections, cluster: Option<&Cluster>) -> Result<Vec<String>, CommandError> {
     let key_revocations = root_keys::revocations_for_all(hosts, cluster)?;
     let mut still_running = Vec::new();
@@ -275,7 +282,8 @@ fn clean_hosts(hosts: &HostConnections, cluster: Option<&Cluster>) -> Result<Vec
     Ok(still_running)
 }
 
-/// Lists the commands that start the stopped workloads without a cluster. `status` is from before they were stopped.
+/// Lists the commands that start the stopped workloads without a cluster. `status` is from before they were
+/// stopped.
 fn describe_manual_starts(cluster: &Cluster, status: Option<&Status>, still_running: &[String]) -> String {
     let last_host = |workload: &Workload| {
         let workload_status = status?.workload_named(&workload.name)?;

@@ -1,7 +1,7 @@
 //! `palisade disarm`: suspends automatic fencing for a limited time, for example during work on the network.
 //!
-//! A host that has not received the order still stops its workloads when it loses its quorum. The command therefore
-//! waits for every host to acknowledge the order, and only then reports that the work is safe.
+//! A host that has not received the order still stops its workloads when it loses its quorum. The command
+//! therefore waits for every host to acknowledge the order, and only then reports that the work is safe.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -44,7 +44,9 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         agent_socket::status(socket).is_ok_and(|status| disarm_progress(&status).is_done())
     });
 
-    // Only releases that acknowledge the order report an outage tolerance. A single host needs no acknowledgement.
+    // Older releases do not acknowledge the order. They also lack the status field `outage_tolerance`, so
+    // that field shows whether a host's release is new enough. A cluster with only one host needs no
+    // acknowledgement.
     let supports_acknowledgement = |host: &str| {
         agent_socket::status_of_host(socket, host)
             .is_ok_and(|host_status| host_status.outage_tolerance.is_some() || host_status.hosts.len() == 1)
@@ -55,8 +57,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 
 /// Tells the operator whether work on the network is safe now.
 ///
-/// If any host runs an older release, the status lists no missing acknowledgements at all. An empty list is therefore
-/// only trusted if `supports_acknowledgement` is true for every host.
+/// If any host runs an older release, the status lists no missing acknowledgements at all. An empty list is
+/// therefore only trusted if `supports_acknowledgement` is true for every host.
 fn describe_outcome(
     status: &Status,
     supports_acknowledgement: impl Fn(&str) -> bool,

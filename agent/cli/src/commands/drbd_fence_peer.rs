@@ -1,4 +1,5 @@
-//! `palisade drbd-fence-peer`: the `fence-peer` handler that DRBD runs when it loses the connection to its peer.
+//! `palisade drbd-fence-peer`: the `fence-peer` handler that DRBD runs when it loses the connection to its
+//! peer.
 //!
 //! DRBD suspends all writes to the resource until the handler exits.
 

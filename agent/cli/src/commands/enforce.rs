@@ -1,4 +1,5 @@
-//! `palisade enforce`: ends shadow mode, in which fences are only recorded, and makes the cluster really fence hosts.
+//! `palisade enforce`: ends shadow mode, in which fences are only recorded, and makes the cluster really
+//! fence hosts.
 //!
 //! The mode is a setting in cluster.toml, so the command changes that file and pushes it to the hosts.
 

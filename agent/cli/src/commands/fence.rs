@@ -1,7 +1,7 @@
 //! `palisade fence`: powers a host off at the operator's request.
 //!
-//! Normally the command sends an order to the local agent, and the cluster does the fencing. [`dry_run`] only shows
-//! what would happen, and [`direct`] operates the fence devices without an agent.
+//! Normally the command sends an order to the local agent, and the cluster does the fencing. [`dry_run`] only
+//! shows what would happen, and [`direct`] operates the fence devices without an agent.
 
 mod direct;
 mod dry_run;

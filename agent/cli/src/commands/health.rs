@@ -1,7 +1,8 @@
 //! `palisade health`: shows the condition of a host's hardware, or accepts a known fault.
 //!
-//! Each agent discovers and checks the parts of its own host, such as power supplies, fans and drives. If a part
-//! indicates that the host is about to fail, the command also shows where the host's workloads will move.
+//! Each agent discovers and checks the parts of its own host, such as power supplies, fans and drives. If a
+//! part indicates that the host is about to fail, the command also shows where the host's workloads will
+//! move.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -17,7 +18,7 @@ use crate::command::{CommandError, CommandResult, NO_REASON, format_table, print
 use crate::config_files::{CONFIG_PATH, load_config};
 use crate::{agent_socket, orders, terminal};
 
-/// How many healthy parts of each group are shown without `--all`.
+/// How many healthy parts of each group, such as the drives, are shown without `--all`.
 const HEALTHY_PARTS_SHOWN: usize = 6;
 /// The width of the table's first two columns. The readings are wrapped to the rest of the terminal.
 const LABEL_COLUMNS_WIDTH: usize = 26;

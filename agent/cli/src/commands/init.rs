@@ -109,7 +109,7 @@ fn parse_workload_option(text: &str) -> Result<(String, String), String> {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    // The list `a, b` yields an empty argument between the comma and the space.
+    // If the operator types `a, b`, clap splits `a,` at the comma, which yields an empty host name.
     let host_arguments: Vec<&str> =
         options.hosts.iter().map(String::as_str).filter(|host| !host.is_empty()).collect();
     let hosts = check_arguments_and_connect(options, &host_arguments)?;
@@ -186,8 +186,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let config_text = draft.to_toml();
     let cluster = parse_draft(&draft)?;
     reject_agents_with_other_config(&named_facts, &config_text)?;
-    // No running agent gets a different configuration, so no workload can lose protection and there is
-    // nothing to confirm.
+    // The check above ensures that the configuration of a running agent does not change. No workload can
+    // therefore lose its protection, so the callback that would ask the operator does nothing.
     distribute(&hosts, &bundle_files(&files, config_text.as_bytes()), None, &[], &|_| Ok(()))?;
     if let Some(witness) = &witness {
         witness.install_cluster_file(&hosts, &cluster)?;

@@ -134,7 +134,7 @@ fn load_cluster(config_path: &Path) -> Result<Cluster, String> {
 }
 
 /// Returns the file of the first configured witness key, or `None` for a cluster key. After a key rotation,
-/// this is no longer the default file.
+/// that file differs from the default file.
 fn active_witness_key_path(kind: Kind, configured_keys: &[KeyRef]) -> Option<&Path> {
     match (kind, &configured_keys.first()?.secret) {
         (Kind::Witness, SecretRef::File(file)) => Some(file),
@@ -143,7 +143,7 @@ fn active_witness_key_path(kind: Kind, configured_keys: &[KeyRef]) -> Option<&Pa
 }
 
 /// Explains how to supply the credential `name`. systemd passes a credential only to its service, so this
-/// command cannot normally read it.
+/// command cannot normally read the key.
 fn add_credential_hint(name: &str, error: CommandError) -> CommandError {
     let hint = format!(
         ". If the key is in /etc/credstore, run `CREDENTIALS_DIRECTORY=/etc/credstore palisade keygen witness`. If there is no key yet, run `palisade keygen witness --out /etc/credstore/{name}`"
@@ -293,7 +293,8 @@ mod tests {
         assert!(error.exit_status == 1 && error.message.contains("none/cluster.key"), "{}", error.message);
     }
 
-    /// The witness's own tests read the same example.
+    /// The expected file is the example `edge-a.toml`. The witness's own tests parse that file too, so the
+    /// two programs agree on its format.
     #[test]
     fn witness_file_matches_the_configuration() {
         let dir = TempDir::new();

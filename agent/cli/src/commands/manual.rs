@@ -77,7 +77,7 @@ fn generated_reference_pages_are_up_to_date() {
 }
 
 #[test]
-fn each_command_in_a_block_of_the_manual_is_valid() {
+fn commands_in_the_manuals_code_blocks_parse() {
     let mut command_count = 0;
     let pages_in = |folder| palisade_testing::read_dir(Path::new(MANUAL_DIR).join(folder)).unwrap().flatten();
     for file in ["guide", "how-to", "reference"].into_iter().flat_map(pages_in) {
@@ -92,7 +92,8 @@ fn each_command_in_a_block_of_the_manual_is_valid() {
             .map(str::trim)
             .filter(|line| line.starts_with("palisade "))
         {
-            // In the manual, the file `before` contains a timestamp. Substitute a valid time.
+            // Some examples read a timestamp with `$(cat before)`. No shell runs here, so substitute a valid
+            // time.
             let line = line.replace("$(cat before)", "1h ago");
             let command = line.split(['#', '|', '&', '>']).next().unwrap();
             let parts = command.split(['"', '\'']).zip([false, true].into_iter().cycle());

@@ -15,9 +15,10 @@ const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 /// The folders with tests that run the real program. The manual counts because `tests/links.py` checks that a
 /// test executes each command on these pages.
 const TEST_FOLDERS: [&str; 4] = ["tests", "agent/cli/tests", "agent/manual/guide", "agent/manual/how-to"];
-/// Tests that never run the program, and recorded data.
+/// The folders to skip, because they contain only recorded data or tests that never run the program.
 const EXCLUDED_FOLDERS: [&str; 2] = ["tests/fuzz", "tests/simulation"];
-/// Commands that exist under two names, with the same options and the same code. A test of either name counts for both.
+/// Commands that exist under two names, with the same options and the same code. A test of either name counts
+/// for both.
 const SYNONYMS: [(&str, &str); 3] = [
     ("palisade workload move", "palisade failover"),
     ("palisade workload home", "palisade failback"),
@@ -39,7 +40,7 @@ fn each_option_is_used_by_a_test() {
 }
 
 #[test]
-fn only_an_option_that_is_passed_to_its_command_counts() {
+fn quoted_and_commented_commands_do_not_count_as_uses() {
     let program = CommandLine::command();
     let uses = |file: &str, text: &str| Vec::from_iter(uses_in(&program, Path::new(file), text));
     for (file, text) in [
@@ -58,8 +59,8 @@ fn only_an_option_that_is_passed_to_its_command_counts() {
     assert_eq!(uses("README.md", "```sh\npalisade fence b --direct\n```"), [""; 0]);
 }
 
-/// The options of a command and of its subcommands, each with the full name of its command. Hidden commands are left out, because only
-/// Palisade itself runs them.
+/// Returns the options of a command and of its subcommands, each with the full name of its command. Hidden
+/// commands are left out, because only Palisade itself runs them.
 fn all_options(command: &Command, name: &str) -> Vec<String> {
     let own_options =
         command.get_arguments().filter_map(clap::Arg::get_long).filter(|long| !BUILT_IN.contains(long));
@@ -93,9 +94,9 @@ fn collect_uses(program: &Command, folder: &Path, used: &mut BTreeSet<String>) {
 fn uses_in(program: &Command, file: &Path, text: &str) -> BTreeSet<String> {
     let text = text.replace("\\\n", " ");
     let command_lines = match file.extension().and_then(|extension| extension.to_str()) {
-        Some("md") => lines_after_prompts(&text),
-        Some("rs") => lines_in_rust(&text),
-        _ => lines_in_script(&text),
+        Some("md") => commands_in_markdown(&text),
+        Some("rs") => commands_in_rust(&text),
+        _ => commands_in_script(&text),
     };
     let mut used = BTreeSet::new();
     for command_line in command_lines.iter().flat_map(|line| line.split(['|', '&', ';'])) {
@@ -113,7 +114,8 @@ fn is_program(word: &str) -> bool {
     word == "palisade" || word == "{palisade}" || word.ends_with("bin/palisade")
 }
 
-/// Resolves the aliases of commands and options, so that the result has the names that [`all_options`] lists.
+/// Returns the options in `arguments`, in the form that [`all_options`] uses. Aliases of commands and options
+/// are resolved.
 fn uses_in_arguments<'a>(program: &Command, arguments: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut command = program;
     let mut name = "palisade".to_owned();
@@ -123,22 +125,23 @@ fn uses_in_arguments<'a>(program: &Command, arguments: impl Iterator<Item = &'a 
             command = subcommand;
             name = full_name(&name, command);
         } else if command.get_name() == program.get_name() {
-            // The word `palisade` was not the program here, but a unit or a package.
+            // No subcommand follows the word `palisade`, so it is the name of a systemd unit or a package
+            // here.
             break;
         } else if let Some(typed) = argument.strip_prefix("--").and_then(|rest| rest.split('=').next()) {
-            let is_typed = |option: &&clap::Arg| {
+            let matches_typed_name = |option: &&clap::Arg| {
                 option.get_long() == Some(typed)
                     || option.get_all_aliases().unwrap_or_default().contains(&typed)
             };
-            let long = command.get_arguments().find(is_typed).and_then(clap::Arg::get_long);
+            let long = command.get_arguments().find(matches_typed_name).and_then(clap::Arg::get_long);
             used.extend(long.map(|long| format!("{name} --{long}")));
         }
     }
     used
 }
 
-/// The commands that a page shows after a prompt such as `a#`.
-fn lines_after_prompts(page: &str) -> Vec<String> {
+/// Returns the commands that a manual page shows after a prompt such as `a#`.
+fn commands_in_markdown(page: &str) -> Vec<String> {
     let command = |line: &str| {
         let (prompt, command) = line.split_once(' ')?;
         let host = prompt.strip_suffix(['#', '$'])?;
@@ -148,14 +151,17 @@ fn lines_after_prompts(page: &str) -> Vec<String> {
     page.lines().filter_map(command).collect()
 }
 
-/// The lines of a script or a scenario, without comments and without the text that a step expects.
-fn lines_in_script(script: &str) -> Vec<String> {
+/// Returns the lines of a shell script or a system test scenario, without comments and without expected
+/// output (`with "..."`).
+fn commands_in_script(script: &str) -> Vec<String> {
     let code = script.lines().filter(|line| !line.trim_start().starts_with('#'));
     code.map(|line| without_quoted_commands(line.split(" with \"").next().unwrap_or_default())).collect()
 }
 
-/// The string literals of each statement. Rust tests pass arguments without the program's name, in one string or in several.
-fn lines_in_rust(source: &str) -> Vec<String> {
+/// Returns the command lines that the string literals in `source` might form. Rust tests omit the program's
+/// name, and pass the arguments in one string or in several, so each literal is also tried with `palisade` in
+/// front and the following single words appended.
+fn commands_in_rust(source: &str) -> Vec<String> {
     let code: Vec<&str> = source.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
     let mut lines = Vec::new();
     for statement in code.join("\n").replace("\\\"", "'").replace("); ", ");\n").split(";\n") {

@@ -2,7 +2,8 @@
 //!
 //! `make` writes an order to a file and signs it with an ssh key. `sign` adds a second operator's signature.
 //! `send` publishes the file through the cluster's telemetry MQTT broker, and waits for the recipient host to
-//! answer. Each order has a random nonce, so the host executes it at most once however often it is sent.
+//! answer. Each order has a random nonce, so the host executes it at most once, no matter how many times it
+//! is sent.
 
 mod follow;
 
@@ -37,8 +38,8 @@ use crate::time::{parse_duration_ms, parse_interval};
 
 /// The MQTT keep-alive interval. Orders are urgent, so a dead connection has to be detected quickly.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// An unanswered order is resent at this interval, because the broker does not queue messages for an agent
-/// that is restarting.
+/// The interval at which an unanswered order is resent. Resending is needed because the broker does not queue
+/// messages for an agent that is restarting.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Send a signed command from another machine, such as to fence a host. This order reaches the host through the MQTT broker of central
@@ -332,7 +333,7 @@ fn read_order_file(file: &Path) -> Result<(String, SignableOrder), CommandError>
     Ok((message, order))
 }
 
-/// The names of the orders that can be signed.
+/// Returns a comma-separated list of the orders that can be signed.
 fn signable_order_names() -> String {
     OrderKind::available_from(OrderAccess::Broker)
         .iter()
@@ -360,8 +361,8 @@ struct OrderSender {
     nonce: String,
     /// The text of the order, followed by its signatures.
     message: String,
-    /// How often the order has been published. SAFE-7: the host accepts an order at most once, so resending
-    /// is safe.
+    /// How many times the order has been published. SAFE-7: the host accepts an order at most once, so
+    /// resending is safe.
     send_count: Rc<Cell<u32>>,
     answer_sender: mpsc::Sender<OrderAnswer>,
 }

@@ -78,11 +78,11 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         }
     }
 
-    let is_what_if = !overrides.is_empty();
-    if !options.json && !is_what_if && all_acceptable {
+    let has_overrides = !overrides.is_empty();
+    if !options.json && !has_overrides && all_acceptable {
         print(&output::summary(input_count, decision_count, &earlier_versions));
     }
-    Ok(if all_acceptable || is_what_if { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if all_acceptable || has_overrides { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// The result of replaying one segment.
@@ -119,7 +119,7 @@ impl SegmentResult {
         }
     }
 
-    fn is_as_recorded(&self) -> bool {
+    fn matches_recording(&self) -> bool {
         self.divergence.is_none() && self.is_acceptable()
     }
 
@@ -127,7 +127,7 @@ impl SegmentResult {
         self.divergence.is_some() && self.head.is_from_earlier_release()
     }
 
-    /// Whether this segment allows the exit status 0.
+    /// Whether the command may still exit with status 0 after replaying this segment.
     fn is_acceptable(&self) -> bool {
         let readable = match self.ending {
             SegmentEnding::Complete
@@ -167,8 +167,8 @@ fn replay_segment(
         (comparison.input_count, ReplayedDecisions::WhatIf(comparison.decisions), comparison.divergence)
     };
 
-    // An earlier release raised other alarms and worded its records differently. Its audit log is therefore
-    // compared with the recorded decisions instead of the replayed ones.
+    // An earlier release may have raised different alarms, and worded its records differently. Its audit log
+    // is therefore compared with the recorded decisions instead of the replayed ones.
     let missing_journal_decision = match &timeline {
         ReplayedDecisions::AsRecorded(_) if head.is_from_earlier_release() => {
             find_missing_decision(&recorded, &head.incarnation, records)

@@ -68,13 +68,13 @@ pub(crate) fn run(options: &Options) -> CommandResult {
             if table == "witness"
                 && let Some(witness_machine) = &witness_machine
             {
-                // The witness has to know a key before a host uses it.
+                // The witness (the cluster's tie-breaker) has to know a key before a host uses it.
                 witness_host::install_on_witness(&hosts, witness_machine, config.cluster())?;
             }
             push(&hosts, config.cluster(), config.text().as_bytes(), Some(&reason), true)?;
         }
 
-        // Each host deletes an old key file only if its content has the expected digest.
+        // Each host deletes an old key file only if its digest matches that of this host's copy.
         let mut deletion_note = ", and the previous one is deleted";
         for (_, path) in old_keys.iter().filter(|key| rounds.last().is_some_and(|last| !last.contains(key))) {
             let key = Zeroizing::new(std::fs::read(path).map_err(|error| io_error(path.display(), &error))?);
@@ -113,8 +113,8 @@ fn key_files(keys: &[KeyRef]) -> Result<KeyList, CommandError> {
 
 /// Plans the rotation of the keys in the TOML table `table`.
 ///
-/// Several current keys mean that an earlier rotation was interrupted. The current list is then pushed again,
-/// because some hosts may not have received it.
+/// If `keys` has more than one entry, an earlier rotation was interrupted. The current list is then pushed
+/// again, because some hosts may not have received it.
 fn plan_rotation(keys: &KeyList, table: &str) -> Result<Rotation, String> {
     let (newest_id, newest_path) = keys.iter().max().cloned().ok_or("the list of keys is empty")?;
 

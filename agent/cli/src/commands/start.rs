@@ -2,7 +2,7 @@
 //!
 //! The command stops any workloads that are running outside the cluster, starts the agent on every host, and
 //! waits until all hosts have joined. A new cluster is in *shadow mode*, in which fences are only recorded.
-//! The command ends that mode if every host is able to fence the others.
+//! The command ends that mode if every host is able to fence (power off) the others.
 
 mod from_pacemaker;
 
@@ -35,7 +35,8 @@ use crate::{agent_socket, fence_path_checks, pacemaker, remote_tasks, status_rep
 const EXPECTED_DOWNTIME: &str = "10 s";
 /// How long to wait for the workloads to become healthy.
 const WORKLOAD_TIMEOUT: Duration = Duration::from_secs(60);
-/// After a start, the hosts need some seconds to test their fence devices and the witness.
+/// How long to wait for the problems in the status to clear. A new agent needs a few seconds to test its
+/// fence devices and the witness.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const ALREADY_ENFORCING_MESSAGE: &str = "--shadow cannot be used, because the fencing mode in cluster.toml is \"enforce\". Write `mode = \"shadow\"` \
@@ -108,8 +109,9 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let remaining_problem = if workloads_are_healthy {
         await_settled(fencing_result.is_ok() && !stay_in_shadow)
     } else if is_new_cluster && is_replicated_workload_down() {
-        // A new replicated workload stays down until the operator has chosen the host with its initial data.
-        // In contrast, a workload that Pacemaker was running until now has to come back.
+        // In a new cluster, a replicated workload stays down until the operator has chosen the host with its
+        // initial data, so this is not a problem. After a takeover from Pacemaker it is a problem, because
+        // the workload was running before.
         None
     } else {
         Some("not every workload answers".to_owned())
@@ -132,8 +134,8 @@ fn find_running_workloads(hosts: &HostConnections) -> Result<Vec<RunningWorkload
     Ok(running)
 }
 
-/// Checks for a Pacemaker whose resources were not imported, because both cluster managers could start the
-/// same service.
+/// Checks whether Pacemaker is running on any host although its resources were not imported. Both cluster
+/// managers could then start the same service.
 ///
 /// Fails if one of our workloads is already running or has a virtual IP. Otherwise the operator may accept
 /// the risk.
@@ -206,7 +208,7 @@ fn start_agents(
     Ok(())
 }
 
-/// Appends to an error which workloads remain stopped because of it.
+/// Extends `error` with the list of workloads that remain stopped.
 fn add_stopped_workloads(mut error: CommandError, running: &[RunningWorkload]) -> CommandError {
     let workloads = running.iter().map(|RunningWorkload { host, name }| format!("{name} (ran on {host})"));
     let workloads = workloads.collect::<Vec<_>>().join(", ");

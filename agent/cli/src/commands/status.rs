@@ -107,7 +107,7 @@ mod tests {
 
     /// Without `--check` or `--before-reboot`, the exit status says only whether the agent answered.
     #[test]
-    fn exit_status_reflects_the_verdict_only_on_request() {
+    fn exit_status_shows_cluster_problems_only_on_request() {
         use clap::Parser;
         #[derive(Parser)]
         struct TestCommandLine {

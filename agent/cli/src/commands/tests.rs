@@ -191,7 +191,7 @@ fn valid_invocations_parse_and_invalid_ones_do_not() {
     }
 }
 
-/// A command and all commands below it.
+/// Returns `command` and all of its subcommands, recursively.
 fn self_and_subcommands(command: &clap::Command) -> Vec<&clap::Command> {
     [command].into_iter().chain(command.get_subcommands().flat_map(self_and_subcommands)).collect()
 }

@@ -154,8 +154,8 @@ fn print_connection_details(listen: SocketAddr, own_names: Vec<String>) -> Resul
     Ok(())
 }
 
-/// Fails if the server could not bind to `listen`. A port that is in use is accepted if the current settings
-/// have that port, because the running server is then the likely user.
+/// Fails if the server could not bind to `listen`. A port that is in use is accepted if it is the currently
+/// configured port, because the process that holds it is then probably the running server.
 fn check_can_listen(listen: SocketAddr) -> Result<(), CommandError> {
     let Err(error) = TcpListener::bind(listen) else { return Ok(()) };
     if error.kind() == ErrorKind::AddrInUse
@@ -203,7 +203,7 @@ fn install_and_restart(
         }
     }
     if restart_attempted {
-        // The first failure is the one to report.
+        // An error is ignored here, so that the original failure is the one that is reported.
         drop(files::systemctl(&[if Path::new(SETTINGS_PATH).exists() { "restart" } else { "stop" }]));
     }
     Err(CommandError { message: format!("{}. The previous settings stay", error.message), ..error })

@@ -24,7 +24,8 @@ use crate::incidents::{IncidentSubject, JournalRecords, find, load_cluster_names
 use crate::record_listing;
 use crate::terminal::{self, truncate, wrap};
 
-/// How many actions that were not taken are listed when the output has to fit on the screen.
+/// The maximum length of the list of actions that the cluster decided not to take, if the output has to fit
+/// on the screen.
 const MAX_ACTIONS_NOT_TAKEN: usize = 4;
 /// The timeline gets at least this many lines, however small the screen is.
 const MIN_TIMELINE_STEPS: usize = 5;
@@ -34,7 +35,8 @@ const MIN_TIMELINE_STEPS: usize = 5;
 struct OutputSize {
     /// The width of the terminal. `None` if the output is not a terminal.
     columns: Option<usize>,
-    /// The number of rows. If there are too few, the least important lines are left out. `None`: no line is left out.
+    /// The height of the terminal. If there are too few rows, the least important lines are left out. With
+    /// `None`, all lines are printed.
     rows: Option<usize>,
 }
 
@@ -255,7 +257,8 @@ fn most_important_steps(steps: &[TimelineStep], max_steps: usize) -> Vec<&Timeli
     indices.into_iter().filter_map(|index| steps.get(index)).collect()
 }
 
-/// Formats milliseconds as seconds, such as `1.034`. From 1000 s on, uses minutes, such as `17 min`.
+/// Formats milliseconds as seconds, such as `1.034`. Values of 1000 s or more are shown in minutes, such as
+/// `17 min`.
 fn format_seconds(ms: i64) -> String {
     let sign = if ms < 0 { "-" } else { "" };
     let magnitude = ms.unsigned_abs();
@@ -332,7 +335,8 @@ mod tests {
         assert!(all.contains("weight 1,") && all.contains("thing 8") && !all.contains("are hidden"), "{all}");
     }
 
-    /// Hundreds of workloads start shortly before the host is lost, and others once it is proven dead.
+    /// The timeline is crowded: 200 workloads start shortly before host `b` is lost, and 200 more after it
+    /// has been fenced.
     #[test]
     fn host_loss_and_fence_decision_are_never_hidden() {
         let with_many_workloads = |journal: JournalBuilder, name: &str| {

@@ -23,8 +23,8 @@ use crate::order_effect::{OrderEffect, WaitOptions};
 use crate::orders::{self, WorkloadOrderOptions};
 use crate::{agent_socket, failback, failover, status_report};
 
-/// The time that a keeper (the process that manages a replica) needs to notice changed data of a stopped
-/// database.
+/// How long a keeper (the process that manages a replica) may need to notice that the data of a stopped
+/// database has changed.
 const KEEPER_REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Manage workloads: services, containers and virtual machines.
@@ -152,7 +152,8 @@ fn find_workload<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Workload, C
 /// Waits briefly if a stopped workload has a replica with missing or partial data.
 ///
 /// A script may just have restored a base backup on one host. If the workload started before that host's
-/// keeper noticed the new data, another host would start it with its old data.
+/// keeper noticed the new data, the cluster would start the workload on another host, which still has the old
+/// data.
 fn await_replicas(workload: &str) {
     let has_unusable_replica = |status: Status| {
         let stopped = status.workload_named(workload).filter(|workload| !workload.should_run());

@@ -29,7 +29,7 @@ fn run_without_login(line: &str) -> (Option<i32>, String) {
 }
 
 #[test]
-fn init_refuses_each_wrong_argument_before_it_logs_in() {
+fn init_rejects_invalid_arguments_before_logging_in() {
     for (line, status, expected) in [
         ("init My_Shop HERE other", 2, "My_Shop"),
         ("init My_Shop HERE 192.0.2.7 --bmc other=admin@192.0.2.8", 2, "My_Shop"),
@@ -48,7 +48,7 @@ fn init_refuses_each_wrong_argument_before_it_logs_in() {
 }
 
 #[test]
-fn a_reason_that_the_agent_would_reject_is_refused_before_the_question() {
+fn overlong_reason_is_rejected_before_the_confirmation_prompt() {
     for command in [
         "fence b",
         "disarm",

@@ -11,7 +11,7 @@ use crate::backup_host::{Host, backup_table};
 
 #[test]
 #[ignore = "needs root and restic"]
-fn a_backup_is_made_on_the_host_that_runs_the_workload() {
+fn backup_runs_only_on_the_host_of_its_workload() {
     let for_workload_db = "workload = \"db\"";
     let host = Host::start(
         &[
@@ -76,8 +76,8 @@ fn wrong_password_and_locked_repository_are_reported() {
     // The correct password, with the byte order mark and the line ending of a Windows editor.
     write("/etc/palisade/b.pass", "\u{feff}secret\r\n");
 
-    // Hold a lock with a backup that never ends. The lock must be respected although its host has the same
-    // name as a dead host of this cluster.
+    // Hold a lock with a backup that never ends. The lock carries the host name `b`, and this cluster's host
+    // `b` is dead. Palisade must still not remove the lock, because another machine may have the same name.
     host.agent.set_status_field("dead", json!(["b"]));
     let repository = host.dir.path().join("shop");
     let script = format!(
@@ -105,8 +105,8 @@ fn wrong_password_and_locked_repository_are_reported() {
     assert_eq!(kept.len(), 2);
 }
 
-/// Uses the manual's example script. Also checks that a killed restore test leaves no process and no files
-/// behind.
+/// The backup program is the manual's example script. This test also checks that a killed restore test leaves
+/// no process and no files behind.
 #[test]
 #[ignore = "needs root and restic"]
 fn custom_programs_support_backups_and_sandboxed_restore_tests() {
@@ -127,7 +127,8 @@ fn custom_programs_support_backups_and_sandboxed_restore_tests() {
     );
     write("/run/tar", &example.replace("srv/shop", "run/shop"));
     host.palisade("backup run shop --routine");
-    // The check has the restored files and a loopback of its own. It reaches neither the live data, the repository, the agent nor a server.
+    // The check program can use the restored files and a private loopback interface. The sandbox must keep it
+    // away from the live data, the repository, the agent, and the servers on the host.
     let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let attempts = [
         "echo spoiled >/run/shop/orders".to_owned(),
@@ -151,13 +152,15 @@ fn custom_programs_support_backups_and_sandboxed_restore_tests() {
     assert!(host.palisade("backup list shop").contains("AGE OF THE DATA"));
     host.palisade("backup verify shop");
 
-    // The output of an administrator's program must not be used to classify the failure.
+    // The check program's output resembles a timeout and a full disk. Palisade must not derive the cause of
+    // the failure from that output.
     write("/run/check", "echo 'table session_timeout is empty: no space left on device' >&2; exit 1");
     assert!(host.palisade_fails("backup prove shop").contains("session_timeout"));
     let record = std::fs::read(host.path("/var/lib/palisade/jobs/prove-shop.json")).unwrap();
     assert_eq!(serde_json::from_slice::<Value>(&record).unwrap()["ended"]["cause"], "other");
 
-    // A file system that the host unmounts does not stay mounted in the sandbox, and a new one is read-only there.
+    // A file system that the host unmounts must disappear from the sandbox too. A file system that the host
+    // mounts later must be read-only in the sandbox.
     host.shell("mount --make-shared /run; mkdir /run/old /run/new; mount -t tmpfs tmpfs /run/old; mkfifo /run/old/pipe");
     write(
         "/run/check",

@@ -31,7 +31,7 @@ fn host_with_proven_backup() -> Host {
     host
 }
 
-/// The standard output of a command, if it succeeds.
+/// Runs `palisade`, and returns its standard output if it succeeds.
 fn try_palisade(host: &Host, arguments: &str) -> Option<Vec<u8>> {
     let output = host.command(env!("CARGO_BIN_EXE_palisade"), arguments).output().unwrap();
     if output.status.success() { Some(output.stdout) } else { None }
@@ -173,7 +173,8 @@ fn changed_content_or_repository_damage_revokes_the_proven_mark() {
     for command in ["run other", "run shop", "prove shop"] {
         host.palisade(&format!("backup {command}"));
     }
-    // restic 0.14 cannot repair a snapshot, so the tag changes instead of the content.
+    // The tag `palisade-tree` records which content was tested. restic 0.14 has no command that changes the
+    // content of a snapshot, so change the tag to create the same mismatch.
     let tag = host.shell("restic -r DIR/first snapshots --json | grep -o 'palisade-tree=[0-9a-f]*'");
     for (from, to, expected) in [(tag.trim(), "palisade-tree=0", 0), ("palisade-tree=0", tag.trim(), 1)] {
         host.shell(&format!("restic -r DIR/first tag --host shop --remove {from} --add {to}"));
@@ -189,7 +190,8 @@ fn changed_content_or_repository_damage_revokes_the_proven_mark() {
 fn damaged_cache_is_repaired_and_backup_stays_proven() {
     let host = host_with_proven_backup();
     let restore = || {
-        // For one path, restic's commands run one after the other, so the first one meets the damage.
+        // With a single path, Palisade runs its restic commands sequentially. The first command is therefore
+        // always the one that reads the damaged cache.
         let words = "restore shop --only /run/shop --as /run/copy --yes";
         let mut restore = host.command(env!("CARGO_BIN_EXE_palisade"), words);
         let output = restore.env("RESTIC_CACHE_DIR", "/run/palisade/cache").output().unwrap();
@@ -198,7 +200,8 @@ fn damaged_cache_is_repaired_and_backup_stays_proven() {
     host.shell("for file in DIR/cache/*/index/*/*; do head -c $(stat -c %s $file) /dev/zero >/run/zeros; cat /run/zeros >$file; done");
     let attempts =
         [(false, "cache on this host was damaged"), (true, "This backup has passed a restore test")];
-    // From version 0.17 on, restic fetches a damaged file of its cache again by itself.
+    // Since version 0.17, restic replaces a damaged cache file by itself, so the first attempt already
+    // succeeds.
     let minor: u32 = host.shell("restic version").split('.').nth(1).unwrap().parse().unwrap();
     for (succeeds, words) in attempts.into_iter().skip(usize::from(minor >= 17)) {
         let (has_succeeded, output) = restore();
@@ -225,7 +228,8 @@ fn damage_is_tracked_separately_for_rotating_disks() {
 #[ignore = "needs root and restic"]
 fn partial_backup_is_incomplete_even_if_the_repository_vanishes() {
     let host = host_with_proven_backup();
-    // Each read of this file fails. The repository vanishes as soon as restic has saved the others.
+    // Each read of the file `broken` fails. A wrapper moves the repository away as soon as restic has saved
+    // the other files.
     host.shell(&format!(
         r#"touch /run/shop/broken; mount --bind /proc/{}/mem /run/shop/broken
         restic=$(command -v restic); cp $restic DIR/restic
@@ -254,12 +258,12 @@ fn partial_backup_is_incomplete_even_if_the_job_is_killed() {
         std::process::id(),
         env!("CARGO_BIN_EXE_palisade")
     ));
-    let marked = || host.shell("restic -r DIR/first snapshots | grep -c incomplete || true");
-    assert_eq!(marked(), "0\n");
+    let count_incomplete_tags = || host.shell("restic -r DIR/first snapshots | grep -c incomplete || true");
+    assert_eq!(count_incomplete_tags(), "0\n");
     let output = host.palisade("restore shop --as /run/copy --yes");
     assert!(output.contains("is passed over, because it is incomplete"), "{output}");
     host.palisade("backup run shop");
-    assert_eq!(marked(), "1\n");
+    assert_eq!(count_incomplete_tags(), "1\n");
 }
 
 #[test]
@@ -269,7 +273,8 @@ fn incomplete_tag_blocked_by_a_lock_is_added_later() {
     let palisade = env!("CARGO_BIN_EXE_palisade");
     let test_pid = std::process::id();
     let tags = || host.shell("restic -r DIR/first snapshots --no-lock");
-    // Each read of this file fails. Another program reads the repository meanwhile.
+    // Each read of the file `broken` fails, so the backup is incomplete. Another restic process holds a lock
+    // on the repository meanwhile, which prevents tagging the backup.
     host.shell(&format!(
         "touch /run/shop/broken; mount --bind /proc/{test_pid}/mem /run/shop/broken; mkfifo /run/input
          restic -r DIR/first backup --stdin </run/input >/dev/null &
@@ -323,7 +328,7 @@ fn reduced_retention_frees_space_in_a_full_repository() {
 
 #[test]
 #[ignore = "needs root and restic"]
-fn the_journal_of_a_running_agent_is_not_replaced() {
+fn restore_does_not_replace_the_audit_log_of_a_running_agent() {
     let host = Host::start(&backup_table("hosts", "cluster = true", "DIR/first", ""));
     host.create_repository("first");
     host.palisade("backup run hosts");

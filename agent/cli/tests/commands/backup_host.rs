@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::common::FakeAgent;
 
-/// The longest wait for an expected change, on a busy machine too.
+/// How long to wait for an expected change. This is generous, because the machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A host whose data is in memory, and whose repositories are on the disk of this machine.

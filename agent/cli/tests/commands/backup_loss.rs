@@ -1,5 +1,5 @@
-//! Tests with the real restic of backups that are deleted or hidden by something other than retention, and of
-//! a restic that is killed.
+//! Tests how Palisade reacts if something other than its retention policy deletes or hides backups, and if
+//! restic is killed. These tests use the real restic.
 
 use serde_json::Value;
 
@@ -20,13 +20,14 @@ fn combined_output(host: &Host, arguments: &str) -> String {
     host.shell(&format!("{PALISADE} {arguments} 2>&1"))
 }
 
-/// The short ids of the listed backups, the oldest first.
+/// Returns the short ids of the listed backups, oldest first.
 fn backup_ids(host: &Host) -> Vec<String> {
     let backups: Vec<Value> = serde_json::from_str(&host.palisade("backup list shop --json")).unwrap();
     backups.iter().map(|backup| backup["id"].as_str().unwrap()[..8].to_owned()).collect()
 }
 
-/// From now on, restic runs the shell script /run/before-VERB first, if that exists.
+/// Replaces restic with a wrapper. For `restic VERB`, the wrapper first sources the shell script
+/// `/run/before-VERB`, if that file exists.
 fn wrap_restic(host: &Host) {
     host.shell(
         r#"restic=$(command -v restic); cp $restic DIR/restic

@@ -1,7 +1,8 @@
-//! Tests with the real restic of which backups retention may delete, and when.
+//! Tests which backups the retention policy may delete, and when. These tests use the real restic.
 //!
-//! A cluster deletes only its own backups, and an operator can *adopt* others. A backup is *proven* if it has
-//! passed a restore test, and *shrunk* if it holds much less data than the one before.
+//! A cluster deletes only its own backups, but an operator can *adopt* other backups to make them the
+//! cluster's own. A backup is *proven* if it has passed a restore test, and *shrunk* if it holds much less
+//! data than the one before.
 
 use serde_json::Value;
 
@@ -45,7 +46,7 @@ fn assert_contains(output: &str, part: &str) {
 
 #[test]
 #[ignore = "needs root and restic"]
-fn a_backup_is_adopted_by_its_id_or_by_the_former_name_of_the_cluster() {
+fn backups_are_adopted_by_id_or_by_former_cluster_name() {
     let host = start_host();
     host.palisade("backup run shop --routine");
     host.shell("sed -i \"s/^name = .t./name = 'paris'/\" /etc/palisade/cluster.toml");
@@ -75,7 +76,7 @@ fn a_lost_repository_is_created_again_only_on_request() {
 
 #[test]
 #[ignore = "needs root and restic"]
-fn only_the_backups_of_this_cluster_count_and_are_deleted() {
+fn backups_of_other_clusters_are_ignored_by_default() {
     let host = start_host();
     host.shell(
         "restic -r DIR/first backup --host shop --tag year-end --time '2023-12-31 12:00:00' /etc/palisade",
@@ -84,7 +85,8 @@ fn only_the_backups_of_this_cluster_count_and_are_deleted() {
         &host.palisade_fails("restore shop --as /run/none --yes"),
         "the repository has no such backup yet",
     );
-    // Another cluster, and a copy of this one on other machines. Each has an agent and results of its own.
+    // Two other clusters write to the same repository: one with a different name, and one with the same name
+    // but different machines. Each has its own agent and its own job records.
     for change in ["s/^name = .t./name = 'paris'/", "s/-000000000001/-000000000009/"] {
         let other = start_host();
         let other_dir = other.dir.path().display();
@@ -128,7 +130,7 @@ fn only_the_backups_of_this_cluster_count_and_are_deleted() {
 
 #[test]
 #[ignore = "needs root and restic"]
-fn nothing_is_deleted_after_a_shrink_until_an_operator_accepts_the_size() {
+fn shrunk_backup_suspends_retention_until_accepted() {
     let host = start_host();
     host.palisade("backup run shop --routine");
     host.palisade("backup prove shop");
@@ -243,9 +245,9 @@ fn manual_and_pinned_backups_are_kept_by_a_rebuilt_cluster() {
     let list = || serde_json::from_str::<Vec<Value>>(&rebuilt.palisade("backup list shop --json")).unwrap();
     rebuilt.palisade("backup run shop --routine");
     let backups = list();
-    let holds: Vec<_> =
+    let manual_and_pinned_flags: Vec<_> =
         backups.iter().map(|backup| (backup["by_hand"] == true, backup["pinned"].is_string())).collect();
-    assert_eq!(holds, [(true, false), (false, true), (false, false)]);
+    assert_eq!(manual_and_pinned_flags, [(true, false), (false, true), (false, false)]);
     rebuilt.palisade(&format!("backup unpin shop {}", backups[1]["id"].as_str().unwrap()));
     let output = rebuilt.palisade("backup run shop --routine");
     for deleted in &backups[1..] {

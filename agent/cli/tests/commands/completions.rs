@@ -27,7 +27,8 @@ fn bash_completes_commands_and_options() {
     terminal.tmux(&["send-keys", "-l", "--", "--without"]);
     terminal.tmux(&["send-keys", "Tab"]);
     terminal.wait_for_text("palisade fence --without-quorum");
-    // Ctrl-U clears the line. Ctrl-C would send a signal, which the next keys could overtake.
+    // Ctrl-U clears the line. Ctrl-C would send a signal, which bash might handle only after the next keys
+    // have arrived.
     terminal.tmux(&["send-keys", "C-u"]);
     terminal.tmux(&["send-keys", "-l", "palisade audit ver"]);
     terminal.tmux(&["send-keys", "Tab"]);
@@ -61,7 +62,8 @@ fn each_manual_page_renders_without_a_warning() {
         let is_clean = output.status.success() && stderr.is_empty();
         if is_clean { None } else { Some(format!("{}: {stderr}", page.display())) }
     };
-    // Starting `man` takes longer than rendering a page, so it gets all pages as one.
+    // Starting `man` takes longer than rendering a page, so all pages are concatenated and rendered in one
+    // run.
     let all_pages = dir.path().join("all.1");
     std::fs::write(
         &all_pages,

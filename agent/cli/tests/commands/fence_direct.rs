@@ -98,8 +98,8 @@ fn audit_verify_rejects_a_directory_without_a_journal() {
     );
 }
 
-/// SAFE-4: the power state is read after the off command. SAFE-5: the intent is recorded before the device's
-/// answer.
+/// SAFE-4: the power state is read after the off command. SAFE-5: the audit log records the intent to send
+/// the command before it records the device's answer.
 #[test]
 #[ignore = "needs openipmi"]
 fn fence_is_verified_and_recorded() {
@@ -153,8 +153,8 @@ fn refused_fence_sends_no_command() {
     assert!(bmc.calls("set power 0") == 0);
 }
 
-/// On a terminal, the operator has to type the host's name. The quorum may return while the prompt is
-/// waiting.
+/// On a terminal, the operator has to confirm by typing the host's name. If the local agent regains its
+/// quorum while that prompt is waiting, the command must refuse to fence.
 #[test]
 #[ignore = "needs openipmi"]
 fn quorum_is_checked_again_after_the_prompt() {
@@ -198,7 +198,7 @@ fn quorum_is_checked_again_after_the_prompt() {
 }
 
 /// SAFE-4: an acknowledgement does not prove that the power is off. SAFE-5: no command is sent unless the
-/// intent is on disk.
+/// audit log has recorded it on disk.
 #[test]
 #[ignore = "needs openipmi"]
 fn lying_bmc_or_unwritable_journal_fails_the_fence() {

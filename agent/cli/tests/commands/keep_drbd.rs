@@ -1,8 +1,8 @@
 //! Tests the socket protocol of `palisade keep-drbd`, the helper process that manages all DRBD resources of a
 //! host.
 //!
-//! The test plays the role of the agent, and uses no real resources. Those are covered by the system tests
-//! named `drbd`.
+//! The test plays the role of the agent, and uses no real resources. The system tests named `drbd` cover real
+//! resources.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
@@ -31,7 +31,7 @@ fn send(socket: &Path, message: &serde_json::Value) -> UnixStream {
 }
 
 #[test]
-fn process_runs_until_its_last_resource_ends() {
+fn process_exits_only_after_its_last_resource_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let [control_socket, socket_one, socket_two] = ["all", "one", "two"].map(|name| dir.path().join(name));
     let mut keeper =
@@ -47,16 +47,16 @@ fn process_runs_until_its_last_resource_ends() {
         assert_eq!(lines.next().unwrap(), keep_alive);
         assert_eq!(lines.find(|line| *line != keep_alive).unwrap(), r#"{"Begun":7}"#);
     };
-    let end_resource = |socket: &Path| {
+    let remove_resource = |socket: &Path| {
         send(socket, &json!({ "Order": "End" }));
         wait_for("the resource has ended", || (!socket.exists()).then_some(()));
     };
     add_resource("two", &socket_two);
     for _ in 0..2 {
         add_resource("one", &socket_one);
-        end_resource(&socket_one);
+        remove_resource(&socket_one);
     }
     assert!(keeper.try_wait().unwrap().is_none());
-    end_resource(&socket_two);
+    remove_resource(&socket_two);
     assert!(keeper.wait().unwrap().success() && !control_socket.exists());
 }

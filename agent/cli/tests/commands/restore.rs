@@ -1,5 +1,5 @@
-//! Tests of where `palisade restore` puts files, and of what it must leave untouched. The backups are made by
-//! the real restic or by `tar`.
+//! Tests where `palisade restore` puts files, and what it must leave untouched. The backups are made by the
+//! real restic or by `tar`.
 
 use serde_json::json;
 
@@ -26,8 +26,9 @@ fn host_with_tar_backup(paths: &[&str]) -> Host {
     host
 }
 
-/// Runs shell commands in `/run`, asserts that all succeed, and returns their output. The function `palisade`
-/// runs the program, and `by_hand` runs restic on the repository.
+/// Runs shell commands in `/run`, asserts that all succeed, and returns their output. The script can call two
+/// shell functions: `palisade` runs the program under test, and `by_hand` runs restic directly on the
+/// repository.
 #[track_caller]
 fn shell(host: &Host, script: &str) -> String {
     let palisade = env!("CARGO_BIN_EXE_palisade");
@@ -50,7 +51,7 @@ fn assert_restore_refused(host: &Host, options: &str, expected_message: &str) {
 
 #[test]
 #[ignore = "needs root and restic"]
-fn a_restore_overwrites_nothing() {
+fn restore_never_destroys_existing_files() {
     let host =
         Host::start(&backup_table("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
     host.palisade("backup run shop --init");
@@ -86,7 +87,7 @@ fn a_restore_overwrites_nothing() {
         assert!(read(kept) == "second" || read(&format!("{kept}/orders")) == "second", "{output}");
         assert!(host.path("/run/shop/empty").is_dir());
     }
-    // A mount point stays where it is.
+    // A mount point cannot be renamed, so the replaced files are set aside inside it.
     assert!(host.command("mount", "-t tmpfs tmpfs /run/shop").status().unwrap().success());
     std::fs::write(host.path("/run/shop/orders"), "third").unwrap();
     let output = host.palisade("restore shop --replace --yes");
@@ -181,7 +182,7 @@ fn missing_folder_is_restored_with_its_parents_while_the_workload_runs() {
 
 #[test]
 #[ignore = "needs root and restic"]
-fn free_space_on_several_disks_is_checked_first() {
+fn restore_to_several_disks_checks_free_space_first() {
     let host = host_with_tar_backup(&["/run/one", "/run/two"]);
     shell(
         &host,
@@ -194,7 +195,7 @@ fn free_space_on_several_disks_is_checked_first() {
 
 #[test]
 #[ignore = "needs root and restic"]
-fn leftovers_of_an_interrupted_restore_are_reported_and_do_not_block() {
+fn leftovers_of_an_interrupted_restore_do_not_block_the_next() {
     let host = host_with_tar_backup(&["/run/shop"]);
     host.palisade("backup run shop");
     // Recreate the state that version 0.3 left behind after it restored one path nested in another.
@@ -228,7 +229,7 @@ fn leftovers_of_an_interrupted_restore_are_reported_and_do_not_block() {
 
 #[test]
 #[ignore = "needs root and restic"]
-fn a_backup_of_version_0_3_replaces_only_the_paths_of_cluster_toml() {
+fn backup_from_version_0_3_restores_only_configured_paths() {
     let host =
         Host::start(&backup_table("shop", "workload = \"db\"", "DIR/shop", "paths = [\"/run/shop\"], "));
     host.agent.set_status_field("workloads", json!([]));

@@ -1,5 +1,5 @@
 //! Tests `palisade status --watch` on a real terminal (tmux). The view must follow the agent's status and the
-//! window size, and must restore the terminal however it is ended.
+//! window size, and must restore the terminal no matter how the program is ended.
 
 #![allow(clippy::unwrap_used, reason = "clippy knows a test only inside #[test]")]
 
@@ -65,7 +65,7 @@ fn live_view_updates_and_restores_the_terminal() {
         screen.lines().count() == 12 && screen.lines().last().is_some_and(|line| line.contains("q quits"))
     });
     assert!(small.lines().all(|line| line.chars().count() <= 60), "{small}");
-    // The worst problem is never left out.
+    // Even the small screen must show the worst problem.
     terminal.wait_for_text("DOWN: quorum");
     terminal.tmux(&["resize-window", "-x", "100", "-y", "30"]);
     terminal.wait_until("a large screen", |screen| {

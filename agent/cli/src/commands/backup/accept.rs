@@ -1,7 +1,8 @@
 //! `palisade backup accept`: lets the operator acknowledge two signs of data loss.
 //!
-//! A backup that has shrunk sharply suspends retention, because older backups may hold data that it lacks. Backups
-//! that have vanished from a repository cause a warning. Both conditions last until the operator accepts them.
+//! A backup that has shrunk sharply suspends retention, because older backups may hold data that it lacks.
+//! Backups that have vanished from a repository cause a warning. Both conditions last until the operator
+//! accepts them.
 
 use std::process::ExitCode;
 

@@ -1,7 +1,7 @@
 //! `palisade backup adopt`: marks existing backups, or a replaced repository, as belonging to this cluster.
 //!
-//! Retention only deletes backups that belong to this cluster. Adopting a backup can therefore lead to its
-//! deletion, so the command first shows what it has found and asks for confirmation.
+//! The retention policy only deletes backups that belong to this cluster. Adopting a backup can therefore
+//! lead to its deletion, so the command first shows what it has found and asks for confirmation.
 
 use std::process::ExitCode;
 

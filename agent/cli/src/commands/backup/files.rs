@@ -1,7 +1,7 @@
 //! `palisade backup files`: lists or fetches files inside the backup of a virtual machine.
 //!
-//! Opening the backup's disk images needs temporary resources. The command therefore runs as a restore job, which
-//! excludes other restores on this host and tracks what has to be cleaned up.
+//! Opening the backup's disk images needs temporary resources. The command therefore runs as a restore job,
+//! which prevents concurrent restores on this host and tracks what has to be cleaned up.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

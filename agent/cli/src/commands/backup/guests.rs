@@ -1,4 +1,5 @@
-//! `palisade backup guests`: adds one `[[backup]]` table to cluster.toml that covers all protected virtual machines.
+//! `palisade backup guests`: adds one `[[backup]]` table to cluster.toml that covers all protected virtual
+//! machines.
 //!
 //! The command creates the password and the repositories, and then pushes the new configuration to all hosts.
 
@@ -57,8 +58,9 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     if !has_password {
         keys::create_key_file(password_file).map_err(|error| io_error(password_file.display(), &error))?;
     }
-    // The first backups start as soon as the configuration is pushed, so the repositories have to exist by then.
-    // The `[[backup]]` is new, so a repository is created even where an earlier backup used to have one.
+    // The first backups start as soon as the configuration is pushed, so the repositories have to exist by
+    // then. A missing repository that once held backups is normally treated as an error. This `[[backup]]`
+    // table is new, so such a repository is recreated.
     let backups = BackupContext { cluster: Cluster::clone(new_config.cluster()), ..BackupContext::load()? };
     if let Some(backup) = backups.guest_backup() {
         create_repositories(&backup, true)

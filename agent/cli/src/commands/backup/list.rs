@@ -1,7 +1,8 @@
-//! `palisade backup list`: shows the state of the configured backups, or the contents of one backup's repositories.
+//! `palisade backup list`: shows the state of the configured backups, or the contents of one backup's
+//! repositories.
 //!
-//! Without a name, the command reads the records that the backup jobs keep on this host. With a name, it queries
-//! the repositories and lists their *snapshots*, which are the individual saved versions.
+//! Without a name, the command reads the records that the backup jobs keep on this host. With a name, it
+//! queries the repositories and lists their *snapshots*, which are the individual saved versions.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -40,7 +41,8 @@ pub(crate) struct Options {
 struct BackupRow {
     /// The workload that is backed up. `None` if each host backs up its own files.
     workload: Option<String>,
-    /// The job that makes the backups. Its name is replaced by the name of the backup.
+    /// The status of the job that makes the backups. The `name` field holds the name of the backup instead of
+    /// the job's.
     #[serde(flatten)]
     save: JobStatus,
     /// The backup's other jobs, such as the restore test.
@@ -75,7 +77,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Lists the snapshots of `backup`. An unreachable repository only causes a warning, as long as another one answers.
+/// Lists the snapshots of `backup`. An unreachable repository only causes a warning, as long as another one
+/// answers.
 fn list_snapshots(backup: &LocalBackup, options: &Options) -> Result<String, CommandError> {
     let is_requested = |snapshot: &BackupSnapshot| match &options.cluster {
         Some(cluster) => snapshot.origin.as_ref().is_some_and(|origin| origin.cluster == *cluster),
@@ -222,8 +225,8 @@ fn read_backup_row(
     restores: &[RunningRestore],
 ) -> Result<BackupRow, CommandError> {
     let local_backup = context.local_backup(backup);
-    // A sync asks every member for its job records, which would be slow with hundreds of guests. The scheduler
-    // keeps the records of guests up to date, so they need no sync while it is running.
+    // A sync asks every member for its job records, which would be slow with hundreds of guests. The
+    // scheduler keeps the records of guests up to date, so they need no sync while it is running.
     if !backup.is_guest_backup() || !has_scheduler() {
         local_backup.sync_job_records();
     }
@@ -272,8 +275,8 @@ fn format_backups(rows: &[BackupRow]) -> String {
     format_table(&table)
 }
 
-/// Returns a table of the backups' other jobs that run on this host, or an empty string if there are none. The job
-/// that checks whether this host is ready to make backups is listed only if it has failed.
+/// Returns a table of the backups' other jobs that run on this host, or an empty string if there are none.
+/// The job that checks whether this host is ready to make backups is listed only if it has failed.
 fn format_other_jobs(rows: &[BackupRow]) -> String {
     let failed_readiness_job =
         JobFiles(BACKUP_READINESS_JOB).status().ok().filter(|job| job.failure.is_some());

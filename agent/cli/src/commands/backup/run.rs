@@ -1,7 +1,7 @@
 //! `palisade backup run`: makes a backup now, and waits for the result.
 //!
-//! If the name is that of the `[[backup]]` table that covers all virtual machines (guests), the command backs up
-//! each guest that runs on this host.
+//! One `[[backup]]` table can cover all virtual machines (guests). Given the name of that table, the command
+//! backs up each guest that runs on this host.
 
 use std::process::ExitCode;
 

@@ -1,8 +1,8 @@
 //! `palisade check config`: validates a configuration on the host that will run it.
 //!
-//! The command prints a summary of the configuration, so that the operator can see whether it says what was meant.
-//! After the summary come the checks that depend on this host: the network interfaces, the prerequisites of the
-//! workloads, and the files with keys and passwords.
+//! The command prints a summary of the configuration, so that the operator can confirm that the settings have
+//! the intended effect. After the summary come the checks that depend on this host: the network interfaces,
+//! the prerequisites of the workloads, and the files with keys and passwords.
 
 mod guests;
 mod local_host;
@@ -76,8 +76,8 @@ fn check_config_file(path: &Path) -> CommandResult {
     Ok(report_valid_config(&readiness))
 }
 
-/// Prints the final line for a valid configuration, and returns the exit status. A workload that only might fail to
-/// start is mentioned, but does not change the status.
+/// Prints the final line for a valid configuration, and returns the exit status. If it is uncertain whether
+/// this host can start a workload, the line says so, but the exit status is still 0.
 fn report_valid_config(readiness: &[WorkloadReadiness]) -> ExitCode {
     let workloads_where = |predicate: fn(&CanStart) -> bool| -> Vec<&str> {
         readiness
@@ -87,12 +87,12 @@ fn report_valid_config(readiness: &[WorkloadReadiness]) -> ExitCode {
             .collect()
     };
     let unstartable = workloads_where(|can_start| matches!(can_start, CanStart::No(_)));
-    let doubtful = workloads_where(|can_start| matches!(can_start, CanStart::Doubtful(_)));
+    let possibly_unstartable = workloads_where(|can_start| matches!(can_start, CanStart::Doubtful(_)));
 
     let caveat = if !unstartable.is_empty() {
         format!(", but this host cannot start {}", join_with_and(&unstartable))
-    } else if !doubtful.is_empty() {
-        format!(", but this host may be unable to start {}", join_with_and(&doubtful))
+    } else if !possibly_unstartable.is_empty() {
+        format!(", but this host may be unable to start {}", join_with_and(&possibly_unstartable))
     } else {
         String::new()
     };
@@ -100,8 +100,8 @@ fn report_valid_config(readiness: &[WorkloadReadiness]) -> ExitCode {
     if unstartable.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_CANNOT_START) }
 }
 
-/// Warns of virtual IPs that would be added to an interface on which clients may not reach them. This is not an
-/// error, because the interfaces may still change before the workload starts.
+/// Returns a warning for each virtual IP that would be added to an interface on which clients may not reach
+/// it. This is not an error, because the interfaces may still change before the workload starts.
 fn virtual_ip_warnings(cluster: &Cluster) -> Vec<String> {
     let Some(local_host) = identity::find_local_host(cluster) else { return Vec::new() };
     let cluster = without_other_site_parts(cluster);
@@ -118,8 +118,8 @@ fn virtual_ip_warnings(cluster: &Cluster) -> Vec<String> {
     warnings
 }
 
-/// Warns of workloads that run on this host although no agent does. The agent kills such workloads when it first
-/// starts, because it cannot know whether they also run on another host.
+/// Returns a warning for each workload that is running on this host while the agent is not. The agent kills
+/// such workloads when it first starts, because it cannot know whether they also run on another host.
 fn first_start_warnings(cluster: &Cluster) -> Vec<String> {
     let is_agent_running = UnixStream::connect(palisade_client::AGENT_SOCKET).is_ok();
     if is_agent_running {

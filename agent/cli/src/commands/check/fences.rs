@@ -1,7 +1,7 @@
 //! `palisade check fences`: tests from this host that every fence device works, without switching any power.
 //!
-//! The command logs in to each device itself. A real fence uses the connections of the agent, which may still have
-//! an old password or address, so the command also reports the failures that the agent has seen.
+//! The command logs in to each device itself. A real fence uses the connections of the agent, which may still
+//! have an old password or address, so the command also reports the failures that the agent has seen.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -47,9 +47,9 @@ fn check_fence_devices(config: &Path) -> CommandResult {
 
     let devices: Vec<Device> = reachable_devices(&cluster, &cluster.devices).cloned().collect();
     let mut results = check_devices(&cluster, &devices)?;
-    let agent_paths = read_agent_paths(config);
+    let agent_results = read_agent_test_results(config);
     let agent_failures =
-        add_agent_failures(&devices, agent_paths.as_deref().unwrap_or_default(), &mut results);
+        add_agent_failures(&devices, agent_results.as_deref().unwrap_or_default(), &mut results);
 
     print(&format_results(&cluster, &devices, &results));
     if agent_failures > 0 {
@@ -57,7 +57,7 @@ fn check_fence_devices(config: &Path) -> CommandResult {
             "note: a fence uses the agent's own connections. If you have changed cluster.toml or a password, run `palisade push`. If you have \
              repaired the device, run `palisade reload`, which makes the agent test it again\n",
         );
-    } else if agent_paths.is_some() && results.iter().all(Result::is_ok) {
+    } else if agent_results.is_some() && results.iter().all(Result::is_ok) {
         print("the agent on this host reports no failure of its own connections\n");
     }
     let has_checked_all = devices.len() == cluster.devices.len();
@@ -87,16 +87,17 @@ fn check_fence_devices(config: &Path) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the result of the agent's last test of each device, or `None` if no agent answers or `config` is not the
-/// file that the agent uses.
-fn read_agent_paths(config: &Path) -> Option<Vec<FencePathStatus>> {
+/// Returns the result of the agent's last test of each device, or `None` if no agent answers or `config` is
+/// not the file that the agent uses.
+fn read_agent_test_results(config: &Path) -> Option<Vec<FencePathStatus>> {
     if config != Path::new(CONFIG_PATH) {
         return None;
     }
     Some(routes::status().send(Path::new(AGENT_SOCKET)).ok()?.fence_paths)
 }
 
-/// Marks each device as failed that passed this command's check but fails for the agent. Returns their number.
+/// Marks a device as failed if it passed this command's check but fails for the agent. Returns the number of
+/// such devices.
 fn add_agent_failures(
     devices: &[Device],
     paths: &[FencePathStatus],

@@ -1,7 +1,7 @@
 //! `palisade check hardware`: reads the fence devices and watchdogs of a host, without switching anything.
 //!
-//! The output has two parts. The first is for the administrator, and may name hosts and addresses. The second is a
-//! Markdown report for sharing with others, so it must not contain anything that identifies a machine.
+//! The output has two parts. The first is for the administrator, and may name hosts and addresses. The second
+//! is a Markdown report for sharing with others, so it must not contain anything that identifies a machine.
 
 mod vendors;
 
@@ -81,8 +81,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Logs in to `device` and reads its state. Devices are surveyed one at a time, because the hosts in a chassis may
-/// share one BMC.
+/// Surveys `device`: logs in, and reads its identity and power state. Devices are surveyed one at a time,
+/// because the hosts in a chassis may share one BMC (management controller).
 fn run_survey(cluster: &Cluster, device: &Device) -> Result<DeviceSurvey, String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -116,8 +116,8 @@ fn print_survey(device: &Device, host: &str, survey: DeviceSurvey) -> Result<(),
     print(&format!("{}: OK, reads `{}` ({model})\n", device.name, power_state_name(verified.reading)));
 
     let mut notes = Vec::new();
-    // A survey takes up to six round trips. A fence that has to log in first needs three within the timeout, so
-    // a slow survey suggests that the timeout is tight.
+    // A survey takes up to six round trips. A real fence that has to log in first must complete three round
+    // trips within the device's timeout. If the survey exceeded that timeout, a fence might exceed it too.
     if survey.duration > Duration::from_millis(device.answer_timeout.0) {
         notes.push(format!(
             "it took {} ms with the login, which is more than its `deadline`. A fence may need a second try, unless you raise that setting",
@@ -134,8 +134,8 @@ fn print_survey(device: &Device, host: &str, survey: DeviceSurvey) -> Result<(),
     Ok(())
 }
 
-/// Returns the device's row in the shareable report. An error message may contain an address or a UUID, so the row
-/// gives only the kind of the error.
+/// Returns the device's row in the shareable report. An error message may contain an address or a UUID, so
+/// the row gives only the kind of the error.
 fn device_report_row(device: &Device, survey: &DeviceSurvey) -> String {
     let DeviceSurvey { answer, duration, transcript } = survey;
     let result = match answer {

@@ -1,7 +1,8 @@
 //! `palisade check watchdog`: tests the hardware watchdog by letting it reset this host.
 //!
-//! The operator runs the command twice. The first run stops feeding the watchdog, and records the elapsed time until
-//! the host is reset. The second run, after the reboot, reports whether the reset came in time.
+//! The operator runs the command twice. The first run stops feeding the watchdog, and records the elapsed
+//! time until the host is reset. The second run, after the reboot, reports whether the reset happened in
+//! time.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -47,7 +48,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     run_reset_test(cluster.as_ref().and_then(|cluster| cluster.watchdog.as_ref()), options.yes)
 }
 
-/// Describes a finished test. Returns the description as an error if the reset came too early or too late.
+/// Describes a finished test. Returns the description as an error if the reset happened too early or too
+/// late.
 fn describe_test_result(test: &WatchdogTrial) -> Result<String, CommandError> {
     let device = test.device.display();
     let elapsed = seconds_with_tenths(test.ran_after_start_ms);

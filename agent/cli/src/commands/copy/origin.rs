@@ -1,7 +1,8 @@
 //! `palisade replica origin`: declares the data on this host to be the source of a workload's first replica.
 //!
-//! This is only allowed while no host has a usable replica. Two origins would create two unrelated histories of the
-//! data, and the cluster could start the workload from either of them.
+//! This is only allowed while no host has a usable replica. The host on which the command runs is called the
+//! *origin*. Two origins would create two unrelated histories of the data, and the cluster could start the
+//! workload from either of them.
 
 use std::path::Path;
 use std::process::ExitCode;

@@ -1,7 +1,7 @@
 //! `palisade replica remove`: takes a replicated PostgreSQL database out of the cluster.
 //!
-//! The command stops the workload, removes it from cluster.toml, and starts the database as an ordinary Debian
-//! service on the host of the last primary. The standbys keep their data, but stay stopped.
+//! The command stops the workload, removes it from cluster.toml, and starts the database as an ordinary
+//! Debian service on the host of the last primary. The standbys keep their data, but stay stopped.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -56,7 +56,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     };
     let replica_hosts: Vec<&TargetHost> = hosts.all().iter().filter(has_replica).collect();
     // Only the primary of a running workload is known to have every write.
-    let primary = find_primary_host(&replica_hosts, name, Primary::Running)?;
+    let primary = find_primary_host(&replica_hosts, name, PrimaryRequirement::Running)?;
     print(&format!(
         "PostgreSQL {database} restarts on {0}, and Debian runs it there from then on. It has no standby and no failover, and clients have to \
          use an address of {0}.\ncluster.toml changes on every host:\n{diff}",
@@ -66,8 +66,9 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 
     orders::give(OrderKind::Stop, name, AUDIT_REASON, true)?;
     WaitOptions::default().wait_for(OrderEffect::Stopped(name))?;
-    // The workload may have failed over while the operator was reading, so look up the primary again.
-    let pushed = find_primary_host(&replica_hosts, name, Primary::MostRecent)
+    // The workload may have failed over while the prompt was waiting for an answer, so look up the primary
+    // again.
+    let pushed = find_primary_host(&replica_hosts, name, PrimaryRequirement::MostRecent)
         .and_then(|primary| push_without_asking(&hosts, &new_config, AUDIT_REASON).map(|()| primary));
     let primary = pushed.map_err(|error| {
         CommandError::failed(format!(
@@ -99,7 +100,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the workload's PostgreSQL part and the database that it names.
+/// Returns the workload's PostgreSQL part (an entry of its `parts` list) and the database of that part.
 ///
 /// Fails if removing the workload would affect anything else: a part other than a virtual IP, or a backup.
 fn removable_database<'a>(
@@ -133,7 +134,7 @@ fn removable_database<'a>(
 
 /// Which host [`find_primary_host`] accepts.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Primary {
+enum PrimaryRequirement {
     /// The host must be running the primary now.
     Running,
     /// The host was the last to run the primary, which may have stopped since.
@@ -143,7 +144,7 @@ enum Primary {
 fn find_primary_host<'a>(
     replica_hosts: &[&'a TargetHost],
     name: &str,
-    required: Primary,
+    required: PrimaryRequirement,
 ) -> Result<&'a TargetHost, CommandError> {
     let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
     let workload = status.workloads.iter().find(|workload| workload.name == name);
@@ -152,7 +153,7 @@ fn find_primary_host<'a>(
             replica_hosts.iter().find(|host| replication.last_primary.as_ref() == Some(&host.name))
     {
         let is_running = replication.replica_on(&host.name).is_some_and(|replica| replica.is_primary());
-        if is_running || required == Primary::MostRecent {
+        if is_running || required == PrimaryRequirement::MostRecent {
             return Ok(host);
         }
     }
@@ -161,7 +162,8 @@ fn find_primary_host<'a>(
     )))
 }
 
-/// Removes the replication settings on `primary`, starts the database there, and checks that it accepts writes.
+/// Removes the replication settings on `primary`, starts the database there, and checks that it accepts
+/// writes.
 fn start_standalone(
     hosts: &HostConnections,
     primary: &TargetHost,

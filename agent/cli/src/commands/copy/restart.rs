@@ -1,7 +1,7 @@
 //! `palisade replica restart`: restarts PostgreSQL on every host with a replica, one host at a time.
 //!
-//! The standbys restart first. If a new binary or setting prevents PostgreSQL from starting, the command stops
-//! there, and the primary keeps running. This file plans the restart, and [`steps`] carries it out.
+//! The standbys restart first. If a new binary or setting prevents PostgreSQL from starting, the command
+//! stops there, and the primary keeps running. This file plans the restart, and [`steps`] carries it out.
 
 mod steps;
 
@@ -58,12 +58,12 @@ enum RestartMethod {
 enum InPlaceReason {
     /// The operator has given `--in-place`.
     Requested,
-    /// The restart lowers these settings. PostgreSQL requires a standby's values to be at least its primary's, so
-    /// the primary has to get the lower values first.
+    /// The restart lowers these settings. PostgreSQL requires a standby's values to be at least its
+    /// primary's, so the primary has to get the lower values first.
     LowersSettings(Vec<String>),
     /// No standby can take over.
     NoSuccessor,
-    /// The cluster has sites, and no standby at the primary's site can take over.
+    /// The cluster spans two sites (locations), and no standby at the primary's site can take over.
     NoSuccessorAtSite,
 }
 
@@ -87,7 +87,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Extends the error of a failed restart with where the workload runs now.
+/// Adds the host of the current primary to the error of a failed restart.
 fn add_current_primary(servers: &DatabaseServers<'_>, error: &CommandError) -> CommandError {
     let name = servers.workload;
     let primary_host = servers.read().ok().and_then(|database| Some(database.primary()?.host.clone()));

@@ -1,8 +1,9 @@
-//! `palisade replica restart-keepers`: replaces the keepers on this host that still run an old version of Palisade.
+//! `palisade replica restart-keepers`: replaces the keepers on this host that still run an old version of
+//! Palisade.
 //!
-//! A *keeper* is the process that manages one replica. Keepers outlive a restart of the agent, so a package upgrade
-//! does not replace them. This command kills each outdated keeper when that is safe, and waits until a new keeper
-//! has been started and has reported to the agent.
+//! A *keeper* is the process that manages one replica. Keepers outlive a restart of the agent, so a package
+//! upgrade does not replace them. This command kills each outdated keeper when that is safe, and waits until
+//! a new keeper has been started and has reported to the agent.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -19,8 +20,8 @@ use palisade_os::wait;
 use crate::agent_socket;
 use crate::command::{CommandError, CommandResult, print};
 
-/// Long enough for an agent that has just restarted to regain its quorum, which takes a few seconds, and for the
-/// keepers to restart, which takes about one.
+/// How long to wait for all keepers to be replaced. An agent that has just restarted needs a few seconds to
+/// regain its quorum, and a keeper needs about one second to restart.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -85,7 +86,8 @@ fn describe_unreported_keepers(status: &Status) -> Vec<String> {
     unreported.map(|workload| format!("the keeper of {} has not reported", workload.name)).collect()
 }
 
-/// Kills the keeper with the process id `pid`. The keeper's supervisor or the agent then starts the installed version.
+/// Kills the keeper with the process id `pid`. The keeper's supervisor or the agent then starts the installed
+/// version.
 fn kill_keeper(pid: i32) -> Result<(), CommandError> {
     let send_signal = |signal| {
         kill(Pid::from_raw(pid), signal).map_err(|error| {
@@ -97,8 +99,9 @@ fn kill_keeper(pid: i32) -> Result<(), CommandError> {
     let arguments = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     match arguments.split(|byte| *byte == 0).collect::<Vec<_>>().as_slice() {
         // SAFE-13: this kind of keeper runs the administrator's `follow` program, which copies data from the
-        // primary. If `follow` outlived its keeper, it could overwrite the data after a promotion. Keepers before
-        // 0.4.0 do not record their children, so freeze the keeper and kill the children first.
+        // primary. If `follow` outlived its keeper, it could overwrite the data after a promotion. Keepers
+        // before version 0.4.0 do not record their children, so nothing could find the children later.
+        // Suspend the keeper, so that it starts no new child, and kill the existing children first.
         [_, b"keep-copy", b"keep", b"copy", ..] => {
             send_signal(Signal::SIGSTOP)?;
             let children_path = format!("/proc/{pid}/task/{pid}/children");

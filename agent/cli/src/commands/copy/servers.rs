@@ -1,8 +1,9 @@
-//! Reads the status of a workload's PostgreSQL servers, sends orders to them, and waits for the orders to take effect.
+//! Reads the status of a workload's PostgreSQL servers, sends orders to them, and waits for the orders to
+//! take effect.
 //!
-//! `palisade replica restart` and `palisade replica reload` do not connect to PostgreSQL themselves. On each host, a
-//! keeper process polls the server and publishes a numbered *reading* of its state through the agent. The commands
-//! send their orders to the agents, and watch the readings for the result.
+//! `palisade replica restart` and `palisade replica reload` do not connect to PostgreSQL themselves. On each
+//! host, a keeper process polls the server and publishes a numbered *reading* of its state through the agent.
+//! The commands send their orders to the agents, and watch the readings for the result.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -19,12 +20,14 @@ use crate::status_report::replicas::merge_peer_status;
 use crate::{agent_socket, orders};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Clients are blocked during a switchover, so the local agent is polled more often then.
+/// The poll interval during a switchover. This is short, because the clients are blocked until the switchover
+/// ends.
 const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(15);
-/// After this time, a wait prints what it is waiting for, so that the command does not seem to hang.
+/// How long to wait before printing what the command is waiting for, so that it does not seem to hang.
 const PROGRESS_MESSAGE_DELAY: Duration = Duration::from_secs(10);
-/// A step fails if its server makes no progress for this long. After a checkpoint, a start or a stop is faster.
+/// A step fails if its server makes no progress for this long. This is ample time to stop or start a server
+/// that has just written a checkpoint.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for a new reading or a reload, each of which takes about a second.
 const READING_TIMEOUT: Duration = Duration::from_secs(20);
@@ -102,7 +105,8 @@ impl DatabaseServers<'_> {
             let (Some(initial), Some(current)) = (initial.server(&replica.host), &replica.server) else {
                 return false;
             };
-            // The reading after the initial one may have begun before the edit, so it is stale too.
+            // The keeper may have begun the next reading before this function was called, so that reading is
+            // stale too. Only the second reading after the initial one is certain to be fresh.
             (initial.reading_number..initial.reading_number + 2).contains(&current.reading_number)
         };
         self.poll_until(READING_TIMEOUT, |database| {
@@ -138,7 +142,8 @@ impl DatabaseServers<'_> {
         agent_socket::give_order(Path::new(AGENT_SOCKET), kind, &body, unknown_name_error).map(drop)
     }
 
-    /// Waits until `host` runs the workload. Returns `false` if that takes longer than [`SWITCHOVER_TIMEOUT`].
+    /// Waits until `host` runs the workload. Returns `false` if that takes longer than
+    /// [`SWITCHOVER_TIMEOUT`].
     pub(super) fn await_takeover(&self, host: &str) -> bool {
         wait::until_true(SWITCHOVER_TIMEOUT, SWITCHOVER_POLL_INTERVAL, || {
             let mut effect = OrderEffect::RunsOn { workload: self.workload, host };
@@ -147,7 +152,8 @@ impl DatabaseServers<'_> {
         })
     }
 
-    /// Makes the server on `host` reload its configuration files, and returns the first reading after the reload.
+    /// Makes the server on `host` reload its configuration files, and returns the first reading after the
+    /// reload.
     pub(super) fn reload(&self, host: &str) -> Result<DatabaseServerStatus, CommandError> {
         self.run_task(OrderKind::ReloadReplica, host, "its reload", READING_TIMEOUT)
     }
@@ -188,7 +194,8 @@ impl DatabaseServers<'_> {
         })
     }
 
-    /// Polls the status until `check` reports success or failure, or until there was no progress for `timeout`.
+    /// Polls the status until `check` reports success or failure, or until there was no progress for
+    /// `timeout`.
     pub(super) fn poll_until<T>(
         &self,
         timeout: Duration,

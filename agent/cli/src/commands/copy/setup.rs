@@ -1,8 +1,9 @@
 //! `palisade replica setup`: turns a standalone PostgreSQL database into a replicated workload.
 //!
-//! The command runs on the host that has the data, and works in three stages. [`plan`] chooses the database and the
-//! hosts, and drafts the new cluster.toml. [`checks`] verifies the prerequisites on all hosts. After the operator has
-//! confirmed, [`handover`] makes the changes, and rolls them back if the database does not start.
+//! The command runs on the host that has the data, and works in three stages. [`plan`] chooses the database
+//! and the hosts, and drafts the new cluster.toml. [`checks`] verifies the prerequisites on all hosts. After
+//! the operator has confirmed, [`handover`] makes the changes, and rolls them back if the database does not
+//! start.
 
 mod checks;
 mod handover;

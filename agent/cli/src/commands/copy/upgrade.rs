@@ -1,7 +1,7 @@
 //! `palisade replica upgrade`: the individual steps of a major upgrade of PostgreSQL.
 //!
-//! The runbook `upgrade-WORKLOAD` calls these subcommands in order. [`steps`] checks the preconditions of each step
-//! and coordinates the hosts. The work on each host is done by `palisade_replication::upgrade`.
+//! The runbook `upgrade-WORKLOAD` calls these subcommands in order. [`steps`] checks the preconditions of
+//! each step and coordinates the hosts. The work on each host is done by `palisade_replication::upgrade`.
 
 mod database;
 mod steps;

@@ -1,7 +1,7 @@
 //! Removes a destroyed cluster's file from the witness, the tie-breaker that runs on a third machine.
 //!
-//! The witness has one file for each cluster that it serves. If the file stayed, the witness would reject a new
-//! cluster with the same name.
+//! The witness has one file for each cluster that it serves. If the file stayed, the witness would reject a
+//! new cluster with the same name.
 
 use palisade_config::Cluster;
 use palisade_os::secret;
@@ -13,9 +13,9 @@ use crate::witness_host;
 
 /// A shell script that removes the file `$1`, and makes the witness reload its files.
 ///
-/// SAFE-14: the file is only removed if it contains one of the keys on standard input, which proves that it belongs to
-/// this cluster. Otherwise the script prints `foreign`. A witness rejects a reload that leaves it without any cluster,
-/// so in that case the script stops and disables the witness.
+/// SAFE-14: the file is only removed if it contains one of the keys on standard input, which proves that it
+/// belongs to this cluster. Otherwise the script prints `foreign`. A witness rejects a reload that leaves it
+/// without any cluster, so in that case the script stops and disables the witness.
 const REMOVE_CLUSTER_SCRIPT: &str = r#"set -e
     if [ -e "$1" ]; then
         grep -qFf - "$1" || { echo foreign; exit; }
@@ -38,8 +38,9 @@ pub(super) struct WitnessHost {
 impl WitnessHost {
     /// Connects to the witness on `machine`, or by default on the machine of the witness's MQTT broker.
     ///
-    /// Returns `None` if the cluster has no witness. The witness need not run on the broker's machine, so a failure
-    /// there only prints instructions and returns `None` too. A failure on a given `machine` is an error.
+    /// Returns `None` if the cluster has no witness. The witness need not run on the broker's machine, so a
+    /// failed connection to that default only prints instructions and returns `None` too. A failed connection
+    /// to an explicit `machine` is an error.
     pub(super) fn connect(
         hosts: &HostConnections,
         cluster: &Cluster,
@@ -65,18 +66,20 @@ impl WitnessHost {
             ));
             return Ok(None);
         }
-        // SAFE-6: the buffer is allocated in advance, because a reallocation would leave copies of the keys in memory.
+        // SAFE-6: the buffer is allocated in advance, because a reallocation would leave copies of the keys
+        // in memory.
         let mut keys =
             Zeroizing::new(String::with_capacity(witness.keys.len() * 2 * (secret::KEY_BYTES + 1)));
-        // A key that cannot be read is skipped. An interrupted run may have deleted it, but that run had then already
-        // removed the witness's file.
+        // A key that cannot be read is skipped. An interrupted run may have deleted it, but that run had then
+        // already removed the witness's file.
         for key in witness.keys.iter().filter_map(|key| secret::load_key(&key.secret).ok()) {
             keys.push_str(&secret::format_key(*key.expose()));
         }
         Ok(Some(Self { host, cluster_file, keys }))
     }
 
-    /// Removes the cluster's file, or prints a warning if the file does not contain one of this cluster's keys.
+    /// Removes the cluster's file, or prints a warning if the file does not contain one of this cluster's
+    /// keys.
     pub(super) fn forget_cluster(&self, hosts: &HostConnections) -> Result<(), CommandError> {
         let Self { host, cluster_file, keys } = self;
         let output =

@@ -80,7 +80,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reads the drills that began at or after `since_unix_ms`, oldest first. With `only_number`, reads just that drill.
+/// Reads the drills that began at or after `since_unix_ms`, oldest first. With `only_number`, reads just that
+/// drill.
 fn read_drills(only_number: Option<u32>, since_unix_ms: u64) -> Result<Vec<Drill>, CommandError> {
     let mut numbers: Vec<u32> = notes::read_heads()?.iter().filter_map(NoteHead::drill_number).collect();
     if let Some(only_number) = only_number {

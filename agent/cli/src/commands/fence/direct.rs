@@ -1,11 +1,12 @@
 //! `palisade fence HOST --direct`: fences a host without an agent, using only the configuration.
 //!
-//! This is for emergencies in which the local agent has no quorum or is not running. The command uses the same device
-//! drivers and the same rules as an agent, so it only reports success after a device has read the host as off. It
-//! refuses to run while the local agent has a quorum.
+//! This is for emergencies in which the local agent has no quorum or is not running. The command uses the
+//! same device drivers and the same rules as an agent, so it only reports success after a device has read the
+//! host as off. It refuses to run while the local agent has a quorum.
 //!
-//! The other hosts may still be a working cluster that needs the target. The command cannot know that, so it explains
-//! the risk and asks the operator to accept it. This file does those checks, and [`fence`] operates the devices.
+//! The other hosts may still be a working cluster that needs the target. The command cannot know that, so it
+//! explains the risk and asks the operator to accept it. This file does those checks, and [`fence`] operates
+//! the devices.
 
 mod fence;
 
@@ -35,8 +36,8 @@ enum LocalAgent {
     WithoutQuorum,
 }
 
-/// The devices that take one thing (power, storage or network) away from a host, grouped by level. The levels are
-/// tried in ascending order, and a level succeeds only if all of its devices do.
+/// The devices that cut a host off from one resource (power, storage or network), grouped by level. The
+/// levels are tried in ascending order, and a level succeeds only if all of its devices do.
 type FenceChain = (FenceEffect, BTreeMap<u8, Vec<DeviceId>>);
 
 pub(super) fn run(socket: &Path, options: &Options) -> CommandResult {
@@ -120,8 +121,8 @@ pub(super) fn run(socket: &Path, options: &Options) -> CommandResult {
     })
 }
 
-/// Fails if this host's agent has a quorum, because the cluster can then do the fencing safely. Also fails if an
-/// agent is running but does not answer.
+/// Fails if this host's agent has a quorum, because the cluster can then do the fencing safely. Also fails if
+/// an agent is running but does not answer.
 fn check_agent_has_no_quorum(socket: &Path) -> Result<LocalAgent, CommandError> {
     if UnixStream::connect(socket).is_err() {
         return Ok(LocalAgent::NotRunning);
@@ -148,8 +149,8 @@ fn has_quorum(socket: &Path) -> Result<bool, CommandError> {
 
 /// Returns the chains for fencing `host`, with power first, and a description of each level that was skipped.
 ///
-/// Some devices can only be operated by an agent. A level needs all of its devices, so one such device makes the whole
-/// level unusable.
+/// Some devices can only be operated by an agent. A level needs all of its devices, so one such device makes
+/// the whole level unusable.
 fn usable_chains(cluster: &Cluster, host: HostId) -> (Vec<FenceChain>, Vec<String>) {
     let mut chains = Vec::new();
     let mut skipped_levels = Vec::new();

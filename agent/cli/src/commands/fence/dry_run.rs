@@ -1,7 +1,8 @@
-//! `palisade fence HOST --dry-run`: shows how a host would be fenced now, and what would happen to its workloads.
+//! `palisade fence HOST --dry-run`: shows how a host would be fenced now, and what would happen to its
+//! workloads.
 //!
-//! The devices come from the configuration, their health from the agent's status, and the consequences from the
-//! agent's forecast for a crash of the host. No command is sent to any device.
+//! The devices come from the configuration, their health from the agent's status, and the consequences from
+//! the agent's forecast for a crash of the host. No command is sent to any device.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -68,8 +69,8 @@ fn format_report(
     text
 }
 
-/// Formats the host's fence devices. `is_power_out_of_reach` means that only hosts at the same site may use the power
-/// devices, and that no such host is left.
+/// Formats the host's fence devices. `is_power_out_of_reach` means that only hosts at the same site may use
+/// the power devices, and that no such host is left.
 fn format_devices(status: &Status, host: &Host, devices: &[&Device], is_power_out_of_reach: bool) -> String {
     let mut rows = vec![["LEVEL", "CUTS", "DEVICE", "STARTS", "LAST CHECK"].map(str::to_owned).to_vec()];
     for device in devices {
@@ -104,19 +105,20 @@ fn describe_last_check(status: &Status, host: &Host, device: &Device) -> String 
     }
 }
 
-/// Describes when a fence would use `device`. Power devices and isolation devices (storage and network) form two
-/// separate sequences of levels.
+/// Describes when a fence would use `device`. Power devices and isolation devices (storage and network) form
+/// two separate sequences of levels.
 fn describe_trigger(devices: &[&Device], device: &Device) -> &'static str {
-    let is_power = |device: &Device| device.effect == FenceEffect::Power;
+    let is_power_device = |device: &Device| device.effect == FenceEffect::Power;
     let first_level =
-        devices.iter().filter(|other| is_power(other) == is_power(device)).map(|other| other.level).min();
+        devices.iter().filter(|other| is_power_device(other) == is_power_device(device)).map(|other| other.level).min();
     if first_level != Some(device.level) {
         return "if the previous level fails";
     }
-    // If the host has no power device, powering it off counts as having failed from the start.
-    let has_power_device = devices.iter().any(|other| is_power(other));
+    // If the host has no power device, treat the power-off as already failed, so that isolation begins at
+    // once.
+    let has_power_device = devices.iter().any(|other| is_power_device(other));
     let failed_power_level = if has_power_device { None } else { Some(0) };
-    if is_power(device) || Device::is_isolation_due(devices, failed_power_level) {
+    if is_power_device(device) || Device::is_isolation_due(devices, failed_power_level) {
         "at once"
     } else {
         "if the power devices fail"
@@ -152,7 +154,8 @@ fn format_workloads(cluster: &Cluster, workloads: Vec<WorkloadForecast>) -> Stri
         if let Some(problem) = problem {
             destination += &format!(" ({problem})");
         }
-        // Proof that the host is off always suffices. A workload may also accept proof that the host is isolated.
+        // Proof that the host is off always suffices. A workload may also accept proof that the host is
+        // isolated.
         let mut accepted_proofs = vec!["death"];
         if let Some(workload) = cluster.workload_named(&name) {
             accepted_proofs

@@ -1,11 +1,13 @@
-//! `palisade guest add`: puts running virtual machines (guests) under the cluster's protection, without a restart.
+//! `palisade guest add`: puts running virtual machines (guests) under the cluster's protection, without a
+//! restart.
 //!
-//! The command asks every host which guests it has, and whether it could start those of the other hosts. [`plan`]
-//! decides from the answers which guests can be added. After the operator has confirmed, each guest is *adopted*: its
-//! state (the libvirt definition, UEFI variables and so on) is saved where the other hosts can read it, and its
-//! autostart is switched off. Finally, cluster.toml gets a workload for each guest.
+//! The command asks every host which guests it has, and whether it could start those of the other hosts.
+//! [`plan`] decides from the answers which guests can be added. After the operator has confirmed, each guest
+//! is *adopted*: its state (the libvirt definition, UEFI variables and so on) is saved where the other hosts
+//! can read it, and its autostart is switched off. Finally, cluster.toml gets a workload for each guest.
 //!
-//! All of this assumes that the disks are on shared storage. With `--copy`, [`replication`] handles local disks.
+//! All of this assumes that the disks are on shared storage. With `--copy`, [`replication`] handles local
+//! disks.
 
 mod naming;
 mod plan;
@@ -113,7 +115,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     }
     apply_same_disk_to_protected_guests(&hosts, &config, &status, options)?;
 
-    // An absent host may have an older release, which would reject newer settings.
+    // A host that is down may have an older release, which would reject newer settings.
     let all_hosts_upgraded = hosts.absent_hosts().is_empty() && all_members_run_this_version(&status);
     let mut plan = GuestAddPlan::new(config, all_hosts_upgraded);
     let selected = plan.select_guests(&guests_by_host, options)?;
@@ -158,8 +160,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 
 /// Pushes cluster.toml again if it has a requested guest that the local agent does not know.
 ///
-/// This happens if an earlier run was interrupted during its push. The local agent is the last one to reload, so it
-/// is enough to look at its status.
+/// This happens if an earlier run was interrupted during its push. A push reloads the local agent last, so
+/// the push was complete if the local agent knows the guest.
 fn finish_interrupted_push(
     hosts: &HostConnections,
     config: &ConfigWithText,
@@ -222,8 +224,8 @@ fn all_members_run_this_version(status: &Status) -> bool {
 
 /// Tells all hosts the UUID of each guest that has an alias.
 ///
-/// A guest's `domain` setting is normally its name in libvirt. If another guest has that setting already, the new
-/// guest gets an alias instead, and the hosts can only find it by its UUID.
+/// A guest's `domain` setting is normally its name in libvirt. If another guest already uses that name as its
+/// `domain`, the new guest gets an alias instead, and the hosts can only find it by its UUID.
 fn record_aliases(hosts: &HostConnections, plan: &GuestAddPlan<'_>) -> Result<(), CommandError> {
     for (domain, (running_host, guest)) in &plan.aliased_guests {
         for host in hosts.all() {
@@ -240,7 +242,8 @@ fn record_aliases(hosts: &HostConnections, plan: &GuestAddPlan<'_>) -> Result<()
 
 /// Finds out whether each other host could run `guests`, which are running on `host`.
 ///
-/// To detect shared storage, `host` puts marker files next to the disks, and the other hosts look for those files.
+/// To detect shared storage, `host` puts marker files next to the disks, and the other hosts look for those
+/// files.
 fn survey_guests_on<'a>(
     hosts: &'a HostConnections,
     host: &'a TargetHost,
@@ -277,7 +280,8 @@ fn survey_guests_on<'a>(
     Ok(surveyed)
 }
 
-/// Asks every host but `running_host` whether it could start the `candidates`. Returns one list for each candidate.
+/// Asks every host but `running_host` whether it could start the `candidates`. Returns one list for each
+/// candidate.
 fn ask_fitness<'a>(
     hosts: &'a HostConnections,
     running_host: &TargetHost,
@@ -308,7 +312,8 @@ fn compare_processors(
     })
 }
 
-/// Adopts the guests of `plan`, tells the other hosts where each guest's state is saved, and pushes cluster.toml.
+/// Adopts the guests of `plan`, tells the other hosts where each guest's state is saved, and pushes
+/// cluster.toml.
 fn adopt_and_push(
     hosts: &HostConnections,
     plan: &GuestAddPlan<'_>,
@@ -318,7 +323,8 @@ fn adopt_and_push(
     for host in hosts.all() {
         let guests_on_host = || plan.guests.iter().filter(|surveyed| surveyed.host == host);
         let specs: Vec<_> = guests_on_host().map(|surveyed| surveyed.guest.clone()).collect();
-        // A directory only counts as shared if every host has had the chance to look for its marker file.
+        // A directory only counts as shared if every host was asked to look for its marker file, so none may
+        // have been absent.
         let verified_folders = guests_on_host()
             .filter(|surveyed| surveyed.absent_hosts.is_empty())
             .flat_map(|surveyed| surveyed.candidate.marked_folders());
@@ -342,7 +348,8 @@ fn push_config(hosts: &HostConnections, config: &ConfigWithText) -> Result<(), C
     push_without_asking(hosts, config, "palisade guest add")
 }
 
-/// Hands the new guests back to libvirt after a failure. Otherwise they would have neither a workload nor autostart.
+/// Hands the new guests back to libvirt after a failure. Otherwise they would have neither a workload nor
+/// autostart.
 fn undo_adoption(hosts: &HostConnections, plan: &GuestAddPlan<'_>) {
     let new_guests: Vec<_> = plan
         .guests
@@ -360,8 +367,8 @@ fn undo_adoption(hosts: &HostConnections, plan: &GuestAddPlan<'_>) {
     }
 }
 
-/// Waits until the agents report that each guest still runs on its host and, where expected, has a failover host.
-/// Prints the state of each guest.
+/// Waits until the agents report that each guest still runs on its host and, where expected, has a failover
+/// host. Prints the state of each guest.
 fn await_protection(guests: &[AddedGuest<'_>]) -> CommandResult {
     let is_protected = |status: &Status, guest: &AddedGuest<'_>| {
         let Some(workload) = status.workload_named(&guest.workload) else { return false };

@@ -1,7 +1,8 @@
 //! `palisade guest add-disk`: attaches a new, empty DRBD volume to a running virtual machine (guest).
 //!
-//! The guest's volume layout records the new disk as unattached until the guest has received it. If the command is
-//! interrupted, the next run continues with that disk instead of creating another one.
+//! The guest's volume layout (the stored list of its DRBD volumes) marks the new disk as unattached until the
+//! disk has been attached to the guest. If the command is interrupted, the next run continues with that disk
+//! instead of creating another one.
 
 use std::process::ExitCode;
 
@@ -39,8 +40,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         !running_guest.all_drive_names.contains(disk)
             && replicated.layout.volumes.iter().all(|volume| volume.disk != *disk)
     };
-    // Only a volume that the guest has never received is reused. A disk that the guest once had may contain data,
-    // even if it is detached now.
+    // Only a volume that was never attached to the guest is reused. A disk that the guest once had may
+    // contain data, even if it is detached now.
     let disk = match replicated.layout.unattached_disk.clone() {
         Some(disk) => disk,
         None => ('a'..='z')

@@ -1,6 +1,8 @@
-//! `palisade guest define`: defines a stopped virtual machine (guest) in this host's libvirt, from its saved state.
+//! `palisade guest define`: defines a stopped virtual machine (guest) in this host's libvirt, from its saved
+//! state.
 //!
-//! Only one host may have the current definition of a guest, so the command refuses if the guest might be running.
+//! Only one host may have the current definition of a guest, so the command refuses if the guest might be
+//! running.
 
 use std::path::Path;
 use std::process::ExitCode;

@@ -1,4 +1,5 @@
-//! `palisade guest grow`: enlarges a DRBD volume on both hosts, and shows the new size to the running guest.
+//! `palisade guest grow`: enlarges a DRBD volume on both hosts, and tells the running virtual machine (guest)
+//! about the new size of its disk.
 
 use std::process::ExitCode;
 
@@ -36,7 +37,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     let mut replicated = ReplicatedGuest::read(&hosts, config.cluster(), name)?;
     let running_guest = replicated.require_running(&hosts)?;
 
-    // The guest may know the disk by another name than the layout does, so the volume is found by its device number.
+    // The disk's name in libvirt may differ from its name in the layout (the stored list of the guest's DRBD
+    // volumes), so the volume is found by its DRBD minor number.
     let replicated_disks = || running_guest.disks.iter().filter(|guest_disk| guest_disk.drbd_minor.is_some());
     let known_disks: Vec<String> = replicated_disks().map(|guest_disk| guest_disk.name.clone()).collect();
     let minor = replicated_disks()

@@ -1,4 +1,5 @@
-//! `palisade guest ignore`: marks virtual machines (guests) as deliberately unprotected, or removes that mark.
+//! `palisade guest ignore`: marks virtual machines (guests) as deliberately unprotected, or removes that
+//! mark.
 //!
 //! The mark is stored in the guest's libvirt metadata, on every host that has a definition of the guest.
 
@@ -34,7 +35,8 @@ pub(crate) fn run(Options { names, undo }: &Options) -> CommandResult {
     let cluster = load_config(Path::new(CONFIG_PATH))?;
     let all_hosts = from_cluster(&cluster)?;
 
-    // Other hosts are only contacted if necessary, because they may have another version during a rolling update.
+    // Other hosts are only contacted if necessary, because they may run a different version of Palisade
+    // during a rolling update.
     let local_host = all_hosts.iter().filter(|host| host.ssh_destination.is_none()).cloned().collect();
     let mut hosts = HostConnections::connect_all(local_host)?;
     let mut guests_by_host = hosts.ask_all(&remote_tasks::survey_guests())?;

@@ -1,7 +1,7 @@
 //! `palisade guest list`: shows where each virtual machine (guest) runs, and how well it is protected.
 //!
-//! Some facts are only known to the host concerned, such as what it lacks for starting a guest. The command therefore
-//! combines the status of all members.
+//! Some facts are only known to the host concerned, such as a missing prerequisite for starting a guest. The
+//! command therefore combines the status of all members.
 
 use std::collections::BTreeMap;
 use std::path::Path;

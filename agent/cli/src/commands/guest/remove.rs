@@ -1,4 +1,5 @@
-//! `palisade guest remove`: ends the cluster's protection of virtual machines (guests), and hands them back to libvirt.
+//! `palisade guest remove`: ends the cluster's protection of virtual machines (guests), and hands them back
+//! to libvirt.
 //!
 //! The command removes each guest's workload from cluster.toml. What else happens depends on the guest:
 //!
@@ -141,8 +142,8 @@ fn plan_removal(config: &ConfigWithText, names: &[String]) -> Result<RemovalPlan
     Ok(plan)
 }
 
-/// Fails if libvirt could not run the guest on its own, or if something else depends on the guest's workload. `name`
-/// is the guest's name as the operator has typed it.
+/// Fails if libvirt could not run the guest on its own, or if something else depends on the guest's workload.
+/// `name` is the guest's name as the operator has typed it.
 fn check_removable(cluster: &Cluster, guest: &GuestSpec, name: &str) -> Result<(), CommandError> {
     let workload = &guest.workload;
     if guest.xml.is_some() {
@@ -174,8 +175,8 @@ fn is_on_drbd(guest: &GuestSpec) -> bool {
     guest.state_setting.as_deref().is_some_and(is_drbd_volume)
 }
 
-/// Fails if the guest is running directly from a backup. Such a live restore needs the backup's settings, which would
-/// disappear together with the workload.
+/// Fails if the guest is running directly from a backup. Such a live restore needs the backup's settings,
+/// which would disappear together with the workload.
 fn check_no_live_restore(workload: &str) -> Result<(), CommandError> {
     // If the agent does not answer, the push of cluster.toml will fail and report that.
     let Ok(status) = agent_socket::status(Path::new(AGENT_SOCKET)) else { return Ok(()) };
@@ -204,10 +205,10 @@ fn find_deleted_guests(
     Ok(guests.iter().enumerate().filter_map(check_deleted).collect())
 }
 
-/// Fails if a guest is defined only on a host that is down.
+/// Fails if a host is down and no reachable host has the definition of one of the `guests`.
 ///
-/// A stopped guest is only defined on the host that ran it last. `palisade guest define` can define it elsewhere, but
-/// only as long as the guest has a workload.
+/// A stopped guest is only defined on the host that ran it last. `palisade guest define` can define it
+/// elsewhere, but only as long as the guest has a workload.
 fn check_definitions_are_reachable(
     hosts: &HostConnections,
     guests: &[GuestSpec],
@@ -229,18 +230,19 @@ fn find_definition<'a>(definitions: &'a [DiscoveredGuest], guest: &GuestSpec) ->
     definitions.iter().find(|definition| definition.configured_domain.as_ref() == Some(&guest.domain))
 }
 
-/// Stops the workload of a deleted guest. The hosts keep trying to start such a guest, and an agent rejects the
-/// removal of a workload that it is starting.
+/// Stops the workload of a deleted guest. Otherwise the agents would keep trying to start the guest, and an
+/// agent rejects the removal of a workload that it is starting.
 fn stop_start_attempts(workload: &str) -> Result<(), CommandError> {
-    // If the cluster rejects the order, for example because the workload is unmanaged, it is not starting the guest either.
+    // The agents may reject the order, for example because the workload is unmanaged. In that case they are
+    // not trying to start the guest, so there is nothing to wait for.
     if orders::give(OrderKind::Stop, workload, AUDIT_REASON, true).is_ok() {
         WaitOptions::default().wait_for(OrderEffect::Stopped(workload))?;
     }
     Ok(())
 }
 
-/// Hands the guests back to libvirt on every host, and prints their state. Returns the `domain` setting of each guest
-/// that some host still has. `earlier_definitions` are from before the removal.
+/// Hands the guests back to libvirt on every host, and prints their state. Returns the `domain` setting of
+/// each guest that some host still has. `earlier_definitions` are from before the removal.
 fn hand_back_to_libvirt(
     hosts: &HostConnections,
     guests: &[GuestSpec],

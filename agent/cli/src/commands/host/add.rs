@@ -1,8 +1,8 @@
 //! `palisade host add`: makes a new machine a member of the cluster.
 //!
-//! The command logs in to the machine, and finds its addresses and its BMC (the management controller that fences
-//! it). It adds the host to cluster.toml, pushes that file and the keys to all hosts, and starts the new agent. If an
-//! earlier run was interrupted after the push, the command continues from there.
+//! The command logs in to the machine, and finds its addresses and its BMC (the management controller that
+//! fences it). It adds the host to cluster.toml, pushes that file and the keys to all hosts, and starts the
+//! new agent. If an earlier run was interrupted after the push, the command continues from there.
 
 use std::net::{IpAddr, SocketAddr};
 use std::process::ExitCode;
@@ -22,8 +22,8 @@ use crate::host_facts::{HostFacts, gather, require_agent_units};
 use crate::hosts::{ConnectionPurpose, HostConnections, TargetHost, combine_errors, from_cluster, root_keys};
 use crate::{host_names, membership, orders, remote_tasks, this_host};
 
-/// The witness (the cluster's tie-breaker) reserves memory for 4 hosts, for 8 hosts, or for more. It has to be set up
-/// again when a cluster grows beyond one of these sizes.
+/// The cluster sizes for which the witness (the cluster's tie-breaker) reserves memory. The witness has to be
+/// set up again when a cluster grows beyond one of these sizes.
 const WITNESS_CAPACITIES: [usize; 2] = [4, 8];
 
 /// Add a host to the cluster: write it into cluster.toml, copy the file and the keys to every host, and start the new host's agent.
@@ -164,8 +164,8 @@ fn check_arguments(
         return Ok(());
     }
 
-    // Check that the configuration has room for another host, using a placeholder UUID and address. The address must
-    // have the same family as the other hosts' links.
+    // Check that the configuration has room for another host, using a placeholder UUID and address. The
+    // address must have the same family as the other hosts' links.
     let has_ipv6 =
         cluster.hosts.iter().filter_map(|host| host.link_addresses.first()).any(SocketAddr::is_ipv6);
     let address: IpAddr =
@@ -180,8 +180,8 @@ fn check_arguments(
     config_with_host(config, &draft, &[]).map(drop)
 }
 
-/// Whether the configuration already has this machine under this name. Fails if the name or the machine belongs to
-/// another host.
+/// Whether the configuration already has this machine under this name. Fails if the name or the machine
+/// belongs to another host.
 fn is_already_configured(cluster: &Cluster, name: &str, machine: &str) -> Result<bool, CommandError> {
     let host_by_machine = MachineId::parse(machine).and_then(|machine| cluster.host_of_machine(machine));
     match (cluster.host_named(name), host_by_machine) {
@@ -223,7 +223,8 @@ impl NewHost<'_> {
             links: self.find_links(cluster, &mut effects)?,
             bmc: None,
         };
-        // This step also validates the draft, so that a mistake is found before the BMC's password is asked for.
+        // This step also validates the draft, so that a mistake is found before the operator has to type the
+        // BMC's password.
         let workloads = self.choose_workloads(old_config, &draft, &mut effects)?;
 
         // The new host may have been given as an address, so its name cannot be taken from its connection.
@@ -253,8 +254,9 @@ impl NewHost<'_> {
         Ok(AddHostPlan { change, generated_files, effects })
     }
 
-    /// Returns the workloads that will be allowed on the new host, and describes the choice in `effects`. These are
-    /// the workloads that are allowed on all existing hosts, and whose prerequisites the new host meets.
+    /// Returns the workloads that will be allowed on the new host, and describes the choice in `effects`.
+    /// These are the workloads that are allowed on all existing hosts, and whose prerequisites the new host
+    /// meets.
     fn choose_workloads<'c>(
         &self,
         old_config: &'c ConfigWithText,
@@ -284,10 +286,11 @@ impl NewHost<'_> {
         Ok(workloads)
     }
 
-    /// Returns the new host's heartbeat links, and notes in `effects` if it has fewer than this host.
+    /// Returns the new host's heartbeat links, and adds a note to `effects` if the new host has fewer links
+    /// than this host.
     ///
-    /// Hosts pair their links by position. The new host's first link must therefore be the address from which it
-    /// reaches this host's first link, and so on.
+    /// Hosts pair their links by position. The new host's first link must therefore be the address from which
+    /// it reaches this host's first link, and so on.
     fn find_links(
         &self,
         cluster: &Cluster,
@@ -348,7 +351,8 @@ fn config_with_host(
 mod tests {
     use super::*;
 
-    /// An interrupted command can be repeated, but a new host must not take the place of another one by mistake.
+    /// An interrupted command can be repeated, but a new host must not take the place of another one by
+    /// mistake.
     #[test]
     fn a_name_or_machine_of_another_host_is_rejected() {
         let text = "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\n\

@@ -1,4 +1,5 @@
-//! `palisade host drain`: orders the cluster to move all workloads off a host, and waits until they have moved.
+//! `palisade host drain`: orders the cluster to move all workloads off a host, and waits until they have
+//! moved.
 
 use clap::Args;
 use palisade_config::OrderKind;

@@ -1,7 +1,7 @@
 //! `palisade host remove`: removes a host from the cluster.
 //!
-//! [`remove`] does the work. This file handles a name that is not in cluster.toml, which may be a typing error or may
-//! belong to a host that an earlier run has removed.
+//! [`remove`] does the work. This file handles a name that is not in cluster.toml, which may be a typing
+//! error or may belong to a host that an earlier run has removed.
 
 use std::process::ExitCode;
 

@@ -1,8 +1,9 @@
 //! `palisade host replace`: brings a host back into the cluster after its hardware was replaced.
 //!
-//! cluster.toml identifies each host by the UUID of its mainboard, and each BMC (the management controller that
-//! fences the host) by an identity of its own. The command updates those values, pushes the file and the keys, revokes
-//! the old machine's ssh key, and starts the agent. It then rebuilds the guests' replicas that the host has lost.
+//! cluster.toml identifies each host by the UUID of its mainboard, and each BMC (the management controller
+//! that fences the host) by an identity of its own. The command updates those values, pushes the file and the
+//! keys, revokes the old machine's ssh key, and starts the agent. If the host has lost its replicas of
+//! virtual machines' disks, the command then rebuilds them.
 
 use std::process::ExitCode;
 
@@ -251,8 +252,8 @@ impl Replacement<'_> {
             .collect())
     }
 
-    /// Logs in to the machine's BMC, and returns its new settings. The result is empty if the host has no BMC, or if
-    /// the configured login still works and the operator has not given another one.
+    /// Logs in to the machine's BMC, and returns its new settings. The result is empty if the host has no
+    /// BMC, or if the configured login still works and the operator has not given another one.
     fn plan_bmc_update(
         &self,
         config: &ConfigWithText,
@@ -296,7 +297,8 @@ impl Replacement<'_> {
             None => Vec::new(),
         };
 
-        // The password is generated for the default path, but the device's settings may name another file.
+        // The password is generated for the default path, but the device's settings may specify a different
+        // file.
         if let Some((_, SecretRef::File(configured_path))) = device.kind.secrets().into_iter().next() {
             for (path, ..) in &mut generated_files {
                 if path.as_os_str() == password_file(name).as_str() {
@@ -308,8 +310,8 @@ impl Replacement<'_> {
     }
 }
 
-/// Returns the settings that make `device` use the new BMC of `host_name`. Fails if changing values is not enough,
-/// because the BMC uses another protocol or another kind of identity.
+/// Returns the settings that make `device` use the new BMC of `host_name`. Fails if changing values is not
+/// enough, because the BMC uses another protocol or another kind of identity.
 fn device_settings(
     device: &Device,
     access: &BmcAccess,

@@ -1,7 +1,8 @@
 //! `palisade host update`: starts a rolling update of the hosts' packages.
 //!
-//! The update itself is a *plan*, a runbook that the cluster executes, so it continues when this host reboots. The
-//! command first checks for each host whether the cluster can do without it, and then starts the plan and follows it.
+//! The update itself is a *plan*, a runbook that the cluster executes, so it continues when this host
+//! reboots. The command first checks for each host whether the cluster can keep running without that host,
+//! and then starts the plan and follows it.
 
 use std::path::Path;
 use std::process::ExitCode;

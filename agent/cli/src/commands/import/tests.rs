@@ -113,7 +113,7 @@ fn crmsh_cluster_is_imported_as_far_as_possible() {
 }
 
 #[test]
-fn a_drbd_pair_is_one_workload() {
+fn drbd_clone_and_its_dependents_become_one_workload() {
     let pair = include_str!("golden/drbd.xml");
     let part_kinds = |xml: &str| -> Vec<String> {
         let cluster = Cluster::parse(&import(xml).0, "x").unwrap();
@@ -291,7 +291,7 @@ fn workload_with_an_omitted_dependency_is_commented_out() {
     }
 }
 
-/// The generated file must be valid even if Pacemaker accepts something that Palisade does not.
+/// The generated file must be valid even if the CIB has a resource that Palisade would reject.
 #[test]
 fn invalid_workload_is_commented_out() {
     let mail =
@@ -307,7 +307,7 @@ fn invalid_workload_is_commented_out() {
 }
 
 #[test]
-fn the_fencing_topology_ties_devices_to_hosts() {
+fn fencing_topology_assigns_devices_to_hosts() {
     let device = |id: &str| {
         format!(
             "<primitive id=\"{id}\" class=\"stonith\" type=\"fence_ipmilan\"><instance_attributes id=\"i{id}\">\

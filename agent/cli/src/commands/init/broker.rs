@@ -62,7 +62,7 @@ enum ConnectError {
     Other(String),
 }
 
-/// The ways in which the hosts may be able to reach the broker.
+/// The URLs at which the hosts may be able to reach the broker.
 #[derive(Debug)]
 struct BrokerEndpoints {
     /// The candidates, best first.
@@ -162,7 +162,8 @@ fn find_endpoints(machine: &WitnessMachine<'_>) -> Result<BrokerEndpoints, Strin
     let try_dns_name = ca_path.is_some() && machine.name.parse::<IpAddr>().is_err();
     let mut url_hosts = Vec::new();
     match machine.address {
-        // The certificate can be verified only against a DNS name or an IPv4 address.
+        // The TLS client can verify a certificate only against a DNS name or an IPv4 address, so skip the
+        // IPv6 address.
         IpAddr::V6(_) if try_dns_name => {}
         IpAddr::V6(address) => url_hosts.push(format!("[{address}]")),
         IpAddr::V4(address) => url_hosts.push(address.to_string()),

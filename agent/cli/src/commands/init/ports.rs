@@ -32,10 +32,10 @@ pub(super) fn check_links(
         links.iter().flat_map(|link| [(*link, Protocol::Tcp), (*link, Protocol::Udp)]).collect();
     warn_and_offer_to_open(hosts, host, yes, || {
         std::thread::scope(|scope| {
-            let stand_in = scope.spawn(|| hosts.ask(host, &remote_tasks::stand_in_for_agent(links)));
+            let listener = scope.spawn(|| hosts.ask(host, &remote_tasks::stand_in_for_agent(links)));
             let blocked = find_blocked_ports(hosts, host, &ports);
             hosts.ask(host, &remote_tasks::end_stand_in(links))?;
-            if let Ok(Err(error)) = stand_in.join() {
+            if let Ok(Err(error)) = listener.join() {
                 print(&format!("warning: {}. The agent needs this port\n", error.message));
             }
             blocked

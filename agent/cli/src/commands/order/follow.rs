@@ -56,22 +56,22 @@ pub(super) async fn await_order_completion(
     })
 }
 
-/// Follows the published statuses until the order has ended or timed out. Returns `None` if no status ever
-/// mentioned the order.
+/// Watches the published statuses until the order has succeeded, failed or timed out. Returns `None` if no
+/// status ever mentioned the order.
 async fn await_effect(
     mut effect: OrderEffect<'_>,
     mut statuses: watch::Receiver<Option<Status>>,
     sent_at: Instant,
 ) -> Option<CommandResult> {
     let accepted_at = tokio::time::Instant::now();
-    let mut pending = None;
+    let mut pending_reason = None;
     loop {
-        let timeout = if pending.is_some() { EFFECT_TIMEOUT } else { FIRST_REPORT_TIMEOUT };
+        let timeout = if pending_reason.is_some() { EFFECT_TIMEOUT } else { FIRST_REPORT_TIMEOUT };
         let has_new_status =
             matches!(tokio::time::timeout_at(accepted_at + timeout, statuses.changed()).await, Ok(Ok(())));
         if !has_new_status {
             let minutes = EFFECT_TIMEOUT.as_secs() / 60;
-            return pending.map(|state| {
+            return pending_reason.map(|state| {
                 Err(CommandError::failed(format!(
                     "the command was accepted, but after {minutes} min {state}"
                 )))
@@ -88,7 +88,7 @@ async fn await_effect(
                 return Some(Ok(ExitCode::SUCCESS));
             }
             EffectProgress::Failed(error) => return Some(Err(CommandError::failed(error))),
-            EffectProgress::Pending(state) | EffectProgress::Stuck(state) => pending = Some(state),
+            EffectProgress::Pending(state) | EffectProgress::Stuck(state) => pending_reason = Some(state),
         }
     }
 }
@@ -102,7 +102,7 @@ struct StatusSubscriber {
 impl SessionHandler for StatusSubscriber {
     type Outgoing = ();
 
-    /// Accept the largest message that an agent publishes.
+    /// The size limit for received messages, which is that of the largest message an agent can publish.
     const MAX_RECEIVED_BYTES: usize = palisade_broker::MAX_SENT_BYTES;
 
     fn topic(&self) -> Option<&str> {

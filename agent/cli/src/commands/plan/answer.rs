@@ -1,7 +1,8 @@
 //! `palisade plan answer`: tells a paused plan (a runbook) how to continue.
 //!
-//! A plan pauses at a question for the operator, and after a step that failed or was interrupted. The answer
-//! is sent together with the id of the pause, so that it cannot apply to a later one.
+//! A plan pauses at a question for the operator, and after a step that failed or was interrupted. Each pause
+//! has an id, called the question id. The answer is sent together with that id, so that it cannot be applied
+//! to a later pause.
 
 use clap::{Args, ValueEnum};
 use palisade_client::plans::{PlanRun, PlanRunState, QuestionId};
@@ -58,8 +59,9 @@ pub(crate) fn run(Options { name, answer, question, choice, reason, following }:
     let question = question.or_else(|| run.as_ref()?.question());
     let answer = answer.unwrap_or(if is_asking_question { Answer::Yes } else { Answer::Again });
 
-    // `yes` and `skip` send the same order. If the plan is not waiting at the expected question, that order
-    // could skip a failed step, so `yes` is rejected.
+    // The answers `yes` and `skip` send the same order to the agent. If the plan is paused at a failed step,
+    // `yes` would therefore skip that step. To prevent this, `yes` is only accepted while the plan is waiting
+    // at the expected question.
     if answer == Answer::Yes
         && let Some(run) = run
         && (!is_asking_question || question != run.question())

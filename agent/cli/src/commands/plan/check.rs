@@ -1,7 +1,7 @@
 //! `palisade plan check`: checks whether plans (runbooks) could run, without running them.
 //!
-//! The command looks for programs that a member lacks, for restores that would fail on this host, and for ssh
-//! logins that do not work.
+//! The command looks for programs that are missing on a host of the cluster, for restores that would fail on
+//! this host, and for ssh logins that do not work.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -60,8 +60,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         }
     }
 
-    // Trigger the periodic check job, so that this host's alarm about plans is updated soon. If the request
-    // fails, the job still runs on its schedule.
+    // A periodic job runs similar checks, and raises an alarm if they fail. Trigger that job now, so that the
+    // alarm reflects the current state. If the request fails, the job still runs on its schedule.
     if !cluster.plans.is_empty() {
         drop(JobFiles(CHECK_PLANS_JOB).request_run());
     }

@@ -1,7 +1,7 @@
 //! `palisade plan run`: asks the cluster to execute a plan (a runbook), and follows its progress.
 //!
-//! With `--join`, the command is also the shutdown hook for a UPS monitor, which may call it on several hosts
-//! at once.
+//! With `--join`, the command also serves as the shutdown hook of a UPS monitor such as `upsmon`, and may
+//! then be called on several hosts at once.
 
 use std::path::Path;
 use std::process::ExitCode;

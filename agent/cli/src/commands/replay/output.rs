@@ -70,7 +70,7 @@ pub(super) fn format_json(result: &SegmentResult) -> String {
         "begun": format_wall_time(&result.head, Time(result.head.engine_time_ms)),
         "inputs": result.input_count,
         "ending": result.ending.to_string(),
-        "as_recorded": result.is_as_recorded(),
+        "as_recorded": result.matches_recording(),
         "earlier_release": result.head.is_from_earlier_release(),
     });
     let mut insert = |key: &str, field_value: Value| {
@@ -120,7 +120,8 @@ pub(super) fn format_json(result: &SegmentResult) -> String {
     format!("{value}\n")
 }
 
-/// The last line of a successful replay. `earlier_versions` has the releases whose recordings differ from the present rules.
+/// Formats the last line of a successful replay. `earlier_versions` lists the releases that recorded
+/// decisions which this version would not make.
 pub(super) fn summary(inputs: u64, decisions: usize, earlier_versions: &BTreeSet<String>) -> String {
     if earlier_versions.is_empty() {
         return format!("replayed {inputs} inputs. All {decisions} decisions are the same as recorded\n");
@@ -148,8 +149,8 @@ fn to_journal_line(head: &SegmentHead, decision: &TimedDecision) -> JournalLine 
     }
 }
 
-/// Formats the two timelines like a diff: `-` marks a decision that was only recorded, and `+` one that only
-/// the overrides produce.
+/// Formats the two timelines like a diff: `-` marks a decision that was only recorded, and `+` marks a
+/// decision that is only made with the timing overrides of `--set`.
 fn format_what_if(
     head: &SegmentHead,
     lines: &[replay::ComparedDecision],

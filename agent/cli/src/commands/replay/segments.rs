@@ -92,8 +92,8 @@ fn inputs_for_journal_file(path: &Path) -> io::Result<Option<ReplayInputs>> {
             .or_insert(WritePeriod { first: boot_ms, last: boot_ms });
         period.last = period.last.max(boot_ms);
         if let Ok(mut event) = serde_json::from_value(line.event) {
-            // The agent adds this field after the engine has made the record, so a replay cannot reproduce
-            // it.
+            // The agent adds this field after its decision engine has made the record, so a replay cannot
+            // reproduce it.
             if let Event::Workload(record) = &mut event {
                 record.last_healthy_ago_ms = None;
             }
@@ -103,7 +103,7 @@ fn inputs_for_journal_file(path: &Path) -> io::Result<Option<ReplayInputs>> {
     })?;
 
     let dir = path.parent().unwrap_or(Path::new("."));
-    let mut covering: Vec<(PathBuf, &WritePeriod)> = Vec::new();
+    let mut covering_segments: Vec<(PathBuf, &WritePeriod)> = Vec::new();
     for (_, path) in segments_of_journal_dir(dir) {
         let Ok(segment) = SegmentReader::open(&path) else { continue };
         let head = segment.head();
@@ -111,13 +111,13 @@ fn inputs_for_journal_file(path: &Path) -> io::Result<Option<ReplayInputs>> {
         if head.engine_time_ms <= period.last.saturating_add(max_clock_difference_ms(period.last)) {
             // If this segment starts before the incarnation's first record in the file, the earlier segments
             // of that incarnation are not needed.
-            let begins_before =
+            let starts_before_first_record =
                 head.engine_time_ms <= period.first.saturating_sub(max_clock_difference_ms(period.first));
-            covering.retain(|(_, other)| !(begins_before && std::ptr::eq(*other, period)));
-            covering.push((path, period));
+            covering_segments.retain(|(_, other)| !(starts_before_first_record && std::ptr::eq(*other, period)));
+            covering_segments.push((path, period));
         }
     }
-    inputs.segments = covering.into_iter().map(|(path, _)| path).collect();
+    inputs.segments = covering_segments.into_iter().map(|(path, _)| path).collect();
     Ok(if inputs.segments.is_empty() { None } else { Some(inputs) })
 }
 
@@ -129,7 +129,7 @@ struct WritePeriod {
 }
 
 /// Returns how far the journal's clock and the recording's clock may have drifted apart. NTP slews only one
-/// of the two, by at most 0.05 %, and this allows for twice as much.
+/// of the two clocks, by at most 0.05 %. The result is twice that, as a margin.
 fn max_clock_difference_ms(since_boot_ms: u64) -> u64 {
     since_boot_ms / 1_000
 }

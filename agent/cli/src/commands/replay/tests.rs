@@ -13,7 +13,8 @@ fn options(from: PathBuf, set: &[&str]) -> Options {
     Options { from, set: set.iter().map(|text| (*text).to_owned()).collect(), json: false }
 }
 
-/// Writes a journal and a recording in which host c falls silent and has to be fenced.
+/// Writes a journal and a recording in which host `c` stops sending heartbeats and has to be fenced. If
+/// `omitted_record` is given, that record is left out of the journal.
 fn recorded_journal(omitted_record: Option<usize>) -> TempDir {
     let dir = TempDir::new();
     let host = run_host(&dir);
@@ -42,7 +43,7 @@ fn success() -> String {
 }
 
 #[test]
-fn segment_directory_and_journal_file_can_be_replayed() {
+fn each_kind_of_input_path_can_be_replayed() {
     let dir = recorded_journal(None);
     let file = dir.path().join("journal-000000000001.jsonl");
     for from in [first_segment(&dir), dir.path().join(DIR), dir.path().to_owned(), file] {
@@ -50,7 +51,8 @@ fn segment_directory_and_journal_file_can_be_replayed() {
     }
 }
 
-/// By the wall clock, the recording begins after the journal has ended.
+/// The recording must be matched to the journal even if its wall-clock timestamps are later than all those of
+/// the journal.
 #[test]
 fn recording_is_found_after_the_clock_was_set_back() {
     let dir = TempDir::new();
@@ -64,7 +66,7 @@ fn recording_is_found_after_the_clock_was_set_back() {
 }
 
 #[test]
-fn divergence_fails_and_is_located() {
+fn first_difference_from_the_recording_is_reported() {
     let dir = recorded_journal(None);
     let path = first_segment(&dir);
     fs::write(&path, with_wrong_digest(&fs::read(&path).unwrap())).unwrap();
@@ -128,9 +130,9 @@ fn timing_override_shows_the_differing_decisions() {
     let text = output::format_text(&replay_segment(&path, &set, &[]).unwrap(), &set);
     assert!(text.lines().any(|line| line.starts_with("- ") && line.contains("must be fenced")), "{text}");
     assert!(text.contains("with suspect = 3 s, ") && text.contains("recorded answers of hosts"), "{text}");
-    let refused = |set: &str| run(&options(path.clone(), &[set])).unwrap_err();
-    let unknown = refused("suspekt=3s");
-    let contradictory = refused("suspect=100ms");
+    let error_for_override = |set: &str| run(&options(path.clone(), &[set])).unwrap_err();
+    let unknown = error_for_override("suspekt=3s");
+    let contradictory = error_for_override("suspect=100ms");
     assert_eq!((unknown.exit_status, contradictory.exit_status), (2, 2));
     assert!(contradictory.message.contains("must be at least"), "{}", contradictory.message);
 }

@@ -19,12 +19,13 @@ use crate::pacemaker::import::ActiveResource;
 use crate::pacemaker::{self, IMPORTED_WORKLOADS_PATH, RESUME_COMMAND};
 use crate::{fence_path_checks, remote_tasks, terminal};
 
-/// Pacemaker has its own timeout for each resource. This one only ends the wait for a Pacemaker that hangs.
+/// How long to wait for Pacemaker to stop its resources. Pacemaker has its own timeout for each resource, so
+/// this limit only matters if Pacemaker hangs.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1800);
-/// This is short, because the interval adds to the downtime of the workloads.
+/// The poll interval is short, because it adds to the downtime of the workloads.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The names of the hosts on which Pacemaker runs.
+/// Returns the names of the hosts on which Pacemaker runs.
 pub(super) fn pacemaker_hosts(hosts: &HostConnections) -> Result<Vec<&str>, CommandError> {
     let runs_pacemaker = hosts.ask_all(&remote_tasks::runs_pacemaker())?;
     Ok(hosts
@@ -75,8 +76,8 @@ fn stop_resources_and_push(
     workload_tables: &str,
     yes: bool,
 ) -> Result<(), CommandError> {
-    // Validate with the imported tables first, so that the line number in an error matches the file that the
-    // operator may have edited.
+    // The operator may have edited the file with the imported tables. Validate a text that has those tables
+    // at the top, so that the line number in an error matches that file.
     Cluster::parse(&format!("{workload_tables}\n{}", config.text()), IMPORTED_WORKLOADS_PATH)
         .map_err(|error| CommandError::usage(error.to_string()))?;
     let text = format!("{}\n{workload_tables}", config.text());

@@ -38,7 +38,8 @@ const CLEAR_TO_END_OF_LINE: &str = "\x1b[K";
 const CLEAR_TO_END_OF_SCREEN: &str = "\x1b[J";
 /// Frames have at least this many rows, even on a smaller terminal.
 const MIN_ROWS: usize = 6;
-/// The verdict always gets room for its title and for one line about the worst problem.
+/// The minimum height of the verdict (the summary at the top of the view): its title, and one line about the
+/// worst problem.
 const MIN_VERDICT_LINES: usize = 2;
 
 /// The agent's status, or the reason why the agent did not answer.
@@ -323,8 +324,8 @@ fn render_tables(status: &Status, available_rows: usize) -> Vec<String> {
     let mut free_rows = available_rows;
     let mut lines = Vec::new();
     for (index, table) in tables.iter().enumerate() {
-        // A table gets an equal share of the free rows, or more if the later tables do not need theirs. Each
-        // table is followed by an empty line.
+        // A table gets an equal share of the free rows, or more if the later tables need less than their
+        // shares. Each table is followed by an empty line.
         let equal_share = free_rows / (tables.len() - index);
         let needed_by_later_tables: usize = tables.iter().skip(index + 1).map(|table| table.len() + 1).sum();
         let allowed_rows =
@@ -471,10 +472,10 @@ mod tests {
     #[test]
     fn agent_outage_is_shown_until_the_agent_answers() {
         let mut watch = sample_watch(2, 0);
-        let began = Instant::now();
+        let started_at = Instant::now();
         let at = |seconds| {
-            let since = Duration::from_secs(seconds);
-            (began + since, from_unix_ms(duration_ms(since)))
+            let elapsed = Duration::from_secs(seconds);
+            (started_at + elapsed, from_unix_ms(duration_ms(elapsed)))
         };
         let update = |watch: &mut Watch, answer, (now, wall_time)| watch.update(answer, now, wall_time);
         let frame = |watch: &Watch, (now, wall_time)| watch.frame((80, 24), now, wall_time).join("\n");

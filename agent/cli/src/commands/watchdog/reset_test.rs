@@ -23,8 +23,8 @@ use crate::{agent_socket, orders, remote_tasks};
 const REASON: &str = "test of the watchdog";
 /// How long a reboot may take. A server may spend many minutes testing its memory.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(1200);
-/// How long to wait until the cluster can spare the host. The replicas on the previously tested host may have
-/// to catch up first.
+/// How long to wait until the cluster can keep running without the host. The replicas on the previously
+/// tested host may have to catch up first.
 const SAFE_TO_RESET_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -83,7 +83,8 @@ impl WatchdogResetTest<'_> {
             },
         )?;
 
-        // The host has not rebooted, so an error from the request is a real one.
+        // If the host has not rebooted, the reset cannot have caused an error from the request, so report
+        // that error.
         if facts_after.boot_id == self.facts_before.boot_id {
             reset_request_result?;
         }
@@ -107,7 +108,7 @@ impl WatchdogResetTest<'_> {
         }
     }
 
-    /// Waits until the agent's forecast has no objection to losing the host.
+    /// Waits until the local agent reports that the host can be rebooted without endangering the cluster.
     fn await_safe_to_reset(&self) -> Result<(), CommandError> {
         let name = &self.host.name;
         let mut has_announced_wait = false;

@@ -2,8 +2,8 @@
 //! configuration.
 //!
 //! The cluster can fail over without a fence device if it knows that a lost host's watchdog has reset that
-//! host. Each watchdog therefore has to prove itself by a real reset first. The only state of the command is
-//! the test result that each host stores, so any host can continue an interrupted setup.
+//! host. Each watchdog is therefore tested with a real reset first. The command keeps no state apart from the
+//! test result that each host stores, so any host can continue an interrupted setup.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -128,16 +128,16 @@ fn config_with_watchdog(
             join_with_and(&devices_by_host)
         )));
     };
-    Ok(with_long_grace(append_lines(current_config.text(), &watchdog_table(device, never_paused))))
+    Ok(preserve_grace_period(append_lines(current_config.text(), &watchdog_table(device, never_paused))))
 }
 
 /// Adds `independent_links = false` if the new watchdog would otherwise shorten `grace`.
 ///
 /// `grace` is the time for which workloads survive without a quorum. With a watchdog and two links per host,
 /// it defaults to a few seconds. That is only appropriate if no single switch carries both links, which the
-/// operator has not confirmed in such a file.
-fn with_long_grace(text: String) -> String {
-    // A text that is not valid is reported when the hosts read it.
+/// operator has not confirmed if the file lacks the setting `independent_links`.
+fn preserve_grace_period(text: String) -> String {
+    // An invalid configuration is returned unchanged. The hosts report the error when they parse it.
     if !Cluster::parse(&text, CONFIG_PATH).is_ok_and(|cluster| cluster.assumes_independent_links) {
         return text;
     }
@@ -160,8 +160,8 @@ fn append_lines(text: &str, lines: &str) -> String {
     format!("{text}{}", lines.replace('\n', if text.contains("\r\n") { "\r\n" } else { "\n" }))
 }
 
-/// Tests each other host that has not passed yet. Returns this host if it still needs a test, because it
-/// cannot observe its own reset.
+/// Tests each other host that has not passed yet. This host cannot observe its own reset, so if it still
+/// needs a test, it is returned for another host to test.
 fn test_remote_hosts<'a>(
     hosts: &'a HostConnections,
     configuration: &str,
@@ -301,7 +301,7 @@ mod tests {
                      links = [\"10.0.0.{id}:7411\", \"10.0.1.{id}:7411\"]\n"
                 );
             }
-            let text = with_long_grace(text + &watchdog_table(Path::new("/dev/watchdog0"), false));
+            let text = preserve_grace_period(text + &watchdog_table(Path::new("/dev/watchdog0"), false));
             let cluster = Cluster::parse(&text, "x").unwrap_or_else(|error| panic!("{error}"));
             assert_eq!(cluster.timing.quorum_loss_grace.0, grace_ms, "{text}");
         }

@@ -27,7 +27,7 @@ pub(super) fn apply_options(current_text: Option<&str>, options: &Options) -> St
             lines.len() - 1
         });
         let user = options.broker_user.as_deref();
-        // These are in reverse order, because each new key is inserted above the previous one.
+        // The keys are listed in reverse order, because each new key is inserted above the previous one.
         for (key, value) in [
             ("password", user.map(|_| format!("{{ file = {} }}", quote_toml(BROKER_PASSWORD_PATH)))),
             ("username", user.map(quote_toml)),

@@ -49,8 +49,8 @@ pub(super) fn create(
     let expires_at_unix_s = now.as_secs().saturating_add(parse_duration_ms(validity)?.div_ceil(1000));
 
     let mut store = folder.read_tokens()?;
-    // Names are compared without case. Otherwise `anna` and `Anna` would count as two people for actions that
-    // need two operators.
+    // Names are compared case-insensitively. Otherwise `anna` and `Anna` would count as two people for
+    // actions that need two operators.
     store.tokens.retain(|token| !token.name.eq_ignore_ascii_case(name));
     if store.tokens.len() >= TOKENS_MAX {
         return Err(CommandError::failed(format!(

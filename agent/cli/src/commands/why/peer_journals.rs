@@ -20,8 +20,8 @@ use crate::agent_socket;
 use crate::command::CommandError;
 use crate::incidents::{IncidentSubject, JournalRecords, find};
 
-/// The time budget for fetching the newest records. It is needed because an agent of release 0.3.0 parses its
-/// whole journal for each request.
+/// The time budget for fetching the newest records. This limit is needed because an agent of release 0.3.0
+/// parses its whole journal for each request.
 const NEWEST_RECORDS_TIMEOUT: Duration = Duration::from_secs(1);
 /// A host is not queried if its last heartbeat is older than this.
 const MAX_HEARTBEAT_AGE_MS: u64 = 5_000;
@@ -38,8 +38,9 @@ fn has_no_incident(report: &ReportResult) -> bool {
     report.as_ref().map_or(true, |report| report.cause == IncidentCause::Nothing)
 }
 
-/// Whether `merged` says less than `local`. If a host's agent ended without leaving a record, the finding
-/// that no peer fenced that host does not explain why the agent ended.
+/// Whether the `merged` report is less useful than the `local` one. This is the case if the local report says
+/// that an agent ended without leaving a record, and the merged report says only that the agent's host was
+/// not fenced.
 fn is_less_informative(local: &ReportResult, merged: &ReportResult) -> bool {
     let has_cause = |report: &ReportResult, cause| report.as_ref().is_ok_and(|report| report.cause == cause);
     has_cause(local, IncidentCause::EndedWithoutRecord) && has_cause(merged, IncidentCause::NotFenced)
@@ -48,8 +49,8 @@ fn is_less_informative(local: &ReportResult, merged: &ReportResult) -> bool {
 /// Merges the journals of other hosts into the local `records`, one host at a time, until the incident is
 /// explained.
 ///
-/// Returns the report together with the records that it is based on. If no journal explains the incident, the
-/// local report is returned, or else the first merged report that finds any incident.
+/// Returns the report together with the records that it is based on. If no journal fully explains the
+/// incident, the result is the first report that found an incident at all, starting with the local one.
 pub(super) fn extend_from_peers(
     socket: &Path,
     records: JournalRecords,
@@ -112,7 +113,8 @@ pub(super) fn add_hardware_fault(
     }
 }
 
-/// Returns the other hosts that can be queried. The coordinator comes first, because it makes most decisions.
+/// Returns the other hosts that can be queried. The coordinator (the cluster's leader) comes first, because
+/// it makes most decisions.
 fn reachable_peers(socket: &Path) -> Vec<String> {
     // Peers can only be reached through the local agent.
     let Ok(status) = agent_socket::status(socket) else { return Vec::new() };
@@ -139,7 +141,7 @@ pub(super) fn read(
 /// A host's journal, read through the agent's API.
 struct AgentJournal<'a> {
     socket: &'a Path,
-    /// `None`: the host of the agent at `socket`.
+    /// The host whose journal is read. `None` means the host of the agent at `socket`.
     host: Option<&'a str>,
     name: &'a str,
     names: &'a ClusterNames,
@@ -167,8 +169,8 @@ impl JournalSource for AgentJournal<'_> {
             let reached_start = entries.is_empty() || omitted_count == 0;
             entries.append(&mut page.entries);
             page = JournalExcerpt { entries, omitted_count };
-            let is_out_of_time = before.is_none() && started_at.elapsed() > NEWEST_RECORDS_TIMEOUT;
-            if reached_start || page.entries.len() >= count || is_out_of_time {
+            let has_timed_out = before.is_none() && started_at.elapsed() > NEWEST_RECORDS_TIMEOUT;
+            if reached_start || page.entries.len() >= count || has_timed_out {
                 return Ok(page);
             }
         }

@@ -28,7 +28,7 @@ fn date(report: &IncidentReport) -> Option<&str> {
     report.started_at.as_deref().and_then(|time| time.get(..10))
 }
 
-/// An incident as one line of the overview.
+/// Formats an incident as one line of the list of all incidents.
 pub(super) fn overview_line(report: &IncidentReport) -> String {
     format!("{}  {}", date(report).unwrap_or("-"), report.headline)
 }

@@ -72,7 +72,7 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// The containers and the Compose project, in the order of their start.
+    /// Returns the containers and the Compose project, in the order in which they start.
     fn container_sources(&self) -> Vec<ContainerSource> {
         let containers = self.container.iter().cloned().map(ContainerSource::Container);
         containers.chain(self.compose.clone().map(ContainerSource::ComposeFile)).collect()
@@ -184,7 +184,7 @@ fn check_hosts_can_run(
     fail_on_obstacles(obstacles)
 }
 
-/// Fails with these reasons why hosts cannot run the workload, if there are any.
+/// Fails if there are any `obstacles`, which are reasons why a host cannot run the workload.
 fn fail_on_obstacles(mut obstacles: Vec<String>) -> Result<(), CommandError> {
     if obstacles.is_empty() {
         return Ok(());
@@ -204,7 +204,7 @@ fn release_service_and_push(
     name: &str,
 ) -> Result<(), CommandError> {
     let text = plan.new_config.text();
-    let may_be_stopped = Cell::new(false);
+    let service_may_be_stopped = Cell::new(false);
     let push_result = push_with_files(
         hosts,
         plan.new_config.cluster(),
@@ -212,7 +212,7 @@ fn release_service_and_push(
         &[],
         Some("palisade workload add"),
         &|_| {
-            may_be_stopped.set(!hosts_to_release.is_empty());
+            service_may_be_stopped.set(!hosts_to_release.is_empty());
             require_all_ok(
                 hosts.ask_each(hosts_to_release.iter().copied(), &remote_tasks::release_workload(text, name)),
             )
@@ -221,7 +221,7 @@ fn release_service_and_push(
     );
     push_result.map_err(|error| {
         error.with_hint_if(
-            may_be_stopped.get(),
+            service_may_be_stopped.get(),
             "The service may be stopped and disabled until this command succeeds",
         )
     })

@@ -23,12 +23,12 @@ use crate::terminal::require_confirmation;
 use crate::{agent_socket, backups, local_data, orders, remote_tasks};
 
 const REASON: &str = "palisade workload trial";
-/// After a move, the next host may need a moment until it can take the workload.
+/// How long to wait until the next host is ready to take the workload over after a move.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Replaces [`READY_TIMEOUT`] for replicated data, because the next replica has to catch up with the new
 /// primary first.
 const REPLICA_READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The interval also limits the precision of the stop times that are printed.
+/// The poll interval, which also limits the precision of the measured time that a workload takes to stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Test the failover of a workload: run it on each of its hosts in turn, and bring it back.
@@ -109,16 +109,16 @@ fn find_local_data(
     hosts.ask(host, &remote_tasks::local_data(config.text(), &workload.name))
 }
 
-/// The hosts of a workload, the preferred one first.
+/// Returns the names of the workload's hosts, with the preferred one first.
 fn host_names(cluster: &Cluster, workload: &Workload) -> Vec<String> {
     workload.hosts.iter().filter_map(|id| cluster.host(*id)).map(|host| host.name.clone()).collect()
 }
 
-/// Why a service with data in these places is not moved for a test.
-pub(super) fn stale_data_message(places: &[String]) -> String {
+/// Explains that a trial is refused because the service has host-local data in `locations`.
+pub(super) fn stale_data_message(locations: &[String]) -> String {
     format!(
         "its data in {} would stay behind, so clients would get stale data from another host",
-        join_with_and(places)
+        join_with_and(locations)
     )
 }
 
@@ -136,8 +136,8 @@ pub(super) fn host_unavailable_reason(status: &Status, host: &str) -> Option<&'s
     }
 }
 
-/// Moves a running workload to each of `hosts`, and finally to `final_host`. An error names the host on which
-/// the workload failed, and the cause.
+/// Moves a running workload to each of `hosts`, and finally to `final_host`. An error message includes the
+/// host on which the workload failed, and the cause.
 pub(super) fn move_through_hosts(name: &str, hosts: &[String], final_host: &str) -> Result<(), CommandError> {
     let first_host = current_host(&agent_socket::status(Path::new(AGENT_SOCKET))?, name)?;
     let others = hosts.iter().map(String::as_str).filter(|host| *host != first_host && *host != final_host);
@@ -153,7 +153,7 @@ pub(super) fn move_through_hosts(name: &str, hosts: &[String], final_host: &str)
     Ok(())
 }
 
-/// Moves the workload unless it runs there already, and waits until it answers.
+/// Moves the workload unless it runs there already, and waits until it passes its health check.
 fn move_to_host(name: &str, host: &str) -> Result<(), CommandError> {
     let socket = Path::new(AGENT_SOCKET);
     let status = agent_socket::status(socket)?;

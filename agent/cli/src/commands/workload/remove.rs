@@ -52,15 +52,15 @@ pub(super) fn run(options: &Options) -> CommandResult {
     let hosts = HostConnections::connect_available(from_cluster(current_config.cluster())?)?;
     let is_cluster_running = gather(&hosts, [])?.iter().any(|host| host.is_agent_running);
     let runs_on = if is_cluster_running { current_host(name)? } else { None };
-    let new_owner =
-        hosts.all().iter().find(|host| Some(&host.name) == runs_on.as_ref() && can_run_alone(workload));
+    let standalone_host =
+        hosts.all().iter().find(|host| Some(&host.name) == runs_on.as_ref() && can_run_without_cluster(workload));
 
     print(&format!("cluster.toml changes on every host:\n{config_diff}"));
-    print(&describe_consequences(workload, new_owner.map(|host| host.name.as_str())));
+    print(&describe_consequences(workload, standalone_host.map(|host| host.name.as_str())));
     require_confirmation(options.yes)?;
 
     let last_host = runs_on.clone().or_else(|| last_running_host(name));
-    if let Some(host) = new_owner {
+    if let Some(host) = standalone_host {
         hosts.ask(host, &remote_tasks::prepare_containers(current_config.text(), name)).map_err(|error| {
             error.with_hint_if(
                 true,
@@ -87,7 +87,7 @@ pub(super) fn run(options: &Options) -> CommandResult {
     })?;
     outdated_hosts::report_absent_hosts(&hosts);
 
-    let Some(host) = new_owner else {
+    let Some(host) = standalone_host else {
         let host = last_host.as_deref().unwrap_or("the host that has run it last");
         print(&format!(
             "workload {name} is removed. To start it without the cluster, run only on {host}:\n{}",
@@ -120,8 +120,8 @@ pub(super) fn run(options: &Options) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Stops a workload, and waits until no host can still be running it. An agent rejects a configuration that
-/// removes a workload which it runs.
+/// Stops a workload, and waits until no host can still be running it. This has to happen before the removal,
+/// because an agent rejects a configuration that omits a workload which it is running.
 pub(super) fn stop(name: &str, reason: &str) -> Result<(), CommandError> {
     let order = OrderBody::new(name, reason);
     agent_socket::give_order(Path::new(AGENT_SOCKET), OrderKind::Stop, &order, |name, known| {
@@ -186,7 +186,7 @@ fn last_running_host(name: &str) -> Option<String> {
 /// Whether the service can safely start without the cluster. This requires that the workload has only
 /// services and virtual IPs, and depends on no other workload. Any other part or dependency might mount the
 /// service's data, and the service would then start on an empty directory.
-fn can_run_alone(workload: &Workload) -> bool {
+fn can_run_without_cluster(workload: &Workload) -> bool {
     let is_service = |part: &PartKind| matches!(part, PartKind::Systemd(_)) || part.containers().is_some();
     let parts = || workload.parts.iter().map(|part| &part.kind);
     workload.start_after.is_empty()
@@ -194,9 +194,9 @@ fn can_run_alone(workload: &Workload) -> bool {
         && parts().all(|part| is_service(part) || matches!(part, PartKind::Address(_)))
 }
 
-fn describe_consequences(workload: &Workload, new_owner: Option<&str>) -> String {
+fn describe_consequences(workload: &Workload, standalone_host: Option<&str>) -> String {
     let name = &workload.name;
-    let mut text = match new_owner {
+    let mut text = match standalone_host {
         Some(host) => {
             format!("{name} will restart on {host} without the cluster, and no longer fails over.\n")
         }

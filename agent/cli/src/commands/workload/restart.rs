@@ -1,8 +1,8 @@
 //! `palisade workload restart`: stops a workload and starts it again.
 //!
-//! The agent has no restart order, so this command sends a stop and then a start. A stop is persistent, so
-//! the start must not be lost. It is therefore sent even if the stop times out or the operator interrupts the
-//! command.
+//! The agent has no restart order, so this command sends a stop and then a start. A stopped workload stays
+//! stopped until it is started explicitly. The start is therefore sent even if the stop times out or the
+//! operator interrupts the command.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use crate::order_effect::{OrderEffect, WaitOptions, warn_of_kills};
 use crate::orders::{self, WorkloadOrderOptions};
 use crate::{agent_socket, terminal};
 
-/// This is short, because the interval adds to the downtime of the workload.
+/// The poll interval is short, because it adds to the downtime of the workload.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Stop a running workload, start it again, and wait until it passes its health check.
@@ -60,8 +60,8 @@ pub(super) fn run(
 
     let body = OrderBody::new(name, reason);
     let mut warnings = orders::protection_losses(socket, OrderKind::Stop, &body);
-    // The cluster may start the workload on its preferred host instead. A replicated workload is exempt,
-    // because it stays with its primary.
+    // If the workload is not on its preferred (home) host, the cluster may start it there after the stop.
+    // This does not apply to a replicated workload, which stays on the host of its primary.
     let away_from_home = home_host::away_workloads(&cluster, &status)
         .into_iter()
         .find(|away| away.workload.name == *name && workload.replication.is_none());
@@ -91,7 +91,8 @@ pub(super) fn run(
 
     let stop_sent_at = Instant::now();
     give_order(OrderKind::Stop)?;
-    // Nothing is printed before the start, because the terminal may be gone or blocked.
+    // Nothing is printed until the start has been sent, because a write to a closed or blocked terminal could
+    // prevent the start.
     let mut has_stopped = false;
     wait::until_true(EFFECT_TIMEOUT, POLL_INTERVAL, || {
         has_stopped = agent_socket::status(socket)

@@ -1,7 +1,7 @@
 //! Shared test helpers: a real terminal, and a fake agent.
 //!
-//! [`Terminal`] runs a private tmux server. Its waits poll the screen instead of sleeping for a fixed time.
-//! [`FakeAgent`] serves a canned status on the agent's Unix socket.
+//! [`Terminal`] runs a private tmux server. Its `wait_*` methods poll the screen instead of sleeping for a
+//! fixed time. [`FakeAgent`] serves a canned status on the agent's Unix socket.
 
 #![allow(dead_code, reason = "no test needs all of it")]
 
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-/// The longest wait for an expected change, on a busy machine too.
+/// How long to wait for an expected change. This is generous, because the machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A tmux session, which is killed when this value is dropped.
@@ -45,7 +45,7 @@ impl Terminal {
         terminal
     }
 
-    /// Runs a command of tmux, and returns its output.
+    /// Runs a tmux command, and returns its output.
     pub(crate) fn tmux(&self, arguments: &[&str]) -> String {
         let mut tmux = Command::new("tmux");
         let output = tmux.arg("-S").arg(&self.socket).args(arguments).output().unwrap();
@@ -53,7 +53,7 @@ impl Terminal {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// The present text of the screen.
+    /// Returns the current text of the screen.
     pub(crate) fn screen(&self) -> String {
         self.tmux(&["capture-pane", "-p"])
     }

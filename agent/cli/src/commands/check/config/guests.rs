@@ -1,8 +1,8 @@
 //! Checks whether virtual machines (guests) can be migrated live from this host.
 //!
-//! A live migration needs access to libvirt on the target host, a TCP connection for the guest's memory, and a
-//! compatible processor. libvirt's lock manager should be on too, so that a broken migration cannot leave the
-//! guest running on both hosts.
+//! A live migration needs access to libvirt on the target host, a TCP connection for the guest's memory, and
+//! a compatible processor. libvirt's lock manager should be on too, so that a broken migration cannot leave
+//! the guest running on both hosts.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;

@@ -1,5 +1,5 @@
-//! Reports how a configuration applies to the machine on which it is checked: which of the configured hosts this
-//! machine is, which devices can fence it, and which network interfaces its heartbeat links use.
+//! Reports how a configuration applies to the machine on which it is checked: which of the configured hosts
+//! this machine is, which devices can fence it, and which network interfaces its heartbeat links use.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,6 +1,8 @@
-//! Describes everything that the configuration schedules: backups, notifications, failbacks, drills and reminders.
+//! Describes everything that the configuration schedules: backups, notifications, failbacks, drills and
+//! reminders.
 //!
-//! The descriptions are in plain words, so that the operator can see whether the file says what was meant.
+//! The descriptions are in plain words, so that the operator can confirm that each schedule is the intended
+//! one.
 
 use palisade_client::join_with_and;
 use palisade_config::{
@@ -72,7 +74,7 @@ fn describe_failback(workload: &Workload) -> Option<String> {
     let name = &workload.name;
     Some(format!(
         "workload `{name}`: fails back after {}, from {}",
-        format_with_count(failback.delay),
+        format_duration_in_words(failback.delay),
         failback.time_window
     ))
 }
@@ -96,7 +98,7 @@ fn describe_drills(drills: &DrillSettings) -> Option<String> {
         })
         .collect();
     let announcement = match schedule.announce_before {
-        Some(lead_time) => format!("announced {} before", format_with_count(lead_time)),
+        Some(lead_time) => format!("announced {} before", format_duration_in_words(lead_time)),
         None => "not announced".to_owned(),
     };
     Some(format!(
@@ -110,7 +112,7 @@ fn describe_reminders(reminders: &SecretAgeReminders) -> Option<String> {
     let mut clauses = Vec::new();
     for (secrets, max_age) in [("keys", reminders.max_key_age), ("passwords", reminders.max_password_age)] {
         if let Some(max_age) = max_age {
-            clauses.push(format!("{secrets} that are older than {}", format_with_count(max_age)));
+            clauses.push(format!("{secrets} that are older than {}", format_duration_in_words(max_age)));
         }
     }
     if clauses.is_empty() {
@@ -119,8 +121,9 @@ fn describe_reminders(reminders: &SecretAgeReminders) -> Option<String> {
     Some(format!("reminders: of {}", join_with_and(&clauses)))
 }
 
-/// Formats a duration as `90 minutes` or `1 day`. For the latter, [`format_interval`] returns only `day`.
-fn format_with_count(duration: Duration) -> String {
+/// Formats a duration with an explicit number, such as `90 minutes` or `1 day`. [`format_interval`] omits the
+/// number if it is 1.
+fn format_duration_in_words(duration: Duration) -> String {
     let text = format_interval(duration);
     if text.contains(' ') { text } else { format!("1 {text}") }
 }

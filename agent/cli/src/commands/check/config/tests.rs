@@ -112,7 +112,7 @@ fn each_unusable_secret_is_reported() {
 
 #[test]
 #[ignore = "needs root"]
-fn secrets_that_only_root_can_read_cause_advice_to_use_sudo() {
+fn unprivileged_user_is_advised_to_use_sudo() {
     let dir = TempDir::new();
     let key = dir.path().join("key");
     write_key(&key);
@@ -142,8 +142,8 @@ fn a_missing_key_or_configuration_exits_with_status_2() {
     assert!(error.exit_status == 2 && error.message.contains("none.toml"), "{}", error.message);
 }
 
-/// Writes a configuration in which host `a` is this machine, with one workload and the given `tables`. `DIR` in
-/// `tables` is replaced by the path of `dir`.
+/// Writes a configuration in which host `a` is this machine, with one workload and the given `tables`. `DIR`
+/// in `tables` is replaced by the path of `dir`.
 fn write_config_with_jobs(dir: &TempDir, tables: &str) -> std::path::PathBuf {
     let key = dir.path().join("key");
     write_key(&key);
@@ -231,7 +231,8 @@ fn the_secret_files_and_programs_of_jobs_are_validated() {
     }
 }
 
-/// A host checks a push while its previous environment file is still installed. The check must read the pushed file.
+/// When `palisade push` sends new files to a host, the host validates them while the old ones are still
+/// installed. The validation must read the new environment file of a backup, and not the old one.
 #[test]
 #[ignore = "needs root"]
 fn a_push_validates_the_new_environment_file() {

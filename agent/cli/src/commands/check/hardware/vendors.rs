@@ -1,4 +1,5 @@
-//! Identifies the vendor of a BMC (a server's management controller), and gives advice for that vendor's models.
+//! Identifies the vendor of a BMC (a server's management controller), and gives advice for that vendor's
+//! models.
 //!
 //! The advice comes from the vendors' manuals. Palisade has not been tested with any of these BMCs.
 
@@ -62,9 +63,11 @@ pub(super) fn describe_model(bmc: &BmcDescription) -> String {
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the advice for the BMC's vendor, followed by instructions for testing that the BMC can fence `host`.
+/// Returns the advice for the BMC's vendor, followed by instructions for testing that the BMC can fence
+/// `host`.
 ///
-/// The instructions use a manual fence. An automated drill needs a spare vote, which a small cluster does not have.
+/// The instructions use a manual fence. An automated drill needs a spare vote, which a small cluster does not
+/// have.
 pub(super) fn vendor_notes(bmc: &BmcDescription, host: &str) -> impl Iterator<Item = String> {
     let test_instructions = format!(
         "Palisade has not been tested with a real BMC of this model. To prove that it switches, empty {host} with `palisade host drain {host}`, and run `palisade fence {host}` on another host"

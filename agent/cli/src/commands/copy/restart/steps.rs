@@ -1,10 +1,11 @@
 //! Carries out a rolling restart of a replicated PostgreSQL database.
 //!
-//! Each step sends an order to the agents, and then polls the servers' status until the order has taken effect. The
-//! next step only begins after that.
+//! Each step sends an order to the agents, and then polls the servers' status until the order has taken
+//! effect. The next step only begins after that.
 //!
-//! Replication is synchronous, so commits on the primary wait for a standby that is in sync. To *release* a standby
-//! is to tell the primary to stop waiting for it. With the setting `synchronous_strict`, that is not allowed.
+//! Replication is synchronous, so commits on the primary wait for a standby that is in sync. To *release* a
+//! standby is to tell the primary to stop waiting for it. With the setting `synchronous_strict`, that is not
+//! allowed.
 
 use std::time::{Duration, Instant};
 
@@ -16,8 +17,8 @@ use super::super::servers::{DatabaseServers, DatabaseWorkloadStatus, STEP_TIMEOU
 use super::{RestartMethod, RestartPlan, restart_obstacle};
 use crate::command::{CommandError, print};
 
-/// A server that reports an exit error for this long has failed to start. For a shorter time, the error may still be
-/// left over from the server's previous run.
+/// How long a server must keep reporting an exit error before its start counts as failed. At first, the error
+/// may be left over from the server's previous run.
 const START_FAILURE_DELAY: Duration = Duration::from_secs(10);
 /// How long to wait for the release of a standby, which normally takes a few heartbeats.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,8 +46,8 @@ pub(super) fn restart_all(servers: &DatabaseServers<'_>, plan: &RestartPlan) -> 
         RestartMethod::Switchover { successor } => {
             servers.send_order(OrderKind::Move, successor)?;
             if !database.is_synchronous_strict() && servers.await_takeover(successor) {
-                // Without the release, commits on the new primary wait until the old one is back as a standby.
-                // That only delays the clients, so a failed release is ignored.
+                // Without the release, commits on the new primary wait until the old one is back as a
+                // standby. Such a wait only delays the clients, so a failed release is ignored.
                 drop(servers.send_order(OrderKind::ReleaseReplica, primary));
             }
             await_primary(servers, successor, &old_primary)?;
@@ -58,8 +59,9 @@ pub(super) fn restart_all(servers: &DatabaseServers<'_>, plan: &RestartPlan) -> 
             servers.read_fresh()?;
             for host in standbys {
                 await_standby(servers, &Baseline::without_restart(&database, host))?;
-                // Some settings, such as `max_connections`, must not be lower on a standby than on its primary.
-                // A standby can only lower them now, which takes a second restart.
+                // Some settings, such as `max_connections`, must not be lower on a standby than on its
+                // primary. A standby can therefore lower them only after the primary has restarted, so it
+                // needs a second restart.
                 let has_settings_to_lower = servers
                     .read_fresh()?
                     .server(host)
@@ -72,7 +74,8 @@ pub(super) fn restart_all(servers: &DatabaseServers<'_>, plan: &RestartPlan) -> 
         }
     }
 
-    // The primary's new settings may have made a standby pause or restart, so wait for the standbys once more.
+    // The primary's new settings may have made a standby pause or restart, so wait for the standbys once
+    // more.
     servers.read_fresh()?;
     for host in standbys {
         let is_promoted = matches!(method, RestartMethod::Switchover { successor } if successor == host);
@@ -110,10 +113,11 @@ pub(super) fn restart_standby_only(
 /// The state of a server before a step, against which the step's effect is checked.
 struct Baseline<'a> {
     host: &'a str,
-    /// When the server process that has to be replaced was started. If `None`, any running process is accepted.
+    /// The start time of the server process that the step has to replace. If `None`, any running process is
+    /// accepted.
     started_at_ms: Option<u64>,
-    /// Whether the replica has to be in sync again afterwards. A replica at another site is never in sync with
-    /// `replication = "async"`.
+    /// Whether the replica was in sync before the step, and so has to be in sync again afterwards. With
+    /// `replication = "async"`, a replica at another site is never in sync.
     was_in_sync: bool,
 }
 
@@ -152,7 +156,8 @@ fn check_no_restart_pending(database: &DatabaseWorkloadStatus) -> Result<(), Com
 }
 
 fn restart_standby(servers: &DatabaseServers<'_>, host: &str, primary: &str) -> Result<(), CommandError> {
-    // A checkpoint shortens the downtime. A failure is ignored, because the restart may be what repairs the standby.
+    // A checkpoint shortens the downtime. A failure is ignored, because the restart may be what repairs the
+    // standby.
     drop(servers.checkpoint(host));
     let database = servers.read()?;
     check_is_primary(&database, primary)?;
@@ -202,27 +207,28 @@ fn await_standby(servers: &DatabaseServers<'_>, baseline: &Baseline<'_>) -> Resu
         }
 
         // As long as the number of unapplied bytes falls, the wait does not time out.
-        let catching_up = |state: &str| {
+        let pending_because = |state: &str| {
             PollResult::PendingBytes(
                 format!("the replica on {host} {state}"),
                 replica.unapplied_bytes().unwrap_or(u64::MAX),
             )
         };
         if replica.behind_bytes.is_none() {
-            return catching_up("does not follow the primary");
+            return pending_because("does not follow the primary");
         }
         let summary = format!("{host} runs PostgreSQL {} as a standby", server.version);
         match replica.takeover_readiness() {
             TakeoverReadiness::Ready => PollResult::Done(format!("{summary}, and can take over\n")),
             TakeoverReadiness::OutOfSync if !baseline.was_in_sync => PollResult::Done(format!("{summary}\n")),
-            TakeoverReadiness::OutOfSync | TakeoverReadiness::Unknown => catching_up("is not in sync"),
-            TakeoverReadiness::Slow(_) => catching_up("has not applied all that it has received"),
-            TakeoverReadiness::WouldFail(reason) => catching_up(&format!("cannot take over: {reason}")),
+            TakeoverReadiness::OutOfSync | TakeoverReadiness::Unknown => pending_because("is not in sync"),
+            TakeoverReadiness::Slow(_) => pending_because("has not applied all that it has received"),
+            TakeoverReadiness::WouldFail(reason) => pending_because(&format!("cannot take over: {reason}")),
         }
     })
 }
 
-/// Waits until another server process than that of `old_primary` accepts writes. Fails if it is not on `host`.
+/// Waits until a new server process has replaced `old_primary` and accepts writes. Fails if the new primary
+/// is not on `host`.
 fn await_primary(
     servers: &DatabaseServers<'_>,
     host: &str,

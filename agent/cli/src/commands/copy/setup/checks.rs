@@ -1,7 +1,8 @@
-//! Checks that all hosts meet the prerequisites for replicating a PostgreSQL database. Nothing is changed here.
+//! Checks that all hosts meet the prerequisites for replicating a PostgreSQL database. Nothing is changed
+//! here.
 //!
-//! Each failed check yields an *objection*, a sentence that tells the operator what to fix. Objections are collected
-//! in stages, because the later checks can only run once the earlier ones have passed.
+//! Each failed check yields an *objection*, a sentence that tells the operator what to fix. Objections are
+//! collected in stages, because the later checks can only run once the earlier ones have passed.
 
 use std::net::SocketAddr;
 
@@ -14,8 +15,8 @@ use crate::command::CommandError;
 use crate::hosts::{TargetHost, combine_errors};
 use crate::remote_tasks;
 
-/// The oldest safe minor version of each major version. Right after a start, older versions can acknowledge a commit
-/// that no standby has received yet.
+/// The oldest safe minor version of each major version. Right after starting, older versions can acknowledge
+/// a commit that no standby has received yet.
 const OLDEST_SAFE_VERSIONS: [(u32, u32); 5] = [(13, 21), (14, 18), (15, 13), (16, 9), (17, 5)];
 
 /// The state of PostgreSQL on a host, with the host's name for messages.
@@ -25,7 +26,8 @@ struct HostDatabase<'a> {
     facts: &'a DatabaseFacts,
 }
 
-/// Runs all checks. Returns the description of the local database, with the warnings of all hosts added to it.
+/// Runs all checks. Returns the description of the local database, with the warnings of all hosts added to
+/// it.
 pub(super) fn check_prerequisites(
     hosts: &ReplicaHosts<'_>,
     plan: &SetupPlan,
@@ -192,8 +194,8 @@ fn peer_objections(database: &Database, local: HostDatabase<'_>, peer: HostDatab
     }
 
     if let (Some(peer_dir), Some(local_dir)) = (&peer.facts.data_folder, &local.facts.data_folder) {
-        // Debian's package creates an empty database in the default directory. The setup abandons that database,
-        // so its location does not matter.
+        // Debian's package creates an empty database in the default directory. The replica does not use that
+        // database, so its location does not matter.
         let is_package_default = !peer.facts.has_user_data && *peer_dir == database.default_data_dir();
         if !is_package_default && peer_dir != local_dir {
             objections.push(format!(
@@ -246,7 +248,8 @@ mod tests {
         }
     }
 
-    /// SAFE-13: an earlier replica may have writes that the local database lacks, so the setup must not overlook it.
+    /// SAFE-13: an earlier replica may have writes that the local database lacks, so the setup must not
+    /// overlook it.
     #[test]
     fn safe_13_an_earlier_replica_is_recognised() {
         let origin = DatabaseFacts { is_running: true, ..sample_facts() };

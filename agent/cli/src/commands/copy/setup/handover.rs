@@ -1,7 +1,8 @@
 //! Hands a PostgreSQL database over to the cluster's agents.
 //!
-//! The handover copies PostgreSQL's configuration to the other hosts, stops the database, pushes the new cluster.toml,
-//! and waits until the agents have started the database. If any of these steps fails, all hosts are rolled back.
+//! The handover copies PostgreSQL's configuration to the other hosts, stops the database, pushes the new
+//! cluster.toml, and waits until the agents have started the database. If any of these steps fails, all hosts
+//! are rolled back.
 
 use std::path::Path;
 
@@ -47,7 +48,8 @@ pub(super) fn hand_over_to_agents(
         .and_then(|()| configure_peers(hosts, plan, peer_requirements));
     let result = prepared.and_then(|()| {
         setup::set_autostart(&plan.database, false)?;
-        // The callback runs after all hosts have checked the new configuration, and before any of them uses it.
+        // The callback runs after all hosts have checked the new configuration, and before any of them uses
+        // it.
         push_config(hosts, &plan.new_config, &|reports| {
             for loss in &reports.protection_losses {
                 print(&format!("warning: {loss}\n"));
@@ -59,7 +61,8 @@ pub(super) fn hand_over_to_agents(
         if plan.agents_running { await_workload_start(plan, plan.is_already_managed) } else { Ok(()) }
     });
     let Err(error) = result else { return Ok(()) };
-    // If cluster.toml already had the `postgres` part, the agents keep using PostgreSQL's new files, so these stay.
+    // If cluster.toml already had a `postgres` part, a rollback would not take the database away from the
+    // agents. The agents need PostgreSQL's new configuration files, so nothing is rolled back.
     if plan.was_replicated {
         return Err(error);
     }
@@ -77,9 +80,11 @@ pub(super) fn hand_over_to_agents(
     Err(CommandError::failed(format!("{}\npalisade: {outcome}", error.message)))
 }
 
-/// Sets aside the replicas of an earlier setup, which the operator has given up with `--discard-replicas`.
+/// Sets aside the replicas of an earlier setup, which the operator has chosen to discard with
+/// `--discard-replicas`.
 ///
-/// SAFE-13: otherwise the agents would start the database from such a replica instead of from this host's data.
+/// SAFE-13: otherwise the agents would start the database from such a replica instead of from this host's
+/// data.
 fn discard_earlier_replicas(
     hosts: &ReplicaHosts<'_>,
     plan: &SetupPlan,
@@ -156,7 +161,8 @@ fn stop_workload(plan: &SetupPlan) -> Result<(), CommandError> {
     WaitOptions::default().wait_for(OrderEffect::Stopped(&plan.workload)).map(drop)
 }
 
-/// Waits until the workload runs. A workload that this command has stopped first needs an order to start.
+/// Waits until the workload runs. If this command has stopped the workload (`was_stopped`), first orders the
+/// agents to start it.
 fn await_workload_start(plan: &SetupPlan, was_stopped: bool) -> Result<(), CommandError> {
     if was_stopped {
         orders::give(OrderKind::Start, &plan.workload, AUDIT_REASON, true)?;
@@ -176,8 +182,8 @@ fn roll_back(
         check_no_peer_in_sync(plan, hosts.local)?;
         push_config(hosts, &plan.old_config, &|_| Ok(()))?;
     }
-    // The local database is restored first. An error on another host is only reported at the end, so that it cannot
-    // prevent the restart of the database.
+    // The local database is restored first. An error on another host is only reported at the end, so that it
+    // cannot prevent the restart of the database.
     let local_result =
         restore_host(hosts, plan, hosts.local, databases.local.is_running && !plan.is_already_managed);
     let peer_results: Vec<_> = databases
@@ -192,7 +198,8 @@ fn roll_back(
     peer_results.into_iter().collect()
 }
 
-/// Restores PostgreSQL's saved configuration on `host`, and starts the database there if `should_start` is set.
+/// Restores PostgreSQL's saved configuration on `host`, and starts the database there if `should_start` is
+/// set.
 fn restore_host(
     hosts: &ReplicaHosts<'_>,
     plan: &SetupPlan,
@@ -209,8 +216,8 @@ fn restore_host(
 
 /// Fails if another host already has a replica that is in sync.
 ///
-/// SAFE-13: such a replica may have been the primary for a moment, and may have writes that this host lacks. A
-/// rollback would lose those writes.
+/// SAFE-13: such a replica may have been the primary for a moment, and may have writes that this host lacks.
+/// A rollback would lose those writes.
 fn check_no_peer_in_sync(plan: &SetupPlan, local_host: &TargetHost) -> Result<(), CommandError> {
     let status = agent_socket::status(Path::new(AGENT_SOCKET))?;
     let synced_peer = status

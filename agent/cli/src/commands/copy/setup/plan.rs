@@ -1,7 +1,7 @@
 //! Plans `palisade replica setup`: chooses the database and the hosts, and drafts the new cluster.toml.
 //!
-//! The workload may be new, may start PostgreSQL through a systemd unit, or may already have a `postgres` part whose
-//! replicas were never created. Nothing is changed here.
+//! The workload may be new, may start PostgreSQL through a systemd unit, or may already have a `postgres`
+//! part whose replicas were never created. Nothing is changed here.
 
 use std::net::IpAddr;
 
@@ -33,7 +33,7 @@ pub(super) struct SetupPlan {
     pub(super) should_run: bool,
     /// Whether the old configuration already has the `postgres` part.
     pub(super) was_replicated: bool,
-    /// Whether the operator has agreed to give up replicas from an earlier setup.
+    /// Whether the operator has agreed to discard the replicas from an earlier setup.
     pub(super) discards_earlier_replicas: bool,
 }
 
@@ -108,8 +108,8 @@ pub(super) fn plan_setup(
     })
 }
 
-/// Chooses the database to replicate. Fails if the workload's unit also starts another database, because nothing
-/// would start that database once the unit is replaced.
+/// Chooses the database to replicate. Fails if the workload's unit also starts another database, because
+/// nothing would start that database once the unit is replaced.
 fn choose_database(options: &Options, part: Option<&DatabasePart>) -> Result<Database, CommandError> {
     let database = match (part, &options.cluster) {
         (Some(DatabasePart::Replicated(database)), _) => database.clone(),
@@ -136,7 +136,8 @@ fn choose_database(options: &Options, part: Option<&DatabasePart>) -> Result<Dat
 /// Fails if the status of the workload shows that another host may have newer data.
 fn check_local_data_is_current(workload: &WorkloadStatus, local_host: &str) -> Result<(), CommandError> {
     let name = &workload.name;
-    // SAFE-13: if replicas exist already, the local one may lack writes. Making it the origin would lose them.
+    // SAFE-13: if replicas exist already, the local one may lack writes. Making it the origin would lose
+    // them.
     let is_established = |replica: &ReplicaStatus| replica.is_in_sync || replica.state.is_usable();
     if workload
         .replication
@@ -184,7 +185,8 @@ impl WorkloadEdit {
     ) -> Result<ConfigChange, CommandError> {
         let postgres = &self.postgres_part;
         let part_key = if matches!(part, DatabasePart::Unit { .. }) { "systemd" } else { "postgres" };
-        // The editor gives up on a workload whose parts are not written in one place.
+        // The editor can only change parts that are written as a single `key = value`, and returns false
+        // otherwise.
         let mut is_editable = true;
         let change = edit_or_advise_manual_push(config, |editor| {
             if let Some(address) = &self.address_part {
@@ -211,8 +213,8 @@ impl WorkloadEdit {
     }
 }
 
-/// Parses the argument of `--address`, and returns the TOML of its part. Returns `None` if the workload already has
-/// this address.
+/// Parses the argument of `--address`, and returns the TOML of its part. Returns `None` if the workload
+/// already has this address.
 fn new_address_part(text: &str, workload: Option<&Workload>) -> Result<Option<String>, CommandError> {
     let parse = |(ip, prefix): (&str, &str)| Some((ip.parse::<IpAddr>().ok()?, prefix.parse::<u8>().ok()?));
     let (ip, prefix) = text.split_once('/').and_then(parse).ok_or_else(|| {

@@ -1,7 +1,8 @@
 //! Gives the steps of a major PostgreSQL upgrade access to the workload's configuration, status and hosts.
 //!
-//! In this module, a *cluster* of type [`PgCluster`] is a PostgreSQL instance with its data directory, such as
-//! `15/main`. During an upgrade, each host has an old and a new cluster, and cluster.toml names the one in use.
+//! In this module, a *cluster* of type [`PgCluster`] is a PostgreSQL instance with its data directory, such
+//! as `15/main`. During an upgrade, each host has an old and a new cluster, and cluster.toml selects the one
+//! in use.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -22,21 +23,23 @@ use crate::remote_tasks::{self, RemoteTask};
 use crate::{agent_socket, orders};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// A wait for a replica is given up once the replica has been failing for this long, because it needs an operator.
+/// How long a replica may keep failing before the command stops waiting for it. Such a replica is unlikely to
+/// recover without an operator.
 const REPLICA_FAILURE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A PostgreSQL workload, with connections to all hosts.
 pub(super) struct DatabaseToUpgrade {
     pub(super) configuration: ConfigWithText,
     pub(super) workload: Workload,
-    /// The PostgreSQL cluster that cluster.toml named when the command started.
+    /// The PostgreSQL cluster that cluster.toml selected when the command started.
     pub(super) configured_cluster: PgCluster,
     hosts: HostConnections,
     pub(super) local_host: TargetHost,
 }
 
 impl DatabaseToUpgrade {
-    /// Looks up the workload `name`, and connects to all hosts. Fails unless this host has one of its replicas.
+    /// Looks up the workload `name`, and connects to all hosts. Fails unless this host has one of its
+    /// replicas.
     pub(super) fn find(name: &str) -> Result<Self, CommandError> {
         let configuration = load_config_with_text()?;
         let cluster = configuration.cluster();
@@ -78,7 +81,8 @@ impl DatabaseToUpgrade {
         Ok(UpgradeRecord::read(&self.workload.name)?)
     }
 
-    /// Returns the upgrade that was prepared last. Fails unless cluster.toml names its old or its new cluster.
+    /// Returns the upgrade that was prepared last. Fails unless cluster.toml selects the old or the new
+    /// cluster of that upgrade.
     pub(super) fn current_upgrade(&self) -> Result<MajorUpgrade, CommandError> {
         if let Some(UpgradeRecord { upgrade, .. }) = self.prepared_upgrade_record()?
             && (upgrade.old == self.configured_cluster || upgrade.new == self.configured_cluster)
@@ -91,7 +95,8 @@ impl DatabaseToUpgrade {
         )))
     }
 
-    /// Returns the upgrade that was prepared last. Fails unless cluster.toml already names its new cluster.
+    /// Returns the upgrade that was prepared last. Fails unless cluster.toml has already been switched to the
+    /// new cluster of that upgrade.
     pub(super) fn switched_upgrade(&self) -> Result<MajorUpgrade, CommandError> {
         let name = &self.workload.name;
         let upgrade = self.current_upgrade()?;
@@ -166,13 +171,13 @@ impl DatabaseToUpgrade {
         }
     }
 
-    /// Whether `replica` is in sync. With asynchronous replication, it only has to be usable.
+    /// Whether `replica` is in sync or, if the workload replicates asynchronously, at least usable.
     pub(super) fn is_standby_ready(&self, replica: &ReplicaStatus) -> bool {
         replica.is_in_sync || (self.workload.replicates_async && is_usable(replica))
     }
 
-    /// Writes `cluster` into cluster.toml on all hosts, and waits until the other cluster of `upgrade` has stopped
-    /// everywhere.
+    /// Writes `cluster` into cluster.toml on all hosts, and waits until the other cluster of `upgrade` has
+    /// stopped everywhere.
     pub(super) fn switch_configuration(
         &self,
         cluster: &PgCluster,

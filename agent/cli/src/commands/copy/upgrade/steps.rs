@@ -1,11 +1,12 @@
 //! Implements the steps of a major PostgreSQL upgrade.
 //!
-//! The normal order is `prepare`, `switch`, `convert`, `upgrade_stanza` and `finish`. The workload is stopped during
-//! `switch` and `convert`. The old PostgreSQL cluster (the instance with its data directory) stays on every host, so
-//! that `roll_back` can return to it. Each step returns a one-line summary, which the runbook records.
+//! The normal order is `prepare`, `switch`, `convert`, `upgrade_stanza` and `finish`. The workload is stopped
+//! during `switch` and `convert`. The old PostgreSQL cluster (the instance with its data directory) stays on
+//! every host, so that `roll_back` can return to it. Each step returns a one-line summary, which the runbook
+//! that runs the steps records.
 //!
-//! The conversion, and a rollback that loses writes, each begin a new *data generation*: they declare that the data on
-//! one host supersedes all other replicas, which are then rebuilt from it.
+//! The conversion, and a rollback that loses writes, each begin a new *data generation*: they declare that
+//! the data on one host supersedes all other replicas, which are then rebuilt from it.
 
 use std::time::Duration;
 
@@ -20,7 +21,8 @@ use crate::hosts::combine_errors;
 use crate::remote_tasks;
 
 const AUDIT_REASON: &str = "palisade replica upgrade";
-/// How long the agents may take to report the replicas' states after a change of the configuration or the data.
+/// How long the agents may take to report the replicas' states after a change of the configuration or the
+/// data.
 const STATUS_UPDATE_TIMEOUT: Duration = Duration::from_secs(120);
 /// A generous limit for copying the whole database to the standbys.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -64,7 +66,8 @@ impl DatabaseToUpgrade {
             has_backup: self.backup().is_some(),
         };
 
-        // The old cluster's settings may have changed since a previous `prepare`, so its result is not reused.
+        // The old cluster's settings may have changed since a previous `prepare`, so the clusters that the
+        // previous `prepare` created are not reused.
         if let Some(previous) = previous {
             self.remove_new_clusters(&previous)?;
         }
@@ -74,7 +77,7 @@ impl DatabaseToUpgrade {
             Ok(notes) => Ok(format!(
                 "{name} can be upgraded from {old} to {}{}",
                 upgrade.new,
-                as_further_sentences(notes.as_slice())
+                format_appended_notes(notes.as_slice())
             )),
             Err(error) => {
                 let cleanup_error = self.remove_new_clusters(&upgrade).err().map(|error| error.message);
@@ -83,7 +86,7 @@ impl DatabaseToUpgrade {
         }
     }
 
-    /// Makes cluster.toml name the new cluster on all hosts.
+    /// Switches cluster.toml to the new cluster on all hosts.
     pub(super) fn switch(&self) -> Result<String, CommandError> {
         let upgrade = MajorUpgrade { origin_host: self.local_host.name.clone(), ..self.current_upgrade()? };
         self.require_stopped_locally()?;
@@ -117,7 +120,7 @@ impl DatabaseToUpgrade {
             "PostgreSQL {} has all data of {}{}",
             upgrade.new,
             upgrade.old,
-            as_further_sentences(notes.as_slice())
+            format_appended_notes(notes.as_slice())
         ))
     }
 
@@ -144,8 +147,8 @@ impl DatabaseToUpgrade {
         ))
     }
 
-    /// Makes cluster.toml name the old cluster again. If the new cluster has ever been started, its writes are lost,
-    /// so the operator has to accept that.
+    /// Switches cluster.toml back to the old cluster. If the new cluster has ever been started, its writes
+    /// are lost, so the operator has to accept that.
     pub(super) fn roll_back(&self, accepts_loss: bool) -> Result<String, CommandError> {
         let name = &self.workload.name;
         let upgrade = self.current_upgrade()?;
@@ -162,8 +165,9 @@ impl DatabaseToUpgrade {
             )));
         }
 
-        // SAFE-13: the agents remember which replicas were in sync, but that record now describes the new cluster.
-        // Without a new generation, the agents would wrongly trust the old data on the other hosts too.
+        // SAFE-13: the agents remember which replicas were in sync, but that record now describes the new
+        // cluster. Without a new generation, the agents would wrongly trust the old data on the other hosts
+        // too.
         let generation = if may_have_writes && is_switched {
             Some(NewDataGeneration::begin(name, origin_host, AUDIT_REASON)?)
         } else {
@@ -198,10 +202,11 @@ impl DatabaseToUpgrade {
                 )
             }));
         }
-        Ok(format!("cluster.toml names PostgreSQL {old} on every host{}", as_further_sentences(&notes)))
+        Ok(format!("cluster.toml names PostgreSQL {old} on every host{}", format_appended_notes(&notes)))
     }
 
-    /// Removes the clusters that [`Self::prepare`] has created, unless cluster.toml names them.
+    /// Removes the clusters that [`Self::prepare`] has created, unless cluster.toml has been switched to
+    /// them.
     pub(super) fn discard(&self) -> Result<String, CommandError> {
         let Some(UpgradeRecord { upgrade, .. }) = self.prepared_upgrade_record()? else {
             return Ok(format!("no upgrade of {} is prepared", self.workload.name));
@@ -225,6 +230,6 @@ impl DatabaseToUpgrade {
 }
 
 /// Formats `notes` for appending to a sentence that has no final full stop.
-fn as_further_sentences(notes: &[String]) -> String {
+fn format_appended_notes(notes: &[String]) -> String {
     notes.iter().flat_map(|note| [". ", note]).collect()
 }

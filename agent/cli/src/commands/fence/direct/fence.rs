@@ -1,8 +1,8 @@
 //! Operates the fence devices for `palisade fence --direct`, and records each step in the audit log.
 //!
-//! The decisions are made by [`Fence`], the same state machine that the agent uses. It does no I/O: it issues orders
-//! for devices, receives their answers, and eventually yields a *proof* that the host is off or isolated. This file
-//! sends those orders, and feeds the answers and the time back.
+//! The decisions are made by [`Fence`], the same state machine that the agent uses. It does no I/O: it issues
+//! orders for devices, receives their answers, and eventually yields a *proof* that the host is off or
+//! isolated. This file sends those orders, and feeds the answers and the time back.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -41,12 +41,13 @@ const UNKNOWN_INCARNATION_ID: [u8; 8] = [0; 8];
 pub(super) struct DirectFence<'a> {
     cluster: &'a Cluster,
     victim: Incarnation,
-    /// The victim as the audit log names it.
+    /// The victim (the host that is being fenced) in the form that the audit log uses.
     named_victim: NamedIncarnation,
     /// The driver of each device, or the reason why the driver could not be set up.
     handles: BTreeMap<DeviceId, Result<DeviceHandle, String>>,
     journal: Journal,
-    /// Reports the token of each record that has reached the disk.
+    /// Receives the token of each record that has reached the disk. A token is a sequence number that
+    /// [`Self::record_durably`] assigns.
     durable_records: mpsc::Receiver<DurableRecord>,
     last_token: u64,
     started_at: Instant,
@@ -75,7 +76,8 @@ impl<'a> DirectFence<'a> {
         journal_dir: &Path,
         journal_author: &str,
     ) -> Result<Self, CommandError> {
-        // Like a run of an agent, this command gets a random incarnation id of its own.
+        // The audit log and the drivers identify each run of an agent by a random incarnation id, so this
+        // command generates one for itself.
         let mut own_incarnation_id = [0; 8];
         ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut own_incarnation_id)
             .map_err(|_| CommandError::failed("the kernel provides no random bytes"))?;
@@ -114,7 +116,8 @@ impl<'a> DirectFence<'a> {
         })
     }
 
-    /// Records the operator's decision, and tries each chain in turn until one yields a proof.
+    /// Records the operator's decision, and tries each chain (the devices that cut power, storage or network)
+    /// in turn until one yields a proof.
     pub(super) async fn fence(
         &mut self,
         operator: &str,
@@ -181,7 +184,8 @@ impl<'a> DirectFence<'a> {
                         return Ok(ChainOutcome::Proven(proof));
                     }
                     FenceOutcome::Exhausted { .. } => {
-                        // An agent would start over after a pause. Here the operator decides whether to retry.
+                        // An agent would start over after a pause. Here the operator decides whether to
+                        // retry.
                         let _ = fence.abandon(self.now());
                         self.pending_orders.abort_all();
                         let reason = if device_failures.is_empty() {
@@ -221,12 +225,12 @@ impl<'a> DirectFence<'a> {
                 .map(|(id, device)| device.to_planned(id, was_read_on))
                 .collect(),
         };
-        let all_read_fast =
+        let all_have_fast_read =
             levels.values().flatten().filter_map(look_up).all(|(_, device)| device.kind.has_fast_read());
         FencePlan {
             effect,
             levels: levels.values().map(plan_level).collect(),
-            start_mode: if all_read_fast { FenceStartMode::ReadFirst } else { FenceStartMode::CutAtOnce },
+            start_mode: if all_have_fast_read { FenceStartMode::ReadFirst } else { FenceStartMode::CutAtOnce },
             // Powering the host on again is left to the cluster or the operator.
             after_off: AfterFence::StayOff,
             order_deadline: self.cluster.timing.order_deadline,
@@ -272,7 +276,9 @@ impl<'a> DirectFence<'a> {
         let deadline = self.started_at + Duration::from_millis(order.deadline.0);
         self.pending_orders.spawn(async move {
             let sent_at = Instant::now();
-            // An agent's permission to send ends when it loses its quorum. Here, only the deadline limits it.
+            // A warrant is the driver's time-limited permission to send a command. An agent's warrant ends
+            // when the agent loses its quorum. This command has no quorum to lose, so its warrant lasts until
+            // the deadline.
             let warrant = Warrant::from(tokio::time::Instant::from(deadline));
             let answer = handle.run(order.command, warrant).await;
             AnsweredOrder { order, answer, duration: sent_at.elapsed() }
@@ -302,8 +308,8 @@ impl<'a> DirectFence<'a> {
             took_ms: time::duration_ms(duration),
             answer_code: Some((&answer).into()),
         });
-        // SAFE-4: only the state machine interprets answers. An acknowledgement proves nothing without a later
-        // reading of "off".
+        // SAFE-4: only the state machine interprets answers. An acknowledgement proves nothing without a
+        // later reading of "off".
         fence.handle_answer(order.device, order.command, order.attempt, answer, self.now());
     }
 
@@ -321,7 +327,8 @@ impl<'a> DirectFence<'a> {
         });
     }
 
-    /// Records that the host does not count as off, because `device` acknowledged the order but could not be read.
+    /// Records that the host does not count as off, because `device` acknowledged the order but could not be
+    /// read.
     fn record_unverified_off(&mut self, device: DeviceId) {
         let host = self.named_victim.host.clone();
         self.record(record::Withheld {
@@ -404,7 +411,8 @@ impl<'a> DirectFence<'a> {
         print(&format!("{:>9} s  {}\n", decimal_seconds(elapsed_ms), sanitize_line(text)));
     }
 
-    /// Appends a record to the audit log without waiting. The record reaches the disk in [`Self::finish`] at the latest.
+    /// Appends a record to the audit log without waiting. The record reaches the disk in [`Self::finish`] at
+    /// the latest.
     fn record(&mut self, event: impl Into<Event>) {
         if let Err(error) = self.journal.try_append(&event.into(), None) {
             self.print_progress(&format!("cannot write this step of the fence to the audit log: {error}"));

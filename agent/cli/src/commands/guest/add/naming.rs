@@ -1,14 +1,14 @@
 //! Chooses the name of the workload for a new virtual machine (guest).
 //!
-//! libvirt accepts almost any name for a guest, but a workload's name may only contain ASCII letters, digits, dots,
-//! underscores and hyphens, and must be unique.
+//! libvirt accepts almost any name for a guest, but a workload's name may only contain ASCII letters, digits,
+//! dots, underscores and hyphens, and must be unique.
 
 use palisade_config::{Cluster, PartKind};
 
 use crate::command::CommandError;
 
 const NAME_MAX: usize = 64;
-/// The room that is reserved at the end of a long name for a suffix such as `-2`.
+/// The number of characters that are reserved at the end of a long name for a suffix such as `-2`.
 const SUFFIX_MAX: usize = 4;
 
 /// Checks the argument of `--name`.
@@ -28,7 +28,7 @@ pub(super) fn check_chosen_name(name: &str, guest_count: usize) -> Result<(), Co
 }
 
 /// Derives a valid name from the guest's name `domain`, and appends a number if that name is taken.
-pub(super) fn free_name(domain: &str, is_taken: impl Fn(&str) -> bool) -> String {
+pub(super) fn unused_name(domain: &str, is_taken: impl Fn(&str) -> bool) -> String {
     let mut name = derive_name(domain);
     let stem: String = name.chars().take(NAME_MAX - SUFFIX_MAX).collect();
     let mut number = 1;
@@ -41,8 +41,8 @@ pub(super) fn free_name(domain: &str, is_taken: impl Fn(&str) -> bool) -> String
 
 /// Whether a workload has this name, ignoring case.
 ///
-/// A workload with only a DRBD part of the same name does not count. An interrupted `guest add --copy` has left it
-/// behind, and the next run has to choose the same name in order to continue.
+/// A workload with only a DRBD part of the same name does not count. Such a workload is left over from an
+/// interrupted `guest add --copy`, and the next run has to choose the same name in order to continue.
 pub(super) fn is_used(cluster: &Cluster, name: &str) -> bool {
     cluster.workloads.iter().any(|workload| {
         let is_unfinished = match workload.parts.as_slice() {
@@ -78,7 +78,7 @@ mod tests {
             ("+++", &["guest"], "guest-2"),
             (&long, &[&long[..64]], &format!("{}-2", &long[..60])),
         ] {
-            let name = free_name(domain, |name| taken.contains(&name));
+            let name = unused_name(domain, |name| taken.contains(&name));
             assert_eq!(name, expected);
             assert!(check_chosen_name(&name, 1).is_ok());
         }

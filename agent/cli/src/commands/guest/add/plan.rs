@@ -1,8 +1,8 @@
 //! Decides which virtual machines (guests) `palisade guest add` protects, and drafts the new cluster.toml.
 //!
-//! The plan is built in two rounds. [`GuestAddPlan::select_guests`] picks the guests and names their workloads. The
-//! caller then asks the other hosts about those guests, and passes each result to [`GuestAddPlan::add`]. A guest that
-//! fails in either round gets an [`Objection`]. This file does no I/O.
+//! The plan is built in two rounds. [`GuestAddPlan::select_guests`] picks the guests and names their
+//! workloads. The caller then asks the other hosts about those guests, and passes each result to
+//! [`GuestAddPlan::add`]. A guest that fails in either round gets an [`Objection`]. This file does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -55,7 +55,8 @@ pub(super) struct SurveyedGuest<'a> {
     /// The host on which the guest runs.
     pub(super) host: &'a TargetHost,
     pub(super) other_hosts: Vec<(&'a TargetHost, HostFitness)>,
-    /// The hosts that could not be asked because they are down. They check the guest themselves when they return.
+    /// The hosts that could not be asked because they are down. They check the guest themselves when they
+    /// return.
     pub(super) absent_hosts: Vec<String>,
     /// One comparison for each of the other hosts.
     pub(super) processor_comparisons: Rc<[ProcessorComparison]>,
@@ -70,7 +71,8 @@ impl<'a> SurveyedGuest<'a> {
             .map(|(host, _)| *host)
     }
 
-    /// Returns the processor comparisons for the hosts to which the guest could migrate if the processor fits.
+    /// Returns the processor comparison for each host to which the guest could migrate, provided that the
+    /// processors are compatible.
     fn migration_targets(&self) -> impl Iterator<Item = &ProcessorComparison> {
         self.processor_comparisons.iter().filter(|comparison| {
             !self.candidate.has_passthrough_devices
@@ -83,9 +85,9 @@ impl<'a> SurveyedGuest<'a> {
         if self.candidate.has_passthrough_devices {
             return Some(HOST_DEVICE_REASON);
         }
-        let no_processor_fits = self.migration_targets().next().is_some()
+        let no_processor_is_compatible = self.migration_targets().next().is_some()
             && self.migration_targets().all(|target| target.is_incompatible_with(&self.guest.domain));
-        if no_processor_fits && self.absent_hosts.is_empty() { Some(INCOMPATIBLE_CPU_REASON) } else { None }
+        if no_processor_is_compatible && self.absent_hosts.is_empty() { Some(INCOMPATIBLE_CPU_REASON) } else { None }
     }
 
     /// Fails with the reason if the guest's storage does not allow a failover.
@@ -99,7 +101,8 @@ impl<'a> SurveyedGuest<'a> {
         if let Some(problem) = &self.candidate.state_write_problem {
             return Err(format!("its state cannot be saved in {problem}"));
         }
-        // If another part of the workload provides the disks, the other hosts cannot see them before a failover.
+        // If another part of the workload, such as a mount, provides the disks, the other hosts cannot see
+        // them before a failover.
         let may_have_shared_disks = self.hosts_sharing_disks().next().is_some()
             || !self.absent_hosts.is_empty()
             || self.guest.gets_disks_later;
@@ -143,8 +146,9 @@ impl<'a> SurveyedGuest<'a> {
         warnings
     }
 
-    /// Returns the body of the guest's `[[workload]]` table. `supports_spread` says whether all hosts understand the
-    /// setting `spread`, which distributes the guests of a failed host over the remaining hosts.
+    /// Returns the body of the guest's `[[workload]]` table. `supports_spread` says whether all hosts
+    /// understand the setting `spread`, which distributes the guests of a failed host over the remaining
+    /// hosts.
     fn workload_toml(&self, supports_spread: bool) -> String {
         let hosts: Vec<String> = std::iter::once(self.host)
             .chain(self.hosts_sharing_disks())
@@ -175,8 +179,9 @@ pub(super) struct GuestAddPlan<'a> {
     pub(super) new_config: ConfigWithText,
     /// Whether all hosts run this release. Older releases support neither the setting `spread` nor aliases.
     all_hosts_upgraded: bool,
-    /// The new guests that need an alias as their `domain` setting, keyed by that alias. A guest needs one if its
-    /// name is the `domain` setting of a protected guest that has since been renamed in libvirt.
+    /// The new guests that need an alias, keyed by that alias. The `domain` setting of a guest is normally
+    /// its name in libvirt, but does not change if the guest is renamed there. If a new guest then takes the
+    /// old name, its `domain` setting has to be an alias.
     pub(super) aliased_guests: BTreeMap<String, (&'a TargetHost, DiscoveredGuest)>,
     /// The changes to cluster.toml, for the operator.
     diff: String,
@@ -205,8 +210,8 @@ impl<'a> GuestAddPlan<'a> {
         self.configured.iter().any(|guest| guest.domain == domain)
     }
 
-    /// Selects the guests that the operator has named or, with `--all`, every running guest that is neither protected
-    /// nor marked as ignored. `guests_by_host` lists what libvirt has on each host.
+    /// Selects the guests that the operator has listed or, with `--all`, every running guest that is neither
+    /// protected nor marked as ignored. `guests_by_host` lists what libvirt has on each host.
     pub(super) fn select_guests(
         &mut self,
         guests_by_host: &[(&'a TargetHost, Vec<DiscoveredGuest>)],
@@ -243,7 +248,7 @@ impl<'a> GuestAddPlan<'a> {
                 Selection::Add((host, guest)) => {
                     let workload = match &options.name {
                         Some(workload) => workload.clone(),
-                        None => self.free_workload_name(name, &discovered, &selected),
+                        None => self.unused_workload_name(name, &discovered, &selected),
                     };
                     let guest = self.make_spec((host, guest), workload, &discovered, options);
                     selected.push(SelectedGuest { host, guest });
@@ -255,8 +260,8 @@ impl<'a> GuestAddPlan<'a> {
         Ok(selected)
     }
 
-    /// Whether `guest` has been added before. A guest that cluster.toml starts from a fixed `xml` file does not count,
-    /// because adding it replaces that setting.
+    /// Whether `guest` has been added before. A guest that has the setting `xml` (a fixed definition file)
+    /// does not count, because the command can still add it by removing that setting.
     fn is_protected(&self, guest: &DiscoveredGuest) -> bool {
         self.configured.iter().any(|configured| {
             configured.xml.is_none() && guest.configured_domain.as_ref() == Some(&configured.domain)
@@ -267,22 +272,23 @@ impl<'a> GuestAddPlan<'a> {
         self.configured.iter().find(|guest| guest.domain == domain)
     }
 
-    /// Decides what to do about the guest `name`. `definitions` are the unprotected guests of that name on all hosts.
+    /// Decides what to do about the guest `name`. `definitions` are the unprotected guests of that name on
+    /// all hosts.
     fn classify<'g>(
         &self,
         name: &str,
         definitions: &[GuestOnHost<'a, 'g>],
         options: &Options,
     ) -> Selection<'a, 'g> {
-        let was_named = !options.names.is_empty();
+        let is_explicitly_requested = !options.names.is_empty();
         if definitions.is_empty() {
-            let note = if was_named { Some(format!("{name} is in cluster.toml already")) } else { None };
+            let note = if is_explicitly_requested { Some(format!("{name} is in cluster.toml already")) } else { None };
             return Selection::Skip(note);
         }
 
         let configured = self.find_configured(name);
         let running: Vec<_> = definitions.iter().copied().filter(|(_, guest)| guest.is_active).collect();
-        if !was_named {
+        if !is_explicitly_requested {
             if configured.is_some_and(|guest| guest.xml.is_some()) {
                 return Selection::Skip(None);
             }
@@ -323,14 +329,15 @@ impl<'a> GuestAddPlan<'a> {
     }
 
     /// Derives an unused workload name from `guest_name`.
-    fn free_workload_name(
+    fn unused_workload_name(
         &self,
         guest_name: &str,
         discovered: &[GuestOnHost<'_, '_>],
         selected: &[SelectedGuest<'_>],
     ) -> String {
-        naming::free_name(guest_name, |workload| {
-            // The name of another guest is reserved, so that this other guest can use it when it is added later.
+        naming::unused_name(guest_name, |workload| {
+            // The name of another guest is reserved, so that this other guest can use it when it is added
+            // later.
             let is_name_of_other_guest =
                 workload != guest_name && discovered.iter().any(|(_, other)| other.name == workload);
             is_name_of_other_guest
@@ -355,7 +362,7 @@ impl<'a> GuestAddPlan<'a> {
                 return GuestSpec { xml: None, ..configured.clone() };
             }
             Some(renamed) => {
-                let alias = naming::free_name(&workload, |domain| {
+                let alias = naming::unused_name(&workload, |domain| {
                     self.was_configured(domain)
                         || self.aliased_guests.contains_key(domain)
                         || discovered.iter().any(|(_, other)| other.name == domain)
@@ -390,7 +397,8 @@ impl<'a> GuestAddPlan<'a> {
         }
     }
 
-    /// Returns the configuration with the guest added and the diff, or the reason why the guest cannot be added.
+    /// Returns the configuration with the guest added and the diff, or the reason why the guest cannot be
+    /// added.
     fn config_with(&self, surveyed: &SurveyedGuest<'_>) -> Result<(ConfigWithText, String), String> {
         surveyed.check_storage()?;
         let GuestSpec { domain, workload, .. } = &surveyed.guest;

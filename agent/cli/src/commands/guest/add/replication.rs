@@ -1,10 +1,12 @@
-//! `palisade guest add --copy`: moves the local disks of a running virtual machine (guest) to DRBD, and protects it.
+//! `palisade guest add --copy`: moves the local disks of a running virtual machine (guest) to DRBD, and
+//! protects it.
 //!
-//! The workload is added in two steps. At first it has only a `drbd` part, so that the agents manage the replicas
-//! before the guest depends on them. The guest is added to the workload after all of its disks have moved. No host can
-//! therefore start the guest from an incomplete copy.
+//! The workload is added in two steps. At first it has only a `drbd` part, so that the agents manage the
+//! replicas before the guest depends on them. The guest is added to the workload after all of its disks have
+//! moved. No host can therefore start the guest from an incomplete copy.
 //!
-//! The command can be interrupted at any point. Each step checks what an earlier run has done, and continues there.
+//! The command can be interrupted at any point. Each step checks what an earlier run has done, and continues
+//! there.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -84,8 +86,8 @@ pub(super) fn add(
     check_none_left_out(&objections)
 }
 
-/// Plans the volumes for one guest, without changing anything. `earlier_plans` are those for the other guests of this
-/// command, whose devices, ports and disk space are no longer available.
+/// Plans the volumes for one guest, without changing anything. `earlier_plans` are those for the other guests
+/// of this command, whose devices, ports and disk space are no longer available.
 fn plan_replication<'a>(
     hosts: &HostConnections,
     host: &'a TargetHost,
@@ -148,7 +150,8 @@ fn plan_replication<'a>(
         )));
     }
 
-    // Try all edits of cluster.toml in memory, so that an invalid result is found before anything has changed.
+    // Try all edits of cluster.toml in memory, so that an invalid result is found before anything has
+    // changed.
     let mut trial_config = config;
     for planned in earlier_plans.iter().chain([&plan]) {
         trial_config = planned.config_with_guest(&planned.config_with_disks(&trial_config)?)?;
@@ -162,8 +165,8 @@ fn is_unfinished_workload(workload: &Workload, name: &str) -> bool {
     matches!(&part.kind, PartKind::Drbd(drbd) if drbd.resource == name)
 }
 
-/// Chooses the host for the second replica: the one that an interrupted run has chosen, or else the one given with
-/// `--with`, or else the only other host.
+/// Chooses the host for the second replica: the one that an interrupted run has chosen, or else the one given
+/// with `--with`, or else the only other host.
 fn choose_peer<'h>(
     hosts: &'h HostConnections,
     host: &TargetHost,
@@ -246,7 +249,7 @@ impl<'a> ReplicationPlan<'a> {
         validated_config(edit_config_with_diff(config, |edit| edit.add_workload(&table)))
     }
 
-    /// Returns `config` with the guest added to the workload of [`Self::config_with_disks`].
+    /// Returns `config` with the guest added to the workload that [`Self::config_with_disks`] has created.
     fn config_with_guest(&self, config: &ConfigWithText) -> Result<ConfigWithText, CommandError> {
         let name = &self.layout.name;
         let migrate = if self.live_migration_obstacle().is_some() { "" } else { ", migrate = true" };
@@ -268,11 +271,13 @@ impl<'a> ReplicationPlan<'a> {
         let name = &layout.name;
         if load_config_with_text()?.cluster().workload_named(name).is_none() {
             print(&format!("making the volumes of {name}\n"));
-            // DRBD's resource file is written first, so that a run after an interruption uses the same devices and port.
+            // DRBD's resource file is written first, so that a run after an interruption uses the same
+            // devices and port.
             replicated::configure_volumes(hosts, layout)?;
             replicated::create_volumes(hosts, host, layout)?;
         }
-        // This asks the agent, because an interrupted run may have written cluster.toml without reloading it.
+        // Ask the agent instead of reading cluster.toml, because an interrupted run may have written the file
+        // without making the agent reload it.
         if replicated::workload_status(name)?.is_none() {
             push_config(hosts, &self.config_with_disks(&load_config_with_text()?)?)?;
         }
@@ -308,7 +313,8 @@ impl<'a> ReplicationPlan<'a> {
         })
     }
 
-    /// Makes the guest's host the first primary of the new volumes, and waits until both replicas are in sync.
+    /// Makes the guest's host the first primary of the new volumes, and waits until both replicas are in
+    /// sync.
     fn await_replicas_in_sync(&self, hosts: &HostConnections) -> Result<(), CommandError> {
         let name = &self.layout.name;
         let timeout_message = format!(
@@ -319,8 +325,9 @@ impl<'a> ReplicationPlan<'a> {
         let result = wait_until(&timeout_message, || {
             let Some(status) = replicated::workload_status(name)? else { return Ok(false) };
             if status.replication.as_ref().is_some_and(|replication| replication.last_primary.is_none()) {
-                // This command fails until both hosts have reported empty volumes, and fails again after it has
-                // succeeded once. Its error therefore only matters if the wait times out.
+                // `palisade copy origin` declares this host's data to be the source of the replicas. That
+                // command fails until both hosts have reported empty volumes, and also fails once it has
+                // succeeded. Its error therefore only matters if the wait times out.
                 origin_error = hosts.run(self.host, &[PROGRAM_NAME, "copy", "origin", name], &[]).err();
             }
             Ok(status.running_host() == Some(&self.host.name) && replicated::is_in_sync(&status))

@@ -1,7 +1,8 @@
 //! The extra steps of `palisade guest remove` for a virtual machine (guest) whose disks are on DRBD.
 //!
-//! The DRBD volumes cannot be used without the cluster. The disks of the running guest are therefore moved to image
-//! files, and the guest is restarted outside the cluster. The old volumes are left for the operator to delete.
+//! The DRBD volumes cannot be used without the cluster. The disks of the running guest are therefore moved to
+//! image files, and the guest is restarted outside the cluster. The old volumes are left for the operator to
+//! delete.
 
 use std::path::{Path, PathBuf};
 
@@ -53,8 +54,8 @@ impl<'a> ReplicatedGuestRemoval<'a> {
         )
     }
 
-    /// Moves the disks to the image files, and stops the workload. An agent only accepts the removal of a workload
-    /// with replicated data while that workload is stopped.
+    /// Moves the disks to the image files, and stops the workload. An agent only accepts the removal of a
+    /// workload with replicated data while that workload is stopped.
     pub(super) fn move_off_volumes(&self, hosts: &HostConnections) -> Result<(), CommandError> {
         let ReplicatedGuest { host, layout, status, .. } = &self.guest;
         replicated::move_disks(hosts, host, layout.domain(), &self.destinations)?;
@@ -67,7 +68,8 @@ impl<'a> ReplicatedGuestRemoval<'a> {
         hosts.ask(self.guest.host, &remote_tasks::start_guest(self.guest.layout.domain()))
     }
 
-    /// Takes the DRBD resource out of service on both hosts, and tells the operator how to delete the volumes.
+    /// Takes the DRBD resource out of service on both hosts, and tells the operator how to delete the
+    /// volumes.
     pub(super) fn retire_volumes(&self, hosts: &HostConnections) -> Result<(), CommandError> {
         let layout = &self.guest.layout;
         for layout_host in &layout.hosts {

@@ -38,8 +38,8 @@ struct ImportOutput<'a> {
     /// Each message with its words.
     messages: Vec<(&'a str, BTreeSet<&'a str>)>,
     cluster: Cluster,
-    /// For each resource id, the line of the workload part that the resource became, and the name of the
-    /// workload. The name is `None` if the workload is commented out.
+    /// Maps the id of each resource to the line in `text` that the resource was converted to, and to the name
+    /// of the workload that contains that line. The name is `None` if the workload is commented out.
     parts: BTreeMap<&'a str, (&'a str, Option<&'a str>)>,
 }
 
@@ -77,8 +77,8 @@ impl<'a> ImportOutput<'a> {
     }
 
     /// Whether one message has all of these words.
-    fn has_message_with(&self, wanted: &[&str]) -> bool {
-        self.messages.iter().any(|(_, words)| wanted.iter().all(|word| words.contains(word)))
+    fn has_message_with(&self, required_words: &[&str]) -> bool {
+        self.messages.iter().any(|(_, words)| required_words.iter().all(|word| words.contains(word)))
     }
 
     /// Whether the id appears in the file or in a message.
@@ -196,8 +196,9 @@ pub(super) fn find_vanished_elements(xml: &str, text: &str, messages: &[String])
     vanished
 }
 
-/// Returns the settings of a primitive that are neither in the generated file nor in a message, each with the
-/// primitive's id. This includes the settings that the primitive inherits from its template and its group.
+/// Returns the settings of a primitive (a single Pacemaker resource) that are neither in the generated file
+/// nor in a message, each with the primitive's id. This includes the settings that the primitive inherits
+/// from its template and its group.
 fn find_vanished_settings<'a>(
     configuration: Node<'a, 'a>,
     resource: Node<'a, 'a>,
@@ -286,7 +287,7 @@ fn is_constraint_obeyed(constraint: Node<'_, '_>, output: &ImportOutput<'_>) -> 
         }
         ("rsc_colocation", "INFINITY") => workload("rsc").is_none_or(|dependent| {
             !constraint.has_attribute("with-rsc") || workload("with-rsc").is_some_and(|target| dependent.id == target.id)
-                // The target may be a group, whose id is not the id of any part.
+                // The resource in `with-rsc` may be a group, whose id is not the id of any part.
                 || !output.parts.contains_key(attribute("with-rsc"))
         }),
         ("rsc_colocation", "-INFINITY") => match (workload("rsc"), workload("with-rsc")) {

@@ -12,7 +12,7 @@ use palisade_config::quote_toml;
 
 use crate::containers::{ContainerSource, ContainerSurvey, EngineFinding};
 
-/// The surveys of the hosts that may run the workload, by the names of the hosts.
+/// The name of each host that may run the workload, with the survey (report) of its containers.
 pub(super) type HostSurveys<'a> = [(&'a str, &'a ContainerSurvey)];
 
 /// A container or a Compose project, with the engine that will run it.
@@ -25,8 +25,9 @@ pub(super) struct ContainerPart<'a> {
 }
 
 impl<'a> ContainerPart<'a> {
-    /// Chooses the engine that already has the containers, and otherwise the one that more hosts have. If that does not decide, a project
-    /// gets Docker, and a container gets Podman.
+    /// Creates the part, and chooses its engine: the one that already has the containers, or else the one
+    /// that is installed on more hosts. In a tie, a Compose project gets Docker, and a single container gets
+    /// Podman.
     pub(super) fn new(source: ContainerSource, surveys: &HostSurveys<'a>) -> Self {
         let findings_of = |engine: ContainerEngine| -> Vec<(&'a str, Option<&'a EngineFinding>)> {
             let is_wanted = |finding: &&EngineFinding| finding.source == source && finding.engine == engine;
@@ -47,7 +48,7 @@ impl<'a> ContainerPart<'a> {
         Self { findings: findings_of(engine), engine, source }
     }
 
-    /// The reasons why hosts cannot run this part of the workload.
+    /// Returns the reasons why hosts cannot run this part of the workload.
     pub(super) fn obstacles(&self, workload: &str) -> Vec<String> {
         let mut obstacles = Vec::new();
         for (host, finding) in &self.findings {
@@ -72,7 +73,7 @@ impl<'a> ContainerPart<'a> {
         obstacles
     }
 
-    /// The entry in the workload's `parts`.
+    /// Formats the TOML entry for the workload's `parts` list.
     pub(super) fn config_entry(&self) -> String {
         let engine = self.engine.command();
         match &self.source {
@@ -101,7 +102,7 @@ impl<'a> ContainerPart<'a> {
         self.available_findings().flat_map(|finding| finding.local_data.clone()).collect()
     }
 
-    /// A warning for each host that would have to download images during a failover.
+    /// Returns a warning for each host that would have to download images during a failover.
     pub(super) fn image_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         for (host, finding) in &self.findings {
@@ -118,8 +119,8 @@ impl<'a> ContainerPart<'a> {
         warnings
     }
 
-    /// Returns the name of the Compose project. Before the hosts have been surveyed, a placeholder lets the
-    /// other options be validated.
+    /// Returns the name of the Compose project. Before the hosts have been surveyed, returns a placeholder,
+    /// so that the other options can already be validated.
     fn project(&self) -> &str {
         self.available_findings().find_map(|finding| finding.project.as_deref()).unwrap_or("not-known-yet")
     }

@@ -35,14 +35,14 @@ const UNIT_TYPES: [&str; 11] = [
     "scope",
 ];
 
-/// The hosts that have answered, by their names in the configuration.
+/// The configured name of each host that has answered, with the facts that it reported.
 type FactsByHost<'a> = [(&'a str, &'a HostFacts)];
 
 pub(super) struct WorkloadAddPlan {
     pub(super) new_config: ConfigWithText,
     /// The hosts that may run the workload, the preferred one first.
     pub(super) hosts: Vec<String>,
-    /// The folders and volumes whose data would not move with the workload, each as an operator would name it.
+    /// The folders and volumes whose data would not move with the workload, as labels for messages.
     pub(super) host_local_data: Vec<String>,
     /// The change to `cluster.toml`, as a diff.
     config_diff: String,
@@ -172,7 +172,7 @@ impl FromStr for HealthCheckOption {
     }
 }
 
-/// The full name of a unit, as `systemctl` completes it.
+/// Appends `.service` to a unit name that has no type suffix, as `systemctl` does.
 pub(super) fn full_unit_name(name: &str) -> String {
     let has_type = name.rsplit_once('.').is_some_and(|(_, suffix)| UNIT_TYPES.contains(&suffix));
     if has_type { name.to_owned() } else { format!("{name}.service") }
@@ -219,7 +219,7 @@ fn workload_table(options: &Options, hosts: &[String], containers: &[ContainerPa
 }
 
 /// Fails if a host already has the virtual IP on an interface. Validating the configuration cannot detect
-/// this, because it contains only the heartbeat addresses.
+/// this, because the configuration lists only the hosts' heartbeat addresses.
 fn reject_address_in_use(address: IpAddr, facts: &FactsByHost<'_>) -> Result<(), CommandError> {
     match facts.iter().find(|(_, host_facts)| host_facts.addresses.iter().any(|(own, _)| address == *own)) {
         Some((host, _)) => Err(CommandError::failed(format!(

@@ -20,12 +20,12 @@ use crate::{agent_socket, orders, remote_tasks, terminal};
 
 const REASON: &str = "palisade workload add: the trial has failed";
 
-/// A trial to which the operator has agreed.
+/// A failover trial that the operator has agreed to run.
 pub(super) struct FailoverTrial<'a> {
     name: &'a str,
     /// The hosts that take part, the preferred one first.
     hosts: Vec<String>,
-    /// The states of the services before the cluster has taken them over.
+    /// The state of the services on each host before the cluster took them over.
     services: Vec<(&'a TargetHost, ServiceStates)>,
 }
 
@@ -82,7 +82,7 @@ impl<'a> FailoverTrial<'a> {
         plan: &WorkloadAddPlan,
         previous_config: &ConfigWithText,
     ) -> Result<(), CommandError> {
-        let Err(error) = self.visit_hosts() else { return Ok(()) };
+        let Err(error) = self.run_on_each_host() else { return Ok(()) };
         let outcome = match self.undo(plan, previous_config) {
             Ok(()) => "The configuration and the services are as they were. Correct the cause, and run this command again".to_owned(),
             Err(undo_error) => format!("The previous state could not be restored: {}", undo_error.message),
@@ -90,7 +90,7 @@ impl<'a> FailoverTrial<'a> {
         Err(CommandError { message: format!("{}\npalisade: {outcome}", error.message), ..error })
     }
 
-    fn visit_hosts(&self) -> Result<(), CommandError> {
+    fn run_on_each_host(&self) -> Result<(), CommandError> {
         let Some(preferred) = self.hosts.first() else { return Ok(()) };
         WaitOptions::default()
             .wait_for(OrderEffect::Runs(self.name))
