@@ -12,12 +12,12 @@ use crate::tls;
 /// A user name and its password.
 type UserAndPassword = (String, Zeroizing<String>);
 
-/// The secrets for a session with a broker, from the files that the configuration names.
+/// The secrets for a session with a broker, from the files that the configuration specifies.
 #[derive(Clone, Default)]
 pub struct BrokerCredentials {
     /// User and password, if the broker asks for them.
     pub login: Option<UserAndPassword>,
-    /// The TLS configuration. Present exactly if the broker's address asks for TLS.
+    /// The TLS configuration. `None` unless the broker's address requires TLS.
     pub tls: Option<Arc<rustls::ClientConfig>>,
 }
 
@@ -32,8 +32,8 @@ impl BrokerCredentials {
         Self::load("telemetry", &telemetry.broker, telemetry.login.as_ref(), &mut fingerprint)
     }
 
-    /// Loads the credentials for `broker`, which error messages call "the `purpose` broker". Everything that is
-    /// read is added to `fingerprint`, so that the caller can detect whether a reload changed it.
+    /// Loads the credentials for `broker`, which error messages call "the `purpose` broker". Everything that
+    /// is read is added to `fingerprint`, so that the caller can detect whether a reload changed it.
     ///
     /// # Errors
     /// A file cannot be read, or is not valid.

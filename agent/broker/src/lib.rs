@@ -48,7 +48,8 @@ pub struct SessionSettings {
     pub client_id: String,
     /// The login and the TLS configuration.
     pub credentials: BrokerCredentials,
-    /// An idle connection is tested this often; a silent broker is given up after twice as long.
+    /// How often an idle connection is pinged. The connection is dropped if the broker is silent for twice
+    /// this long.
     pub keep_alive: Duration,
     /// The message that the broker publishes for us if we fall silent.
     pub last_will: Option<LastWill>,
@@ -204,8 +205,11 @@ pub trait SessionHandler {
     fn after_event(&mut self) {}
 }
 
-/// The delay before the next connection attempt. The first delays are short, because a host whose quorum
-/// depends on the witness kills its workloads 3 s after losing it, and so must notice a restarted broker quickly.
+/// The delay before the next connection attempt.
+///
+/// The first delays are short. A host may depend on the *witness*, a tie-breaking voter that is reached
+/// through the broker, and kills its workloads 3 s after losing quorum. So it must reconnect quickly after a
+/// broker restart.
 const fn backoff(failed_attempts: u32) -> Duration {
     match failed_attempts {
         0 => Duration::from_millis(100),
@@ -229,7 +233,8 @@ pub async fn run_session<T: SessionHandler>(
     status.set_failure(Some("not connected yet".to_owned()));
 
     loop {
-        // Use a new client each time, so that requests queued for the old connection are not sent on the new one.
+        // Use a new client each time, so that requests queued for the old connection are not sent on the new
+        // one.
         let (client, mut connection) = settings.new_connection(T::MAX_RECEIVED_BYTES);
         let duplicate_id_warning = if short_connections >= DUPLICATE_ID_THRESHOLD {
             Some(settings.duplicate_id_message())
@@ -246,8 +251,8 @@ pub async fn run_session<T: SessionHandler>(
                     // Polling now would connect, and so disconnect the session that has replaced this one.
                     return;
                 }
-                // A clean disconnect makes the broker discard the last will. The retained status would
-                // then keep saying that this host is healthy.
+                // Disconnect cleanly only if there is no last will. A clean disconnect makes the broker
+                // discard the will, so the retained status would keep saying that this host is healthy.
                 if settings.last_will.is_none() {
                     drop(client.try_disconnect());
                 }
@@ -494,7 +499,8 @@ mod tests {
         });
     }
 
-    /// A broker's restart plus one backoff delay must stay well below the grace period of 3 s.
+    /// A broker's restart plus one backoff delay must stay well below 3 s, after which a host without quorum
+    /// kills its workloads.
     #[test]
     fn backoff_stays_short_for_half_a_minute() {
         let fast: Duration = (0..=100).map(backoff).sum();

@@ -72,8 +72,8 @@ impl std::fmt::Display for TlsError {
 
 impl std::error::Error for TlsError {}
 
-/// Loads the files that `tls` names. Their contents are added to `fingerprint`, so that the caller can detect
-/// whether a reload changed them.
+/// Loads the files that `tls` specifies. Their contents are added to `fingerprint`, so that the caller can
+/// detect whether a reload changed them.
 pub fn load(tls: &BrokerTls, fingerprint: &mut digest::Context) -> Result<Arc<ClientConfig>, TlsError> {
     let invalid_ca =
         |error: rustls::Error| TlsError::Certificate { path: tls.ca.clone(), error: error.to_string() };
@@ -160,7 +160,8 @@ mod tests {
         fn on_message(&mut self, _: Publish) {}
     }
 
-    /// A configuration that uses this broker address and these TLS lines for both `[witness]` and `[telemetry]`.
+    /// A configuration that uses this broker address and these TLS lines for both `[witness]` and
+    /// `[telemetry]`.
     fn cluster(address: &str, tls: &str) -> Cluster {
         let text = format!(
             "[cluster]\nname = \"t\"\nkeys = [ {{ id = 1, file = \"/k\" }} ]\n\

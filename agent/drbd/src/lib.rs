@@ -53,11 +53,12 @@ pub struct ResourceState {
     pub disk: DiskState,
     /// The other host's disk.
     pub peer_disk: DiskState,
-    /// Reads and writes wait, because the other host is lost and `fence-peer` has not succeeded.
+    /// Whether I/O is suspended, because the other host is unreachable and DRBD's `fence-peer` handler has
+    /// not succeeded.
     pub is_io_frozen: bool,
-    /// A request waits for the other host.
+    /// Whether an I/O request is waiting for the other host.
     pub awaits_peer: bool,
-    /// A request waits for this host's disk.
+    /// Whether an I/O request is waiting for this host's disk.
     pub awaits_disk: bool,
     /// The disks are being compared.
     pub is_verifying: bool,
@@ -65,7 +66,7 @@ pub struct ResourceState {
     pub is_connected_and_idle: bool,
     /// At least one volume has no disk attached, and is not attaching one.
     pub is_diskless: bool,
-    /// KiB that were sent and written since the start of the resource.
+    /// The KiB sent to the other host plus the KiB written locally, since the resource was brought up.
     pub progress_kib: u64,
     /// KiB that the other host lacks.
     pub out_of_sync_kib: u64,
@@ -173,7 +174,8 @@ impl VolumeStates {
     fn read_in(proc: &Path) -> Result<Self, DrbdStateError> {
         match fs::read_to_string(proc.join("drbd")) {
             Ok(text) => Self::parse(&text),
-            // The file is also missing if /proc is not mounted, or shows only processes. Every kernel has /proc/version.
+            // The file is also missing if /proc is not mounted, or shows only processes. Every kernel has
+            // /proc/version.
             Err(error) if error.kind() == io::ErrorKind::NotFound && proc.join("version").exists() => {
                 Err(DrbdStateError::NotLoaded)
             }
@@ -302,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn safe_1_a_device_in_an_unknown_format_is_not_taken_for_unconfigured() {
+    fn safe_1_unparsable_device_line_is_an_error() {
         let text = format!("{HEADER} 0: cs:Connected st:Primary/Secondary ds:UpToDate/UpToDate C r-----\n");
         assert!(matches!(VolumeStates::parse(&text), Err(DrbdStateError::Unreadable(_))));
     }

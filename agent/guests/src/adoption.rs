@@ -3,7 +3,8 @@
 //! To *adopt* a running guest, its host describes it as an [`AdoptionCandidate`], and the other hosts check
 //! whether they could start it. To prove that the storage is shared, the guest's host puts an empty *marker*
 //! file into each folder, which the other hosts have to see. Finally, the guest's host saves the guest's
-//! state.
+//! *state*: its definition, UEFI variables, TPM and snapshot list. That host then holds the *claim* on the
+//! state, which is the exclusive right to update it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -33,7 +34,7 @@ use crate::state::{LocalGuestState, SHARED_STATE_FOLDER};
 use crate::trial_start::{IfBusy, TrialResult, TrialStart};
 use crate::{unique_token, with_path};
 
-/// Starts the name of a marker file.
+/// The prefix of a marker file's name.
 const MARKER_PREFIX: &str = ".palisade-shared-";
 
 /// A guest that a host's libvirt knows.
@@ -50,7 +51,8 @@ pub struct DiscoveredGuest {
     /// Whether the guest is running and was marked with `palisade guest ignore`.
     #[serde(rename = "is_ignored")]
     pub is_marked_unprotected: bool,
-    /// The guest's setting `domain`, if it is in cluster.toml. This differs from `name` after a rename.
+    /// The name under which cluster.toml lists the guest (its setting `domain`), if any. This differs from
+    /// `name` if the guest was renamed in libvirt.
     #[serde(default)]
     pub configured_domain: Option<String>,
 }
@@ -67,7 +69,8 @@ pub struct AdoptionCandidate {
     #[serde(rename = "folder")]
     pub state_folder: Option<PathBuf>,
     /// A marker file in each folder that the other hosts must share.
-    pub marks: Vec<PathBuf>,
+    #[serde(rename = "marks")]
+    pub markers: Vec<PathBuf>,
     /// Where and why the state cannot be saved, and how to fix that.
     #[serde(rename = "unwritable")]
     pub state_write_problem: Option<String>,
@@ -209,21 +212,21 @@ pub fn examine_candidate(guest: &GuestSpec) -> Result<AdoptionCandidate, String>
     shared_folders.extend(state_storage);
 
     let marker_name = format!("{MARKER_PREFIX}{}", unique_token()?);
-    let is_beside_disks = guest.state_setting.is_none();
-    let mut marks = Vec::new();
+    let is_next_to_disks = guest.state_setting.is_none();
+    let mut markers = Vec::new();
     let mut state_write_problem = None;
     for folder in shared_folders {
         let holds_state = Some(folder) == state_storage;
         let mut marker = write_marker(folder, &marker_name);
         // An NFS server may deny root access to the folder of the images. In that case an administrator
         // creates a writable folder for the states.
-        if holds_state && is_beside_disks && marker.is_err() && has_state_folder(folder) {
+        if holds_state && is_next_to_disks && marker.is_err() && has_state_folder(folder) {
             marker = write_marker(&folder.join(SHARED_STATE_FOLDER), &marker_name);
         }
         match marker {
-            Ok(path) => marks.push(path),
+            Ok(path) => markers.push(path),
             Err(error) if holds_state => {
-                state_write_problem = Some(describe_write_problem(folder, is_beside_disks, &error));
+                state_write_problem = Some(describe_write_problem(folder, is_next_to_disks, &error));
             }
             Err(_) => {}
         }
@@ -236,7 +239,7 @@ pub fn examine_candidate(guest: &GuestSpec) -> Result<AdoptionCandidate, String>
         passthrough_models: passthrough::read_models(&definition),
         name: guest.domain.clone(),
         state_folder,
-        marks,
+        markers,
         state_write_problem,
         has_uefi_and_tpm: (definition.has_uefi, definition.tpm_folder.is_some()),
         has_passthrough_devices: definition.passthrough_device_count() > 0,
@@ -249,19 +252,21 @@ fn write_marker(folder: &Path, name: &str) -> io::Result<PathBuf> {
     fs::write(&marker, "").map(|()| marker)
 }
 
-/// Lists the folder instead of looking the name up, because an NFS client caches failed lookups.
+/// Whether `image_folder` contains the folder for guest states. This lists the folder instead of looking the
+/// name up, because an NFS client caches failed lookups.
 fn has_state_folder(image_folder: &Path) -> bool {
     file::list_names(image_folder).is_ok_and(|names| names.iter().any(|name| name == SHARED_STATE_FOLDER))
 }
 
-/// Completes the sentence "its state cannot be saved in".
-fn describe_write_problem(folder: &Path, is_beside_disks: bool, error: &io::Error) -> String {
+/// Describes why `folder` is not writable and how to fix that. The caller prefixes the text with "its state
+/// cannot be saved in".
+fn describe_write_problem(folder: &Path, is_next_to_disks: bool, error: &io::Error) -> String {
     let problem = with_path(folder)(error);
     let is_nfs = statfs(folder).is_ok_and(|file_system| file_system.filesystem_type() == NFS_SUPER_MAGIC);
     if !is_nfs || error.kind() != ErrorKind::PermissionDenied {
         return format!("{problem}. Name a shared directory that root may write with --state DIR");
     }
-    let name = if is_beside_disks { SHARED_STATE_FOLDER } else { "." };
+    let name = if is_next_to_disks { SHARED_STATE_FOLDER } else { "." };
     format!(
         "{problem}. The NFS server treats root as the user nobody (`root_squash`). On the server, run `install -d -o nobody -m 700 {name}` in that directory, or export it with `no_root_squash`"
     )
@@ -269,7 +274,7 @@ fn describe_write_problem(folder: &Path, is_beside_disks: bool, error: &io::Erro
 
 /// Removes the marker files that [`examine_candidate`] has created.
 pub fn remove_markers(candidate: &AdoptionCandidate) {
-    for marker in &candidate.marks {
+    for marker in &candidate.markers {
         drop(PrivateFiles.remove(marker));
     }
 }
@@ -277,17 +282,18 @@ pub fn remove_markers(candidate: &AdoptionCandidate) {
 impl AdoptionCandidate {
     /// The folders in which the other hosts have to see a marker.
     pub fn marked_folders(&self) -> impl Iterator<Item = PathBuf> {
-        self.marks.iter().filter_map(|marker| Some(marker.parent()?.to_owned()))
+        self.markers.iter().filter_map(|marker| Some(marker.parent()?.to_owned()))
     }
 }
 
-/// Collects everything that keeps this host from starting a guest that runs on another one.
+/// Collects everything that keeps this host from starting a guest that runs on another host.
 pub(crate) fn find_start_obstacle(host: &GuestHost, guest: &GuestDefinition) -> Option<StartObstacle> {
     let obstacle = host.start_obstacle(&guest.name, guest, false);
     let is_writable_disk = obstacle.as_ref().is_some_and(|obstacle| obstacle.is_writable_disk);
     let mut reasons = Vec::from_iter(obstacle.map(|obstacle| obstacle.reason));
 
-    // A cached failure is tried again, because the operator may just have fixed its cause.
+    // A trial starts a paused copy of the guest. A failed trial is repeated instead of being taken from the
+    // cache, because the operator may just have fixed its cause.
     if !is_writable_disk
         && let Some(trial) = TrialStart::for_definition(guest)
         && trial.cached_result() != Some(TrialResult::Passed)
@@ -323,7 +329,7 @@ pub fn check_host_fitness(
     let has_libvirt = libvirt::list_domains(&[]).is_ok();
     let check_candidate = |candidate: &AdoptionCandidate| {
         if let Some(folder) = candidate
-            .marks
+            .markers
             .iter()
             .find(|marker| !is_marker_visible(marker))
             .and_then(|marker| marker.parent())
@@ -344,8 +350,8 @@ pub fn check_host_fitness(
             Some(obstacle) if obstacle.is_writable_disk => HostFitness::DisksNotShared(obstacle.reason),
             Some(obstacle) => HostFitness::MissingRequirement(obstacle.reason),
             None => passthrough::model_mismatch(&guest, guest_host, &candidate.passthrough_models)
-                .or_else(|| host.missing_device_doubt(&guest.name, &shared_paths))
-                .or_else(|| host.missing_medium_now(&guest))
+                .or_else(|| host.missing_device_warning(&guest.name, &shared_paths))
+                .or_else(|| host.probe_for_missing_medium(&guest))
                 .map_or(HostFitness::CanStart, HostFitness::MissingRequirement),
         })
     };
@@ -376,8 +382,8 @@ pub fn adopt(
         set_marked_unprotected(&name, false)?;
     }
 
-    // A state that this host has not claimed is left over from an earlier time in the cluster, and is
-    // outdated.
+    // If this host does not hold the claim, the stored state dates from an earlier period in which the guest
+    // was protected. Such a state is outdated, and is ignored.
     let stored = custody.read_saved_state()?;
     let current = if custody.holds_claim(stored.as_ref())? { stored } else { None };
     let mut saved = custody.claim_running(current)?;
@@ -419,7 +425,8 @@ pub fn record_state_location(location: &GuestStateLocation) -> Result<(), String
     if libvirt::is_defined(&location.domain)? { disable_autostart(&location.domain) } else { Ok(()) }
 }
 
-/// Defines a stopped guest in this host's libvirt. With `trust_state`, its saved state needs no valid seal.
+/// Defines a stopped guest in this host's libvirt. With `trust_state`, its saved state is used even if it
+/// cannot be authenticated.
 ///
 /// # Errors
 /// Fails if this host does not have the state, or if libvirt rejects the definition.
@@ -430,8 +437,8 @@ pub fn define(host_name: &str, guest: &GuestSpec, trust_state: bool) -> Result<(
     custody.define().map(drop)
 }
 
-/// Saves a stopped guest at once if this host holds the claim on its state. `palisade keep-guests` would do
-/// the same, but only a moment after a change.
+/// Saves a stopped guest at once if this host holds the claim on its state. The background process
+/// `palisade keep-guests` also saves changes, but only after a short delay.
 ///
 /// # Errors
 /// Fails if libvirt does not answer, or if the state cannot be read or written.

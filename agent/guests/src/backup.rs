@@ -53,7 +53,8 @@ pub fn capture_state(name: &str) -> Result<(PathBuf, Vec<u8>), String> {
     };
     state.import_firmware_files(running, SystemTime::UNIX_EPOCH)?;
     let bytes = state.encode()?;
-    // Without the seal, a restore asks the operator to trust the backup.
+    // The seal is an HMAC that authenticates the state. If sealing fails, the state is backed up without it,
+    // and a restore then asks the operator whether to trust the backup.
     Ok((folder, local_state.seal(&bytes).unwrap_or(bytes)))
 }
 
@@ -112,7 +113,8 @@ pub fn restore_state(
     let _lock = local_state.lock()?;
     let location = match local_state.state_location() {
         Some(location) => location,
-        // After a whole cluster was lost, the other hosts learn the location from this one.
+        // No location is recorded if the cluster was set up again from scratch. Record a new one, which the
+        // other hosts will learn from this host.
         None => GuestStateLocation {
             domain: name.clone(),
             folder: folder.display().to_string(),
@@ -121,7 +123,8 @@ pub fn restore_state(
     };
     local_state.record_state_location(&location)?;
 
-    // What the current state knows about the disks remains valid for those that keep their paths.
+    // Carry over the disk identities from the current state. These remain valid for disks whose paths do not
+    // change.
     let current = match StateReader::default().read(Path::new(&location.folder), &local_state) {
         Ok(Some(state)) if state.seal != SealStatus::Broken => state,
         Ok(_) | Err(_) => GuestState::default(),

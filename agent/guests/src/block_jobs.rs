@@ -20,10 +20,10 @@ use crate::image_staleness::{DiskImage, FileStamp};
 use crate::requirements::reading::{run_as_owner_if_denied, unlocked_file_options};
 use crate::state::GuestState;
 
-/// `qemu-img map` is fast, because it reads only the allocation tables of an image.
+/// The time limit for `qemu-img map`, which is fast because it reads only the allocation tables of an image.
 const MAP_TIMEOUT: TimeLimit = TimeLimit::After(Duration::from_secs(6));
 
-/// A block job after which either of two images may be the right one.
+/// A block job for which it is unknown whether the guest's latest data is in the disk or in the target.
 pub(crate) struct UndecidedJob<'a> {
     pub(crate) disk: &'a Path,
     pub(crate) target: PathBuf,
@@ -50,7 +50,8 @@ pub(crate) fn find_undecided_job<'a>(
                 return Some(UndecidedJob { disk: &disk.path, target: target.clone() });
             }
         }
-        // A backing file is written only by a commit. If the state does not know that job, it may have been pivoted.
+        // Only a commit job writes to a backing file. If a backing file has changed and the saved state
+        // records no such job, the guest may have pivoted to that file.
         let chain = disk.backing_chain();
         if state.inner_commits.get(&disk.path) == Some(&chain) {
             return None;
@@ -130,7 +131,8 @@ mod tests {
     #[test]
     #[ignore = "needs qemu-utils"]
     fn disk_is_used_only_with_evidence_that_the_guest_has_not_pivoted() {
-        // What the copy has, whether the saved job was incomplete, and whether the copy has changed since the save.
+        // Each case lists the offsets in MiB that the copy contains, whether the job was incomplete when the
+        // state was saved, whether the copy has changed since, and the expected result.
         for (copied, was_incomplete, has_changed, is_undecided) in [
             (&[0][..], true, true, false),
             (&[0, 1], true, true, false),
@@ -163,7 +165,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs qemu-utils"]
-    fn a_written_backing_file_needs_a_job_that_explains_it() {
+    fn modified_backing_file_is_accepted_only_with_a_recorded_job() {
         let folder = tempfile::tempdir().unwrap();
         let [base, top] = ["base", "top"].map(|name| folder.path().join(name));
         for (image, options) in [(&base, "compat=1.1"), (&top, "backing_file=base,backing_fmt=qcow2")] {

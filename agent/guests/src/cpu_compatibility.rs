@@ -13,7 +13,7 @@ use palisade_libvirt::{connect_args, extract_errors, parse_list};
 use palisade_os::destroy::{OwnershipCheck as _, PrivateFiles};
 use palisade_os::program::{self, TimeLimit};
 
-/// libvirt may have to start QEMU to learn what the host's processor can do.
+/// The time limit for `virsh`. libvirt may have to start QEMU to detect the host's CPU features.
 const VIRSH_TIMEOUT: TimeLimit = TimeLimit::After(Duration::from_secs(45));
 
 /// The CPU features that the destination lacks, by the name of each affected guest.

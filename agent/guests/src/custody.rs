@@ -3,8 +3,8 @@
 //! A guest's *state* (its definition, UEFI variables, TPM and snapshot list) is saved on shared storage. The
 //! host whose libvirt is authoritative holds the *claim* on the state, and only that host saves changes.
 //!
-//! A host takes the claim only when the agent is about to start the guest there, or has accepted it as running
-//! there. So a guest that somebody starts by hand from an old definition never overwrites the state.
+//! A host takes the claim only when the agent is about to start the guest there, or has accepted it as
+//! running there. So a guest that somebody starts by hand from an old definition never overwrites the state.
 //!
 //! Normally, libvirt's persistent definition is authoritative. A *file-based* guest is instead started as a
 //! transient domain from the file that its setting `xml` names.
@@ -32,7 +32,8 @@ use crate::state::seal::SealStatus;
 use crate::state::{GuestState, LocalGuestState, SHARED_STATE_FOLDER, STATE_FILE, StateClaim, StateReader};
 use crate::{unique_token, with_path};
 
-/// Limits how many moves of a state are followed, and how often a definition is reread while its disks change.
+/// Bounds two loops: following the pointers that a moved state leaves behind, and rereading a definition
+/// whose disks keep changing.
 const MAX_ITERATIONS: usize = 8;
 
 /// Manages the saved state of one guest on this host.
@@ -44,7 +45,8 @@ pub(crate) struct GuestCustody {
     pub(crate) host: Arc<GuestHost>,
     state_reader: StateReader,
     domain_cache: DomainCache,
-    /// Whether an operator has reviewed the state, so that it is accepted even without a valid seal.
+    /// Whether an operator has reviewed the state, so that it is accepted even without a valid seal (the HMAC
+    /// that authenticates it).
     pub(crate) is_state_trusted: bool,
 }
 
@@ -67,8 +69,8 @@ impl SavedGuestState {
     pub(crate) fn delete(&self, guest: &GuestSpec) -> Result<(), String> {
         self.remove(&self.folder.join(STATE_FILE)).map_err(with_path(&self.folder))?;
         // The parent folder is `.palisade`, unless the administrator has chosen it with the setting `state`.
-        let own_folder_count = if guest.state_setting.is_none() { 2 } else { 1 };
-        for folder in self.folder.ancestors().take(own_folder_count) {
+        let created_folder_count = if guest.state_setting.is_none() { 2 } else { 1 };
+        for folder in self.folder.ancestors().take(created_folder_count) {
             drop(remove_empty_folder(folder));
         }
         Ok(())
@@ -80,7 +82,8 @@ impl SavedGuestState {
 enum IdentityUpdate {
     /// This host's disks and devices are known to be the right ones, for example because the guest uses them.
     Replace,
-    /// Saved identities take precedence, so that a swapped disk or device is still detected at the next start.
+    /// Saved identities take precedence, so that a swapped disk or device is still detected at the next
+    /// start.
     AddMissing,
 }
 
@@ -105,7 +108,8 @@ impl GuestCustody {
         self.host_name == other.host_name && self.guest == other.guest
     }
 
-    /// Whether libvirt's persistent definition is authoritative, which means that the guest is not file-based.
+    /// Whether libvirt's persistent definition is authoritative, which means that the guest is not
+    /// file-based.
     pub(crate) fn uses_libvirt_definition(&self) -> bool {
         self.guest.xml.is_none()
     }
@@ -196,8 +200,8 @@ impl GuestCustody {
         }
     }
 
-    /// Checks that this host has the disks that the guest last used, or that were restored. Otherwise returns a
-    /// message with the problem and its remedy.
+    /// Checks that this host has the disks that the guest last used, or that were restored. Otherwise returns
+    /// a message with the problem and its remedy.
     pub(crate) fn disk_mismatch(
         &self,
         guest: &GuestDefinition,
@@ -243,8 +247,8 @@ impl GuestCustody {
             .or_else(|| self.host.device_size_mismatch(self.name(), last_host, &state.device_sizes))
     }
 
-    /// Checks that the passed-through devices are the same models that the guest last used. Otherwise returns a
-    /// message with the problem and its remedy.
+    /// Checks that the passed-through devices are the same models that the guest last used. Otherwise returns
+    /// a message with the problem and its remedy.
     pub(crate) fn passthrough_mismatch(&self, guest: &GuestDefinition, state: &GuestState) -> Option<String> {
         let mismatch =
             passthrough::model_mismatch(guest, &state.claim.as_ref()?.host, &state.passthrough_models)?;
@@ -259,8 +263,8 @@ impl GuestCustody {
     }
 
     /// Creates a state in memory for a guest that has none, or whose state is lost. Its location is recorded
-    /// at once, so that the other hosts learn of it even if writing the state fails. They then refrain from
-    /// starting the guest from definitions of their own.
+    /// at once, so that the other hosts learn of it even if writing the state fails. The other hosts then
+    /// know that a state exists, and do not start the guest from their own, possibly outdated definitions.
     fn create_state(&self, guest: &GuestDefinition) -> Result<SavedGuestState, String> {
         let series = match self.local_state.state_location() {
             Some(location) => location.series_id,
@@ -272,8 +276,8 @@ impl GuestCustody {
         Ok(saved)
     }
 
-    /// Writes a state that this host has claimed. Fails if another host or a restore has replaced the state since
-    /// it was read.
+    /// Writes a state that this host has claimed. Fails if another host or a restore has replaced the state
+    /// since it was read.
     pub(crate) fn write_state(&self, saved: &mut SavedGuestState) -> Result<(), String> {
         if !is_drbd_volume(&saved.folder) {
             // A missing or damaged state is simply overwritten.
@@ -337,7 +341,8 @@ impl GuestCustody {
         Ok(())
     }
 
-    /// Records the guest's UUID locally, so that all Palisade processes on this host find the guest after a rename.
+    /// Records the guest's UUID locally, so that all Palisade processes on this host find the guest after a
+    /// rename.
     pub(crate) fn record_identity(&self, state: &GuestState) -> Result<(), String> {
         let GuestDefinition { uuid, name, .. } = state.definition()?;
         match uuid {
@@ -368,7 +373,8 @@ impl GuestCustody {
         saved.map_or(Ok(false), |saved| self.local_state.holds_claim(&saved.state))
     }
 
-    /// Whether the `running` guest merely shares its name with the guest whose state another host has claimed.
+    /// Whether the `running` guest merely shares its name with the guest whose state another host has
+    /// claimed.
     pub(crate) fn is_name_collision(&self, state: &GuestState, running: &GuestDefinition) -> bool {
         self.uses_libvirt_definition()
             && state.claim.is_some()
@@ -454,8 +460,8 @@ impl GuestCustody {
         Ok(())
     }
 
-    /// Removes this host's definition of a guest whose state another host has claimed. Otherwise, starting the
-    /// guest by hand could boot it from outdated disks.
+    /// Removes this host's definition of a guest whose state another host has claimed. Otherwise, starting
+    /// the guest by hand could boot it from outdated disks.
     pub(crate) fn undefine_outdated(&self, state: &GuestState) -> Result<(), String> {
         if !self.uses_libvirt_definition() || libvirt::is_active(self.name()) {
             return Ok(());

@@ -1,8 +1,8 @@
 //! Cleans up after a guest that an administrator has deleted together with its disks.
 //!
-//! A deleted guest looks much like one whose storage is not mounted. So `palisade guest remove` first collects
-//! [`GuestLeftovers`] from each host, and [`DeletedGuest::check`] decides whether they prove a deletion. Only
-//! then are the guest's definition and saved state removed. This module never deletes a disk.
+//! A deleted guest looks much like one whose storage is not mounted. So `palisade guest remove` first
+//! collects [`GuestLeftovers`] from each host, and [`DeletedGuest::check`] decides whether they prove a
+//! deletion. Only then are the guest's definition and saved state removed. This module never deletes a disk.
 
 use std::sync::Arc;
 
@@ -36,8 +36,8 @@ pub struct DeletedGuest {
 }
 
 impl DeletedGuest {
-    /// Evaluates the reports of the `hosts` that have answered. Returns `None` if the guest may still exist, for
-    /// example on storage that is not mounted.
+    /// Evaluates the reports of the `hosts` that have answered. Returns `None` if the guest may still exist,
+    /// for example on storage that is not mounted.
     #[must_use]
     pub fn check(guest: &GuestSpec, hosts: &[&GuestLeftovers], have_all_answered: bool) -> Option<Self> {
         let saved = hosts.iter().find_map(|host| host.saved.clone());
@@ -49,8 +49,8 @@ impl DeletedGuest {
         if is_deleted { Some(Self { guest: guest.clone(), saved }) } else { None }
     }
 
-    /// Removes the guest from this host's libvirt and deletes its saved state, after keeping a copy of the state on
-    /// the local disk. The guest must already have been removed from the configuration.
+    /// Removes the guest from this host's libvirt and deletes its saved state, after keeping a copy of the
+    /// state on the local disk. The guest must already have been removed from the configuration.
     ///
     /// # Errors
     /// Fails if libvirt does not answer or has another guest with this name, or if a file cannot be written.
@@ -74,7 +74,8 @@ impl DeletedGuest {
 /// # Errors
 /// Fails if libvirt does not answer, or if the saved state cannot be read.
 pub fn find_leftovers(guest: &GuestSpec) -> Result<GuestLeftovers, String> {
-    // Disks on DRBD, and disks that another part of the workload provides, are only visible while it runs.
+    // Disks on DRBD, and disks that another part of the workload provides, are visible only while the
+    // workload runs.
     let has_hidden_disks =
         guest.gets_disks_later || guest.state_setting.as_deref().is_some_and(is_drbd_volume);
     if has_hidden_disks || libvirt::is_active(&guest.domain) {

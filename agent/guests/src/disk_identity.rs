@@ -58,7 +58,7 @@ struct DiskLayer<'a> {
 }
 
 impl DiskLayer<'_> {
-    /// Returns `None` if the file or device does not exist on this host.
+    /// Reads the identity of this layer. Returns `None` if the file or device does not exist on this host.
     fn identity(&self, storage: &SharedStorage) -> Option<DiskIdentity> {
         let path = self.path.as_ref()?;
         let identity = DiskIdentity::read(path, storage)?;
@@ -76,7 +76,7 @@ pub(crate) enum SharedStorage {
 }
 
 impl DiskIdentity {
-    /// Returns `None` if nothing exists at `path`.
+    /// Reads the identity of the disk at `path`. Returns `None` if nothing exists there.
     pub(crate) fn read(path: &Path, storage: &SharedStorage) -> Option<Self> {
         let metadata = fs::metadata(path).ok()?;
         if !metadata.file_type().is_block_device() {
@@ -114,14 +114,14 @@ impl DiskIdentity {
         Some(Self::Content(bytes, hex::encode(digest(&SHA256, &ends.concat()))))
     }
 
-    /// Whether the device that this host had `before` has been replaced. The underlying disks are ignored,
-    /// because a logical volume may be moved to other disks.
+    /// Whether `self` is a different device from the one that this host had `before`. The underlying disks
+    /// are ignored, because a logical volume may be moved to other disks.
     fn replaces(&self, before: &Self) -> bool {
         let Self::Device { id: before, .. } = before else { return false };
         !matches!(self, Self::Device { id, .. } if id == before)
     }
 
-    /// Returns `None` if the two identities cannot be compared.
+    /// Whether both identities refer to the same disk. Returns `None` if they cannot be compared.
     fn is_same(&self, other: &Self) -> Option<bool> {
         match (self, other) {
             (Self::Device { id, below }, Self::Device { id: other, below: other_below }) => Some(
@@ -328,21 +328,22 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_known_by_its_wwid_and_a_clone_is_another_disk() {
+    fn devices_are_compared_by_their_own_and_underlying_ids() {
         let lun = |wwid| device(&[("device/wwid", wwid)], "");
-        let paths = device(&[("dm/uuid", "mpath-36001405a"), ("slaves/sdb/device/wwid", "naa.6001405a")], "");
+        let multipath =
+            device(&[("dm/uuid", "mpath-36001405a"), ("slaves/sdb/device/wwid", "naa.6001405a")], "");
         let volume = |uuid, wwid| device(&[("dm/uuid", uuid), ("slaves/sdb/device/wwid", wwid)], "");
         let partition = |start| device(&[("wwid", "eui.01"), ("p/partition", "1"), ("p/start", start)], "p");
-        let nameless = device(&[("dm/uuid", ""), ("loop/backing_file", "/run/sdb.img")], "");
+        let without_id = device(&[("dm/uuid", ""), ("loop/backing_file", "/run/sdb.img")], "");
         for (identity, other, is_same) in [
-            (lun("naa.6001405a"), paths, Some(true)),
+            (lun("naa.6001405a"), multipath, Some(true)),
             (lun("naa.6001405a"), lun("naa.6001405b"), Some(false)),
             (volume("LVM-x", "naa.1"), volume("LVM-x", "naa.1"), Some(true)),
             (volume("LVM-x", "naa.1"), volume("LVM-y", "naa.1"), Some(false)),
             (volume("LVM-x", "naa.1"), volume("LVM-x", "naa.2"), Some(false)),
             (partition("2048"), partition("2048"), Some(true)),
             (partition("2048"), partition("4096"), Some(false)),
-            (nameless.clone(), nameless, None),
+            (without_id.clone(), without_id, None),
             (DiskIdentity::Shared, DiskIdentity::Unknown, None),
         ] {
             assert_eq!(identity.is_same(&other), is_same, "{identity:?} {other:?}");
@@ -358,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn safe_14_a_device_stays_known_while_its_guest_runs_on_the_restored_image() {
+    fn safe_14_device_identity_is_kept_during_a_restore() {
         let image =
             crate::backup::devices::restore_image_path("erp", Path::new("/dev/sdb"), Path::new("/nowhere"));
         let guest = GuestDefinition::parse(&format!(
@@ -376,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_local_backing_file_is_known_by_its_size_and_its_ends() {
+    fn local_backing_file_is_identified_by_its_size_and_both_ends() {
         let folder = tempfile::tempdir().unwrap();
         let identity_of = |content: &[u8]| {
             fs::write(folder.path().join("base"), content).unwrap();

@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::requirements::reading::open_undelegated;
 
-/// QEMU flushes a disk once more after creating its overlay. Only later writes show that the guest has
-/// continued on the disk itself.
+/// The tolerance for comparing the modification times of a disk and its overlay. QEMU flushes a disk once
+/// more just after creating the overlay, so a slightly newer disk does not prove that the overlay is unused.
 const FLUSH_GRACE_NS: i128 = 2_000_000_000;
-/// libvirt's own limit.
+/// The maximum length of a backing chain, which is the same as in libvirt.
 const MAX_CHAIN_LENGTH: usize = 200;
 /// Enough for the qcow2 header, its extensions and the name of the backing file (`qcow2.txt` in QEMU's
 /// documentation).
@@ -45,7 +45,8 @@ impl FileStamp {
         }
     }
 
-    /// Opens the file first, because an NFS client refreshes its cached attributes only then.
+    /// Reads the stamp of a file. The file is opened first, because an NFS client refreshes its cached
+    /// attributes only then.
     pub(crate) fn read(path: &Path) -> Option<Self> {
         open_undelegated(path)
             .and_then(|file| file.metadata())
@@ -67,7 +68,8 @@ pub(crate) struct DiskImage {
     pub(crate) is_qcow2: bool,
 }
 
-/// Returns `None` if the image is not in qcow2 format, has no backing file, or has one that is not a file.
+/// Returns the backing file of an image. Returns `None` if the image is not in qcow2 format, has no backing
+/// file, or has one that is not a file.
 fn read_backing_image(path: &Path) -> io::Result<Option<DiskImage>> {
     let header = read_header(path)?;
     let Some((name, format)) = parse_backing_file(&header) else { return Ok(None) };
@@ -138,7 +140,7 @@ impl DiskImage {
         std::iter::successors(next(self), next).take(MAX_CHAIN_LENGTH)
     }
 
-    /// Finds the images in the same folder that name this one as their backing file.
+    /// Finds the images in the same folder that use this image as their backing file.
     fn overlays(&self, ignored_images: &BTreeSet<PathBuf>) -> Result<Vec<(PathBuf, FileStamp)>, ReadError> {
         let (Ok(image), Some(folder)) = (fs::metadata(&self.path), self.path.parent()) else {
             return Ok(Vec::new());

@@ -1,5 +1,6 @@
-//! The program `palisade keep-guests` (the *keeper*), which saves the state of this host's guests and checks
-//! whether this host could start each of them.
+//! The program `palisade keep-guests` (the *keeper*), which saves the state of this host's guests (virtual
+//! machines) and checks whether this host could start each of them. The result of that check is called a
+//! *reading*.
 //!
 //! This work can hang on storage or libvirt, so it runs outside the agent. The agent sends commands on
 //! standard input and receives results on standard output. The keeper exits when its input is closed.
@@ -43,7 +44,8 @@ use crate::state::{StateReader, seal};
 
 /// How often the keeper starts the work that is due, and repeats a query that got no answer.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Memory is measured less often on a host with more guests than this.
+/// The number of guests whose memory usage may be read per second. With more guests, memory is measured less
+/// often.
 const MEMORY_READINGS_PER_SECOND: usize = 15;
 /// A guest thread that is busy for this long is assumed to hang on storage or libvirt.
 const HANG_TIMEOUT: Duration = Duration::from_secs(15);
@@ -60,7 +62,8 @@ struct GuestKeeper {
     reported_memory: Mutex<Option<u64>>,
     /// When the keeper last prepared any guest for a start.
     last_start: Mutex<Option<Instant>>,
-    /// An unprotected guest that still has its disks while a protected one has lost them.
+    /// While a protected guest has lost a disk: the name of an unprotected guest whose disks still work, and
+    /// which fencing this host would therefore harm.
     working_bystander: Mutex<Option<String>>,
 }
 
@@ -68,11 +71,11 @@ struct GuestKeeper {
 struct GuestEntry {
     workload: String,
     messages: Sender<GuestThreadMessage>,
-    /// `None` while the guest's thread is running.
+    /// The parked work of the guest. `None` while the guest's thread is running.
     idle_thread: Option<IdleThread>,
-    /// `None` while a thread is using the reader to save the guest's firmware files.
+    /// The state reader for saving the guest's firmware files. `None` while a thread is using it.
     firmware_reader: Option<StateReader>,
-    /// Whether a file has changed since that thread last saved them.
+    /// Whether one of the guest's files has changed since its firmware files were last saved.
     has_unsaved_file_change: bool,
     busy_since: Option<Instant>,
     /// The latest result of the guest's thread.
@@ -281,7 +284,8 @@ impl GuestKeeper {
     }
 
     fn save_firmware_files(&self, domain: &str, mut reader: StateReader) {
-        // The reader is returned under the same lock as the last check, so that no change can be missed.
+        // Put the reader back under the same lock that finds no further change. Otherwise a change could
+        // arrive in between, find the reader taken, and never be saved.
         let take_change = |entry: &mut GuestEntry, reader: &mut StateReader| {
             let has_changed = std::mem::take(&mut entry.has_unsaved_file_change);
             entry.firmware_reader = if has_changed { None } else { Some(std::mem::take(reader)) };
@@ -334,7 +338,8 @@ impl GuestKeeper {
         }
     }
 
-    /// Limits the impact that is reported for a fault, if other evidence speaks against a drastic reaction.
+    /// Returns the highest impact that may be reported for a fault. A high impact can get this host fenced,
+    /// so the impact is capped while the evidence is inconclusive.
     fn max_fault_impact(
         &self,
         domain: &str,
@@ -350,8 +355,8 @@ impl GuestKeeper {
             {
                 StorageFaultImpact::PreventsStart
             }
-            // The other hosts count as able to start the guest without having this device, so their readings
-            // do not show that the storage still works.
+            // A libvirt hook creates this device at each start, so the other hosts cannot test it. A good
+            // reading on another host therefore does not show that the storage works there.
             StorageLocation::Path(device) if used.is_created_by_hook && vouched_disks.contains(device) => {
                 StorageFaultImpact::IoStalled
             }
@@ -388,8 +393,8 @@ impl GuestKeeper {
         let names: BTreeSet<String> = domains.into_iter().map(|domain| libvirt_name(&domain)).collect();
         let Some(bytes) = crate::memory::total_bytes_for_guests(|name| names.contains(name)) else { return };
 
-        // Report at least enough for the guests that this host has already run together. Without Palisade, libvirt
-        // would start them again even if they overcommit the memory.
+        // Report at least the total memory of the guests that last ran on this host, so that all of them can
+        // start here again. Plain libvirt would also start them, even if they overcommit the memory.
         let stopped = lock(&self.cluster_view).stopped.clone();
         let claimed_bytes = lock(&self.guests)
             .values()

@@ -5,8 +5,8 @@
 //!
 //! One host holds the *claim* on the state: the host that runs the guest, or that ran it last. That host's
 //! libvirt is authoritative, and every change there is saved. Any other host replaces its local copy with the
-//! saved state before it starts the guest. This crate never decides where a guest runs. That is the job of the
-//! *agent*, Palisade's main daemon.
+//! saved state before it starts the guest. This crate never decides where a guest runs. That is the job of
+//! the *agent*, Palisade's main daemon.
 
 pub mod adoption;
 pub mod backup;

@@ -1,11 +1,11 @@
 //! Accesses the libvirt of this host.
 //!
 //! Definitions and snapshots are read with `virsh`. libvirt's own files are used to detect changes, to get
-//! information without waiting for libvirt, and to reach the UEFI variables and the TPM, which `virsh` does not
-//! expose.
+//! information without waiting for libvirt, and to reach the UEFI variables and the TPM, which `virsh` does
+//! not expose.
 //!
-//! A parameter `domain` is the guest's name in Palisade's configuration, which still identifies the guest after
-//! it was renamed in libvirt. A parameter `name` is the guest's current name in libvirt.
+//! A parameter `domain` is the guest's name in Palisade's configuration, which still identifies the guest
+//! after it was renamed in libvirt. A parameter `name` is the guest's current name in libvirt.
 
 use std::cell::RefCell;
 use std::fs;
@@ -32,7 +32,8 @@ pub(crate) const NVRAM_FOLDER: &str = "/var/lib/libvirt/qemu/nvram";
 const TPM_FOLDER: &str = "/var/lib/libvirt/swtpm";
 /// Longer than the 30 s for which libvirt waits when another command is busy with the guest.
 const VIRSH_TIMEOUT: TimeLimit = TimeLimit::After(Duration::from_secs(45));
-/// Changing a disk waits for a flush and for AppArmor. libvirt completes the change even if `virsh` is killed.
+/// The time limit for changing a disk, which waits for a flush and for AppArmor. libvirt completes the change
+/// even if `virsh` is killed.
 const DISK_CHANGE_TIMEOUT: TimeLimit = TimeLimit::After(Duration::from_secs(600));
 /// Separates concatenated definitions. Only the root element's end tag is not indented in libvirt's output.
 const DOMAIN_END_TAG: &str = "\n</domain>";
@@ -107,7 +108,8 @@ pub(crate) fn is_active(domain: &str) -> bool {
     status_file(&libvirt_name(domain)).exists()
 }
 
-/// Reads the live definition from libvirt's status file, because libvirt itself may hang on the guest's storage.
+/// Reads the live definition from libvirt's status file, because libvirt itself may hang on the guest's
+/// storage.
 pub(crate) fn running_definition(domain: &str) -> Option<GuestDefinition> {
     running_definition_by_name(&libvirt_name(domain))
 }
@@ -153,7 +155,8 @@ pub(crate) struct Snapshot {
     pub(crate) is_current: bool,
 }
 
-/// The inode and stamp of each file in a set. The value changes when any file is written, replaced or removed.
+/// The inode and stamp of each file in a set. The value changes when any file is written, replaced or
+/// removed.
 pub(crate) type FileSetStamp = Vec<(u64, FileStamp)>;
 
 pub(crate) fn stamp_files(paths: impl IntoIterator<Item = PathBuf>) -> FileSetStamp {
@@ -177,7 +180,8 @@ struct CachedDomain {
 }
 
 impl CachedDomain {
-    /// Returns the domain as it is now, if that follows from the current stamps of its files.
+    /// Returns the current domain if it can be derived from the cached one, given the current stamps of its
+    /// files. Returns `None` if libvirt has to be queried again.
     fn revalidate(self, definition_stamp: &FileSetStamp, status_stamp: &FileSetStamp) -> Option<Domain> {
         if *definition_stamp != self.definition_stamp {
             None

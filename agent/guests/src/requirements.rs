@@ -1,7 +1,12 @@
 //! Checks whether this host has everything that a guest needs: disks, files, networks, devices and secrets.
 //!
-//! Anything that is missing is a [`StartObstacle`], which keeps the guest from starting here. A wrong
-//! obstacle could prevent a failover, so whatever cannot be determined does not count as one.
+//! A guest is a virtual machine, and `domain` is its name in Palisade's configuration. The guest is one part
+//! of a *workload*, whose parts start in order. An earlier part may provide something that the guest needs,
+//! for example by mounting its storage.
+//!
+//! A missing requirement is reported as a [`StartObstacle`], which keeps the guest from starting on this
+//! host. Reporting an obstacle by mistake could prevent a failover, so a requirement that cannot be checked
+//! is assumed to be met.
 
 pub(crate) mod disks;
 mod media;
@@ -28,11 +33,11 @@ use crate::backup::overlay;
 use crate::image_staleness::DiskImage;
 use crate::libvirt::{VirshError, virsh};
 
-/// How long an answer from libvirt is cached for all guests. An error expires sooner, so that a repair is
-/// noticed quickly.
+/// How long a successful answer from libvirt is cached.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(30);
-const REFUSAL_LIFETIME: Duration = Duration::from_secs(5);
-/// A libvirt hook may create a device or a bridge just before a guest starts.
+/// How long an error is cached. Errors expire sooner, so that a repair is noticed quickly.
+const ERROR_LIFETIME: Duration = Duration::from_secs(5);
+/// The locations of libvirt's QEMU hooks. A hook may create a device or a bridge just before a guest starts.
 const HOOK_PATHS: [&str; 2] = ["/etc/libvirt/hooks/qemu", "/etc/libvirt/hooks/qemu.d"];
 
 type VirshResult = Result<String, VirshError>;
@@ -44,20 +49,22 @@ struct CachedAnswer {
 
 impl CachedAnswer {
     fn is_fresh(&self) -> bool {
-        let lifetime = if self.result.is_ok() { ANSWER_LIFETIME } else { REFUSAL_LIFETIME };
+        let lifetime = if self.result.is_ok() { ANSWER_LIFETIME } else { ERROR_LIFETIME };
         self.asked_at.elapsed() < lifetime
     }
 }
 
-/// The caches and the disk monitor that all guests of this host share.
+/// Checks the requirements of guests on this host, using caches and a disk monitor that all guests share.
 #[derive(Default)]
 pub(crate) struct GuestHost {
-    /// Each query has its own lock, so that a hung storage pool blocks only the guests that use it.
-    virsh_cache: Mutex<BTreeMap<String, Arc<Mutex<Option<CachedAnswer>>>>>,
-    /// The raw images of each guest. A guest controls their first bytes, so these must never be parsed as a
-    /// qcow2 header.
+    /// The cached answers, by query. Each entry has its own lock, so that a hung storage pool blocks only the
+    /// guests that use it.
+    answer_cache: Mutex<BTreeMap<String, Arc<Mutex<Option<CachedAnswer>>>>>,
+    /// The paths of each guest's raw images. A guest could write a forged qcow2 header into a raw image, so
+    /// these files must never be parsed as qcow2.
     raw_images: Mutex<BTreeMap<String, Vec<PathBuf>>>,
-    /// Whether a passphrase is wrong, by the disk and the hash of the passphrase.
+    /// The results of passphrase checks, keyed by the disk's path and the passphrase's hash. `true` means
+    /// that the passphrase is wrong.
     passphrase_results: Mutex<BTreeMap<(PathBuf, String), bool>>,
     pub(crate) disks: DiskMonitor,
 }
@@ -70,7 +77,8 @@ pub(crate) struct StartObstacle {
     pub(crate) is_writable_disk: bool,
 }
 
-/// What an earlier part of the workload, or a libvirt hook, may still create before the guest starts.
+/// The kinds of resources that may be missing for now, because an earlier part of the workload or a libvirt
+/// hook can still create them before the guest starts.
 #[derive(Clone, Copy)]
 struct ProvidedLater {
     files: bool,
@@ -87,13 +95,15 @@ impl StartObstacle {
 }
 
 impl GuestHost {
-    /// Creates a host for a process that reads the disks periodically.
+    /// Creates an instance for a process that polls the disks, so that checks can reuse the latest poll
+    /// results.
     pub(crate) fn with_disk_polling() -> Self {
         Self { disks: DiskMonitor::with_polling(), ..Self::default() }
     }
 
+    /// Returns the cached answer for `key`, and runs `query` if there is none or it has expired.
     fn cached(&self, key: &str, query: impl FnOnce() -> VirshResult) -> VirshResult {
-        let mut cache = lock(&self.virsh_cache);
+        let mut cache = lock(&self.answer_cache);
         cache.retain(|_, slot| {
             let is_in_use = Arc::strong_count(slot) > 1;
             is_in_use || slot.try_lock().is_ok_and(|slot| slot.as_ref().is_some_and(CachedAnswer::is_fresh))
@@ -109,7 +119,8 @@ impl GuestHost {
             .clone()
     }
 
-    /// Caches the result of an expensive check for as long as an answer from libvirt.
+    /// Returns the result of the expensive check `compute`, which is cached under `key` for
+    /// [`ANSWER_LIFETIME`].
     pub(crate) fn cached_flag(&self, key: &str, compute: impl FnOnce() -> bool) -> bool {
         self.cached(key, || Ok(compute().to_string())) == Ok(true.to_string())
     }
@@ -123,16 +134,22 @@ impl GuestHost {
         match source {
             DiskSource::File(path) | DiskSource::Device(path) => Ok(Some(path.clone())),
             DiskSource::Volume { pool, volume } => {
-                let path = || virsh(&["vol-path", "--pool", pool, "--vol", volume]);
+                let query_path = || virsh(&["vol-path", "--pool", pool, "--vol", volume]);
                 // A pool has to be refreshed before it knows the volumes that another host has created.
-                let refreshed = |_| virsh(&["pool-refresh", "--pool", pool]).and_then(|_| path());
-                Ok(Some(self.cached(&source.to_string(), || path().or_else(refreshed))?.trim_end().into()))
+                let refresh_and_retry =
+                    |_| virsh(&["pool-refresh", "--pool", pool]).and_then(|_| query_path());
+                Ok(Some(
+                    self.cached(&source.to_string(), || query_path().or_else(refresh_and_retry))?
+                        .trim_end()
+                        .into(),
+                ))
             }
             DiskSource::Network(_) | DiskSource::Empty => Ok(None),
         }
     }
 
-    /// Returns the guest's writable disks that are image files.
+    /// Returns the guest's writable disks that are image files, and records the raw ones for
+    /// [`Self::raw_images`].
     pub(crate) fn images<'a>(&self, guest: &'a GuestDefinition) -> Vec<(&'a GuestDisk, DiskImage)> {
         let mut images = Vec::new();
         let mut raw_images = Vec::new();
@@ -155,8 +172,11 @@ impl GuestHost {
         lock(&self.raw_images).values().flatten().cloned().collect()
     }
 
-    /// Checks the requirements that a trial start cannot test, beginning with the disks. With `gets_disks_later`,
-    /// an earlier part of the workload may still provide disks, files and interfaces, so those are not checked.
+    /// Returns what keeps the guest from starting on this host, if anything. Problems with disks are listed
+    /// first.
+    ///
+    /// `gets_disks_later` means that an earlier part of the workload may still provide disks, files and
+    /// network interfaces, so those are not checked.
     pub(crate) fn start_obstacle(
         &self,
         domain: &str,
@@ -173,7 +193,9 @@ impl GuestHost {
         let is_writable_disk = unreadable.iter().any(|(disk, _)| disk.is_writable);
         let mut reasons: Vec<String> = unreadable.into_iter().map(|(_, reason)| reason).collect();
 
-        // Opening an unreadable disk could hang, and a guest that runs here has already opened its disks.
+        // The following checks open the disks. They are skipped if a disk is unreadable, because opening it
+        // could hang. They are also skipped if the guest is running here, which proves that its disks can be
+        // opened.
         if reasons.is_empty() && !gets_disks_later && !crate::libvirt::is_active(domain) {
             reasons.extend(overlay::start_obstacle(self, guest));
             reasons.extend(guest.disks.iter().filter_map(|disk| self.passphrase_obstacle(disk)));
@@ -223,9 +245,10 @@ impl GuestHost {
         }
     }
 
-    /// Returns false if libvirt does not answer.
+    /// Whether libvirt reports that this virtual network is not active. Returns false if libvirt does not
+    /// answer.
     fn is_network_inactive(&self, name: &str) -> bool {
-        // An inactive network is cached as a refusal, so that it is checked again sooner.
+        // An inactive network is cached as an error, so that it is checked again sooner.
         let result = self.cached(&format!("network {name}"), || {
             let active_networks = virsh(&["net-list", "--name"])?;
             if active_networks.lines().any(|network| network == name) {
@@ -237,8 +260,9 @@ impl GuestHost {
         matches!(result, Err(VirshError::Refused(_)))
     }
 
-    /// Writes the paths of the guest's disks to a file for the host's health checks. Without that file, they
-    /// assume that the guest uses every disk.
+    /// Writes the paths of the guest's disks to a file, from which the host's health checks learn which
+    /// storage the guest depends on. Errors are ignored: without the file, the checks assume that the guest
+    /// uses every disk.
     fn publish_disk_paths(&self, domain: &str, guest: &GuestDefinition) {
         let mut lines = String::new();
         for disk in &guest.disks {
@@ -265,15 +289,16 @@ impl GuestHost {
         disk: &GuestDisk,
         running: Option<&GuestDefinition>,
     ) -> Result<Vec<StorageLocation>, VirshError> {
-        // The volume of a pool on Ceph has a name instead of a path.
+        // For a volume in a Ceph pool, libvirt returns a name instead of an absolute path.
         let Some(path) = self.path_of(&disk.source)?.filter(|path| path.is_absolute()) else {
             return Ok(disk.network_disk.clone().map(StorageLocation::Network).into_iter().collect());
         };
         // On NFS, reading an image's header stalls its guest until all cached writes are flushed. So the
         // backing chain of a running guest is taken from libvirt.
-        let in_use = running.and_then(|running| running.disks.iter().find(|used| used.source == disk.source));
-        let backing = match in_use {
-            Some(used) => used.backing_files.clone(),
+        let running_disk = running
+            .and_then(|running| running.disks.iter().find(|candidate| candidate.source == disk.source));
+        let backing = match running_disk {
+            Some(running_disk) => running_disk.backing_files.clone(),
             None => DiskImage { is_qcow2: disk.format == "qcow2" && path.is_file(), path: path.clone() }
                 .backing_chain(),
         };
@@ -333,12 +358,19 @@ impl GuestHost {
         unreadable
     }
 
-    /// Returns a warning if a device is missing on a host that has a libvirt hook. The hook may create the
-    /// device, but only an operator can vouch for that.
-    pub(crate) fn missing_device_doubt(&self, domain: &str, vouched: &BTreeSet<PathBuf>) -> Option<String> {
-        self.disks.guest_readings(domain).into_iter().find_map(|(used, answer)| {
+    /// Returns a warning if one of the guest's block devices is missing on a host that has a libvirt hook.
+    ///
+    /// The hook might create the device when the guest starts, but Palisade cannot verify that. An operator
+    /// can confirm it with `--same-disk`, which adds the device to `confirmed_devices` and suppresses the
+    /// warning.
+    pub(crate) fn missing_device_warning(
+        &self,
+        domain: &str,
+        confirmed_devices: &BTreeSet<PathBuf>,
+    ) -> Option<String> {
+        self.disks.guest_readings(domain).into_iter().find_map(|(used, reading)| {
             let StorageLocation::Path(device) = &used.location else { return None };
-            if !used.is_created_by_hook || answer != StorageReading::Missing || vouched.contains(device) {
+            if !used.is_created_by_hook || reading != StorageReading::Missing || confirmed_devices.contains(device) {
                 return None;
             }
             Some(format!(
@@ -350,8 +382,8 @@ impl GuestHost {
         })
     }
 
-    /// Starts monitoring the disks of a running guest without reading its state first, because the storage of
-    /// the state may hang.
+    /// Starts monitoring the writable disks in the live definition `running`. The definition that Palisade
+    /// has saved is not used, because it is on shared storage, and reading it could hang.
     pub(crate) fn watch_running_disks(&self, domain: &str, running: Option<GuestDefinition>) {
         let disks = running.into_iter().flat_map(|guest| guest.disks);
         let used = disks.filter(|disk| disk.is_writable).filter_map(|disk| {
@@ -379,8 +411,8 @@ impl GuestHost {
 
     /// Returns the size in bytes of each writable device of a guest, as of its last reading.
     pub(crate) fn device_sizes(&self, domain: &str) -> BTreeMap<String, u64> {
-        let size = |(used, answer): (UsedStorage, _)| {
-            let StorageReading::DeviceSize(bytes) = answer else { return None };
+        let size = |(used, reading): (UsedStorage, _)| {
+            let StorageReading::DeviceSize(bytes) = reading else { return None };
             used.disk
                 .filter(|disk| disk.is_writable && !used.is_backing_file)
                 .map(|disk| (disk.source.to_string(), bytes))
@@ -390,7 +422,8 @@ impl GuestHost {
 
     /// Returns a message if the guest has to wait for a lock on one of its images.
     pub(crate) fn image_lock_conflict(&self, guest: &GuestDefinition) -> Option<String> {
-        // Several guests may write to a shared disk.
+        // Skip the disks that another guest may legitimately have locked, such as shareable ones. These have
+        // a `copy_obstacle`. An encrypted disk has one too, but belongs to this guest alone.
         let mut exclusive_images = self
             .images(guest)
             .into_iter()
@@ -405,7 +438,8 @@ impl GuestHost {
 }
 
 impl UsedStorage {
-    /// Explains why this `reading` keeps the guest from starting, and how to fix that.
+    /// Returns a message with a remedy if `reading`, the result of a test read of this storage, shows that
+    /// the guest cannot start.
     pub(crate) fn start_obstacle(&self, domain: &str, reading: &StorageReading) -> Option<String> {
         let is_missing = *reading == StorageReading::Missing;
         if is_missing && self.is_created_by_hook {
@@ -438,7 +472,8 @@ impl UsedStorage {
 }
 
 fn has_hook() -> bool {
-    // A hook is a file or a folder of files. An unreadable hook may also create devices.
+    // Each path is either a script or a folder of scripts. Only a missing or empty folder rules out a hook.
+    // Listing fails for a script and for an unreadable folder, so both count as a hook.
     HOOK_PATHS.iter().any(|hook| !file::list(Path::new(hook)).is_ok_and(|hooks| hooks.is_empty()))
 }
 
@@ -456,7 +491,7 @@ fn file_problem(path: &Path) -> Option<String> {
 }
 
 fn has_usb_device(vendor: u64, product: u64) -> bool {
-    // If the devices cannot be listed, the start shows whether it is there.
+    // If the USB devices cannot be listed, assume that the device is present.
     let Ok(devices) = file::list(Path::new("/sys/bus/usb/devices")) else { return true };
     devices.iter().any(|device| {
         let id = |name| u64::from_str_radix(fs::read_to_string(device.join(name)).ok()?.trim(), 16).ok();
@@ -464,8 +499,8 @@ fn has_usb_device(vendor: u64, product: u64) -> bool {
     })
 }
 
-/// Writes the network interfaces that the guest needs to a file for the host's health checks. If that fails,
-/// the checks find the guest's bridges once it runs.
+/// Writes the names of the network interfaces that the guest needs to a file for the host's health checks.
+/// Errors are ignored, because the health checks discover a running guest's bridges on their own.
 fn publish_interfaces(domain: &str, guest: &GuestDefinition) {
     let interface_for = |requirement: &HostRequirement| match requirement {
         HostRequirement::Interface(name) => Some(name.clone()),

@@ -1,8 +1,8 @@
 //! Defines a guest's saved state, and the records that each host keeps about it on its local disk.
 //!
 //! [`GuestState`] holds what another host needs in order to start the guest, apart from its disks. It is
-//! stored on shared storage, either as a JSON file or on a DRBD volume (see [`volume`]). The host whose libvirt
-//! is authoritative holds the *claim* on the state, and is called the *claimant*.
+//! stored on shared storage, either as a JSON file or on a DRBD volume (see [`volume`]). The host whose
+//! libvirt is authoritative holds the *claim* on the state, and is called the *claimant*.
 //!
 //! [`LocalGuestState`] is the host's private folder for one guest. It records where the state is stored and
 //! which claim this host took last, and keeps copies of files that Palisade had to replace.
@@ -45,7 +45,8 @@ const MAX_STATE_BYTES: u64 = 256 << 20;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GuestState {
-    /// Distinguishes this state from an unrelated one at the same path. See [`GuestStateLocation::series_id`].
+    /// Distinguishes this state from an unrelated one at the same path. See
+    /// [`GuestStateLocation::series_id`].
     pub(crate) series: String,
     /// `None` if no host has claimed the state yet, for example after a restore from a backup.
     pub(crate) claim: Option<StateClaim>,
@@ -69,8 +70,8 @@ pub(crate) struct GuestState {
     #[serde(rename = "tpm")]
     pub(crate) tpm_files: BTreeMap<String, String>,
     pub(crate) snapshots: Vec<Snapshot>,
-    /// Whether `snapshots` still have to be registered with the claimant's libvirt. Until then, libvirt's empty
-    /// list must not overwrite them.
+    /// Whether `snapshots` still have to be registered with the claimant's libvirt. Until then, libvirt's
+    /// empty list must not overwrite them.
     #[serde(rename = "owes_snapshots")]
     pub(crate) needs_snapshot_restore: bool,
     /// The backing files and overlays of the disks at the time of the save. See [`crate::image_staleness`].
@@ -100,8 +101,8 @@ pub(crate) struct GuestState {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[serde(rename = "same_disks")]
     pub(crate) vouched_shared_disks: BTreeSet<PathBuf>,
-    /// The size in bytes of each block device on the claimant, by source. Other hosts may see an outdated size,
-    /// because the kernel caches the size of a LUN until it is rescanned.
+    /// The size in bytes of each block device on the claimant, by source. Other hosts may see an outdated
+    /// size, because the kernel caches the size of a LUN until it is rescanned.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "sizes")]
     pub(crate) device_sizes: BTreeMap<String, u64>,
@@ -113,8 +114,8 @@ pub(crate) struct GuestState {
 pub(crate) struct StateClaim {
     /// The name of the claimant.
     pub(crate) host: String,
-    /// A random value that is new for each claim. The claimant also stores it locally, and holds the claim only
-    /// while both copies match. So a host never mistakes an old state from a backup for its own.
+    /// A random value that is new for each claim. The claimant also stores it locally, and holds the claim
+    /// only while both copies match. So a host never mistakes an old state from a backup for its own.
     pub(crate) token: String,
     /// The claimant's boot id when it last saved the state.
     #[serde(rename = "boot")]
@@ -126,7 +127,8 @@ pub(crate) struct StateClaim {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RestoredOnHost {
     pub(crate) host: String,
-    /// Whether `palisade restore` on that host still has to move the guest from restored images to its devices.
+    /// Whether `palisade restore` on that host still has to move the guest from restored images to its
+    /// devices.
     #[serde(rename = "has_devices")]
     pub(crate) needs_move_to_devices: bool,
 }
@@ -184,8 +186,8 @@ impl GuestState {
         }
     }
 
-    /// Writes the state to `folder`, or to the DRBD volume at that path. Only `folder` and its parent are created
-    /// if they are missing. Any higher folder belongs to the storage, and has to exist.
+    /// Writes the state to `folder`, or to the DRBD volume at that path. Only `folder` and its parent are
+    /// created if they are missing. Any higher folder belongs to the storage, and has to exist.
     pub(crate) fn write(&self, folder: &Path, local_state: &LocalGuestState) -> Result<(), String> {
         if is_drbd_volume(folder) {
             return volume::write(folder, &self.encode()?);
@@ -267,11 +269,11 @@ impl StateReader {
     }
 }
 
-/// A restored state that waits on the local disk until its DRBD volume becomes writable.
+/// A restored state that is stored on the local disk until its DRBD volume becomes writable.
 #[derive(Serialize, Deserialize)]
 struct PendingRestore {
-    /// The claim token that the volume had at the time of the restore. Once any host starts the guest, the token
-    /// on the volume changes, and this restored state is obsolete.
+    /// The claim token that the volume had at the time of the restore. Once any host starts the guest, the
+    /// token on the volume changes, and this restored state is obsolete.
     replaces: Option<String>,
     state: GuestState,
 }
@@ -291,8 +293,8 @@ impl LocalGuestState {
         Self { name: domain.to_owned(), folder: Path::new(LOCAL_STATE_FOLDER).join(domain) }
     }
 
-    /// Serializes work on this guest between `palisade` commands and the process `palisade keep-guests`. The lock
-    /// is held until the returned file is dropped.
+    /// Serializes work on this guest between `palisade` commands and the process `palisade keep-guests`. The
+    /// lock is held until the returned file is dropped.
     pub(crate) fn lock(&self) -> Result<File, String> {
         DirBuilder::new()
             .recursive(true)
@@ -328,7 +330,8 @@ impl LocalGuestState {
         self.folder.join("restored.json")
     }
 
-    /// Stores a restored `state` locally. It overrides `on_volume` until a host claims the state on the volume.
+    /// Stores a restored `state` locally. It overrides `on_volume` until a host claims the state on the
+    /// volume.
     pub(crate) fn record_restored(
         &self,
         state: GuestState,
@@ -367,21 +370,22 @@ impl LocalGuestState {
             .is_some_and(|token| token == claim.token.as_bytes()))
     }
 
-    /// Stores the token of this host's claim. The file need not survive a power failure: a host that has lost it
-    /// starts the guest from the saved state, which is safe.
+    /// Stores the token of this host's claim. The file need not survive a power failure: a host that has lost
+    /// it starts the guest from the saved state, which is safe.
     pub(crate) fn record_claim(&self, token: &str) -> Result<(), String> {
         let path = self.folder.join("claim");
         file::replace(&path, token.as_bytes(), FileAccess::Private, Durability::ProcessCrash)
             .map_err(with_path(&path))
     }
 
-    /// Whether this host has never claimed the guest. If so, any local files of the guest predate Palisade, and
-    /// must not be discarded.
+    /// Whether this host has never claimed the guest. If so, any local files of the guest predate Palisade,
+    /// and must not be discarded.
     pub(crate) fn has_never_run_here(&self) -> bool {
         !self.folder.join("claim").exists()
     }
 
-    /// Keeps a copy of a file that is about to be replaced. The first and the latest copy of each name are kept.
+    /// Keeps a copy of a file that is about to be replaced. The first and the latest copy of each name are
+    /// kept.
     pub(crate) fn set_aside(&self, name: &str, content: &[u8]) -> Result<(), String> {
         let path = self.set_aside_path(name);
         file::replace(&path, content, FileAccess::Private, Durability::PowerFailure).map_err(with_path(&path))

@@ -35,7 +35,7 @@ const HOST_CHANGE_INDICATORS: [&str; 4] = [
 /// How long a result is cached. A failure expires sooner, so that a repair is noticed quickly.
 const SUCCESS_LIFETIME: Duration = Duration::from_secs(3600);
 const FAILURE_LIFETIME: Duration = Duration::from_secs(30);
-/// libvirt ends a trial within this time after `virsh` has ended.
+/// How long to wait for libvirt to destroy the trial guest after `virsh` has exited.
 const END_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The size of the dummy file for the UEFI variables. An ARM machine accepts no other size.
@@ -57,7 +57,7 @@ impl TrialResult {
         }
     }
 
-    /// A result file contains the message of a failure, and is empty after a success.
+    /// Reads a result file, which contains the message of a failure, and is empty after a success.
     fn read(path: &Path) -> Option<Self> {
         let message = fs::read_to_string(path).ok()?;
         Some(if message.is_empty() { Self::Passed } else { Self::Failed(message) })
@@ -65,7 +65,7 @@ impl TrialResult {
 
     fn write(&self, path: &Path) {
         let message = self.clone().into_failure().unwrap_or_default();
-        // Without the file, the trial is only repeated sooner.
+        // A write error is ignored, because it only causes the trial to be repeated sooner.
         drop(file::replace(path, message.as_bytes(), FileAccess::Private, Durability::ProcessCrash));
     }
 }
@@ -108,14 +108,15 @@ impl TrialStart {
         TrialResult::read(&self.guest_result_file).unwrap_or(TrialResult::Passed)
     }
 
-    /// Returns `None` if the trial has to be run.
+    /// Returns the cached result, or `None` if there is none or it has expired.
     pub(crate) fn cached_result(&self) -> Option<TrialResult> {
         let result = TrialResult::read(&self.result_file)?;
         let lifetime = if result == TrialResult::Passed { SUCCESS_LIFETIME } else { FAILURE_LIFETIME };
         if age(&self.result_file)? < lifetime { Some(result) } else { None }
     }
 
-    /// Returns `None` if the trial was skipped or could not be set up, or if libvirt did not answer.
+    /// Runs the trial and caches its result. Returns `None` if the trial was skipped or could not be set up,
+    /// or if libvirt did not answer.
     pub(crate) fn run(&self, if_busy: IfBusy) -> Option<TrialResult> {
         let folder = Path::new(RESULTS_FOLDER);
         DirBuilder::new().recursive(true).mode(0o700).create(folder).ok()?;
@@ -170,7 +171,7 @@ fn addresses_and_running_guests() -> Vec<String> {
     names
 }
 
-/// Returns false after a timeout.
+/// Waits until no trial guest is running. Returns false on a timeout.
 fn wait_for_trial_guest_to_exit() -> bool {
     wait::until_true(END_TIMEOUT, POLL_INTERVAL, || !libvirt::is_active(DOMAIN_NAME))
 }
@@ -179,7 +180,8 @@ fn age(path: &Path) -> Option<Duration> {
     fs::metadata(path).and_then(|file| file.modified()).ok()?.elapsed().ok()
 }
 
-/// Strips the name of the XML file and QEMU's timestamps, which would make each trial raise a new alarm.
+/// Strips the name of the XML file and QEMU's timestamps from libvirt's error. The message has to be the same
+/// for each trial, because a changed message raises a new alarm.
 fn stable_reason(errors: &str) -> String {
     let is_timestamp = |word: &&str| word.starts_with("20") && word.ends_with('Z') && word.contains('T');
     let reason = errors.split_once("trial.xml; ").map_or(errors, |(_, reason)| reason);

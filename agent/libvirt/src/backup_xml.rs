@@ -112,8 +112,8 @@ pub fn has_guest_agent(xml: &str) -> bool {
     parse(xml).is_ok_and(|document| devices(&document, &["channel"]).into_iter().any(is_agent))
 }
 
-/// Returns the folder that libvirt has created for the sockets of a running guest. `status_xml` is the guest's
-/// file in [`crate::STATUS_FOLDER`].
+/// Returns the folder that libvirt has created for the sockets of a running guest. `status_xml` is the
+/// guest's file in [`crate::STATUS_FOLDER`].
 pub fn socket_folder(status_xml: &str) -> Option<PathBuf> {
     child_attribute(parse(status_xml).ok()?.root_element(), "libDir", "path").map(PathBuf::from)
 }
@@ -134,8 +134,9 @@ pub fn scratch_files(job_xml: &str) -> BTreeMap<String, PathBuf> {
 
 /// Builds the definition of an isolated clone for an automatic restore test.
 ///
-/// The clone uses the restored `disks`, has no network and no host devices, and logs its serial console to the
-/// file `console`. libvirt creates the UEFI variable store at `variables`, unless that file was restored too.
+/// The clone uses the restored `disks`, has no network and no host devices, and logs its serial console to
+/// the file `console`. libvirt creates the UEFI variable store at `variables`, unless that file was restored
+/// too.
 pub fn xml_for_restore_test(
     xml: &str,
     name: &str,

@@ -1,8 +1,8 @@
 //! Parses and edits a guest's *definition*, which is libvirt's domain XML.
 //!
 //! [`GuestDefinition`] extracts what Palisade needs to know about a guest: its disks, its firmware state, and
-//! what it requires of a host. The `xml_*` methods return edited copies of the original text, so that settings
-//! unknown to Palisade are preserved. This module does no I/O.
+//! what it requires of a host. The `xml_*` methods return edited copies of the original text, so that
+//! settings unknown to Palisade are preserved. This module does no I/O.
 
 mod network_disk;
 mod relocation;
@@ -41,7 +41,7 @@ pub struct GuestDefinition {
     /// All disks and drives, including read-only ones.
     pub disks: Vec<GuestDisk>,
     interface_count: usize,
-    /// The file that stores the UEFI variables, if the definition names one.
+    /// The file that stores the UEFI variables, if the definition specifies one.
     pub uefi_variables: Option<PathBuf>,
     /// Whether the guest boots with UEFI.
     pub has_uefi: bool,
@@ -68,7 +68,7 @@ pub struct GuestDisk {
     pub index: String,
     /// Whether the image has a backing file.
     pub has_backing: bool,
-    /// The backing files that the definition names, nearest first. The list is complete for a running guest.
+    /// The backing files that the definition lists, nearest first. The list is complete for a running guest.
     pub backing_files: Vec<PathBuf>,
     /// The secret with the passphrase of an image that is encrypted with LUKS.
     pub passphrase: Option<LibvirtSecret>,
@@ -82,8 +82,8 @@ pub struct GuestDisk {
     pub is_removable: bool,
     /// The destination file of a running block job. The guest may switch to this file at any time.
     pub mirror_file: Option<PathBuf>,
-    /// The format of the block job's destination, present only until the job first becomes ready. Before that,
-    /// the guest cannot switch to the destination.
+    /// The format of the block job's destination, present only until the job first becomes ready. Before
+    /// that, the guest cannot switch to the destination.
     pub incomplete_mirror_format: Option<String>,
     /// The destination file or device of a running block job, and whether the copy is complete.
     pub copy_destination: Option<(PathBuf, bool)>,
@@ -150,7 +150,8 @@ impl GuestDefinition {
         let has_flash = os.is_some_and(|os| {
             child_attribute(os, "loader", "type") == Some("pflash") || os.attribute("firmware") == Some("efi")
         });
-        // A TPM with a `<source>` is stored at a path of the administrator's choice, outside libvirt's folder.
+        // A TPM with a `<source>` is stored at a path of the administrator's choice, outside libvirt's
+        // folder.
         let tpm = emulated_tpms(root).find(|backend| child(*backend, "source").is_none());
 
         Ok(Self {
@@ -194,7 +195,8 @@ impl GuestDefinition {
         })
     }
 
-    /// Whether `disk` is a drive with a read-only CD or floppy disk that the guest does not need in order to boot.
+    /// Whether `disk` is a drive with a read-only CD or floppy disk that the guest does not need in order to
+    /// boot.
     #[must_use]
     pub fn is_spare_medium(&self, disk: &GuestDisk) -> bool {
         self.boots_from_disk && disk.is_removable && !disk.is_writable && disk.source != DiskSource::Empty
@@ -295,8 +297,8 @@ impl GuestDefinition {
         })
     }
 
-    /// Returns the XML with an error policy that pauses the guest when I/O fails on one of these disks, instead of
-    /// reporting the error to the guest.
+    /// Returns the XML with an error policy that pauses the guest when I/O fails on one of these disks,
+    /// instead of reporting the error to the guest.
     pub fn xml_pausing_at_errors(&self, targets: &[&str]) -> String {
         edit_xml(&self.xml, |root| {
             let mut edits = Vec::new();
@@ -467,8 +469,8 @@ fn passphrase(disk: Node<'_, '_>) -> Option<LibvirtSecret> {
     LibvirtSecret::parse(child(encryption, "secret")?)
 }
 
-/// libvirt takes the boot order either from `<boot>` elements in the devices, or from a list in `<os>`. If
-/// neither exists, the guest boots from its first disk.
+/// Whether the boot order includes a writable disk. libvirt takes the boot order either from `<boot>`
+/// elements in the devices, or from a list in `<os>`. If neither exists, the guest boots from its first disk.
 fn boots_from_disk(root: Node<'_, '_>) -> bool {
     let disks: Vec<_> = devices(root, "disk").filter(|disk| parse_disk(*disk).is_writable).collect();
     let mut all_devices = children(root, "devices").flat_map(|devices| devices.children());
@@ -529,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cd_is_spare_only_if_the_guest_boots_from_a_disk() {
+    fn cd_is_not_needed_if_the_guest_boots_from_a_disk() {
         for (old, new, is_spare) in [
             ("</os>", "</os>", true),
             ("</os>", "<boot dev='cdrom'/><boot dev='hd'/></os>", true),

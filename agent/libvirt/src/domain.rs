@@ -19,15 +19,16 @@ const UUID_LEN: usize = 36;
 pub struct DomainRef(String);
 
 impl DomainRef {
-    /// Returns `None` if `name` is ambiguous or needs quoting. In that case, run [`LIST_ALL_ARGS`] and use
-    /// [`DomainRef::find_in_list`].
+    /// Refers to a guest by its name. Returns `None` if `name` is ambiguous or needs quoting. In that case,
+    /// run [`LIST_ALL_ARGS`] and use [`DomainRef::find_in_list`].
     #[must_use]
     pub fn by_plain_name(name: &str) -> Option<Self> {
         let is_plain = is_shell_safe(name) && !looks_like_id(name) && name.len() != UUID_LEN;
         if is_plain { Some(Self(name.to_owned())) } else { None }
     }
 
-    /// Returns `None` unless `uuid` has the hyphenated form that libvirt prints.
+    /// Refers to a guest by its UUID. Returns `None` unless `uuid` has the hyphenated form that libvirt
+    /// prints.
     #[must_use]
     pub fn by_uuid(uuid: &str) -> Option<Self> {
         let is_uuid = uuid.split('-').map(str::len).eq([8, 4, 4, 4, 12])
@@ -41,8 +42,8 @@ impl DomainRef {
         parse_list(list).find(|(_, listed_name)| *listed_name == name).map(|(domain, _)| domain)
     }
 
-    /// Returns a reference to the guest with this name. If the name is not plain, this calls `run_virsh` to list
-    /// the guests, and returns `None` if none of them has the name.
+    /// Returns a reference to the guest with this name. If the name is not plain, this calls `run_virsh` to
+    /// list the guests, and returns `None` if none of them has the name.
     ///
     /// # Errors
     /// Returns the error of `run_virsh`.
@@ -93,7 +94,8 @@ fn is_shell_safe(name: &str) -> bool {
     name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
-/// `virsh` parses ids with `strtol`, which also accepts a sign, as in `-0`.
+/// Whether `virsh` would take `name` for a numeric id. `virsh` parses ids with `strtol`, which also accepts a
+/// sign, as in `-0`.
 fn looks_like_id(name: &str) -> bool {
     name.strip_prefix(['-', '+']).unwrap_or(name).bytes().all(|byte| byte.is_ascii_digit())
 }

@@ -1,7 +1,8 @@
 //! Describes the CPU of a running guest, in order to check whether another host can provide it.
 //!
-//! A fresh start adapts the CPU modes `host-passthrough` and `host-model` to the host. A live migration cannot
-//! do that, because the guest keeps its CPU, so the target must support every feature that the guest sees.
+//! A fresh start adapts the CPU modes `host-passthrough` and `host-model` to the host. A live migration
+//! cannot do that, because the guest keeps its CPU, so the target must support every feature that the guest
+//! sees.
 
 use roxmltree::{Document, Node};
 
@@ -13,8 +14,8 @@ pub struct GuestProcessor {
     /// The options that select the guest's hypervisor in `virsh domcapabilities` and
     /// `virsh hypervisor-cpu-compare`.
     pub hypervisor_args: Vec<String>,
-    /// The CPU model and features, as input for `virsh hypervisor-cpu-compare`. `None` if the guest has no custom
-    /// model. Use [`host_processor_xml`] to describe the host's CPU in that case.
+    /// The CPU model and features, as input for `virsh hypervisor-cpu-compare`. `None` if the guest has no
+    /// custom model. Use [`host_processor_xml`] to describe the host's CPU in that case.
     pub xml: Option<String>,
 }
 

@@ -1,4 +1,5 @@
-//! Marks a guest that an operator has deliberately left *unprotected*, so that Palisade does not fail it over.
+//! Marks a guest that an operator has deliberately left *unprotected*, so that Palisade does not fail it
+//! over.
 //!
 //! The mark is stored in the guest's libvirt metadata, so it migrates with the guest and is deleted with it.
 //! A clone inherits the metadata, but must not inherit the operator's decision. The mark therefore contains

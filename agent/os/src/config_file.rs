@@ -19,7 +19,8 @@ pub const NO_CLUSTER_HINT: &str = "To set up a cluster, run `palisade init NAME 
 
 /// The line that identifies the example configuration from the package.
 const EXAMPLE_MARKER: &str = "name = \"EDIT THIS FILE\"";
-/// Deliberately above the parser's size limit, so that the parser rejects a file that was cut off here.
+/// The maximum number of bytes to read. This is above the parser's size limit, so a file that gets truncated
+/// here is always rejected as too large.
 const MAX_READ_BYTES: u64 = 4 << 20;
 
 /// Reads and checks a configuration.

@@ -1,8 +1,9 @@
 //! Deletes files and renames over them, after checking that they belong to Palisade.
 //!
-//! Palisade must never destroy data that it does not own (SAFE-14), so no other module may do either. Both
-//! operations need an [`OwnedPath`], which only an [`OwnershipCheck`] can produce. A file that fails the check
-//! is left in place, and the caller gets an error. [`set_aside`] can move such a file out of the way.
+//! Palisade must never destroy data that it does not own (SAFE-14), so no other module may delete or rename
+//! over a file. Both operations need an [`OwnedPath`], which only an [`OwnershipCheck`] can produce. A file
+//! that fails the check is left in place, and the caller gets an error. [`set_aside`] can move such a file
+//! out of the way.
 #![expect(clippy::disallowed_methods, reason = "this is the one place")]
 
 use std::ffi::CString;
@@ -92,7 +93,8 @@ impl OwnedPath {
     /// Removes a file, or a folder with its content. Nothing behind a link is removed.
     ///
     /// # Errors
-    /// A file system is mounted inside the folder, or an I/O error occurs. The error does not include the path.
+    /// A file system is mounted inside the folder, or an I/O error occurs. The error does not include the
+    /// path.
     pub fn remove_all(self) -> io::Result<()> {
         if !self.exists || !self.path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
             return self.remove();
@@ -110,7 +112,8 @@ impl OwnedPath {
         fs::remove_dir_all(&self.path).or_else(ignore_not_found)
     }
 
-    /// Atomically renames `new` to this path. A file that has appeared since the check of a free path is kept.
+    /// Atomically renames `new` to this path. If the path did not exist when it was checked and a file has
+    /// appeared there since, this fails and keeps that file.
     ///
     /// # Errors
     /// An I/O error, without either path.
@@ -141,9 +144,10 @@ impl OwnershipCheck for PrivateFiles {
 /// Accepts exactly one file, which is identified by the inode and birth time that Palisade created it with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreatedFile {
-    /// The device number is not stored, because it can change at a reboot.
+    /// The inode number. The device number is not stored, because it can change at a reboot.
     inode: u64,
-    /// Tells the file from a later one that reuses its inode number. Not all file systems record a birth time.
+    /// The birth time, which distinguishes the file from a later one that reuses its inode number. Not all
+    /// file systems record a birth time.
     born_ns: Option<u64>,
 }
 
@@ -171,7 +175,8 @@ pub struct KnownContent<F: Fn(&[u8]) -> bool>(pub F);
 
 impl<F: Fn(&[u8]) -> bool> OwnershipCheck for KnownContent<F> {
     fn owns(&self, path: &Path) -> bool {
-        // SAFE-6: the file may hold a key. Allocate once, because a growing buffer would leave unwiped copies.
+        // SAFE-6: the file may hold a key. Allocate once, because a growing buffer would leave unwiped
+        // copies.
         let mut content = Zeroizing::new(Vec::with_capacity(MAX_CONTENT_BYTES as usize + 1));
         path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() <= MAX_CONTENT_BYTES)
             && File::open(path)
@@ -303,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn safe_14_no_owner_destroys_a_file_that_has_taken_the_place_of_ours() {
+    fn safe_14_every_ownership_check_rejects_a_foreign_file() {
         let dir = tempfile::tempdir().unwrap();
         let path_to = |name: &str| dir.path().join(name);
         let [file, copy, new] = ["file", "copy", "new"].map(path_to);
@@ -316,17 +321,17 @@ mod tests {
         rename_no_replace(&file, &path_to("moved")).unwrap();
         fs::write(&file, "foreign").unwrap();
         fs::create_dir(path_to(".palisade-work")).unwrap();
-        let owners: [&dyn OwnershipCheck; 6] =
+        let checks: [&dyn OwnershipCheck; 6] =
             [&created, &content, &CopiedFile(&copy), &CopiedFile(&file), &DatalessFile, &PrivateFiles];
-        for owner in owners {
+        for check in checks {
             for path in [file.clone(), path_to(".palisade-work/../file")] {
                 assert!(
-                    owner.remove(&path).is_err()
-                        && owner.remove_all(&path).is_err()
-                        && owner.claim(&path).is_err()
+                    check.remove(&path).is_err()
+                        && check.remove_all(&path).is_err()
+                        && check.claim(&path).is_err()
                 );
             }
-            owner.remove(&path_to("missing")).unwrap();
+            check.remove(&path_to("missing")).unwrap();
         }
         // A file that appears after the check.
         let [first, second] = [(); 2].map(|()| PrivateFiles.claim(&path_to("late")).unwrap());
@@ -348,15 +353,15 @@ mod tests {
             fs::create_dir_all(folder.join("deep")).unwrap();
         }
         fs::write(from.join("deep/file"), "whole").unwrap();
-        for (arrived, is_copied) in [("who", false), ("whole", true)] {
-            fs::write(to.join("deep/file"), arrived).unwrap();
+        for (copied_content, is_copied) in [("who", false), ("whole", true)] {
+            fs::write(to.join("deep/file"), copied_content).unwrap();
             assert_eq!(CopiedFile(&to).remove_all(&from).is_ok(), is_copied);
             assert_eq!(from.exists(), !is_copied);
         }
     }
 
     #[test]
-    fn setting_aside_replaces_nothing() {
+    fn set_aside_never_overwrites_an_earlier_copy() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         assert_eq!(set_aside(&path).unwrap(), None);

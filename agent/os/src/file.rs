@@ -33,7 +33,8 @@ const MAX_SCANNED_ENTRIES: usize = 1000;
 /// What the new content must survive once [`replace`] has returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// The end of this process. The call does not wait for the disk, so a power failure may leave an empty file.
+    /// A crash of this process. The call does not wait for the disk, so a power failure may leave an empty
+    /// file.
     ProcessCrash,
     /// A power failure too. The call waits until the file and its name are on the disk.
     PowerFailure,
@@ -44,7 +45,7 @@ pub enum Durability {
 pub enum FileAccess {
     /// Only this process's user may read and write it.
     Private,
-    /// The umask decides. This also works on a share that permits no change of a mode.
+    /// The umask decides. This also works on a share that does not permit `chmod`.
     Umask,
     /// This mode, whatever the umask is.
     Mode(u32),
@@ -93,7 +94,8 @@ pub fn sync_folder(folder: &Path) -> io::Result<()> {
     OpenOptions::new().read(true).custom_flags(nix::libc::O_DIRECTORY).open(folder)?.sync_all()
 }
 
-/// Whether `name` is that of a temporary file of [`replace`]. Code that lists a folder should skip such files.
+/// Whether `name` is that of a temporary file of [`replace`]. Code that lists a folder should skip such
+/// files.
 #[must_use]
 pub fn is_temporary(name: &str) -> bool {
     let is_number = |text: &str| text.parse::<u32>().is_ok();
@@ -129,7 +131,8 @@ fn write_content(
         FileAccess::Private | FileAccess::Umask => {}
         FileAccess::Mode(mode) => file.set_permissions(Permissions::from_mode(mode))?,
         FileAccess::Owned { uid, gid, mode } => {
-            // The mode comes first, because a process without CAP_FOWNER cannot change the mode of another user's file.
+            // Set the mode before the owner, because a process without CAP_FOWNER cannot change the mode of
+            // another user's file.
             fchown(&file, None, Some(gid))?;
             file.set_permissions(Permissions::from_mode(mode))?;
             fchown(&file, Some(uid), None)?;

@@ -14,8 +14,8 @@ use crate::file::{self, ReadError};
 pub const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// The mounts that this process sees.
 pub const MOUNTINFO_PATH: &str = "/proc/self/mountinfo";
-/// File systems that several hosts can mount at the same time (`f_type` of `statfs`, from linux/magic.h and the kernel's sources): 9p, AFS,
-/// Ceph, CIFS, SMB2, FUSE (such as GlusterFS), GFS2, Lustre, NFS and OCFS2.
+/// File systems that several hosts can mount at the same time (`f_type` of `statfs`, from linux/magic.h and
+/// the kernel's sources): 9p, AFS, Ceph, CIFS, SMB2, FUSE (such as GlusterFS), GFS2, Lustre, NFS and OCFS2.
 const SHARED_FS_MAGICS: [u32; 10] = [
     0x0102_1997,
     0x5346_414f,
@@ -46,7 +46,8 @@ pub struct Mount {
     pub source: PathBuf,
     /// Whether this mount was made read-only.
     pub is_read_only: bool,
-    /// Whether the file system itself is read-only, at all its mounts. The kernel also sets this after an error.
+    /// Whether the file system itself is read-only, at all its mounts. The kernel also sets this after an
+    /// error.
     pub is_fs_read_only: bool,
 }
 
@@ -71,7 +72,8 @@ pub fn process_ids() -> Result<Vec<i32>, ReadError> {
     Ok(pids)
 }
 
-/// A file in /proc/PID, such as `cmdline`. It is empty if the process has ended, or is hidden from this user.
+/// Reads a file in /proc/PID, such as `cmdline`. The result is empty if the process has ended, or is hidden
+/// from this user.
 ///
 /// # Errors
 /// Any other failure, such as a lack of memory or of file descriptors.
@@ -86,7 +88,7 @@ pub fn read_process_file(pid: i32, name: &str) -> Result<String, ReadError> {
     }
 }
 
-/// Whether a path lies on a kind of file system that several hosts can mount at the same time.
+/// Whether a path is on a kind of file system that several hosts can mount at the same time.
 ///
 /// # Errors
 /// The path is missing, or `statfs` fails.
@@ -147,7 +149,8 @@ fn parse_mount(line: &[u8]) -> Option<Mount> {
     Some(Mount { id, device, root, mount_point, fs_type, source, is_read_only, is_fs_read_only })
 }
 
-/// Since Linux 6.15, ext4 shows `emergency_ro` instead of `ro` if an error has made it read-only.
+/// Whether these mount options mean read-only. Since Linux 6.15, ext4 shows `emergency_ro` instead of `ro` if
+/// an error has made it read-only.
 fn has_read_only_option(options: &[u8]) -> bool {
     options.split(|byte| *byte == b',').any(|option| option == b"ro" || option == b"emergency_ro")
 }

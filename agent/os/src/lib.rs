@@ -19,7 +19,7 @@ pub mod wait;
 ///
 /// The size limit alone is not enough, because the kernel ignores it when it pipes a dump to a program.
 pub fn disable_core_dumps() {
-    // A process may always do both to itself, and the unit also sets `LimitCORE=0`.
+    // Errors are ignored. Neither call needs privileges, and the systemd unit also sets `LimitCORE=0`.
     let _ = nix::sys::prctl::set_dumpable(false);
     let _ = nix::sys::resource::setrlimit(nix::sys::resource::Resource::RLIMIT_CORE, 0, 0);
 }
@@ -28,9 +28,10 @@ pub fn disable_core_dumps() {
 mod tests {
     use std::process::Command;
 
-    /// The child process of `safe_6_no_core_dump_is_left`, which must not change the test runner's own limits.
+    /// Runs as a child process of `safe_6_no_core_dump_is_left`, so that the test runner's own limits stay
+    /// unchanged.
     #[test]
-    fn the_process_that_keeps_its_memory() {
+    fn child_process_disables_core_dumps() {
         if std::env::var_os("PALISADE_TEST_MEMORY").is_none() {
             return;
         }
@@ -44,7 +45,7 @@ mod tests {
     #[test]
     fn safe_6_no_core_dump_is_left() {
         let mut child = Command::new(std::env::current_exe().unwrap());
-        child.args(["--exact", "--nocapture", "tests::the_process_that_keeps_its_memory"]);
+        child.args(["--exact", "--nocapture", "tests::child_process_disables_core_dumps"]);
         let output = child.env("PALISADE_TEST_MEMORY", "1").output().unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
         assert!(text.contains("saw dumpable Ok(false)\nsaw core 0 0 bytes\n"), "{text}");

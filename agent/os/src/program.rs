@@ -21,7 +21,8 @@ pub use running::{OutputStream, ProcessGroup, RunningProgram};
 /// use is bounded (SAFE-12). It is high because some tools print a whole list on one line.
 pub const OUTPUT_MAX: usize = 64 << 20;
 
-/// An error message quotes this many lines from each end of the standard error. Either may hold the cause.
+/// An error message quotes this many lines from each end of the standard error. The cause of a failure may be
+/// at either end.
 const SHOWN_LINES: usize = 4;
 /// Each quoted line is truncated to this length.
 const SHOWN_CHARS: usize = 400;
@@ -34,7 +35,8 @@ const SECRET_MARKERS: [&str; 2] = ["secret=", "password="];
 pub enum TimeLimit {
     /// The program is killed after this time.
     After(Duration),
-    /// The work grows with the data, has a limit of its own, or would be harmed by an interruption.
+    /// No limit. Use this if the running time depends on the amount of data, if the program has its own
+    /// timeout, or if interrupting it would do harm.
     Unlimited,
 }
 
@@ -46,7 +48,7 @@ impl TimeLimit {
 /// A failure to run a program.
 #[derive(Debug)]
 pub struct ProgramError {
-    /// The program, as the command names it.
+    /// The program, as given in the command.
     pub program: String,
     /// What went wrong.
     pub kind: ProgramErrorKind,
@@ -103,7 +105,7 @@ impl From<ProgramError> for String {
 /// The exit status and output of a finished program.
 #[derive(Debug)]
 pub struct ProgramOutput {
-    /// The program, as the command names it.
+    /// The program, as given in the command.
     pub program: String,
     /// The exit status.
     pub status: ExitStatus,
@@ -242,7 +244,8 @@ pub fn name(command: &Command) -> String {
 pub fn find(program: &str) -> Option<PathBuf> {
     let is_executable = |path: &PathBuf| match path.metadata() {
         Ok(file) => file.is_file() && file.mode() & 0o111 != 0,
-        // The job scheduler cannot enter other users' folders, so assume that a program there exists.
+        // An unprivileged caller cannot look into other users' folders, so assume that a program there
+        // exists.
         Err(error) => error.kind() == io::ErrorKind::PermissionDenied && program.contains('/'),
     };
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -257,7 +260,8 @@ fn log_result(command: &Command, status: &Result<ExitStatus, ProgramError>) {
     let level = std::env::var("PALISADE_LOG").unwrap_or_default().to_lowercase();
     if ["debug", "trace"].contains(&level.as_str()) {
         let result = status.as_ref().map_or_else(ProgramError::to_string, ExitStatus::to_string);
-        // `eprintln!` would panic in a database's supervisor, which outlives the reader of its standard error.
+        // `eprintln!` would panic if the standard error is a closed pipe, which happens in long-lived helper
+        // processes.
         drop(writeln!(io::stderr(), "DEBUG `{}`: {result}", redacted_command_line(command)));
     }
 }

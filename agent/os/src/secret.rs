@@ -1,7 +1,7 @@
 //! Loads passwords and keys from files or systemd credentials.
 //!
-//! A secret must not leak (SAFE-6). Its file must be private to root or to this user, its memory is wiped when
-//! it is dropped, and neither `Debug` nor any error shows it.
+//! A secret must not leak (SAFE-6). Its file must be private to root or to this user, its memory is wiped
+//! when it is dropped, and neither `Debug` nor any error shows it.
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
@@ -14,7 +14,8 @@ use palisade_config::SecretRef;
 use palisade_proto::seal::trim_secret;
 use zeroize::{Zeroize, Zeroizing};
 
-/// The size limit of a secret. Keys and passwords are far shorter, and certificates are not loaded as secrets.
+/// The size limit of a secret. Keys and passwords are far shorter, and certificates are not loaded as
+/// secrets.
 const MAX_SECRET_BYTES: usize = 4096;
 /// The length of a cluster key or a witness key.
 pub const KEY_BYTES: usize = 32;
@@ -100,7 +101,8 @@ pub enum SecretError {
         /// The secret's path.
         path: PathBuf,
     },
-    /// systemd has passed no credentials: it did not start this process, or the unit has no `LoadCredential=`.
+    /// systemd has passed no credentials: it did not start this process, or the unit has no
+    /// `LoadCredential=`.
     NoCredentials {
         /// Which credential was wanted.
         name: String,
@@ -185,12 +187,12 @@ impl SecretError {
     }
 }
 
-/// Reads the secret that `reference` names, and strips a byte order mark and surrounding whitespace.
+/// Reads the secret that `reference` points to, and strips a byte order mark and surrounding whitespace.
 pub fn load(reference: &SecretRef) -> Result<Secret, SecretError> {
     read(&resolve_path(reference)?).map(Secret)
 }
 
-/// Reads the key that `reference` names: 64 hexadecimal digits.
+/// Reads the key that `reference` points to: 64 hexadecimal digits.
 pub fn load_key(reference: &SecretRef) -> Result<SecretKey, SecretError> {
     let path = resolve_path(reference)?;
     let text = read(&path)?;
@@ -225,7 +227,8 @@ fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretError> {
     Ok(Zeroizing::new(text.to_vec()))
 }
 
-/// Checks the open file rather than its path, which could be pointed at another file in between.
+/// Checks the type, owner and mode of a secret's file. The open file is checked rather than its path, because
+/// the path could be switched to another file between the check and the read.
 fn check_permissions(path: &Path, file: &File) -> Result<(), SecretError> {
     let metadata = file.metadata().map_err(|source| SecretError::Read { path: path.to_owned(), source })?;
     if !metadata.is_file() {
@@ -279,7 +282,8 @@ mod tests {
     fn as_other_user(work: impl FnOnce() -> String + Send + 'static) -> String {
         let thread = std::thread::spawn(move || {
             const UNCHANGED: nix::libc::c_long = -1;
-            // SAFETY: unlike libc's wrapper, the raw system call affects only this thread, which ends with `work`.
+            // SAFETY: unlike libc's wrapper, the raw system call affects only this thread, which ends with
+            // `work`.
             let changed =
                 unsafe { nix::libc::syscall(nix::libc::SYS_setresuid, UNCHANGED, 65_534_i64, UNCHANGED) };
             assert_eq!(changed, 0, "this test needs root");

@@ -1,8 +1,8 @@
 //! Replaces a file in stages, so that several hosts can change it together.
 //!
-//! Each host first stages the new version, and then commits it. A host can roll back until all have committed.
-//! The versions are kept in a private folder beside the file, because names such as NAME.old and NAME.new may
-//! be in use for an administrator's own copies.
+//! Each host first stages the new version, and then commits it. A host can roll back until all have
+//! committed. The versions are kept in a private folder next to the file, because names such as NAME.old and
+//! NAME.new may be in use for an administrator's own copies.
 
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Write as _};
@@ -16,7 +16,7 @@ use crate::destroy::{
 };
 use crate::file::{self, Durability, FileAccess, sync_folder};
 
-/// This folder exists only while a file beside it is being replaced.
+/// The folder for the versions, which is created next to the file and exists only during a replacement.
 const STAGING_FOLDER: &str = ".palisade-push";
 /// The extension of the staged version.
 const NEW: &str = "new";
@@ -29,7 +29,7 @@ const COMMITTED: &str = "taken";
 pub struct StagedFile(PathBuf);
 
 impl StagedFile {
-    /// If `path` is a link, its target is replaced.
+    /// Prepares to replace the file at `path`. If `path` is a link, its target is replaced.
     #[must_use]
     pub fn new(path: &Path) -> Self {
         Self(fs::canonicalize(path).unwrap_or_else(|_| path.to_owned()))
@@ -63,7 +63,7 @@ impl StagedFile {
     pub fn previous_version(&self) -> Option<PathBuf> {
         let read = |path: &Path| fs::read(path).ok().map(Zeroizing::new);
         let is_unchanged =
-            read(&self.version_path(COMMITTED)).is_some_and(|taken| Some(taken) == read(&self.0));
+            read(&self.version_path(COMMITTED)).is_some_and(|committed| Some(committed) == read(&self.0));
         let old = self.version_path(OLD);
         if is_unchanged && old.exists() { Some(old) } else { None }
     }
@@ -74,7 +74,8 @@ impl StagedFile {
     /// An I/O error, without the path.
     pub fn commit(&self) -> io::Result<()> {
         let Some(new) = self.new_version() else { return Ok(()) };
-        // Keep a previous version that an interrupted run has left, because the agents still use that one.
+        // If an interrupted replacement has left a previous version, keep it. The running agents still use
+        // that version, so it is the one to roll back to.
         if self.previous_version().is_none() {
             self.remove(&[OLD]);
             if self.0.exists() {
@@ -169,7 +170,7 @@ mod tests {
     /// Tries every sequence of three steps after a commit. An administrator has files under each name that
     /// Palisade has ever used for a version.
     #[test]
-    fn no_sequence_of_steps_harms_or_uses_the_files_of_an_administrator() {
+    fn administrator_files_are_never_used_or_lost() {
         const STEPS: usize = 6;
         let foreign = ["key.new", "key.old", "key.taken", "key.previous", "key.previous.1"];
         for sequence in 0..STEPS.pow(3) {
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn roll_back_also_undoes_an_interrupted_run_unless_the_file_was_edited_since() {
+    fn roll_back_undoes_an_interrupted_replacement_but_keeps_edits() {
         for (edit, expected) in [(None, "first"), (Some("edited"), "edited")] {
             let folder = tempfile::tempdir().unwrap();
             let path = folder.path().join("key");

@@ -1,4 +1,4 @@
-//! Waits for a condition by polling, where no event announces it.
+//! Waits for a condition by polling, for cases where there is no event to wait on.
 
 use std::time::{Duration, Instant};
 
@@ -25,8 +25,8 @@ pub enum WaitError {
     TimedOut(String),
 }
 
-/// Calls `poll` every `interval` until it succeeds, fails, or has made no progress for `limit`. It is called
-/// at least once.
+/// Calls `poll` every `interval` until it succeeds, fails, or has made no progress for `limit`. `poll` is
+/// called at least once.
 ///
 /// # Errors
 /// Why the state was not reached.
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_progress_extends_the_time() {
+    fn only_progress_restarts_the_time_limit() {
         let behind = |bytes| PollResult::PendingBytes("behind".to_owned(), bytes);
         let pending = || PollResult::Pending("pending".to_owned());
         for (limit, readings, expected) in [

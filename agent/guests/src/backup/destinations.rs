@@ -39,13 +39,13 @@ pub struct DiskDestination {
     pub target: String,
     /// The path of the disk in the backup.
     pub saved_path: PathBuf,
-    /// The file or device that holds the disk when the restore has ended.
+    /// The file or device that holds the disk after the restore.
     pub path: PathBuf,
     /// The format of the restored image, and the driver type in the restored definition.
     pub format: String,
     /// The source in the restored definition. `None` leaves the disk as the backup defines it.
     pub source: Option<DiskSource>,
-    /// Whether a definition may still name a backing file for the restored image.
+    /// Whether a definition may still list a backing file for the restored image.
     pub has_backing: bool,
 }
 
@@ -62,7 +62,8 @@ impl DiskDestination {
     }
 }
 
-/// Finds the present disk that corresponds to a saved one. A disk that was moved to another bus has a new target, but keeps its path.
+/// Finds the present disk that corresponds to a saved one. A disk that was moved to another bus has a new
+/// target, but keeps its path.
 pub(super) fn matching_disk<'a>(
     saved: &SavedDisk,
     all_saved: &[SavedDisk],
@@ -76,12 +77,13 @@ pub(super) fn matching_disk<'a>(
         .or_else(|| present.iter().find(|current| has_new_target(current) && current.depends_on(&saved.path)))
 }
 
-/// Maps a saved disk to the place where the guest has it now. `is_whole` means that all disks and the definition are restored together.
+/// Maps a saved disk to its present location. `is_full_restore` means that all disks and the definition are
+/// restored together.
 pub(super) fn destination_in_place(
     saved: &SavedDisk,
     all_saved: &[SavedDisk],
     present: &[PresentDisk],
-    is_whole: bool,
+    is_full_restore: bool,
 ) -> Result<DiskDestination, String> {
     let target = &saved.disk.target;
     let at_saved_path = DiskDestination::at_saved_path(saved);
@@ -95,13 +97,15 @@ pub(super) fn destination_in_place(
         }
         return Ok(at_saved_path);
     };
-    // The restore gives up the snapshots that are newer than the backup, so the guest returns to the image below them.
+    // If the saved image has since become the backing file of a snapshot, a full restore discards that
+    // snapshot and returns the guest to the saved image.
     let is_on_snapshot = current.backing_chain.contains(&saved.path);
-    if is_whole && is_on_snapshot && !matches!(saved.disk.source, DiskSource::Device(_)) {
+    if is_full_restore && is_on_snapshot && !matches!(saved.disk.source, DiskSource::Device(_)) {
         return Ok(at_saved_path);
     }
     let Some(path) = &current.path else {
-        // A pool may be stopped together with its guest.
+        // A volume has no path while its storage pool is stopped, which may be the case while the guest is
+        // down. If the source is unchanged, the saved path is still right.
         if current.disk.source == saved.disk.source {
             return Ok(at_saved_path);
         }
@@ -119,7 +123,8 @@ pub(super) fn destination_in_place(
     })
 }
 
-/// Maps all saved disks to image files in `folder`. A disk keeps its file name, unless that name belongs to another file.
+/// Maps all saved disks to image files in `folder`. A disk keeps its file name, unless that name belongs to
+/// another file.
 pub(super) fn destinations_in_folder(
     guest_name: &str,
     all_saved: &[SavedDisk],
@@ -168,17 +173,17 @@ pub(super) fn destinations_in_folder(
 
 /// Returns the saved paths of the disks that `name` may refer to. An operator can give a target, a saved path
 /// or a present path.
-pub(super) fn disks_named<'a>(
+pub(super) fn disks_matching<'a>(
     name: &Path,
     all_saved: &'a [SavedDisk],
     present: &[PresentDisk],
 ) -> Vec<&'a Path> {
-    let is_named = |saved: &&SavedDisk| {
+    let is_match = |saved: &&SavedDisk| {
         name == Path::new(&saved.disk.target)
             || name == saved.path
             || matching_disk(saved, all_saved, present).is_some_and(|current| current.is_at(name))
     };
-    all_saved.iter().filter(is_named).map(|saved| saved.path.as_path()).collect()
+    all_saved.iter().filter(is_match).map(|saved| saved.path.as_path()).collect()
 }
 
 #[cfg(test)]
@@ -225,8 +230,8 @@ mod tests {
     }
 
     #[test]
-    fn each_disk_is_restored_where_the_guest_has_it_now() {
-        for (in_backup, current, is_whole, expected) in [
+    fn disk_is_restored_to_its_present_location() {
+        for (in_backup, current, is_full_restore, expected) in [
             ("vda qcow2 /old/a", "vda qcow2 /old/a", true, Some("qcow2 /old/a")),
             ("vda qcow2 /old/a", "vda raw /new/b", true, Some("raw /new/b")),
             ("vda qcow2 /old/a", "vda raw /dev/vg/a", true, Some("raw /dev/vg/a")),
@@ -253,7 +258,7 @@ mod tests {
             let disks = saved(in_backup);
             let mapped: Result<Vec<_>, _> = disks
                 .iter()
-                .map(|disk| destination_in_place(disk, &disks, &present(current), is_whole))
+                .map(|disk| destination_in_place(disk, &disks, &present(current), is_full_restore))
                 .collect();
             assert_eq!(
                 mapped.ok().map(|disks| describe(&disks)).as_deref(),
@@ -283,10 +288,10 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_named_by_its_target_or_by_either_path() {
+    fn disk_is_selected_by_target_saved_path_or_present_path() {
         let disks = saved("vda raw /a, vdb raw /b");
         for (name, expected) in [("vdb", 1), ("/a", 1), ("/c", 1), ("/b", 2), ("vdc", 0)] {
-            let found = disks_named(Path::new(name), &disks, &present("vda raw /b, vdb raw /c"));
+            let found = disks_matching(Path::new(name), &disks, &present("vda raw /b, vdb raw /c"));
             assert_eq!(found.len(), expected, "{name}");
         }
     }

@@ -1,8 +1,10 @@
 //! Restores a guest whose disks are block devices.
 //!
-//! The guest first starts from restored image files. Then the old content of each device is copied to a file,
-//! and libvirt moves the running guest back to the device. The saved state names the images until that has
-//! finished, so no host ever starts the guest from a partly written device.
+//! The backup is first restored into image files, and the guest (a virtual machine) is started from those.
+//! Then the old content of each device is copied to a file, and libvirt moves the disks of the running guest
+//! onto the devices. The guest's *saved state*, which holds the definition that all hosts start it from,
+//! refers to the image files until that move is complete. So no host ever starts the guest from a partly
+//! written device.
 
 use std::fs::{self, File};
 use std::io::{Seek as _, SeekFrom};
@@ -20,37 +22,40 @@ use crate::state::seal::SealStatus;
 use crate::state::{GuestState, LocalGuestState, StateReader};
 use crate::with_path;
 
+/// Marks the name of an image file that temporarily holds the restored data of a device.
 const RESTORED_SUFFIX: &str = ".restored";
-/// The free space is checked again after this many MiB, because only copying reveals how much of a device is
-/// empty.
-const COPY_STEP_MIB: u64 = 256;
+/// A device is copied in chunks of at most this many MiB, and the free space is checked before each chunk.
+/// The copy is a sparse file, so the space that it needs is not known in advance.
+const COPY_CHUNK_MIB: u64 = 256;
 
 /// Returns the prefix for the names of the files that belong to a guest's device.
-fn file_name_prefix(name: &str, device: &Path) -> String {
+fn file_name_prefix(guest_name: &str, device: &Path) -> String {
     let device_path = device.to_string_lossy();
-    format!("{name}{}", device_path.strip_prefix("/dev").unwrap_or(&device_path).replace('/', "-"))
+    format!("{guest_name}{}", device_path.strip_prefix("/dev").unwrap_or(&device_path).replace('/', "-"))
 }
 
 /// Returns an unused path in `folder` for the restored data of a device.
 #[must_use]
-pub fn restore_image_path(name: &str, device: &Path, folder: &Path) -> PathBuf {
-    unused_path(&folder.join(file_name_prefix(name, device) + RESTORED_SUFFIX))
+pub fn restore_image_path(guest_name: &str, device: &Path, folder: &Path) -> PathBuf {
+    unused_path(&folder.join(file_name_prefix(guest_name, device) + RESTORED_SUFFIX))
 }
 
-/// Whether an interrupted restore has left the guest on this file instead of the device.
-pub(crate) fn is_restore_image(name: &str, device: &Path, file: &Path) -> bool {
+/// Whether `file` is named like an image that [`restore_image_path`] returns for this guest and device.
+pub(crate) fn is_restore_image(guest_name: &str, device: &Path, file: &Path) -> bool {
     file.file_name().is_some_and(|file| {
-        file.to_string_lossy().starts_with(&(file_name_prefix(name, device) + RESTORED_SUFFIX))
+        file.to_string_lossy().starts_with(&(file_name_prefix(guest_name, device) + RESTORED_SUFFIX))
     })
 }
 
-/// Returns an unused folder for the restored state of a guest that keeps its state on a DRBD volume.
+/// Returns an unused path on the local disk, for a folder into which the guest's state can be restored. This
+/// is needed if the guest normally keeps its state on a DRBD volume.
 #[must_use]
-pub fn restored_state_folder(name: &str) -> PathBuf {
-    unused_path(&LocalGuestState::for_domain(name).restored_state_path().with_extension(""))
+pub fn restored_state_folder(guest_name: &str) -> PathBuf {
+    unused_path(&LocalGuestState::for_domain(guest_name).restored_state_path().with_extension(""))
 }
 
-/// Reads the guest's present state. A state with a broken seal counts as missing.
+/// Reads the guest's current saved state. Returns `None` if there is none, or if its seal (an HMAC that
+/// proves that a host of the cluster wrote it) is invalid.
 pub(super) fn read_current_state(local_state: &LocalGuestState) -> Result<Option<GuestState>, String> {
     let state = local_state
         .state_location()
@@ -59,20 +64,24 @@ pub(super) fn read_current_state(local_state: &LocalGuestState) -> Result<Option
     Ok(state.flatten().filter(|state| state.seal != SealStatus::Broken))
 }
 
-/// A restored state that waits on the local disk, because its DRBD volume is not writable until the workload
-/// starts.
+/// A handle for undoing the restore of a state that belongs on a DRBD volume.
+///
+/// The volume is not writable while the guest is stopped. So the restored state is *staged*: it is stored on
+/// the local disk, where it overrides the state on the volume until the guest is next started.
 pub struct StagedVolumeState {
     local_state: LocalGuestState,
+    /// The state from before the restore.
     previous: Option<GuestState>,
 }
 
 impl StagedVolumeState {
-    /// Lets the next start on this host use the state in `folder`. The workload must be stopped.
+    /// Stages the restored state in `folder`, so that this host next starts the guest from it. The guest must
+    /// be stopped.
     ///
     /// # Errors
     /// Fails if a state cannot be read or written.
-    pub fn stage(name: &str, folder: &Path) -> Result<Self, String> {
-        let local_state = LocalGuestState::for_domain(name);
+    pub fn stage(guest_name: &str, folder: &Path) -> Result<Self, String> {
+        let local_state = LocalGuestState::for_domain(guest_name);
         let _lock = local_state.lock()?;
         let previous = read_current_state(&local_state)?;
         let restored =
@@ -81,7 +90,7 @@ impl StagedVolumeState {
         Ok(Self { local_state, previous })
     }
 
-    /// Lets the next start use the previous state again. The workload must be stopped.
+    /// Stages the state from before the restore in place of the restored one. The guest must be stopped.
     ///
     /// # Errors
     /// Fails if a state cannot be read or written.
@@ -103,28 +112,30 @@ pub fn device_id(device: &Path) -> Option<String> {
     }
 }
 
-/// Proof that a device may be overwritten (SAFE-14), because its whole content has been copied to a file.
+/// A device whose entire content has been copied to a file, and which can therefore be overwritten without
+/// losing data (rule SAFE-14 in `agent/ARCHITECTURE.md`).
 pub struct PreservedDevice {
-    /// The name of the disk that is to move to the device.
+    /// The name of the guest's disk, such as `vda`, that will be moved onto the device.
     pub disk: String,
-    /// The file with the content.
+    /// The file that holds the copy of the device's content.
     pub content_file: PathBuf,
 }
 
 /// Copies the content of a device to a file, and enlarges the running guest's `image` to the size of the
-/// device. `report_progress` receives the copied and the total bytes.
+/// device. `usable_bytes` returns how much more may be written to the image's file system. `report_progress`
+/// is called with the number of bytes copied so far and the size of the device.
 ///
 /// # Errors
 /// Fails if the guest does not run from the image, if the device is in use or too small, or if the file
 /// cannot be written.
 pub fn preserve_device(
-    name: &str,
+    guest_name: &str,
     device: &Path,
     image: &Path,
-    spare_bytes: impl Fn() -> Result<u64, String>,
+    usable_bytes: impl Fn() -> Result<u64, String>,
     report_progress: impl Fn(u64, u64),
 ) -> Result<PreservedDevice, String> {
-    let domain = Domain::read(name)?;
+    let domain = Domain::read(guest_name)?;
     let disk = domain
         .iter()
         .flat_map(|domain| &domain.running)
@@ -133,25 +144,31 @@ pub fn preserve_device(
     let (domain, disk) = domain
         .as_ref()
         .zip(disk)
-        .ok_or_else(|| format!("{name} does not run from {} on this host", image.display()))?;
+        .ok_or_else(|| format!("{guest_name} does not run from {} on this host", image.display()))?;
 
-    // `O_EXCL` fails for a device that is mounted, or that another device is stacked on.
-    let mut opened =
+    // Opening with `O_EXCL` fails if the device is mounted, or is held by another driver such as LVM.
+    let mut device_file =
         File::options().read(true).custom_flags(nix::libc::O_EXCL).open(device).map_err(with_path(device))?;
-    let bytes = opened.seek(SeekFrom::End(0)).map_err(with_path(device))?;
+    let device_bytes = device_file.seek(SeekFrom::End(0)).map_err(with_path(device))?;
     let disk_info = domain.run_virsh(&["domblkinfo", "--device", &disk.target])?;
     match palisade_libvirt::parse_disk_capacity(&disk_info) {
-        Some(restored) if restored == bytes => {}
-        // QEMU copies only to a device of the same size.
-        Some(restored) if restored < bytes => {
-            domain.change_disk(&["blockresize", "--path", &disk.target, "--size", &format!("{bytes}B")])?;
+        Some(image_bytes) if image_bytes == device_bytes => {}
+        // QEMU can move a disk only to a device of exactly the same size.
+        Some(image_bytes) if image_bytes < device_bytes => {
+            domain.change_disk(&[
+                "blockresize",
+                "--path",
+                &disk.target,
+                "--size",
+                &format!("{device_bytes}B"),
+            ])?;
         }
         Some(_) | None => {
             return Err(format!("{} is smaller than the restored disk. Enlarge it", device.display()));
         }
     }
 
-    let file = unused_path(&image.with_file_name(file_name_prefix(name, device) + ".before-restore"));
+    let file = unused_path(&image.with_file_name(file_name_prefix(guest_name, device) + ".before-restore"));
     let created_file = File::options()
         .write(true)
         .create_new(true)
@@ -159,29 +176,32 @@ pub fn preserve_device(
         .open(&file)
         .and_then(|_| CreatedFile::from_path(&file))
         .map_err(with_path(&file))?;
-    let before_step = |done_bytes| {
-        report_progress(done_bytes, bytes);
-        spare_bytes()
+    let before_chunk = |copied_bytes| {
+        report_progress(copied_bytes, device_bytes);
+        usable_bytes()
     };
-    copy_device(device, bytes, &file, before_step).inspect_err(|_| drop(created_file.remove(&file)))?;
+    copy_device(device, device_bytes, &file, before_chunk)
+        .inspect_err(|_| drop(created_file.remove(&file)))?;
     Ok(PreservedDevice { disk: disk.target.clone(), content_file: file })
 }
 
-/// Copies a device to a sparse file without ever filling the file system, which would pause every guest that
-/// has an image there. Before each step, `spare_bytes` receives the bytes copied so far and returns the
-/// usable space.
+/// Copies a device to a sparse file.
+///
+/// Before each chunk, `usable_bytes` is called with the number of bytes copied so far, and returns how many
+/// more may be written. The copy fails rather than exceed that limit, because a full file system would pause
+/// every guest that has an image on it.
 fn copy_device(
     device: &Path,
-    bytes: u64,
+    device_bytes: u64,
     file: &Path,
-    spare_bytes: impl Fn(u64) -> Result<u64, String>,
+    usable_bytes: impl Fn(u64) -> Result<u64, String>,
 ) -> Result<(), String> {
     let input = format!("if={}", device.display());
     let output = format!("of={}", file.display());
-    let mut done_mib = 0;
-    while done_mib << 20 < bytes {
-        let step_mib = COPY_STEP_MIB.min(spare_bytes(done_mib << 20)? >> 20);
-        if step_mib == 0 {
+    let mut copied_mib = 0;
+    while copied_mib << 20 < device_bytes {
+        let chunk_mib = COPY_CHUNK_MIB.min(usable_bytes(copied_mib << 20)? >> 20);
+        if chunk_mib == 0 {
             return Err(format!(
                 "{} has no room for the previous content of {}. Name another directory with --images",
                 file.parent().unwrap_or(file).display(),
@@ -190,11 +210,11 @@ fn copy_device(
         }
 
         let mut dd = command("dd", &[&input, &output]);
-        dd.args([format!("skip={done_mib}"), format!("seek={done_mib}"), format!("count={step_mib}")]);
+        dd.args([format!("skip={copied_mib}"), format!("seek={copied_mib}"), format!("count={chunk_mib}")]);
         dd.args(["bs=1M", "iflag=direct", "conv=sparse,fsync", "status=none"]);
         stdout(&mut dd, Unlimited)?;
-        done_mib += step_mib;
-        if fs::metadata(file).map_err(with_path(file))?.len() != bytes.min(done_mib << 20) {
+        copied_mib += chunk_mib;
+        if fs::metadata(file).map_err(with_path(file))?.len() != device_bytes.min(copied_mib << 20) {
             return Err(format!("{} lacks a part of {}", file.display(), device.display()));
         }
     }
@@ -206,22 +226,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn volumes_of_two_groups_get_different_files() {
+    fn file_name_prefix_includes_the_volume_group() {
         let prefixes = ["/dev/ssd/data", "/dev/hdd/data", "/dev/drbd101"]
             .map(|device| file_name_prefix("vm", Path::new(device)));
         assert_eq!(prefixes, ["vm-ssd-data", "vm-hdd-data", "vm-drbd101"]);
     }
 
     #[test]
-    fn safe_14_the_content_of_a_device_is_kept_whole_or_not_at_all() {
-        // Not each /tmp can be read directly.
+    fn safe_14_device_copy_is_complete_or_fails() {
+        // The copy uses `O_DIRECT`, which `/tmp` may not support if it is a tmpfs.
         let folder = tempfile::tempdir_in("/var/tmp").unwrap();
         let [device, file] = ["device", "kept"].map(|name| folder.path().join(name));
         let content = [vec![1; 1 << 20], vec![0; 2 << 20], vec![2; 1 << 20], vec![0; 1536]].concat();
         fs::write(&device, &content).unwrap();
-        for spare_mib in [1, 2, 1000] {
-            copy_device(&device, content.len() as u64, &file, |_| Ok(spare_mib << 20)).unwrap();
-            assert!(fs::read(&file).unwrap() == content, "{spare_mib}");
+        for usable_mib in [1, 2, 1000] {
+            copy_device(&device, content.len() as u64, &file, |_| Ok(usable_mib << 20)).unwrap();
+            assert!(fs::read(&file).unwrap() == content, "{usable_mib}");
         }
         assert!(copy_device(&device, 1 << 20, &file, |_| Ok(1000)).unwrap_err().contains("no room"));
         assert!(copy_device(&device, 8 << 20, &file, |_| Ok(1 << 20)).unwrap_err().contains("lacks a part"));

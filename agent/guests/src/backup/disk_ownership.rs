@@ -20,8 +20,8 @@ use crate::libvirt::Domain;
 use crate::requirements::GuestHost;
 use crate::state::{GuestState, LOCAL_STATE_FOLDER, LocalGuestState, RestoredOnHost, is_standby_volume};
 
-/// Checks a device before this host restores onto it. A guest without a state passes, because its cluster has
-/// been rebuilt.
+/// Checks that `device` is still a disk of the guest, before this host restores onto it. The check passes if
+/// the guest has no saved state to compare with, as in a cluster that was set up again from scratch.
 ///
 /// # Errors
 /// Fails if the device is not a disk of this guest.
@@ -33,7 +33,8 @@ pub fn check_device_belongs_to_guest(host_name: &str, guest: GuestSpec, device: 
     };
     let state = match read_current_state(&custody.local_state) {
         Ok(Some(state)) => state,
-        // The DRBD volumes are lost. The restore command compares the device with those that it creates.
+        // The state is unreadable because its DRBD volume is lost. The restore command recreates the volumes,
+        // and checks the device against those.
         Err(_) if is_standby_volume(&folder) => return Ok(()),
         Ok(None) => return Ok(()),
         Err(error) => return Err(error),
@@ -57,7 +58,7 @@ pub fn check_device_belongs_to_guest(host_name: &str, guest: GuestSpec, device: 
         return Err(format!("disk {} {reason}. Restore with --as DIR", disk.target));
     }
 
-    // An interrupted restore may be repeated on another host, if that has the same device.
+    // An interrupted restore may be repeated on another host, provided that host has the same device.
     if path_of(disk).is_some_and(|path| path != device) {
         disk.source = DiskSource::Device(device.to_owned());
     }

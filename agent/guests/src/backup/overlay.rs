@@ -16,7 +16,8 @@ use crate::image_staleness::backing_name;
 use crate::requirements::GuestHost;
 use crate::unique_token;
 
-/// The folder for the sockets. QEMU's user must be able to reach it, and it must outlive the agent.
+/// The folder for the sockets. QEMU's user must be able to reach it, and it must not be removed when
+/// Palisade's agent stops.
 pub const SOCKETS_FOLDER: &str = "/run/palisade-restore";
 const URI_PREFIX: &str = "nbd+unix:///";
 const SOCKET_PARAMETER: &str = "?socket=";

@@ -1,9 +1,10 @@
 //! Plans where a restore puts a guest's disks, UEFI variables and state, and adapts the saved definition to
 //! those locations.
 //!
-//! The guest may have moved to other storage since the backup, so the plan compares the *saved* guest in the
-//! backup with the *present* guest in the cluster. A restore is *whole* if it replaces the definition and all
-//! disks.
+//! A guest is a virtual machine. Its *state* consists of its libvirt definition, UEFI variables, TPM and
+//! snapshot list, and is stored in a folder next to its disks. The guest may have moved to other storage
+//! since the backup, so the plan compares the *saved* guest in the backup with the *present* guest in the
+//! cluster. A *full restore* replaces the state and all disks.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,16 +21,17 @@ use crate::libvirt::NVRAM_FOLDER;
 use crate::requirements::GuestHost;
 use crate::state::{GuestState, LocalGuestState, SHARED_STATE_FOLDER};
 
-/// The hint at the end of each message about storage to which a guest cannot be restored.
+/// The hint that is appended to an error if the guest's storage is unavailable for a restore.
 pub const NEW_FOLDER_HINT: &str = "To restore the guest into a directory of your choice, add --to DIR";
 
-/// What a backup says about its guest.
+/// The description of a guest in its backup.
 pub struct SavedGuest {
     /// libvirt's XML at the time of the backup.
     pub domain_xml: String,
     /// The disks, with their paths in the backup.
     pub disks: Vec<WritableDisk>,
-    /// The path of the state in the backup, and its content. Backups made by release 0.3.0 have none.
+    /// The folder under which the backup lists the guest's state, and the encoded state. Backups made by
+    /// release 0.3.0 contain no state.
     pub state: Option<(PathBuf, Vec<u8>)>,
 }
 
@@ -53,27 +55,33 @@ impl SavedGuest {
 pub struct GuestPlacement {
     /// The guest's configuration.
     pub guest: GuestSpec,
-    /// The path in the backup of the only part to restore, or `None` to restore all parts.
+    /// The single disk or state folder to restore, identified by its path in the backup. `None` restores
+    /// everything.
     pub only_path: Option<PathBuf>,
-    /// All disks if the state is restored, because its definition names them. Otherwise only the restored ones.
+    /// The destinations of the restored disks. If the state is restored, the other disks are listed too,
+    /// because the restored definition needs a path for every disk.
     pub disks: Vec<DiskDestination>,
     /// The path of the state in the backup, and the folder to which it is restored. `None` if the state is
     /// not restored.
     pub state_folders: Option<(PathBuf, PathBuf)>,
-    /// Whether the restored definition names images from which the guest has yet to move to its devices.
+    /// Whether the guest starts from temporary image files, and its disks must then be moved onto block
+    /// devices.
     pub needs_move_to_devices: bool,
-    /// Whether the cluster has never had a state of this guest, as after a rebuild.
+    /// Whether the cluster has no record of a state for this guest, for example because the cluster was set
+    /// up again from scratch.
     pub is_new_to_cluster: bool,
-    /// The present disks that existed when the present state was saved.
+    /// The paths of the present guest's disks that are recorded in its state, and so are known to have
+    /// existed.
     pub disks_seen_by_state: Vec<PathBuf>,
     /// The read-only disks that have moved since the backup.
     moved_read_only_disks: Vec<GuestDisk>,
     /// The destination of the UEFI variables, if the saved definition keeps them outside libvirt's folder.
     uefi_variables: Option<PathBuf>,
-    /// This field and the next two let [`Self::check_disks_unchanged`] read the present guest again and
-    /// compare it.
+    /// The guest's UUID in the backup.
     saved_uuid: Option<String>,
-    is_whole: bool,
+    is_full_restore: bool,
+    /// The paths of the present guest's disks at the time of planning. [`Self::check_disks_unchanged`]
+    /// compares against these.
     present_paths: Vec<Option<PathBuf>>,
 }
 
@@ -91,11 +99,11 @@ impl GuestPlacement {
     ) -> Result<Self, String> {
         let saved_definition = GuestDefinition::parse(&saved.domain_xml)?;
         let saved_disks = saved.saved_disks(&saved_definition)?;
-        let is_whole = only.is_none() && saved.state.is_some();
-        let mut present = PresentGuest::read(&guest, saved_definition.uuid.as_deref(), is_whole)?;
+        let is_full_restore = only.is_none() && saved.state.is_some();
+        let mut present = PresentGuest::read(&guest, saved_definition.uuid.as_deref(), is_full_restore)?;
         let present_paths = paths_of(&present.disks);
         if only.is_none() {
-            present.look_past_restore_images(&guest.domain, &saved_disks);
+            present.replace_temporary_images(&guest.domain, &saved_disks);
         }
 
         let only_path = only.map(|only| resolve_only(only, saved, &saved_disks, &present)).transpose()?;
@@ -115,25 +123,31 @@ impl GuestPlacement {
             }
             None => {
                 check_disks_are_known(&guest, saved, &present)?;
-                let needed = saved_disks.iter().filter(|disk| state.is_some() || is_restored(&disk.path));
-                needed
+                let disks_to_place =
+                    saved_disks.iter().filter(|disk| state.is_some() || is_restored(&disk.path));
+                disks_to_place
                     .map(|disk| {
-                        destinations::destination_in_place(disk, &saved_disks, &present.disks, is_whole)
+                        destinations::destination_in_place(
+                            disk,
+                            &saved_disks,
+                            &present.disks,
+                            is_full_restore,
+                        )
                     })
                     .collect::<Result<_, _>>()?
             }
         };
 
         for disk in saved_disks.iter().filter(|disk| is_restored(&disk.path)) {
-            let replaced = if new_folder.is_none() {
+            let overwritten_disk = if new_folder.is_none() {
                 destinations::matching_disk(disk, &saved_disks, &present.disks)
             } else {
                 None
             };
-            check_not_encrypted(disk, replaced)?;
+            check_not_encrypted(disk, overwritten_disk)?;
         }
         for disk in disks.iter().filter(|disk| is_restored(&disk.saved_path)) {
-            check_xml_file_names(&guest, &present, disk, &saved_disks)?;
+            check_xml_file_matches_destination(&guest, &present, disk, &saved_disks)?;
             if new_folder.is_none() && present::is_on_detached_storage(&guest.domain, &disk.path) {
                 return Err(format!(
                     "the storage of {} is no longer mounted. Mount it again. {NEW_FOLDER_HINT}",
@@ -153,17 +167,21 @@ impl GuestPlacement {
             moved_read_only_disks: Vec::new(),
             uefi_variables: None,
             saved_uuid: saved_definition.uuid,
-            is_whole,
+            is_full_restore,
             present_paths,
         };
         if let Some((saved_folder, bytes)) = state {
-            placement.place_state(saved_folder, bytes, &present, new_folder)?;
+            placement.plan_state_restore(saved_folder, bytes, &present, new_folder)?;
         }
         Ok(placement)
     }
 
-    /// Chooses the folder that the guest's host would choose for the restored definition, so that the state does not move at the start.
-    fn place_state(
+    /// Plans the destinations of the state and the UEFI variables, and finds the read-only disks that have
+    /// moved.
+    ///
+    /// The state folder is chosen by the same rule that a host applies when it starts the guest. Otherwise
+    /// that host would move the restored state to a different folder.
+    fn plan_state_restore(
         &mut self,
         saved_folder: &Path,
         bytes: &[u8],
@@ -174,16 +192,16 @@ impl GuestPlacement {
         let current = present.definition.as_ref();
         self.moved_read_only_disks =
             current.map(|current| moved_read_only_disks(&saved, current)).unwrap_or_default();
-        // A restore does not change the file that the setting `xml` names, so the variables of such a guest cannot
-        // move.
+        // A guest with the setting `xml` is defined by an administrator's XML file, which a restore never
+        // edits. That file determines the path of the UEFI variables, so they cannot move to `new_folder`.
         let uefi_folder = if self.guest.xml.is_none() { new_folder } else { None };
         self.uefi_variables = uefi_destination(&saved, current, uefi_folder);
-        let preferred = match new_folder {
+        let preferred_folder = match new_folder {
             Some(_) => None,
             None => Some(present.state_folder.as_deref().unwrap_or(saved_folder)),
         };
         let custody = GuestCustody::new("", self.guest.clone(), Arc::default());
-        let folder = custody.state_folder_for(&self.adapt_definition(saved)?, preferred);
+        let folder = custody.state_folder_for(&self.adapt_definition(saved)?, preferred_folder);
         self.state_folders = Some((saved_folder.to_owned(), folder));
         Ok(())
     }
@@ -200,7 +218,7 @@ impl GuestPlacement {
         self.disks.iter().find(|disk| disk.saved_path == saved_path)
     }
 
-    /// The file, folder or device to which this path of the backup is restored.
+    /// Maps a path in the backup to its *live path*: the file, folder or device to which it is restored.
     #[must_use]
     pub fn live_path<'a>(&'a self, saved_path: &'a Path) -> &'a Path {
         match &self.state_folders {
@@ -209,8 +227,9 @@ impl GuestPlacement {
         }
     }
 
-    /// Returns the directory whose storage has to be mounted for a [live path](Self::live_path), or `None` if
-    /// the path is in Palisade's own directory.
+    /// Returns the directory that must be available before anything is restored to `live_path`. Returns
+    /// `None` if `live_path` is the guest's state folder on this host's local disk, which is always
+    /// available.
     #[must_use]
     pub fn storage_folder<'a>(&self, live_path: &'a Path) -> Option<&'a Path> {
         if live_path == LocalGuestState::for_domain(&self.guest.domain).unshared_state_folder() {
@@ -220,7 +239,8 @@ impl GuestPlacement {
         if folder.ends_with(SHARED_STATE_FOLDER) { folder.parent() } else { Some(folder) }
     }
 
-    /// Lets the guest start from `image`, from which it later moves to the device of the disk with this path in the backup.
+    /// Makes the guest start from the temporary file `image` instead of the block device to which
+    /// `saved_path` is restored. The caller moves the disk onto that device once the guest is running.
     pub fn start_from_image(&mut self, saved_path: &Path, image: &Path) {
         if let Some(disk) = self.disks.iter_mut().find(|disk| disk.saved_path == saved_path) {
             disk.source = Some(DiskSource::File(image.to_owned()));
@@ -228,7 +248,8 @@ impl GuestPlacement {
         }
     }
 
-    /// Lets the guest start from a qcow2 overlay, from which it later moves to the raw file or the device of this disk.
+    /// Makes the guest start from a qcow2 `overlay` instead of the raw file or device to which `saved_path`
+    /// is restored. The caller moves the disk to that file or device once the guest is running.
     pub fn start_from_overlay(&mut self, saved_path: &Path, overlay: &Path) {
         if let Some(disk) = self.disks.iter_mut().find(|disk| disk.saved_path == saved_path) {
             disk.source = Some(DiskSource::File(overlay.to_owned()));
@@ -236,13 +257,13 @@ impl GuestPlacement {
         }
     }
 
-    /// Checks that no snapshot or block copy has outdated the plan while the disks were fetched, which can
-    /// take hours.
+    /// Checks that the guest's disks still have the paths that they had when the restore was planned.
+    /// Fetching a backup can take hours, during which a snapshot or a block copy may change those paths.
     ///
     /// # Errors
-    /// Fails if the guest has other disks by now.
+    /// Fails if the paths have changed.
     pub fn check_disks_unchanged(&self) -> Result<(), String> {
-        let present = PresentGuest::read(&self.guest, self.saved_uuid.as_deref(), self.is_whole)?;
+        let present = PresentGuest::read(&self.guest, self.saved_uuid.as_deref(), self.is_full_restore)?;
         if paths_of(&present.disks) == self.present_paths {
             return Ok(());
         }
@@ -275,14 +296,15 @@ fn paths_of(disks: &[PresentDisk]) -> Vec<Option<PathBuf>> {
     disks.iter().map(|disk| disk.path.clone()).collect()
 }
 
-/// Turns the argument of `--only` into a path of the backup. An unknown name stays as it is, and the caller reports it.
+/// Resolves the argument of `--only` to a path in the backup. An argument that matches nothing is returned
+/// unchanged, so that the caller can report it.
 fn resolve_only(
     only: &Path,
     saved: &SavedGuest,
     saved_disks: &[SavedDisk],
     present: &PresentGuest,
 ) -> Result<PathBuf, String> {
-    match destinations::disks_named(only, saved_disks, &present.disks).as_slice() {
+    match destinations::disks_matching(only, saved_disks, &present.disks).as_slice() {
         [] if present.state_folder.as_deref() == Some(only) => {
             Ok(saved.state_folder().unwrap_or(only).to_owned())
         }
@@ -295,6 +317,7 @@ fn resolve_only(
     }
 }
 
+/// Checks that the guest can be restored into a different directory.
 fn check_can_relocate(guest: &GuestSpec, saved: &SavedGuest) -> Result<(), String> {
     if guest.state_setting.as_deref().is_some_and(is_drbd_volume) {
         return Err(format!(
@@ -311,8 +334,9 @@ fn check_can_relocate(guest: &GuestSpec, saved: &SavedGuest) -> Result<(), Strin
     Ok(())
 }
 
-/// Refuses a restore in place if the guest has moved since the backup and its present definition is unknown.
-/// The paths in the backup are outdated in that case.
+/// Fails if the guest's state has moved since the backup and this host cannot read the present definition.
+/// The disks have then probably moved too, so restoring to the paths in the backup would write to the wrong
+/// files.
 fn check_disks_are_known(
     guest: &GuestSpec,
     saved: &SavedGuest,
@@ -338,8 +362,10 @@ fn check_not_encrypted(saved: &SavedDisk, current: Option<&PresentDisk>) -> Resu
     Ok(())
 }
 
-/// A restore does not change the file of the setting `xml`, so that file has to name the destination already.
-fn check_xml_file_names(
+/// For a guest that is defined by an administrator's XML file (the setting `xml`), checks that this file
+/// already has the path and format of `destination`. A restore never edits the file, so the guest would
+/// otherwise start without the restored data.
+fn check_xml_file_matches_destination(
     guest: &GuestSpec,
     present: &PresentGuest,
     destination: &DiskDestination,
@@ -347,25 +373,26 @@ fn check_xml_file_names(
 ) -> Result<(), String> {
     let (Some(file), Some(definition)) = (&guest.xml, &present.xml_file) else { return Ok(()) };
     let DiskDestination { target, path, format, .. } = destination;
-    let Some(named) = definition.disks.iter().find(|disk| disk.target == *target) else { return Ok(()) };
-    let has_same_path = match present::locate(&GuestHost::default(), named).path {
-        Some(named_path) => named_path == *path,
-        None => saved_disks.iter().any(|saved| saved.path == *path && saved.disk.source == named.source),
+    let Some(xml_disk) = definition.disks.iter().find(|disk| disk.target == *target) else { return Ok(()) };
+    let has_same_path = match present::locate(&GuestHost::default(), xml_disk).path {
+        Some(xml_path) => xml_path == *path,
+        None => saved_disks.iter().any(|saved| saved.path == *path && saved.disk.source == xml_disk.source),
     };
-    if has_same_path && named.format == *format {
+    if has_same_path && xml_disk.format == *format {
         return Ok(());
     }
     Err(format!(
         "disk {target} would be restored as the {format} image {}, but {} starts the guest from the {} image {}. So the guest would not get the restored data. Correct that file on every host first, or restore with `--as`",
         path.display(),
         file.display(),
-        named.format,
-        named.source
+        xml_disk.format,
+        xml_disk.source
     ))
 }
 
-/// Finds the read-only disks whose saved file is gone. A backup does not contain such disks, so the restored
-/// guest uses the present ones.
+/// Returns the read-only disks of the `current` definition whose file in the `saved` definition no longer
+/// exists. A backup does not include read-only disks, so the restored guest has to use them at their new
+/// locations.
 fn moved_read_only_disks(saved: &GuestDefinition, current: &GuestDefinition) -> Vec<GuestDisk> {
     let is_read_only = |disk: &&GuestDisk| !disk.is_writable && !disk.is_removable;
     let is_gone = |disk: &GuestDisk| matches!(&disk.source, DiskSource::File(path) if !path.exists());
@@ -379,8 +406,8 @@ fn moved_read_only_disks(saved: &GuestDefinition, current: &GuestDefinition) -> 
     current.disks.iter().filter(is_read_only).filter(has_moved).cloned().collect()
 }
 
-/// Chooses the file for UEFI variables that are outside libvirt's folder. Those are usually next to the
-/// disks, and move with them.
+/// Returns the file to which the UEFI variables are restored, or `None` if the saved definition has no custom
+/// path for them. A custom path is usually next to the disks, so the file follows the disks to `new_folder`.
 fn uefi_destination(
     saved: &GuestDefinition,
     current: Option<&GuestDefinition>,

@@ -12,9 +12,9 @@ use crate::libvirt::VirshError;
 use crate::requirements::GuestHost;
 use crate::state::{GuestState, LocalGuestState, SHARED_STATE_FOLDER};
 
-/// SAFE-14: authenticates a backup from a repository without a password, which anyone with access could have
-/// changed. The backup's `state` and `paths` are accepted only if a host has sealed them, or if they match
-/// the present guest.
+/// Authenticates a backup from a repository without a password, which anyone with access could have changed
+/// (SAFE-14). The backup's `state` and `paths` are accepted only if a host of the cluster has sealed the
+/// state with an HMAC, or if they match the guest's current definition.
 ///
 /// # Errors
 /// Fails if the backup contains a definition or a path that nothing else confirms.
@@ -68,7 +68,7 @@ pub fn check_backup_authenticity(
 /// Fails with a description of what this host lacks.
 pub fn check_start_requirements(placement: &GuestPlacement, state: &[u8]) -> Result<Vec<String>, String> {
     let guest = &placement.guest;
-    // Such a guest starts from its file, which the restore does not change.
+    // A guest with the setting `xml` starts from that file, which the restore does not change.
     if guest.xml.is_some() {
         return Ok(Vec::new());
     }

@@ -1,4 +1,4 @@
-//! Reads where a guest has its disks and its state now, which may differ from what a backup says.
+//! Finds the current locations of a guest's disks and saved state, which may differ from those in a backup.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,22 +18,28 @@ use crate::requirements::GuestHost;
 /// What this host knows about a guest that is to be restored.
 #[derive(Default)]
 pub(super) struct PresentGuest {
-    /// `None` on a rebuilt cluster, or if the state is lost and this host's libvirt lacks the guest.
+    /// The guest's definition. `None` if neither a saved state nor this host's libvirt has one.
     pub(super) definition: Option<GuestDefinition>,
     /// The content of the file that the setting `xml` names.
     pub(super) xml_file: Option<GuestDefinition>,
     pub(super) disks: Vec<PresentDisk>,
-    /// The folder of the state, which may be lost. `None` on a rebuilt cluster.
+    /// The recorded folder of the state, which may no longer exist. `None` if the cluster has no record of
+    /// the guest.
     pub(super) state_folder: Option<PathBuf>,
     /// The sources of the disks that existed when the state was saved, or at an earlier save.
     identified_sources: Vec<PathBuf>,
 }
 
 impl PresentGuest {
-    /// Reads the present guest. `saved_uuid` is the UUID in the backup. A restore that `is_whole` also
-    /// replaces the definition, so it goes to the disks of the running guest. Any other restore goes to the
-    /// disks of the next start.
-    pub(super) fn read(guest: &GuestSpec, saved_uuid: Option<&str>, is_whole: bool) -> Result<Self, String> {
+    /// Reads the guest's current definition and disks. `saved_uuid` is the UUID in the backup.
+    ///
+    /// A full restore also replaces the definition, so it targets the disks of the running guest. A partial
+    /// restore targets the disks that the guest will use at its next start.
+    pub(super) fn read(
+        guest: &GuestSpec,
+        saved_uuid: Option<&str>,
+        is_full_restore: bool,
+    ) -> Result<Self, String> {
         let mut custody = GuestCustody::new("", guest.clone(), Arc::default());
         let _lock = custody.local_state.lock()?;
         // A damaged state is a reason for a restore, and must not prevent it.
@@ -49,7 +55,7 @@ impl PresentGuest {
             }
             Some(_) => in_state,
             None => {
-                let in_libvirt = definition_in_libvirt(&guest.domain, is_whole);
+                let in_libvirt = definition_in_libvirt(&guest.domain, is_full_restore);
                 if custody.holds_claim(stored.as_ref())? {
                     in_libvirt.or(in_state)
                 } else {
@@ -74,8 +80,9 @@ impl PresentGuest {
         })
     }
 
-    /// Returns the paths of the disks that the state has identified. If the state was recreated in an empty
-    /// mount point, that excludes the disks on the unmounted storage.
+    /// Returns the paths of the disks whose identity is recorded in the state, and which are therefore known
+    /// to have existed. A state that was recreated while the storage was unmounted has no record of the disks
+    /// on that storage.
     pub(super) fn disks_seen_by_state(&self) -> Vec<PathBuf> {
         let is_seen = |current: &&PresentDisk| {
             self.identified_sources.contains(&current.disk.source.to_string().into())
@@ -83,9 +90,9 @@ impl PresentGuest {
         self.disks.iter().filter(is_seen).filter_map(|current| current.path.clone()).collect()
     }
 
-    /// An interrupted restore leaves the guest on images that stand in for its devices or raw files. This
-    /// replaces each such image with the disk that it stands in for.
-    pub(super) fn look_past_restore_images(&mut self, name: &str, saved: &[SavedDisk]) {
+    /// Replaces each temporary image in `self.disks` with the device or raw file that it stands in for. An
+    /// interrupted restore leaves the guest on such images.
+    pub(super) fn replace_temporary_images(&mut self, name: &str, saved: &[SavedDisk]) {
         for current in &mut self.disks {
             let Some(image) = &current.path else { continue };
             let mut devices = self.identified_sources.iter().chain(saved.iter().map(|disk| &disk.path));

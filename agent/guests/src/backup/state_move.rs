@@ -30,7 +30,7 @@ pub struct StateMove {
 enum PreviousState {
     /// The content of the state file that the pointer has replaced.
     Replaced(Vec<u8>),
-    /// The state is lost or read-only. This is what this host's libvirt had of the guest.
+    /// The state file is lost or read-only. Contains the guest as this host's libvirt had it.
     InLibvirt(Box<GuestState>),
     Unknown,
 }
@@ -51,7 +51,7 @@ impl StateMove {
             return Ok(None);
         };
         let previous_folder = Path::new(&previous_location.folder);
-        // A failed reading means that the storage is lost, which is the usual reason for the move.
+        // A read error means that the storage is lost, which is the usual reason for the move.
         let stored = file::read_if_exists(&previous_folder.join(STATE_FILE)).unwrap_or_default();
         let in_libvirt = capture_from_libvirt(&custody);
         // SAFE-14: keep a copy, because the next start replaces the definition, the UEFI variables and the
@@ -80,7 +80,8 @@ impl StateMove {
         Ok(Some(Self { custody, previous_location, previous, new_folder: folder.to_owned() }))
     }
 
-    /// Lets the guest use its previous folder again. The workload must be stopped, and the restored state must still be in its place.
+    /// Switches the guest back to its previous folder. The workload must be stopped, and the restored state
+    /// must not have been removed yet.
     ///
     /// # Errors
     /// Fails if a file cannot be written, or if libvirt rejects the previous definition.
@@ -95,7 +96,7 @@ impl StateMove {
         }
         local_state.record_state_location(&self.previous_location)?;
         match &self.previous {
-            // The next start takes everything from that state.
+            // The previous state file is back in place, and the next start loads it into libvirt.
             PreviousState::Replaced(_) => Ok(()),
             PreviousState::InLibvirt(state) => {
                 libvirt::define(&state.definition, &local_state.scratch_file())?;
@@ -119,7 +120,7 @@ fn capture_from_libvirt(custody: &GuestCustody) -> Option<GuestState> {
     }
     let definition = Domain::read(&custody.guest.domain).ok()??.persistent?;
     let mut state = GuestState { definition: definition.xml.clone(), ..GuestState::default() };
-    // The UEFI variables may lie on the lost storage.
+    // The UEFI variables may be on the lost storage.
     drop(state.import_firmware_files(&definition, SystemTime::UNIX_EPOCH));
     Some(state)
 }

@@ -1,8 +1,8 @@
 //! Decides which of several definitions of a guest is authoritative, and where its state is stored.
 //!
 //! A guest can have a persistent definition in this host's libvirt, a live definition while it runs, a
-//! definition in its saved state, and, if it is *file-based*, one in the file that its setting `xml` names. The
-//! host that ran the guest last holds the *claim* on the saved state. The decisions here do no I/O. Only
+//! definition in its saved state, and, if it is *file-based*, one in the file that its setting `xml` names.
+//! The host that ran the guest last holds the *claim* on the saved state. The decisions here do no I/O. Only
 //! [`SupersededDomain::undefine`] calls libvirt.
 
 use std::path::PathBuf;
@@ -13,8 +13,8 @@ use super::start::XmlFile;
 use crate::libvirt::Domain;
 use crate::state::GuestState;
 
-/// Proof that a local guest may be undefined without losing anything (SAFE-14): the guest is not running here,
-/// and the saved state has its definition, snapshots, UEFI variables and TPM.
+/// Proof that a local guest may be undefined without losing anything (SAFE-14): the guest is not running
+/// here, and the saved state has its definition, snapshots, UEFI variables and TPM.
 pub(crate) struct SupersededDomain<'a> {
     domain: &'a Domain,
     /// The local definition if it differs from the saved one. The caller keeps a copy of it.
@@ -22,8 +22,8 @@ pub(crate) struct SupersededDomain<'a> {
 }
 
 impl<'a> SupersededDomain<'a> {
-    /// Checks `domain` against a `state` that another host has claimed. Returns `None` if the guest is running
-    /// here, or has no persistent definition.
+    /// Checks `domain` against a `state` that another host has claimed. Returns `None` if the guest is
+    /// running here, or has no persistent definition.
     pub(super) fn check(domain: &'a Domain, state: &GuestState) -> Result<Option<Self>, String> {
         let (Some(persistent), None) = (&domain.persistent, &domain.running) else { return Ok(None) };
         if state.definition()?.uuid != persistent.uuid {
@@ -37,8 +37,8 @@ impl<'a> SupersededDomain<'a> {
         Ok(Some(Self { domain, differing_xml }))
     }
 
-    /// Removes the definition together with any saved memory image. Resuming from that image would corrupt disks
-    /// that have changed since.
+    /// Removes the definition together with any saved memory image. Resuming from that image would corrupt
+    /// disks that have changed since.
     pub(super) fn undefine(self) -> Result<(), String> {
         let options =
             ["undefine", "--managed-save", "--snapshots-metadata", "--checkpoints-metadata", "--keep-nvram"];
@@ -65,9 +65,9 @@ pub(super) fn prefers_saved_definition(
     is_on_snapshot || (is_file_unchanged && !saved.differences(&file.definition).is_empty())
 }
 
-/// For a guest that has arrived on this host, returns the definition that has to replace libvirt's
-/// `persistent` one, if that is left over from an earlier stay. `claimed` is the definition that the previous
-/// host saved.
+/// For a guest that has migrated to this host, returns the definition that must replace libvirt's
+/// `persistent` one. Returns `None` unless `persistent` is left over from an earlier time when the guest ran
+/// here. `claimed` is the definition that the previous host saved.
 ///
 /// Different disks alone do not make a definition outdated. An administrator may have configured them for the
 /// next boot before Palisade managed the guest, on the previous host, or since the arrival.
@@ -87,8 +87,8 @@ pub(super) fn replacement_definition<'a>(
     Some(if claimed.has_same_disks(running) { claimed } else { running })
 }
 
-/// Chooses the state folder among `candidates`, of which there is one next to each disk. The state stays in its
-/// `current` folder unless all disks have moved elsewhere.
+/// Chooses the state folder among `candidates`, of which there is one next to each disk. The state stays in
+/// its `current` folder unless all disks have moved elsewhere.
 pub(super) fn choose_state_folder(candidates: Vec<PathBuf>, current: Option<PathBuf>) -> Option<PathBuf> {
     current
         .filter(|current| candidates.is_empty() || candidates.contains(current))
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn definition_left_over_from_an_earlier_stay_is_replaced() {
+    fn outdated_definition_is_replaced_after_a_migration() {
         for (persistent, running, claimed, expected) in [
             ("new", "new", Some("new"), None),
             ("old", "new", Some("new"), Some("new")),
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_moves_only_when_no_disk_is_left_beside_it() {
+    fn state_stays_in_its_folder_while_a_disk_is_next_to_it() {
         for (candidates, current, expected) in [
             (&["/a", "/b"][..], None, Some("/a")),
             (&["/a", "/b"], Some("/b"), Some("/b")),

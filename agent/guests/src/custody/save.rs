@@ -1,6 +1,8 @@
-//! Copies what this host's libvirt has of a guest into the guest's saved state.
+//! Copies a guest's definition, firmware files and snapshot list from this host's libvirt into its saved
+//! state.
 //!
-//! Only the host that holds the claim on the state may do this. The state is written only if it has changed.
+//! Only the host that holds the *claim* on the state may do this. That is the host that runs the guest, or
+//! ran it last. The state is written only if it has changed.
 
 use std::time::SystemTime;
 
@@ -56,8 +58,8 @@ impl GuestCustody {
         Ok(has_grown)
     }
 
-    /// Saves everything that libvirt has of the guest into a state that this host has claimed. Returns the
-    /// live definition if the guest is running.
+    /// Saves the guest's definition, firmware files and snapshot list into a state that this host has
+    /// claimed. Returns the live definition if the guest is running.
     pub(crate) fn save(&self, saved: &mut SavedGuestState) -> Result<Option<GuestDefinition>, String> {
         self.save_firmware_files(saved)?;
 
@@ -86,9 +88,9 @@ impl GuestCustody {
 
     /// Copies libvirt's definition of the guest into `state`.
     ///
-    /// The backing files and overlays of the disks are stamped before libvirt is asked, so that any later
-    /// write to them can be detected. If libvirt reports other disks or block jobs than the stamped ones,
-    /// the procedure is repeated.
+    /// The modification time and size (the *stamp*) of each backing file and overlay are recorded before
+    /// libvirt is queried, so that any later write to those files can be detected. If libvirt then reports
+    /// different disks or block jobs, the wrong files were stamped, and the procedure is repeated.
     pub(super) fn import_definition(&self, state: &mut GuestState) -> Result<Option<Domain>, String> {
         for _ in 0..MAX_ITERATIONS {
             let stamped = state.definition()?;
@@ -136,8 +138,9 @@ impl GuestCustody {
 
     fn record_block_jobs(&self, running: Option<&GuestDefinition>, state: &mut GuestState) {
         state.forget_block_jobs();
-        // If the status file is unreadable, an inner commit goes unrecorded. That errs on the safe side: a
-        // host that takes over will question the modified backing file.
+        // If the status file is unreadable, a commit job between two backing files goes unrecorded. That is
+        // safe: a host that takes over sees an unexplained change to a backing file, and refuses to start the
+        // guest.
         let status = std::fs::read_to_string(status_file(self.name())).unwrap_or_default();
         let committing_disks = palisade_libvirt::disks_with_inner_commit(&status);
         for (disk, image) in running.iter().flat_map(|running| self.host.images(running)) {

@@ -41,7 +41,7 @@ impl GuestCustody {
         }
 
         let definition = GuestDefinition::parse(&text).map_err(with_path(path))?;
-        // The agent would not notice a guest that runs under another name.
+        // The agent would not notice a guest that runs under a different name.
         if definition.name != self.name() {
             let problem = format!("expected the domain name {:?}, found {:?}", self.name(), definition.name);
             return Err(with_path(path)(problem));
@@ -95,7 +95,7 @@ impl GuestCustody {
     ) -> Option<String> {
         let empty_state = GuestState::default();
         let state = state.unwrap_or(&empty_state);
-        // By restoring all disks, the operator has deliberately given up any newer images.
+        // By restoring all disks, the operator has deliberately discarded any newer images.
         if state.claim.is_none() && state.was_restored_with_disks {
             return None;
         }
@@ -130,7 +130,8 @@ impl GuestCustody {
         Some(format!("its definition may be older than its disks: {reason}. {introduction}{remedy}"))
     }
 
-    /// `introduction` is the beginning of the sentence that gives the remedy.
+    /// Describes a block job that may have replaced a disk, and the remedy. `introduction` starts the
+    /// sentence with the remedy.
     fn describe_undecided_job(&self, job: &UndecidedJob<'_>, introduction: &str) -> String {
         let disk = job.disk.display();
         let target = job.target.display();
@@ -148,9 +149,9 @@ impl GuestCustody {
         )
     }
 
-    /// Returns a warning if the guest's host is running a block job such that this host could not tell which image
-    /// is current if that host failed now.
-    pub(crate) fn block_job_doubt(&self, guest: &GuestDefinition, state: &GuestState) -> Option<String> {
+    /// Returns a warning if the guest has a block job that may switch it to another image at any moment. If
+    /// the guest's host failed now, this host could not tell which image is current.
+    pub(crate) fn block_job_warning(&self, guest: &GuestDefinition, state: &GuestState) -> Option<String> {
         if state.block_job_targets.is_empty() {
             return None;
         }
@@ -167,7 +168,8 @@ impl GuestCustody {
         ))
     }
 
-    /// Updates the set of monitored disks, because a restore may have changed them since the last periodic check.
+    /// Updates the set of monitored disks, because a restore may have changed them since the last periodic
+    /// check.
     fn watch_disks_of_next_start(&mut self) {
         // Errors are ignored here, because the start reads the state and the definition again.
         let Ok(stored) = self.read_saved_state() else { return };
@@ -227,7 +229,8 @@ impl GuestCustody {
         if Instant::now() > deadline {
             return Err("another host may have started the guest meanwhile".to_owned());
         }
-        // A file-based guest may also start while its state is unwritable, unless it has firmware state to lose.
+        // A file-based guest may also start while its state is unwritable, unless it has firmware state to
+        // lose.
         let has_firmware_state = saved.state.uefi_variables.is_some() || !saved.state.tpm_files.is_empty();
         let may_start_unclaimed =
             is_libvirt_current || (!self.uses_libvirt_definition() && (is_new_state || !has_firmware_state));
@@ -283,8 +286,8 @@ impl GuestCustody {
             .or_else(|| self.passthrough_mismatch(guest, state?))
     }
 
-    /// Defines a stopped guest in this host's libvirt and claims its state, so that an operator can edit it here.
-    /// The disks that this host has are accepted as the right ones.
+    /// Defines a stopped guest in this host's libvirt and claims its state, so that an operator can edit it
+    /// here. The disks that this host has are accepted as the right ones.
     pub(crate) fn define(&mut self) -> Result<SavedGuestState, String> {
         let mut saved = match self.read_saved_state()? {
             Some(saved) if self.local_state.holds_claim(&saved.state)? => saved,

@@ -98,10 +98,10 @@ fn drbd_minor_of(source: &DiskSource) -> Option<u32> {
 pub fn disk_destinations(name: &str, files: &[(u32, PathBuf)]) -> Result<Vec<(String, PathBuf)>, String> {
     let guest = Domain::read(name)?.and_then(|domain| domain.running.or(domain.persistent));
     let destination = |disk: &GuestDisk| {
-        let is_source_of_disk = |(minor, file): &&(u32, PathBuf)| {
+        let matches_disk = |(minor, file): &&(u32, PathBuf)| {
             drbd_minor_of(&disk.source) == Some(*minor) || disk.source == DiskSource::File(file.clone())
         };
-        Some((disk.target.clone(), files.iter().find(is_source_of_disk)?.1.clone()))
+        Some((disk.target.clone(), files.iter().find(matches_disk)?.1.clone()))
     };
     Ok(guest
         .ok_or_else(|| format!("libvirt has no guest named {name}"))?
@@ -194,7 +194,8 @@ pub fn copy_disks_as_raw(
     copy_disks_in_format(name, destinations, may_start_jobs, &["--reuse-external", "--format=raw"])
 }
 
-/// `file_options` are the options of `virsh blockcopy` for a destination that is not a device.
+/// Implements [`copy_disks`]. `file_options` are the options of `virsh blockcopy` for a destination that is
+/// not a device.
 fn copy_disks_in_format(
     name: &str,
     destinations: &[(String, PathBuf)],
@@ -202,7 +203,8 @@ fn copy_disks_in_format(
     file_options: &[&str],
 ) -> Result<DiskCopyProgress, String> {
     let domain = Domain::read(name)?.ok_or_else(|| format!("libvirt has no guest named {name}"))?;
-    // A guest with `xml` has no persistent definition.
+    // A guest that starts from an XML file has no persistent definition, so check whichever definitions
+    // exist.
     if domain
         .persistent
         .iter()
@@ -284,9 +286,9 @@ impl<'a> GuestVolume<'a> {
             volumes.find(|(_, volume)| volume.disk == disk).ok_or("the layout has no such disk")?;
         let device_number = |path: &Path| fs::metadata(path).map(|file| file.rdev());
         let volume_device = device_number(&volume.device()).map_err(with_path(&volume.device()))?;
-        let is_unused = layout.unattached_disk.as_deref() == Some(disk);
+        let is_new_volume = layout.unattached_disk.as_deref() == Some(disk);
         let is_volume = |path: &Path| device_number(path).is_ok_and(|other| other == volume_device);
-        let name = attached_as(disk, is_unused, &guest, domain.persistent.as_ref(), is_volume)?;
+        let name = attached_as(disk, is_new_volume, &guest, domain.persistent.as_ref(), is_volume)?;
         let attached = name
             .map(|name| disk_capacity(&domain, name).map(|size_in_guest| (name.to_owned(), size_in_guest)))
             .transpose()?;
@@ -343,7 +345,7 @@ pub fn attach_or_resize(layout: &DrbdLayout, disk: &str) -> Result<String, Strin
 /// attached as `disk`. A disk's name changes with its bus, so the disk is recognised with `is_volume`.
 fn attached_as<'a>(
     disk: &str,
-    is_unused: bool,
+    is_new_volume: bool,
     running: &'a GuestDefinition,
     persistent: Option<&GuestDefinition>,
     is_volume: impl Fn(&Path) -> bool,
@@ -352,7 +354,7 @@ fn attached_as<'a>(
     if let Some(attached) = running.disks.iter().find(is_on_volume) {
         return Ok(Some(&attached.target));
     }
-    if !is_unused
+    if !is_new_volume
         || persistent.is_some_and(|next| next.disks.iter().any(|candidate| is_on_volume(&candidate)))
     {
         return Err(format!(
@@ -382,7 +384,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_is_found_by_its_device_and_only_a_new_one_is_attached() {
+    fn only_a_new_volume_may_be_attached() {
         let guest = |disks: &[(&str, &str)]| {
             let disk = |(target, device): &(&str, &str)| {
                 format!("<disk><source dev='{device}'/><target dev='{target}'/></disk>")
@@ -395,7 +397,7 @@ mod tests {
         };
         let (volume, on_other_bus, other) =
             ([("vdb", "/dev/drbd7")], [("sda", "/dev/drbd7")], [("vdb", "/dev/sdx")]);
-        for (is_unused, running, persistent, expected) in [
+        for (is_new_volume, running, persistent, expected) in [
             (true, &[][..], &[][..], Ok(None)),
             (false, &volume, &volume, Ok(Some("vdb"))),
             (true, &on_other_bus, &on_other_bus, Ok(Some("sda"))),
@@ -404,8 +406,8 @@ mod tests {
             (true, &other, &other, Err(())),
         ] {
             let (guest, next) = (guest(running), guest(persistent));
-            let metadata = attached_as("vdb", is_unused, &guest, Some(&next), |path| path == "/dev/drbd7");
-            assert_eq!(metadata.map_err(drop), expected, "{running:?} {persistent:?}");
+            let target = attached_as("vdb", is_new_volume, &guest, Some(&next), |path| path == "/dev/drbd7");
+            assert_eq!(target.map_err(drop), expected, "{running:?} {persistent:?}");
         }
     }
 }

@@ -24,7 +24,7 @@ const RESOURCES_FOLDER: &str = "/etc/drbd.d";
 const COMMON_CONFIG_FILE: &str = "/etc/drbd.d/global_common.conf";
 const MODULES_FILE: &str = "/etc/modules-load.d/palisade-drbd.conf";
 
-/// What a host can offer for the replica of a guest's disks.
+/// The storage, ports and DRBD devices of a host, as needed to plan a replica of a guest's disks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostStorageFacts {
     /// The resource that an earlier command has created for the guest.
@@ -200,8 +200,8 @@ fn start_obstacle_besides_disks(xml: &str) -> Result<Option<String>, String> {
 
 /// Runs `drbdadm` for the volume with this number, or else for the whole resource.
 ///
-/// A temporary configuration is used. A new volume is left out of the real one until it works, because
-/// `palisade keep-drbd` would mistake it for a failed disk.
+/// A temporary configuration is used. A new volume is left out of the permanent configuration until it works,
+/// because the monitoring process `palisade keep-drbd` would mistake it for a failed disk.
 pub(super) fn run_drbdadm(
     layout: &DrbdLayout,
     args: &[&str],
@@ -251,8 +251,9 @@ pub fn replace_volumes(layout: &DrbdLayout, host_name: &str) -> Result<(), Strin
     create_volumes(layout, host_name).and_then(|()| write_resource_config(layout))
 }
 
-/// Whether the guest has never used the layout's volumes in this group. Every start writes the guest's state
-/// first, so a blank state volume proves that.
+/// Whether the guest has never used the layout's volumes in this group. The first volume holds the guest's
+/// state, which is written before every start. If that volume is blank, the guest has never started from
+/// these volumes.
 pub fn are_volumes_unused(layout: &DrbdLayout, group: &str) -> Result<bool, String> {
     let names: Vec<String> = layout
         .volumes
@@ -269,8 +270,9 @@ pub fn are_volumes_unused(layout: &DrbdLayout, group: &str) -> Result<bool, Stri
     Ok(!logical_volumes()?.iter().any(is_initialized) || names.first().is_some_and(is_blank))
 }
 
-/// Returns the volume group on this disk. On an empty disk, a group is created with a name based on `wanted`.
-pub fn ensure_volume_group(disk: &str, wanted: &str) -> Result<String, String> {
+/// Returns the volume group on this disk. On an empty disk, a group is created with a name based on
+/// `base_name`.
+pub fn ensure_volume_group(disk: &str, base_name: &str) -> Result<String, String> {
     let find_group = || {
         stdout(&mut command("pvs", &["--noheadings", "--options", "vg_name", "--", disk]), Unlimited)
             .ok()
@@ -279,13 +281,15 @@ pub fn ensure_volume_group(disk: &str, wanted: &str) -> Result<String, String> {
     };
     if find_group().is_none() {
         let groups = read_lvm_report("vgs", "vg_name", |row| Some((*row.first()?).to_owned()))?;
-        // The devices of a group whose disk has died stay until the next boot.
+        // If a group's disk has died, its folder in `/dev` remains until the next boot, so that name is still
+        // taken.
         let is_free = |name: &String| !groups.contains(name) && !Path::new("/dev").join(name).exists();
-        let name = [wanted.to_owned()]
+        let name = [base_name.to_owned()]
             .into_iter()
-            .chain((2..100).map(|number| format!("{wanted}{number}")))
+            .chain((2..100).map(|number| format!("{base_name}{number}")))
             .find(is_free);
-        // SAFE-14: without `--yes`, LVM refuses a disk with a partition table, a file system or any other signature.
+        // SAFE-14: without `--yes`, LVM refuses a disk with a partition table, a file system or any other
+        // signature.
         stdout(&mut command("vgcreate", &["--", &name.unwrap_or_default(), disk]), Unlimited).map_err(
             |error| format!("{error}. Name an empty disk. `wipefs {disk}` shows what is on this one"),
         )?;

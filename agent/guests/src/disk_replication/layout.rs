@@ -14,18 +14,19 @@ use serde::{Deserialize, Serialize};
 
 use super::{GuestFacts, HostStorageFacts};
 
-/// Starts the comment in a resource's file that stores the layout.
+/// The prefix of the comment that stores the layout in a resource's file.
 const LAYOUT_PREFIX: &str = "# palisade-layout 1 ";
 /// The name of the volume for the guest's state. libvirt never gives this name to a disk.
 const STATE_VOLUME_NAME: &str = "state";
-/// Lower numbers are left to resources that administrators make.
+/// The lowest DRBD minor number that Palisade uses. Lower ones are left to resources that administrators
+/// create.
 const FIRST_MINOR: u32 = 100;
 const FIRST_PORT: u16 = 7800;
-/// The folder that records the replica's condition is named after all volumes, with 17 bytes for each, and
-/// the length of a name is limited.
+/// The maximum number of disks per guest. Palisade tracks a replica in a folder whose name lists all volumes,
+/// at 17 bytes each, and that name must stay within a length limit.
 const MAX_DISKS: usize = 9;
-/// By default, DRBD throttles a resynchronisation to 250 KB/s while the guest uses its disk. The guest has no
-/// second replica until the resynchronisation has finished.
+/// Raises the minimum resynchronisation rate. By default, DRBD throttles to 250 KB/s while the guest uses its
+/// disk, which would leave the guest without a second replica for a long time.
 const MIN_RATE: &str = " c-min-rate 30M;";
 const MIB: u64 = 1 << 20;
 
@@ -43,7 +44,7 @@ pub struct DrbdLayout {
     pub port: u16,
     /// The shared secret with which the hosts authenticate each other.
     pub secret: String,
-    /// The first host ran the guest when it was added.
+    /// The two hosts. The first is the one that was running the guest when it was added.
     #[serde(rename = "sides")]
     pub hosts: [LayoutHost; 2],
     /// The volumes, ordered by their number in DRBD. The first one holds the guest's state.
@@ -51,8 +52,8 @@ pub struct DrbdLayout {
     /// The most recently added disk, until it has been attached to the guest.
     #[serde(rename = "unused")]
     pub unattached_disk: Option<String>,
-    /// How many bytes of that disk have been zeroed. Both hosts store this value before the disk is attached,
-    /// so the guest may have written to these bytes.
+    /// How many bytes of `unattached_disk` have been zeroed. These bytes must not be zeroed again, because an
+    /// interrupted command may already have attached the disk and let the guest write to them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zeroed_bytes: Option<u64>,
 }
@@ -91,7 +92,7 @@ impl DrbdVolume {
 }
 
 impl LayoutHost {
-    /// Chooses the `wanted` volume group, or else the one with the most free space.
+    /// Chooses the `requested_group` volume group, or else the one with the most free space.
     ///
     /// # Errors
     /// Fails if the host has no such group.
@@ -99,12 +100,16 @@ impl LayoutHost {
         host: &str,
         address: IpAddr,
         facts: &HostStorageFacts,
-        wanted: Option<&str>,
+        requested_group: Option<&str>,
     ) -> Result<Self, String> {
-        let groups =
-            facts.volume_groups.iter().filter(|group| wanted.is_none_or(|wanted| wanted == group.name));
-        let group = groups.max_by_key(|group| group.free_bytes).ok_or_else(|| match wanted {
-            Some(wanted) => format!("{host} has no volume group {wanted}. `vgs` lists the groups there"),
+        let groups = facts
+            .volume_groups
+            .iter()
+            .filter(|group| requested_group.is_none_or(|requested_group| requested_group == group.name));
+        let group = groups.max_by_key(|group| group.free_bytes).ok_or_else(|| match requested_group {
+            Some(requested_group) => {
+                format!("{host} has no volume group {requested_group}. `vgs` lists the groups there")
+            }
             None => format!("{host} has no volume group of LVM. Make one with `vgcreate`"),
         })?;
         Ok(Self {
@@ -422,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn layout_uses_numbers_free_on_both_hosts_and_is_read_back_from_its_file() {
+    fn new_layout_avoids_used_ports_and_minors_and_round_trips() {
         let (a, b) = (host("a", &[100], &[7800]), host("b", &[102], &[7801]));
         let layout = layout("erp", [&a, &b]).unwrap();
         assert_eq!(

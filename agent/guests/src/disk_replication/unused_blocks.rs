@@ -9,8 +9,8 @@ use palisade_os::program::{command, stdout};
 use super::host::{LogicalVolume, run_drbdadm};
 use super::{DrbdLayout, DrbdVolume};
 
-/// Tags a logical volume until DRBD's metadata has been created on it. Until then, it may contain stale
-/// metadata of an earlier volume.
+/// The LVM tag that a logical volume carries until DRBD's metadata has been created. Until then, the volume
+/// may contain stale metadata of an earlier volume.
 pub(super) const UNUSED_TAG: &str = "palisade-new";
 
 /// SAFE-14: a DRBD volume whose two logical volumes both have the guest's tag, and of which at least one is
@@ -70,7 +70,8 @@ pub(super) struct UnusedBlocks<'a> {
 }
 
 impl<'a> UnusedBlocks<'a> {
-    /// `size_in_guest` is `None` if the disk is not attached.
+    /// Finds the unused blocks at the end of `volume`, if any. `size_in_guest` is `None` if the disk is not
+    /// attached.
     pub(super) fn find(
         layout: &DrbdLayout,
         volume: &'a DrbdVolume,
@@ -78,7 +79,8 @@ impl<'a> UnusedBlocks<'a> {
     ) -> Option<Self> {
         let mut first_byte = size_in_guest;
         if layout.unattached_disk.as_ref() == Some(&volume.disk) {
-            // The guest may have had the part that was zeroed earlier.
+            // Skip the part that an earlier command has zeroed. That command may also have attached the disk,
+            // so the guest may have written to that part.
             first_byte = first_byte.max(Some(layout.zeroed_bytes.unwrap_or(0)));
         }
         let first_byte = first_byte?;
@@ -105,7 +107,8 @@ mod tests {
         let volume = DrbdVolume { disk: "vdb".to_owned(), minor: 102, bytes: 64 };
         for (unused, zeroed_bytes, size_in_guest, first_byte) in [
             (Some("vdb"), None, None, Some(0)),
-            // The command was interrupted after the guest had got the disk, which was detached later.
+            // The command was interrupted after the guest was given the disk, and the disk was later
+            // detached.
             (Some("vdb"), Some(8), None, Some(8)),
             (Some("vdb"), Some(8), Some(16), Some(16)),
             (Some("vdc"), Some(32), Some(16), Some(16)),
@@ -123,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn safe_14_a_volume_is_new_only_by_the_tags_that_lvm_lists() {
+    fn safe_14_volume_counts_as_unused_only_with_both_lvm_tags() {
         let layout = DrbdLayout::for_tests();
         for (data_tags, meta_tags, is_data_new) in [
             ("palisade-1,palisade-new", "palisade-1,palisade-new", Some(true)),

@@ -1,8 +1,8 @@
 //! Finds the *bystanders*: unprotected guests that would be harmed by fencing this host.
 //!
-//! While a protected guest has lost a disk, the disks of all unprotected guests are monitored too. A guest
-//! that hangs as well loses nothing by a fence. A guest that an operator has marked with `palisade guest
-//! ignore` does not count either.
+//! While a protected guest has lost a disk, the disks of all unprotected guests are monitored too. An
+//! unprotected guest that has also lost a disk is not a bystander, because it has already stopped working. A
+//! guest that an operator has marked with `palisade guest ignore` does not count either.
 
 use palisade_client::unprotected_guests;
 use palisade_os::sync::lock;

@@ -39,8 +39,8 @@ pub(super) struct ClusterGuestView {
     pub(super) running: BTreeSet<String>,
     /// The workloads that an operator has stopped.
     pub(super) stopped: BTreeSet<String>,
-    /// The workloads that are down, each with whether another host could start it.
-    pub(super) down_with_can_start_elsewhere: BTreeMap<String, bool>,
+    /// The workloads that are down. The value tells whether another host could start the workload.
+    pub(super) down_workloads: BTreeMap<String, bool>,
     /// The state locations that other hosts have reported, by domain.
     pub(super) state_locations: BTreeMap<String, ReportedLocation>,
 }
@@ -111,7 +111,7 @@ impl StatusFollower {
             accepted_here,
             running: guest_names(status, |workload| workload.running_host().is_some()),
             stopped: guest_names(status, |workload| !workload.should_run()),
-            down_with_can_start_elsewhere: down.clone(),
+            down_workloads: down.clone(),
             state_locations: self.state_locations.clone(),
         };
         let previous = std::mem::replace(&mut *lock(&keeper.cluster_view), view);
@@ -122,10 +122,9 @@ impl StatusFollower {
             {
                 entry.send(GuestThreadMessage::Changed);
             }
-            // A failed trial start is withheld only while the guest is down, so it has to be reported again.
-            if previous.down_with_can_start_elsewhere.contains_key(&entry.workload)
-                && !down.contains_key(&entry.workload)
-            {
+            // While a guest is down, this host may suppress a failed test start so that it still gets to try
+            // a real one. The guest is no longer down, so have its thread report any suppressed failure.
+            if previous.down_workloads.contains_key(&entry.workload) && !down.contains_key(&entry.workload) {
                 entry.send(GuestThreadMessage::ReadAgain);
             }
         }
@@ -134,18 +133,19 @@ impl StatusFollower {
 
     /// Returns the time until the next query is due.
     fn query_peers_if_due(&mut self, status: &Status) -> Duration {
-        let lacks_a_location = status.workloads.iter().any(|workload| {
+        let is_location_missing = status.workloads.iter().any(|workload| {
             workload.guest.as_ref().is_some_and(|guest| guest.state_locations.is_empty())
                 && workload.running_host().is_some()
         });
-        if lacks_a_location || self.queried_peers_at.is_none_or(|time| time.elapsed() >= self.query_interval)
+        if is_location_missing
+            || self.queried_peers_at.is_none_or(|time| time.elapsed() >= self.query_interval)
         {
             self.query_interval = PEER_QUERY_INTERVAL;
             self.queried_peers_at = Some(Instant::now());
             self.state_locations = query_state_locations(status);
         }
         match self.queried_peers_at {
-            Some(time) if !lacks_a_location => {
+            Some(time) if !is_location_missing => {
                 POLL_INTERVAL.max(self.query_interval.saturating_sub(time.elapsed()))
             }
             Some(_) | None => POLL_INTERVAL,

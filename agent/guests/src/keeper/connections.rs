@@ -51,7 +51,7 @@ impl Socket {
     }
 }
 
-/// The kernel prints an address as words of 32 bits in the processor's order.
+/// Parses `ADDRESS:PORT`. The kernel prints the address as hexadecimal 32-bit words in native byte order.
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let (words, port) = text.split_once(':')?;
     let word =
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_1_a_closed_connection_counts_while_it_has_unsent_data() {
+    fn safe_1_closed_connection_is_found_until_its_data_is_sent() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut client = TcpStream::connect(server.local_addr().unwrap()).unwrap();
         let ends = (client.local_addr().unwrap(), client.peer_addr().unwrap());

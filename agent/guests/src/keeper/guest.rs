@@ -150,7 +150,8 @@ impl GuestThread {
         let began_at = Instant::now();
         let stamps = self.stamp_libvirt_files();
         self.machine.schedule.begin_poll(stamps, began_at);
-        // There is no need to poll for the end of this wait, because libvirt then changes its status file.
+        // Skip the sync while the guest is waiting in a live migration. libvirt rewrites its status file when
+        // that wait ends, which wakes this thread.
         if !self.machine.schedule.is_report_due(began_at) && is_waiting_in_migration(self.name()) {
             if self.machine.schedule.take_due_notification(began_at) {
                 self.notify_agent();
@@ -197,8 +198,7 @@ impl GuestThread {
         send_to_agent(&GuestKeeperMessage::StateChanged(self.name().to_owned()));
     }
 
-    /// Records the state location that another host has reported, if that is better than what this host
-    /// knows.
+    /// Records the state location that another host has reported, if this host knows none or an outdated one.
     fn learn_state_location(&mut self) {
         let reported = lock(&self.keeper.cluster_view).state_locations.get(self.name()).cloned();
         let Some(reported) = reported else { return };
@@ -233,8 +233,8 @@ impl GuestThread {
         self.custody.host.disks.watch(self.name(), |old| old.disk.is_none(), state_files);
     }
 
-    /// Stamps the files in which libvirt keeps the guest's definition, status and snapshots, and watches them
-    /// for changes.
+    /// Returns the stamps (inode, size and modification time) of the files in which libvirt keeps the guest's
+    /// definition, status and snapshots, and watches those files for changes.
     fn stamp_libvirt_files(&self) -> FileSetStamp {
         let name = libvirt_name(self.name());
         let xml_file = format!("{name}.xml");

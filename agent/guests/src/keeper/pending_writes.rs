@@ -83,7 +83,8 @@ impl PendingWrites {
             wait::pause(POLL_INTERVAL);
         }
 
-        // Errors are ignored, because the kernel discards the writes that fail, which is just as good.
+        // Errors are ignored, because the kernel discards the writes that fail, so those cannot reach the
+        // storage later either.
         for path in &self.files {
             drop(reading::open(path).and_then(|file| file.sync_data()));
         }

@@ -29,8 +29,8 @@ impl FileWatches {
         Ok(Self { inotify, subscriptions: Mutex::default() })
     }
 
-    /// Watches one file in `folder`, or all files if `file_name` is `None`. A folder that does not exist yet is
-    /// skipped. The guest's thread calls this again at each periodic check.
+    /// Watches one file in `folder`, or all files if `file_name` is `None`. A folder that does not exist yet
+    /// is skipped. The guest's thread calls this again at each periodic check.
     pub(super) fn add(&self, domain: &str, folder: &Path, file_name: Option<&str>) {
         let events = AddWatchFlags::IN_MODIFY
             | AddWatchFlags::IN_MOVED_TO

@@ -1,7 +1,7 @@
 //! Periodically reads the disks of all guests on this host, and remembers the results.
 //!
 //! Normally one thread reads the disks in turn. While a reading hangs, every other disk gets a thread of its
-//! own, so that one hung disk does not make the others look silent.
+//! own, so that one hung disk does not make the others appear unresponsive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
@@ -46,7 +46,9 @@ struct MonitoredDisk {
 impl MonitoredDisk {
     fn current_reading(&self) -> Option<StorageReading> {
         match self.waiting_since.map(|since| since.elapsed()) {
-            Some(silence) if silence >= NO_ANSWER_TIMEOUT => Some(StorageReading::NoAnswerFor(silence)),
+            Some(waiting_time) if waiting_time >= NO_ANSWER_TIMEOUT => {
+                Some(StorageReading::NoAnswerFor(waiting_time))
+            }
             Some(_) | None => self.last_reading.clone(),
         }
     }
@@ -115,8 +117,8 @@ impl MonitorState {
                 }
                 continue;
             };
-            // Reading a network disk costs a process, so only one disk of a healthy server is read per
-            // interval.
+            // Reading a network disk requires starting a process, so only one disk of a healthy server is
+            // read per interval.
             if is_outdated
                 && let Some(server) = servers.get_mut(disk.storage_label.as_str())
                 && (server.is_faulty || server.time_since_reading >= READ_INTERVAL)
@@ -185,8 +187,9 @@ impl DiskMonitor {
             .collect()
     }
 
-    /// Whether the other hosts would have noticed by now if this disk had failed for them too. For a network
-    /// disk that takes a while, because they read the disks of a server in turn.
+    /// Whether this disk has been failing for long enough that the other hosts would have noticed the same
+    /// failure. Each host reads only one disk of a network server per interval, so for a network disk this
+    /// takes one interval for each healthy disk on that server.
     pub(crate) fn is_long_standing_fault(&self, location: &StorageLocation) -> bool {
         let state = self.state();
         let StorageLocation::Network(disk) = location else { return true };
@@ -305,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_asked_for_all_its_disks_only_after_a_failure() {
+    fn failure_triggers_reads_of_all_disks_on_the_server() {
         let disk = |name: &str| {
             StorageLocation::Network(NetworkDisk {
                 storage_label: "nbd://nas".to_owned(),

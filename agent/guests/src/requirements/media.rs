@@ -12,7 +12,7 @@ use super::GuestHost;
 use super::reading::{StorageLocation, StorageReading, Usage};
 use crate::libvirt::VirshError;
 
-/// A start waits this long for a medium whose last reading was good.
+/// How long to wait for a CD image to be read before a start.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl GuestHost {
@@ -30,7 +30,7 @@ impl GuestHost {
     }
 
     /// Like [`Self::describe_missing_medium`], for a command that does not read the disks periodically.
-    pub(crate) fn missing_medium_now(&self, guest: &GuestDefinition) -> Option<String> {
+    pub(crate) fn probe_for_missing_medium(&self, guest: &GuestDefinition) -> Option<String> {
         let target = *self.drives_to_empty(&guest.name, guest).first()?;
         let disk = guest.disks.iter().find(|disk| disk.target == target && !disk.is_optional)?;
         Some(format!(
@@ -74,7 +74,8 @@ impl GuestHost {
     }
 }
 
-/// Reads in a separate thread, which is left behind if the storage hangs.
+/// Whether reading `location` fails or times out. The read runs in a separate thread, which is abandoned if
+/// the storage hangs.
 fn is_unreadable_now(location: StorageLocation) -> bool {
     let (sender, receiver) = mpsc::channel::<StorageReading>();
     let reader = std::thread::Builder::new().spawn(move || drop(sender.send(location.read(Usage::Idle))));

@@ -1,7 +1,8 @@
 //! Checks that a passed-through device is the same model on every host.
 //!
-//! A definition names such a device by its bus address. Another host may have its RAID controller at that
-//! address, and libvirt would detach the controller from the host in order to give it to the guest.
+//! A guest's definition identifies such a device by its bus address. Another host may have its RAID
+//! controller at that address, and libvirt would detach the controller from the host in order to give it to
+//! the guest.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -37,7 +38,8 @@ pub(crate) fn model_mismatch(
     })
 }
 
-/// `device` is the folder of a PCI device in sysfs, or the node of a USB device.
+/// Reads the vendor and product id of `device`, which is the sysfs folder of a PCI device or the node of a
+/// USB device.
 fn read_model(device: &Path) -> Option<String> {
     let (folder, files) = if device.starts_with("/dev") {
         let number = fs::metadata(device).ok()?.rdev();

@@ -29,7 +29,7 @@ use crate::image_staleness::FileStamp;
 use crate::libvirt::virsh;
 use crate::state::SHARED_STATE_FOLDER;
 
-/// No device has larger sectors.
+/// The size of a test read. No device has larger sectors than this.
 const BLOCK_BYTES: usize = 4096;
 /// How long to wait for the server of a network disk.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,7 +56,8 @@ const STORAGE_ERRORS: [Errno; 14] = {
 };
 /// The reason for a network disk whose server answers with an error.
 pub(crate) const SERVER_ERROR_REASON: &str = "its server reports an error";
-/// QEMU locks the first byte while it writes an image, and the second one while no other program may (`block/file-posix.c`).
+/// The offsets of the bytes that QEMU locks in an image. Byte 101 is locked while QEMU has write access, and
+/// byte 201 while it forbids other programs to write (`block/file-posix.c`).
 const LOCKED_BYTES: [libc::off_t; 2] = [101, 201];
 
 /// A disk or file whose availability is monitored.
@@ -116,7 +117,7 @@ impl StorageLocation {
                     .and_then(|file| file.metadata())
                     .map(|metadata| StorageReading::StateStamp(FileStamp::from_metadata(&metadata))),
             ),
-            Self::Network(disk) => read_network_disk(disk).unwrap_or_else(|| connect(disk)),
+            Self::Network(disk) => read_network_disk(disk).unwrap_or_else(|| probe_servers(disk)),
         }
     }
 }
@@ -131,7 +132,8 @@ impl std::fmt::Display for StorageLocation {
 }
 
 impl StorageReading {
-    /// Whether the storage fails or hangs. A missing file does not count, because a running guest keeps it open.
+    /// Whether the storage fails or hangs. A missing file does not count, because a running guest keeps it
+    /// open.
     pub(crate) fn is_lost(&self) -> bool {
         matches!(self, Self::Failed(_) | Self::NoAnswerFor(_))
     }
@@ -224,13 +226,14 @@ fn probe_nfs_server(path: &Path) -> Option<io::Result<StorageReading>> {
 fn read_block(path: &Path) -> io::Result<StorageReading> {
     let metadata = fs::metadata(path)?;
     let is_device = metadata.file_type().is_block_device();
-    // DRBD is monitored by `palisade keep-drbd`, and cannot become a standby while its device is open.
+    // DRBD devices are not opened, because an open device cannot be demoted to secondary.
+    // `palisade keep-drbd` monitors them instead.
     if !(metadata.is_file() || is_device) || (is_device && major(metadata.rdev()) == DRBD_MAJOR) {
         return Ok(StorageReading::Unknown);
     }
 
     let mut file = open(path)?;
-    // Direct I/O needs an aligned buffer, which is cut out of this one.
+    // Direct I/O needs an aligned buffer, so allocate twice the size and use an aligned slice.
     let mut buffer = [0; 2 * BLOCK_BYTES];
     // Drop the cached block, in case the file system lacks direct I/O. If that fails, the cache may serve the
     // read.
@@ -300,7 +303,7 @@ fn read_network_disk(disk: &NetworkDisk) -> Option<StorageReading> {
 
 /// Reports a failure if no server accepts a TCP connection. An accepted connection proves nothing about the
 /// disk.
-fn connect(disk: &NetworkDisk) -> StorageReading {
+fn probe_servers(disk: &NetworkDisk) -> StorageReading {
     let mut reading = StorageReading::Unknown;
     for (host, port) in &disk.servers {
         // An unresolved name may only mean that DNS is down, which does not affect a running guest.
@@ -350,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_only_qemu_can_open_fails_only_without_its_server() {
+    fn unsupported_network_disk_fails_only_if_its_server_is_down() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let servers = vec![("127.0.0.1".to_owned(), server.local_addr().unwrap().port())];
         let disk = StorageLocation::Network(NetworkDisk {
@@ -365,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_locks_of_a_writer_keep_a_guest_waiting() {
+    fn only_write_related_locks_count_as_locked() {
         let image = tempfile::NamedTempFile::new().unwrap();
         for (l_start, expected) in [(100, false), (201, true)] {
             let lock = libc::flock { l_type: libc::F_RDLCK as _, l_whence: 0, l_start, l_len: 1, l_pid: 0 };

@@ -1,4 +1,5 @@
-//! Checks that this host's libvirt has the secrets of a guest, and that a passphrase opens its encrypted disk.
+//! Checks that this host's libvirt has the secrets of a guest, and that a passphrase opens its encrypted
+//! disk.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -18,7 +19,7 @@ use crate::libvirt::{VirshError, virsh};
 /// libvirt stores each persistent secret here, with its definition in `UUID.xml` and its value in a second
 /// file.
 const SECRETS_FOLDER: &str = "/etc/libvirt/secrets";
-/// LUKS makes each attempt take about two seconds for each of its key slots.
+/// The time limit for testing a passphrase. LUKS takes about two seconds per key slot.
 const UNLOCK_TIMEOUT: TimeLimit = TimeLimit::After(std::time::Duration::from_secs(12));
 /// SAFE-12: the cache of passphrase checks is cleared when it reaches this size.
 const MAX_CACHED_RESULTS: usize = 1024;
@@ -164,7 +165,8 @@ mod tests {
             &["create", "-q", "--object", "secret,id=s,data=right", "-f", "qcow2", "-o", options],
         );
         create.arg(&image).arg("1M");
-        // QEMU measures its processor time for the key derivation, and gives up if the kernel has counted none.
+        // Retry, because QEMU benchmarks the key derivation, and fails if the measured CPU time happens to be
+        // zero.
         assert!((0..20).any(|_| create.status().unwrap().success()));
         assert!(!is_wrong_passphrase(&image, "qcow2", &BASE64.encode("right")));
         assert!(is_wrong_passphrase(&image, "qcow2", &BASE64.encode("wrong")));

@@ -1,9 +1,9 @@
-//! Copies a guest's *firmware files*, which hold its UEFI variables and its TPM, between libvirt's folders and
-//! the saved state.
+//! Copies a guest's *firmware files*, which hold its UEFI variables and its TPM, between libvirt's folders
+//! and the saved state.
 //!
 //! libvirt keeps these files on the local disk by default, so another host would boot the guest without its
-//! boot entries and keys. The host that holds the claim on the state *imports* the files whenever they change,
-//! and a host that is about to start the guest *installs* them.
+//! boot entries and keys. The host that holds the claim on the state *imports* the files whenever they
+//! change, and a host that is about to start the guest *installs* them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, Permissions};
@@ -124,12 +124,14 @@ impl GuestState {
         let is_normalized = path.is_absolute() && path.iter().all(|component| component != "..");
         let existing_parent = path.parent().and_then(|parent| parent.canonicalize().ok());
 
-        // A user who can write the state can also write to the folder of the disks, and so gains nothing.
-        let is_beside_disks = existing_parent.is_some()
+        // A path in the folder of the disks is allowed, because anyone who can forge the state can already
+        // write there.
+        let is_next_to_disks = existing_parent.is_some()
             && existing_parent == disk_folder_of(state_folder).and_then(|folder| folder.canonicalize().ok());
-        // A seal proves that the path comes from libvirt on a host of the cluster.
+        // The state's seal, an HMAC with the cluster's key, proves that the path comes from libvirt on a host
+        // of the cluster.
         let is_authentic = self.seal != SealStatus::LegacyUnsealed && existing_parent.is_some();
-        let is_allowed = path.starts_with(libvirt::NVRAM_FOLDER) || is_beside_disks || is_authentic;
+        let is_allowed = path.starts_with(libvirt::NVRAM_FOLDER) || is_next_to_disks || is_authentic;
         if is_normalized && is_allowed {
             return None;
         }
@@ -153,7 +155,8 @@ impl GuestState {
         }
         let tpm_folder = libvirt::tpm_folder(guest);
         let files = self.firmware_files(libvirt::nvram_file(guest), tpm_folder.as_deref())?;
-        // A file on shared storage is at least as new as the saved copy, unless the state comes from a backup.
+        // A file on shared storage is at least as new as the saved copy, unless the state comes from a
+        // backup.
         let is_authoritative = |path: &Path| {
             self.claim.is_some()
                 && state_folder != local_state.unshared_state_folder()

@@ -100,7 +100,8 @@ fn find_sealing_key(keys: &GuestStateKeys, guest_name: &str, bytes: &[u8]) -> Op
     keys.0.iter().position(matches_key)
 }
 
-/// `was_accepted` tells whether this host has accepted exactly these bytes before.
+/// Determines the seal status of a state. `was_accepted` tells whether this host has accepted exactly these
+/// bytes before.
 fn classify_seal(keys: &GuestStateKeys, guest_name: &str, bytes: &[u8], was_accepted: bool) -> SealStatus {
     let tail = bytes.len().checked_sub(SEAL_BYTES).and_then(|start| bytes.get(start..));
     let has_seal_field = tail.is_some_and(|tail| tail.starts_with(SEAL_FIELD_PREFIX.as_bytes()));

@@ -1,8 +1,8 @@
 //! Stores a guest's saved state directly on a DRBD volume.
 //!
-//! The volume cannot hold a file system, because both hosts have it open during a live migration. Instead, each
-//! half of the volume is a *slot* with a header and a state. A write goes to the slot that does not hold the
-//! newest valid state, so a power failure during the write leaves the previous state intact.
+//! The volume cannot hold a file system, because both hosts have it open during a live migration. Instead,
+//! each half of the volume is a *slot* with a header and a state. A write goes to the slot that does not hold
+//! the newest valid state, so a power failure during the write leaves the previous state intact.
 //!
 //! | offset | bytes | header field |
 //! |---|---|---|
@@ -140,8 +140,8 @@ pub(super) struct VolumeStateReader {
 }
 
 impl VolumeStateReader {
-    /// Reads the newest state. DRBD refuses to open a volume on a secondary, so the backing disk is read there.
-    /// That state may be outdated, which is harmless because a guest only starts on a primary.
+    /// Reads the newest state. DRBD refuses to open a volume on a secondary, so the backing disk is read
+    /// there. That state may be outdated, which is harmless because a guest only starts on a primary.
     pub(super) fn read(&mut self, volume: &Path) -> Result<Option<GuestState>, String> {
         let file = File::open(volume).or_else(|_| self.open_backing_disk(volume))?;
         let (_, headers) = read_headers(&file).map_err(with_path(volume))?;

@@ -11,8 +11,8 @@ use crate::backup_xml::escape_xml;
 use crate::xml::{child, devices};
 
 impl GuestDefinition {
-    /// Returns the XML with a new source and format for the disk named `target`. The XML is unchanged if `source`
-    /// is a network source or empty, because those cannot be expressed here.
+    /// Returns the XML with a new source and format for the disk named `target`. The XML is unchanged if
+    /// `source` is a network source or empty, because those cannot be expressed here.
     pub fn xml_with_disk(&self, target: &str, source: &DiskSource, format: &str) -> String {
         edit_xml(&self.xml, |root| {
             let disk = devices(root, "disk").find(|disk| parse_disk(*disk).target == target);
@@ -20,7 +20,8 @@ impl GuestDefinition {
         })
     }
 
-    /// Returns the XML with the UEFI variables moved to `file`. The XML is unchanged if it names no such file.
+    /// Returns the XML with the UEFI variables moved to `file`. The XML is unchanged if it specifies no file
+    /// for them.
     pub fn xml_with_uefi_variables(&self, file: &Path) -> String {
         let file = file.to_string_lossy();
         edit_xml(&self.xml, |root| {

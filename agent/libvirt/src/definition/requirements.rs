@@ -1,5 +1,5 @@
-//! Extracts from a guest's definition what a host must provide besides the disks: files, networks, devices and
-//! secrets.
+//! Extracts from a guest's definition what a host must provide besides the disks: files, networks, devices
+//! and secrets.
 
 use roxmltree::Node;
 

@@ -28,7 +28,8 @@ pub struct UsableConfig {
     pub file_error: Option<String>,
 }
 
-/// Loads a configuration for a program that only reads it. If `path` is this host's `cluster.toml` and is invalid, the copy is loaded.
+/// Loads a configuration for a program that only reads it. If `path` is this host's `cluster.toml` and is
+/// invalid, the copy is loaded.
 ///
 /// # Errors
 /// The error in the file, if the copy cannot be used instead.
@@ -71,7 +72,8 @@ fn load_fallback(copy: &Path, path: &Path) -> Option<ConfigWithText> {
     load_with_text(copy).ok()
 }
 
-/// Whether the host has no configuration: the file was deleted, or is the example of the package.
+/// Whether the host has no configuration: the file was deleted, or is still the example that the package
+/// installs.
 #[must_use]
 pub fn is_missing(path: &Path) -> bool {
     match file::read_if_exists(path) {
@@ -111,7 +113,8 @@ pub fn delete() -> io::Result<()> {
     path.parent().map_or(Ok(()), file::sync_folder)
 }
 
-/// Tells other programs that the agent has started with the copy, because it cannot use the file with this text.
+/// Tells other programs that the agent has started with the copy, because it has rejected the `cluster.toml`
+/// whose content is `text`.
 ///
 /// # Errors
 /// An I/O error, without the path.

@@ -1,7 +1,7 @@
 //! Reads files and folders, with errors that include the path.
 //!
 //! Only a missing file or folder counts as empty. Any other failure, such as a bad disk or a denied
-//! permission, is an error, so that callers do not mistake "unknown" for "nothing there" (STYLE 6).
+//! permission, is an error, so that callers do not mistake "unknown" for "nothing there".
 
 use std::fmt;
 use std::fs::{self, DirEntry};
@@ -22,7 +22,8 @@ impl ReadError {
         move |error| Self { path: path.to_owned(), error }
     }
 
-    /// For `or_else`: treats a denied permission as an empty result. The caller should explain why that is safe.
+    /// For `or_else`: treats a denied permission as an empty result. The caller should explain why that is
+    /// safe.
     ///
     /// # Errors
     /// Any other failure.
@@ -142,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_missing_is_empty() {
+    fn only_a_missing_path_counts_as_empty() {
         let folder = tempfile::tempdir().unwrap();
         let [file, link, missing] = ["file", "loop", "missing"].map(|name| folder.path().join(name));
         // A link to itself makes reading fail even for root.

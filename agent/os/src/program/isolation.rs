@@ -1,5 +1,6 @@
 //! Isolates child processes: gives them a clean environment, and kills their process group when it is no
-//! longer needed. The agent's asynchronous runners for workloads and fence devices use this, so nothing blocks.
+//! longer needed. The agent's asynchronous runners for workloads and fence devices use this, so nothing
+//! blocks.
 
 use std::process::Command;
 

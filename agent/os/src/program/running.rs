@@ -18,27 +18,31 @@ use super::{ProgramError, ProgramErrorKind, TimeLimit};
 
 /// How often the caller is asked whether to cancel the program.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Once its pipes are closed, a program's exit wakes nobody and has to be polled for. The interval is a
-/// quarter of the time since the last output, within these limits.
+/// The bounds of the interval at which a program is checked for exit once its pipes are closed, when `poll`
+/// has nothing left to wait on. Within these bounds, the interval is a quarter of the time since the last
+/// output.
 const EXIT_POLL_MIN: Duration = Duration::from_millis(1);
 const EXIT_POLL_MAX: Duration = Duration::from_millis(50);
 /// The time for a program to remove its locks after SIGINT.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default capacity of a pipe.
 const READ_BUFFER_BYTES: usize = 64 << 10;
-/// Enough reads to empty the largest pipe. Any further output comes from the program's children.
+/// How many more reads are made after the program has exited. This is enough to empty the largest pipe, so
+/// any further output comes from the program's children.
 const MAX_READS_AFTER_EXIT: usize = 64;
 
 /// The process group of a program, which decides what is killed together with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProcessGroup {
-    /// The caller's group: a signal to that group, such as Ctrl-C, reaches the program too. A time limit kills only the program itself.
+    /// The caller's group: a signal to that group, such as Ctrl-C, reaches the program too. A time limit
+    /// kills only the program itself.
     Shared,
     /// A new group, which is killed as a whole at the time limit. After a normal exit, a daemon that the
     /// program has started keeps running.
     Own,
     /// A new group, which is killed when the program exits. The program dies with the calling thread. At the
-    /// time limit, the group first gets SIGINT, because restic 0.14 and virtnbdbackup clean up only on that signal.
+    /// time limit, the group first gets SIGINT, because restic 0.14 and virtnbdbackup clean up only on that
+    /// signal.
     TiedToCaller,
 }
 
@@ -146,8 +150,8 @@ impl RunningProgram {
         drop(self.child.wait());
     }
 
-    /// Waits for the program to exit, and passes what it prints to `output`. `check_cancelled` is called twice
-    /// a second, and cancels the program by returning an error.
+    /// Waits for the program to exit, and passes what it prints to `output`. `check_cancelled` is called
+    /// twice a second, and cancels the program by returning an error.
     ///
     /// # Errors
     /// The time limit has passed, `check_cancelled` has failed, or the result cannot be read.
@@ -193,7 +197,8 @@ impl RunningProgram {
         loop {
             let mut timeout = POLL_INTERVAL.saturating_sub(last_cancel_check.elapsed());
             if let Some(status) = self.try_wait()? {
-                // A child such as `tee` may still pass on the last lines, or may hold the pipes open for ever.
+                // A child such as `tee` may still pass on the last lines, or may hold the pipes open for
+                // ever.
                 if self.pipes.is_empty()
                     || exited_at.get_or_insert_with(Instant::now).elapsed() >= POLL_INTERVAL
                 {

@@ -11,7 +11,8 @@ const SHORT_LIMIT: TimeLimit = TimeLimit::After(Duration::from_millis(50));
 fn shell(script: &str) -> Command {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", script]);
-    // SAFETY: `signal` may be called between `fork` and `exec`. A test that a shell has put into the background ignores SIGINT.
+    // SAFETY: `signal` may be called between `fork` and `exec`. SIGINT is reset because the test process
+    // ignores it if a shell has started the tests in the background.
     unsafe { command.pre_exec(|| Ok(signal(Signal::SIGINT, SigHandler::SigDfl).map(drop)?)) };
     command
 }
@@ -41,7 +42,7 @@ fn wait_until_gone(pid: &str) {
 }
 
 #[test]
-fn both_streams_are_read_whole() {
+fn output_collects_both_streams_up_to_the_size_limit() {
     let script = "head -c 300000 /dev/zero >&2; head -c 300000 /dev/zero; printf '\\nwhy\\n\\n' >&2; exit 3";
     let result = output(&mut shell(script), TimeLimit::QUICK_QUERY).unwrap();
     assert_eq!((result.stdout.len(), result.stderr.len()), (300_000, 300_006));
@@ -53,7 +54,7 @@ fn both_streams_are_read_whole() {
 }
 
 #[test]
-fn lines_are_passed_on_and_only_a_tied_group_ends_with_its_program() {
+fn children_are_killed_at_exit_only_if_tied_to_the_caller() {
     for group in [ProcessGroup::Shared, ProcessGroup::Own, ProcessGroup::TiedToCaller] {
         let script = "sleep 1000 & echo $!; echo; printf last; echo why >&2; exit 3";
         let (result, lines) = run_and_collect_lines(script, group, TimeLimit::Unlimited);
@@ -72,7 +73,7 @@ fn lines_are_passed_on_and_only_a_tied_group_ends_with_its_program() {
 }
 
 #[test]
-fn the_time_limit_holds_whatever_the_program_does_with_its_output() {
+fn time_limit_applies_with_silent_closed_or_endless_output() {
     for group in [ProcessGroup::Shared, ProcessGroup::Own, ProcessGroup::TiedToCaller] {
         for script in ["exec sleep 1000", "exec sleep 1000 >/dev/null 2>&1", "exec yes"] {
             let error = run_and_collect_lines(script, group, SHORT_LIMIT).0.unwrap_err();

@@ -24,7 +24,7 @@ use self::schedule::PollSchedule;
 pub(super) use self::schedule::{PollResult, should_adopt_location};
 use crate::libvirt::FileSetStamp;
 
-/// After this time, the other hosts have read the new size of a device.
+/// How long the other hosts may take to notice that a device has grown.
 const SIZE_PROPAGATION_TIME: Duration = Duration::from_secs(8);
 /// Starts that are closer together than this form a burst, during which full saves are deferred so that they
 /// do not slow libvirt down. The gap is longer than one start takes on a busy host.
@@ -69,7 +69,8 @@ pub(super) enum KeeperStep {
     SaveFirmwareFiles(FileSetStamp),
     /// Answer with [`StepOutcome::DeviceSizesSaved`].
     SaveDeviceSizes,
-    /// Save everything that libvirt has of the guest, and answer with [`StepOutcome::Saved`].
+    /// Make a *full save* of the guest's definition, firmware files and snapshot list, and answer with
+    /// [`StepOutcome::Saved`].
     SaveAll,
     /// Record that a guest is starting on this host, and answer with [`StepOutcome::StartRegistered`].
     RegisterStart,
@@ -77,8 +78,8 @@ pub(super) enum KeeperStep {
     PrepareStart { deadline: Instant },
     /// Save everything, and remove the snapshots from libvirt's list.
     PrepareMigration,
-    /// Fail a start with this message, after reporting the lock so that the agent does not count a failed
-    /// start.
+    /// Fail a start with this message because a disk is locked. The lock is reported first, so that the agent
+    /// does not count the attempt as a failed start.
     RefuseLockedStart(String),
     /// Fail a migration, because the other hosts may not have seen the new size of a device yet.
     RefuseMigrationAfterGrowth,
@@ -130,7 +131,7 @@ pub(super) enum StepOutcome {
         stamps: FileSetStamp,
         running: Option<Box<GuestDefinition>>,
     },
-    /// The host's last start is now `at`, and was `previous` before.
+    /// A start was registered at the time `at`. `previous` is the time of the preceding start on this host.
     StartRegistered {
         at: Instant,
         previous: Option<Instant>,
@@ -335,7 +336,7 @@ impl GuestMachine {
     }
 }
 
-// Who may save the guest?
+// Deciding whether this host may save the guest.
 impl GuestMachine {
     fn plan_request(&mut self, access: StateAccess) {
         let is_migration = matches!(self.task, Task::PrepareMigration(_));
@@ -344,8 +345,8 @@ impl GuestMachine {
             if access == StateAccess::NotClaimed {
                 self.steps.push_back(KeeperStep::ClaimRunning);
             }
-            // Another host refuses a device that it has not rescanned only once it has read the new size. So
-            // the devices are read now, and their sizes saved.
+            // Save the current device sizes first. The destination compares them with the sizes that it sees,
+            // and refuses the guest if it has not yet rescanned a device that has grown.
             self.steps.extend([
                 KeeperStep::ReadQemuPid,
                 KeeperStep::CheckDisksReadable,
@@ -358,9 +359,11 @@ impl GuestMachine {
 
     fn on_qemu_pid(&mut self, pid: Option<u32>) {
         match self.migration {
-            // A sync reads the process only during a migration, so this is the request that begins one.
+            // A sync reads the PID only during a migration. No migration is recorded, so this PID was read
+            // for the request that begins one.
             None => self.migration = Some(OutgoingMigration { pid }),
-            // The guest may be back before this host has seen the other host's claim.
+            // A different PID means that the guest may have migrated back, before this host saw the
+            // destination take the claim.
             Some(migration) if pid.is_some() && pid != migration.pid => {
                 self.continue_with([KeeperStep::AskAgent(AgentQuestion::HasReturned)]);
             }
@@ -395,7 +398,7 @@ impl GuestMachine {
     }
 }
 
-// What is saved, and when?
+// Deciding what to save, and when.
 impl GuestMachine {
     /// Plans the saves that need no call to libvirt.
     fn plan_quick_saves(&mut self, has_current_seal: bool) {

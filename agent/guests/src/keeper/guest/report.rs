@@ -111,15 +111,19 @@ impl GuestThread {
         let is_stopped_everywhere = !role.is_active
             && !lock(&self.keeper.cluster_view).active_elsewhere.contains(&custody.guest.workload);
 
-        let mut trial_guest = None;
+        let mut definition_for_trial = None;
         let mut missing_device = None;
         if !role.is_responsible && obstacle.is_none() {
             let vouched_disks = state.map(|state| state.vouched_shared_disks.clone()).unwrap_or_default();
-            trial_guest = Some(guest);
-            missing_device = custody.host.missing_device_doubt(self.name(), &vouched_disks);
+            definition_for_trial = Some(guest);
+            missing_device = custody.host.missing_device_warning(self.name(), &vouched_disks);
         }
-        let trial_failure =
-            self.trial.start_failure(trial_guest, missing_device, &custody.guest.workload, &self.keeper);
+        let trial_failure = self.trial.start_failure(
+            definition_for_trial,
+            missing_device,
+            &custody.guest.workload,
+            &self.keeper,
+        );
         reading.missing_medium =
             custody.host.describe_missing_medium(self.name(), guest, self.machine.running_definition());
 
@@ -127,12 +131,12 @@ impl GuestThread {
             .name_conflict(guest)
             .or(obstacle.map(|obstacle| obstacle.reason))
             .or_else(|| self.mismatch_with_state(guest, saved?, role));
-        let lock_conflict = self.awaited_lock(guest);
+        let lock_conflict = self.pending_lock_conflict(guest);
         reading.is_disk_locked_elsewhere = lock_conflict.is_some();
         reading.start_obstacle = certain_obstacle
             .or(lock_conflict)
             .or(reading.start_obstacle.take())
-            .or_else(|| self.definition_doubt(guest, state, role, is_stopped_everywhere))
+            .or_else(|| self.outdated_definition_warning(guest, state, role, is_stopped_everywhere))
             .or(trial_failure);
         lacks_storage
     }
@@ -157,8 +161,8 @@ impl GuestThread {
         saved.state.nvram_path_problem(guest, &saved.folder)
     }
 
-    /// Returns a message if the definition may name the wrong images.
-    fn definition_doubt(
+    /// Returns a message if the definition may refer to outdated disk images.
+    fn outdated_definition_warning(
         &self,
         guest: &GuestDefinition,
         state: Option<&GuestState>,
@@ -171,12 +175,13 @@ impl GuestThread {
             None
         } else {
             // The host that runs the guest saves each snapshot within moments, so only block jobs matter.
-            self.custody.block_job_doubt(guest, state?)
+            self.custody.block_job_warning(guest, state?)
         }
     }
 
-    /// Returns the lock that has prevented a start, for as long as the guest is waiting for it.
-    fn awaited_lock(&self, guest: &GuestDefinition) -> Option<String> {
+    /// Returns a message if a locked image has prevented a start and is still locked, while the guest should
+    /// be started.
+    fn pending_lock_conflict(&self, guest: &GuestDefinition) -> Option<String> {
         let workload = &self.custody.guest.workload;
         let cluster = lock(&self.keeper.cluster_view);
         let should_start = !cluster.running.contains(workload) && !cluster.stopped.contains(workload);

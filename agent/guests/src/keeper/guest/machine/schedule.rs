@@ -17,14 +17,15 @@ use crate::libvirt::FileSetStamp;
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Replaces [`REPORT_INTERVAL`] while something is wrong, so that a repair is noticed quickly.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The interval between reports is multiplied on a host with more guests than this.
+/// The interval between reports is multiplied by the number of guests divided by this value, rounded up.
 const GUESTS_PER_REPORT_INTERVAL: usize = 20;
 /// How often a guest is polled while it is starting, or is running here without the claim.
 const ARRIVAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a notification is delayed. Reverting to a snapshot stops and restarts the guest within this time,
 /// which the agent should not notice.
 const NOTIFY_DELAY: Duration = Duration::from_secs(1);
-/// How long the other hosts get to tell where the state of a new guest is, before it is reported as missing.
+/// How long to wait for another host to report the state location of a new guest, before the state is
+/// reported as missing.
 const LOCATION_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 pub(crate) struct PollSchedule {
@@ -163,8 +164,9 @@ impl GuestMachine {
 /// Whether the state location that another host has `reported` replaces the one that this host has
 /// `recorded`.
 ///
-/// The host that runs the guest knows best. Its answer may be older than a stop of the guest and a restore
-/// that has moved the state since, so it only counts while the guest still `runs_only_elsewhere`.
+/// Only the host that runs the guest can override a recorded location, and only while the guest still runs
+/// there and not here (`runs_only_elsewhere`). Once the guest has stopped, a restore may have moved the
+/// state, which would make that host's report outdated.
 pub(crate) fn should_adopt_location(
     recorded: Option<&GuestStateLocation>,
     reported: &ReportedLocation,

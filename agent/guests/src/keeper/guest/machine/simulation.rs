@@ -1,9 +1,10 @@
-//! Seeded histories of one guest on two hosts, in which a keeper may be killed between any two steps.
+//! A randomized simulation of one guest on two hosts. Each host has a *keeper*, the process that saves the
+//! guest's state, which may be killed between any two steps. Only the host that holds the *claim* on the
+//! state may save it.
 //!
 //! The agent starts, stops and migrates the guest. Meanwhile the guest changes, steps fail, and an operator
 //! starts an outdated copy by hand. The [`GuestMachine`]s are real. libvirt, the storage and the agent are
-//! fakes. The fake steps do not check the claim on the machine's behalf, so a wrong decision shows up as a
-//! violation.
+//! fakes. The fakes do whatever a `GuestMachine` asks, so a wrong decision shows up as a violated invariant.
 
 mod agent;
 mod keeper;
@@ -18,7 +19,7 @@ use self::keeper::FakeKeeper;
 const SEEDS: Range<u64> = 0..1000;
 const TURNS_WITH_FAULTS: usize = 1500;
 /// The turns without faults, after which everything has to be saved.
-const CALM_TURNS: usize = 1000;
+const TURNS_WITHOUT_FAULTS: usize = 1000;
 const TURN: Duration = Duration::from_millis(50);
 
 /// Describes the property that a history has violated.
@@ -45,7 +46,7 @@ struct FakeState {
 
 #[derive(Default)]
 struct FakeHost {
-    /// What libvirt has of the guest. `None` if the guest is not defined.
+    /// The versions of the guest in this host's libvirt. `None` if the guest is not defined.
     guest: Option<GuestVersions>,
     qemu_pid: Option<u32>,
     is_started_by_hand: bool,
@@ -96,7 +97,7 @@ impl SimulatedCluster {
         usize::try_from((bits ^ (bits >> 31)) % limit as u64).unwrap()
     }
 
-    /// Returns true once in `odds` calls on average, but never during the calm turns.
+    /// Returns true once in `odds` calls on average, but never once fault injection has ended.
     fn rarely(&mut self, odds: usize) -> bool {
         self.has_faults && self.random_below(odds) == 0
     }
@@ -120,7 +121,7 @@ impl SimulatedCluster {
     }
 
     fn run(&mut self) -> InvariantResult {
-        for turn in 0..TURNS_WITH_FAULTS + CALM_TURNS {
+        for turn in 0..TURNS_WITH_FAULTS + TURNS_WITHOUT_FAULTS {
             self.has_faults = turn < TURNS_WITH_FAULTS;
             self.now += TURN;
             self.run_agent();
@@ -145,7 +146,8 @@ impl SimulatedCluster {
             self.state.has_current_seal = false;
         }
 
-        // A start by hand in the moment between the agent's answer and the claim cannot be detected.
+        // Start a copy by hand only while the keeper is idle. The real keeper cannot detect a manual start
+        // that happens between the agent's answer and taking the claim.
         let is_keeper_idle = self.hosts[host].keeper.as_ref().is_none_or(FakeKeeper::is_idle);
         let runs_elsewhere = self.agent == AgentPhase::Running(1 - host) && self.holds_claim(1 - host);
         if runs_elsewhere && is_keeper_idle && self.hosts[host].qemu_pid.is_none() && self.rarely(50) {
@@ -165,13 +167,13 @@ impl SimulatedCluster {
         ensure(self.state.has_current_seal, "the state was never sealed with the new key")?;
         ensure(self.hosts[1 - host].guest.is_none(), "the other host keeps an outdated definition")?;
         let is_agent_informed =
-            self.hosts[host].keeper.as_ref().is_some_and(|keeper| !keeper.owes_notification);
+            self.hosts[host].keeper.as_ref().is_some_and(|keeper| !keeper.has_pending_notification);
         ensure(is_agent_informed, "the agent was never notified of a change")
     }
 }
 
 #[test]
-fn killed_keeper_never_saves_an_outdated_guest_and_eventually_saves_every_change() {
+fn saved_state_stays_correct_under_random_faults() {
     let seeds = std::env::var("PALISADE_HISTORIES").map_or(SEEDS, |seeds| {
         let (first, end) = seeds.split_once("..").expect("PALISADE_HISTORIES is a range, such as 0..10000");
         first.parse().unwrap()..end.parse().unwrap()

@@ -1,4 +1,4 @@
-//! Tests of the timing rules, and of the cases that the simulation does not have.
+//! Tests of the timing rules, and of the cases that the simulation does not cover.
 
 use palisade_core::guest::{GuestReading, GuestStateLocation};
 
@@ -33,7 +33,7 @@ fn run_task(
 }
 
 #[test]
-fn first_save_after_a_start_waits_for_a_burst_of_starts_but_not_forever() {
+fn save_is_deferred_for_a_limited_time_during_a_burst_of_starts() {
     // Times are seconds since the guest's own start.
     for (is_active, last_start, has_snapshots, elapsed, is_saved) in [
         (true, 0, false, 1, true),
@@ -118,7 +118,7 @@ fn locked_disk_refuses_the_start_and_is_checked_every_second() {
     assert_eq!(run_task(&mut machine, now, |_| None), [KeeperStep::RefuseLockedStart("locked".to_owned())]);
     assert!(machine.schedule.awaits_lock());
 
-    // A host with 41 guests otherwise reports three times less often.
+    // With 41 guests, the normal interval of 5 s is tripled, except while a disk is locked.
     for (is_disk_locked_elsewhere, interval) in [(true, 1), (false, 15)] {
         machine.schedule.on_report(
             &GuestReading { is_disk_locked_elsewhere, ..GuestReading::default() },
@@ -140,7 +140,7 @@ fn sync_error_is_reported_only_if_it_repeats() {
 }
 
 #[test]
-fn agent_is_notified_once_a_second_after_the_first_change() {
+fn agent_is_notified_one_second_after_the_first_change() {
     let start = Instant::now();
     let mut machine = GuestMachine::new(start);
     machine.schedule.on_report(&GuestReading::default(), 1, start);

@@ -32,7 +32,7 @@ pub(super) struct FakeKeeper {
     /// The stamps of libvirt's files at the last poll.
     polled_stamps: FileSetStamp,
     pub(super) has_file_event: bool,
-    pub(super) owes_notification: bool,
+    pub(super) has_pending_notification: bool,
 }
 
 impl FakeKeeper {
@@ -46,7 +46,7 @@ impl FakeKeeper {
             migrating_pid: None,
             polled_stamps: FileSetStamp::new(),
             has_file_event: false,
-            owes_notification: false,
+            has_pending_notification: false,
         }
     }
 
@@ -87,7 +87,7 @@ impl SimulatedCluster {
             keeper.task = Some(FakeTask::Request(request));
         } else if self.now >= keeper.next_poll {
             let stamps = self.hosts[host].libvirt_stamps();
-            keeper.owes_notification |= stamps != keeper.polled_stamps;
+            keeper.has_pending_notification |= stamps != keeper.polled_stamps;
             keeper.polled_stamps.clone_from(&stamps);
             keeper.machine.schedule.begin_poll(stamps, self.now);
             keeper.loaded = self.state;
@@ -105,9 +105,9 @@ impl SimulatedCluster {
         if self.state != before {
             self.events.push(format!("host {host}: {step:?} writes {:?}", self.state));
         }
-        let has_gone_back = self.state.versions.definition < before.versions.definition
+        let has_regressed = self.state.versions.definition < before.versions.definition
             || self.state.versions.firmware < before.versions.firmware;
-        ensure(!has_gone_back, "the saved state was replaced with an older one")?;
+        ensure(!has_regressed, "the saved state was replaced with an older one")?;
 
         match outcome {
             Some(outcome) => {
@@ -151,7 +151,7 @@ impl SimulatedCluster {
         Ok(())
     }
 
-    /// Returns `None` if the step fails.
+    /// Carries out `step` on the simulated cluster. Returns `None` if the step fails.
     fn run_step(&mut self, host: usize, keeper: &mut FakeKeeper, step: &KeeperStep) -> Option<StepOutcome> {
         let FakeHost { guest, qemu_pid, claim_token, .. } = self.hosts[host];
         let local_versions = guest.unwrap_or(keeper.loaded.versions);
@@ -230,7 +230,8 @@ impl SimulatedCluster {
         })
     }
 
-    /// A claim consists of two writes, and may be interrupted between them.
+    /// Takes the claim, which permits a host to save the guest. This takes two writes, to the shared state
+    /// and to the host, and may be interrupted between them.
     fn claim(&mut self, host: usize, keeper: &mut FakeKeeper, versions: GuestVersions) -> Option<()> {
         self.state = FakeState { claim_token: self.next_number(), versions, has_current_seal: true };
         if self.rarely(15) {
@@ -271,7 +272,7 @@ impl SimulatedCluster {
                     is_active: self.hosts[host].qemu_pid.is_some(),
                 };
                 let updates = keeper.machine.end_poll(result, began_at, self.now);
-                keeper.owes_notification &= !updates.should_notify;
+                keeper.has_pending_notification &= !updates.should_notify;
                 if updates.should_report {
                     keeper.machine.schedule.on_report(&GuestReading::default(), 1, self.now);
                 }
