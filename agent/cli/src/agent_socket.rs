@@ -38,7 +38,8 @@ pub(crate) fn status(socket: &Path) -> Result<Status, CommandError> {
 }
 
 /// Returns the cluster's overall health, based on a fresh report from each member, together with the agent's
-/// raw JSON. An agent older than 0.5.0 lacks that route, and judges by its own status instead.
+/// raw JSON. An agent older than 0.5.0 does not support that request, so the result is then based only on its
+/// own status.
 pub(crate) fn verdict(socket: &Path) -> Result<(StatusWithVerdict, String), CommandError> {
     match routes::verdict().send(socket) {
         Err(error) if error.is_unknown_route() => send(socket, &routes::cached_verdict()),
@@ -96,7 +97,7 @@ mod tests {
     /// `systemctl reload` relies on this exit status.
     #[test]
     #[ignore = "needs root"]
-    fn a_reload_that_is_refused_fails_with_the_reason() {
+    fn refused_reload_fails_with_the_reason() {
         let dir = palisade_agent::testing::TempDir::new();
         let failure = reload(&palisade_agent::testing::agent::spawn_fake_agent(&dir), None).unwrap_err();
         assert_eq!(

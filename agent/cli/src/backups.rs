@@ -69,8 +69,8 @@ impl BackupContext {
         }
     }
 
-    /// Like [`Self::find`], but returns one instance per host for a backup without a workload, which every
-    /// host runs for itself.
+    /// Like [`Self::find`], but returns one instance per host if the backup belongs to no workload. Every
+    /// host makes such a backup separately.
     pub(crate) fn find_for_each_host(&self, name: &str) -> Result<Vec<LocalBackup>, CommandError> {
         let backup = self.find(name)?;
         if backup.workload.is_some() {
@@ -185,18 +185,18 @@ pub(crate) fn describe_covered_guests(cluster: &Cluster) -> Vec<String> {
     let Some(template) = &cluster.guest_backup else { return Vec::new() };
     let name = &template.settings.name;
     let mut saved = Vec::new();
-    let mut left_out = Vec::new();
+    let mut excluded = Vec::new();
     for workload in cluster.workloads.iter().filter(|workload| workload.has_guest()) {
         match cluster.backups.iter().find(|backup| backup.workload == Some(workload.id)) {
             Some(backup) if backup.is_guest_backup() => saved.push(workload.name.clone()),
-            Some(other) => left_out.push(format!("{} (saved by backup `{}`)", workload.name, other.name)),
-            None => left_out.push(format!("{} (not saved)", workload.name)),
+            Some(other) => excluded.push(format!("{} (saved by backup `{}`)", workload.name, other.name)),
+            None => excluded.push(format!("{} (not saved)", workload.name)),
         }
     }
     saved.push("each guest that is protected later".to_owned());
     let mut lines = vec![format!("backup `{name}` saves {}", join_with_and(&saved))];
-    if !left_out.is_empty() {
-        lines.push(format!("backup `{name}` leaves out {}", join_with_and(&left_out)));
+    if !excluded.is_empty() {
+        lines.push(format!("backup `{name}` leaves out {}", join_with_and(&excluded)));
     }
     lines
 }

@@ -36,7 +36,8 @@ const PASSWORD_ATTEMPTS: usize = 3;
 
 /// A password that is wiped when dropped.
 pub(crate) type Password = Zeroizing<Vec<u8>>;
-/// Supplies a password without prompting: either an imported one, or that of a newly created BMC account.
+/// A function that supplies a password without prompting. The password is either imported from Pacemaker, or
+/// belongs to a newly created BMC account.
 type PasswordProvider<'a> = &'a dyn Fn() -> Result<Password, String>;
 /// The login and password of a host's BMC, or `None` if the host has no BMC.
 pub(crate) type BmcCredentials = Option<(BmcAccess, Password)>;
@@ -108,13 +109,13 @@ fn replace_shared_guids(
             login.identity = IpmiIdentity::Mac(DeviceIdentity(mac));
             continue;
         }
-        let by_mac = IpmiLogin { identity: ipmi::placeholder_mac(), ..login.clone() };
+        let mac_login = IpmiLogin { identity: ipmi::placeholder_mac(), ..login.clone() };
         match (IpmiProbe { host, is_identity_reported: false, is_local_bmc: false })
-            .complete_login(by_mac, password)
+            .complete_login(mac_login, password)
         {
-            Ok(by_mac) => {
-                print(&unconfirmed_identity_note(&host.name, &by_mac));
-                *login = by_mac;
+            Ok(mac_login) => {
+                print(&unconfirmed_identity_note(&host.name, &mac_login));
+                *login = mac_login;
             }
             Err((_, reason)) => errors.push(format!(
                 "{}: another BMC has the same GUID, and the MAC address cannot replace it: {reason}",
@@ -145,7 +146,7 @@ impl BmcTarget<'_> {
             Some(BmcOption { user, endpoint: BmcEndpoint::Redfish(address), .. }) => {
                 redfish::log_in(self, user, *address, imported_password).map(Some)
             }
-            Some(_) | None => log_in_by_ipmi(self, option, imported_password),
+            Some(_) | None => log_in_over_ipmi(self, option, imported_password),
         }
     }
 
@@ -168,9 +169,9 @@ impl BmcTarget<'_> {
     }
 }
 
-/// Without a `--bmc` option, this creates a new account in the BMC. With one, it uses the account given
-/// there.
-fn log_in_by_ipmi(
+/// Logs in to the host's BMC over IPMI, with the account from the `--bmc` option. Without that option, a new
+/// account is created in the BMC.
+fn log_in_over_ipmi(
     target: &BmcTarget<'_>,
     option: Option<&BmcOption>,
     imported_password: Option<PasswordProvider<'_>>,
@@ -223,8 +224,9 @@ fn log_in_by_ipmi(
         Some(other) if other != *name => {
             return Err(format!("{address} is the BMC of {other}. Correct the address in --bmc"));
         }
-        // A newly created account needs no such note. It exists only in the host's own BMC, so the successful
-        // login already shows that this is the right BMC.
+        // Ask the operator to verify the identity, unless this command has created the account. Such an
+        // account exists only in the host's own BMC, so the successful login shows that this is the right
+        // BMC.
         None if !is_identity_reported && option.is_some() => print(&unconfirmed_identity_note(name, &login)),
         Some(_) | None => {}
     }
@@ -292,7 +294,8 @@ fn log_in_with_any_password<T>(
         let password = Zeroizing::new(password.into_bytes());
         match log_in(&password) {
             Ok(login) => return Ok((login, password)),
-            // A new password would not make the BMC reachable, and other hosts may still use the old one.
+            // Give up if the BMC is unreachable. Setting a new password would not help, and would lock out
+            // other hosts that still use the saved one.
             Err((DeviceError::NoAnswer { .. } | DeviceError::Unreachable { .. }, reason)) => {
                 return Err(reason);
             }
@@ -444,7 +447,7 @@ mod tests {
 
     #[test]
     fn verify_login_contacts_the_bmc_of_a_host_with_a_site() {
-        // The socket is closed again at once, so that nothing answers there.
+        // Get an address at which nothing answers, by binding a socket and closing it again.
         let address =
             std::net::UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).unwrap();
         let login = IpmiLogin {

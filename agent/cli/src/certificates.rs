@@ -36,7 +36,7 @@ pub(crate) fn export_drill(note_name: &str, output: &Path) -> CommandResult {
     let journal = Path::new(JOURNAL_PATH);
     let mut first_record = None;
     let mut final_report = None;
-    let scanned = journal::scan_kind(journal, "job", |line| {
+    let scan_result = journal::scan_kind(journal, "job", |line| {
         if let Some(job) = job_record_in(&line).filter(|job| job.note_name == note_name) {
             first_record.get_or_insert(line.number);
             if job.report.is_some() {
@@ -44,7 +44,7 @@ pub(crate) fn export_drill(note_name: &str, output: &Path) -> CommandResult {
             }
         }
     });
-    scanned.map_err(|error| CommandError::failed(format!("{JOURNAL_PATH}: {error}")))?;
+    scan_result.map_err(|error| CommandError::failed(format!("{JOURNAL_PATH}: {error}")))?;
 
     let (Some(first_record), Some((last_record, host, headline))) = (first_record, final_report) else {
         return Err(CommandError::failed(
@@ -133,27 +133,28 @@ struct CopiedRecords {
 /// full.
 fn copy_records(journal: &Path, first: u64) -> Result<CopiedRecords, CommandError> {
     let mut copied = CopiedRecords { lines: Vec::new(), newest: (0, LineHash::NONE) };
-    let mut bytes = 0;
-    let failed = |error: std::io::Error| CommandError::failed(format!("{}: {error}", journal.display()));
+    let mut copied_bytes = 0;
+    let to_command_error =
+        |error: std::io::Error| CommandError::failed(format!("{}: {error}", journal.display()));
     let mut is_truncated = false;
-    let scanned = journal::scan_raw(journal, first, |raw, hash, number| {
+    let scan_result = journal::scan_raw(journal, first, |raw, hash, number| {
         copied.newest = (number, hash);
-        // SAFE-12: the certificate is built in memory, so its size must be bounded.
-        let fits = copied.lines.len() < RECORDS_MAX && bytes + raw.len() < BYTES_MAX - (1 << 20);
+        // SAFE-12 (`agent/ARCHITECTURE.md`): the certificate is built in memory, so its size must be bounded.
+        let fits = copied.lines.len() < RECORDS_MAX && copied_bytes + raw.len() < BYTES_MAX - (1 << 20);
         is_truncated = !fits || number > first + copied.lines.len() as u64;
         if is_truncated {
             return ControlFlow::Break(());
         }
         if number == first + copied.lines.len() as u64 {
-            bytes += raw.len() + 1;
+            copied_bytes += raw.len() + 1;
             copied.lines.push(raw.to_vec());
         }
         ControlFlow::Continue(())
     });
-    scanned.map_err(failed)?;
+    scan_result.map_err(to_command_error)?;
     if is_truncated {
-        let last = journal::read_page(journal, None, 1).map_err(failed)?.entries.pop();
-        let scanned = journal::scan_raw(
+        let last = journal::read_page(journal, None, 1).map_err(to_command_error)?.entries.pop();
+        let scan_result = journal::scan_raw(
             journal,
             last.map_or(copied.newest.0, |line| line.number),
             |_, hash, number| {
@@ -161,7 +162,7 @@ fn copy_records(journal: &Path, first: u64) -> Result<CopiedRecords, CommandErro
                 ControlFlow::Continue(())
             },
         );
-        scanned.map_err(failed)?;
+        scan_result.map_err(to_command_error)?;
     }
     Ok(copied)
 }

@@ -1,6 +1,7 @@
 //! What all commands share: the macros that declare them, their error type, and helpers for their output.
 //!
-//! A command exits with 0 if it succeeded or the answer is yes, with 1 if it failed or the answer is no, and with 2 for wrong usage or an invalid configuration.
+//! A command exits with 0 if it succeeded or the answer is yes, with 1 if it failed or the answer is no, and
+//! with 2 for wrong usage or an invalid configuration.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -14,7 +15,8 @@ use palisade_os::program;
 
 /// Declares a group of subcommands, in the order in which the help lists them.
 ///
-/// The entry `Start(start)` declares the module `start` and the subcommand `start`. The module must define a struct `Options`, whose doc comment becomes the help text, and a function `run`.
+/// The entry `Start(start)` declares the module `start` and the subcommand `start`. The module must define a
+/// struct `Options`, whose doc comment becomes the help text, and a function `run`.
 macro_rules! commands {
     ($( $name:ident($file:ident), )+) => {
         $( pub(crate) mod $file; )+
@@ -34,7 +36,8 @@ macro_rules! commands {
     };
 }
 
-/// Builds the section "Examples" of a command's help, for clap's `after_help`. A test checks that each example parses.
+/// Builds the section "Examples" of a command's help, for clap's `after_help`. A test checks that each
+/// example parses.
 macro_rules! examples {
     ($( $line:literal ),+ $(,)?) => {
         concat!("Examples:" $(, "\n  palisade ", $line)+)
@@ -105,7 +108,8 @@ pub(crate) fn io_error(context: impl std::fmt::Display, error: &std::io::Error) 
     CommandError::failed(format!("{context}: {error}"))
 }
 
-/// Writes `text` to standard output, and flushes it so that a prompt without a newline appears. Errors are ignored, because the reader may have closed the pipe (`| head`).
+/// Writes `text` to standard output, and flushes it so that a prompt without a newline appears. Errors are
+/// ignored, because the reader may have closed the pipe (`| head`).
 pub(crate) fn print(text: &str) {
     if cfg!(test) {
         // The test harness captures only the output of the print macros.
@@ -140,7 +144,8 @@ pub(crate) fn format_ago(ms: Option<u64>) -> String {
     ms.map_or_else(|| "never".to_owned(), |ms| format!("{} ago", format_duration(ms)))
 }
 
-/// Creates a file that only its owner can read. Fails if the file exists, because it may be the only copy of an earlier export.
+/// Creates a file that only its owner can read. Fails if the file exists, because it may be the only copy of
+/// an earlier export.
 pub(crate) fn write_new_file(path: &Path, bytes: &[u8]) -> Result<(), CommandError> {
     let mut options = OpenOptions::new();
     let opened = options.write(true).create_new(true).mode(0o600).open(path);
@@ -156,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_fit_their_widest_cell_and_durations_use_a_suitable_unit() {
+    fn tables_and_durations_are_formatted() {
         let row = |cells: [&str; 2]| cells.map(str::to_owned).to_vec();
         assert_eq!(
             format_table(&[row(["HOST", "STATE"]), row(["hypervisor-1", "dead"])]),

@@ -7,7 +7,8 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Error};
 use palisade_config::closest_names;
 
-/// Commands from other cluster software, separated by commas, each group with a tip on Palisade's equivalent.
+/// Each entry has a comma-separated list of commands from other cluster software, and a tip on Palisade's
+/// equivalent.
 const FOREIGN_COMMAND_TIPS: [(&str, &str); 19] = [
     ("reset,teardown,uninit,deinit", "to take the cluster apart and start over, run `palisade destroy`"),
     (
@@ -103,8 +104,9 @@ fn with_tip(mut error: Error, tip: String) -> Error {
     error
 }
 
-/// Returns the first non-empty one of these lists: the commands called `name` one level below `command`, the
-/// subcommands that start with `name`, and the subcommands with a similar spelling.
+/// Returns suggestions for the unknown subcommand `name` of `command`. Nested commands with exactly that name
+/// are preferred, such as `host drain` for `drain`. Failing that, returns the subcommands that start with
+/// `name`, and finally those with a similar spelling.
 fn similar_commands(command: &Command, name: &str) -> Vec<String> {
     let visible = || command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
     let names = || visible().flat_map(Command::get_name_and_visible_aliases);

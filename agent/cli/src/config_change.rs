@@ -40,8 +40,8 @@ pub(crate) enum EditError {
 /// Loads the local `cluster.toml` for a command that will edit and push it.
 ///
 /// The file may contain edits that have not been pushed yet, and they would be pushed too. This prints a
-/// warning for each protection that those edits remove, so that the operator sees it before the command asks
-/// for confirmation.
+/// warning for each safeguard (such as fencing or failover) that those edits would disable, so that the
+/// operator sees it before the command asks for confirmation.
 pub(crate) fn load_config_to_push() -> Result<ConfigWithText, CommandError> {
     let file = load_config_with_text()?;
     let losses =

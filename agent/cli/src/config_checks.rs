@@ -157,7 +157,7 @@ impl ConfigFindings {
             }
         }
 
-        // The two repositories of a backup may share a password file.
+        // Remove duplicate messages, which occur if the two repositories of a backup share a password file.
         self.skipped.dedup();
         self.errors.dedup();
         if root_only_count > 0 {
@@ -204,8 +204,8 @@ impl ConfigFindings {
     }
 }
 
-/// Whether the DRBD resource of a replicated VM has not been set up on this host. This is only a warning,
-/// because a host with new disks must accept the configuration before its volumes can be recreated.
+/// Whether the DRBD resource of a replicated VM has not been set up on this host. The caller only warns about
+/// this, because a host with new disks must accept the configuration before its volumes can be recreated.
 fn lacks_guest_volumes(workload: &Workload, resource: &str) -> bool {
     crate::guests::replicated::drbd_resource(workload).is_some()
         && !Path::new(&format!("/etc/drbd.d/{resource}.res")).exists()
@@ -238,7 +238,7 @@ fn password_mistake(password: &[u8]) -> Option<&'static str> {
             "the file has several lines, which all count as the password. Leave only the line with the password",
         );
     }
-    if text.char_indices().any(|(at, _)| find_unicode_space(text, at).is_some()) {
+    if text.char_indices().any(|(offset, _)| find_unicode_space(text, offset).is_some()) {
         return Some(
             "the password contains a special space, which looks like an ordinary one. Type the password again",
         );
@@ -278,8 +278,8 @@ fn device_error(cluster: &Cluster, device: &Device) -> Option<String> {
         }
     }
     let host = ssh.known_hosts_name();
-    let found = keygen(&["-F".as_ref(), host.as_ref(), "-f".as_ref(), ssh.known_hosts.as_os_str()])?;
-    if found.status.success() {
+    let lookup = keygen(&["-F".as_ref(), host.as_ref(), "-f".as_ref(), ssh.known_hosts.as_os_str()])?;
+    if lookup.status.success() {
         return None;
     }
     let port = ssh.address.port();
@@ -322,13 +322,13 @@ mod tests {
 
     #[test]
     fn likely_mistakes_in_a_password_are_reported_without_revealing_it() {
-        for (password, part) in [
+        for (password, expected_text) in [
             ("\"hunter2\"", "a quotation mark"),
             ("hunter2\nold: hunter1", "several lines"),
             ("hunter\u{a0}2", "a special space"),
         ] {
             let reason = password_mistake(password.as_bytes()).unwrap();
-            assert!(reason.contains(part) && !reason.contains("hunter"), "{reason}");
+            assert!(reason.contains(expected_text) && !reason.contains("hunter"), "{reason}");
         }
         for password in
             ["hunter2", "hunter 2", "\"", "\"a", "-----BEGIN PRIVATE KEY-----\nx\n-----END PRIVATE KEY-----"]

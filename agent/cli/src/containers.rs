@@ -35,10 +35,10 @@ pub(crate) fn record_wrapper_units(set: &ContainerSet) -> Result<Vec<String>, St
     Ok(units)
 }
 
-/// Marks all wrapper units to be enabled when the containers are handed back, unless a saved restart policy
-/// or unit will already start them at boot. This is needed when they are handed back on a host other than
-/// their original one.
-pub(crate) fn enable_wrapper_units(set: &ContainerSet) -> Result<(), String> {
+/// Makes sure that the containers will start at boot after they have been handed back. If this host has no
+/// saved restart policy or unit for them, all of their wrapper units are saved as enabled. This is needed if
+/// the containers originally ran on another host.
+pub(crate) fn ensure_start_at_boot(set: &ContainerSet) -> Result<(), String> {
     let units = container::wrapping_units(set)?;
     OriginalSettings::update(set, |settings| {
         if settings.restart_policies.is_empty() && settings.units.is_empty() {

@@ -15,14 +15,14 @@ use crate::command::{CommandError, print};
 use crate::{agent_socket, orders};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Allows for a silent member to be fenced, which takes up to a minute, and for the replica's server to
-/// start.
+/// How long to wait for a generation to be acknowledged or stored. This allows for fencing an unresponsive
+/// member, which takes up to a minute, and for starting the replica's server.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// How long to retry the request, which the agent rejects while a member is silent. Within this time, such a
-/// member has usually returned or been fenced.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to retry the request for a new generation, which the agent rejects while a member is
+/// unresponsive. Within this time, such a member has usually returned or been fenced.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Retries are slow because each attempt is recorded in the audit log.
-const ORDER_INTERVAL: Duration = Duration::from_secs(2);
+const REQUEST_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A new generation that has been announced, but may not be stored on disk yet.
 #[must_use]
@@ -41,17 +41,17 @@ impl<'a> NewDataGeneration<'a> {
         let body = OrderBody { target_host: host.to_owned(), ..OrderBody::new(workload, reason) };
         let generation =
             Self { workload, host, previous: read_replication_status(workload, host)?.data_generation };
-        let mut accepted = Ok(String::new());
-        wait::until_true(ORDER_TIMEOUT, ORDER_INTERVAL, || {
-            accepted = agent_socket::give_order(
+        let mut response = Ok(String::new());
+        wait::until_true(REQUEST_TIMEOUT, REQUEST_RETRY_INTERVAL, || {
+            response = agent_socket::give_order(
                 Path::new(AGENT_SOCKET),
                 OrderKind::NewGeneration,
                 &body,
                 |name, known| orders::unknown_name_error("workload", name, known),
             );
-            accepted.is_ok()
+            response.is_ok()
         });
-        accepted?;
+        response?;
         generation.wait_until_ok(|replication| generation.check_announced(replication))?;
         Ok(generation)
     }
@@ -128,8 +128,8 @@ fn read_replication_status(workload: &str, host: &str) -> Result<ReplicationStat
         .ok_or_else(|| CommandError::failed(format!("the agent on {host} no longer replicates {workload}")))
 }
 
-/// Waits for the generation that the agent starts after the data on `host` was chosen as the origin of all
-/// replicas. `previous` is the generation before that choice.
+/// Waits for the generation that the agent starts after the data on `host` was chosen as the origin, from
+/// which all other replicas are copied. `previous` is the generation before that choice.
 pub(crate) fn await_origin_generation(
     workload: &str,
     host: &str,

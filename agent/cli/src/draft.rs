@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn watchdog_added_later_gets_short_grace_only_with_independent_links() {
+    fn quorum_loss_grace_is_short_only_with_independent_links() {
         for (independent_links, grace_ms) in [(false, 63_000), (true, 3_000)] {
             let text = DraftCluster { independent_links, ..draft() }.to_toml()
                 + "[watchdog]\ndevice = \"/dev/watchdog0\"\nruns_while_frozen = true\n";
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_host_does_not_take_over_the_hosts_of_a_running_cluster() {
+    fn host_running_another_configuration_is_an_obstacle() {
         let text = draft().to_toml();
         let member =
             HostFacts { is_agent_running: true, configuration: Some(text.clone()), ..host_facts("1", &[]) };

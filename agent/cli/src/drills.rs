@@ -26,7 +26,7 @@ use crate::{agent_socket, orders, terminal};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long reading the note may keep failing. An agent restarts in less time.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+const READ_FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
 
 // No doc comment, because clap would use it as the description of each command that flattens this struct.
 #[derive(Debug, Args)]
@@ -58,9 +58,10 @@ pub(crate) fn begin_drill(kind: DrillKind, target: &str, options: &DrillOptions)
     let run_preflight =
         || preflight::evaluate(&load_config(Path::new(CONFIG_PATH))?, &fault).map_err(CommandError::usage);
 
-    let mut outlook = run_preflight()?;
-    let refusals = if options.wait { outlook.objections.clone() } else { outlook.refusal_reasons() };
-    for effect in &outlook.effects {
+    let mut preflight_result = run_preflight()?;
+    let refusals =
+        if options.wait { preflight_result.objections.clone() } else { preflight_result.refusal_reasons() };
+    for effect in &preflight_result.effects {
         print(&format!("{effect}\n"));
     }
     if options.dry_run {
@@ -76,7 +77,7 @@ pub(crate) fn begin_drill(kind: DrillKind, target: &str, options: &DrillOptions)
         );
     }
     if options.wait {
-        for backup in &outlook.interrupted_backups {
+        for backup in &preflight_result.interrupted_backups {
             print(&format!("the drill waits, because {backup}\n"));
         }
     }
@@ -86,9 +87,12 @@ pub(crate) fn begin_drill(kind: DrillKind, target: &str, options: &DrillOptions)
     if refusals.is_empty() && !options.yes && !terminal::ask_for_yes("Type yes to begin the drill: ")? {
         return Err(CommandError::failed("nothing was done, because you did not answer yes"));
     }
-    while options.wait && outlook.objections.is_empty() && !outlook.interrupted_backups.is_empty() {
+    while options.wait
+        && preflight_result.objections.is_empty()
+        && !preflight_result.interrupted_backups.is_empty()
+    {
         wait::pause(POLL_INTERVAL * 10);
-        outlook = run_preflight()?;
+        preflight_result = run_preflight()?;
     }
 
     orders::send(socket, kind.order_kind(), &OrderBody::new(target, &options.reason))?;
@@ -125,7 +129,7 @@ pub(crate) fn poll_note_until<T: DeserializeOwned>(
         {
             Ok(content) if is_finished(&content) => return Ok(content),
             Ok(_) => last_read_at = Instant::now(),
-            Err(reason) if last_read_at.elapsed() > SILENCE_TIMEOUT => {
+            Err(reason) if last_read_at.elapsed() > READ_FAILURE_TIMEOUT => {
                 return Err(CommandError::failed(format!("{reason}. The work goes on without this command")));
             }
             Err(_) => {}

@@ -75,7 +75,8 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         return Ok(ExitCode::SUCCESS);
     }
 
-    // Without a prompt, blocked workloads are tried too, because an earlier move may remove their obstacle.
+    // With `--yes`, blocked workloads are tried too, because an earlier move may remove their obstacle.
+    // Otherwise only the moves that the operator is about to confirm are made.
     let moves: Vec<&AwayWorkload<'_>> =
         selected.iter().filter(|away| options.yes || away.obstacle(&status).is_none()).collect();
     if !options.yes && !moves.is_empty() && !terminal::ask_for_yes("Type yes to continue: ")? {

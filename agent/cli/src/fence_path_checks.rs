@@ -13,17 +13,17 @@ use super::command::CommandError;
 /// The result of the check of one device.
 pub(crate) type DeviceCheckResult = Result<VerifiedFencePath, String>;
 
-/// Returns a message for each device through which this host fails to reach another host. Devices that fence
-/// this host are skipped, because a host that shares its network port with its BMC often cannot reach that
-/// BMC.
+/// Returns an error message for each device that this host cannot use to fence another host. Devices that
+/// fence this host are skipped, because a host that shares its network port with its BMC (management
+/// controller) often cannot reach that BMC.
 pub(crate) fn find_fencing_gaps(cluster: &Cluster, devices: &[Device]) -> Result<Vec<String>, CommandError> {
     let local_host = identity::find_local_host(cluster).map(|host| host.id);
-    let others: Vec<Device> = reachable_devices(cluster, devices)
+    let remote_devices: Vec<Device> = reachable_devices(cluster, devices)
         .filter(|device| Some(device.target_host) != local_host)
         .cloned()
         .collect();
-    let checked = others.iter().zip(check_devices(cluster, &others)?);
-    Ok(checked
+    let results = remote_devices.iter().zip(check_devices(cluster, &remote_devices)?);
+    Ok(results
         .filter_map(|(device, result)| Some(format!("device `{}`: {}", device.name, result.err()?)))
         .collect())
 }
@@ -83,7 +83,7 @@ async fn check_device(device: Device, access: Result<DeviceAccess, String>) -> D
     evaluate_response(&device, access?.check_path(Duration::from_millis(device.answer_timeout.0)).await)
 }
 
-/// Converts a device's response to a path check into a result with a message for the operator.
+/// Interprets a device's response to a check. An error is a message for the operator.
 pub(crate) fn evaluate_response(
     device: &Device,
     answer: Result<DeviceResponse, DeviceError>,

@@ -1,4 +1,5 @@
-//! The format in which one host sends the configuration and the files that it refers to to another host.
+//! The format for sending the configuration, together with the files that it references, from one host to
+//! another.
 //!
 //! A bundle is a sequence of files. Each consists of a header line, `MODE LENGTH PATH` with the mode in
 //! octal, followed by the content.
@@ -77,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bundle_that_is_cut_inside_a_file_is_rejected() {
+    fn bundle_truncated_inside_a_file_is_rejected() {
         let key = BundledFile { path: Path::new("/etc/a key"), mode: SECRET_MODE, content: b"5a\n5a\n" };
         let empty = BundledFile { path: Path::new("/x"), mode: PUBLIC_MODE, content: b"" };
         let bundle = pack(&[key, empty, key]);

@@ -9,8 +9,9 @@ const HEADER_PREFIX: &str = "# Written by `palisade init`. Checksum of the lines
 /// Returns the `[timing]` table for a new file. `grace` and `on_quorum_loss` are left out, because their
 /// defaults are derived from these settings.
 ///
-/// `independent_links` is written even if the hosts have a single link or no watchdog. Otherwise adding a
-/// link or a watchdog later could silently shorten the default `grace`.
+/// `independent_links` is always written explicitly. If it were omitted, adding a heartbeat link or a
+/// watchdog later could silently shorten the default `grace`, which is how long a host keeps its workloads
+/// running after losing quorum.
 pub(crate) fn timing_table(independent_links: bool) -> String {
     format!(
         "\n# A lost host that is not off has this time to return before it is fenced, so that a loose cable or a switch's restart stops nothing.\n\

@@ -37,8 +37,8 @@ pub(crate) fn find_guest(cluster: &Cluster, name: &str) -> Result<GuestSpec, Com
     let by_workload = guests.iter().find(|guest| guest.workload == name);
     if let Some((first, second)) = with_domain(name).zip(by_workload)
         && first.workload != second.workload
-        // If the first guest's workload name is also a domain, suggesting it would not help. The domain then
-        // wins.
+        // The error tells the operator to select the first guest by its workload name. That is impossible if
+        // this name is also a domain, so in that case the match by domain is used.
         && with_domain(&first.workload).is_none()
     {
         return Err(CommandError::usage(format!(

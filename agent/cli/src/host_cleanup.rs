@@ -45,7 +45,7 @@ const UNFINISHED_DIR_NAME: &str = "destroyed.unfinished";
 /// The result on one host.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CleanupReport {
-    /// The new places of the records and of the configuration.
+    /// The new paths of the records and of the configuration.
     #[serde(rename = "set_aside")]
     pub(crate) set_aside_paths: Vec<PathBuf>,
     /// The workloads that run here without an agent.
@@ -84,8 +84,8 @@ pub(crate) fn remove_cluster(revocations: &[KeyRevocation]) -> Result<CleanupRep
     // `palisade init` reuses them.
     if let Ok(usable) = accepted::load_usable(config) {
         let cluster = usable.config.cluster();
-        let local_view = this_host::without_other_site_parts(cluster);
-        report.running_workloads = this_host::running_parts(&local_view)?
+        let local_cluster = this_host::without_other_site_parts(cluster);
+        report.running_workloads = this_host::running_parts(&local_cluster)?
             .iter()
             .map(|(workload, _)| workload.name.clone())
             .collect();
@@ -131,9 +131,9 @@ fn set_records_aside() -> Result<Option<PathBuf>, String> {
     Ok(Some(finished))
 }
 
-/// The files that `palisade destroy` may delete (SAFE-14): the keys, and the credentials with the file names
-/// that `palisade init` uses. Only files directly in `/etc/palisade` qualify, and never one that a backup
-/// needs.
+/// The files that `palisade destroy` may delete (SAFE-14 in `agent/ARCHITECTURE.md`): the keys, and the
+/// credentials with the file names that `palisade init` uses. Only files directly in `/etc/palisade` qualify,
+/// and never one that a backup needs.
 struct InitFiles(Vec<PathBuf>);
 
 impl InitFiles {
@@ -147,8 +147,8 @@ impl InitFiles {
         let bmc_files =
             cluster.hosts.iter().flat_map(|host| [password_file(&host.name), certificate_file(&host.name)]);
         let referenced = file_bundle::required_files(cluster);
-        let reserved = bmc_files.map(PathBuf::from).chain(BROKER_FILES.map(PathBuf::from));
-        paths.extend(reserved.filter(|path| referenced.iter().any(|(referenced, _)| referenced == path)));
+        let init_paths = bmc_files.map(PathBuf::from).chain(BROKER_FILES.map(PathBuf::from));
+        paths.extend(init_paths.filter(|path| referenced.iter().any(|(referenced, _)| referenced == path)));
         // `palisade keygen witness` writes this copy of the witness key.
         paths.push(Path::new(CONFIG_DIR).join(format!("{}.witness.toml", cluster.name)));
 
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_14_the_password_of_a_backup_and_the_files_of_an_administrator_stay() {
+    fn safe_14_backup_passwords_and_foreign_files_are_kept() {
         let text = r#"
             [cluster]
             name = "x"

@@ -14,10 +14,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::config_files::CONFIG_PATH;
 
-/// The systemd unit in which another host continues the setup, while the host that started it is reset for
-/// its own test.
+/// The systemd unit that continues the setup on another host. Testing a watchdog resets its host, so the host
+/// that started the setup cannot finish it.
 pub(crate) const CONTINUATION_UNIT: &str = "palisade-watchdog-setup";
-/// Keeps the watchdog running during a reboot, so that it also resets a host that hangs while shutting down.
+/// The kernel parameter that keeps the watchdog running during a reboot, so that it also resets a host that
+/// hangs while shutting down.
 pub(crate) const KERNEL_PARAMETER: &str = "watchdog.stop_on_reboot=0";
 const GRUB_FOLDER: &str = "/etc/default/grub.d";
 
@@ -34,7 +35,7 @@ pub(crate) struct WatchdogFacts {
     pub(crate) is_setting_up: bool,
 }
 
-/// The result of the last test.
+/// The result of the last test, in which the watchdog was allowed to reset the host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum WatchdogTestResult {
     #[serde(rename = "Missing")]

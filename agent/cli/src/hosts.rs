@@ -69,7 +69,7 @@ pub(crate) struct HostConnections {
     logins: Mutex<BTreeMap<String, SshLogin>>,
 }
 
-/// What a command needs of the hosts.
+/// What a command will use the connections for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ConnectionPurpose {
     /// The command runs arbitrary programs, which requires SSH.
@@ -89,8 +89,8 @@ enum PackageState {
 }
 
 impl ConnectionPurpose {
-    /// Returns the purpose for a command that only pushes `new`. The active configuration counts too, because
-    /// the agents follow it when they decide whether to relay.
+    /// Returns the purpose for a command that only pushes `new`. Relaying is used if either `new` or the
+    /// active configuration enables it, because the agents decide by the active one.
     pub(crate) fn for_push(new: &Cluster) -> Self {
         if new.allows_agent_push || active_config().is_some_and(|active| active.cluster().allows_agent_push) {
             Self::Push
@@ -198,17 +198,17 @@ impl HostConnections {
         host: &TargetHost,
         purpose: ConnectionPurpose,
     ) -> Result<PackageState, String> {
-        let by_ssh = |hosts: &Self| {
+        let query_over_ssh = |hosts: &Self| {
             hosts.open_connection(host, &[PROGRAM_NAME, "--version"]).map(PackageState::Version)
         };
         match purpose {
-            ConnectionPurpose::Any => by_ssh(self),
+            ConnectionPurpose::Any => query_over_ssh(self),
             ConnectionPurpose::Push => match agent_relay::run(&host.name, &["--version"], b"") {
                 Ok(version) => {
                     self.relayed_hosts.push(host.name.clone());
                     Ok(PackageState::Version(version))
                 }
-                Err(reason) => by_ssh(self).map_err(|ssh_error| {
+                Err(reason) => query_over_ssh(self).map_err(|ssh_error| {
                     format!("the agents cannot pass the files on ({reason}), and {ssh_error}")
                 }),
             },
@@ -368,14 +368,14 @@ impl HostConnections {
                 );
             }
             (None, Some((&PROGRAM_NAME, rest))) => {
-                let mut own = Command::new(std::env::current_exe().map_err(|error| error.to_string())?);
-                own.args(rest);
-                own
+                let mut palisade = Command::new(std::env::current_exe().map_err(|error| error.to_string())?);
+                palisade.args(rest);
+                palisade
             }
             (None, Some((program, rest))) => {
-                let mut other = Command::new(program);
-                other.args(rest);
-                other
+                let mut command = Command::new(program);
+                command.args(rest);
+                command
             }
             (None, None) => return Ok(Vec::new()),
         };
@@ -387,7 +387,7 @@ impl HostConnections {
         &self,
         hosts: impl IntoIterator<Item = &'a TargetHost>,
         argv: &[&str],
-    ) -> Answers<'a, Vec<u8>> {
+    ) -> HostResults<'a, Vec<u8>> {
         run_in_parallel(hosts, |host| self.run(host, argv, b""))
     }
 
@@ -407,7 +407,7 @@ impl HostConnections {
         &self,
         hosts: impl IntoIterator<Item = &'a TargetHost>,
         task: &RemoteTask<A>,
-    ) -> Answers<'a, A> {
+    ) -> HostResults<'a, A> {
         run_in_parallel(hosts, |host| task.run_with(|argv, input| self.run(host, argv, input)))
     }
 
@@ -418,22 +418,22 @@ impl HostConnections {
 }
 
 /// The result of a command or task for each host.
-type Answers<'a, A> = Vec<(&'a TargetHost, Result<A, String>)>;
+type HostResults<'a, A> = Vec<(&'a TargetHost, Result<A, String>)>;
 
 fn run_in_parallel<'a, A: Send>(
     hosts: impl IntoIterator<Item = &'a TargetHost>,
     work: impl Fn(&TargetHost) -> Result<A, String> + Sync,
-) -> Answers<'a, A> {
-    let interrupted =
+) -> HostResults<'a, A> {
+    let panic_error =
         |_| Err("an internal error interrupted the command for this host. Run the command again".to_owned());
     std::thread::scope(|scope| {
-        let running: Vec<_> = hosts.into_iter().map(|host| (host, scope.spawn(|| work(host)))).collect();
-        running.into_iter().map(|(host, thread)| (host, thread.join().unwrap_or_else(interrupted))).collect()
+        let threads: Vec<_> = hosts.into_iter().map(|host| (host, scope.spawn(|| work(host)))).collect();
+        threads.into_iter().map(|(host, thread)| (host, thread.join().unwrap_or_else(panic_error))).collect()
     })
 }
 
 /// Returns all values, or an error that lists every host that failed.
-pub(crate) fn require_all_ok<A>(results: Answers<'_, A>) -> Result<Vec<A>, CommandError> {
+pub(crate) fn require_all_ok<A>(results: HostResults<'_, A>) -> Result<Vec<A>, CommandError> {
     let mut answers = Vec::new();
     let mut errors = Vec::new();
     for (host, result) in results {
@@ -508,12 +508,12 @@ fn ssh_setting(destination: &str, name: &str) -> Option<String> {
 /// Runs `command`, writes the chunks of `input` to its standard input, and collects its output.
 fn run_with_input(mut command: Command, input: &[&[u8]]) -> Result<Output, String> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut running = command.spawn().map_err(|error| error.to_string())?;
-    if let Some(mut pipe) = running.stdin.take() {
+    let mut child = command.spawn().map_err(|error| error.to_string())?;
+    if let Some(mut pipe) = child.stdin.take() {
         // A write fails if the command has already exited. Its exit status then explains why.
         let _ = input.iter().try_for_each(|chunk| pipe.write_all(chunk));
     }
-    running.wait_with_output().map_err(|error| error.to_string())
+    child.wait_with_output().map_err(|error| error.to_string())
 }
 
 /// Returns an error message if `version`, the output of `palisade --version` on `host`, differs from the

@@ -99,8 +99,8 @@ pub(crate) fn find(
                 workloads.extend(names.workloads.keys().cloned());
                 CommandError::failed(unknown_name(name, &known, &workloads))
             }),
-        IncidentSubject::Record(number, writer) => {
-            incident::report_for_record(&records.records, *number, *writer, names)
+        IncidentSubject::Record(number, journal_host) => {
+            incident::report_for_record(&records.records, *number, *journal_host, names)
                 .ok_or_else(|| CommandError::failed(unknown_record(*number)))
         }
         IncidentSubject::Everything => {
@@ -118,16 +118,20 @@ pub(crate) fn read_for_subject<'a>(
 ) -> Result<(JournalRecords, IncidentSubject<'a>), CommandError> {
     // The argument is parsed twice. What looks like a record number may turn out to be the name of a host
     // that appears only in the records.
-    let is_name = matches!(
+    let is_name_or_empty = matches!(
         IncidentSubject::parse(argument, &names.hosts),
         IncidentSubject::Named(_) | IncidentSubject::Everything
     );
     let records = read(journals, |dir| {
         let newest = dir.read_page(
             None,
-            if is_name && argument.is_some() { NEWEST_RECORD_COUNT_FOR_NAME } else { NEWEST_RECORD_COUNT },
+            if is_name_or_empty && argument.is_some() {
+                NEWEST_RECORD_COUNT_FOR_NAME
+            } else {
+                NEWEST_RECORD_COUNT
+            },
         )?;
-        if is_name { read_excerpt(dir, newest, argument, names) } else { Ok(newest) }
+        if is_name_or_empty { read_excerpt(dir, newest, argument, names) } else { Ok(newest) }
     })?;
     let subject = IncidentSubject::parse(argument, &known_hosts(&records, names));
     match subject {
@@ -137,7 +141,7 @@ pub(crate) fn read_for_subject<'a>(
             let before = number.saturating_add(NEWEST_RECORD_COUNT as u64 / 2 + 1);
             Ok((read(journals, |dir| dir.read_page(Some(before), NEWEST_RECORD_COUNT))?, subject))
         }
-        IncidentSubject::Named(name) if !is_name => {
+        IncidentSubject::Named(name) if !is_name_or_empty => {
             let read_one = |dir: &Path| {
                 read_excerpt(dir, dir.read_page(None, NEWEST_RECORD_COUNT_FOR_NAME)?, Some(name), names)
             };
@@ -164,8 +168,8 @@ pub(crate) fn read(
     Ok(JournalRecords { records: incident::merge_journals(entries), skipped_older_count: skipped_count })
 }
 
-/// Extracts the names and relations that help to explain an incident. Returns empty ones if the configuration
-/// cannot be loaded, because the audit log can be read without them.
+/// Extracts the names and relations that help to explain an incident. The result is empty if the
+/// configuration cannot be loaded, because the audit log can be read without them.
 pub(crate) fn load_cluster_names(config: &Path) -> ClusterNames {
     let Ok(usable) = load_usable(config) else { return ClusterNames::default() };
     let cluster = usable.config.cluster();

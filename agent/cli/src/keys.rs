@@ -44,7 +44,7 @@ pub(crate) fn write(path: &Path, text: &[u8]) -> io::Result<()> {
     let created = CreatedFile::from_path(path)?;
     let written = file.write_all(text).and_then(|()| file.sync_all());
     if let Err(error) = written {
-        // An incomplete key is useless.
+        // Remove the incomplete file, which is useless and would block a retry.
         drop(created.remove(path));
         return Err(error);
     }

@@ -12,7 +12,8 @@ use palisade_os::systemd::unit_property;
 
 use crate::containers::{ContainerSource, survey};
 
-/// Stands in for the data location of a unit that starts containers, whose volumes are not examined.
+/// The text that is reported as the data location of a unit that starts containers, whose volumes are not
+/// examined.
 pub(crate) const UNKNOWN_VOLUMES_LABEL: &str = "any local volumes of its containers";
 
 /// Well-known stateful services and their default data directories. A service is matched by the part of the

@@ -66,7 +66,8 @@ pub(crate) fn remote_site_bmc_error(cluster: &Cluster, name: &str, site: Option<
     ))
 }
 
-/// Returns an internal error. It cannot occur, because gathering facts fails unless every host has answered.
+/// Returns the error for a host whose facts are missing. This indicates a bug, because gathering facts fails
+/// unless every host has answered.
 pub(crate) fn missing_facts_error(name: &str) -> CommandError {
     CommandError::failed(format!("internal error: {name} has not answered. Run the same command again"))
 }
@@ -111,8 +112,8 @@ pub(crate) fn join_cluster(
     })?;
     print(&format!("{name} is a member of the cluster\n"));
     let others = hosts.all().iter().filter(|other| other.name != host.name);
-    let checked = hosts.ask_each(others, &remote_tasks::check_can_fence(Some(name)));
-    let errors: Vec<String> = checked
+    let fence_checks = hosts.ask_each(others, &remote_tasks::check_can_fence(Some(name)));
+    let errors: Vec<String> = fence_checks
         .into_iter()
         .filter_map(|(other, result)| Some(format!("{}: {}", other.name, result.err()?)))
         .collect();
@@ -161,7 +162,7 @@ mod tests {
         for (configuration, may_overwrite) in [
             (None, true),
             (Some("[cluster]\nname = \"EDIT THIS FILE\"\n".to_owned()), true),
-            // Left by an interrupted command, or by an earlier membership.
+            // A file left behind by an interrupted command, or from when the host was last in this cluster.
             (Some(text("x", &[(1, "a"), (4, "d")])), true),
             (Some(text("x", &[(4, "d")])), false),
             (Some(text("x", &[(4, "d"), (5, "e")])), false),

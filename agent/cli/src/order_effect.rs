@@ -34,14 +34,15 @@ pub(crate) struct WaitOptions {
     /// Return as soon as the command is accepted. By default, it waits for the result.
     #[arg(long)]
     no_wait: bool,
-    /// The caller itself waits until the workload answers.
+    /// Whether to return without waiting for the workload's health check, because the caller checks that
+    /// itself.
     #[arg(skip)]
-    ignores_answers: bool,
+    skips_health_check: bool,
 }
 
 impl WaitOptions {
     /// Waits only until a host runs the workload, and not until its health check passes.
-    pub(crate) const FOR_START: Self = Self { no_wait: false, ignores_answers: true };
+    pub(crate) const UNTIL_RUNNING: Self = Self { no_wait: false, skips_health_check: true };
 
     pub(crate) fn should_wait(&self) -> bool {
         !self.no_wait
@@ -63,7 +64,7 @@ impl WaitOptions {
     }
 
     fn progress(&self, effect: &mut OrderEffect<'_>, status: &Status) -> EffectProgress {
-        if self.ignores_answers {
+        if self.skips_health_check {
             return effect.progress(status);
         }
         effect
@@ -80,8 +81,9 @@ impl WaitOptions {
         let mut line = ProgressLine::new();
         loop {
             let waited = timeout_start.elapsed();
-            // A slow start or stop extends the timeout. Checking from half-time on leaves enough time for the
-            // effect to appear in the status after the start or stop has finished.
+            // Restart the timeout while the workload is still starting or stopping. This is checked once half
+            // of the timeout has passed, so that at least half remains for the effect to appear in the status
+            // afterwards.
             if waited >= EFFECT_TIMEOUT / 2 && is_in_transition(effect) {
                 timeout_start = Instant::now();
             } else if waited >= EFFECT_TIMEOUT {
@@ -227,8 +229,9 @@ fn migration_bars(effect: &OrderEffect<'_>, status: &Status) -> Vec<String> {
 fn read_status_for(effect: &OrderEffect<'_>, is_slow: bool) -> Option<Status> {
     let socket = Path::new(AGENT_SOCKET);
     let status = effect.read_status(socket).ok()?;
-    // Only the coordinator raises the alarm that no host can run a workload. So a slow order is judged by the
-    // coordinator's status, unless it needs the status of a particular host.
+    // Only the coordinator (the host that leads the cluster) raises the alarm that no host can run a
+    // workload. So once an order is slow, read the coordinator's status, unless the effect is visible only on
+    // a particular host.
     let needs_particular_host = matches!(
         effect,
         OrderEffect::SiteCanTakeOver { .. } | OrderEffect::Unmanaged(_) | OrderEffect::Managed(_)

@@ -1,8 +1,9 @@
 //! Sends *orders* to the local agent. An order is an operator's request that changes the cluster's state,
 //! such as draining a host or stopping a workload.
 //!
-//! Before an order that reduces protection or can lose data, the operator is shown the consequences and has
-//! to confirm. To confirm a fence, the operator types the host's name.
+//! Before an order that reduces protection against failures (such as disarming fencing) or can lose data, the
+//! operator is shown the consequences and has to confirm. To confirm a fence, the operator types the host's
+//! name.
 
 use std::io::{BufRead, IsTerminal};
 use std::path::Path;
@@ -116,14 +117,14 @@ pub(crate) fn check_reason(reason: &str) -> Result<(), CommandError> {
 pub(crate) fn protection_losses(socket: &Path, kind: OrderKind, body: &OrderBody) -> Vec<String> {
     routes::protection_losses(kind, body)
         .send(socket)
-        .map_or_else(|error| unknown_losses(&error), |answer| answer.losses)
+        .map_or_else(|error| failed_loss_query_warnings(&error), |answer| answer.losses)
 }
 
 /// Returns the warnings to show if the query for protection losses has failed.
 ///
 /// No warning is needed if the agent is not running or has rejected the query: either the order will fail
 /// with its own error, or the agent is too old to support the query.
-fn unknown_losses(error: &AgentError) -> Vec<String> {
+fn failed_loss_query_warnings(error: &AgentError) -> Vec<String> {
     if error.may_have_taken_effect() {
         vec![format!("what this command takes away is unknown: {error}")]
     } else {
@@ -397,8 +398,12 @@ mod tests {
 
     #[test]
     fn failed_loss_query_produces_a_warning() {
-        let losses =
-            |status| unknown_losses(&AgentError::Refused { status, reason: "b cannot be asked".to_owned() });
+        let losses = |status| {
+            failed_loss_query_warnings(&AgentError::Refused {
+                status,
+                reason: "b cannot be asked".to_owned(),
+            })
+        };
         assert_eq!(losses(502), ["what this command takes away is unknown: b cannot be asked"]);
         assert_eq!(losses(404), [""; 0]);
     }
@@ -435,7 +440,7 @@ mod tests {
             describe_affected_workloads(&status(&["b"], &[]), "b"),
             "The host's state is `suspect`. Workloads last known to run on it: db.\n"
         );
-        // Another host has claimed it since.
+        // The workload has since moved from host `b` to host `a`.
         assert_eq!(
             describe_affected_workloads(&status(&["a"], &["db"]), "b"),
             "The host's state is `suspect`. Workloads last known to run on it: db.\n"
@@ -444,7 +449,7 @@ mod tests {
             describe_affected_workloads(&status(&["a"], &[]), "b"),
             "The host's state is `suspect`. Workloads last known to run on it: none.\n"
         );
-        // Nobody reports the workloads of a silent host any more.
+        // No reachable host reports the workload, so it may be running on the silent host `b`.
         assert_eq!(
             describe_affected_workloads(&status(&[], &[]), "b"),
             "The host's state is `suspect`, and it does not answer. Workloads that are possibly running on it: db.\n"

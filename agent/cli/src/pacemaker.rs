@@ -20,7 +20,7 @@ use crate::remote_tasks;
 
 /// The file in which `palisade init` leaves the imported workloads, until `palisade start` takes them over.
 pub(crate) const IMPORTED_WORKLOADS_PATH: &str = "/etc/palisade/from-pacemaker.toml";
-/// Undoes [`stop_resources`].
+/// The shell command that undoes [`stop_resources`].
 pub(crate) const RESUME_COMMAND: &str = "crm_attribute --name stop-all-resources --delete";
 
 pub(crate) fn read_imported_workloads() -> Result<Option<String>, CommandError> {
@@ -50,8 +50,8 @@ pub(crate) fn manages_address(address: IpAddr) -> Result<bool, String> {
     Ok(is_running()? && import::virtual_ips(&read_cib()?)?.contains(&address))
 }
 
-/// SAFE-1: fails if Pacemaker may still be running workloads that `cluster` would start, so that no workload
-/// runs twice. Only `palisade start` may take workloads over from Pacemaker.
+/// Fails if Pacemaker may still be running workloads that `cluster` would start (SAFE-1: no workload may run
+/// twice). Only `palisade start` may take workloads over from Pacemaker.
 pub(crate) fn reject_shared_workloads(
     hosts: &HostConnections,
     cluster: &Cluster,

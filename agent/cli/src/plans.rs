@@ -57,8 +57,8 @@ impl RestorePointOption {
     }
 }
 
-/// Sends an order about a plan, optionally with a restore point and the id of the question that the order
-/// answers.
+/// Sends an order (a request to the agent) about a plan, optionally with a restore point and the id of the
+/// question that the order answers.
 pub(crate) fn give_order(
     kind: OrderKind,
     name: &str,
@@ -127,7 +127,8 @@ pub(crate) fn format_step(index: usize, step: &StepRun) -> String {
 }
 
 impl FollowOptions {
-    /// Shows the steps until the plan ends or waits. On a terminal, the operator can answer a question at once.
+    /// Prints the plan's steps until it ends or needs an operator. On a terminal, the operator is prompted
+    /// for the answer if the plan asks a question.
     pub(crate) fn follow(&self, name: &str) -> CommandResult {
         if self.no_wait {
             return Ok(ExitCode::SUCCESS);

@@ -15,11 +15,12 @@ use crate::this_host;
 
 /// A responder exits after this time, so that it frees the ports even if the command was interrupted.
 const RESPONDER_LIFETIME: Duration = Duration::from_secs(60);
-/// Longer than a round trip between two sites.
+/// How long to wait for a reply. This is longer than a round trip between two sites.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const REQUEST: &[u8] = b"palisade init?";
-/// Differs from the request, so that two responders cannot bounce packets between each other forever.
+/// The reply differs from the request, so that two responders cannot bounce packets between each other
+/// forever.
 const REPLY: &[u8] = b"palisade init!";
 const STOP: &[u8] = b"palisade init.";
 
@@ -59,9 +60,14 @@ pub(crate) fn unreachable_ports(
     ports: &[ProbeTarget],
     timeout: Duration,
 ) -> Result<Vec<ProbeTarget>, String> {
-    let answered =
+    let is_reachable =
         map_in_parallel(ports, |port| wait::until_true(timeout, RETRY_INTERVAL, || probe(*port).is_ok()))?;
-    Ok(ports.iter().zip(answered).filter(|(_, answered)| !answered).map(|(port, _)| *port).collect())
+    Ok(ports
+        .iter()
+        .zip(is_reachable)
+        .filter(|(_, is_reachable)| !is_reachable)
+        .map(|(port, _)| *port)
+        .collect())
 }
 
 fn respond(link: SocketAddr) -> io::Result<()> {

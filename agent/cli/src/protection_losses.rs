@@ -52,11 +52,11 @@ pub(crate) fn for_config_file(config: &Path) -> Vec<String> {
     all
 }
 
-/// Returns the losses that the configuration `text` would cause. `staged_path` maps a file that the
-/// configuration refers to to its new version, if the push includes one.
+/// Returns the losses that the configuration `text` would cause. For each file that the configuration
+/// references, `staged_path` returns the path of its new version, if the push includes one.
 ///
-/// There are none if the agent is not running, because then nothing is protected. There are also none for an
-/// invalid text, which is rejected elsewhere.
+/// The result is empty if the agent is not running, because then nothing is protected. The result is also
+/// empty if `text` is invalid, which is reported elsewhere.
 pub(crate) fn for_config_text(text: &str, staged_path: impl Fn(&Path) -> Option<String>) -> ProtectionLosses {
     let Ok(new) = Cluster::parse(text, "the new configuration") else { return ProtectionLosses::default() };
     let (Ok(status), Some(before)) = (status(), active_config()) else {
@@ -118,7 +118,7 @@ fn status() -> Result<Status, CommandError> {
 }
 
 /// Returns the reasons why the local agent is not armed after a reload, or `None` if no agent runs. An agent
-/// is *armed* if nothing else would start its workloads.
+/// is *armed* if nothing else on the host, such as an enabled systemd unit, would start its workloads.
 ///
 /// The agent needs a moment to examine the new configuration. So this polls until the agent agrees with this
 /// command's own check, or until the timeout.
@@ -130,8 +130,8 @@ pub(crate) fn not_armed_reasons(cluster: &Cluster) -> Option<Vec<String>> {
         .is_ok_and(|readings| readings.iter().any(|workload| workload.must_not_start_reason.is_some()));
     let deadline = Instant::now() + SETTLE_TIMEOUT;
     loop {
-        // An error is returned as a reason. The agent has already accepted the configuration, so it must not
-        // cause a rollback.
+        // Report a failure to read the status as a reason rather than as an error. An error would roll back
+        // the push, although the agent has already accepted the configuration.
         let reasons =
             status().map_or_else(|failure| vec![failure.message], |status| status.not_armed_reasons);
         if reasons.is_empty() != expects_reasons || Instant::now() > deadline {

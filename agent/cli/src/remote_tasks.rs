@@ -99,7 +99,8 @@ pub(crate) fn keep_previous_config() -> RemoteTask<bool> {
     RemoteTask::new(&["keep"])
 }
 
-/// Reloads the agent. The result lists the reasons why it is not armed, or is `None` if no agent runs.
+/// Reloads the agent. The result lists the reasons why it is not armed (ready to start its workloads), or is
+/// `None` if no agent runs.
 pub(crate) fn reload(reason: Option<&str>) -> RemoteTask<Option<Vec<String>>> {
     let mut task = RemoteTask::new(&["reload"]);
     task.argv.extend(reason.map(|reason| format!("--reason={reason}")));
@@ -133,8 +134,8 @@ pub(crate) fn collect_report() -> RemoteTask<Vec<ReportFile>> {
     })
 }
 
-// SAFE-6: the following tasks carry secrets. They avoid JSON, because the serialiser would leave copies in
-// memory that is not wiped.
+// SAFE-6 (no secret may leak): the following tasks carry secrets. They avoid JSON, because the serialiser
+// would leave copies in memory that is not wiped.
 
 /// Creates an account in the host's BMC. The result is its password.
 pub(crate) fn create_bmc_account() -> RemoteTask<Zeroizing<Vec<u8>>> {

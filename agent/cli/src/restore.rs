@@ -115,9 +115,9 @@ impl Options {
 }
 
 pub(crate) fn run(options: &Options) -> CommandResult {
-    let backups = BackupContext::load()?;
-    let backup = backups.find_stored(&options.name)?;
-    if options.other.is_none() && backups.removed_guest(&options.name).is_some() {
+    let context = BackupContext::load()?;
+    let backup = context.find_stored(&options.name)?;
+    if options.other.is_none() && context.removed_guest(&options.name).is_some() {
         return Err(CommandError::usage(format!(
             "cluster.toml no longer has a backup `{}`, so there is nothing to replace. To restore it as a new guest, use --as DIR",
             options.name
@@ -131,7 +131,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
         return live_copy::skip_damaged_data(unfinished, options.yes);
     }
     let workload = if options.other.is_none() {
-        ManagedWorkload::for_backup(&backups, &backup, options.reason.as_deref())?
+        ManagedWorkload::for_backup(&context, &backup, options.reason.as_deref())?
     } else {
         None
     };
@@ -145,7 +145,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
     for leftover in run.clean_up_interrupted()? {
         eprintln!("warning: {leftover}");
     }
-    let result = restore(options, &backup, workload.as_ref(), backups.status.is_some(), &run);
+    let result = restore(options, &backup, workload.as_ref(), context.status.is_some(), &run);
     let cleanup_result = run.clean_up();
     // Release the lock, so that other restores can start while a live restore copies its disks.
     drop(run);
@@ -162,7 +162,7 @@ pub(crate) fn run(options: &Options) -> CommandResult {
 fn restore(
     options: &Options,
     backup: &LocalBackup,
-    live: Option<&ManagedWorkload<'_>>,
+    workload: Option<&ManagedWorkload<'_>>,
     has_agent: bool,
     run: &JobRun<'_>,
 ) -> CommandResult {
@@ -196,22 +196,22 @@ fn restore(
                 "the agent is writing to {JOURNAL_PATH}. Restore other files with --only, or all of them with --as DIR, or stop the agent first"
             )));
         }
-        confirm_restore(options, &restore, live)?;
+        confirm_restore(options, &restore, workload)?;
         let _announcement = crate::running_restores::RestoreAnnouncement::begin(&options.name);
         let record =
             |outcome: String| write_audit_record(options, backup, &restore, target_folder.as_ref(), &outcome);
         record(format!("has begun, {}", operator_reason(options.reason.as_deref())));
         match with_progress(|| restore.fetch(run)) {
             Ok(fetched) => {
-                let placed = put_in_place(options, &restore, &fetched, live, run);
-                record(match &placed {
+                let result = put_in_place(options, &restore, &fetched, workload, run);
+                record(match &result {
                     Ok(_) if options.live => "has started the guest from the backup".to_owned(),
                     Ok(_) => {
                         format!("has brought back the data of {}", time::format_utc(fetched.restored_to_time))
                     }
                     Err(failure) => format!("has failed: {}", failure.message),
                 });
-                return placed;
+                return result;
             }
             Err(error) => last_error = error.to_string(),
         }
@@ -247,12 +247,12 @@ fn put_in_place(
     options: &Options,
     restore: &PlannedRestore<'_>,
     fetched: &FetchResult,
-    live: Option<&ManagedWorkload<'_>>,
+    workload: Option<&ManagedWorkload<'_>>,
     run: &JobRun<'_>,
 ) -> CommandResult {
     terminal::confirm_losses(fetched.gap_reason.as_ref().map(ToString::to_string).as_slice(), options.yes)?;
-    match live {
-        Some(live) => live.replace(restore, !options.no_start, run)?,
+    match workload {
+        Some(workload) => workload.replace(restore, !options.no_start, run)?,
         None => drop(restore.put_in_place(run, || Ok(())).map_err(CommandError::failed)?),
     }
     restore.end_replaced_live_restores()?;
@@ -280,10 +280,10 @@ fn put_in_place(
 fn confirm_restore(
     options: &Options,
     restore: &PlannedRestore<'_>,
-    live: Option<&ManagedWorkload<'_>>,
+    workload: Option<&ManagedWorkload<'_>>,
 ) -> Result<(), CommandError> {
-    check_preconditions(options, restore, live)?;
-    print_plan(options, restore, live);
+    check_preconditions(options, restore, workload)?;
+    print_plan(options, restore, workload);
     if !options.yes && !terminal::ask_for_yes("Type yes to continue: ")? {
         return Err(CommandError::failed("nothing was restored, because you did not answer yes"));
     }
@@ -293,7 +293,7 @@ fn confirm_restore(
 fn check_preconditions(
     options: &Options,
     restore: &PlannedRestore<'_>,
-    live: Option<&ManagedWorkload<'_>>,
+    workload: Option<&ManagedWorkload<'_>>,
 ) -> Result<(), CommandError> {
     if !options.replace
         && let Some(occupied) = restore.paths.iter().find(|path| path.set_aside_path.is_some())
@@ -308,13 +308,13 @@ fn check_preconditions(
         }));
     }
 
-    let will_start = live.is_some() && !options.no_start;
+    let will_start = workload.is_some() && !options.no_start;
     devices::check(restore, options.replace, will_start)?;
-    if let Some(live) = live {
-        if let Some(lost_volumes) = &live.lost_volumes {
+    if let Some(workload) = workload {
+        if let Some(lost_volumes) = &workload.lost_volumes {
             lost_volumes.check(restore)?;
         }
-        live.check_mounts(restore, will_start)?;
+        workload.check_mounts(restore, will_start)?;
     }
 
     if let Some(obstacle) = &restore.start_obstacle {
@@ -328,7 +328,7 @@ fn check_preconditions(
     Ok(())
 }
 
-fn print_plan(options: &Options, restore: &PlannedRestore<'_>, live: Option<&ManagedWorkload<'_>>) {
+fn print_plan(options: &Options, restore: &PlannedRestore<'_>, workload: Option<&ManagedWorkload<'_>>) {
     let plan = restore.plan();
     print(&format!("{}:\n", plan.headline()));
     print(&devices::describe(restore, &options.images));
@@ -349,11 +349,11 @@ fn print_plan(options: &Options, restore: &PlannedRestore<'_>, live: Option<&Man
     for remark in &restore.remarks {
         print(&format!("{remark}\n"));
     }
-    if let Some(live) = live {
-        if let Some(lost_volumes) = &live.lost_volumes {
+    if let Some(workload) = workload {
+        if let Some(lost_volumes) = &workload.lost_volumes {
             print(&lost_volumes.describe());
         }
-        print(&live.describe(restore, !options.no_start));
+        print(&workload.describe(restore, !options.no_start));
     }
 }
 

@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use crate::config_files::CONFIG_PATH;
 use crate::{containers, hand_back, local_data, this_host};
 
-/// A last resort against a command that hangs. systemd and the container engines enforce their own timeouts.
+/// The timeout for a start command. This only guards against a hang, because systemd and the container
+/// engines enforce their own timeouts.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A unit has to stay active for this long after its start.
@@ -89,8 +90,8 @@ impl ServiceStates {
             run(&mut systemctl(&["enable", "--", unit]))?;
         }
         for unit in &self.active_units {
-            // Failed starts during a trial may have exhausted the unit's start limit. The error for a unit
-            // that is not loaded is harmless.
+            // Failed starts during the trial run may have exhausted the unit's start limit. The error for a
+            // unit that is not loaded is harmless.
             drop(run(&mut systemctl(&["reset-failed", "--", unit])));
             run(&mut systemctl(&["start", "--", unit]))?;
         }
@@ -132,7 +133,7 @@ pub(crate) fn prepare_containers(configuration: &str, name: &str) -> Result<(), 
     for set in workload_in(configuration, name)?.parts.iter().filter_map(|part| part.kind.containers()) {
         // Called only for its checks of the engine and the Compose file.
         local_data::container_volumes(&set)?;
-        containers::enable_wrapper_units(&set)?;
+        containers::ensure_start_at_boot(&set)?;
     }
     Ok(())
 }

@@ -96,14 +96,14 @@ pub(crate) fn stage(files: &[BundledFile<'_>], config: &Path) -> Result<Vec<Stri
 /// Saves a copy of a file that the push will replace, and returns a note about it. Does nothing if an
 /// earlier, rejected push has already saved it.
 ///
-/// SAFE-14: this is for files that the active configuration does not refer to, which may belong to the
-/// administrator.
+/// SAFE-14 (`agent/ARCHITECTURE.md`): this is called for files that the active configuration does not refer
+/// to. Such a file may belong to the administrator, so its content must not be lost.
 fn keep_copy(path: &Path, content: &[u8]) -> Result<Option<String>, CommandError> {
-    let first = path.with_added_extension("previous");
-    if fs::read(&first).map(Zeroizing::new).is_ok_and(|kept| *kept == content) {
+    let default_path = path.with_added_extension("previous");
+    if fs::read(&default_path).map(Zeroizing::new).is_ok_and(|kept| *kept == content) {
         return Ok(None);
     }
-    let kept = unused_path(&first);
+    let kept = unused_path(&default_path);
     file::replace(&kept, content, FileAccess::Private, Durability::PowerFailure)
         .map_err(|error| io_error(kept.display(), &error))?;
     Ok(Some(format!(
@@ -124,8 +124,8 @@ enum FileAction {
     KeepExisting,
 }
 
-/// Only files in the configuration's directory are ever replaced. Others, such as root's SSH key, are not
-/// Palisade's.
+/// Decides what to do with an incoming file. Only files in the configuration's directory are ever replaced.
+/// Other files, such as root's SSH key, do not belong to Palisade.
 fn choose_action(incoming: &BundledFile<'_>, existing: Option<&[u8]>, config: &Path) -> FileAction {
     match existing {
         Some(existing) if existing == incoming.content => FileAction::Unchanged,
@@ -153,16 +153,16 @@ fn check_staged_config(config: &BundledFile<'_>) -> ConfigFindings {
     let mut findings = config_checks::check_config(&cluster, prefer_staged);
     findings.errors.extend(config_checks::unknown_machine_message(&cluster));
     findings.errors.extend(missing_units(&cluster, is_missing_unit));
-    findings.errors.extend(running_additions(&cluster));
+    findings.errors.extend(already_running_part_errors(&cluster));
     findings
 }
 
 /// Returns an error for each part that is being added to an existing workload, but is already running on this
 /// host.
 ///
-/// SAFE-1: the host that runs the workload starts a new part right after its reload, so the part would run
-/// twice.
-fn running_additions(new: &Cluster) -> Vec<String> {
+/// SAFE-1 (no workload may run twice): the host that runs the workload starts an added part (such as a
+/// service) right after reloading the configuration, so the part would then run on two hosts.
+fn already_running_part_errors(new: &Cluster) -> Vec<String> {
     let Some(before) = active_config() else { return Vec::new() };
     let old = before.cluster();
     let new = this_host::without_other_site_parts(new);
@@ -176,7 +176,7 @@ fn running_additions(new: &Cluster) -> Vec<String> {
         |workload: &&Workload| old.workload(workload.id).is_some_and(|old| workload.can_replace_running(old));
     let errors_for = |workload: &Workload| -> Vec<String> {
         let added = workload.parts.iter().filter(|part| {
-            !is_known(part) && !part.kind.is_replicated() && !runs_on_own_volumes(&new, workload, part)
+            !is_known(part) && !part.kind.is_replicated() && !is_vm_on_local_drbd(&new, workload, part)
         });
         let name = &workload.name;
         let error_if_running = |part: HandOverInstructions| match this_host::is_part_running(&part) {
@@ -194,7 +194,7 @@ fn running_additions(new: &Cluster) -> Vec<String> {
 
 /// Whether `part` is a VM on the DRBD volumes of a workload that runs on this host. No other host can start
 /// that VM, so it cannot run twice.
-fn runs_on_own_volumes(cluster: &Cluster, workload: &Workload, part: &Part) -> bool {
+fn is_vm_on_local_drbd(cluster: &Cluster, workload: &Workload, part: &Part) -> bool {
     let PartKind::Libvirt(guest) = &part.kind else { return false };
     let runs_here = || {
         let status = workload_status(&workload.name).ok()??;
@@ -307,9 +307,9 @@ mod tests {
         let new = text("new.key");
         fs::write(&config, &old).unwrap();
         let key = "5a".repeat(32);
-        let name = path_of("new.key");
+        let key_path = path_of("new.key");
         let incoming = [
-            BundledFile { path: &name, mode: file_bundle::SECRET_MODE, content: key.as_bytes() },
+            BundledFile { path: &key_path, mode: file_bundle::SECRET_MODE, content: key.as_bytes() },
             BundledFile { path: &config, mode: file_bundle::PUBLIC_MODE, content: new.as_bytes() },
         ];
         let names = || -> Vec<String> {
@@ -326,13 +326,13 @@ mod tests {
         for _ in 0..2 {
             assert_eq!(stage(&incoming, &config).unwrap(), [""; 0]);
             assert_eq!(names(), [".palisade-push", "cluster.toml"]);
-            assert_eq!(fs::metadata(staged_path(&name).unwrap()).unwrap().mode() & 0o7777, 0o600);
+            assert_eq!(fs::metadata(staged_path(&key_path).unwrap()).unwrap().mode() & 0o7777, 0o600);
         }
         incoming.iter().for_each(|file| StagedFile::new(file.path).commit().unwrap());
         assert_eq!(fs::read_to_string(&config).unwrap(), new);
         assert_eq!(names(), [".palisade-push", "cluster.toml", "new.key"]);
-        // That run was interrupted. The next one fails, and returns to the files that were there before both
-        // runs.
+        // Treat the push above as interrupted. Rolling back a second push must restore the files from before
+        // both pushes.
         stage(&incoming, &config).unwrap();
         incoming.iter().for_each(|file| StagedFile::new(file.path).commit().unwrap());
         incoming.iter().for_each(|file| StagedFile::new(file.path).roll_back().unwrap());

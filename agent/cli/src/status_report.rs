@@ -106,7 +106,8 @@ fn render(status: &Status, verdict: &ClusterVerdict, now: SystemTime) -> String 
     );
     text.extend(status.untested_notes().iter().map(|note| format!("Note: {note}\n")));
     text.push_str(&crate::backups::describe_running_jobs(status));
-    // The verdict lists the probes whose failure is confirmed. These are failing, but still count as healthy.
+    // List the health probes that have started to fail but still count as healthy. Probes with a confirmed
+    // failure are already part of the verdict.
     for probe in status.unhealthy_probes.iter().filter(|probe| probe.verdict == ProbeVerdict::Healthy) {
         text.push_str(&format!("{}\n", describe_unhealthy_probe(probe)));
     }
@@ -239,18 +240,18 @@ pub(crate) fn format_workloads(status: &Status) -> String {
             describe_local_state(workload),
         ]
     }));
-    let failed = |workload: &WorkloadStatus| {
+    let describe_failure = |workload: &WorkloadStatus| {
         let reason = workload.last_failure.as_ref()?;
-        let next = workload
+        let retry_note = workload
             .retry_in_ms
             .map(|remaining_ms| format!(". This host tries again in {}", format_duration(remaining_ms)));
         Some(format!(
             "last failure of {} on this host: {reason}{}\n",
             workload.name,
-            next.unwrap_or_default()
+            retry_note.unwrap_or_default()
         ))
     };
-    let failures: String = status.workloads.iter().filter_map(failed).collect();
+    let failures: String = status.workloads.iter().filter_map(describe_failure).collect();
     format!("{}{failures}\n", format_table(&rows))
 }
 
@@ -288,16 +289,16 @@ pub(crate) fn describe_placement(status: &Status, workload: &WorkloadStatus) -> 
     if !workload.awaits_fencing_of.is_empty() {
         // The workload cannot start until these hosts are confirmed off, so a host that has claimed it is not
         // shown.
-        let lost = status.hosts.iter().filter(|host| workload.awaits_fencing_of.contains(&host.name));
-        let ran = lost.filter(|host| host.last_workloads.contains(&workload.name));
-        let ran: Vec<String> = ran.map(|host| host.name.clone()).collect();
-        return if ran.is_empty() {
-            list_or_none(&ran)
+        let lost_hosts = status.hosts.iter().filter(|host| workload.awaits_fencing_of.contains(&host.name));
+        let previous_hosts = lost_hosts.filter(|host| host.last_workloads.contains(&workload.name));
+        let previous_hosts: Vec<String> = previous_hosts.map(|host| host.name.clone()).collect();
+        return if previous_hosts.is_empty() {
+            list_or_none(&previous_hosts)
         } else {
-            format!("perhaps still on {}", ran.join(", "))
+            format!("perhaps still on {}", previous_hosts.join(", "))
         };
     }
-    let marked = |host: &String| {
+    let with_state_suffix = |host: &String| {
         if workload.claimed_on.contains(host) {
             format!("{host} (starting)")
         } else if workload.transitioning_hosts.contains(host) {
@@ -306,7 +307,7 @@ pub(crate) fn describe_placement(status: &Status, workload: &WorkloadStatus) -> 
             host.clone()
         }
     };
-    let mut locations: Vec<String> = workload.busy_hosts.iter().map(marked).collect();
+    let mut locations: Vec<String> = workload.busy_hosts.iter().map(with_state_suffix).collect();
     if !workload.possibly_running_on.is_empty() {
         locations.push(format!("may still be running on {}", join_with_or(&workload.possibly_running_on)));
     }
@@ -341,7 +342,8 @@ fn format_witness(status: &Status) -> String {
             format!("witness: NO ANSWER for {}\n", format_duration(waited))
         }
         (None, Some(_)) => "witness: no answer yet\n".to_owned(),
-        // A host contacts the witness only if it has quorum, or needs the witness's vote to get it.
+        // A host contacts the witness (the external tie-breaker) only if it has quorum, or needs the
+        // witness's vote to get it.
         (None, None) => "witness: not asked yet\n".to_owned(),
     }
 }
@@ -446,7 +448,7 @@ Note: No hardware watchdog is armed on a, c and d. If such a host and its fence 
     }
 
     #[test]
-    fn a_host_without_a_quorum_does_not_say_that_a_workload_runs_nowhere() {
+    fn placement_lists_hosts_that_may_still_run_the_workload() {
         let may_run_on = vec!["a".to_owned(), "c".to_owned()];
         let workload = WorkloadStatus { possibly_running_on: may_run_on, ..WorkloadStatus::default() };
         assert_eq!(describe_placement(&Status::default(), &workload), "may still be running on a or c");

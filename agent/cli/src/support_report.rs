@@ -25,10 +25,11 @@ pub(crate) type ReportFile = (PathBuf, Vec<u8>);
 const STATE_DIR: &str = "/var/lib/palisade";
 /// The directories below [`STATE_DIR`] that are included. `journal` is the audit log.
 const FOLDERS: [&str; 5] = ["journal", "journal/recording", "journal-by-hand", "notes", "jobs"];
-/// SAFE-12: the bundle is built in memory, so each directory contributes only its newest files, up to this
-/// total size.
+/// Each directory contributes only its newest files, up to this total size. The bundle is built in memory, so
+/// it needs a bound (SAFE-12 in `agent/ARCHITECTURE.md`).
 const FOLDER_BYTES_MAX: u64 = 64 << 20;
-/// File names, each with the shell script whose output it gets. In a script, `$0` is this program.
+/// The generated files, each as a name and the shell script that prints its content. In a script, `$0` is
+/// this program.
 const OUTPUTS: [(&str, &str); 8] = [
     (
         "versions.txt",

@@ -73,8 +73,8 @@ pub(crate) fn prompt(question: &str) -> Result<String, CommandError> {
     Ok(String::from_utf8_lossy(&read_line()?).trim().to_owned())
 }
 
-/// Warns about the protection that a command will remove. On a terminal, also asks for confirmation unless
-/// `--yes` was given.
+/// Prints a warning for each safeguard that a command will disable. On a terminal, also asks for confirmation
+/// unless `--yes` was given.
 ///
 /// Without a terminal the command continues, so that scripts written for earlier releases keep working.
 pub(crate) fn confirm_losses(losses: &[String], assume_yes: bool) -> Result<(), CommandError> {

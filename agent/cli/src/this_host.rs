@@ -80,9 +80,11 @@ fn run_query(program: &str, arguments: &[&str]) -> Result<Option<ProgramOutput>,
 
 /// Returns the configuration without the workload parts that exist only at the other site.
 pub(crate) fn without_other_site_parts(cluster: &Cluster) -> Arc<Cluster> {
-    let whole = Arc::new(cluster.clone());
-    palisade_agent::identity::find_local_host(cluster)
-        .map_or_else(|| Arc::clone(&whole), |local_host| whole.with_parts_at_site_of(local_host.id))
+    let full_cluster = Arc::new(cluster.clone());
+    palisade_agent::identity::find_local_host(cluster).map_or_else(
+        || Arc::clone(&full_cluster),
+        |local_host| full_cluster.with_parts_at_site_of(local_host.id),
+    )
 }
 
 /// Returns the parts that are running on this host, each with its workload and the instructions for stopping
@@ -104,8 +106,8 @@ pub(crate) fn is_part_running(part: &HandOverInstructions) -> Result<bool, Strin
     let HandOverInstructions { description, status_command, running_output, running_file, .. } = part;
     let argv: Vec<&str> = status_command.iter().map(String::as_str).collect();
     let Some((program, arguments)) = argv.split_first() else { return Ok(false) };
-    let unknown = |reason| format!("this host cannot tell whether {description} runs: {reason}");
-    let Some(output) = run_query(program, arguments).map_err(unknown)? else { return Ok(false) };
+    let unknown_state_error = |reason| format!("this host cannot tell whether {description} runs: {reason}");
+    let Some(output) = run_query(program, arguments).map_err(unknown_state_error)? else { return Ok(false) };
 
     let has_failed = match *program {
         // `systemctl is-active` also exits with an error for a stopped unit, but then it prints the state.
@@ -114,7 +116,7 @@ pub(crate) fn is_part_running(part: &HandOverInstructions) -> Result<bool, Strin
         _ => false,
     };
     if has_failed || output.status.code().is_none() {
-        return Err(unknown(format!("{program}: {}", output.status)));
+        return Err(unknown_state_error(format!("{program}: {}", output.status)));
     }
 
     // If the program fails, for example because its daemon is down, a state file can still show that the part
@@ -135,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_fails_does_not_mean_that_nothing_runs() {
+    fn failed_status_command_falls_back_to_the_state_file() {
         for (script, file, expected) in [
             ("echo db", "/missing", Some(true)),
             ("echo other", "/", Some(false)),

@@ -8,7 +8,7 @@ use super::command::CommandError;
 /// often.
 pub(crate) fn parse_interval(text: &str) -> Result<Duration, String> {
     let allowed = Duration::from_millis(100)..=Duration::from_secs(3600);
-    match length(text).map(Duration::from_millis) {
+    match try_parse_ms(text).map(Duration::from_millis) {
         Some(interval) if allowed.contains(&interval) => Ok(interval),
         Some(_) => Err("from 100ms to 1h".to_owned()),
         None => Err("write a whole number with its unit, such as 500ms or 5s".to_owned()),
@@ -17,7 +17,7 @@ pub(crate) fn parse_interval(text: &str) -> Result<Duration, String> {
 
 /// Parses a duration into milliseconds. Accepts the syntax of `cluster.toml`, and also that of `humantime`,
 /// which has longer units such as weeks.
-pub(crate) fn length(text: &str) -> Option<u64> {
+pub(crate) fn try_parse_ms(text: &str) -> Option<u64> {
     if let Some(duration) = palisade_config::parse_duration(text) {
         return Some(duration.0);
     }
@@ -30,7 +30,7 @@ pub(crate) fn length(text: &str) -> Option<u64> {
 
 /// Parses a non-zero duration into milliseconds.
 pub(crate) fn parse_duration_ms(text: &str) -> Result<u64, CommandError> {
-    length(text).filter(|ms| *ms > 0).ok_or_else(|| {
+    try_parse_ms(text).filter(|ms| *ms > 0).ok_or_else(|| {
         CommandError::usage(format!(
             "`{text}` is not a valid length of time. Write a whole number with its unit, such as 30min or 2h"
         ))
@@ -46,10 +46,10 @@ mod tests {
         for (text, ms) in
             [("90min", 5_400_000), ("1h 30m", 5_400_000), ("2days", 172_800_000), ("1week", 604_800_000)]
         {
-            assert_eq!(length(text), Some(ms), "{text}");
+            assert_eq!(try_parse_ms(text), Some(ms), "{text}");
         }
         for text in ["1M", "1h 1M", "5", "soon", ""] {
-            assert_eq!(length(text), None, "{text}");
+            assert_eq!(try_parse_ms(text), None, "{text}");
         }
     }
 }

@@ -62,7 +62,7 @@ pub(crate) fn witness_config_text(cluster: &Cluster) -> Result<Zeroizing<String>
          name = \"{name}\"\nlease = \"{}ms\"\ndrift = \"{}\"\nhosts = {}\nkeys = [\n",
         timing.lease.0,
         format_percent(timing.clock_drift),
-        // The first release of the witness rejects a cluster with a single host.
+        // Write at least 2, because the first release of the witness rejects a cluster with a single host.
         cluster.hosts.len().max(2),
     );
     let keys = cluster.witness.as_ref().map(|witness| witness.keys.as_slice()).unwrap_or_default();

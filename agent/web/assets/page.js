@@ -1,123 +1,129 @@
-// Keeps a page up to date. The server sends the page's HTML again and again, and each page works without this script.
+// Keeps a page up to date. The server sends the changed fragments of the page's HTML as server-sent events.
+// Every page also works without this script.
 "use strict";
 
-// The server says something each second, and the page has to show a silence before the third one is over.
-const SILENCE_MS = 2400;
-// A browser opens only six connections to a server. So only three tabs keep one open, and the others ask once a second.
-const STREAMS = ["stream 1", "stream 2", "stream 3"];
-const ASK_MS = 1000;
+// The server sends an event at least once a second. After this long without an event, the page marks its
+// content as unknown.
+const SILENCE_TIMEOUT_MS = 2400;
+// A browser opens only six connections to a server. So only a tab that holds one of these Web Locks keeps its
+// connection open, and the other tabs poll once a second.
+const STREAM_LOCKS = ["stream 1", "stream 2", "stream 3"];
+const POLL_INTERVAL_MS = 1000;
 const root = document.documentElement;
-let source;
-let parts = [];
-let heard = performance.now();
+let eventSource;
+let fragments = [];
+let lastEventAt = performance.now();
 let lastVerdict;
 let isLeaving = false;
 let mayStream = !navigator.locks;
-let pause;
+let pollTimer;
 
-// Changes only what differs, so that the focus, a selection, typed text and an open list stay.
-function adopt(old, fresh) {
-  const wanted = [...fresh.childNodes];
-  wanted.forEach((node, at) => {
-    const there = old.childNodes[at];
-    if (!there) {
+// Makes the children of `old` match those of `fresh`. Only nodes that differ are changed, which preserves the
+// focus, the selection, typed text and expanded <details> elements.
+function patchChildren(old, fresh) {
+  const newChildren = [...fresh.childNodes];
+  newChildren.forEach((node, index) => {
+    const existing = old.childNodes[index];
+    if (!existing) {
       old.append(node);
-    } else if (there.nodeName !== node.nodeName) {
-      there.replaceWith(node);
+    } else if (existing.nodeName !== node.nodeName) {
+      existing.replaceWith(node);
     } else if (node.nodeType !== Node.ELEMENT_NODE) {
-      if (there.data !== node.data) there.data = node.data;
-    } else if (!there.isEqualNode(node)) {
-      for (const { name } of [...there.attributes]) {
-        if (!(name === "open" && there.wasToggled) && !node.hasAttribute(name)) there.removeAttribute(name);
+      if (existing.data !== node.data) existing.data = node.data;
+    } else if (!existing.isEqualNode(node)) {
+      for (const { name } of [...existing.attributes]) {
+        if (!(name === "open" && existing.wasToggled) && !node.hasAttribute(name)) existing.removeAttribute(name);
       }
       for (const { name, value } of node.attributes) {
-        if (name === "open" && there.wasToggled) continue;
-        if (there.getAttribute(name) !== value) there.setAttribute(name, value);
+        if (name === "open" && existing.wasToggled) continue;
+        if (existing.getAttribute(name) !== value) existing.setAttribute(name, value);
       }
-      adopt(there, node);
+      patchChildren(existing, node);
     }
   });
-  while (old.childNodes.length > wanted.length) old.lastChild.remove();
+  while (old.childNodes.length > newChildren.length) old.lastChild.remove();
 }
 
 function connect() {
   isLeaving = false;
-  source?.close();
-  // The browser wakes a hidden tab late. That does not mean that the server is silent.
-  if (pause && !root.classList.contains("lost")) heard = performance.now();
-  pause = clearTimeout(pause);
-  source = new EventSource(location.href);
-  source.onmessage = ({ data }) => {
+  eventSource?.close();
+  // Browsers delay the timers of hidden tabs, so the pause between two polls must not count as silence from
+  // the server.
+  if (pollTimer && !root.classList.contains("lost")) lastEventAt = performance.now();
+  pollTimer = clearTimeout(pollTimer);
+  eventSource = new EventSource(location.href);
+  eventSource.onmessage = ({ data }) => {
     const { title, count, changed } = JSON.parse(data);
-    heard = performance.now();
+    lastEventAt = performance.now();
     if (!mayStream) {
-      source.close();
-      pause = setTimeout(connect, ASK_MS);
+      eventSource.close();
+      pollTimer = setTimeout(connect, POLL_INTERVAL_MS);
     }
-    if (count === parts.length && Object.keys(changed).length === 0 && !root.classList.contains("lost")) return;
-    Object.assign(parts, changed).length = count;
+    if (count === fragments.length && Object.keys(changed).length === 0 && !root.classList.contains("lost")) return;
+    Object.assign(fragments, changed).length = count;
     const fresh = document.createElement("template");
-    fresh.innerHTML = parts.join("");
-    // The request for the other script may have failed.
+    fresh.innerHTML = fragments.join("");
+    // `localise` is defined in time.js, which may have failed to load.
     window.localise?.(fresh.content);
-    adopt(document.body, fresh.content);
+    patchChildren(document.body, fresh.content);
     document.title = title;
     root.classList.remove("lost");
   };
-  // The browser connects again by itself, unless it was refused.
-  source.onerror = () => source.readyState === EventSource.CLOSED && !isLeaving && afterRefusal();
+  // The browser reconnects automatically, unless it has received an error response.
+  eventSource.onerror = () => eventSource.readyState === EventSource.CLOSED && !isLeaving && handleRefusal();
 }
 
-// The server's own page says why it refuses. That of a proxy, while the server restarts, would stay for ever.
-async function afterRefusal() {
-  const answer = await fetch(location.href, { method: "HEAD" }).catch(() => undefined);
-  if (answer?.status >= 400 && answer.status < 500) location.reload();
-  else setTimeout(connect, ASK_MS);
+// Reloads the page after a 4xx status, so that the user sees the server's error page. Otherwise reconnects: a
+// reload while the server restarts would show a proxy's error page, which never refreshes itself.
+async function handleRefusal() {
+  const response = await fetch(location.href, { method: "HEAD" }).catch(() => undefined);
+  if (response?.status >= 400 && response.status < 500) location.reload();
+  else setTimeout(connect, POLL_INTERVAL_MS);
 }
 
-// Waits for one of the places, and keeps it for as long as this page is open.
-function awaitStream() {
-  const others = new AbortController();
-  for (const name of navigator.locks ? STREAMS : []) {
-    const keep = () => {
+// Waits for one of the STREAM_LOCKS, and holds it for as long as this page is open.
+function acquireStreamLock() {
+  const otherRequests = new AbortController();
+  for (const name of navigator.locks ? STREAM_LOCKS : []) {
+    const holdLock = () => {
       if (mayStream) return undefined;
       mayStream = true;
-      others.abort();
+      otherRequests.abort();
       return new Promise(() => {});
     };
-    navigator.locks.request(name, { signal: others.signal }, keep).catch(() => {});
+    navigator.locks.request(name, { signal: otherRequests.signal }, holdLock).catch(() => {});
   }
 }
 
-function element(name, className, text) {
+function createElement(name, className, text) {
   return Object.assign(document.createElement(name), { className, textContent: text });
 }
 
-function showSilence() {
-  const silentMs = performance.now() - heard;
-  if (silentMs < SILENCE_MS || pause) return;
+function checkConnection() {
+  const silentMs = performance.now() - lastEventAt;
+  if (silentMs < SILENCE_TIMEOUT_MS || pollTimer) return;
   const verdict = document.querySelector(".verdict[data-now]");
   if (!root.classList.contains("lost")) {
     root.classList.add("lost");
     lastVerdict = document.title;
     document.title = "Unknown";
-    for (const value of document.querySelectorAll(".value")) value.prepend(element("span", "s gone", "unknown"), " was ");
+    for (const value of document.querySelectorAll(".value")) value.prepend(createElement("span", "s gone", "unknown"), " was ");
     document.querySelector(".beat p").textContent = "No update. All that this page shows is unknown now.";
   }
   const age = silentMs < 120000 ? `${Math.floor(silentMs / 1000)} s` : `${Math.floor(silentMs / 60000)} min`;
   if (verdict) {
-    const heading = element("h1", "", "Unknown ");
-    heading.append(element("small", "", `for ${age}`));
+    const heading = createElement("h1", "", "Unknown ");
+    heading.append(createElement("small", "", `for ${age}`));
     verdict.className = "verdict gone";
-    verdict.replaceChildren(heading, element("p", "", `This page gets no answer from its server. It said last: ${lastVerdict}`));
+    verdict.replaceChildren(heading, createElement("p", "", `This page gets no answer from its server. It said last: ${lastVerdict}`));
   }
 }
 
 root.classList.add("live");
-awaitStream();
+acquireStreamLock();
 connect();
-setInterval(showSilence, 250);
-// A connection that has broken silently would never tell.
+setInterval(checkConnection, 250);
+// A connection can break without an error event, so reconnect periodically while no events arrive.
 setInterval(() => root.classList.contains("lost") && connect(), 10000);
 document.addEventListener("visibilitychange", () => !document.hidden && connect());
 addEventListener("click", ({ target }) => Object.assign(target.closest("summary")?.parentNode ?? {}, { wasToggled: true }));

@@ -45,7 +45,8 @@ impl AuthenticatedUser {
     /// Fails for a read-only user.
     pub(crate) fn check_may_order(&self) -> Result<(), RequestError> {
         if self.role == TokenRole::View {
-            // This role may give no order, so the error for an ordinary order such as a fence applies.
+            // This role may not give any order. Checking an arbitrary kind of order produces the right error
+            // message.
             return self.check_may_give(OrderKind::Fence);
         }
         Ok(())

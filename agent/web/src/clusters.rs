@@ -31,7 +31,7 @@ pub(crate) struct ClusterData {
     // The remaining fields stay empty if the source is the broker.
     pub(crate) journal_history: JournalHistory,
     pub(crate) notes: ClusterNotes,
-    /// For each member, a prediction of what would happen if it crashed now.
+    /// For each host in the cluster, a prediction of what would happen if that host crashed now.
     pub(crate) forecasts: Vec<Forecast>,
     pub(crate) inventory: Inventory,
     /// The resource usage of each host, by host name.

@@ -17,7 +17,8 @@ use crate::incidents::{self, IncidentTimeline};
 use crate::records::{RawRecords, RecordBuffer};
 pub(crate) use availability::{Availability, DAY_MS, PERIODS_DAYS};
 
-/// Room for about 40,000 records, which is enough for twelve rolling updates of 256 workloads.
+/// The memory limit for the records. This holds about 40,000 of them, which is enough for twelve rolling
+/// updates of 256 workloads.
 const MAX_RECORD_BYTES: usize = 12 << 20;
 /// The maximum number of unplanned incidents in the summary, and also the maximum number of orders.
 const MAX_SUMMARY_ENTRIES: usize = 200;
@@ -50,17 +51,17 @@ impl JournalHistory {
         if is_complete { None } else { Some(next_number) }
     }
 
-    /// Adds a chunk of a host's journal that covers the record numbers in `numbers`. The chunk is ignored if
-    /// earlier records are still missing.
+    /// Adds a chunk of a host's journal that covers `record_numbers`. The chunk is ignored if earlier records
+    /// are still missing.
     pub(crate) fn add(
         &mut self,
         host: &str,
         lines: &[JournalLine],
-        numbers: Range<u64>,
+        record_numbers: Range<u64>,
         is_last_chunk: bool,
     ) {
         let next_number = self.next_record_numbers.entry(host.to_owned()).or_default();
-        if numbers.start > *next_number {
+        if record_numbers.start > *next_number {
             return;
         }
         for line in lines {
@@ -68,7 +69,7 @@ impl JournalHistory {
                 self.records.add(line, MAX_RECORD_BYTES);
             }
         }
-        *next_number = numbers.end.max(*next_number);
+        *next_number = record_numbers.end.max(*next_number);
         if is_last_chunk {
             self.fully_read_hosts.insert(host.to_owned());
         }

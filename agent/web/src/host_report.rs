@@ -13,8 +13,7 @@ use palisade_os::time::duration_ms;
 
 /// An estimate of the memory that a heap allocation needs in addition to its content.
 const ALLOCATION_OVERHEAD_BYTES: usize = 48;
-/// A report is stale after this many reporting intervals. By then two reports have been missed, and there is
-/// still time for the web UI to show this before the third is due.
+/// A report is stale after this many reporting intervals, that is, once two reports in a row are missing.
 const STALE_AFTER_INTERVALS: f32 = 2.5;
 
 pub(crate) struct HostReport {
@@ -29,13 +28,14 @@ pub(crate) struct HostReport {
     status: OnceCell<Box<Status>>,
     /// The status as JSON, compressed with DEFLATE.
     packed_status: Option<Box<[u8]>>,
-    /// The problems of the cluster as this host sees them, except those on which other hosts are the
-    /// authority.
+    /// The problems of the cluster as this host sees them. The local problems of other hosts are left out,
+    /// because those hosts report them themselves.
     pub(crate) cluster_problems: ReportedProblems,
     /// The problems that concern only this host.
     pub(crate) host_problems: ReportedProblems,
     pub(crate) received_at: Instant,
-    /// How old the report already was when it arrived. The broker retains a host's last report indefinitely.
+    /// How old the report already was when it arrived. The telemetry broker retains a host's last report
+    /// indefinitely.
     pub(crate) age_on_arrival: Duration,
     /// The time between two reports of this host.
     pub(crate) interval: Duration,

@@ -162,7 +162,8 @@ impl<'a> ClusterView<'a> {
         let status = self.deciding_report.map(|report| report.status());
         let mut incidents = from_records(incident::newest_reports, &records, status, MAX_RECENT_INCIDENTS);
         incidents.retain(|incident| incident.planned);
-        // Unplanned incidents have a limit of their own, so that a lot of planned work cannot displace them.
+        // Unplanned incidents are collected separately, so that many planned incidents cannot use up the
+        // limit.
         incidents.extend(from_records(
             incident::newest_unplanned_reports,
             &records,
@@ -303,8 +304,8 @@ struct RecordedStep<'a> {
     record: &'a TimedRecord,
 }
 
-/// Returns the steps whose record is available. Steps before the last contact are left out, because a
-/// flapping link also records losses from which the host recovered.
+/// Returns the steps whose record is available. Steps before the last contact with the host are left out. If
+/// a link was flapping, they describe earlier losses of contact from which the host recovered.
 fn steps_since_last_contact<'a>(
     report: &IncidentReport,
     records: &[&'a TimedRecord],
@@ -395,13 +396,13 @@ fn milestones(
             running_events.push((step, change));
         }
     }
-    milestones.extend(workloads_back(&running_events));
-    milestones.extend(clients_back(&running_events, status));
+    milestones.extend(workloads_back_milestone(&running_events));
+    milestones.extend(clients_back_milestone(&running_events, status));
     milestones
 }
 
 /// Returns the milestone at which the last workload started on its new host.
-fn workloads_back(running_events: &[(&RecordedStep<'_>, Workload)]) -> Option<Milestone> {
+fn workloads_back_milestone(running_events: &[(&RecordedStep<'_>, Workload)]) -> Option<Milestone> {
     // A workload is recorded as running a second time when its health checks pass. That is not a start.
     let starts: Vec<&RecordedStep<'_>> = running_events
         .iter()
@@ -416,12 +417,12 @@ fn workloads_back(running_events: &[(&RecordedStep<'_>, Workload)]) -> Option<Mi
     })
 }
 
-/// Returns the milestone at which clients could reach all workloads again, or `None` while a check is
+/// Returns the milestone at which clients could reach all workloads again, or `None` while a health check is
 /// pending.
 ///
 /// A workload with health checks is reachable once they pass. Otherwise it is reachable once its virtual IP
 /// has been announced. A workload with neither is ignored.
-fn clients_back(
+fn clients_back_milestone(
     running_events: &[(&RecordedStep<'_>, Workload)],
     status: Option<&Status>,
 ) -> Option<Milestone> {

@@ -2,8 +2,8 @@
 //!
 //! The server shows either one cluster, by polling the local agent's socket, or a *fleet* of many clusters,
 //! by subscribing to the telemetry broker. It runs without privileges, and no other part of Palisade depends
-//! on it. The server has no authority of its own to give *orders* (commands such as "drain this host"): the
-//! agent checks the operator's token or signature again.
+//! on it. The server only forwards *orders* (commands such as "drain this host"). The agent authorises each
+//! one by checking the operator's token or signature.
 //!
 //! `report_source` stores the hosts' reports in `clusters`. `view`, `incidents` and `history` interpret them,
 //! and `page` and `api` present the results. Each request first passes through `server` and `middleware`.
@@ -192,13 +192,13 @@ fn drop_privileges() -> Result<(), String> {
     if unistd::geteuid().is_root() {
         let user = service_user()?;
         let name = CString::new(USER).map_err(|error| error.to_string())?;
-        storage::create_folders(&user);
+        storage::create_directories(&user);
         unistd::initgroups(&name, user.gid)
             .and_then(|()| unistd::setgid(user.gid))
             .and_then(|()| unistd::setuid(user.uid))
             .map_err(|error| format!("cannot become the user {USER}: {error}"))?;
     }
-    // This comes last, because changing the user resets the setting.
+    // This must come last, because changing the user resets the process's dumpable flag.
     palisade_os::disable_core_dumps();
     Ok(())
 }

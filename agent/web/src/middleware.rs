@@ -1,5 +1,5 @@
-//! The middleware for all requests. It authenticates the user, limits the size of the body, and gives error
-//! responses their content.
+//! The middleware for all requests, which authenticates the user, limits the size of the request body, and
+//! renders errors as HTML or JSON.
 //!
 //! The API accepts only bearer tokens, and the web UI only session cookies. Because the API ignores cookies,
 //! another website cannot call it on behalf of a user who is logged in.

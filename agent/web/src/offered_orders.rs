@@ -12,8 +12,8 @@ use palisade_config::order::SubjectKind;
 
 use crate::view::{ClusterView, ViewScope};
 
-/// A host must have been silent for longer than this before an operator may confirm that it is off. Otherwise
-/// it may just be joining the cluster.
+/// A host must have been silent for longer than this before an operator may confirm that it is off. A host
+/// that was heard from more recently may be in the process of joining the cluster.
 pub(crate) const MIN_SILENCE_TO_CONFIRM_MS: u64 = 1000;
 /// The maximum number of failbacks (moves of a workload back to its home host) that one page offers.
 pub(crate) const MAX_FAILBACKS: usize = 4;
@@ -90,7 +90,8 @@ pub(crate) fn for_host(view: &ClusterView<'_>, host: &HostStatus) -> Vec<Offered
     }
     if is_member {
         offer(OrderKind::DrillHost, "Drill its loss");
-        // Cutting a host's only link would get the host fenced.
+        // This drill (a deliberately injected fault) cuts a heartbeat link. Cutting a host's only link would
+        // get the host fenced.
         if !has_single_link {
             offer(OrderKind::DrillLink, "Drill its links");
         }
@@ -218,8 +219,8 @@ fn move_orders(view: &ClusterView<'_>, workload: &WorkloadStatus) -> Vec<Offered
         .collect()
 }
 
-/// The agent refuses to stop managing a server that replicates its own data, such as PostgreSQL. This does
-/// not apply to DRBD, which replicates the disk underneath the workload.
+/// Whether the agent would accept an order to stop managing the workload. The agent refuses that for a server
+/// that replicates its own data, such as PostgreSQL, but allows it if DRBD replicates the disk.
 fn can_be_unmanaged(view: &ClusterView<'_>, workload: &WorkloadStatus) -> bool {
     let inventory = view.cluster.inventory.workloads.get(&workload.name);
     let uses_drbd = inventory.is_some_and(|inventory| inventory.parts.iter().any(|(kind, _)| kind == "drbd"));

@@ -1,8 +1,8 @@
 //! Keeps track of *orders*, which are operators' commands to a cluster. The web UI calls them actions.
 //!
-//! The store has the orders that were submitted through this server, and those that an agent on any host is
-//! *holding* until a second operator approves them. It exists only to show progress: the agent authorises
-//! each order, and the agent's journal is the authoritative record.
+//! The [`OrderStore`] contains the orders that were submitted through this server, and those that an agent on
+//! any host is *holding* until a second operator approves them. The store exists only to show progress: the
+//! agent authorises each order, and the agent's journal is the authoritative record.
 //!
 //! `preview` predicts what an order would do, and `submission` sends it. `tracking` then polls until the
 //! order has finished, and uses `result` to decide whether it has taken effect.
@@ -192,7 +192,7 @@ impl OrderStore {
                     stage: OrderStage::AwaitingApproval,
                     ..TrackedOrder::new(held.id.clone(), cluster, held.order.clone(), Vec::new())
                 };
-                // If the store is full, the next poll tries again.
+                // Adding fails if the store is full. The next poll of the agent then tries again.
                 drop(self.add(order));
             }
             if let Ok(order) = self.find(&held.id) {
@@ -264,7 +264,8 @@ impl TrackedOrder {
         }
     }
 
-    /// Adopts the state that the agent holding this order reports, unless our own state is further along.
+    /// Updates this order from `held`, which the agent of `host` has reported. Does nothing if this order has
+    /// already reached a later stage.
     fn update_from_held(&mut self, host: &str, held: HeldOrder, queried_at: SystemTime) {
         let is_awaiting_approval = self.stage == OrderStage::AwaitingApproval;
         if !is_awaiting_approval && !self.stage.is_unanswered() {

@@ -133,14 +133,14 @@ struct Page {
     main: Markup,
 }
 
-/// Shows the list of all clusters if the server monitors a fleet and none is selected, and otherwise one
-/// cluster.
+/// Shows the overview of one cluster. If the server monitors many clusters and the URL selects none, shows
+/// the list of all clusters instead.
 async fn home(
     request: PageRequest,
     Query(filter): Query<fleet::FleetFilter>,
 ) -> Result<Response, RequestError> {
     if request.app.source.is_fleet() && request.cluster.is_none() {
-        live_updates::respond(request, live_updates::FLEET_REFRESH_INTERVAL, move |request| {
+        live_updates::respond(request, live_updates::LIST_REFRESH_INTERVAL, move |request| {
             Ok(fleet::page(request, &filter))
         })
     } else {

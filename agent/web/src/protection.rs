@@ -127,10 +127,11 @@ impl ClusterView<'_> {
         let Some(verified_ago_ms) = path.verified_ago_ms else {
             return rating(HealthState::Unknown, "not tested");
         };
-        // The device may have failed together with its host, so a test from before the loss proves nothing.
-        let predates_loss = host.is_out_of_cluster()
+        // The device may have failed together with its host, so a test from before the host went silent says
+        // nothing about its current state.
+        let test_predates_silence = host.is_out_of_cluster()
             && host.heard_ago_ms.is_none_or(|heard_ago_ms| verified_ago_ms >= heard_ago_ms);
-        if is_unreachable(host) || predates_loss {
+        if is_unreachable(host) || test_predates_silence {
             rating(HealthState::Unknown, "unknown")
         } else {
             rating(HealthState::Healthy, "answers")
@@ -193,8 +194,8 @@ impl ClusterView<'_> {
             None if !workload.should_run() => rating(HealthState::Planned, "stopped"),
             None if workload.unmanaged_remaining_ms.is_some() => rating(HealthState::Planned, "unmanaged"),
             None if is_down => rating(HealthState::Down, "down"),
-            // For example, the reporting host has no quorum, and the workload may be running on hosts that it
-            // cannot reach.
+            // This happens, for example, if the reporting host has no quorum. The workload may then be
+            // running on a host that is unreachable from there.
             None => rating(HealthState::Unknown, "unknown"),
         })
     }

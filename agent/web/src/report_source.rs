@@ -45,7 +45,8 @@ impl ReportSource {
         Ok((Self::Broker(sender), ReportReader::Broker(settings, receiver)))
     }
 
-    /// Whether this source can carry this kind of order, provided that the user has a sufficient role.
+    /// Whether orders of this kind can be sent over this connection, provided that the user has a sufficient
+    /// role.
     pub(crate) fn can_give(&self, kind: OrderKind) -> bool {
         if self.is_fleet() {
             kind.access == OrderAccess::Broker

@@ -25,18 +25,20 @@ use tower_service::Service as _;
 use crate::request_error::RequestErrorKind;
 use crate::{App, middleware};
 
-/// Each connection needs up to 100 KiB of memory.
+/// The limit on open connections. Each needs up to 100 KiB of memory.
 const MAX_CONNECTIONS: usize = 128;
 /// The limit on one client's unauthenticated connections. It is generous, because all users behind a proxy
 /// count as one client.
 pub(crate) const MAX_ANONYMOUS_PER_CLIENT: usize = 24;
-/// Applies separately to the TLS handshake, to a request's headers, and to its body.
+/// The timeout that applies separately to the TLS handshake, to a request's headers, and to its body.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection is closed after this time, even if its client has stopped reading. Live pages then reconnect.
 const MAX_CONNECTION_LIFETIME: Duration = Duration::from_secs(600);
-/// Leaves room for the cookies of other applications on the same domain, which browsers also send to us.
+/// The limit on the size of the request headers. This leaves room for the cookies of other applications on
+/// the same domain, which browsers also send to us.
 const MAX_HEADER_BYTES: usize = 32 * 1024;
-/// `accept` usually fails for lack of file descriptors, so retrying at once would only spin.
+/// The pause after `accept` has failed. The usual cause is a lack of file descriptors, so retrying at once
+/// would only spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The first byte of a TLS handshake (RFC 8446, section 5.1).
 const TLS_HANDSHAKE_BYTE: u8 = 22;

@@ -1,8 +1,8 @@
 //! Stores the sessions of logged-in browsers, in a file that survives a restart of the server.
 //!
 //! A session has to keep its user's token, because the agent checks the token for each order. To keep secrets
-//! out of the file (SAFE-6), the token is encrypted with a key derived from the session cookie, and only a
-//! hash of the cookie is stored.
+//! out of the file (SAFE-6 in `agent/ARCHITECTURE.md`), the token is encrypted with a key derived from the
+//! session cookie, and only a hash of the cookie is stored.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -17,16 +17,17 @@ use zeroize::Zeroizing;
 use crate::request_error::{RequestError, RequestErrorKind};
 use crate::{random_id, storage};
 
-/// A further login with the same token ends that token's oldest session.
+/// The limit on sessions per token. A login beyond it ends the token's oldest session.
 const MAX_SESSIONS_PER_TOKEN: usize = 16;
 /// The number of unsubmitted forms per session. Opening another one invalidates the oldest.
 const MAX_OPEN_FORMS: usize = 16;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Sessions {
-    /// The name has a random suffix, because browsers share cookies between the ports of a host. Two servers
-    /// reached through SSH tunnels on `localhost` would otherwise overwrite each other's cookie. The prefix
-    /// `__Host-` makes browsers accept the cookie only over TLS, and only for this exact host.
+    /// The name of the session cookie. The name has a random suffix, because browsers share cookies between
+    /// the ports of a host. Two servers reached through SSH tunnels on `localhost` would otherwise overwrite
+    /// each other's cookie. The prefix `__Host-` makes browsers accept the cookie only over TLS, and only for
+    /// this exact host.
     pub(crate) cookie_name: String,
     /// Keyed by a hash, so that the duration of a lookup reveals nothing about a cookie.
     #[serde(rename = "all")]

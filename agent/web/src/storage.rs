@@ -19,10 +19,10 @@ pub(crate) const STATE_DIR: &str = "/var/lib/palisade-web";
 
 /// Creates the directories when systemd has not. A failure is ignored here, because [`write()`] logs it
 /// later.
-pub(crate) fn create_folders(user: &User) {
-    for folder in [RUNTIME_DIR, STATE_DIR] {
-        if DirBuilder::new().mode(0o700).create(folder).is_ok() {
-            drop(lchown(folder, Some(user.uid.as_raw()), Some(user.gid.as_raw())));
+pub(crate) fn create_directories(user: &User) {
+    for dir in [RUNTIME_DIR, STATE_DIR] {
+        if DirBuilder::new().mode(0o700).create(dir).is_ok() {
+            drop(lchown(dir, Some(user.uid.as_raw()), Some(user.gid.as_raw())));
         }
     }
 }

@@ -177,7 +177,8 @@ fn between<'a>(text: &'a str, before: &str, after: &str) -> &'a str {
     found.unwrap_or_else(|| panic!("no `{before}` in {text}")).0
 }
 
-/// The end-to-end scenarios do not cover this, because their clusters have neither replicas nor backups.
+/// The end-to-end scenarios do not cover these tables, because their clusters have neither replicas nor
+/// backups.
 #[test]
 fn the_workload_page_shows_replicas_and_backups() {
     palisade_testing::run_async(async {

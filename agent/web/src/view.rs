@@ -25,7 +25,7 @@ use crate::host_report::{HostReport, ReportedProblems};
 use crate::incidents::IncidentTimeline;
 use crate::request_error::{RequestError, RequestErrorKind};
 
-/// Ordered from best to worst.
+/// The health of a cluster or of a part of it, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum HealthState {
@@ -68,7 +68,7 @@ pub(crate) struct ClusterView<'a> {
     /// The report that describes the cluster as a whole. If the state is unknown, this is the newest stale
     /// report.
     pub(crate) deciding_report: Option<&'a HostReport>,
-    /// Worst first.
+    /// The problems of the cluster, worst first.
     pub(crate) findings: Vec<ClusterFinding<'a>>,
     /// The names of the workloads that are down, or the word `quorum` if the quorum is lost.
     pub(crate) down_names: Vec<&'a str>,
@@ -108,7 +108,8 @@ impl ViewScope<'_> {
     }
 
     fn contains_problem(self, problem: &Problem, reported_by: &[&str]) -> bool {
-        // Every member reports planned work, so reporting it does not make a host affected by it.
+        // A host is affected by the problems that it reports. Planned work is an exception, because every
+        // member reports it.
         let is_reporting_host =
             !problem.planned && matches!(self, Self::Host(name) if reported_by.contains(&name));
         match &problem.topic {
@@ -238,9 +239,10 @@ impl<'a> ClusterView<'a> {
         self.cluster.loads.get(host).filter(|load| load.is_fresh(self.now))
     }
 
-    /// Chooses the newest report of a host that has quorum, because an older one may come from a host that
-    /// has failed since. The coordinator knows more about fencing, so its report is preferred if the two
-    /// agree. If no host has quorum, any fresh report of a host without quorum is chosen.
+    /// Chooses the newest report of a host that has quorum, because an older report may come from a host that
+    /// has failed since. If the report of the coordinator (the host that leads the cluster) agrees with the
+    /// newest one, it is chosen instead, because it has more details about fencing. If no host has quorum,
+    /// any fresh report of a host without quorum is chosen.
     fn choose_deciding_report(&self) -> Option<&'a HostReport> {
         let now = self.now;
         // Once a member has lost quorum, earlier reports that claim a quorum may no longer be true.
@@ -391,7 +393,8 @@ fn backups_in(report: &HostReport) -> Vec<ReportedBackup<'_>> {
         let Some(name) = backup_job.name.strip_prefix(&job_name_prefix) else { continue };
         let restore_test_job =
             status.jobs.iter().find(|job| job.name == BackupTask::RestoreTest.job_name(name));
-        // A job's state can be a minute older than the report, so the workload's location is more reliable.
+        // The host that runs a workload also makes its backup. Use that rule where possible, because the
+        // job's own state can be a minute older than the report.
         let is_assigned = match backup_job.workload.as_ref().and_then(|name| status.workload_named(name)) {
             Some(workload) => workload.running_host() == Some(&report.host),
             None => backup_job.not_run_here_reason.is_none(),

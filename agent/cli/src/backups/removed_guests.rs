@@ -36,8 +36,8 @@ impl BackupContext {
     /// Returns a line that lists the removed guests that still have backups, or an empty string if there are
     /// none.
     pub(crate) fn describe_removed_guests(&self) -> String {
-        // The cluster keeps a replicated note for each backup. The note outlives the backup's entry in the
-        // configuration.
+        // The cluster keeps a note (a small replicated document) for each backup. The note remains when the
+        // backup is removed from the configuration, so the names of the notes reveal the removed guests.
         let notes = self.status.iter().flat_map(|status| &status.notes);
         let candidates: Vec<LocalBackup> = notes
             .filter_map(|note| self.removed_guest(note.name.strip_prefix(LEDGER_NOTE_PREFIX)?))

@@ -1,7 +1,7 @@
 //! Discovers the cipher suite and the identity (GUID or MAC address) for an IPMI login by trying logins.
 //!
 //! The fence driver checks the identity before every action, so that it never reports or changes the power
-//! state of the wrong machine (SAFE-4).
+//! state of the wrong machine (SAFE-4 in `agent/ARCHITECTURE.md`).
 
 use palisade_config::IpmiIdentity;
 use palisade_ladder::{DeviceError, DeviceIdentity};
@@ -30,12 +30,13 @@ pub(crate) fn identity_name(identity: &IpmiIdentity) -> &'static str {
 }
 
 /// Chooses an identity from what a host has read from its own BMC. The GUID is preferred, unless it is
-/// missing or one of the `others` has the same GUID.
-pub(super) fn reported_identity(own: &BmcFacts, others: &[&BmcFacts]) -> Option<IpmiIdentity> {
+/// missing or one of `other_bmcs` has the same GUID.
+pub(super) fn reported_identity(own_bmc: &BmcFacts, other_bmcs: &[&BmcFacts]) -> Option<IpmiIdentity> {
     let guid_of = |bmc: &BmcFacts| bmc.guid.clone().map(DeviceIdentity);
-    let mac = own.mac.clone().map(|mac| IpmiIdentity::Mac(DeviceIdentity(mac)));
-    let Some(guid) = guid_of(own) else { return mac };
-    let is_shared = others.iter().filter_map(|other| guid_of(other)).any(|other| other.is_same_uuid(&guid));
+    let mac = own_bmc.mac.clone().map(|mac| IpmiIdentity::Mac(DeviceIdentity(mac)));
+    let Some(guid) = guid_of(own_bmc) else { return mac };
+    let is_shared =
+        other_bmcs.iter().filter_map(|other| guid_of(other)).any(|other| other.is_same_uuid(&guid));
     if is_shared && mac.is_some() { mac } else { Some(IpmiIdentity::Guid(guid)) }
 }
 
@@ -60,7 +61,7 @@ pub(super) fn find_working_login(
         return Err(first_error);
     }
     match find_identity(&IpmiLogin { cipher_suite: 3, ..login.clone() }, is_reported, try_login) {
-        Err(error) if progress(&error.0) <= progress(&first_error.0) => Err(first_error),
+        Err(error) if error_rank(&error.0) <= error_rank(&first_error.0) => Err(first_error),
         result => result,
     }
 }
@@ -96,7 +97,7 @@ fn find_identity(
 
 /// Ranks errors by how far the login got. If both cipher suites fail, the error with the higher rank is
 /// reported.
-fn progress(error: &DeviceError) -> u8 {
+fn error_rank(error: &DeviceError) -> u8 {
     match error {
         DeviceError::NoAnswer { .. }
         | DeviceError::Unreachable { .. }
@@ -133,10 +134,10 @@ mod tests {
     /// A fake BMC, which may reject suite 17 and may have no GUID.
     fn fake_bmc_login(
         login: &IpmiLogin,
-        with_suite_17: Option<&DeviceError>,
+        suite_17_error: Option<&DeviceError>,
         has_guid: bool,
     ) -> Result<(), BmcLoginError> {
-        let result = match (with_suite_17, &login.identity) {
+        let result = match (suite_17_error, &login.identity) {
             (Some(error), _) if login.cipher_suite == 17 => Err(error.clone()),
             (_, IpmiIdentity::Guid(_)) if !has_guid => Err(DeviceError::Refused { code: String::new() }),
             (_, IpmiIdentity::Guid(expected)) => expected.check_matches(guid().digits().clone()),
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn suite_3_is_tried_however_the_bmc_rejects_suite_17() {
+    fn any_rejection_of_suite_17_falls_back_to_suite_3() {
         for error in [
             DeviceError::NoCommonCipher { detail: String::new() },
             DeviceError::NoAnswer { waited_ms: 1 },
@@ -177,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_password_is_reported_whichever_suite_shows_it() {
+    fn wrong_password_error_takes_precedence_over_cipher_error() {
         for working_suite in [3, 17] {
             let bmc = |login: &IpmiLogin| {
                 if login.cipher_suite == working_suite {

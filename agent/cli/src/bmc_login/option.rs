@@ -43,7 +43,7 @@ impl BmcOption {
 /// The protocol and address of a BMC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BmcEndpoint {
-    /// IPMI, at the address that the host reads from its own BMC.
+    /// The option gives no address. IPMI is used, at the address that the host reads from its own BMC.
     Told,
     Ipmi(SocketAddr),
     Redfish(SocketAddr),

@@ -70,8 +70,8 @@ pub(super) fn log_in(
         let host = DraftHost { bmc: Some(bmc.clone()), ..target.draft.clone() };
         verify_login(host, password).map_err(|error| explain_wrong_identity(target, error))
     };
-    // Unless an earlier run has used this Redfish service, a saved password belongs to a different account.
-    // Trying it could trigger the BMC's lockout.
+    // Try the saved password only if an earlier run has pinned this certificate. Otherwise the password
+    // belongs to a different account, and trying it could make the BMC lock the user out.
     let password_file = if is_pinned { Some(draft::password_file(name)) } else { None };
     let ((), password) = log_in_with_any_password(name, user, address, password_file, password, &log_in)
         .map_err(with_address)?;

@@ -2,8 +2,8 @@
 //!
 //! A change that is pushed without all hosts increments the setting `revision`, which is part of the
 //! configuration's digest. A host with the old digest can neither join the cluster nor start workloads, even
-//! if only a password file has changed. When that host is back, the coordinator's job `outdated-hosts` sends
-//! it the current files.
+//! if only a password file has changed. When that host is back, the background job `outdated-hosts` on the
+//! cluster's coordinating host sends it the current files.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -84,9 +84,10 @@ pub(crate) fn update_outdated_hosts() -> Result<String, CommandError> {
         )));
     }
     let cluster = config.cluster();
-    let is_outside = |host: &TargetHost| host.ssh_destination.is_some() && !status.view.contains(&host.name);
+    let is_remote_non_member =
+        |host: &TargetHost| host.ssh_destination.is_some() && !status.view.contains(&host.name);
     let mut outcomes = Vec::new();
-    for host in from_cluster(cluster)?.into_iter().filter(is_outside) {
+    for host in from_cluster(cluster)?.into_iter().filter(is_remote_non_member) {
         let name = host.name.clone();
         outcomes.push(match update_if_outdated(host, cluster, config.text()) {
             Ok(outcome) => format!("{name} {outcome}"),
@@ -114,7 +115,8 @@ fn update_if_outdated(host: TargetHost, cluster: &Cluster, text: &str) -> Result
     let files = files_to_send(&hosts, &host_facts, cluster, &[])?;
     let reason = Some("this host has missed a change while it was off");
     root_keys::drop_stale_keys(&hosts)?;
-    // Someone may have edited the file on that host, so treat it as edited. The host then keeps a copy.
+    // Someone may have edited `cluster.toml` on that host. Listing the host as edited makes it keep a copy of
+    // its old file.
     let edited_hosts: Vec<_> = hosts.all().iter().collect();
     distribute(&hosts, &bundle_files(&files, text.as_bytes()), reason, &edited_hosts, &|_| Ok(()))?;
     Ok("has got the configuration")

@@ -27,7 +27,8 @@ use crate::{terminal, this_host};
 /// What the hosts found when they checked the staged files.
 #[derive(Debug, Default)]
 pub(crate) struct StagingReports {
-    /// A description of each protection that a workload would lose.
+    /// A description of each safeguard, such as failover or fencing, that the new configuration would
+    /// disable.
     pub(crate) protection_losses: Vec<String>,
     /// Pairs of host and workload, for workloads that are running on a host without a running agent.
     pub(crate) running_without_agent: Vec<(String, String)>,
@@ -120,8 +121,8 @@ pub(crate) fn referenced_files(
 
 /// Returns the referenced files that are to be sent to `hosts`.
 ///
-/// SAFE-6: key files are never relayed through the agents. That channel is encrypted with the previous key,
-/// so anyone who had stolen the previous key would learn the new one.
+/// SAFE-6 (`agent/ARCHITECTURE.md`): key files are never relayed through the agents. That channel is
+/// encrypted with the previous key, so anyone who had stolen the previous key would learn the new one.
 pub(super) fn files_to_send(
     hosts: &HostConnections,
     host_facts: &[HostFacts],
@@ -159,10 +160,10 @@ pub(crate) fn bundle_files<'a>(files: &'a [GeneratedFile], text: &'a [u8]) -> Ve
 
 /// A host whose agent has reloaded, and the reasons why it is not armed. A host is *armed* if nothing but the
 /// agent would start its workloads.
-type Reloaded<'a> = (&'a str, Vec<String>);
+type ReloadedHost<'a> = (&'a str, Vec<String>);
 
 /// Describes on which hosts the new configuration is in use, and which hosts are not armed.
-fn push_summary(reloaded: &[Reloaded<'_>], absent: &[String]) -> String {
+fn push_summary(reloaded: &[ReloadedHost<'_>], absent: &[String]) -> String {
     let exceptions =
         if absent.is_empty() { String::new() } else { format!(" but {}", join_with_and(absent)) };
     let (armed, unarmed): (Vec<_>, Vec<_>) = reloaded.iter().partition(|(_, not_armed)| not_armed.is_empty());
@@ -208,7 +209,7 @@ pub(crate) fn distribute<'a>(
     reason: Option<&str>,
     edited: &[&TargetHost],
     confirm: ConfirmPush<'_>,
-) -> Result<Vec<Reloaded<'a>>, CommandError> {
+) -> Result<Vec<ReloadedHost<'a>>, CommandError> {
     let staged = hosts.ask_all(&remote_tasks::stage_files(files));
     if let Err(failure) = staged.and_then(|results| confirm(&collect_reports(hosts, results))) {
         hosts.ask_each(hosts.all(), &act_on_staged(StagedFileAction::DiscardStaged, files));
@@ -253,7 +254,7 @@ pub(crate) fn distribute<'a>(
                 ));
             }
         }
-        // If the previous files stayed, the rollback of a later push would restore them.
+        // Delete the saved previous versions. Otherwise a later push that fails would roll back to them.
         hosts.ask_all(&act_on_staged(StagedFileAction::RemovePrevious, files))?;
         return Ok(reloaded.into_iter().map(|(host, not_armed)| (host.name.as_str(), not_armed)).collect());
     }
@@ -306,7 +307,7 @@ mod tests {
     fn config_that_no_other_host_has_counts_as_edited() {
         let host = |name: &str| TargetHost { name: name.to_owned(), ssh_destination: None };
         let hosts = ["a", "b", "c", "d"].map(host);
-        let edited_of = |texts: [&str; 4]| {
+        let edited_hosts_for = |texts: [&str; 4]| {
             let host_facts =
                 texts.map(|text| HostFacts { configuration: Some(text.to_owned()), ..HostFacts::default() });
             hosts_with_local_edits(&hosts, &host_facts, Some("used"))
@@ -314,13 +315,14 @@ mod tests {
                 .map(|host| host.name.as_str())
                 .collect::<String>()
         };
-        assert_eq!(edited_of(["old"; 4]), "");
-        // Host a has the file that is being pushed, so its edit is not lost.
-        assert_eq!(edited_of(["new", "old", "old", "old"]), "a");
-        assert_eq!(edited_of(["new", "old", "other", "old"]), "ac");
-        assert_eq!(edited_of(["old", "old", "other", "old"]), "c");
-        // Host b alone has the active configuration, as happens in every two-host cluster.
-        assert_eq!(edited_of(["new", "used", "old", "old"]), "a");
+        assert_eq!(edited_hosts_for(["old"; 4]), "");
+        // Host `a` is the host that pushes, so it has the new file.
+        assert_eq!(edited_hosts_for(["new", "old", "old", "old"]), "a");
+        assert_eq!(edited_hosts_for(["new", "old", "other", "old"]), "ac");
+        assert_eq!(edited_hosts_for(["old", "old", "other", "old"]), "c");
+        // Only host `b` has the active configuration, which does not count as edited. This is the normal case
+        // in a two-host cluster.
+        assert_eq!(edited_hosts_for(["new", "used", "old", "old"]), "a");
     }
 
     #[test]

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use palisade_os::host;
 
 /// Containers mount these paths to talk to their host, not to keep data.
-const HOST_INTERFACES: [&str; 8] =
+const SYSTEM_PATHS: [&str; 8] =
     ["/dev", "/proc", "/sys", "/run", "/var/run", "/lib/modules", "/etc/localtime", "/etc/timezone"];
 /// File system types that store their data on another machine or in memory.
-const NOT_ON_DISK: [&str; 7] = ["nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs", "tmpfs"];
+const NON_LOCAL_FS_TYPES: [&str; 7] = ["nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs", "tmpfs"];
 /// The major device number of DRBD (see the kernel's `devices.txt`).
 const DRBD_MAJOR: u64 = 147;
 
@@ -47,7 +47,7 @@ impl ContainerMount {
             }
             Self::Volume(ContainerVolume { name, file_system, device }) => {
                 // A volume of type `none` is a bind mount of `device`.
-                let is_elsewhere = NOT_ON_DISK.contains(&file_system.as_str())
+                let is_elsewhere = NON_LOCAL_FS_TYPES.contains(&file_system.as_str())
                     || (file_system == "none" && !is_local_data(Path::new(device)));
                 if is_elsewhere { None } else { Some(format!("volume {name}")) }
             }
@@ -59,7 +59,7 @@ impl ContainerMount {
 /// Whether `path` is a file or directory on this host's own disks. A path that cannot be examined counts as
 /// local, because a missing warning does more harm than a needless one.
 fn is_local_data(path: &Path) -> bool {
-    if HOST_INTERFACES.iter().any(|interface| path.starts_with(interface)) {
+    if SYSTEM_PATHS.iter().any(|system_path| path.starts_with(system_path)) {
         return false;
     }
     // The engine creates a missing directory, so examine the nearest ancestor that exists.

@@ -214,7 +214,9 @@ impl EngineFinding {
             return Err(format!("container {name} is deleted when it stops. Create it again without `--rm`"));
         }
         if !["", "no", "never"].contains(&string_at(container, "/HostConfig/RestartPolicy/Name")) {
-            self.check_policy_can_be_removed(&format!("Create container {name} again with `--restart=no`"))?;
+            self.check_restart_policy_is_removable(&format!(
+                "Create container {name} again with `--restart=no`"
+            ))?;
         }
         self.wrapper_units = container::wrapping_units(&ContainerSet::Single(self.engine, name.to_owned()))?;
         let mounts = container.pointer("/Mounts").and_then(Value::as_array).into_iter().flatten();
@@ -225,30 +227,31 @@ impl EngineFinding {
         let folder = file.parent().unwrap_or(file);
         let compose_containers =
             engine::inspect_matching(self.engine, &format!("label={}", Compose::PROJECT_LABEL))?;
-        let from_file: Vec<Value> = compose_containers
+        let project_containers: Vec<Value> = compose_containers
             .iter()
             .filter(|container| compose_files_of(container).iter().any(|path| path == file))
             .cloned()
             .collect();
-        self.record_presence(&from_file);
+        self.record_presence(&project_containers);
         check_file(file)?;
         let config = ComposeFile::parse(&engine::query_compose(self.engine, file, &["config"])?)?;
         // Check that Compose can reach the engine, which `compose config` does not need.
         engine::query_compose(self.engine, file, &["ps", "-q"])?;
         let environment = file::read_text_or_empty(&folder.join(".env"))?;
-        let project = project_name(&from_file, config.project_name(folder, &environment), file)?;
+        let project = project_name(&project_containers, config.project_name(folder, &environment), file)?;
         for container in compose_containers.iter().filter(|container| project_label(container, "") == project)
         {
-            check_origin(container, file, &environment)?;
+            check_compose_files_match(container, file, &environment)?;
         }
-        self.check_policy_can_be_removed("Use Docker on these hosts")?;
+        self.check_restart_policy_is_removable("Use Docker on these hosts")?;
         let compose = Compose { file: file.to_owned(), project: project.clone(), engine: self.engine };
         self.wrapper_units = container::wrapping_units(&ContainerSet::Project(compose))?;
         for unit in &self.wrapper_units {
             check_unit_settings(unit, file)?;
         }
         let services = config.services(folder, &project);
-        for container in from_file.iter().filter(|container| is_true_at(container, "/State/Running")) {
+        for container in project_containers.iter().filter(|container| is_true_at(container, "/State/Running"))
+        {
             check_start_options(container, folder, services.iter().map(|service| service.name))?;
         }
         let mounts = self.examine_services(services);
@@ -289,7 +292,7 @@ impl EngineFinding {
         }
     }
 
-    fn check_policy_can_be_removed(&self, remedy: &str) -> Result<(), String> {
+    fn check_restart_policy_is_removable(&self, remedy: &str) -> Result<(), String> {
         if engine::query(self.engine, &["update", "--help"])?.contains("--restart") {
             return Ok(());
         }
@@ -298,8 +301,8 @@ impl EngineFinding {
         ))
     }
 
-    /// Records the mounts that hold local data. For an existing volume, the engine's options count, because a
-    /// volume keeps the options it was created with even if the Compose file has changed since.
+    /// Records the mounts that hold local data. The options of an existing volume are read from the engine,
+    /// because a volume keeps the options it was created with even if the Compose file has changed since.
     fn record_local_data(&mut self, mounts: Vec<ContainerMount>) -> Result<(), String> {
         let existing = engine::query(self.engine, &["volume", "ls", "--quiet"])?;
         for mut mount in mounts {
@@ -372,7 +375,7 @@ fn project_name(containers: &[Value], default: String, file: &Path) -> Result<St
 
 /// Fails if a container was created from a Compose file that the agent would not read. The agent's next start
 /// would recreate such a container with different settings.
-fn check_origin(container: &Value, file: &Path, environment: &str) -> Result<(), String> {
+fn check_compose_files_match(container: &Value, file: &Path, environment: &str) -> Result<(), String> {
     let would_be_read = |other: &PathBuf| {
         let name = other.file_name().unwrap_or_default().to_string_lossy();
         let is_listed =
@@ -426,7 +429,7 @@ mod tests {
             ("/srv/wiki/compose.yaml", "", false),
         ] {
             assert_eq!(
-                check_origin(&container("wiki", files), file, environment).is_ok(),
+                check_compose_files_match(&container("wiki", files), file, environment).is_ok(),
                 is_accepted,
                 "{files}"
             );

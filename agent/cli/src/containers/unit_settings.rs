@@ -9,7 +9,7 @@ const COMPOSE_VARIABLES: [&str; 3] = ["COMPOSE_FILE", "COMPOSE_PROFILES", "COMPO
 /// Describes the first setting in `unit_text` that affects the project in `folder`. `project_text` is the
 /// content of the project's Compose files, which shows the variables that the project uses.
 pub(super) fn first_lost_setting(unit_text: &str, folder: &Path, project_text: &str) -> Option<String> {
-    let is_default_file = |path: &str| folder.join(path.trim_start_matches('-')) == folder.join(".env");
+    let is_default_env_file = |path: &str| folder.join(path.trim_start_matches('-')) == folder.join(".env");
     for line in unit_text.replace("\\\n", " ").lines() {
         let Some((key, value)) = line.split_once('=') else { continue };
         let words: Vec<&str> = value.split_whitespace().map(|word| word.trim_matches(['"', '\''])).collect();
@@ -22,7 +22,7 @@ pub(super) fn first_lost_setting(unit_text: &str, folder: &Path, project_text: &
                     return Some(format!("the variable {name}"));
                 }
             }
-            "EnvironmentFile" if !words.iter().all(|path| is_default_file(path)) => {
+            "EnvironmentFile" if !words.iter().all(|path| is_default_env_file(path)) => {
                 return Some(format!("the variables in {}", value.trim()));
             }
             "ExecStart" => {
@@ -30,7 +30,7 @@ pub(super) fn first_lost_setting(unit_text: &str, folder: &Path, project_text: &
                 for pair in arguments.windows(2) {
                     match pair {
                         ["--profile", profile] => return Some(format!("the profile {profile}")),
-                        ["--env-file", path] if !is_default_file(path) => {
+                        ["--env-file", path] if !is_default_env_file(path) => {
                             return Some(format!("the variables in {path}"));
                         }
                         _ => {}
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_settings_that_change_the_project_count() {
+    fn only_settings_that_affect_the_project_are_reported() {
         for (unit, expected) in [
             ("Environment=TZ=UTC \"SITE=/site/prod\"", Some("the variable SITE")),
             ("Environment=COMPOSE_PROFILES=full", Some("the variable COMPOSE_PROFILES")),

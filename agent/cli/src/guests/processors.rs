@@ -70,21 +70,24 @@ pub(crate) fn compatibility_warnings(local_host: &str, moves: &[(&Workload, &str
 mod tests {
     use super::*;
 
+    /// Also checks that a failed comparison gives a warning, but marks no guest as incompatible.
     #[test]
-    fn equal_mismatches_share_a_warning_and_a_failed_comparison_only_warns() {
-        let lacking = [("erp", "avx2"), ("mail", "avx2"), ("web", "aes")]
+    fn warnings_are_grouped_by_reason() {
+        let missing_features = [("erp", "avx2"), ("mail", "avx2"), ("web", "aes")]
             .map(|(guest, reason)| (guest.to_owned(), reason.to_owned()));
-        let known =
-            ProcessorComparison { target_host: "b".to_owned(), incompatibilities: Ok(lacking.into()) };
+        let successful = ProcessorComparison {
+            target_host: "b".to_owned(),
+            incompatibilities: Ok(missing_features.into()),
+        };
         let expected = format!(
             "erp and mail cannot migrate live to b, because the processor there does not fit: avx2. {REMEDY}"
         );
-        assert_eq!(known.warnings(|guest| guest != "web"), [expected]);
-        assert!(known.is_incompatible_with("web") && !known.is_incompatible_with("wiki"));
-        let unknown = ProcessorComparison {
+        assert_eq!(successful.warnings(|guest| guest != "web"), [expected]);
+        assert!(successful.is_incompatible_with("web") && !successful.is_incompatible_with("wiki"));
+        let failed = ProcessorComparison {
             target_host: "b".to_owned(),
             incompatibilities: Err("no answer".to_owned()),
         };
-        assert!(!unknown.is_incompatible_with("web") && unknown.warnings(|_| true).len() == 1);
+        assert!(!failed.is_incompatible_with("web") && failed.warnings(|_| true).len() == 1);
     }
 }

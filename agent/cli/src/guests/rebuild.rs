@@ -61,11 +61,11 @@ impl<'a> ReplicaRebuild<'a> {
             }
             let peer = replicated::find_host(hosts, &peer.name)?;
             let task = remote_tasks::volume_facts(resource, &None);
-            // This is only a warning, because it also happens for a resource that an administrator has set up
-            // by hand.
-            let no_file = || format!("{} has no file for that resource", peer.name);
+            // An unreadable layout is only a warning, because a DRBD resource that an administrator has set
+            // up by hand has no layout file either.
+            let missing_file_error = || format!("{} has no file for that resource", peer.name);
             let read = hosts.ask(peer, &task).map_err(|failure| failure.message);
-            let layout = match read.and_then(|facts| facts.layout.ok_or_else(no_file)) {
+            let layout = match read.and_then(|facts| facts.layout.ok_or_else(missing_file_error)) {
                 Ok(layout) => layout,
                 Err(reason) => {
                     eprintln!("warning: the volumes of {} are not checked or made: {reason}", workload.name);
@@ -82,7 +82,7 @@ impl<'a> ReplicaRebuild<'a> {
         Ok(rebuild)
     }
 
-    fn lost(&self) -> impl Iterator<Item = &GuestReplica<'a>> {
+    fn lost_replicas(&self) -> impl Iterator<Item = &GuestReplica<'a>> {
         self.guests.iter().filter(|guest| guest.is_lost)
     }
 
@@ -90,7 +90,7 @@ impl<'a> ReplicaRebuild<'a> {
     fn plan_layouts(&self, group: Option<&str>) -> Result<Vec<DrbdLayout>, CommandError> {
         let name = &self.host.name;
         let mut planned = Vec::<DrbdLayout>::new();
-        for GuestReplica { layout: old, .. } in self.lost() {
+        for GuestReplica { layout: old, .. } in self.lost_replicas() {
             let mut facts = self.hosts.ask(self.host, &remote_tasks::volume_facts(&old.name, &None))?;
             for earlier in &planned {
                 earlier.reserve(name, &mut facts);
@@ -98,11 +98,11 @@ impl<'a> ReplicaRebuild<'a> {
             let new = old.with_new_disks(name, &facts, group).map_err(|reason| {
                 CommandError::failed(format!("{reason}. Or name an empty disk with --disk"))
             })?;
-            for side in new.hosts.iter().filter(|side| side.host == *name) {
-                let (needed, free) = new.needed_and_free_bytes(side, &facts)?;
+            for host_layout in new.hosts.iter().filter(|host_layout| host_layout.host == *name) {
+                let (needed, free) = new.needed_and_free_bytes(host_layout, &facts)?;
                 if needed > free {
                     let guest = &new.name;
-                    let group = &side.volume_group;
+                    let group = &host_layout.volume_group;
                     return Err(CommandError::failed(format!(
                         "{name} needs {} for {guest} in its volume group {group}, which has only {} left. Enlarge it with `vgextend`",
                         format_size(needed),
@@ -120,11 +120,11 @@ impl<'a> ReplicaRebuild<'a> {
         let name = &self.host.name;
         let mut lines = Vec::new();
         if let Some(disk) = self.disk
-            && self.lost().next().is_some()
+            && self.lost_replicas().next().is_some()
         {
             lines.push(format!("{disk} on {name} gets a volume group of LVM"));
         }
-        for GuestReplica { workload, peer, layout, .. } in self.lost() {
+        for GuestReplica { workload, peer, layout, .. } in self.lost_replicas() {
             lines.push(format!(
                 "{name} gets the volumes of {workload}, and up to {} from {}",
                 format_size(total_bytes(layout)),
@@ -137,22 +137,25 @@ impl<'a> ReplicaRebuild<'a> {
     /// Creates the missing volumes, and waits until all replicas are in sync.
     pub(crate) fn run(&self) -> Result<(), CommandError> {
         let Self { hosts, host, .. } = *self;
-        let old_side = self.lost().flat_map(|guest| &guest.layout.hosts).find(|side| side.host == host.name);
+        let old_host_layout = self
+            .lost_replicas()
+            .flat_map(|guest| &guest.layout.hosts)
+            .find(|host_layout| host_layout.host == host.name);
         let group = self
             .disk
-            .zip(old_side)
-            .map(|(disk, old_side)| {
-                hosts.ask(host, &remote_tasks::group_on_disk(disk, &old_side.volume_group))
+            .zip(old_host_layout)
+            .map(|(disk, old_host_layout)| {
+                hosts.ask(host, &remote_tasks::group_on_disk(disk, &old_host_layout.volume_group))
             })
             .transpose()?;
         for (GuestReplica { workload: guest, peer, .. }, layout) in
-            self.lost().zip(self.plan_layouts(group.as_deref())?)
+            self.lost_replicas().zip(self.plan_layouts(group.as_deref())?)
         {
             print(&format!("making the volumes of {guest} on {}\n", host.name));
             hosts.ask(peer, &remote_tasks::configure_volumes(&layout))?;
             hosts.ask(host, &remote_tasks::replace_volumes(&layout, &host.name))?;
         }
-        if old_side.is_some() {
+        if old_host_layout.is_some() {
             hosts.ask(host, &remote_tasks::reload(None))?;
         }
         self.guests.iter().try_for_each(|guest| self.await_sync(&guest.workload, guest.peer, &guest.layout))
@@ -162,7 +165,7 @@ impl<'a> ReplicaRebuild<'a> {
     fn await_sync(&self, guest: &str, peer: &TargetHost, layout: &DrbdLayout) -> Result<(), CommandError> {
         let name = &self.host.name;
         let total = total_bytes(layout);
-        let mut least_behind = u64::MAX;
+        let mut min_lag_bytes = u64::MAX;
         let mut last_progress_at = Instant::now();
         loop {
             let status = agent_socket::status_of_host(Path::new(AGENT_SOCKET), &peer.name)?;
@@ -171,7 +174,7 @@ impl<'a> ReplicaRebuild<'a> {
                 return Ok(());
             };
             let is_in_sync = replicated::is_in_sync(workload);
-            let behind = workload
+            let lag_bytes = workload
                 .replication
                 .as_ref()
                 .and_then(|replication| replication.replica_on(name)?.behind_bytes)
@@ -179,7 +182,7 @@ impl<'a> ReplicaRebuild<'a> {
             replicated::show_progress_bar(
                 format!("filling the replica of {guest}"),
                 DiskCopyProgress {
-                    copied_bytes: total.saturating_sub(behind),
+                    copied_bytes: total.saturating_sub(lag_bytes),
                     total_bytes: total,
                     has_switched_disks: is_in_sync,
                 },
@@ -188,8 +191,8 @@ impl<'a> ReplicaRebuild<'a> {
                 print(&format!("{name} has an in-sync replica of {guest}\n"));
                 return Ok(());
             }
-            if behind < least_behind {
-                least_behind = behind;
+            if lag_bytes < min_lag_bytes {
+                min_lag_bytes = lag_bytes;
                 last_progress_at = Instant::now();
             } else if last_progress_at.elapsed() > STEP_TIMEOUT {
                 return Err(CommandError::failed(format!(

@@ -73,10 +73,10 @@ pub(crate) fn is_in_sync(workload: &WorkloadStatus) -> bool {
 /// Returns a line for each host with the space that `layout` needs there. Fails if a host has too little.
 pub(crate) fn check_free_space(layout: &DrbdLayout, facts: [&HostStorageFacts; 2]) -> Result<String, String> {
     let mut summary = String::new();
-    for (side, facts) in layout.hosts.iter().zip(facts) {
-        let (needed, free) = layout.needed_and_free_bytes(side, facts)?;
-        let host = &side.host;
-        let group = &side.volume_group;
+    for (host_layout, facts) in layout.hosts.iter().zip(facts) {
+        let (needed, free) = layout.needed_and_free_bytes(host_layout, facts)?;
+        let host = &host_layout.host;
+        let group = &host_layout.volume_group;
         if needed > free {
             return Err(format!(
                 "{host} needs {} in its volume group {group}, which has only {} free. Enlarge it with `vgextend`",
@@ -100,8 +100,11 @@ pub(crate) fn create_volumes(
     active_host: &TargetHost,
     layout: &DrbdLayout,
 ) -> Result<(), CommandError> {
-    for side in &layout.hosts {
-        hosts.ask(find_host(hosts, &side.host)?, &remote_tasks::make_volumes(layout, &side.host))?;
+    for host_layout in &layout.hosts {
+        hosts.ask(
+            find_host(hosts, &host_layout.host)?,
+            &remote_tasks::make_volumes(layout, &host_layout.host),
+        )?;
     }
     let timeout_message = format!(
         "DRBD does not have all volumes on both hosts. Open TCP port {} between them, and see `cat /proc/drbd`",
@@ -112,8 +115,8 @@ pub(crate) fn create_volumes(
 }
 
 pub(crate) fn configure_volumes(hosts: &HostConnections, layout: &DrbdLayout) -> Result<(), CommandError> {
-    layout.hosts.iter().try_for_each(|side| {
-        hosts.ask(find_host(hosts, &side.host)?, &remote_tasks::configure_volumes(layout))
+    layout.hosts.iter().try_for_each(|host_layout| {
+        hosts.ask(find_host(hosts, &host_layout.host)?, &remote_tasks::configure_volumes(layout))
     })
 }
 
@@ -142,7 +145,8 @@ pub(crate) struct ReplicatedGuest<'a> {
     /// The host that runs the guest, or that ran it last.
     pub(crate) host: &'a TargetHost,
     pub(crate) status: WorkloadStatus,
-    /// The more advanced of the two hosts' layouts. They differ if an earlier command was interrupted.
+    /// The more recent of the two hosts' DRBD layouts. The layouts differ if an earlier command was
+    /// interrupted.
     pub(crate) layout: DrbdLayout,
     /// The storage of each host, in the order of `layout.hosts`.
     facts: [HostStorageFacts; 2],
@@ -170,16 +174,17 @@ impl<'a> ReplicatedGuest<'a> {
         let resource = drbd_resource(workload);
         let read =
             |host| hosts.ask(host, &remote_tasks::volume_facts(resource.ok_or_else(not_replicated)?, &None));
-        let known = read(active_host)?.layout.ok_or_else(not_replicated)?;
-        let [first, second] = known.hosts.each_ref().map(|side| {
-            if hosts.is_absent(&side.host) {
+        let active_host_layout = read(active_host)?.layout.ok_or_else(not_replicated)?;
+        let [first, second] = active_host_layout.hosts.each_ref().map(|host_layout| {
+            if hosts.is_absent(&host_layout.host) {
                 Ok(HostStorageFacts::default())
             } else {
-                read(find_host(hosts, &side.host)?)
+                read(find_host(hosts, &host_layout.host)?)
             }
         });
         let facts = [first?, second?];
-        // Adding a disk first grows the layout, then zeroes the disk, and finally attaches it to the guest.
+        // Ranks layouts by how far the addition of a disk has got. That operation first adds the volume to
+        // the layout, then zeroes it, and finally attaches it to the guest.
         let progress = |layout: &&DrbdLayout| {
             let total_bytes: u64 = layout.volumes.iter().map(|volume| volume.bytes).sum();
             (total_bytes, layout.unattached_disk.is_none(), layout.zeroed_bytes)
@@ -189,7 +194,7 @@ impl<'a> ReplicatedGuest<'a> {
             .filter_map(|facts| facts.layout.as_ref())
             .max_by_key(progress)
             .cloned()
-            .unwrap_or(known);
+            .unwrap_or(active_host_layout);
         Ok(Self { host: active_host, status, layout, facts })
     }
 
@@ -222,8 +227,9 @@ impl<'a> ReplicatedGuest<'a> {
         create_volumes(hosts, self.host, &self.layout)?;
         hosts.ask(self.host, &remote_tasks::zero_new_blocks(&self.layout, disk))?;
         if self.layout.unattached_disk.as_deref() == Some(disk) {
-            // SAFE-14: record how much was zeroed before the guest gets the disk. If this command is
-            // interrupted, the next run must not zero data that the guest has written since.
+            // SAFE-14 (`agent/ARCHITECTURE.md`): record how much was zeroed before the guest gets the disk.
+            // If this command is interrupted, the next run must not zero data that the guest has written
+            // since.
             let volume = self.layout.volumes.iter().find(|volume| volume.disk == disk);
             self.layout.zeroed_bytes = volume.map(|volume| volume.bytes);
             configure_volumes(hosts, &self.layout)?;
@@ -253,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_size_has_a_binary_unit() {
+    fn sizes_require_a_binary_unit() {
         assert_eq!(["40G", "512m", "2TiB"].map(parse_size), [Ok(40 << 30), Ok(512 << 20), Ok(2 << 40)]);
         for invalid in ["40", "G", "0G", "1.5G", "+5G", "40GB", "1024T", "99999999999999T", "4ä"] {
             assert!(parse_size(invalid).is_err(), "{invalid}");

@@ -1,7 +1,7 @@
 //! Tests the hardware watchdog by letting it reset this host.
 //!
 //! The test starts the watchdog without feeding it, and keeps writing the elapsed time to a record on disk.
-//! After the reboot, the last value in that record shows how long the reset took.
+//! After the reboot, the last value in that record (a [`WatchdogTrial`]) shows how long the reset took.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -45,9 +45,14 @@ pub(crate) fn run_reset_test(
     let (boot_id, previous) = last_test()?;
     let (device, timeout, fallback_timeout, margin) = match configured {
         Some(configured) => {
-            let ms = |length: palisade_proto::Duration| Duration::from_millis(length.0);
+            let to_std_duration = |duration: palisade_proto::Duration| Duration::from_millis(duration.0);
             let timeout = configured.short_timeout().unwrap_or(configured.timeout);
-            (configured.device.clone(), ms(timeout), ms(configured.timeout), ms(configured.reset_margin))
+            (
+                configured.device.clone(),
+                to_std_duration(timeout),
+                to_std_duration(configured.timeout),
+                to_std_duration(configured.reset_margin),
+            )
         }
         None => (
             watchdog::find_usable(false).ok_or_else(|| CommandError::failed(NO_WATCHDOG_MESSAGE))?,
@@ -75,7 +80,7 @@ pub(crate) fn run_reset_test(
     let margin_ms = time::duration_ms(margin);
     let has_failed =
         previous.as_ref().is_some_and(|previous| previous.has_failed_on(&hardware_id, margin_ms, &boot_id));
-    let others_failed = previous
+    let other_failed_hardware_ids = previous
         .as_ref()
         .map(|previous| previous.other_failed_hardware(&hardware_id, margin_ms, &boot_id))
         .unwrap_or_default();
@@ -88,7 +93,7 @@ pub(crate) fn run_reset_test(
         hardware_id,
         was_shown_to_operator: false,
         has_failed,
-        other_failed_hardware_ids: others_failed,
+        other_failed_hardware_ids,
     };
     wait_for_reset(&mut test, fallback_timeout, previous.as_ref())
 }
@@ -121,8 +126,8 @@ fn wait_for_reset(
         Ok(watchdog)
     });
     let watchdog = watchdog.map_err(|error: watchdog::WatchdogError| {
-        // The test never started, so its record must not count. Errors can be ignored, because the new record
-        // carries over any earlier failure and does not show a successful reset.
+        // The watchdog never started, so restore the previous record. An error here is harmless: the record
+        // written above preserves any earlier failure, and does not show a successful reset.
         drop(previous.map_or_else(|| PrivateFiles.remove(RECORD_PATH.as_ref()), WatchdogTrial::store));
         CommandError::failed(error.to_string())
     })?;
@@ -136,8 +141,8 @@ fn wait_for_reset(
         test.ran_after_start_ms = time::duration_ms(start.elapsed());
         store_test_record(test)?;
     }
-    // SAFE-4: this record stops the agent from relying on the watchdog. If it cannot be written, the elapsed
-    // time in the last written record also shows the failure.
+    // SAFE-4 (`agent/ARCHITECTURE.md`): this record stops the agent from relying on the watchdog. If it
+    // cannot be written, the elapsed time in the last written record also shows the failure.
     drop(WatchdogTrial { has_failed: true, ..test.ended_without_reset() }.store());
     let disarm_warning = match watchdog.disarm() {
         Ok(()) => String::new(),

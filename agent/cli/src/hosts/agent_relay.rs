@@ -11,11 +11,12 @@ use palisade_client::{AGENT_SOCKET, routes};
 use palisade_os::wait;
 use ring::rand::{SystemRandom, generate};
 
-/// Longer than the time limit of the systemd unit in which the remote host runs the step.
+/// How long to wait for a step. This is longer than the time limit of the systemd unit in which the remote
+/// host runs the step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(330);
 /// How long polling may keep failing. A reload makes the agent reopen its ports, so a single request may get
 /// lost.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs `palisade` with `arguments` and `input` on `host`, and returns its standard output.
@@ -46,7 +47,7 @@ pub(super) fn run(host: &str, arguments: &[&str], input: &[u8]) -> Result<Vec<u8
             Ok(PushAnswer::Succeeded(output)) => return Ok(output.into_bytes()),
             Ok(PushAnswer::Failed(errors)) => return Err(super::error_lines(&errors).join("; ")),
             Ok(PushAnswer::Pending) => last_answer_at = Instant::now(),
-            Err(reason) if last_answer_at.elapsed() > SILENCE_TIMEOUT => return Err(reason),
+            Err(reason) if last_answer_at.elapsed() > POLL_FAILURE_TIMEOUT => return Err(reason),
             Err(_) => {}
         }
     }

@@ -50,8 +50,8 @@ pub(super) fn install(hosts: &HostConnections, host: &TargetHost, assume_yes: bo
         return Err("To install a copy of this host's package there, add --yes".to_owned());
     }
     let local_host = TargetHost { name: String::new(), ssh_destination: None };
-    let copied = hosts.run(&local_host, &["sh", "-c", include_str!("own_package.sh")], b"");
-    copied
+    let repackaged = hosts.run(&local_host, &["sh", "-c", include_str!("own_package.sh")], b"");
+    repackaged
         .and_then(|package| hosts.run(host, &["sh", "-c", INSTALL_FROM_STDIN], &package))
         .map_err(|error| format!("The copy of this host's package has failed: {error}"))?;
     print(&format!("{name}: a copy of this host's package palisade was installed\n"));

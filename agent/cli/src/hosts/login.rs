@@ -6,16 +6,17 @@ use std::process::Command;
 use nix::unistd::User;
 use zeroize::Zeroizing;
 
-/// Finds out how the account can become root. Exits with one of the four codes below.
+/// A shell script that finds out how the account can become root. Exits with one of the four codes below.
 pub(super) const PRIVILEGE_CHECK_SCRIPT: &str = r#"[ "$(id -u)" != 0 ] || exit 0; command -v sudo || exit 12; if sudo -n true || sudo -n palisade --version; then exit 10; fi; exit 11"#;
 pub(super) const EXIT_IS_ROOT: i32 = 0;
 pub(super) const EXIT_HAS_SUDO: i32 = 10;
 pub(super) const EXIT_NEEDS_PASSWORD: i32 = 11;
 pub(super) const EXIT_LACKS_SUDO: i32 = 12;
-/// Discards standard input up to the first empty line, then runs the command.
+/// A shell script that discards standard input up to the first empty line, then runs the command.
 ///
-/// SAFE-6: the input consists of the sudo password, an empty line, and the command's own input. If sudo does
-/// not need the password, it leaves that line unread, and this script keeps it from reaching the command.
+/// SAFE-6 (no secret may leak): the input consists of the sudo password, an empty line, and the command's own
+/// input. If sudo does not need the password, it leaves that line unread, and this script keeps it from
+/// reaching the command.
 const SKIP_PASSWORD_SCRIPT: &str = r#"while IFS= read -r line && [ -n "$line" ]; do :; done; exec "$@""#;
 /// The private keys that `ssh` tries by default.
 const DEFAULT_KEY_FILES: [&str; 5] = ["id_ed25519", "id_ecdsa", "id_rsa", "id_ed25519_sk", "id_ecdsa_sk"];
@@ -134,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn safe_6_a_command_never_reads_the_password_of_sudo() {
+    fn safe_6_command_never_receives_the_sudo_password() {
         let login =
             SshLogin { sudo: SudoMode::Password(b" se\\same".to_vec().into()), ..SshLogin::default() };
         assert!(!login.command_line(&["cat"]).contains("same"));

@@ -1,4 +1,5 @@
-# Prints the Debian package `palisade`, made anew from its installed files. apt does not keep the file of a package.
+# Rebuilds the Debian package `palisade` from its installed files, and writes it to standard output. This is
+# needed because apt does not keep the original .deb file.
 set -eu
 changed=$(dpkg --verify palisade | grep -v '^missing .* /usr/share/' || true)
 [ -z "$changed" ] || { echo "its files were changed on this host: $changed" >&2; exit 1; }

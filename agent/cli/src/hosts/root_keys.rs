@@ -17,12 +17,12 @@ use crate::command::{CommandError, print};
 use crate::host_facts::HostFacts;
 use crate::{host_names, remote_tasks, terminal};
 
-/// Prints root's public key, creating it if necessary, followed by the SSH host keys.
+/// A shell script that prints root's public key, creating it if necessary, followed by the SSH host keys.
 const PRINT_KEYS_SCRIPT: &str = r#"set -e; umask 077; mkdir -p ~root/.ssh; cd ~root/.ssh
     [ -e id_ed25519 ] || ssh-keygen -q -t ed25519 -N '' -f id_ed25519
     cat id_ed25519.pub /etc/ssh/ssh_host_*_key.pub"#;
-/// Appends each line of standard input that is not yet in `~root/.ssh/$1`, after completing an unterminated
-/// last line.
+/// A shell script that appends each line of standard input that is not yet in `~root/.ssh/$1`, after
+/// completing an unterminated last line.
 const APPEND_LINES_SCRIPT: &str = r#"set -e; umask 077; cd ~root/.ssh; touch "$1"; [ -z "$(tail -c 1 "$1")" ] || echo >>"$1"
     while read -r line; do grep -qxF -- "$line" "$1" || printf '%s\n' "$line" >>"$1"; done"#;
 
@@ -101,10 +101,10 @@ pub(crate) fn revocations_for_all(
 ) -> Result<Vec<KeyRevocation>, CommandError> {
     let keys = hosts.ask_all(&remote_tasks::root_public_key())?;
     let revocation = |name: &String| {
-        let reached = hosts.all().iter().zip(&keys).find(|(host, _)| host.name == *name);
+        let connected_host = hosts.all().iter().zip(&keys).find(|(host, _)| host.name == *name);
         KeyRevocation {
             host: name.clone(),
-            public_key: reached.and_then(|(_, key)| key.clone()),
+            public_key: connected_host.and_then(|(_, key)| key.clone()),
             is_host_replaced: false,
         }
     };
@@ -115,7 +115,7 @@ pub(crate) fn revocations_for_all(
 /// `palisade host replace`.
 pub(crate) fn drop_stale_keys(hosts: &HostConnections) -> Result<(), CommandError> {
     let revocations = local_files::stale_key_revocations()?;
-    // The agents relay only the steps of a push, so this needs SSH.
+    // Revoking keys needs SSH, because the agents relay only the steps of a configuration push.
     if revocations.is_empty() || hosts.sends_via_agents() {
         return Ok(());
     }

@@ -58,40 +58,42 @@ pub(crate) fn remove(
         .collect::<Result<Vec<_>, _>>()?;
 
     let is_emptied = |site: &&Site| cluster.hosts_at(site).all(|host| names.contains(&host.name.as_str()));
-    let emptied = cluster.sites.iter().find(is_emptied);
+    let emptied_site = cluster.sites.iter().find(is_emptied);
     let changed = edit_or_advise_manual_push(before, |edit| {
         edit.remove_hosts(&names);
-        if let Some(site) = emptied {
+        if let Some(site) = emptied_site {
             edit.remove_sites(&site.name);
         }
     })?;
-    let has_member = leaving.iter().any(|leaver| leaver.state == Membership::Member);
+    let has_member = leaving.iter().any(|leaving_host| leaving_host.state == Membership::Member);
     let mut effects = if has_member { describe_moves(target)? } else { Vec::new() };
     effects
-        .extend(emptied.map(|site| {
+        .extend(emptied_site.map(|site| {
             format!("Site {} has no host then, so the cluster has no sites any more", site.name)
         }));
 
     let reason = format!("{} was removed", describe_target(target));
     let text = changed.config.text().as_bytes();
-    let reachable = || leaving.iter().filter(|leaver| leaver.connection_error.is_none());
+    let reachable = || leaving.iter().filter(|leaving_host| leaving_host.connection_error.is_none());
     push_with_files(&hosts, changed.config.cluster(), text, &[], Some(&reason), &|reports| {
         confirm_changes(before, &changed.diff, &effects, reports, assume_yes)?;
         if let Some(status) = &status {
             drain(&leaving)?;
-            reachable().try_for_each(|leaver| stop_agent(&hosts, &leaver.host))?;
-            leaving.iter().try_for_each(|leaver| {
-                clear_drain_and_maintenance(status, &leaver.host.name, leaver.state)
+            reachable().try_for_each(|leaving_host| stop_agent(&hosts, &leaving_host.host))?;
+            leaving.iter().try_for_each(|leaving_host| {
+                clear_drain_and_maintenance(status, &leaving_host.host.name, leaving_host.state)
             })?;
         }
-        leaving.iter().try_for_each(|leaver| leaver.lock_out(&hosts))
+        leaving.iter().try_for_each(|leaving_host| leaving_host.lock_out(&hosts))
     })?;
 
     // Revoke the cluster's access to the leaving hosts last, because a rerun after an error needs that
     // access.
     let revocations = root_keys::revocations_for_all(&hosts, Some(cluster))?;
-    for leaver in reachable() {
-        if let Err(failure) = hosts.ask(&leaver.host, &remote_tasks::revoke_all_root_logins(&revocations)) {
+    for leaving_host in reachable() {
+        if let Err(failure) =
+            hosts.ask(&leaving_host.host, &remote_tasks::revoke_all_root_logins(&revocations))
+        {
             print(&format!("warning: the cluster may still log in as root on {}\n", failure.message));
         }
     }
@@ -202,7 +204,7 @@ impl LeavingHost {
                 "{name} was not changed, because it cannot be reached: {reason}. Its agent still has the old configuration. Unplug its network before you boot it, then run `systemctl disable palisade` there"
             )
         });
-        let always = [
+        let common_steps = [
             format!(
                 "{name} still has the keys and passwords of the cluster. To delete them, run `palisade destroy --local` or `apt purge palisade` on {name}"
             ),
@@ -210,7 +212,7 @@ impl LeavingHost {
                 "the services of the workloads stay disabled on {name}, because they run on the other hosts"
             ),
         ];
-        connection_error.chain(always).collect()
+        connection_error.chain(common_steps).collect()
     }
 }
 
@@ -242,9 +244,9 @@ fn check_may_leave(status: &Status, name: &str) -> Result<Membership, CommandErr
 /// host to go to.
 fn describe_moves(target: HostsToLose<'_>) -> Result<Vec<String>, CommandError> {
     let prediction = forecast(target, DepartureKind::Drain)?;
-    let staying = prediction.workload_objections();
-    if !staying.is_empty() {
-        return Err(combine_errors(&staying));
+    let objections = prediction.workload_objections();
+    if !objections.is_empty() {
+        return Err(combine_errors(&objections));
     }
     let moving_workloads: Vec<&str> =
         prediction.workloads.iter().map(|workload| workload.name.as_str()).collect();
@@ -269,8 +271,8 @@ fn order(kind: OrderKind, name: &str) -> Result<String, CommandError> {
 
 /// Moves all workloads off the leaving members. Cancels the drain if that times out.
 fn drain(leaving: &[LeavingHost]) -> Result<(), CommandError> {
-    let members = leaving.iter().filter(|leaver| leaver.state == Membership::Member);
-    let names: Vec<&String> = members.map(|leaver| &leaver.host.name).collect();
+    let members = leaving.iter().filter(|leaving_host| leaving_host.state == Membership::Member);
+    let names: Vec<&String> = members.map(|leaving_host| &leaving_host.host.name).collect();
     let order_all = |kind| names.iter().try_for_each(|name| order(kind, name).map(drop));
     order_all(OrderKind::Drain)?;
     for name in &names {

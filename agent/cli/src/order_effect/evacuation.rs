@@ -14,32 +14,33 @@ pub(super) struct EvacuationProgress {
     seen_workloads: BTreeSet<String>,
     /// The highest number of workloads that had left at any one time. Using the maximum means that a workload
     /// which returns and leaves again does not count as new progress.
-    left_count: usize,
+    departed_count: usize,
 }
 
 impl EvacuationProgress {
     /// Processes a new status, and returns whether another workload has left.
     pub(super) fn update(&mut self, effect: &OrderEffect<'_>, status: &Status) -> bool {
         let hosts = evacuated_hosts(effect, status);
-        let still_there = status
+        let remaining_workloads = status
             .workloads
             .iter()
             .filter(|workload| workload.busy_hosts.iter().any(|host| hosts.contains(&host.as_str())));
-        let still_there: Vec<String> = still_there.map(|workload| workload.name.clone()).collect();
-        let previous_count = self.left_count;
-        let remaining = still_there.len();
-        self.seen_workloads.extend(still_there);
-        self.left_count = previous_count.max(self.seen_workloads.len().saturating_sub(remaining));
-        self.left_count > previous_count
+        let remaining_workloads: Vec<String> =
+            remaining_workloads.map(|workload| workload.name.clone()).collect();
+        let previous_count = self.departed_count;
+        let remaining_count = remaining_workloads.len();
+        self.seen_workloads.extend(remaining_workloads);
+        self.departed_count = previous_count.max(self.seen_workloads.len().saturating_sub(remaining_count));
+        self.departed_count > previous_count
     }
 
     /// Describes the progress. Returns `None` if there is at most one workload, or if all have left.
     pub(super) fn describe(&self) -> Option<String> {
         let total = self.seen_workloads.len();
-        if total <= 1 || self.left_count >= total {
+        if total <= 1 || self.departed_count >= total {
             return None;
         }
-        Some(format!("{} of {total} workloads have left", self.left_count))
+        Some(format!("{} of {total} workloads have left", self.departed_count))
     }
 }
 
@@ -59,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_workload_has_left_when_the_drained_host_no_longer_has_it() {
+    fn progress_counts_workloads_that_left_the_drained_host() {
         let mut evacuation = EvacuationProgress::default();
         // Each word stands for one workload, and its letters are the hosts that the workload is on.
         for (placement, has_advanced, count) in [

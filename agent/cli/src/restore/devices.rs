@@ -73,7 +73,7 @@ impl<'a> DeviceRestore<'a> {
         let domain = guest.map_or("", |guest| &guest.domain);
         let (state, disks): (Vec<_>, Vec<_>) = device_paths(restore)
             .partition(|path| guest.is_some_and(|guest| guest.state_path.as_ref() == Some(&path.live_path)));
-        let with_image_file = |path: &'a RestoredPath| {
+        let with_image_handle = |path: &'a RestoredPath| {
             Ok((
                 path,
                 CreatedFile::from_path(&path.target).map_err(palisade_os::file::with_path(&path.target))?,
@@ -81,7 +81,7 @@ impl<'a> DeviceRestore<'a> {
         };
         // In a live restore, a background job moves the guest onto its devices instead.
         let disks = if restore.is_live() { Vec::new() } else { disks };
-        let disks = disks.into_iter().map(with_image_file).collect::<Result<_, String>>()?;
+        let disks = disks.into_iter().map(with_image_handle).collect::<Result<_, String>>()?;
         let state = state.first().map(|path| {
             StagedVolumeState::stage(domain, &path.target).map(|state| (path.target.as_path(), state))
         });

@@ -37,12 +37,12 @@ use crate::{agent_socket, orders};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for the health check beyond the workload's startup grace period. By then the check has
 /// passed, or the agent has given up.
-const ANSWER_MARGIN: Duration = Duration::from_secs(600);
-/// How long the other hosts may take to notice that only this host can start the workload. They poll every 5
-/// s.
+const HEALTH_CHECK_MARGIN: Duration = Duration::from_secs(600);
+/// How long the other hosts may take to notice that only this host can start the workload. Each host polls
+/// every five seconds.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// A workload without a health check counts as working if it keeps running for this long.
-const SUCCESS_DELAY: Duration = Duration::from_secs(3);
+const MIN_UPTIME_WITHOUT_CHECK: Duration = Duration::from_secs(3);
 
 pub(super) struct ManagedWorkload<'a> {
     backups: &'a BackupContext,
@@ -51,7 +51,8 @@ pub(super) struct ManagedWorkload<'a> {
     /// The reason that is recorded with each order.
     reason: String,
     was_running: bool,
-    /// Whether no host has a usable replica, so that the restored data becomes the origin of all replicas.
+    /// Whether the restored data becomes the *origin*, from which all other replicas are copied. This is the
+    /// case if no host has a usable replica.
     is_origin: bool,
     /// The DRBD volumes that must be recreated first, if the data of a replicated guest becomes the origin.
     pub(super) lost_volumes: Option<LostVolumes>,
@@ -190,16 +191,16 @@ impl<'a> ManagedWorkload<'a> {
                 Ok(())
             }))
         };
-        let replaced = match self.stop().and_then(make_volumes).and_then(&mut put_in_place) {
+        let swap_result = match self.stop().and_then(make_volumes).and_then(&mut put_in_place) {
             Ok(Ok(in_place)) => Ok(in_place),
             Ok(Err(PlacementError::PreviousDataIntact(error))) => Err(CommandError::failed(error)),
-            Ok(Err(PlacementError::RollbackFailed(error))) => return Err(self.stays_stopped(&error)),
+            Ok(Err(PlacementError::RollbackFailed(error))) => return Err(self.left_stopped_error(&error)),
             Err(failure) => Err(failure),
         };
 
         // Start the workload with the restored data.
         let mut devices = None;
-        let started_up = replaced.as_ref().map_or(Ok(()), |in_place| {
+        let start_result = swap_result.as_ref().map_or(Ok(()), |in_place| {
             generation.map_or(Ok(()), NewDataGeneration::await_stored)?;
             in_place.live_restore().map_or(Ok(()), LiveRestore::wait_until_served)?;
             let devices = devices.insert(DeviceRestore::use_restored_files(restore, self.workload)?);
@@ -218,7 +219,7 @@ impl<'a> ManagedWorkload<'a> {
         });
 
         // Finish the restore, or roll it back.
-        let failure = match (replaced, started_up) {
+        let failure = match (swap_result, start_result) {
             (Ok(_), Ok(())) => {
                 if should_start {
                     self.release_start_reservation();
@@ -234,20 +235,24 @@ impl<'a> ManagedWorkload<'a> {
                 // The other replicas may already have the restored data, so the rollback needs a new
                 // generation too.
                 let generation = data.as_ref().map(|_| self.begin_generation()).transpose();
-                let generation = generation.map_err(|failure| self.stays_stopped(&failure.message))?;
-                devices.map_or(Ok(()), DeviceRestore::revert).map_err(|error| self.stays_stopped(&error))?;
-                for changed_files in in_place.roll_back(run).map_err(|error| self.stays_stopped(&error))? {
+                let generation = generation.map_err(|failure| self.left_stopped_error(&failure.message))?;
+                devices
+                    .map_or(Ok(()), DeviceRestore::revert)
+                    .map_err(|error| self.left_stopped_error(&error))?;
+                for changed_files in
+                    in_place.roll_back(run).map_err(|error| self.left_stopped_error(&error))?
+                {
                     eprintln!(
                         "The restored files that the workload has changed are kept as {}",
                         changed_files.display()
                     );
                 }
-                // If the restored data was to be the origin, this host may have no usable data now. It would
-                // then never store the generation, so do not wait for that.
+                // Do not wait if the restored data was meant to be the origin. After the rollback this host
+                // may have no usable data, and would then never store the new generation.
                 if let Some(generation) = generation
                     && !self.is_origin
                 {
-                    generation.await_stored().map_err(|failure| self.stays_stopped(&failure.message))?;
+                    generation.await_stored().map_err(|failure| self.left_stopped_error(&failure.message))?;
                 }
                 failure
             }
@@ -269,7 +274,7 @@ impl<'a> ManagedWorkload<'a> {
         )))
     }
 
-    fn stays_stopped(&self, error: &str) -> CommandError {
+    fn left_stopped_error(&self, error: &str) -> CommandError {
         CommandError::failed(format!("{error}. Workload {} stays stopped", self.workload.name))
     }
 
@@ -296,7 +301,8 @@ impl<'a> ManagedWorkload<'a> {
         if state.should_run() {
             self.order(OrderKind::Stop)?;
         } else if state.busy_hosts.is_empty() && !agent_socket::status(Path::new(AGENT_SOCKET))?.quorate {
-            // Without quorum, waiting would never succeed. A stopped workload's data may still be restored.
+            // The workload is already stopped, so its data can be restored. Do not wait for the cluster to
+            // confirm the stop, which it cannot do without quorum.
             return Ok(());
         }
         WaitOptions::default().wait_for(OrderEffect::Stopped(&self.workload.name)).map(drop)
@@ -313,7 +319,7 @@ impl<'a> ManagedWorkload<'a> {
         let local_host = &self.backups.local_host_name;
         let state = self.state()?;
         let candidates = state.takeover_candidates.unwrap_or_default();
-        let is_first = self
+        let is_first_choice = self
             .backups
             .cluster
             .host_named(local_host)
@@ -322,7 +328,7 @@ impl<'a> ManagedWorkload<'a> {
             .host_named(local_host)
             .is_some_and(|host| host.health == Some(HostHealth::Healthy));
         let is_service = state.guest.is_none() && state.replication.is_none();
-        let is_preferred = is_first && is_healthy && !self.workload.prefers_free_memory;
+        let is_preferred = is_first_choice && is_healthy && !self.workload.prefers_free_memory;
         if is_service && !is_preferred && candidates.contains(local_host) {
             first_start::require_start_on_this_host(&self.workload.name, true)?;
             return Ok(true);
@@ -352,10 +358,10 @@ impl<'a> ManagedWorkload<'a> {
 
     /// Waits until no other host offers to start the workload.
     fn await_reservation(&self) {
-        let is_only_here =
+        let has_only_local_host =
             |hosts: Vec<String>| hosts.iter().all(|host| *host == self.backups.local_host_name);
         wait::until_true(RESERVATION_TIMEOUT, POLL_INTERVAL, || {
-            self.state().is_ok_and(|state| state.takeover_candidates.is_none_or(is_only_here))
+            self.state().is_ok_and(|state| state.takeover_candidates.is_none_or(has_only_local_host))
         });
     }
 
@@ -382,7 +388,7 @@ impl<'a> ManagedWorkload<'a> {
         }
         let effect = crate::order_effect::move_effect(name, Some(local_host));
         orders::give_with_target(OrderKind::Move, name, local_host, &self.reason)?;
-        WaitOptions::FOR_START.wait_for(effect).map(drop)
+        WaitOptions::UNTIL_RUNNING.wait_for(effect).map(drop)
     }
 
     /// Starts the workload, and waits until its health check passes.
@@ -391,11 +397,11 @@ impl<'a> ManagedWorkload<'a> {
         let local_host = &self.backups.local_host_name;
         let earlier_failure = self.state()?.last_failure;
         self.order(OrderKind::Start)?;
-        WaitOptions::FOR_START.wait_for(OrderEffect::Runs(name))?;
+        WaitOptions::UNTIL_RUNNING.wait_for(OrderEffect::Runs(name))?;
         self.ensure_running_here(restore)?;
-        let started = Instant::now();
+        let started_at = Instant::now();
         let grace_ms = self.workload.checks().map(|check| check.startup_grace.0).max().unwrap_or(0);
-        let limit = Duration::from_millis(grace_ms) + ANSWER_MARGIN;
+        let timeout = Duration::from_millis(grace_ms) + HEALTH_CHECK_MARGIN;
         loop {
             let state = self.state()?;
             let has_new_failure = state.last_failure.is_some() && state.last_failure != earlier_failure;
@@ -427,13 +433,17 @@ impl<'a> ManagedWorkload<'a> {
                 .map(|check| (&check.state, check.last_failure.as_deref().unwrap_or("no answer")))
             {
                 Some((CheckState::Answers, _)) => break print(&format!("workload {name} answers\n")),
-                None if self.workload.checks().next().is_none() && started.elapsed() > SUCCESS_DELAY => break,
-                Some((state, error)) if *state == CheckState::Hangs || started.elapsed() > limit => {
+                None if self.workload.checks().next().is_none()
+                    && started_at.elapsed() > MIN_UPTIME_WITHOUT_CHECK =>
+                {
+                    break;
+                }
+                Some((state, error)) if *state == CheckState::Hangs || started_at.elapsed() > timeout => {
                     return Err(CommandError::failed(format!(
                         "workload {name} does not answer with the restored data: {error}"
                     )));
                 }
-                None if started.elapsed() > limit => {
+                None if started_at.elapsed() > timeout => {
                     return Err(CommandError::failed(format!(
                         "workload {name} does not answer with the restored data"
                     )));
@@ -448,7 +458,8 @@ impl<'a> ManagedWorkload<'a> {
     /// restore has abandoned.
     fn request_new_backup(&self, is_running: bool, run: &JobRun<'_>) -> Result<(), CommandError> {
         if is_running && self.backup.settings.archives_wal() {
-            // Cleaning up makes PostgreSQL archive its write-ahead log again, which the new backup needs.
+            // The new backup needs PostgreSQL to archive its write-ahead log. Archiving resumes only when the
+            // restore has been cleaned up.
             run.clean_up()?;
             let job = BackupTask::Save.job_name(&self.backup.settings.name);
             match JobFiles(&job).request_run() {

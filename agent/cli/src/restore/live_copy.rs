@@ -32,8 +32,8 @@ pub(super) fn follow(backup: &str) -> CommandResult {
                 let receiver = receiver;
                 show_progress(&files, &receiver);
             });
-            // Also wait for the job to exit, because it writes its result only after it has removed the
-            // restore's record.
+            // The job first removes the state file of the live restore, and only then writes its result. So
+            // keep waiting while that file is gone but the job is still running.
             while restore.is_unfinished() || (files.is_running() && LiveRestore::read(backup) == Ok(None)) {
                 wait::pause(POLL_INTERVAL);
             }

@@ -50,14 +50,15 @@ impl<'a> ReplicatedData<'a> {
         self.folder().is_none_or(|folder| restore.paths.iter().any(|path| overlaps(&path.target, folder)))
     }
 
-    /// Reads the replica file of a custom replica, before the data is swapped. The other kinds need no copy:
-    /// a restored database already gets the file while it is staged, and DRBD keeps it outside the data.
+    /// Reads the replica file of a custom replica, before the data is swapped. Other kinds of replica do not
+    /// need this: a restored database already gets the file while it is staged, and DRBD keeps it outside the
+    /// data.
     pub(super) fn save_replica_file(&self) -> Result<Option<SavedReplicaFile>, CommandError> {
         Ok(self.folder().map(SavedReplicaFile::read).transpose()?)
     }
 
-    /// Makes the restored data this host's replica. If `is_origin` is set, also declares it the origin of all
-    /// replicas.
+    /// Makes the restored data this host's replica. If `is_origin` is set, also declares it the origin, from
+    /// which all other replicas are copied.
     pub(super) fn mark_restored(
         &self,
         saved: Option<&SavedReplicaFile>,

@@ -80,13 +80,13 @@ fn mount_point_if_stopped_with(properties: &str, units: &[&str]) -> Option<PathB
         names.iter().flat_map(|name| value(name).split_whitespace()).collect()
     };
     let is_workload_unit = |unit: &&str| units.contains(unit);
-    let users = listed_units(&NEEDED_BY);
+    let dependent_units = listed_units(&NEEDED_BY);
     let point = value("Where");
-    let is_unneeded = value("StopWhenUnneeded") == "yes" && users.iter().any(is_workload_unit);
-    let stops = is_workload_unit(&value("Id"))
+    let is_unneeded = value("StopWhenUnneeded") == "yes" && dependent_units.iter().any(is_workload_unit);
+    let is_stopped_too = is_workload_unit(&value("Id"))
         || listed_units(&STOPS_WITH).iter().any(is_workload_unit)
         || is_unneeded;
-    if stops && !point.is_empty() { Some(point.into()) } else { None }
+    if is_stopped_too && !point.is_empty() { Some(point.into()) } else { None }
 }
 
 #[cfg(test)]

@@ -15,8 +15,8 @@ use crate::{agent_socket, remote_tasks};
 
 /// The volumes of a DRBD resource for which neither host has any data.
 ///
-/// SAFE-14: only [`Self::read`] constructs this type, and it fails if a guest has ever used one of the
-/// volumes. So recreating them cannot destroy data.
+/// SAFE-14 (`agent/ARCHITECTURE.md`): only [`Self::read`] constructs this type, and it fails if a guest has
+/// ever used one of the volumes. So recreating them cannot destroy data.
 pub(super) struct LostVolumes {
     hosts: HostConnections,
     layout: DrbdLayout,
@@ -36,18 +36,18 @@ impl LostVolumes {
                 "no host has the volumes of {resource}, and /etc/drbd.d/{resource}.res is missing. Take that file from another host or from the backup of the cluster, or restore with --as DIR"
             ))
         })?;
-        let [first, second] = layout.hosts.each_ref().map(|side| read(&side.host));
+        let [first, second] = layout.hosts.each_ref().map(|host_layout| read(&host_layout.host));
         let facts = [first?, second?];
         let space_summary = replicated::check_free_space(&layout, facts.each_ref())?;
-        for side in &layout.hosts {
+        for host_layout in &layout.hosts {
             if !hosts.ask(
-                replicated::find_host(&hosts, &side.host)?,
-                &remote_tasks::are_volumes_unused(&layout, &side.volume_group),
+                replicated::find_host(&hosts, &host_layout.host)?,
+                &remote_tasks::are_volumes_unused(&layout, &host_layout.volume_group),
             )? {
                 return Err(CommandError::failed(format!(
                     "{} has volumes of {resource}, which may have newer data than the backup. To use them, run `palisade replica origin {resource}` there. To give them up, run `lvrename` there for each of {}",
-                    side.host,
-                    layout.volume_paths(side).join(" ")
+                    host_layout.host,
+                    layout.volume_paths(host_layout).join(" ")
                 )));
             }
         }
@@ -82,9 +82,9 @@ impl LostVolumes {
     pub(super) fn recreate(&self, local_host: &str, workload: &str) -> Result<(), CommandError> {
         let Self { hosts, layout, .. } = self;
         print(&format!("making the volumes of {workload}\n"));
-        for side in &layout.hosts {
-            let host = replicated::find_host(hosts, &side.host)?;
-            hosts.ask(host, &remote_tasks::replace_volumes(layout, &side.host))?;
+        for host_layout in &layout.hosts {
+            let host = replicated::find_host(hosts, &host_layout.host)?;
+            hosts.ask(host, &remote_tasks::replace_volumes(layout, &host_layout.host))?;
             hosts.ask(host, &remote_tasks::reload(None))?;
         }
         // The helper process that manages the replica on each host attaches the new volumes. Wait for that,

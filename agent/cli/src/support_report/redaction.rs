@@ -1,4 +1,4 @@
-//! Removes known secrets from the files of a support bundle (SAFE-6).
+//! Removes known secrets from the files of a support bundle (SAFE-6 in `agent/ARCHITECTURE.md`).
 //!
 //! A secret may appear in a log in another encoding, so each one is also searched for as hexadecimal, base64,
 //! URL-encoded, escaped, and as a list of bytes.
@@ -94,11 +94,11 @@ impl Redactor {
 
     /// Returns `content` with each secret replaced, or `None` if it contains no secret.
     pub(super) fn redact(&self, content: &[u8]) -> Option<Vec<u8>> {
-        let known = self
+        let known_matches = self
             .0
             .iter()
             .flat_map(|secret| memmem::find_iter(content, secret).map(|start| start..start + secret.len()));
-        let mut matches: Vec<Range<usize>> = known.chain(tokens(content)).collect();
+        let mut matches: Vec<Range<usize>> = known_matches.chain(tokens(content)).collect();
         if matches.is_empty() {
             return None;
         }
@@ -167,11 +167,11 @@ fn encodings(bytes: &[u8]) -> Vec<String> {
 /// Finds everything that has the shape of an access token, such as one that an operator has pasted into a
 /// command's `--reason`.
 fn tokens(content: &[u8]) -> impl Iterator<Item = Range<usize>> {
-    let fits =
+    let matches_shape =
         |(byte, shape): (&u8, &u8)| if *shape == b'-' { *byte == b'-' } else { byte.is_ascii_alphanumeric() };
     let starts = memchr::memchr_iter(b'-', content).filter_map(|hyphen| hyphen.checked_sub(4));
     starts.map(|start| start..start + TOKEN_SHAPE.len()).filter(move |range| {
-        content.get(range.clone()).is_some_and(|text| text.iter().zip(TOKEN_SHAPE).all(fits))
+        content.get(range.clone()).is_some_and(|text| text.iter().zip(TOKEN_SHAPE).all(matches_shape))
     })
 }
 

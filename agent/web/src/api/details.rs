@@ -19,7 +19,7 @@ pub(super) async fn host(
     respond_for_cluster(&app, &query, |view| {
         let (report, host) = view.host(&name)?;
         let workloads = &report.status().workloads;
-        let running_here: Vec<&String> = workloads
+        let running_workloads: Vec<&String> = workloads
             .iter()
             .filter(|workload| workload.running_host() == Some(&name))
             .map(|workload| &workload.name)
@@ -27,7 +27,7 @@ pub(super) async fn host(
         let status = view.status_with_unprotected_guests(report.status());
         let body = json!({
             "host": unless_stale(view, status.host_named(&name)),
-            "runs": unless_stale(view, running_here),
+            "runs": unless_stale(view, running_workloads),
         });
         let offers = offered_orders::for_host(view, host);
         Ok(with_common_fields(body, view, ViewScope::Host(&name), offers, &app.source))

@@ -87,8 +87,9 @@ impl ClusterView<'_> {
 
 /// Makes `outages` end with an unplanned outage that has been going on since `from_ms` or earlier.
 ///
-/// If a host fails just after a workload has moved there, its record of the workload's start cannot be read.
-/// The planned outage of the move then appears to continue, so this function ends it at `from_ms`.
+/// A planned outage that is still open is closed at `from_ms`. This happens if a host fails just after a
+/// workload has moved there: the record of the workload's start, which would end the move's outage, is in the
+/// journal of the failed host.
 fn record_ongoing_outage(outages: &mut Vec<WorkloadOutage>, from_ms: i64, reason: String) {
     outages.retain(|outage| outage.from_ms < from_ms);
     match outages.last_mut() {

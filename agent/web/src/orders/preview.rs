@@ -30,7 +30,7 @@ use crate::request_error::RequestError;
 use crate::view::{ClusterView, ViewScope};
 use crate::{App, restore};
 
-/// A placeholder for an order that is only previewed. Every order needs a reason to be valid.
+/// The placeholder reason of an order that is only previewed. An order without a reason would be invalid.
 pub(crate) const PREVIEW_REASON: &str = "a question";
 
 /// The units of durations and sizes, whose values drift from one preview to the next.
@@ -52,7 +52,7 @@ pub(crate) struct OrderPreview {
     /// because the text changes with every attempt to fence.
     #[serde(rename = "evidence")]
     pub(crate) fence_answers: Option<String>,
-    /// Identifies the current run of the host that is to be fenced or confirmed off. Part of the digest, so
+    /// Identifies the current boot of the host that is to be fenced or confirmed off. Part of the digest, so
     /// that the operator has to read the preview again if the host reboots.
     #[serde(skip)]
     host_incarnation: Option<String>,
@@ -103,7 +103,7 @@ pub(crate) async fn preview(
     let mut latest_status = None;
     if let ReportSource::Agent(socket) = &app.source {
         match agent::send(socket, build_request(routes::protection_losses, order, None, user)).await {
-            // For orders about backups, plans and drills, the agent lists ordinary consequences here.
+            // For orders about backups, plans and drills, the field `losses` holds ordinary consequences.
             Ok(answer) if order.kind.is_for_jobs() => preview.consequences = answer.losses,
             Ok(answer) => preview.protection_losses = answer.losses,
             Err(error) => {
@@ -113,8 +113,9 @@ pub(crate) async fn preview(
         if let Some((hosts, departure_kind)) = departure(order) {
             forecast = agent::send(socket, routes::forecast(hosts, departure_kind)).await.ok();
         }
-        // The cached report may predate another operator's order. A failure can be ignored here, because the
-        // first request has already added a sentence if the agent is unreachable.
+        // Fetch the status again, because the cached report may not reflect a recent order. Errors are
+        // ignored: if the agent is unreachable, the first request above has already noted that in the
+        // preview.
         latest_status = agent::send(socket, routes::status()).await.ok();
     }
 
@@ -135,7 +136,8 @@ fn departure(order: &UnresolvedOrder) -> Option<(HostsToLose<'_>, DepartureKind)
     if order.kind == OrderKind::Drain {
         Some((HostsToLose::Host(name), DepartureKind::Drain))
     } else if matches!(order.kind, OrderKind::MaintenanceOn | OrderKind::Fence) {
-        // Unlike after a crash, the cluster knows at once that a fenced host is off, as if the host had left.
+        // A fence is forecast like a clean departure rather than a crash, because the cluster knows at once
+        // that the host is off.
         Some((HostsToLose::Host(name), DepartureKind::Leave))
     } else if order.kind == OrderKind::SiteAway {
         Some((HostsToLose::Site(name), DepartureKind::Drain))

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::view::ClusterView;
 
-/// A job that an order has triggered must start within this time.
+/// A background job (such as a backup) that an order has triggered must start within this time.
 const JOB_START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Orders that wait for a host to join get this multiple of the usual timeout, because servers boot slowly.
 const BOOT_TIMEOUT_FACTOR: u32 = 3;
@@ -119,8 +119,9 @@ impl OrderEffectReading {
     }
 }
 
-/// Returns the header of the note that the order changes, and a revision that increases with the change. Each
-/// drill creates a new note, so its revision is the drill's number. Other notes use their version.
+/// Returns the header of the note that the order changes, and a revision number that increases with the
+/// change. For a drill, the revision is the drill's number, because each drill creates a new note. Otherwise
+/// it is the note's version.
 fn affected_note<'a>(order: &UnresolvedOrder, status: &'a Status) -> Option<(&'a NoteHead, u64)> {
     if order.kind.is_drill() {
         let note = status.newest_drill()?;
@@ -186,7 +187,8 @@ impl OrderBaseline {
             ));
         }
 
-        // `effect` is rebuilt for every reading, so the baseline has to remember that the workload has left.
+        // `effect` is rebuilt for every reading, so the baseline has to remember that the workload has left
+        // its original host.
         if let OrderEffect::Moved { has_left_source, .. } = &mut effect {
             *has_left_source = self.has_left_source;
         }

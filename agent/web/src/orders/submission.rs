@@ -149,7 +149,8 @@ async fn submit_to_agent(
 
     let tracked = start_tracking(app, user, None, order, idempotency_key)?;
     let id = tracked.id.clone();
-    // This future is cancelled if the client disconnects. A separate task still records the agent's answer.
+    // The request handler is cancelled if the client disconnects. The order is sent from a separate task, so
+    // that the agent's answer is recorded even then.
     let delivery =
         send_and_record_answer(Arc::clone(app), socket.to_owned(), tracked, statement, options, user.clone());
     drop(tokio::spawn(delivery).await);
@@ -163,8 +164,8 @@ fn submit_to_broker(
     new_order: &NewOrder,
 ) -> Result<String, RequestError> {
     check_fully_signed(new_order)?;
-    // Restore the text as it was signed. Editors may add a byte order mark, and browsers submit lines with
-    // CRLF.
+    // Restore the text as it was signed. An editor may have added a byte order mark, and browsers convert
+    // line endings to CRLF.
     let message = new_order.signed_text.trim_start_matches('\u{feff}').trim().replace("\r\n", "\n") + "\n";
     let SignableOrder { cluster, kind, subject, duration_ms, restore_point, question, reason, nonce, .. } =
         SignableOrder::parse(split_signatures(&message).0).map_err(|line| {
@@ -290,7 +291,7 @@ async fn change_held_order(
     agent::send(socket, if let Some(host) = host { request.for_host(host) } else { request }).await
 }
 
-/// Adds an order that is about to be sent to the store, together with the cluster's current state.
+/// Stores an order before it is sent, together with the cluster's current state.
 fn start_tracking(
     app: &App,
     user: &AuthenticatedUser,
@@ -346,7 +347,7 @@ async fn send_and_record_answer(
     };
     let (stage, message) = match agent::send(&socket, build_request(route, &order, statement, &user)).await {
         Ok(OrderResponse::Accepted { message }) => (OrderStage::Accepted, message),
-        Ok(error_count) => (OrderStage::Rejected, error_count.message()),
+        Ok(refusal) => (OrderStage::Rejected, refusal.message()),
         Err(error) if error.needs_second_operator() => {
             match change_held_order(&socket, None, &id, HeldOrderAction::Hold(order), &user).await {
                 Ok(_) => (OrderStage::AwaitingApproval, error.to_string()),

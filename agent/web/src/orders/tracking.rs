@@ -20,7 +20,8 @@ use crate::App;
 use crate::report_source::{ReportSource, agent};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// An order has failed if the cluster has not been working on it for this long.
+/// An order fails once it has been *stuck* for this long, which means that it has not taken effect and the
+/// cluster is not working on it.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// An upper bound for both the delay with which journal records arrive and the clock skew between hosts.
 const RECORD_TIME_TOLERANCE: Duration = Duration::from_secs(3);
@@ -107,8 +108,8 @@ fn apply_reading(tracked: &mut TrackedOrder, reading: OrderEffectReading, stuck_
 fn write_back(app: &App, updated: TrackedOrder) {
     let mut orders = lock(&app.orders);
     let Ok(stored) = orders.find(&updated.id) else { return };
-    // If an agent's answer has changed the stage since the copy was made, the copy would overwrite that
-    // answer.
+    // A different stage means that the agent has answered since the copy was made. Discard the copy, so that
+    // the answer is not overwritten.
     if stored.stage != updated.stage {
         return;
     }
@@ -194,8 +195,8 @@ pub(crate) fn follow_up_records(app: &App, tracked: &TrackedOrder) -> Vec<OrderF
         .by_name
         .get(&tracked.cluster)
         .map(|cluster| cluster.records.arrived_after(record_count));
-    // The record count is lost when this server restarts. Timestamps then have to tell which records are
-    // newer.
+    // `record_count` is not saved, so it is zero after a restart of this server. In that case, select the
+    // records that follow the order by their timestamps.
     let earliest_time =
         if record_count == 0 { tracked.sent_at.checked_sub(RECORD_TIME_TOLERANCE) } else { None };
     let mut records = raw_records.unwrap_or_default().parse();

@@ -16,7 +16,7 @@ use crate::request_error::RequestError;
 use crate::view::{ClusterView, HealthState, ReportedBackup, ViewScope};
 
 pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError> {
-    live_updates::respond(request, live_updates::FLEET_REFRESH_INTERVAL, |request| {
+    live_updates::respond(request, live_updates::LIST_REFRESH_INTERVAL, |request| {
         request.page(Tab::Backups, |view, _| Ok(("Backups".to_owned(), list_content(request, view))))
     })
 }

@@ -16,8 +16,8 @@ use crate::protection::{self, Rating, is_unreachable, rating};
 use crate::view::{ClusterView, HealthState};
 
 /// In a cluster with more hosts than this, the cards of healthy hosts are collapsed.
-const MAX_UNFOLDED_HOSTS: usize = 6;
-/// The host's own page lists all of its workloads.
+const MAX_EXPANDED_HOSTS: usize = 6;
+/// A card lists at most this many workloads. The host's own page lists all of them.
 const MAX_WORKLOADS_PER_CARD: usize = 6;
 /// If the witness's last answer is older than this, its card shows the age instead of "online".
 const WITNESS_FRESH_MS: u64 = 10_000;
@@ -84,7 +84,7 @@ impl ClusterCards<'_> {
     /// Renders the cards of the hosts at `site`, or of the hosts without a site, followed by `extra_card`.
     fn card_group(&self, site: Option<&String>, extra_card: &Markup) -> Markup {
         let hosts = &self.status.hosts;
-        let is_large_cluster = hosts.len() > MAX_UNFOLDED_HOSTS;
+        let is_large_cluster = hosts.len() > MAX_EXPANDED_HOSTS;
         let (collapsed, visible): (Vec<_>, Vec<_>) = hosts
             .iter()
             .filter(|host| host.site.as_ref() == site)
@@ -206,7 +206,8 @@ impl ClusterCards<'_> {
         }
     }
 
-    /// Renders the CPU and memory meters. A server that monitors a fleet has no data for them.
+    /// Renders the CPU and memory meters. They are omitted on a server that monitors many clusters, which
+    /// receives no usage data.
     pub(super) fn usage_meters(&self, host: &HostStatus) -> Markup {
         let load = if is_unreachable(host) { None } else { self.view.fresh_load(&host.name) };
         let cpu = load
@@ -328,8 +329,8 @@ impl ClusterCards<'_> {
     /// Renders the state of a host's fence devices, watchdog and heartbeat links on one line.
     pub(super) fn fencing_summary(&self, host: &HostStatus) -> Markup {
         let devices = self.view.fence_devices(host);
-        // A host at a site may have a device that is missing from our status, because only that site can
-        // reach it.
+        // A fence device that is reachable only from its own site is missing from the status of hosts at
+        // other sites. So a host with a site may have a device even if none is listed.
         let may_have_device =
             host.site.is_some() || self.status.fence_paths.iter().any(|path| path.fenced_host == host.name);
         let has_watchdog = host.watchdog_bound_ms.or(host.watchdog_proof_in_ms).is_some();

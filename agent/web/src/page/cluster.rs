@@ -143,7 +143,7 @@ fn verdict(
 fn remedies(view: &ClusterView<'_>) -> Vec<OfferedOrder> {
     let Some(worst) = view.findings.first() else { return Vec::new() };
     let mut offers = offered_orders::for_problem(view, &worst.problem);
-    // The caller adds this button only if a notification is waiting for it.
+    // The caller adds the "Acknowledge" button itself, and only if a notification awaits acknowledgement.
     offers.retain(|offer| offer.kind != OrderKind::Acknowledge);
     // A host without quorum may itself be the one that is cut off, so confirming that another host is off
     // would be risky. That button is then available only on the other host's page.
@@ -224,8 +224,8 @@ fn latest_failover<'a>(view: &ClusterView<'a>) -> Option<Failover<'a>> {
 fn is_recent_failover(host: &HostStatus, incident: &IncidentTimeline) -> bool {
     let is_host_loss = !incident.planned && !incident.milestones.is_empty();
     let is_recent = incident.last_record_at.is_some_and(|time| ms_since(time) < RECENT_FAILOVER_MS);
-    // A loss alone is not a failover. The host may have come back by itself, or the host that recorded the
-    // loss may have been the one that was cut off.
+    // Losing contact with a host counts as a failover only if the host was fenced. Otherwise it may have come
+    // back by itself, or the reporting host may have been the one that was cut off.
     let was_fenced = host.state == HostState::Dead
         || incident.milestone(RecoveryPhase::HostOff).is_some()
         || incident.milestone(RecoveryPhase::Isolated).is_some();
@@ -407,7 +407,7 @@ impl<'a> Notifications<'a> {
     }
 }
 
-/// Lists the drills and plans that are running or waiting for an operator.
+/// Lists the drills (failure tests) and plans (runbooks) that are running or waiting for an operator.
 fn running_drills_and_plans(request: &PageRequest, view: &ClusterView<'_>) -> Markup {
     let mut running = view
         .note_heads()
@@ -419,7 +419,8 @@ fn running_drills_and_plans(request: &PageRequest, view: &ClusterView<'_>) -> Ma
             Some(plan) => ("/plans", plan.to_owned()),
             None => ("/drills", note.drill_number().unwrap_or(0).to_string()),
         };
-        // A server that monitors a fleet has no details about individual drills and plans.
+        // A server that monitors many clusters has no pages for individual drills and plans, so link to the
+        // list.
         if request.app.source.is_fleet() { list_path.to_owned() } else { format!("{list_path}/{id}") }
     };
     let state = |note: &NoteHead| {

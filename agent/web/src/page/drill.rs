@@ -16,11 +16,11 @@ use crate::request_error::RequestError;
 use crate::view::HealthState;
 
 pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError> {
-    live_updates::respond(request, live_updates::FLEET_REFRESH_INTERVAL, |request| {
+    live_updates::respond(request, live_updates::LIST_REFRESH_INTERVAL, |request| {
         request.page(Tab::Drills, |view, _| {
             let drills: Vec<&Drill> = view.cluster.notes.drills.values().rev().collect();
-            // The status always has a one-line summary of the schedule and of the newest drill. The latter is
-            // needed only if no full reports are available.
+            // The cluster's status carries one-line summaries, called notes. Always show the summary of the
+            // drill schedule, and show that of the newest drill only if no full reports are available.
             let should_show = |note: &&NoteHead| {
                 note.name == "schedule" || (note.drill_number().is_some() && drills.is_empty())
             };

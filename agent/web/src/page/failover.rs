@@ -127,7 +127,7 @@ impl Failover<'_> {
             return Step::pending("Start workloads", "unknown");
         }
         let workloads: Vec<_> =
-            self.status.workloads.iter().filter(|workload| self.has_to_fail_over(workload)).collect();
+            self.status.workloads.iter().filter(|workload| self.needs_failover(workload)).collect();
         if workloads.is_empty() {
             return Step {
                 title: "Start workloads".to_owned(),
@@ -150,8 +150,9 @@ impl Failover<'_> {
     }
 
     /// Whether the workload should be running, and was on the lost host.
-    fn has_to_fail_over(&self, workload: &WorkloadStatus) -> bool {
-        // After the host has rejoined, the status describes its new workloads, so only the incident counts.
+    fn needs_failover(&self, workload: &WorkloadStatus) -> bool {
+        // After the host has rejoined, the status lists the workloads that it runs now. Only the incident
+        // then tells which workloads it ran before the failure.
         let is_in_status = !self.has_rejoined()
             && (self.host.last_workloads.contains(&workload.name)
                 || workload.awaits_fencing_of.contains(&self.host.name));

@@ -71,13 +71,13 @@ pub(super) fn page(request: &PageRequest, filter: &FleetFilter) -> Page {
 
 /// Returns the state and the headline for `views`, which are sorted with the worst first.
 fn overall_verdict(clusters: &ClusterStore, views: &[ClusterView<'_>]) -> (HealthState, String) {
-    let worst = views.first().map_or(HealthState::Unknown, |view| view.state);
-    // A cluster that had to be left out may be down, so the page must not claim that all is well.
-    if clusters.omission_reason.is_some() && worst <= HealthState::Planned {
+    let worst_state = views.first().map_or(HealthState::Unknown, |view| view.state);
+    // A cluster that was omitted for lack of memory may be down, so the page must not claim that all is well.
+    if clusters.omission_reason.is_some() && worst_state <= HealthState::Planned {
         return (HealthState::Unknown, "Some clusters are not shown".to_owned());
     }
-    let share = format!("{} of {} clusters", count_in_state(views, worst), views.len());
-    let headline = match worst {
+    let share = format!("{} of {} clusters", count_in_state(views, worst_state), views.len());
+    let headline = match worst_state {
         _ if clusters.by_name.is_empty() => "No cluster has reported yet".to_owned(),
         _ if views.is_empty() => "No cluster has such a name".to_owned(),
         HealthState::Down => format!("DOWN: {share}"),
@@ -86,7 +86,7 @@ fn overall_verdict(clusters: &ClusterStore, views: &[ClusterView<'_>]) -> (Healt
         HealthState::Planned => format!("Planned work in {share}"),
         HealthState::Healthy => "All is well".to_owned(),
     };
-    (worst, headline)
+    (worst_state, headline)
 }
 
 fn count_in_state(views: &[ClusterView<'_>], state: HealthState) -> usize {

@@ -19,7 +19,7 @@ use crate::request_error::RequestError;
 use crate::view::{ClusterView, HealthState, ViewScope};
 use crate::{offered_orders, protection};
 
-/// For each group of hardware parts, further readings are collapsed.
+/// The number of sensor readings that are shown for each group of hardware parts. The rest are collapsed.
 const MAX_VISIBLE_READINGS: usize = 6;
 
 pub(super) async fn show(request: PageRequest, Path(name): Path<String>) -> Result<Response, RequestError> {

@@ -23,7 +23,7 @@ use crate::view::{ClusterView, ViewScope};
 const MIN_MAIN_STEP_IMPORTANCE: u8 = 8;
 
 pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError> {
-    live_updates::respond(request, live_updates::FLEET_REFRESH_INTERVAL, |request| {
+    live_updates::respond(request, live_updates::LIST_REFRESH_INTERVAL, |request| {
         request.page(Tab::Incidents, |view, _| {
             let coverage = if request.app.source.is_fleet() {
                 "This server knows the newest incidents that have happened while it was connected to the broker."
@@ -166,7 +166,8 @@ fn content(request: &PageRequest, incident: &IncidentTimeline) -> Markup {
 fn timeline(request: &PageRequest, report: &IncidentReport) -> Markup {
     let row = |step: &TimelineStep| {
         let record = match step.record_number {
-            // Records that arrive through the telemetry broker do not have their real numbers.
+            // A server that monitors many clusters receives the audit log records without their numbers, so
+            // it shows only the host.
             Some(number) if !request.app.source.is_fleet() => format!("{}:{number}", step.recorded_by),
             Some(_) | None => step.recorded_by.clone(),
         };

@@ -19,7 +19,7 @@ use crate::request_error::RequestError;
 /// The refresh interval of pages that show the current state of one cluster.
 pub(super) const CLUSTER_REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 /// The refresh interval of the list of all clusters, and of other long lists.
-pub(super) const FLEET_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const LIST_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// An event is sent after this time even if nothing has changed. The script considers the connection lost
 /// after three such intervals without an event.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(800);

@@ -22,7 +22,7 @@ use crate::view::{ClusterView, HealthState, ViewScope};
 const MAX_PAST_ORDERS: usize = 50;
 
 pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError> {
-    live_updates::respond(request, live_updates::FLEET_REFRESH_INTERVAL, |request| {
+    live_updates::respond(request, live_updates::LIST_REFRESH_INTERVAL, |request| {
         let items = order_list_items(request, |_| true);
         request.page(Tab::Orders, |view, _| {
             let main = html! {
@@ -91,7 +91,8 @@ pub(super) fn past_orders(view: &ClusterView<'_>, scope: ViewScope<'_>, limit: u
     }
 }
 
-/// Parameters that make sure that the second operator approves the consequences that they have actually read.
+/// The parameters of an approval. They ensure that the order's consequences have not changed since the
+/// approving operator read the preview.
 #[derive(Default, serde::Deserialize)]
 #[serde(default)]
 pub(super) struct ApprovalParams {
@@ -127,7 +128,8 @@ pub(super) async fn withdraw(request: PageRequest, Path(id): Path<String>) -> Re
 
 /// Redirects to the page of the order with this id.
 pub(super) fn redirect_to(mut request: PageRequest, id: &str) -> Result<Response, RequestError> {
-    // The request may not select a cluster, because a signed order specifies its cluster in the signed text.
+    // Take the cluster from the order. The request's URL may lack it, because a signed order specifies its
+    // cluster in the signed text.
     let cluster = lock(&request.app.orders).find(id)?.cluster.clone();
     request.cluster = request.app.source.is_fleet().then_some(cluster);
     Ok(Redirect::to(&request.link(&format!("/orders/{id}"))).into_response())
@@ -183,8 +185,8 @@ pub(super) async fn show(
 
 fn order_facts(view: &ClusterView<'_>, tracked: &TrackedOrder) -> Markup {
     let order = &tracked.order;
-    // When the agent starts a plan or drill, its answer only tells the CLI command for watching the progress.
-    // This page already shows the progress, so that answer is left out.
+    // When the agent starts a plan or drill, its answer only suggests a CLI command for watching the
+    // progress. This page already shows the progress, so that answer is left out.
     let has_started_job =
         tracked.stage == OrderStage::Accepted && (order.kind == OrderKind::PlanRun || order.kind.is_drill());
     html! {
@@ -244,7 +246,8 @@ fn is_restoring(view: &ClusterView<'_>, tracked: &TrackedOrder) -> bool {
         && run.is_some_and(|run| run.restore_point.is_some() && run.state == PlanRunState::Running)
 }
 
-/// If the order's result is a question that its plan is still asking, renders the buttons that answer it.
+/// Renders the buttons that answer the question at which the order's plan (a runbook) has paused. Renders
+/// nothing unless this page shows that question as the order's result.
 fn plan_answer_buttons(request: &PageRequest, view: &ClusterView<'_>, tracked: &TrackedOrder) -> Markup {
     let plan_name = &tracked.order.subject;
     let Some(run) = view.cluster.notes.plan_runs.get(plan_name) else { return Markup::default() };

@@ -25,8 +25,8 @@ use crate::view::{ClusterView, HealthState};
 
 /// The suggested duration for orders that have one, such as maintenance.
 const DEFAULT_DURATION: &str = "1h";
-/// With a longer preview, the reason field gets no autofocus, because the browser would scroll past the
-/// preview.
+/// The reason field is focused automatically only if the preview has at most this many sentences. Otherwise
+/// the browser would scroll past the preview.
 const MAX_SENTENCES_WITH_AUTOFOCUS: usize = 8;
 
 pub(super) const PREVIEW_CHANGED_MESSAGE: &str =
@@ -107,7 +107,7 @@ impl OrderForm {
     }
 }
 
-/// What the cluster's state contributes to an order about a plan.
+/// The facts about a plan (a runbook) that are needed to fill in the form for an order about it.
 #[derive(Default)]
 struct PlanContext {
     needs_restore_point: bool,
@@ -187,8 +187,8 @@ pub(super) async fn submit(
         Err(error) => return confirmation_page(&request, &form, Some(&error)).await,
     };
 
-    // An answer to a plan's question needs neither check. The agent accepts it only once, and only while the
-    // plan is still asking that question.
+    // Check the form id and the preview's digest, unless the order answers a plan's question. The agent
+    // accepts such an answer only once, and only while the plan is still asking that question.
     if form.question.is_none() {
         lock(&request.app.authenticator)
             .sessions

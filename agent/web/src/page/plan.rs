@@ -14,7 +14,7 @@ use crate::request_error::RequestError;
 use crate::view::{ClusterView, HealthState};
 
 pub(super) async fn list(request: PageRequest) -> Result<Response, RequestError> {
-    live_updates::respond(request, live_updates::FLEET_REFRESH_INTERVAL, |request| {
+    live_updates::respond(request, live_updates::LIST_REFRESH_INTERVAL, |request| {
         request.page(Tab::Plans, |view, _| Ok(("Plans".to_owned(), list_content(request, view))))
     })
 }

@@ -11,13 +11,14 @@ use crate::history::now_ms;
 use crate::protection::{Rating, rating};
 use crate::view::{ClusterView, HealthState, ReportedBackup, ViewScope};
 
-/// A longer table shows only unhealthy workloads, up to this number, and collapses the rest.
+/// If there are more workloads than this, the table shows only unhealthy ones (at most this many), and the
+/// rest are collapsed.
 const MAX_VISIBLE_ROWS: usize = 16;
 /// The titles of the values that [`ratings`] returns.
 pub(super) const RATING_TITLES: [&str; 4] = ["If its host fails", "Data", "Last backup", "Restore tested"];
 
-/// Rates a workload's failover, data, last backup and last restore test. `None` means that one does not
-/// apply.
+/// Rates a workload's failover, data, last backup and last restore test. An entry is `None` if it does not
+/// apply to the workload.
 pub(super) fn ratings(
     request: &PageRequest,
     view: &ClusterView<'_>,
@@ -43,7 +44,8 @@ fn failover_rating(request: &PageRequest, view: &ClusterView<'_>, workload: &Wor
     if workload.unmanaged_remaining_ms.is_some() {
         return rating(HealthState::Planned, "unmanaged, does not fail over");
     }
-    // The telemetry broker provides no failover forecast, so a fleet server can only list the candidates.
+    // A server that monitors many clusters receives no failover forecasts, so it can only list the hosts that
+    // could take over.
     if request.app.source.is_fleet()
         && let Some(hosts) = &workload.takeover_candidates
         && !hosts.is_empty()

@@ -18,7 +18,7 @@ use super::widgets::{prose_with_commands, table, text_markup};
 use crate::restore;
 use crate::view::ClusterView;
 
-/// Older backups are listed in a collapsed table.
+/// The number of backups that are shown. Older ones are listed in a collapsed table.
 const MAX_VISIBLE_BACKUPS: usize = 8;
 
 /// Whether an order of this kind about `plan` needs a restore point.

@@ -9,7 +9,8 @@ use crate::orders::ByteProgress;
 use crate::protection::Rating;
 use crate::view::HealthState;
 
-/// A longer list of names would push the buttons off the first screen of a phone.
+/// The number of names that [`abbreviate_names`] keeps. A longer list would push the buttons off the first
+/// screen of a phone.
 const MAX_LISTED_NAMES: usize = 3;
 
 pub(super) fn css_class(state: HealthState) -> &'static str {
@@ -35,7 +36,8 @@ pub(super) fn rating_label(rating: &Rating) -> Markup {
 
 /// Renders a value that can become stale. A stale value is shown as "unknown", followed by what it last was.
 ///
-/// A fresh value gets the class `value`, so that the script can mark it if the page stops receiving updates.
+/// A fresh value gets the class `value`, so that `assets/page.js` can mark it as unknown if the page stops
+/// receiving updates.
 pub(super) fn value_with_freshness(is_fresh: bool, content: &Markup) -> Markup {
     html! {
         @if is_fresh { span.value { (content) } }

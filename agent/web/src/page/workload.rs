@@ -25,7 +25,7 @@ use crate::protection::{Rating, rate_replica, rating};
 use crate::request_error::RequestError;
 use crate::view::{ClusterView, HealthState, ViewScope};
 
-/// Older snapshots of a backup are listed in a collapsed table.
+/// The number of snapshots that are shown for each backup. Older ones are listed in a collapsed table.
 const MAX_VISIBLE_SNAPSHOTS: usize = 5;
 const MAX_PLANNED_OUTAGES: usize = 5;
 

@@ -33,12 +33,13 @@ use crate::host_report::HostReport;
 
 /// The expected interval between reports of the local host, from which a report's expiry is derived.
 const LOCAL_REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a peer is polled while the cluster is quiet.
+/// How often a peer is polled while the cluster is not active (see [`ACTIVITY_PERIOD`]).
 const PEER_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How often the inventory, plans and notes are fetched even though the status shows no change.
+/// How often the inventory, plans and notes (small replicated documents) are fetched if the status shows no
+/// change.
 const NOTES_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the crash forecasts are fetched while the cluster is quiet. They are expensive, because the
-/// agent has to query every member.
+/// How often the crash forecasts are fetched while the cluster is not active. Forecasts are expensive,
+/// because the agent has to query every member.
 const FORECAST_INTERVAL: Duration = Duration::from_secs(15);
 /// The cluster counts as active for this long after a new journal record, since more records are likely to
 /// follow.
@@ -129,7 +130,7 @@ pub(super) async fn poll_agents(socket: PathBuf, app: Arc<App>) {
             Err(error) => lock(&poller.app.clusters).source_error = Some(error.to_string()),
         }
         drop(query_guard);
-        poller.app.pacer.lead_round().await;
+        poller.app.pacer.start_round_and_wait().await;
     }
 }
 
@@ -175,7 +176,7 @@ impl AgentPoller {
     }
 
     /// Waits for a round in which the host should be polled. That is every round for the local host. A peer
-    /// must be reachable, and is polled less often while the cluster is quiet.
+    /// must be reachable, and is polled less often while the cluster is not active.
     async fn wait_for_next_poll(&self, peer: Option<&str>, last_poll: Option<Instant>) {
         loop {
             self.app.pacer.await_next_round().await;

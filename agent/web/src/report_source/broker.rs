@@ -41,12 +41,12 @@ const MAX_TOTAL_REPORT_BYTES: usize = 96 << 20;
 const HOST_OVERHEAD_BYTES: usize = 512;
 /// Journal records are kept only for this many clusters, namely those with the most recent records.
 const MAX_CLUSTERS_WITH_RECORDS: usize = 256;
-/// Enough for about two incidents.
+/// The memory limit for one cluster's journal records, which is enough for about two incidents.
 const MAX_RECORD_BYTES_PER_CLUSTER: usize = 64 * 1024;
 
-/// Lists every host that has reported, so that a cluster that is down stays visible when this server
-/// restarts. Retained reports are not enough, because some brokers (such as RabbitMQ) do not send them to a
-/// wildcard subscription.
+/// The file that lists every host that has reported, so that a cluster that is down stays visible when this
+/// server restarts. Retained reports are not enough, because some brokers (such as RabbitMQ) do not send them
+/// to a wildcard subscription.
 const KNOWN_HOSTS_FILE: &str = "hosts.json";
 /// Limits how often [`KNOWN_HOSTS_FILE`] is written, since thousands of hosts appear at the first start.
 const MIN_SAVE_INTERVAL: Duration = Duration::from_millis(500);
@@ -146,7 +146,7 @@ enum AgentState {
 #[derive(Deserialize)]
 struct EventMessage {
     host: String,
-    /// Identifies the current run of the host.
+    /// Identifies the current boot of the host.
     #[serde(rename = "life")]
     incarnation: String,
     boot_us: u64,
@@ -320,8 +320,8 @@ fn parse_report(cluster: &str, host: &str, time_ms: u64, message: &Publish) -> O
         return None;
     }
     let mut report = HostReport::new(status, REPORT_INTERVAL, Instant::now());
-    // A live report is new, whatever its timestamp says. Only the timestamp can tell the age of a retained
-    // one.
+    // A report that is not retained has just been published, so its timestamp is ignored. The age of a
+    // retained report has to be calculated from its timestamp.
     if message.retain {
         let now = checked_since_epoch(SystemTime::now())?;
         let published_at = Duration::from_millis(time_ms);

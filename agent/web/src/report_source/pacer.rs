@@ -14,13 +14,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// The pause between two rounds while there is demand.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The pause without demand. Polling never stops completely, because a host's journal can no longer be read
-/// once the host has failed.
+/// The pause between two rounds while there is no demand. Polling never stops completely, because a host's
+/// journal can no longer be read once the host has failed.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Fast polling continues for this long after the last demand.
 const FAST_POLLING_PERIOD: Duration = Duration::from_secs(10);
-/// How long the first request after an idle pause waits for fresh data. This is shorter than the time for
-/// which a report stays fresh, so early responses do not expire during the wait.
+/// How long the first request after an idle pause waits for fresh data. This is shorter than the lifetime of
+/// a host's status report, so reports that arrive early in the wait are still fresh at its end.
 const FRESH_DATA_TIMEOUT: Duration = Duration::from_secs(2);
 const FRESH_DATA_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -85,7 +85,7 @@ impl PollPacer {
     }
 
     /// Starts a round by waking the other polling tasks, and then waits until the next round is due.
-    pub(super) async fn lead_round(&self) {
+    pub(super) async fn start_round_and_wait(&self) {
         self.round_started.notify_waiters();
         if self.has_recent_demand() {
             sleep(POLL_INTERVAL).await;
@@ -110,7 +110,7 @@ mod tests {
         let answers = AtomicUsize::new(0);
         let polling = async {
             loop {
-                pacer.lead_round().await;
+                pacer.start_round_and_wait().await;
                 let _query_guard = pacer.begin_query();
                 sleep(FRESH_DATA_CHECK_INTERVAL * 10).await;
                 answers.fetch_add(1, Relaxed);

@@ -70,7 +70,7 @@ fn only_a_recent_report_on_its_own_topic_is_trusted() {
 fn a_silent_cluster_survives_a_restart_until_it_is_removed() {
     let dir = palisade_testing::TempDir::new();
     // Starts a new server and returns the cluster's initial state. The server then receives `payload`.
-    let after_restart = |payload: Option<&str>| {
+    let state_after_restart = |payload: Option<&str>| {
         let app = App::new(ReportSource::Agent("/nonexistent".into()), "/nonexistent".into(), dir.path());
         let mut listener = BrokerListener::new(&app, dir.path());
         let state = lock(&app.clusters).view(Some("edge"), Instant::now()).ok().map(|view| view.state);
@@ -79,9 +79,9 @@ fn a_silent_cluster_survives_a_restart_until_it_is_removed() {
         }
         state
     };
-    assert_eq!(after_restart(Some(&state_message(&healthy_status("edge", "a"), 0))), None);
-    assert_eq!(after_restart(Some("")), Some(HealthState::Unknown));
-    assert_eq!(after_restart(None), None);
+    assert_eq!(state_after_restart(Some(&state_message(&healthy_status("edge", "a"), 0))), None);
+    assert_eq!(state_after_restart(Some("")), Some(HealthState::Unknown));
+    assert_eq!(state_after_restart(None), None);
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn a_thousand_clusters_fit_on_a_small_page_with_the_worst_first() {
     });
 }
 
-/// Once the memory budget is exhausted, the page says that new clusters are left out.
+/// Also checks that the page says that new clusters are left out.
 #[test]
 fn known_clusters_are_still_updated_when_the_memory_budget_is_exhausted() {
     run_async(async {

@@ -14,8 +14,9 @@ use crate::server::{ClientAddress, MAX_ANONYMOUS_PER_CLIENT};
 
 const FENCE_ORDER: &str = r#"{"order":"fence","about":"b","reason":"x"}"#;
 
-/// Also checks that no error response reveals the cluster's name, that a form can be submitted only once, and
-/// that logging out or revoking the token ends a session.
+/// Checks the status code and the error counter for each kind of invalid request. Also checks that no error
+/// response reveals the cluster's name, that a form can be submitted only once, and that logging out or
+/// revoking the token ends a session.
 #[test]
 fn invalid_requests_are_refused_and_counted() {
     run_async(async {
@@ -179,7 +180,7 @@ fn a_login_redirects_to_the_requested_page_but_never_off_site() {
 fn slow_connections_from_one_client_do_not_block_other_clients() {
     run_async(async {
         let server = TestServer::with_status(healthy_status("edge", "a")).await;
-        let mut silent = Vec::new();
+        let mut idle_streams = Vec::new();
         let mut tls = server
             .tls
             .connect(server.address.ip().into(), server.connect([127, 0, 0, 2]).await)
@@ -187,11 +188,11 @@ fn slow_connections_from_one_client_do_not_block_other_clients() {
             .unwrap();
         tls.write_all(b"GET / HTTP/1.1\r\nhost").await.unwrap();
         for _ in 1..100 {
-            silent.push(server.connect([127, 0, 0, 2]).await);
+            idle_streams.push(server.connect([127, 0, 0, 2]).await);
         }
         assert_eq!(server.request("GET /v1/status", &[VIEWER_TOKEN], "").await.status, 200);
         assert_eq!(server.error_count("too_many_connections").await, 100 - MAX_ANONYMOUS_PER_CLIENT);
-        for mut stream in silent {
+        for mut stream in idle_streams {
             assert_eq!(stream.read(&mut [0]).await.unwrap_or(0), 0);
         }
         drop(tls.read_to_end(&mut Vec::new()).await);
@@ -202,10 +203,10 @@ fn slow_connections_from_one_client_do_not_block_other_clients() {
         );
 
         // A plain HTTP request is told to use HTTPS.
-        let mut plain = server.connect([127, 0, 0, 1]).await;
+        let mut plain_stream = server.connect([127, 0, 0, 1]).await;
         let mut response = String::new();
-        plain.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
-        plain.read_to_string(&mut response).await.unwrap();
+        plain_stream.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+        plain_stream.read_to_string(&mut response).await.unwrap();
         assert!(response.ends_with("https://\n"), "{response}");
     });
 }

@@ -7,8 +7,8 @@ use super::*;
 
 const SITE_LOST_ALARM: &str = "site south is unreachable. Wait for the watchdogs";
 
-/// Returns host a's status after the site south has become unreachable, with hosts b and c and the workload
-/// db.
+/// Returns the status of host `a` after the site `south` has become unreachable. That site has the hosts `b`
+/// and `c`, and was running the workload `db`.
 fn status_with_lost_site() -> Status {
     let mut status = healthy_status("edge-a", "a");
     let site = |name: &str, state| SiteStatus {

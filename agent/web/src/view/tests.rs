@@ -53,7 +53,7 @@ fn the_verdict_is_the_worst_problem_in_the_fresh_reports() {
         status.workloads[0].check = Some(CheckStatus { state: "hangs".into(), last_failure: None });
     });
     let b_needs_attention = modified_status("a", |status| status.hosts[1].needs_attention = true);
-    let missed_the_start = modified_status("c", |status| status.workloads[0].busy_hosts.clear());
+    let unaware_of_db_start = modified_status("c", |status| status.workloads[0].busy_hosts.clear());
     let cases: [(&str, Vec<StatusWithAge>, &str, &str); 12] = [
         ("all report", vec![healthy("a", 24), healthy("b", 0), healthy("c", 9)], "All is well", "a"),
         ("all are silent", vec![healthy("a", 31), healthy("b", 30), healthy("c", 99)], "Unknown", "b"),
@@ -93,7 +93,7 @@ fn the_verdict_is_the_worst_problem_in_the_fresh_reports() {
         ),
         (
             "a host has not seen the start yet",
-            vec![healthy("a", 1), healthy("b", 2), (missed_the_start, 9)],
+            vec![healthy("a", 1), healthy("b", 2), (unaware_of_db_start, 9)],
             "All is well",
             "a",
         ),
@@ -154,8 +154,10 @@ fn the_verdict_is_the_worst_problem_in_the_fresh_reports() {
     }
 }
 
+/// An operator has to confirm that a host is off only if fencing has failed, the host is silent, and no
+/// watchdog is about to reset it.
 #[test]
-fn confirmation_is_needed_only_for_a_silent_unfenced_host_without_a_watchdog() {
+fn operator_must_confirm_power_off_only_as_a_last_resort() {
     let now = Instant::now();
     for (code, heard_ms, watchdog_ms, expected) in [
         (AlarmCode::FenceFailed, 20_000, None, true),

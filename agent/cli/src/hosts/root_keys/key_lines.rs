@@ -47,7 +47,7 @@ impl<'a> KeyLine<'a> {
     }
 
     /// Whether the comment is `root@NAME` for one of `names`, which is what `ssh-keygen` writes by default.
-    fn is_root_of(self, names: &[String]) -> bool {
+    fn has_default_comment_of(self, names: &[String]) -> bool {
         let machine = self.comment.strip_prefix("root@").and_then(|machine| machine.split('.').next());
         machine.is_some_and(|machine| names.iter().any(|name| name.eq_ignore_ascii_case(machine)))
     }
@@ -100,7 +100,7 @@ pub(super) struct SshFiles {
 impl SshFiles {
     /// Removes the tagged lines of all hosts that are not in `cluster`. A line stays if either its host name
     /// or its machine id matches, because a host may have been renamed or got a new mainboard.
-    pub(super) fn keep_only_cluster_hosts(&mut self, cluster: Option<&Cluster>) {
+    pub(super) fn remove_unconfigured_hosts(&mut self, cluster: Option<&Cluster>) {
         self.remove(|line| {
             line.tag().is_some_and(|(host, machine)| {
                 cluster.is_none_or(|cluster| {
@@ -117,7 +117,7 @@ impl SshFiles {
         lines(&self.authorized_keys).filter_map(parse_key_line).filter_map(entry).collect()
     }
 
-    /// The names of the machines that version 0.5.0 may have given a login.
+    /// Returns the names of the machines whose keys version 0.5.0 may have authorised.
     pub(super) fn legacy_hosts(&self) -> Vec<String> {
         lines(&self.known_hosts).filter_map(legacy_names).flatten().collect()
     }
@@ -134,7 +134,7 @@ impl SshFiles {
         {
             let others = lines(&self.authorized_keys).filter(|line| line.trim_ascii() != legacy);
             self.authorized_keys = others.flatten().copied().collect();
-            self.forget_legacy_entries(&revocation.host);
+            self.strip_legacy_comments(&revocation.host);
         }
         self.remove(|line| line.tag().is_some_and(|(host, _)| host == revocation.host) && !is_kept(line));
 
@@ -146,7 +146,7 @@ impl SshFiles {
             if has_current_key {
                 return !revocation.is_host_replaced;
             }
-            KeyLine::parse(line).is_some_and(|line| line.is_root_of(&names))
+            KeyLine::parse(line).is_some_and(|line| line.has_default_comment_of(&names))
         })
     }
 
@@ -167,7 +167,8 @@ impl SshFiles {
         let trimmed_lines = || lines(&self.authorized_keys).map(<[u8]>::trim_ascii);
         let matching_comment: Vec<&[u8]> = trimmed_lines()
             .filter(|line| {
-                parse_key_line(line).is_some_and(|line| line.kind == "ssh-ed25519" && line.is_root_of(names))
+                parse_key_line(line)
+                    .is_some_and(|line| line.kind == "ssh-ed25519" && line.has_default_comment_of(names))
             })
             .collect();
         let copy = trimmed_lines().find(|line| public_key.is_some_and(|key| key.trim().as_bytes() == *line));
@@ -182,7 +183,7 @@ impl SshFiles {
 
     /// Strips the comments from the host's legacy entries in `known_hosts`. The entries stay valid for `ssh`,
     /// but can no longer cause an administrator's line to be mistaken for a legacy line.
-    fn forget_legacy_entries(&mut self, host: &str) {
+    fn strip_legacy_comments(&mut self, host: &str) {
         let mut rewritten = Vec::new();
         for line in lines(&self.known_hosts) {
             if legacy_names(line).is_some_and(|names| names.iter().any(|name| name == host)) {
@@ -241,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_hosts_of_the_configuration_keep_their_lines() {
+    fn only_configured_hosts_keep_their_keys() {
         let host = |id: u8, name: &str| {
             format!(
                 "[[host]]\nid = {id}\nname = \"{name}\"\nmachine = \"{}\"\nlinks = [\"10.0.0.{id}:7411\"]\n",
@@ -250,20 +251,20 @@ mod tests {
         };
         let head = "[cluster]\nname = \"x\"\nkeys = [ { id = 1, file = \"/k\" } ]\n";
         let cluster = Cluster::parse(&format!("{head}{}{}", host(1, "a"), host(2, "b")), "x").unwrap();
-        let staying = line("AAAAa", "a", 7) + &line("AAAAb", "renamed", 2);
-        let mut files = files(&(line("AAAAc", "c", 3) + &staying), "");
-        files.keep_only_cluster_hosts(Some(&cluster));
-        assert_eq!(remaining(&files), staying);
-        files.keep_only_cluster_hosts(None);
+        let kept_lines = line("AAAAa", "a", 7) + &line("AAAAb", "renamed", 2);
+        let mut files = files(&(line("AAAAc", "c", 3) + &kept_lines), "");
+        files.remove_unconfigured_hosts(Some(&cluster));
+        assert_eq!(remaining(&files), kept_lines);
+        files.remove_unconfigured_hosts(None);
         assert_eq!(remaining(&files), "");
     }
 
     #[test]
     fn a_replaced_host_keeps_only_its_current_key() {
-        let staying = line("AAAAa", "a", 1) + &line("AAAAnew", "c", 4);
-        let mut files = files(&(line("AAAAold", "c", 3) + &staying), "");
+        let kept_lines = line("AAAAa", "a", 1) + &line("AAAAnew", "c", 4);
+        let mut files = files(&(line("AAAAold", "c", 3) + &kept_lines), "");
         assert!(!files.revoke(&revocation_of_c(Some("ssh-ed25519 AAAAnew root@c"), true)));
-        assert_eq!(remaining(&files), staying);
+        assert_eq!(remaining(&files), kept_lines);
     }
 
     #[test]
@@ -272,14 +273,14 @@ mod tests {
         let second = "ssh-ed25519 AAAAother root@c\n";
         let renamed = "ssh-ed25519 AAAAc anna@laptop\n";
         let both = format!("{own}{second}");
-        let by_ssh = "c,10.0.0.3 ssh-ed25519 AAAAhost\n";
+        let entry_written_by_ssh = "c,10.0.0.3 ssh-ed25519 AAAAhost\n";
         for (before, known_hosts, revocation, after, may_remain) in [
             (own, LEGACY_ENTRY, revocation_of_c(None, false), "", false),
             (renamed, LEGACY_ENTRY, revocation_of_c(Some(renamed), false), "", false),
             (&both, LEGACY_ENTRY, revocation_of_c(Some(own), false), second, true),
             (&both, LEGACY_ENTRY, revocation_of_c(None, false), &both, true),
             // The administrator has run `ssh-copy-id`.
-            (own, by_ssh, revocation_of_c(Some(own), false), own, true),
+            (own, entry_written_by_ssh, revocation_of_c(Some(own), false), own, true),
             // The host was replaced: first with the same key (a new mainboard), then without it (a new disk).
             (own, LEGACY_ENTRY, revocation_of_c(Some(own), true), own, false),
             (own, LEGACY_ENTRY, revocation_of_c(None, true), "", false),
@@ -287,8 +288,8 @@ mod tests {
             let mut files = files(before, known_hosts);
             assert_eq!(files.revoke(&revocation), may_remain, "{before} {revocation:?}");
             assert_eq!(remaining(&files), after, "{revocation:?}");
-            // A later push revokes again without a key. It must not mistake the administrator's line for a
-            // legacy line.
+            // A later configuration push repeats the revocation without a key, and must not mistake the
+            // administrator's line for a legacy line.
             files.revoke(&revocation_of_c(None, false));
             if !revocation.is_host_replaced {
                 assert_eq!(remaining(&files), after, "{revocation:?}");
@@ -305,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_host_is_found_after_its_host_key_was_removed() {
+    fn legacy_line_is_found_through_the_known_hosts_backup() {
         let mut files =
             SshFiles { old_known_hosts: LEGACY_ENTRY.into(), ..files("ssh-ed25519 AAAAold root@c\n", "") };
         assert!(!files.revoke(&revocation_of_c(Some("ssh-ed25519 AAAAnew root@c"), true)));

@@ -27,7 +27,7 @@ pub(crate) fn revoke_unconfigured(configuration: &ConfigWithText) -> Result<(), 
             && ConfigEditor::parse(configuration.text()).is_some_and(|file| file.has_removed_host(host))
     };
     edit_files(|files| {
-        files.keep_only_cluster_hosts(Some(cluster));
+        files.remove_unconfigured_hosts(Some(cluster));
         for host in files.legacy_hosts().into_iter().filter(was_removed) {
             files.revoke(&KeyRevocation { host, ..KeyRevocation::default() });
         }
@@ -52,7 +52,7 @@ pub(crate) fn revoke(revocations: &[KeyRevocation]) -> Result<Vec<String>, Strin
 pub(crate) fn revoke_all(hosts: &[KeyRevocation]) -> Result<(), String> {
     edit_files(|files| {
         files.own_key = None;
-        files.keep_only_cluster_hosts(None);
+        files.remove_unconfigured_hosts(None);
         for host in hosts {
             files.revoke(host);
         }

@@ -86,7 +86,7 @@ impl ImportedConfig<'_> {
             ..
         } = workload;
         // A trailing comment with the ids of the Pacemaker constraints that a setting comes from.
-        let source = |setting: &str| {
+        let source_comment = |setting: &str| {
             let ids: Vec<&str> =
                 source_constraints.get(setting).into_iter().flatten().map(String::as_str).collect();
             if ids.is_empty() { String::new() } else { format!("   # {}", sanitize_comment(&ids.join(", "))) }
@@ -95,27 +95,36 @@ impl ImportedConfig<'_> {
         let name = quote_toml(name);
         let hosts = format_list(hosts);
         let mut table =
-            format!("[[workload]]\nid = {id}\nname = {name}\nhosts = {hosts}{}\n", source("hosts"));
+            format!("[[workload]]\nid = {id}\nname = {name}\nhosts = {hosts}{}\n", source_comment("hosts"));
 
         // An enabled workload cannot depend on a disabled one, so such dependencies go into a comment.
         let dependencies = workload.start_after.iter().filter_map(|index| self.workloads.get(*index));
-        let (effective, deferred): (Vec<&ImportedWorkload>, Vec<&ImportedWorkload>) = dependencies
-            .partition(|dependency| dependency.disabled_reasons.is_empty() || !disabled_reasons.is_empty());
-        for (prefix, dependencies) in [("", effective), ("# also, once they are in use: ", deferred)] {
+        let (active_dependencies, disabled_dependencies): (Vec<&ImportedWorkload>, Vec<&ImportedWorkload>) =
+            dependencies.partition(|dependency| {
+                dependency.disabled_reasons.is_empty() || !disabled_reasons.is_empty()
+            });
+        for (prefix, dependencies) in
+            [("", active_dependencies), ("# also, once they are in use: ", disabled_dependencies)]
+        {
             if !dependencies.is_empty() {
                 let names: Vec<String> =
                     dependencies.iter().map(|dependency| dependency.name.clone()).collect();
-                let _ =
-                    writeln!(table, "{prefix}start_after = {}{}", format_list(&names), source("start_after"));
+                let _ = writeln!(
+                    table,
+                    "{prefix}start_after = {}{}",
+                    format_list(&names),
+                    source_comment("start_after")
+                );
             }
         }
         if let Some(group) = anti_affinity {
-            let _ = writeln!(table, "anti_affinity = {}{}", quote_toml(group), source("anti_affinity"));
+            let _ =
+                writeln!(table, "anti_affinity = {}{}", quote_toml(group), source_comment("anti_affinity"));
         }
         if *priority != 0 {
             let _ = writeln!(table, "priority = {priority}");
         }
-        let _ = writeln!(table, "parts = [{}", source("parts"));
+        let _ = writeln!(table, "parts = [{}", source_comment("parts"));
         for part in parts {
             let comment = sanitize_comment(&part.comment);
             let _ = match &part.table {

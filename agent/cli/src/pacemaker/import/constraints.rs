@@ -66,18 +66,18 @@ struct ResourceSet<'a> {
 /// The template of the message that says why a constraint is skipped. See [`ImportMessages::add`].
 type SkipReason = &'static str;
 
-const RULE: SkipReason = "constraint<|s> {} <was|were> left out, because <its rule depends|their rules depend> on the state of the cluster or on the time, and Palisade does not have rules. Choose the `hosts` of <its|their> workloads by hand. To keep workloads off a host that has lost its network, use a [[probe]] with on_failure = \"drain\"";
-const PATTERN: SkipReason = "constraint<|s> {} <was|were> left out, because <its pattern is|their patterns are> not valid. Correct `hosts` of the matching workloads by hand";
+const HAS_RULE: SkipReason = "constraint<|s> {} <was|were> left out, because <its rule depends|their rules depend> on the state of the cluster or on the time, and Palisade does not have rules. Choose the `hosts` of <its|their> workloads by hand. To keep workloads off a host that has lost its network, use a [[probe]] with on_failure = \"drain\"";
+const INVALID_PATTERN: SkipReason = "constraint<|s> {} <was|were> left out, because <its pattern is|their patterns are> not valid. Correct `hosts` of the matching workloads by hand";
 const NO_NODE: SkipReason =
     "constraint<|s> {} <was|were> left out, because <it does|they do> not name a node";
-const MOVED: SkipReason = "constraint<|s> {} <is|are> from a manual move or ban in Pacemaker, and <has|have> changed `hosts` of <its|their> workloads. Check `hosts` in the new file";
-const OPTIONAL: SkipReason = "constraint<|s> {} <was|were> left out, because <it only applies|they only apply> to resources that start at the same time. Palisade starts workloads in any order, unless one has `start_after`";
+const MANUAL_MOVE: SkipReason = "constraint<|s> {} <is|are> from a manual move or ban in Pacemaker, and <has|have> changed `hosts` of <its|their> workloads. Check `hosts` in the new file";
+const OPTIONAL_ORDER: SkipReason = "constraint<|s> {} <was|were> left out, because <it only applies|they only apply> to resources that start at the same time. Palisade starts workloads in any order, unless one has `start_after`";
 const OTHER_ACTIONS: SkipReason = "constraint<|s> {} <was|were> left out, because <it orders|they order> actions other than starts, and `start_after` only orders starts";
 const ONE_OF_SEVERAL: SkipReason = "constraint<|s> {} <was|were> left out, because <it waits|they wait> for one of several resources, and `start_after` waits for all of them";
 const NODE_ATTRIBUTE: SkipReason = "constraint<|s> {} <was|were> left out, because <it compares|they compare> an attribute of the nodes. Correct `hosts` of <its|their> workloads by hand";
-const TOO_MANY: SkipReason =
+const TOO_MANY_RESOURCES: SkipReason =
     "constraint<|s> {} <was|were> left out, because <it names|they name> too many resources";
-const UNKNOWN: SkipReason =
+const UNKNOWN_TYPE: SkipReason =
     "constraint<|s> {} <was|were> left out, because Palisade does not know this type of constraint";
 
 impl<'a> Constraints<'a> {
@@ -88,20 +88,22 @@ impl<'a> Constraints<'a> {
         messages: &mut ImportMessages,
     ) -> Result<Self, String> {
         let mut constraints = Self::default();
-        let names = ResourceResolver::new(reader, resources, nodes);
+        let resolver = ResourceResolver::new(reader, resources, nodes);
         for constraint in reader.section("constraints") {
             let result = match constraint.tag() {
-                "rsc_location" => constraints.location(constraint, &names, messages),
-                _ if constraint.descendants().any(|inner| inner.tag() == "rule") => Err(RULE),
-                "rsc_order" => constraints.order(constraint, &names),
-                "rsc_colocation" => constraints.colocation(constraint, &names),
+                "rsc_location" => constraints.location(constraint, &resolver, messages),
+                _ if constraint.descendants().any(|inner| inner.tag() == "rule") => Err(HAS_RULE),
+                "rsc_order" => constraints.order(constraint, &resolver),
+                "rsc_colocation" => constraints.colocation(constraint, &resolver),
                 "rsc_ticket" => {
-                    let sets =
-                        names.sets(constraint).into_iter().chain(names.set_from_attribute(constraint, "rsc"));
+                    let sets = resolver
+                        .sets(constraint)
+                        .into_iter()
+                        .chain(resolver.set_from_attribute(constraint, "rsc"));
                     constraints.tickets.extend(sets.map(|set| (constraint, set.members)));
                     Ok(())
                 }
-                _ => Err(UNKNOWN),
+                _ => Err(UNKNOWN_TYPE),
             };
             if let Err(reason) = result {
                 messages.add(Severity::PlacementDiffers, reason, constraint.id());
@@ -119,31 +121,32 @@ impl<'a> Constraints<'a> {
     fn location(
         &mut self,
         constraint: CibElement<'a>,
-        names: &ResourceResolver<'_, 'a>,
+        resolver: &ResourceResolver<'_, 'a>,
         messages: &mut ImportMessages,
     ) -> Result<(), SkipReason> {
         let mut node_scores = Vec::new();
-        for rule in constraint.children("rule").map(|rule| names.reader.resolve(rule)) {
-            let score_text = rule.attribute("score").ok_or(RULE)?;
-            node_scores.push((rules::matching_nodes(rule, names.nodes).ok_or(RULE)?, Some(score_text)));
+        for rule in constraint.children("rule").map(|rule| resolver.reader.resolve(rule)) {
+            let score_text = rule.attribute("score").ok_or(HAS_RULE)?;
+            node_scores
+                .push((rules::matching_nodes(rule, resolver.nodes).ok_or(HAS_RULE)?, Some(score_text)));
         }
         if node_scores.is_empty() {
             // Very old configurations have their rules in a <lifetime>.
             if constraint.descendants().any(|inner| inner.tag() == "rule") {
-                return Err(RULE);
+                return Err(HAS_RULE);
             }
             node_scores
                 .push((vec![constraint.attribute("node").ok_or(NO_NODE)?], constraint.attribute("score")));
         }
         constraint.children("rule").for_each(CibElement::mark_reported);
         if ["cli-ban-", "cli-prefer-"].iter().any(|prefix| constraint.id().starts_with(prefix)) {
-            messages.add(Severity::PlacementDiffers, MOVED, constraint.id());
+            messages.add(Severity::PlacementDiffers, MANUAL_MOVE, constraint.id());
         }
         let direct_resources = match constraint.attribute("rsc-pattern") {
-            Some(pattern) => names.matching(&NamePattern::new(pattern).ok_or(PATTERN)?),
-            None => constraint.attribute("rsc").map(|id| names.expand(id)).unwrap_or_default(),
+            Some(pattern) => resolver.matching(&NamePattern::new(pattern).ok_or(INVALID_PATTERN)?),
+            None => constraint.attribute("rsc").map(|id| resolver.expand(id)).unwrap_or_default(),
         };
-        let sets = names.sets(constraint);
+        let sets = resolver.sets(constraint);
         let sets = sets.into_iter().map(|set| (set.element.attribute("score"), set.members));
         let is_exclusive = constraint.has_attribute_value("resource-discovery", "exclusive");
         for (set_score, resources) in [(None, direct_resources)].into_iter().chain(sets) {
@@ -163,11 +166,11 @@ impl<'a> Constraints<'a> {
     fn order(
         &mut self,
         constraint: CibElement<'a>,
-        names: &ResourceResolver<'_, 'a>,
+        resolver: &ResourceResolver<'_, 'a>,
     ) -> Result<(), SkipReason> {
-        let mut sets = names.sets(constraint);
+        let mut sets = resolver.sets(constraint);
         sets.extend(
-            ["first", "then"].into_iter().filter_map(|name| names.set_from_attribute(constraint, name)),
+            ["first", "then"].into_iter().filter_map(|name| resolver.set_from_attribute(constraint, name)),
         );
         let any_attribute = |attributes: &[&str], predicate: &dyn Fn(&str) -> bool| {
             let elements = [constraint].into_iter().chain(sets.iter().map(|set| set.element));
@@ -179,14 +182,14 @@ impl<'a> Constraints<'a> {
         if any_attribute(&["kind"], &|kind| kind != "Mandatory")
             || any_attribute(&["score"], &|score_text| parse_score(Some(score_text)) == 0)
         {
-            return Err(OPTIONAL);
+            return Err(OPTIONAL_ORDER);
         }
         // Promoting a DRBD resource counts as a start, because Palisade's `drbd` part starts by promoting.
         let is_start = |(set, action_attribute): (&ResourceSet<'_>, &str)| {
             let attribute = if set.element.tag() == "resource_set" { "action" } else { action_attribute };
             match set.element.attribute(attribute) {
                 None | Some("start") => true,
-                Some("promote") => set.members.iter().all(|id| names.drbd.contains(id)),
+                Some("promote") => set.members.iter().all(|id| resolver.drbd.contains(id)),
                 Some(_) => false,
             }
         };
@@ -200,7 +203,7 @@ impl<'a> Constraints<'a> {
         // order stops.
         any_attribute(&["symmetrical"], &|_| false);
         if sets.iter().zip(sets.iter().skip(1)).any(|(one, other)| has_too_many_pairs(one, other)) {
-            return Err(TOO_MANY);
+            return Err(TOO_MANY_RESOURCES);
         }
         self.add_orderings(constraint, &sets);
         Ok(())
@@ -236,22 +239,22 @@ impl<'a> Constraints<'a> {
     fn colocation(
         &mut self,
         constraint: CibElement<'a>,
-        names: &ResourceResolver<'_, 'a>,
+        resolver: &ResourceResolver<'_, 'a>,
     ) -> Result<(), SkipReason> {
         if constraint.attribute("node-attribute").is_some_and(|name| name != "#uname") {
             return Err(NODE_ATTRIBUTE);
         }
         let constraint_score = constraint.attribute("score");
-        let mut sets = names.sets(constraint);
+        let mut sets = resolver.sets(constraint);
         sets.extend(
-            ["rsc", "with-rsc"].into_iter().filter_map(|name| names.set_from_attribute(constraint, name)),
+            ["rsc", "with-rsc"].into_iter().filter_map(|name| resolver.set_from_attribute(constraint, name)),
         );
         if sets
             .iter()
             .zip(sets.iter().skip(1).chain(&sets))
             .any(|(one, other)| has_too_many_pairs(one, other))
         {
-            return Err(TOO_MANY);
+            return Err(TOO_MANY_RESOURCES);
         }
         let role = constraint.attribute("with-rsc-role");
         let mut add = |resource: &'a str, with: &'a str, score_text: Option<&str>, set: &ResourceSet<'a>| {
@@ -269,21 +272,22 @@ impl<'a> Constraints<'a> {
         for set in sets.iter().filter(|set| set.is_sequential) {
             let score_text = set.element.attribute("score").or(constraint_score);
             for (index, resource) in set.members.iter().enumerate() {
-                // With a negative score, a member avoids all earlier members. Otherwise it joins only its
-                // predecessor.
+                // With a negative score, a member is kept apart from all earlier members. Otherwise it is
+                // colocated only with its predecessor.
                 let first_partner = if parse_score(score_text) < 0 { 0 } else { index.saturating_sub(1) };
                 for with in set.members.iter().take(index).skip(first_partner) {
                     add(resource, with, score_text, set);
                 }
             }
         }
-        // Each set joins the next one. In a sequential set, only the first member joins, and only the last
-        // member is joined.
+        // Colocate each set with the next one. If the earlier set is sequential, only its first member takes
+        // part. If the later set is sequential, only its last member does.
         for (set, with) in sets.iter().zip(sets.iter().skip(1)) {
-            let first = if set.is_sequential { 1 } else { set.members.len() };
-            let last = if with.is_sequential { with.members.len().saturating_sub(1) } else { 0 };
-            for resource in set.members.iter().take(first) {
-                for other in with.members.iter().skip(last) {
+            let dependent_count = if set.is_sequential { 1 } else { set.members.len() };
+            let first_target_index =
+                if with.is_sequential { with.members.len().saturating_sub(1) } else { 0 };
+            for resource in set.members.iter().take(dependent_count) {
+                for other in with.members.iter().skip(first_target_index) {
                     add(resource, other, constraint_score, with);
                 }
             }
@@ -306,19 +310,19 @@ struct ResourceResolver<'r, 'a> {
 
 impl<'r, 'a> ResourceResolver<'r, 'a> {
     fn new(reader: &'r CibReader<'a>, resources: &[Resource<'a>], nodes: &'r [CibNode<'a>]) -> Self {
-        let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        let mut resources_by_id: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for primitive in resources.iter().flat_map(|resource| &resource.primitives) {
             if let Some(template) = primitive.template {
-                names.entry(template).or_default().push(primitive.id);
+                resources_by_id.entry(template).or_default().push(primitive.id);
             }
         }
         let primitives = resources.iter().flat_map(|resource| &resource.primitives).map(|inner| inner.id);
         let all = resources.iter().map(|resource| resource.id).chain(primitives);
-        names.extend(all.map(|id| (id, vec![id])));
+        resources_by_id.extend(all.map(|id| (id, vec![id])));
         let top_level = resources.iter().map(|resource| resource.id).collect();
         let drbd =
             resources.iter().filter(|resource| resource.is_drbd()).map(|resource| resource.id).collect();
-        Self { reader, resources: names, top_level, drbd, nodes }
+        Self { reader, resources: resources_by_id, top_level, drbd, nodes }
     }
 
     /// Returns the resources that match `pattern`. Like Pacemaker, this considers only top-level resources.

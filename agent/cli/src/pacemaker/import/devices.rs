@@ -1,8 +1,8 @@
 //! Converts Pacemaker's stonith resources into Palisade's fence devices.
 //!
 //! Option names follow the documentation of the ClusterLabs fence agents, including deprecated aliases. A
-//! secret is never written into the configuration (SAFE-6). The device refers to a file instead, which the
-//! operator or `palisade init` fills.
+//! secret is never written into the configuration (SAFE-6 in `agent/ARCHITECTURE.md`). The device refers to a
+//! file instead, which the operator or `palisade init` fills.
 //!
 //! The message constants are templates. [`ImportMessages::add`] explains their syntax.
 
@@ -50,7 +50,7 @@ const CLUSTER_GLUE: &str = "fence device<|s> {} <was|were> left out, because <it
 const NO_TEMPLATE: &str = "fence device<|s> {} <was|were> left out, because <its template is|their templates are> missing in the CIB";
 const NO_LEVEL: &str = "fence device<|s> {} <was|were> left out for the hosts in brackets, because the fencing levels of these hosts do not use <it|them>";
 const DELAY: &str = "{} <was|were> left out. Hosts cannot fence each other at the same time, because only hosts with a quorum fence";
-/// Also used for the cluster property `have-watchdog`.
+/// The message about a watchdog fence agent, or about the cluster property `have-watchdog`.
 pub(super) const WATCHDOG_USED_MESSAGE: &str = "the Pacemaker cluster uses a watchdog ({}). Palisade uses the hardware watchdog itself. Once Pacemaker is stopped, remove the package sbd, and run `palisade watchdog setup`";
 pub(super) const SECRETS_MESSAGE: &str = "secrets were not copied. Create each of these files with `install -m 600 /dev/null FILE`, and write the secret into it with an editor: {}";
 pub(super) const NO_ADDRESS_MESSAGE: &str = "the address<|es> of fence device<|s> {} <is|are> not numeric. Write the IP address of the BMC into `address`, because names may fail to resolve in an outage";
@@ -72,7 +72,7 @@ pub(super) struct ImportedDevice {
     pub(super) kind: &'static str,
     pub(super) settings: Vec<DeviceSetting>,
     pub(super) bmc: Option<BmcLogin>,
-    /// If there are any reasons, the table is written as a comment.
+    /// Why the device could not be imported faithfully. Unless this is empty, the table is commented out.
     pub(super) disabled_reasons: Vec<String>,
 }
 
@@ -212,8 +212,9 @@ impl DeviceConverter<'_> {
         if topology.has_levels(host) {
             return topology.level(host, id);
         }
-        let earlier = self.devices.iter().filter(|device| device.target_host == sanitize_name(host)).count();
-        Some((u8::try_from(earlier + 1).ok().filter(|level| *level <= 9)?, ""))
+        let earlier_device_count =
+            self.devices.iter().filter(|device| device.target_host == sanitize_name(host)).count();
+        Some((u8::try_from(earlier_device_count + 1).ok().filter(|level| *level <= 9)?, ""))
     }
 
     /// Returns the TOML value that refers to the secret in `file`, and tells the operator to create that

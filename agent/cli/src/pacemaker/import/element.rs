@@ -9,6 +9,7 @@ use std::collections::HashSet;
 
 use roxmltree::{Node, NodeId};
 
+/// The slot in a [`ReadTracker`] that stands for an element itself rather than one of its attributes.
 const ELEMENT_SLOT: usize = 0;
 
 /// The elements and attributes that have been read or reported. Each entry is an element and a slot:
@@ -121,11 +122,13 @@ impl<'a> CibElement<'a> {
                 continue;
             }
             let attributes = element.node.attributes().enumerate();
-            let missed = attributes.filter(|(index, attribute)| {
+            let unread_attributes = attributes.filter(|(index, attribute)| {
                 !["id", "id-ref"].contains(&attribute.name()) && !element.is_slot_marked(index + 1)
             });
-            unread
-                .extend(missed.map(|(_, attribute)| UnreadItem { name: attribute.name(), owner_id: owner }));
+            unread.extend(
+                unread_attributes
+                    .map(|(_, attribute)| UnreadItem { name: attribute.name(), owner_id: owner }),
+            );
             stack.extend(element.untracked_children().map(|child| (child, owner)));
         }
         unread.reverse();

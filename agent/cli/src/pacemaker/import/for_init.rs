@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_address_of_a_bmc_is_not_a_virtual_ip() {
+    fn bmc_address_is_not_a_virtual_ip() {
         assert_eq!(
             virtual_ips(include_str!("../../commands/import/golden/pcs.xml")).unwrap(),
             [IpAddr::from([10, 20, 1, 50])]

@@ -58,9 +58,12 @@ pub(crate) fn extract_xml(bytes: Vec<u8>) -> Result<String, String> {
     {
         return Ok(text.get(start..=end).unwrap_or_default().to_owned());
     }
-    let first: String = text.trim_start().chars().take(40).collect();
-    let first = first.to_ascii_lowercase();
-    match OTHER_FORMATS.iter().find(|(starts, _, _)| starts.iter().any(|start| first.starts_with(start))) {
+    let opening_text: String = text.trim_start().chars().take(40).collect();
+    let opening_text = opening_text.to_ascii_lowercase();
+    match OTHER_FORMATS
+        .iter()
+        .find(|(starts, _, _)| starts.iter().any(|start| opening_text.starts_with(start)))
+    {
         Some((_, description, command)) => Err(format!(
             "the input is {description}, not a CIB. Run `{command}` on a host of the Pacemaker cluster, and import cib.xml"
         )),

@@ -16,7 +16,7 @@ pub(super) enum Severity {
     PlacementDiffers,
     /// A step that is left to the administrator.
     ManualStep,
-    /// A setting that Pacemaker obeys, and that Palisade does not have.
+    /// A setting that has an effect in Pacemaker, but no equivalent in Palisade.
     UnsupportedSetting,
     /// A setting that is not needed.
     UnneededSetting,
@@ -80,11 +80,11 @@ impl ImportMessages {
             .messages
             .entry((severity, template))
             .or_insert_with(|| MessageItems { order, ..MessageItems::default() });
-        let (details, known) = items.details.entry(name.to_owned()).or_insert_with(|| {
+        let (details, seen_details) = items.details.entry(name.to_owned()).or_insert_with(|| {
             items.names.push(name.to_owned());
             Default::default()
         });
-        if !detail.is_empty() && known.insert(detail.to_owned()) {
+        if !detail.is_empty() && seen_details.insert(detail.to_owned()) {
             details.push(detail.to_owned());
         }
     }

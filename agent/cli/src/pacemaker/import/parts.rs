@@ -39,18 +39,18 @@ pub(super) const MIGRATION_OPTIONS: [&str; 8] = [
     "autoset_utilization_host_memory",
     "autoset_utilization_hv_memory",
 ];
-const RULE: &str = "workload<|s> {} <is|are> commented out, because options of <its|their> parts depend on a rule, and Palisade does not have rules. Write the options that apply on all hosts";
+const RULE_DEPENDENT: &str = "workload<|s> {} <is|are> commented out, because options of <its|their> parts depend on a rule, and Palisade does not have rules. Write the options that apply on all hosts";
 const CIBSECRET: &str = "workload<|s> {} <is|are> commented out, because options of <its|their> parts are secrets of Pacemaker, which `cibsecret get RESOURCE OPTION` prints. Give the resource agents the names of files with the secrets instead";
 const SECRET: &str = "workload<|s> {} <is|are> commented out, because options of <its|their> parts may contain secrets, and cluster.toml must not contain secrets. Give the resource agents the names of files with the secrets instead";
 const NO_TEMPLATE: &str =
     "workload<|s> {} <is|are> commented out, because the templates of resources are missing in the CIB";
-const CLASS: &str = "workload<|s> {} <is|are> commented out, because Palisade cannot run agents of this class. Write a systemd unit for the resource";
+const UNSUPPORTED_CLASS: &str = "workload<|s> {} <is|are> commented out, because Palisade cannot run agents of this class. Write a systemd unit for the resource";
 const MOUNT: &str = "workload<|s> {} <is|are> commented out, because a mount unit is not a service. For a file system, write { ocf = \"heartbeat:Filesystem\", options = { ... } }";
 const NO_SERVICE: &str = "workload<|s> {} <is|are> commented out, because <its unit is|their units are> not a service. Write the name of the service that <this unit starts|these units start>";
 const INIT_SCRIPT: &str = "resource<|s> {} <is an init script|are init scripts>, which systemd must know as a unit. Check this on each host with `systemctl cat NAME.service`";
 const DOMAIN: &str = "the `domain` of {} must be the <name> in the file that `xml` names. Compare the two, because the CIB does not contain this name";
 const DRBD: &str = "Palisade promotes DRBD itself ({}). Right before `palisade start`, write `fencing resource-and-stonith;` and the handler `fence-peer \"/usr/bin/palisade drbd-fence-peer\";` into /etc/drbd.d on both hosts, and remove Pacemaker's handlers";
-const UNREADABLE: &str =
+const INVALID_OPTION_NAME: &str =
     "options of {} were left out, because a resource agent cannot read options with these names";
 
 /// A converted part, and the messages about it.
@@ -70,7 +70,7 @@ pub(super) struct ImportedPart {
 type Settings = Vec<(&'static str, String)>;
 
 /// Whether an option may contain a secret, and so must not be written to the world-readable configuration
-/// (SAFE-6).
+/// (SAFE-6 in `agent/ARCHITECTURE.md`).
 pub(super) fn is_secret(name: &str, value: &str) -> bool {
     is_secret_name(name) || is_secret_option(name, value)
 }
@@ -82,7 +82,7 @@ pub(super) fn convert_primitive(primitive: &Primitive<'_>) -> ImportedPart {
         None => id.to_owned(),
     };
     let mut part = ImportedPart { comment, ..ImportedPart::default() };
-    let rules = primitive.options.rule_dependent.iter().map(|(name, _)| (RULE, (*name).to_owned()));
+    let rules = primitive.options.rule_dependent.iter().map(|(name, _)| (RULE_DEPENDENT, (*name).to_owned()));
     part.blocking_faults.extend(rules);
 
     let Some(mut settings) = part.main_settings(primitive) else {
@@ -134,7 +134,7 @@ impl ImportedPart {
                 None
             }
             (class, _, _) => {
-                self.blocking_faults.push((CLASS, class.to_owned()));
+                self.blocking_faults.push((UNSUPPORTED_CLASS, class.to_owned()));
                 None
             }
         }
@@ -142,7 +142,8 @@ impl ImportedPart {
 
     fn drbd(&mut self, primitive: &Primitive<'_>) -> Option<Settings> {
         self.remarks.push((Severity::ManualStep, DRBD, String::new()));
-        // A `drbd` part is always promoted on exactly one host, so these attributes need no message.
+        // A `drbd` part is always promoted on exactly one host, so mark these attributes as used, which keeps
+        // them from being reported as ignored.
         for name in
             ["promotable", "promoted-max", "promoted-node-max", "master-max", "master-node-max", "notify"]
         {
@@ -153,7 +154,8 @@ impl ImportedPart {
     }
 
     fn unit(&mut self, agent: &str) -> Option<Settings> {
-        // Any other suffix is part of the service's name, as in `php8.2-fpm`.
+        // Only these suffixes denote other unit types. Any other suffix is part of a service's name, as in
+        // `php8.2-fpm`.
         let non_service_suffix =
             [".socket", ".mount", ".timer", ".path"].into_iter().find(|suffix| agent.ends_with(suffix));
         if let Some(suffix) = non_service_suffix {
@@ -183,7 +185,7 @@ impl ImportedPart {
         for name in options.names() {
             let value = options.get_and_mark_used(name).unwrap_or_default();
             if !is_valid_option_name(name) {
-                self.remarks.push((Severity::UnsupportedSetting, UNREADABLE, name.to_owned()));
+                self.remarks.push((Severity::UnsupportedSetting, INVALID_OPTION_NAME, name.to_owned()));
             } else if value == "lrm://" {
                 self.blocking_faults.push((CIBSECRET, name.to_owned()));
             } else if is_secret(name, value) {

@@ -24,8 +24,8 @@ impl ActiveResource {
 
 /// Returns the active resources, except for fence devices.
 ///
-/// SAFE-1: Palisade must not start anything that Pacemaker may still be running. So this fails if a node's
-/// state is unknown, or if Pacemaker would refuse to stop a resource.
+/// SAFE-1 (no workload may run twice): Palisade must not start anything that Pacemaker may still be running.
+/// So this fails if a node's state is unknown, or if Pacemaker would refuse to stop a resource.
 pub(crate) fn parse_active_resources(xml: &str) -> Result<Vec<ActiveResource>, String> {
     let document = parse(xml)?;
     let section = |name: &str| {
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn safe_1_only_a_complete_answer_shows_that_nothing_runs() {
+    fn safe_1_incomplete_or_uncertain_state_is_an_error() {
         let xml = r#"<pacemaker-result><nodes><node name="a" online="true" type="member"/></nodes><resources><group>
             <resource id="ip" active="true" managed="true"><node name="a"/></resource></group></resources></pacemaker-result>"#;
         let ip = parse_active_resources(xml).unwrap().remove(0);

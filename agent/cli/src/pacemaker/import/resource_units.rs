@@ -33,9 +33,9 @@ const WITH_OTHER: &str = "workload<|s> {} <is|are> commented out, because <it|ea
 const APART_FROM_OTHER: &str = "workload<|s> {} <is|are> commented out, because <it|each> must not share a host with a resource that was left out. Write only hosts without that resource into `hosts`, then remove the # before the lines";
 const TICKET: &str = "workload<|s> {} <is|are> commented out, because <it|each> may only run while the site holds a ticket, and Palisade does not have tickets. Make a separate cluster for each site, and write the workload into one of them";
 const NO_ORDER: &str = "workload<|s> {} <is|are> commented out, because <it|each> must share a host with others, and the constraints do not say in which order they start. Write them into `parts` of one workload, in the order of their start";
-const JOINED: &str = "workload<|s> {} <has|have> several resources as parts, because these must run on the same host and start one after the other";
-const PREFERS: &str = "constraint<|s> {} <was|were> left out, because <it only prefers|they only prefer> that two resources share a host. If they must share it, write them into `parts` of one workload";
-const ADDRESS_PREFERS: &str = "workload<|s> {} <is|are> commented out, because <it is an address that prefers|they are addresses that prefer> the host of a service, and clients would not reach the service on another host. Write the address and the service into `parts` of one workload";
+const MERGED: &str = "workload<|s> {} <has|have> several resources as parts, because these must run on the same host and start one after the other";
+const OPTIONAL_COLOCATION: &str = "constraint<|s> {} <was|were> left out, because <it only prefers|they only prefer> that two resources share a host. If they must share it, write them into `parts` of one workload";
+const OPTIONAL_ADDRESS_COLOCATION: &str = "workload<|s> {} <is|are> commented out, because <it is an address that prefers|they are addresses that prefer> the host of a service, and clients would not reach the service on another host. Write the address and the service into `parts` of one workload";
 const NO_SCORE: &str =
     "constraint<|s> {} <was|were> left out, because the score 0 has no effect in Pacemaker either";
 pub(super) const WITH_LEFT_OUT: &str =
@@ -51,12 +51,12 @@ pub(super) struct Unit<'a> {
     is_group: bool,
     pub(super) primitives: Vec<&'a Primitive<'a>>,
     pub(super) source_constraints: SourceConstraints,
-    /// If there are any reasons, the workload is written as a comment.
+    /// Why the unit is disabled. Empty if it is enabled.
     pub(super) disabled_reasons: Vec<String>,
 }
 
-/// What a resource has become: part of the unit with the given index, or one of several kinds that get no
-/// workload.
+/// The result of importing a resource. `Unit` holds the index of the unit that contains it. The other
+/// variants are kinds of resource that do not become a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ResourceMapping {
     Unit(usize),
@@ -85,7 +85,8 @@ impl<'a, 'm> WorkloadUnits<'a, 'm> {
             ));
         }
         units.merge_colocated(cib);
-        // SAFE-1: Palisade has no tickets, so the other site could run these resources at the same time.
+        // SAFE-1 (no workload may run twice): in Pacemaker, a ticket lets only one site run a resource.
+        // Palisade has no tickets, so both sites could run these resources at the same time.
         for (constraint, resources) in &cib.constraints.tickets {
             for resource in resources {
                 match units.unit_index(resource) {
@@ -246,7 +247,7 @@ impl<'a, 'm> WorkloadUnits<'a, 'm> {
             self.report_dropped_constraint(constraint);
             return None;
         };
-        let is_running = role.is_none_or(|role| ["Started", "Slave", "Unpromoted"].contains(&role));
+        let is_ordinary_role = role.is_none_or(|role| ["Started", "Slave", "Unpromoted"].contains(&role));
         match mapping {
             ResourceMapping::Unit(other) if self.is_drbd(other) => {
                 if score >= SCORE_INFINITY && matches!(role, Some("Promoted" | "Master")) {
@@ -261,7 +262,7 @@ impl<'a, 'm> WorkloadUnits<'a, 'm> {
                 self.messages.add(Severity::UnneededSetting, NO_SCORE, constraint.id());
                 None
             }
-            ResourceMapping::Unit(_) if !is_running => {
+            ResourceMapping::Unit(_) if !is_ordinary_role => {
                 self.disable_unit(one, WITH_PROMOTED, constraint.id());
                 None
             }
@@ -270,9 +271,9 @@ impl<'a, 'm> WorkloadUnits<'a, 'm> {
             ResourceMapping::Unit(_) => {
                 let parts = self.units.get(one).map(|unit| &unit.primitives);
                 if parts.is_some_and(|parts| parts.iter().all(|part| part.agent.starts_with("IP"))) {
-                    self.disable_unit(one, ADDRESS_PREFERS, constraint.id());
+                    self.disable_unit(one, OPTIONAL_ADDRESS_COLOCATION, constraint.id());
                 } else {
-                    self.messages.add(Severity::PlacementDiffers, PREFERS, constraint.id());
+                    self.messages.add(Severity::PlacementDiffers, OPTIONAL_COLOCATION, constraint.id());
                 }
                 None
             }
@@ -328,7 +329,7 @@ impl<'a, 'm> WorkloadUnits<'a, 'm> {
             for name in names {
                 self.messages.add_with_detail(
                     Severity::PlacementDiffers,
-                    JOINED,
+                    MERGED,
                     &sanitize_name(unit.name),
                     name,
                 );
@@ -339,8 +340,9 @@ impl<'a, 'm> WorkloadUnits<'a, 'm> {
 
 /// Sorts `members` topologically by `orders`, or returns `None` if the order is not unique.
 ///
-/// A group with DRBD accepts any order that satisfies the constraints, with DRBD first. Its members need the
-/// DRBD volume, so splitting them into separate workloads is not an option.
+/// If one member is a DRBD resource, the order need not be unique: DRBD comes first, and the rest in any
+/// order that satisfies `orders`. The members all need the DRBD volume, so they cannot be split into separate
+/// workloads.
 fn start_order(
     members: &[usize],
     orders: &BTreeSet<(usize, usize)>,
@@ -354,8 +356,8 @@ fn start_order(
     remaining.sort_by_key(|unit| !is_drbd(*unit));
     let has_drbd = remaining.iter().any(|unit| is_drbd(*unit));
     while !remaining.is_empty() {
-        let waits = |unit: usize| remaining.iter().any(|first| orders.contains(&(*first, unit)));
-        let mut ready = remaining.iter().copied().filter(|unit| !waits(*unit));
+        let has_predecessor = |unit: usize| remaining.iter().any(|first| orders.contains(&(*first, unit)));
+        let mut ready = remaining.iter().copied().filter(|unit| !has_predecessor(*unit));
         let next = ready.next()?;
         if ready.next().is_some() && !has_drbd {
             return None;

@@ -87,7 +87,7 @@ impl<'a> CibSettings<'a> {
                 match pair.attribute("value") {
                     Some(_) if has_rule => self.rule_dependent.push((name, owner)),
                     Some(value) => self.add(name, value, owner),
-                    // Without a value, Pacemaker ignores it.
+                    // Pacemaker ignores a setting without a value.
                     None => {}
                 }
             }

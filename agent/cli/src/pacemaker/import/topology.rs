@@ -38,8 +38,8 @@ struct Level<'a> {
 }
 
 impl<'a> FencingTopology<'a> {
-    /// A level selects its hosts by name, by a name pattern, or by a node attribute. A host that has levels
-    /// by name ignores the other kinds.
+    /// Reads the fencing levels of `hosts`. A level selects its hosts by name, by a name pattern, or by a
+    /// node attribute. If any level selects a host by name, the other two kinds do not apply to that host.
     pub(super) fn read(cib: &Cib<'a>, hosts: &[&'a str], messages: &mut ImportMessages) -> Self {
         let mut topology = Self::default();
         let (by_name, others): (Vec<CibElement<'_>>, Vec<CibElement<'_>>) =
@@ -70,8 +70,8 @@ impl<'a> FencingTopology<'a> {
 
     /// Returns the index and id of the lowest level of `host` that uses `device`.
     pub(super) fn level(&self, host: &str, device: &str) -> Option<(u8, &'a str)> {
-        let uses =
+        let uses_device =
             |level: &&Level<'_>| level.host == host && level.devices.iter().any(|other| other == device);
-        self.levels.iter().filter(uses).map(|level| (level.index, level.id)).min()
+        self.levels.iter().filter(uses_device).map(|level| (level.index, level.id)).min()
     }
 }

@@ -153,8 +153,8 @@ fn message_for(scope: SettingScope, name: &str) -> (Severity, &'static str) {
             | "start-failure-is-fatal",
         ) => (Severity::UnsupportedSetting, FAILURES),
         (SettingScope::Meta, name) if name.starts_with("remote-") => (Severity::ServiceNotImported, REMOTE),
-        // Values that stop or unmanage the resource were handled earlier, so this one is the default
-        // behaviour.
+        // A value that stops the resource or makes it unmanaged has already been marked as used. Any
+        // remaining value only restates Pacemaker's default.
         (SettingScope::Meta, "target-role" | "is-managed" | "maintenance") => {
             (Severity::UnneededSetting, REDUNDANT_META)
         }

@@ -65,18 +65,18 @@ pub(super) fn parse_score(text: Option<&str>) -> i64 {
 /// A regular expression for names. A leading `!` inverts it.
 #[derive(Debug)]
 pub(super) struct NamePattern {
-    names: Regex,
+    regex: Regex,
     is_inverted: bool,
 }
 
 impl NamePattern {
     pub(super) fn new(text: &str) -> Option<Self> {
-        let names = Regex::new(text.strip_prefix('!').unwrap_or(text)).ok()?;
-        Some(Self { names, is_inverted: text.starts_with('!') })
+        let regex = Regex::new(text.strip_prefix('!').unwrap_or(text)).ok()?;
+        Some(Self { regex, is_inverted: text.starts_with('!') })
     }
 
     pub(super) fn matches(&self, name: &str) -> bool {
-        self.names.is_match(name) != self.is_inverted
+        self.regex.is_match(name) != self.is_inverted
     }
 }
 
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_and_scores_are_read_as_pacemaker_does() {
+    fn durations_and_scores_are_parsed_as_in_pacemaker() {
         for (text, ms) in [
             ("20", Some(20_000)),
             ("20s", Some(20_000)),

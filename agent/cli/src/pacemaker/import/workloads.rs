@@ -21,9 +21,9 @@ const UNMANAGED: &str = "workload<|s> {} <is|are> commented out, because <it is|
 const MAINTENANCE: &str = "workload<|s> {} <is|are> commented out, because <it is|they are> in maintenance in Pacemaker (maintenance=true), and Palisade would start <it|them>. To start <it|them>, remove the # before the lines";
 const TOO_MANY_PARTS: &str = "workload<|s> {} <is|are> commented out, because a workload has at most 16 parts. Split the parts among several workloads, or write one systemd unit for several parts";
 const NO_HOST: &str = "workload<|s> {} <is|are> commented out, because the location constraints exclude all hosts. Write <its hosts|the hosts of each> into `hosts`";
-const AVOIDS: &str = "constraint<|s> {} <was|were> left out, because <it only says|they only say> that one resource avoids the host of another. If the two must never share a host, write the same name into `anti_affinity` of both workloads";
-const TOO_MANY_APART: &str = "constraint<|s> {} <was|were> left out, because a workload can have only one name in `anti_affinity`. Choose different `hosts` for the workloads that must not share a host";
-const ONE_UNIT: &str = "constraint<|s> {} <was|were> left out, because <it keeps|they keep> parts of one workload on different hosts";
+const OPTIONAL_SEPARATION: &str = "constraint<|s> {} <was|were> left out, because <it only says|they only say> that one resource avoids the host of another. If the two must never share a host, write the same name into `anti_affinity` of both workloads";
+const SECOND_ANTI_AFFINITY: &str = "constraint<|s> {} <was|were> left out, because a workload can have only one name in `anti_affinity`. Choose different `hosts` for the workloads that must not share a host";
+const SEPARATES_OWN_PARTS: &str = "constraint<|s> {} <was|were> left out, because <it keeps|they keep> parts of one workload on different hosts";
 const DOES_NOT_WAIT: &str = "workload<|s> {} <does|do> not wait for the resources in brackets, because these were left out. Let systemd start them before palisade.service";
 const NO_MEMBER: &str = "constraint<|s> {} <was|were> left out, because <it names a node that is|they name nodes that are> not a host of the new cluster";
 const FENCE_HOST: &str =
@@ -39,7 +39,7 @@ pub(super) struct ImportedWorkload {
     pub(super) anti_affinity: Option<String>,
     pub(super) priority: i64,
     pub(super) source_constraints: SourceConstraints,
-    /// If there are any reasons, the workload is written as a comment.
+    /// Why the workload could not be imported faithfully. Unless this is empty, its table is commented out.
     pub(super) disabled_reasons: Vec<String>,
 }
 
@@ -53,10 +53,10 @@ pub(super) fn convert_workloads<'a>(
     let mut preferences = units.preferences(cib, hosts);
     let mut orders = units.orders(cib);
     // In an opt-in cluster, a resource runs only on the nodes that a location constraint allows.
-    let opt_in = is_false(cib.properties.get_and_mark_used("symmetric-cluster"));
+    let is_opt_in = is_false(cib.properties.get_and_mark_used("symmetric-cluster"));
     let mut workloads = Vec::new();
     for index in 0..units.units.len() {
-        let allowed = preferences.remove(&index).unwrap_or_default().allowed(hosts, opt_in);
+        let allowed = preferences.remove(&index).unwrap_or_default().allowed(hosts, is_opt_in);
         let mut workload = units.workload(index, allowed);
         workload.anti_affinity = anti_affinity_names.remove(&index);
         workload.start_after = orders.remove(&index).unwrap_or_default();
@@ -80,8 +80,8 @@ fn without_empty(workloads: Vec<ImportedWorkload>) -> Vec<ImportedWorkload> {
 }
 
 impl<'a> WorkloadUnits<'a, '_> {
-    /// Assigns `anti_affinity` names to units. Units with the same name never share a host, so a unit may
-    /// join a name only if Pacemaker keeps it apart from every unit that has that name.
+    /// Assigns `anti_affinity` names to units. Units with the same name never share a host, so a unit gets an
+    /// existing name only if Pacemaker keeps it apart from every unit that already has that name.
     fn anti_affinity_names(&mut self, cib: &Cib<'a>) -> BTreeMap<usize, String> {
         let pair = |one: usize, other: usize| (one.min(other), one.max(other));
         let mut separated_pairs = BTreeSet::new();
@@ -100,24 +100,24 @@ impl<'a> WorkloadUnits<'a, '_> {
                     self.add_source(one, "parts", colocation.constraint);
                 }
             } else if score > -SCORE_INFINITY {
-                self.messages.add(Severity::PlacementDiffers, AVOIDS, id);
+                self.messages.add(Severity::PlacementDiffers, OPTIONAL_SEPARATION, id);
             } else if one == other {
-                self.messages.add(Severity::PlacementDiffers, ONE_UNIT, id);
+                self.messages.add(Severity::PlacementDiffers, SEPARATES_OWN_PARTS, id);
             } else {
                 separated_pairs.insert(pair(one, other));
                 separations.push((colocation.constraint, one, other));
             }
         }
         for (constraint, one, other) in separations {
-            let can_join = |new: usize, name: &String| {
+            let can_share_name = |new: usize, name: &String| {
                 let mut members = names.iter().filter(|(_, member_name)| *member_name == name);
                 members.all(|(member, _)| separated_pairs.contains(&pair(new, *member)))
             };
             let name = match (names.get(&one), names.get(&other)) {
                 (None, None) => self.units.get(other).map(|unit| sanitize_name(unit.name)),
                 (Some(a), Some(b)) if a == b => Some(a.clone()),
-                (Some(name), None) if can_join(other, name) => Some(name.clone()),
-                (None, Some(name)) if can_join(one, name) => Some(name.clone()),
+                (Some(name), None) if can_share_name(other, name) => Some(name.clone()),
+                (None, Some(name)) if can_share_name(one, name) => Some(name.clone()),
                 _ => None,
             };
             match name {
@@ -125,7 +125,7 @@ impl<'a> WorkloadUnits<'a, '_> {
                     names.extend([(one, name.clone()), (other, name)]);
                     self.add_source(one, "anti_affinity", constraint);
                 }
-                None => self.messages.add(Severity::PlacementDiffers, TOO_MANY_APART, constraint.id()),
+                None => self.messages.add(Severity::PlacementDiffers, SECOND_ANTI_AFFINITY, constraint.id()),
             }
         }
         names
@@ -260,8 +260,8 @@ impl<'a> HostPreferences<'a> {
 
     /// Returns the hosts on which the unit may run, highest score first. Like Pacemaker, this excludes hosts
     /// with a negative total.
-    fn allowed(&self, hosts: &[&str], opt_in: bool) -> Vec<String> {
-        let default_score = if opt_in { None } else { Some(0) };
+    fn allowed(&self, hosts: &[&str], is_opt_in: bool) -> Vec<String> {
+        let default_score = if is_opt_in { None } else { Some(0) };
         let score = |host: &str| self.scores.get(host).copied().or(default_score);
         let can_run = |host: &&&str| self.exclusive_hosts.is_empty() || self.exclusive_hosts.contains(**host);
         let scores = hosts.iter().filter(can_run).filter_map(|host| Some((score(host)?, *host)));

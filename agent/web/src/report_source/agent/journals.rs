@@ -21,7 +21,8 @@ use crate::history::HistorySummary;
 const MAX_RECENT_RECORD_BYTES: usize = 512 * 1024;
 /// The minimum pause between two rebuilds of the history's summary.
 const MIN_SUMMARY_PAUSE: Duration = Duration::from_secs(1);
-/// The pause is extended by this multiple of the time that the last rebuild took, which limits the CPU usage.
+/// The pause between two rebuilds is extended by this multiple of the time that the last rebuild took, which
+/// limits the CPU usage.
 const SUMMARY_PAUSE_FACTOR: u32 = 20;
 
 impl AgentPoller {
@@ -41,9 +42,10 @@ impl AgentPoller {
             let Some(JournalExcerpt { mut entries, .. }) = self.query(peer, request).await else { continue };
             let Some((cluster_name, host)) = self.cluster_and_host_names(peer) else { continue };
 
-            if let Some(outdated) = last_record.take_if(|record| is_from_new_journal(&entries, record)) {
+            if let Some(outdated_record) = last_record.take_if(|record| is_from_new_journal(&entries, record))
+            {
                 self.with_cluster(&cluster_name, |cluster| {
-                    cluster.records.forget_host(&outdated.host);
+                    cluster.records.forget_host(&outdated_record.host);
                     cluster.journal_history.restart_journal(&host);
                 });
                 continue;
