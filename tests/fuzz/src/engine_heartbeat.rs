@@ -95,12 +95,12 @@ fn feed_witness_answer(harness: &mut EngineHarness, bytes: &mut FuzzInput<'_>) {
     ];
     let verdict =
         verdicts.get(bytes.read_below(verdicts.len())).copied().unwrap_or(WitnessVerdict::CapacityExceeded);
-    let skipped_requests = bytes.read_below(3);
+    let newer_request_count = bytes.read_below(3);
     let request_seq = harness
         .witness_requests
         .iter()
         .rev()
-        .nth(skipped_requests)
+        .nth(newer_request_count)
         .map_or(bytes.read_u64(), |request| request.seq);
     let requester =
         if bytes.read_u8() == 255 { heartbeats::arbitrary_incarnation(bytes) } else { harness.engine.me() };
@@ -200,7 +200,8 @@ fn feed_local_state(harness: &mut EngineHarness, bytes: &mut FuzzInput<'_>) {
     }
 }
 
-/// Makes the agent leave or restart. Most values of `kind` do nothing, because little can happen afterwards.
+/// Makes the agent leave the cluster or restart. Most values of `kind` do nothing, so that few runs end
+/// early.
 fn maybe_end_agent(harness: &mut EngineHarness, kind: u8) {
     match kind {
         0..=7 => harness.engine.handle_leave("asked to", harness.now()),

@@ -52,7 +52,10 @@ fn check_round_trip<T: PartialEq + std::fmt::Debug, E: std::fmt::Debug>(
     let written = &buffer[..len];
     assert_eq!(decode(written).as_ref(), Ok(&message), "another meaning after a round");
     let mut reencoded = vec![0; len];
-    assert!(encode(&message, &mut reencoded).is_ok_and(|reencoded| reencoded == len) && reencoded == written);
+    assert!(
+        encode(&message, &mut reencoded).is_ok_and(|reencoded_len| reencoded_len == len)
+            && reencoded == written
+    );
     // The decoder must reject a message that is one byte too short or too long.
     assert_eq!(decode(&written[..len - 1]), Err(DecodeError::Truncated));
     reencoded.push(0);

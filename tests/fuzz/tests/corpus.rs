@@ -27,7 +27,7 @@ const CORRUPTIONS: u64 = 30;
 const CORRUPTIONS_IF_SLOW: u64 = 3;
 const SLOW_TARGETS: [&str; 2] = ["engine_heartbeat", "ipmi_dialogue"];
 
-fn folder(name: &str) -> PathBuf {
+fn crate_subdir(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(name)
 }
 
@@ -41,7 +41,7 @@ fn sorted_file_names(folder: &Path) -> Vec<String> {
 
 fn run_corpus(name: &str) {
     let target = find_target(name).expect("a target of that name");
-    let folder = folder("corpus").join(name);
+    let folder = crate_subdir("corpus").join(name);
     let files = sorted_file_names(&folder);
     assert!((1..=MAX_FILES).contains(&files.len()), "{} files in {}", files.len(), folder.display());
     for file in files {
@@ -111,5 +111,5 @@ corpora! {
 fn every_target_has_a_test_and_a_corpus() {
     let all: BTreeSet<String> = TARGETS.iter().map(|(name, _)| (*name).to_owned()).collect();
     assert_eq!(TESTED.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>(), all);
-    assert_eq!(sorted_file_names(&folder("corpus")).into_iter().collect::<BTreeSet<_>>(), all);
+    assert_eq!(sorted_file_names(&crate_subdir("corpus")).into_iter().collect::<BTreeSet<_>>(), all);
 }

@@ -1,5 +1,5 @@
-//! Runs the model checker on every scene, with limits that are small enough for a test. The `explore` binary
-//! searches deeper.
+//! Runs the model checker on every scene (a small cluster and the faults that may occur in it), with limits
+//! that are small enough for a test. The `explore` binary searches deeper.
 
 #![allow(clippy::expect_used, clippy::panic, reason = "a test may panic")]
 
@@ -33,38 +33,38 @@ macro_rules! scenes {
 }
 
 scenes! {
-    two_and_witness "two-and-witness" 2 60_000
-    two_deep "two-deep" 2 13_000
-    three "three" 1 700
-    three_deep "three-deep" 2 25_000
-    three_and_witness "three-and-witness" 2 19_000
-    by_turns "by-turns" 1 500
-    off_for_a_moment "off-for-a-moment" 1 200
-    growth_three "growth-three" 1 7_000
-    growth_deep "growth-deep" 1 3_000
-    growth_leaving "growth-leaving" 1 1_000
-    cold_two_witness "cold-two-witness" 1 3_000
-    cold_three "cold-three" 1 7_000
-    old_lineage "old-lineage" 1 3_000
-    old_silence "old-silence" 2 100
-    old_lock "old-lock" 1 3_000
-    leaving "leaving" 1 11_000
-    old_ask "old-ask" 1 6_000
-    split "split" 2 10_000
-    old_unlocked "old-unlocked" 2 20_000
-    lost_word "lost-word" 1 1_000
-    old_reading "old-reading" 1 1_000
-    harmless_join "harmless-join" 1 1_000
-    harmless_two "harmless-two" 2 5_000
-    harmless_three "harmless-three" 2 10_000
-    borne_two "borne-two" 1 100
-    borne_three "borne-three" 1 100
-    delayed_two "delayed-two" 1 100
-    copies_two "copies-two" 2 5_000
+    two_hosts_with_witness "two-and-witness" 2 60_000
+    two_hosts_with_slow_bmcs "two-deep" 2 13_000
+    three_hosts "three" 1 700
+    three_hosts_with_slow_bmcs "three-deep" 2 25_000
+    three_hosts_with_witness "three-and-witness" 2 19_000
+    freezes_during_power_off "by-turns" 1 500
+    false_reading_after_fence "off-for-a-moment" 1 200
+    join_with_many_faults "growth-three" 1 7_000
+    join_with_few_faults "growth-deep" 1 3_000
+    leave_during_join "growth-leaving" 1 1_000
+    cold_start_of_two_hosts "cold-two-witness" 1 3_000
+    cold_start_of_three_hosts "cold-three" 1 7_000
+    stale_voter_acceptance "old-lineage" 1 3_000
+    stale_voter_acceptance_and_silent_peer "old-silence" 2 100
+    stale_cold_start_commitment "old-lock" 1 3_000
+    stale_leave_announcement "leaving" 1 11_000
+    stale_witness_request "old-ask" 1 6_000
+    partition_during_bmc_outage "split" 2 10_000
+    stale_heartbeat_from_before_commitment "old-unlocked" 2 20_000
+    lost_voter_acceptance "lost-word" 1 1_000
+    stale_off_reading "old-reading" 1 1_000
+    restarts_during_join "harmless-join" 1 1_000
+    harmless_faults_on_two_hosts "harmless-two" 2 5_000
+    harmless_faults_on_three_hosts "harmless-three" 2 10_000
+    short_outages_on_two_hosts "borne-two" 1 100
+    short_outages_on_three_hosts "borne-three" 1 100
+    outages_longer_than_fence_delay "delayed-two" 1 100
+    replication_on_two_hosts "copies-two" 2 5_000
     migration "migration" 1 1_000
-    copies_three "copies-three" 1 200
-    power_dip_two "power-dip-two" 2 1_000
-    power_dip_three "power-dip-three" 2 1_000
+    replication_on_three_hosts "copies-three" 1 200
+    power_dip_on_two_hosts "power-dip-two" 2 1_000
+    power_dip_on_three_hosts "power-dip-three" 2 1_000
 }
 
 /// The search is deterministic: the number of states does not depend on how threads share the work.

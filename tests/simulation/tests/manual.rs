@@ -36,7 +36,7 @@ fn matches_pattern(pieces: &[&str], alarm: &str) -> bool {
 }
 
 #[test]
-fn every_alarm_of_an_agent_is_explained() {
+fn every_raised_alarm_is_documented() {
     let explained = documented_alarm_patterns();
     assert!(explained.len() > 30, "{explained:?}");
     let mut unexplained = BTreeMap::new();
@@ -96,7 +96,7 @@ fn every_alert_has_its_section() {
 }
 
 #[test]
-fn the_sections_are_the_codes_in_alphabetical_order() {
+fn alarm_sections_match_the_sorted_alarm_codes() {
     let name = |index| {
         let code: AlarmCode = postcard::from_bytes(&[index]).unwrap();
         fmt::from_fn(move |f| code.serialize(f)).to_string()
@@ -127,12 +127,12 @@ fn every_metric_is_listed() {
     }
     assert!(metrics.len() > 70, "{metrics:?}");
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../agent/manual/reference/metrics.md");
-    let written = fs::read_to_string(&path).unwrap();
-    let mut page = format!("{}{HEAD}", written.split_once(HEAD).unwrap().0);
+    let current_page = fs::read_to_string(&path).unwrap();
+    let mut page = format!("{}{HEAD}", current_page.split_once(HEAD).unwrap().0);
     for (name, meaning) in metrics {
         writeln!(page, "| `palisade_{name}` | {meaning} |").unwrap();
     }
-    if page != written {
+    if page != current_page {
         fs::write(&path, page).unwrap();
         panic!("{} was outdated, and is written anew: commit it", path.display());
     }

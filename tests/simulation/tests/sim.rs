@@ -8,8 +8,8 @@ use palisade_simulation::sim::{self, measure};
 
 /// The seeds are split into batches of this size, so that the tests can run in parallel.
 const BATCH_SIZE: u64 = 100;
-/// This skips seed 504, whose cluster of 32 hosts takes as long as all batches together. `sim --seeds
-/// 0..20000` covers that seed.
+/// The first seed of the batches. Starting here skips seed 504, whose cluster of 32 hosts takes as long as
+/// all batches together. The command `sim --seeds 0..20000` covers that seed.
 const FIRST_SEED: u64 = 1000;
 
 fn assert_batch_passes(batch: u64) {
@@ -44,7 +44,7 @@ seed_batches! {
 
 /// SAFE-8, I4: restarts, planned leaves and short freezes never cause a fence.
 #[test]
-fn seeds_of_harmless_histories_fence_nobody() {
+fn harmless_faults_cause_no_fence() {
     assert_seeds_pass(sim::Plot::Harmless, 0..40);
 }
 
@@ -54,9 +54,11 @@ fn seeds_of_harmless_histories_fence_nobody() {
 fn tolerated_faults_do_no_harm() {
     assert_seeds_pass(sim::Plot::ToleratedFaults, 0..40);
     let regression_seeds = [
-        // The only host that knows of an isolation reloads its configuration before it has told the victim.
+        // The only host that knows of an isolation reloads its configuration before it has told the isolated
+        // host.
         212_355_151,
-        // The agent crashes after its order, and heartbeats of the victim arrive seconds after its power is off.
+        // The agent crashes after it has sent a power-off order, and the fenced host's heartbeats arrive
+        // seconds after its power is off.
         212_363_662,
         // An isolated host thaws after a reload, while fencing is disarmed. Its workload runs elsewhere.
         84_817_357,
@@ -73,14 +75,15 @@ fn fenced_hosts_are_powered_on_again() {
     }
 }
 
-/// I5: a voter that has supported another quorum leaves the electorate just before this host's gap without a
-/// quorum begins.
+/// I5: before it fences, a host that was without a quorum must learn what its voters did in the meantime. In
+/// this seed, a voter that has supported another quorum is removed just before the host loses its quorum.
 #[test]
-fn a_gap_counts_the_voters_from_the_loss_of_the_quorum() {
+fn voter_removed_before_quorum_loss_leaves_a_host_on() {
     assert_eq!(sim::run(14_622, false).failure, None);
 }
 
-/// P: an operator fences a member whose heartbeats are late, and whose BMC reads `off` wrongly again and again.
+/// P: an operator fences a member whose heartbeats are late, and whose BMC reads `off` wrongly again and
+/// again.
 #[test]
 fn repeated_false_off_readings_prove_no_death() {
     assert_eq!(sim::run(36_150, false).failure, None);
@@ -90,38 +93,40 @@ fn repeated_false_off_readings_prove_no_death() {
 #[test]
 fn seeds_with_a_power_dip_recover() {
     assert_seeds_pass(sim::Plot::PowerDip, 0..100);
-    // Two of six hosts form the cluster after an operator has confirmed the hosts that they cannot read.
+    // Two of six hosts form the cluster after an operator has confirmed as dead the hosts whose BMCs those
+    // two cannot read.
     assert_seeds_pass(sim::Plot::Sites, [803].into_iter());
 }
 
 /// I8: a single failure is recovered within the stated time.
 #[test]
 fn seeds_with_a_single_failure_recover_in_time() {
-    // In the last two, the BMC stalls just between the reading and the order.
+    // In the last two seeds, the BMC stalls between the power reading and the power-off order.
     assert_seeds_pass(sim::Plot::SingleFailure, (0..60).chain([98_544_849, 98_550_192]));
 }
 
 /// I0, I2, P: an operator on the cut-off side of a partition wrongly confirms the other side as dead.
 #[test]
-fn seeds_with_operators_who_are_wrong_run_nothing_twice() {
+fn wrong_death_confirmation_runs_no_workload_twice() {
     assert_seeds_pass(sim::Plot::WrongConfirmations, 0..20);
 }
 
-/// SAFE-4: a brief false `off` reading proves nothing. In these seeds, the BMC missed the initial reading, an
-/// advance reading came late, or a reading belonged to an earlier fence.
+/// SAFE-4: a brief false `off` reading proves nothing. In these seeds, the BMC did not answer the first
+/// reading, a reading requested before the fence was answered late, or a reading belonged to an earlier
+/// fence.
 #[test]
-fn seeds_with_a_bmc_that_restarts_prove_nothing_too_early() {
+fn brief_false_off_reading_is_not_proof_of_death() {
     assert_eq!([562, 2507, 4209].map(|seed| sim::run(seed, false).failure), [None, None, None]);
     // The BMC reads `on` between two false readings, and loses the first order.
     assert_seeds_pass(sim::Plot::SingleFailure, [669_644, 699_154].into_iter());
-    // The readings for a pending order and for a silent host follow each other so closely that one glitch
-    // affects both.
+    // One reading checks a pending power-off order and another checks a silent host. The two are so close
+    // together that one glitch affects both.
     assert_eq!(sim::run(86_894_365, false).failure, None);
 }
 
 /// I5: hosts that take turns losing contact never all power each other off.
 #[test]
-fn seeds_with_orders_under_way_leave_a_host_on() {
+fn overlapping_fences_leave_one_host_on() {
     assert_seeds_pass(sim::Plot::AlternatingSilence, 0..40);
 }
 
@@ -140,42 +145,48 @@ fn replicas_lose_no_acknowledged_write() {
         111_854,
         // The host with the only usable replica is removed from the configuration.
         173_334,
-        // Two hosts accept a loss within `max_loss`, and neither knows of the other. The operator chooses one of
-        // two complete replicas.
+        // Two hosts accept a loss within `max_loss`, and neither knows of the other. The operator chooses one
+        // of two complete replicas.
         175_892,
-        // A replica is rebuilt, and its host loses power before the sync set is stored. An old sync set on
-        // another host still lists that replica.
+        // A replica is rebuilt, and its host loses power before the sync set (the list of up-to-date
+        // replicas) is stored. An old sync set on another host still lists that replica.
         807_090, 815_636, 867_618, 970_049,
-        // A successor is cut off and taken out of the configuration, and the primary's agent restarts.
+        // A standby that could take over is cut off and removed from the configuration, and the primary's
+        // agent restarts.
         1_277_047,
-        // The coordinator's agent crashes after it has powered a host off, and another host is lost within the budget's window.
+        // The coordinator's agent crashes after it has powered a host off, and another host is lost within
+        // the period of the fence limit.
         2_779_378,
-        // A catch-up query is unanswered when the primary loses power. The next agent uses the same order
-        // number.
+        // The primary loses power while its agent waits for a standby to catch up. The next agent reuses the
+        // number of that unanswered request.
         1_367_187,
     ];
     assert_seeds_pass(sim::Plot::Replicas, (0..40).chain(regression_seeds));
     assert_seeds_pass(sim::Plot::DiskFailures, 0..30);
 }
 
-/// SAFE-13, D5: older data never undoes a restore, and a standby that was left out by its timeout never takes over.
+/// SAFE-13, D5: older data never undoes a restore, and a standby that has timed out never becomes the
+/// primary. Each restore or setup begins a new *generation* of the data.
 #[test]
-fn seeds_with_generations_and_silent_standbys_lose_nothing() {
-    // 534: a host learns one generation before its keeper reports an independent one.
+fn restores_and_standby_timeouts_lose_no_data() {
+    // 534: a host learns of one generation before it finds an unrelated one on its own disk.
     // 2980: a host that is not a member during a setup remembers another generation, so the operator chooses.
     // 16261: three replicas have diverged, and the longest one is not the one that is in sync.
     // 20460: the only host with the newest generation is taken out of the configuration.
-    // 21301: a rebuild has been ordered, and has not begun when all seems well.
-    // 65638: the agent leaves the cluster during a restore, and forgets the generation before it has stored it.
-    // 88620: a BMC wrongly reads `off` outside a fence, then `on` during the fence, and wrongly `off` again for the next fence.
+    // 21301: a rebuild has been ordered, and has not begun when the cluster otherwise looks healthy.
+    // 65638: the agent leaves the cluster during a restore, and forgets the generation before it has stored
+    // it.
+    // 88620: a BMC wrongly reads `off` outside a fence, then `on` during the fence, and wrongly `off` again
+    // for the next fence.
     let regression_seeds = [534, 2980, 16_261, 20_460, 21_301, 65_638, 88_620];
     assert_seeds_pass(sim::Plot::DataGenerations, (0..25).chain(regression_seeds));
     assert_seeds_pass(sim::Plot::SilentStandby, 0..15);
 }
 
-/// SAFE-1, SAFE-8: see "Lost storage" in the protocol.
+/// SAFE-1, SAFE-8: hosts that lose their storage never cause a loss of quorum or exceed the fence limit. See
+/// "Lost storage" in `witness/proto/PROTOCOL.md`.
 #[test]
-fn safe_8_lost_storage_never_costs_the_quorum_or_exceeds_the_budget() {
+fn safe_8_storage_loss_keeps_quorum_and_fence_limit() {
     assert_seeds_pass(sim::Plot::LostStorage, 0..12);
 }
 
@@ -184,21 +195,25 @@ fn safe_8_lost_storage_never_costs_the_quorum_or_exceeds_the_budget() {
 #[test]
 fn seeds_with_sites_pass() {
     let regression_seeds = [
-        // A host that isolates a lost one stops being the coordinator, and goes on switching the power.
+        // The coordinator isolates a lost host, loses the coordinator role, and continues to switch the
+        // power.
         214_478,
-        // The only complete replica is away from the home of a workload with `other_site = "operator"`.
+        // The only up-to-date replica is not at the home site of a workload that needs an operator to change
+        // sites.
         272_549,
         // One host of a lost site has fenced the other, and the two count as one fence.
         2_090_929,
-        // In these two histories, a host is fenced, and the rest of its site is lost before that fence has its proof.
+        // In these two histories, a host is fenced, and the rest of its site is lost before the host is
+        // proven to be off.
         2_748_366, 2_908_569,
     ];
     assert_seeds_pass(sim::Plot::Sites, (0..60).chain(regression_seeds));
     #[rustfmt::skip]
     let regression_seeds = [
-        // The last member of a site reboots while it powers off the host beside it, whose BMC no other member reaches.
+        // The last member of a site reboots while it powers off another host at that site, whose BMC no other
+        // member reaches.
         38_763_146,
-        // The budget is spent, and an operator fences the last member of a site.
+        // The fence limit is reached, and an operator fences the last member of a site.
         38_765_928,
     ];
     assert_seeds_pass(sim::Plot::LargeSites, (0..8).chain(regression_seeds));
@@ -210,39 +225,42 @@ fn seeds_with_sites_pass() {
 fn migrating_guests_never_run_twice() {
     #[rustfmt::skip]
     let regression_seeds = [
-        // The sender claims the guest again in the step in which the migration ends.
+        // The source host claims the VM again in the step in which the migration ends.
         332, 370,
-        // The receiver has not heard that the sender runs the guest, or that the guest leaves.
+        // The destination has not heard that the source runs the VM, or that the VM is migrating.
         339, 259,
-        // The receiver has claimed the guest when the sender is proven dead.
+        // The destination has already claimed the VM when the source is proven dead.
         337,
-        // The receiver leaves before it has seen the guest.
+        // The destination leaves the cluster before it has seen the VM.
         782,
-        // The guest is sent back to a host that still waits for the end of its own migration.
+        // The VM is sent back to a host that still waits for the end of its own migration.
         3481,
     ];
     assert_seeds_pass(sim::Plot::Guests, (0..60).chain(regression_seeds));
     let regression_seeds = [
         // A BMC wrongly reads `off` before the order, and the host is heard again before it goes off.
         84_794_087,
-        // A guest is migrated to a host that has just become a member, after a long wait.
+        // A VM is migrated to a host that has just become a member, after a long wait.
         84_799_915,
     ];
     assert_seeds_pass(sim::Plot::ReplicatedGuests, (0..30).chain(regression_seeds));
 }
 
-/// No positive forecast turns out wrong, members rarely disagree, and enough forecasts are actually checked.
+/// A *forecast* predicts whether the cluster survives a host loss. Checks that no positive forecast turns out
+/// wrong, that members rarely disagree, and that enough forecasts are actually verified.
 #[test]
 fn positive_forecasts_come_true() {
     let summary = sim::sweep::sweep(0..300, Some(sim::Plot::Forecast), &|_| true, &mut std::io::sink());
     assert!(summary.failed_seeds.is_empty(), "{:?}", summary.failed_seeds);
     let counts = summary.forecasts;
     assert!(counts.fulfilled >= 100 && counts.new_host_compared >= 40 && counts.disputed <= 3, "{counts:?}");
-    // A workload that stops frees a better host, and a fenced host returns before the start.
+    // A stopping workload frees up a better destination host. A fenced host returns before its workload has
+    // started elsewhere.
     assert_seeds_pass(sim::Plot::Forecast, [29_806, 79_434].into_iter());
     // A host with a failed probe is drained while fencing is disarmed.
     assert_seeds_pass(sim::Plot::Forecast, [624_241, 669_228].into_iter());
-    // A fenced host returns with a full disk. A site is drained while its asynchronous primary stops for a maintenance.
+    // A fenced host returns with a full disk. A site is drained while its asynchronous primary stops for a
+    // maintenance.
     assert_seeds_pass(sim::Plot::Forecast, [226_618_298, 226_696_252].into_iter());
     // A restarted agent reads its replica just after the forecast.
     assert_seeds_pass(sim::Plot::Forecast, [263_054_531].into_iter());
@@ -266,8 +284,8 @@ fn the_same_seed_gives_the_same_trace() {
 #[test]
 fn snapshots_do_not_change_the_trace() {
     for seed in 0..20 {
-        let (plain, through) = (sim::run(seed, true), sim::run_through_snapshots(seed));
-        assert_eq!(plain.trace, through.trace, "seed {seed}");
+        let (plain, with_snapshots) = (sim::run(seed, true), sim::run_through_snapshots(seed));
+        assert_eq!(plain.trace, with_snapshots.trace, "seed {seed}");
     }
 }
 
@@ -276,9 +294,10 @@ fn snapshots_do_not_change_the_trace() {
 #[test]
 fn recovery_is_within_its_budget() {
     for (cluster, budget) in measure::MEASURED_CLUSTERS.into_iter().zip([1500, 1800, 500, 700]) {
-        let took = (0..40).map(|seed| measure::recovery_time(cluster, seed).map_err(|report| report.failure));
-        let took: Vec<u64> = took.collect::<Result<_, _>>().expect("a recovery");
-        let [median, ..] = measure::percentiles(took).expect("some");
+        let durations =
+            (0..40).map(|seed| measure::recovery_time(cluster, seed).map_err(|report| report.failure));
+        let durations: Vec<u64> = durations.collect::<Result<_, _>>().expect("a recovery");
+        let [median, ..] = measure::percentiles(durations).expect("some");
         assert!(median / 1000 <= budget, "{}: {} ms", cluster.name, median / 1000);
     }
 }
@@ -286,7 +305,7 @@ fn recovery_is_within_its_budget() {
 /// With a slow BMC, recovery takes at most two seconds more than the power-off, and needs only one order and
 /// no operator.
 #[test]
-fn a_slow_bmc_gets_one_order_and_adds_only_its_own_time() {
+fn slow_bmc_delays_recovery_only_by_its_power_off_time() {
     for (cluster, power_off_ms) in
         measure::MEASURED_CLUSTERS.into_iter().flat_map(|cluster| [(cluster, 7000), (cluster, 20_000)])
     {

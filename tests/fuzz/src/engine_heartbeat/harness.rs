@@ -20,9 +20,9 @@ const START_MS: u64 = 1_000_000;
 /// The maximum number of actions that one input may cause. This leaves room for a heartbeat, a state save,
 /// and a few journal records for each of the 3 hosts and 2 workloads.
 const MAX_ACTIONS_PER_INPUT: usize = 512;
-/// Advancing the clock may take this many ticks, plus one per millisecond.
+/// The number of ticks allowed while the clock advances, in addition to one tick per millisecond.
 const BASE_TICK_ALLOWANCE: u64 = 64;
-/// A run ends after this many ticks, because an input that only advances time is slow and finds nothing.
+/// A run ends after this many ticks, because fuzz inputs that only advance time are slow and find no bugs.
 const MAX_TICKS: u64 = 1024;
 
 /// An action that the engine has announced in its journal. The engine may only carry out the action once that
@@ -92,7 +92,7 @@ impl EngineHarness {
         let cluster = cluster();
         let host = HostId::new(0).unwrap();
         let mut saved = PersistedState::new(bytes.read_u8().into());
-        let kind = bytes.read_u8();
+        let state_bits = bytes.read_u8();
         let machine = cluster.host(host).unwrap().machine_id.bytes();
         let startup_facts = |saved: &PersistedState| StartupFacts {
             host,
@@ -102,7 +102,7 @@ impl EngineHarness {
             state_file: StateFileContent::Found(Box::new(saved.clone())),
             was_admitted_this_boot: false,
         };
-        if !kind.is_multiple_of(4) {
+        if !state_bits.is_multiple_of(4) {
             let StartupDecision::Proceed { incarnation: me, .. } = decide_startup(&startup_facts(&saved))
             else {
                 unreachable!("it is there")
@@ -111,8 +111,8 @@ impl EngineHarness {
             saved.cold_start_id = Some(super::heartbeats::FOUNDING_COLD_START);
             saved.electorate =
                 vec![me, super::heartbeats::incarnation(1, 0), super::heartbeats::incarnation(2, 0)];
-            saved.claims = if kind & 8 == 0 { Vec::new() } else { vec![palisade_proto::WorkloadId(1)] };
-            saved.quorum_lost_since = (kind & 16 == 0).then_some(Time(START_MS - 500));
+            saved.claims = if state_bits & 8 == 0 { Vec::new() } else { vec![palisade_proto::WorkloadId(1)] };
+            saved.quorum_lost_since = (state_bits & 16 == 0).then_some(Time(START_MS - 500));
         }
         let startup_facts = startup_facts(&saved);
         let StartupDecision::Proceed { incarnation: me, state: saved, is_resumed } =

@@ -15,7 +15,8 @@ use palisade_proto::{
 
 use super::harness::EngineHarness;
 
-/// The cold start that formed the cluster, in runs where the host under test begins as a member.
+/// The id of the cold start (the initial formation of the cluster) in runs where the host under test begins
+/// as a member.
 pub(super) const FOUNDING_COLD_START: ColdStartId = ColdStartId { decider: incarnation(1, 0), epoch: 1 };
 
 /// Returns the incarnation of `host` with the given number.

@@ -1,8 +1,9 @@
 //! Mutation testing of the protocol: `mutants [NAME...]`.
 //!
 //! A *mutant* is a switch that disables one safety rule in the production code. This program enables one
-//! mutant at a time, and checks that either a simulated history or a scene of the model checker then fails. A
-//! mutant that survives reveals a gap in the checks. The results are printed as Markdown tables.
+//! mutant at a time, and checks that either a random simulation run (a *history*) or a scenario of the model
+//! checker (a *scene*) then fails. A mutant that survives reveals a gap in the checks. The results are
+//! printed as Markdown tables.
 
 #![allow(clippy::disallowed_methods, reason = "it breaks rules on purpose")]
 
@@ -46,22 +47,23 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
     if let Some(max_seeds) = arguments.everywhere {
-        let is_named = |mutant: &&Mutant| arguments.names.iter().any(|name| name == mutant.name());
-        let is_selected =
-            |place: &str| arguments.places.is_empty() || arguments.places.iter().any(|name| name == place);
+        let is_requested_mutant = |mutant: &&Mutant| arguments.names.iter().any(|name| name == mutant.name());
+        let is_requested_plot_or_scene = |plot_or_scene: &str| {
+            arguments.places.is_empty() || arguments.places.iter().any(|name| name == plot_or_scene)
+        };
         Mutant::ALL
             .iter()
-            .filter(is_named)
-            .for_each(|mutant| search_everywhere(*mutant, max_seeds, is_selected));
+            .filter(is_requested_mutant)
+            .for_each(|mutant| search_everywhere(*mutant, max_seeds, is_requested_plot_or_scene));
         return ExitCode::SUCCESS;
     }
-    let is_chosen = |mutant: Mutant| {
+    let should_test = |mutant: Mutant| {
         arguments.names.is_empty() || arguments.names.iter().any(|name| name == mutant.name())
     };
     let (mut caught, mut survived) = (0, 0);
     println!("| mutant | what is broken | caught by | plot | seed | within |");
     println!("|---|---|---|---|---|---|");
-    for search in all_searches().iter().filter(|search| is_chosen(search.mutant)) {
+    for search in all_searches().iter().filter(|search| should_test(search.mutant)) {
         if is_caught_by_history(search, arguments.search.then_some(arguments.times)) {
             caught += 1
         } else {
@@ -70,13 +72,15 @@ fn main() -> ExitCode {
     }
     println!("\n| mutant | what is broken | caught by | scene | states until then |");
     println!("|---|---|---|---|---|");
-    for (mutant, scene) in DETECTED_MUTANTS.into_iter().filter(|(mutant, _)| is_chosen(*mutant)) {
+    for (mutant, scene) in DETECTED_MUTANTS.into_iter().filter(|(mutant, _)| should_test(*mutant)) {
         if is_caught_by_scene(mutant, scene) { caught += 1 } else { survived += 1 }
     }
     println!("{caught} passed, {survived} failed");
     if survived == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
+/// Prints the fault patterns (*plots*) and the scenes that detect `mutant`, among those that `is_selected`
+/// accepts.
 fn search_everywhere(mutant: Mutant, max_seeds: u64, is_selected: impl Fn(&str) -> bool) {
     println!("{}: {}", mutant.name(), mutant.words().trim());
     break_rule(Some(mutant));

@@ -1,8 +1,8 @@
 //! Command line of the simulator, which runs whole clusters in virtual time under random faults.
 //!
 //! Usage: `sim --seed N [--trace] [--only 1,5]`, `sim --seeds A..B` or `sim --recovery N`. Each seed
-//! determines one history. To *shrink* a failing history is to remove the faults that the failure does not
-//! need.
+//! determines one run, called a *history*. To *shrink* a failing history is to remove the faults that the
+//! failure does not need.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -155,7 +155,7 @@ fn join_with_commas(kept: &BTreeSet<usize>) -> String {
     kept.iter().map(usize::to_string).collect::<Vec<_>>().join(",")
 }
 
-fn print_recovery_times(count: u64) -> bool {
+fn print_recovery_times(seed_count: u64) -> bool {
     let mut has_passed = true;
     println!(
         "from the loss of a host to its workload running elsewhere, off read back (BMC 10 ms, start 20 ms), in ms of virtual time"
@@ -163,7 +163,7 @@ fn print_recovery_times(count: u64) -> bool {
     println!("{:<24}{:>8}{:>8}{:>8}{:>8}", "", "seeds", "p50", "p99", "max");
     for cluster in measure::MEASURED_CLUSTERS {
         let mut durations = Vec::new();
-        for seed in 0..count {
+        for seed in 0..seed_count {
             match measure::recovery_time(cluster, seed) {
                 Ok(micros) => durations.push(micros),
                 Err(report) => {
@@ -185,9 +185,9 @@ fn print_recovery_times(count: u64) -> bool {
     has_passed
 }
 
-fn print_scenario_times(count: u64) -> bool {
+fn print_scenario_times(seed_count: u64) -> bool {
     let (mut has_passed, mut times) = (true, BTreeMap::<_, Vec<_>>::new());
-    for seed in 0..count {
+    for seed in 0..seed_count {
         let result = sim::sites::scenarios::run(seed, false);
         times.entry((result.name, result.round_trip_ms)).or_default().extend(result.duration);
         if let Some(failure) = result.report.failure {

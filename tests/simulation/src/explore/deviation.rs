@@ -13,7 +13,8 @@ use crate::sim::HOST_NAMES;
 
 /// The partition group of a host that does not exist in the scene.
 pub(super) const NO_GROUP: u8 = u8::MAX;
-/// The length of a short fault. This exceeds the `suspect` timeout, so the other hosts notice the fault.
+/// The length of a short fault. This exceeds the time after which a silent host is suspected, so the other
+/// hosts notice the fault.
 pub(super) const SHORT_FAULT_STEPS: u64 = 6;
 /// The length of a long fault. This is enough time for a host to be fenced, to boot and to rejoin.
 pub(super) const LONG_FAULT_STEPS: u64 = 20;
@@ -71,7 +72,7 @@ pub enum Deviation {
     BmcOutage(usize, u64),
     /// A host's BMC wrongly reports `off` at the next reading.
     FalseOffReading(usize),
-    /// An operator moves the guest away from this host.
+    /// An operator moves the VM away from this host.
     MoveGuest(usize),
 }
 
@@ -213,7 +214,7 @@ impl ModelWorld {
             }
             Deviation::Leave(host, steps) => {
                 self.state.machines[host].agent_returns_after = Some(steps);
-                self.with_engine(host, |engine, current| engine.handle_leave("stopped", current));
+                self.with_engine(host, |engine, now| engine.handle_leave("stopped", now));
             }
             Deviation::Freeze(host, steps) => {
                 self.state.machines[host].is_frozen = true;

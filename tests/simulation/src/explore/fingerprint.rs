@@ -19,24 +19,28 @@ use serde::ser::{self, Serialize};
 
 use super::world::ModelWorld;
 
-/// Exceeds every timeout in [`super::world::scene_setup`] that a scene can reach.
+/// The age beyond which all times are treated as equal. This exceeds every timeout in
+/// [`super::world::scene_setup`] that can expire in a model-checking scenario (a *scene*).
 const TIME_HORIZON_MS: u64 = 1600;
-/// Exceeds the timeouts of a live migration.
+/// Like [`TIME_HORIZON_MS`], but for the longer timeouts of a live migration.
 const MIGRATION_TIME_HORIZON_MS: u64 = 16_000;
-/// How long a vote request matters after it was sent. A request to another host matters for one lease. A
-/// request to the witness gives its sender priority for three more leases.
+/// How long a vote request to another host affects behaviour: one lease.
 const REQUEST_LIFETIME_MS: u64 = 4 * super::world::STEP_MS;
+/// How long a vote request to the witness affects behaviour: one lease, plus three more during which the
+/// witness gives the sender priority.
 const WITNESS_REQUEST_LIFETIME_MS: u64 = 4 * REQUEST_LIFETIME_MS;
-/// A sequence number encodes its host from this bit upwards. No other number is this large, so the serializer
-/// can recognise sequence numbers by their size.
-const SEQ_OWNER_BITS: u32 = 48;
-const SEQ_PROCESS_BITS: u32 = 24;
-/// Marks the ids of device orders and journal tickets, and places them above all sequence numbers.
+/// The position of the host's number within a sequence number. No other value is this large, so the
+/// serializer can recognise sequence numbers by their size.
+const SEQ_HOST_SHIFT: u32 = 48;
+/// The position of the agent process's number within a sequence number.
+const SEQ_PROCESS_SHIFT: u32 = 24;
+/// A bit that is set in the ids of device orders and journal tickets, so that they sort above all sequence
+/// numbers.
 const ID_TAG: u64 = 1 << 60;
 
 /// Returns the first sequence number of the given agent process on `host`.
 pub(super) fn first_seq(host: usize, process: u64) -> u64 {
-    ((host as u64 + 1) << SEQ_OWNER_BITS) | (process << SEQ_PROCESS_BITS)
+    ((host as u64 + 1) << SEQ_HOST_SHIFT) | (process << SEQ_PROCESS_SHIFT)
 }
 
 /// The fields that do not influence any scene, by the serde names of the type and the field. The ages of
@@ -138,9 +142,9 @@ impl FingerprintBuffers {
         self.sorted.sort_unstable();
         self.sorted.dedup();
         for value in &self.counters {
-            let owner = value >> SEQ_OWNER_BITS;
+            let owner = value >> SEQ_HOST_SHIFT;
             let rank = self.sorted.partition_point(|other| other < value);
-            let first = self.sorted.partition_point(|other| other >> SEQ_OWNER_BITS < owner);
+            let first = self.sorted.partition_point(|other| other >> SEQ_HOST_SHIFT < owner);
             hasher.write_u32((owner as u32) << 16 | (rank - first) as u32);
         }
         hasher.finish()
@@ -335,8 +339,8 @@ impl<'w, 'a> ser::Serializer for &'w mut NormalizingSerializer<'a> {
     fn serialize_u64(self, v: u64) -> Result<(), SerializeError> {
         match std::mem::replace(&mut self.kind, ValueKind::Plain) {
             ValueKind::Time => self.put_time(v),
-            ValueKind::Counter => self.put_counter(ID_TAG | self.owner << SEQ_OWNER_BITS | v),
-            ValueKind::Plain | ValueKind::IncarnationId if v >> SEQ_OWNER_BITS != 0 && v < ID_TAG => {
+            ValueKind::Counter => self.put_counter(ID_TAG | self.owner << SEQ_HOST_SHIFT | v),
+            ValueKind::Plain | ValueKind::IncarnationId if v >> SEQ_HOST_SHIFT != 0 && v < ID_TAG => {
                 self.put_counter(v)
             }
             ValueKind::Plain | ValueKind::IncarnationId => self.put(&v.to_le_bytes()),

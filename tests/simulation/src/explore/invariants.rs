@@ -2,7 +2,8 @@
 //!
 //! Tags such as I1, P and S2 refer to `witness/proto/PROTOCOL.md`, and SAFE tags to `agent/ARCHITECTURE.md`.
 //! An *incarnation* is one run of a host. A member's *electorate* is the set of incarnations whose votes it
-//! counts, and its *view* is the subset that it is currently in contact with.
+//! counts, and its *view* is the subset that it is currently in contact with. The *witness* is a tie-breaking
+//! voter, and a *cold start* forms a cluster while none is running.
 
 use palisade_core::action::DeviceOrder;
 use palisade_core::persisted::PersistedState;
@@ -192,10 +193,11 @@ impl ModelWorld {
 
     /// SAFE-2: only the coordinator of a view with a quorum may power off a member.
     ///
-    /// A cold start may also power off a host that reads `on`, but no scene waits long enough for that.
+    /// A cold start may also power off a host that reads `on`, but only after a wait that is longer than any
+    /// modelled history.
     pub(super) fn check_fence_order(&mut self, sender: usize, order: &DeviceOrder) {
         let now = self.state.now;
-        // An order that merely confirms a host as off needs no quorum, but must never hit a member.
+        // A power-off order for a non-member only confirms that the host is off, and needs no quorum.
         let is_confirmation = !self.is_admitted(order.host.index());
         let allowed =
             is_confirmation || self.engines[sender].as_ref().is_some_and(|engine| engine.is_coordinator(now));

@@ -5,8 +5,8 @@
 //! crash. A [`Scene`] defines the starting state and the allowed deviations. The checker visits every history
 //! of a scene, and skips states that it has seen before (see `fingerprint`).
 //!
-//! This reliably finds interleavings that the random simulation rarely hits. In return, all clocks run at the
-//! same rate, each host gets one tick per step, and the number of deviations is limited.
+//! This reliably finds interleavings that the random simulation rarely hits. The price is that all clocks run
+//! at the same rate, each host gets one tick per step, and the number of deviations is limited.
 
 #![allow(
     clippy::indexing_slicing,

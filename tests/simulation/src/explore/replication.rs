@@ -133,11 +133,12 @@ impl ModelWorld {
             return self
                 .fail(format!("D1: {} is primary and lacks an acknowledged write", HOST_NAMES[primary]));
         }
-        let longest = self.state.replicas.iter().map(|replica| replica.writes.len()).max().unwrap_or(0);
-        if longest < MAX_WRITES {
-            let last =
+        let longest_log_len =
+            self.state.replicas.iter().map(|replica| replica.writes.len()).max().unwrap_or(0);
+        if longest_log_len < MAX_WRITES {
+            let last_write =
                 self.state.replicas.iter().flat_map(|replica| &replica.writes).max().copied().unwrap_or(0);
-            self.state.replicas[primary].writes.push(last + 1);
+            self.state.replicas[primary].writes.push(last_write + 1);
         }
         for standby in (0..self.state.replicas.len()).filter(|host| *host != primary) {
             self.send_writes(primary, standby);
@@ -188,16 +189,16 @@ impl ModelWorld {
             && !machine.running_workloads.contains(&REPLICATED_WORKLOAD);
         let primary_writes = state.replicas[primary].writes.clone();
         let replica = &mut self.state.replicas[standby];
-        let follows_primary = replica.follows == Some(id(primary));
-        let follows = is_reachable
-            && follows_primary
+        let is_told_to_follow = replica.follows == Some(id(primary));
+        let is_following = is_reachable
+            && is_told_to_follow
             && replica.state == ReplicaState::Usable
             && primary_writes.starts_with(&replica.writes);
         let mut report = None;
-        if follows {
+        if is_following {
             replica.writes = primary_writes;
         } else if is_reachable
-            && follows_primary
+            && is_told_to_follow
             && replica.state == ReplicaState::Partial
             && !replica.asks_to_reinitialise
         {
@@ -205,13 +206,13 @@ impl ModelWorld {
             replica.state = ReplicaState::Usable;
             report =
                 Some(ReplicaReport::FoundOnDisk { state: replica.state, sync_set: replica.sync_set.clone() });
-        } else if is_reachable && follows_primary && !replica.asks_to_reinitialise {
+        } else if is_reachable && is_told_to_follow && !replica.asks_to_reinitialise {
             replica.asks_to_reinitialise = true;
             report = Some(ReplicaReport::CannotFollow);
         }
-        if replica.reported_following != Some(follows) {
-            replica.reported_following = Some(follows);
-            let report = if follows {
+        if replica.reported_following != Some(is_following) {
+            replica.reported_following = Some(is_following);
+            let report = if is_following {
                 ReplicaReport::StandbyConnected(id(standby))
             } else {
                 ReplicaReport::StandbyLagging(id(standby))
@@ -224,15 +225,17 @@ impl ModelWorld {
     /// Removes the writes that all replicas have. These no longer affect anything, and would make equivalent
     /// states look different.
     fn forget_common_writes(&mut self) {
-        let Some(first) = self.state.replicas.first().map(|replica| replica.writes.clone()) else { return };
-        let all = self
+        let Some(first_log) = self.state.replicas.first().map(|replica| replica.writes.clone()) else {
+            return;
+        };
+        let all_logs = self
             .state
             .replicas
             .iter()
             .map(|replica| &replica.writes)
             .chain([&self.state.acknowledged_writes]);
-        let common =
-            all.map(|writes| first.iter().zip(writes).take_while(|(one, other)| one == other).count());
+        let common = all_logs
+            .map(|writes| first_log.iter().zip(writes).take_while(|(one, other)| one == other).count());
         let common = common.min().unwrap_or(0);
         for replica in &mut self.state.replicas {
             replica.writes.drain(..common);

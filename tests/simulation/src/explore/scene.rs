@@ -2,7 +2,9 @@
 //!
 //! A *scene* is a small cluster, a scripted *prelude* that brings it into an interesting state, and the
 //! faults (*deviations*) that the checker may then inject at any step. The comments call the hosts with the
-//! indexes 0 to 3 `a` to `d`. For protocol terms and tags such as I9, see `witness/proto/PROTOCOL.md`.
+//! indexes 0 to 3 `a` to `d`. The *witness* is a tie-breaking voter outside the cluster, a *BMC* switches the
+//! power of one host, and a *cold start* forms a cluster while none is running. For other protocol terms and
+//! tags such as I9, see `witness/proto/PROTOCOL.md`.
 
 use std::sync::Arc;
 
@@ -34,8 +36,8 @@ pub struct Scene {
     pub has_witness: bool,
     /// The hosts that must never be fenced in this scene.
     pub spared_hosts: Vec<usize>,
-    /// The `fence_delay` setting. If it is nonzero and there are spared hosts, the workload must never stop
-    /// either.
+    /// How long an unreachable host has to return before it is fenced. If this is nonzero and `spared_hosts`
+    /// is not empty, the workload must also never stop.
     pub fence_delay_ms: u64,
     /// The deviations that may be injected at any step.
     pub allowed_deviations: Vec<D>,
@@ -63,12 +65,12 @@ impl Scene {
 
     /// Whether `deviation` may be injected now.
     ///
-    /// In a scene with spared hosts, a member's agent only restarts while that member is in every view.
-    /// Otherwise a second restart could outlast the hold time of the first, and the protocol would rightly
-    /// fence the host.
+    /// In a scene with `spared_hosts`, a member's agent may only restart while all members are in contact
+    /// with it. The other members wait only a limited time (`restart_hold`) for a restarting agent. Two
+    /// restarts in a row could exceed that time, and the host would then rightly be fenced.
     pub(super) fn allows(&self, deviation: D, world: &ModelWorld) -> bool {
-        let may_outlast_hold = matches!(deviation, D::AgentRestart(host, _) if !self.spared_hosts.is_empty() && !world.is_stable_member(host) && !world.is_joining(host));
-        !may_outlast_hold && world.can_deviate(deviation)
+        let may_exceed_restart_hold = matches!(deviation, D::AgentRestart(host, _) if !self.spared_hosts.is_empty() && !world.is_stable_member(host) && !world.is_joining(host));
+        !may_exceed_restart_hold && world.can_deviate(deviation)
     }
 
     /// Returns the number of steps in the prelude.
@@ -108,11 +110,12 @@ fn packet_delays(hosts: usize) -> Vec<D> {
     .concat()
 }
 
-/// A prelude that runs until the cluster has formed and is idle.
-fn formed() -> Prelude {
+/// Returns a prelude that runs until the cluster has formed and is idle.
+fn form_cluster() -> Prelude {
     vec![(None, 40)]
 }
 
+/// Creates a scene with default settings. By default, only a two-host cluster has a witness.
 fn scene(
     name: &'static str,
     description: &'static str,
@@ -136,8 +139,9 @@ fn scene(
     }
 }
 
-/// A prelude that delays the next power-off of each host, so that a fence does not end a partition at once.
-fn slow_bmcs(hosts: usize) -> Prelude {
+/// Returns a prelude that delays the next power-off of each host, so that a fence does not end a partition at
+/// once.
+fn delay_next_power_offs(hosts: usize) -> Prelude {
     (0..hosts).map(|host| (Some(D::DelayPowerOff(host, LONG_FAULT_STEPS)), 1)).collect()
 }
 
@@ -159,9 +163,9 @@ pub fn scenes() -> Vec<Scene> {
     .concat()
 }
 
-/// I9: some hosts stay off, and the others must recover without an operator.
+/// Scenes in which some hosts lose power permanently, and the others must recover without an operator (I9).
 fn power_dip_scenes() -> Vec<Scene> {
-    let dip = |name, hosts| {
+    let power_dip_scene = |name, hosts| {
         let deviations = vec![
             per_host(hosts, D::PermanentPowerLoss),
             per_host(hosts, |host| D::Reboot(host, 1)),
@@ -169,19 +173,19 @@ fn power_dip_scenes() -> Vec<Scene> {
             vec![D::Partition(ALL_SEPARATE), D::Partition(CONNECTED)],
         ];
         let description = "hosts without a witness lose their power, and some stay off";
-        Scene { has_witness: false, ..scene(name, description, hosts, 2, formed(), deviations) }
+        Scene { has_witness: false, ..scene(name, description, hosts, 2, form_cluster(), deviations) }
     };
-    vec![dip("power-dip-two", 2), dip("power-dip-three", 3)]
+    vec![power_dip_scene("power-dip-two", 2), power_dip_scene("power-dip-three", 3)]
 }
 
 /// Scenes that start from a healthy cluster.
 fn healthy_cluster_scenes() -> Vec<Scene> {
-    let two = scene(
+    let two_hosts = scene(
         "two-and-witness",
         "two hosts and the witness stand well",
         2,
         2,
-        formed(),
+        form_cluster(),
         vec![
             partitions(2),
             per_link(2, D::CutLinkBriefly),
@@ -199,12 +203,12 @@ fn healthy_cluster_scenes() -> Vec<Scene> {
             per_host(2, |host| D::DelayBmcAnswer(host, LONG_FAULT_STEPS)),
         ],
     );
-    let two_deep = scene(
+    let two_hosts_with_slow_bmcs = scene(
         "two-deep",
         "two hosts and the witness, a slow BMC each: splits, late asks, crashes",
         2,
         3,
-        [formed(), slow_bmcs(2)].concat(),
+        [form_cluster(), delay_next_power_offs(2)].concat(),
         vec![
             partitions(2),
             per_link(2, D::CutLinkBriefly),
@@ -213,12 +217,12 @@ fn healthy_cluster_scenes() -> Vec<Scene> {
             vec![D::WitnessRestart(1)],
         ],
     );
-    let three = scene(
+    let three_hosts = scene(
         "three",
         "three hosts stand well",
         3,
         2,
-        formed(),
+        form_cluster(),
         vec![
             partitions(3),
             per_link(3, D::CutLinkBriefly),
@@ -230,77 +234,85 @@ fn healthy_cluster_scenes() -> Vec<Scene> {
             per_host(3, |host| D::Freeze(host, SHORT_FAULT_STEPS)),
         ],
     );
-    let three_deep = scene(
+    let three_hosts_with_slow_bmcs = scene(
         "three-deep",
         "three hosts, a slow BMC each: one-way cuts, late packets, crashes",
         3,
         2,
-        [formed(), slow_bmcs(3)].concat(),
+        [form_cluster(), delay_next_power_offs(3)].concat(),
         vec![
             per_link(3, D::CutLinkBriefly),
             per_link(3, |from, to| D::DelayPackets(from, to, 3)),
             per_host(3, |host| D::AgentCrash(host, 0)),
         ],
     );
-    let three_and_witness = Scene {
+    let three_hosts_with_witness = Scene {
         has_witness: true,
         ..scene(
             "three-and-witness",
             "three hosts and a witness, a slow BMC each: splits and reboots",
             3,
             2,
-            [formed(), slow_bmcs(3)].concat(),
+            [form_cluster(), delay_next_power_offs(3)].concat(),
             vec![partitions(3), per_host(3, |host| D::Reboot(host, 1))],
         )
     };
-    // Host a holds the witness's vote but cannot fence b yet. Whatever happens to the witness, b must not win
-    // the vote and fence a.
-    let no_bmcs = vec![
+    // Host `a` holds the witness's vote but cannot fence `b` yet. Whatever happens to the witness, `b` must
+    // not win the vote and fence `a`.
+    let partition_during_bmc_outage = vec![
         (Some(D::BmcOutage(0, 40)), 1),
         (Some(D::BmcOutage(1, 40)), 1),
         (Some(D::Partition(ALL_SEPARATE)), 12),
     ];
-    let split = Scene {
+    let partitioned_pair = Scene {
         spared_hosts: vec![0],
         ..scene(
             "split",
             "two hosts are split, one has the witness, and no BMC answers for a while",
             2,
             2,
-            [formed(), no_bmcs].concat(),
+            [form_cluster(), partition_during_bmc_outage].concat(),
             vec![
-                // After two longer restarts in a row, the witness would no longer favour a, and could vote
-                // for either host.
+                // After two longer restarts in a row, the witness would no longer give priority to host `a`,
+                // and could vote for either host.
                 vec![D::WitnessRestart(2)],
                 per_host(2, |host| D::DelayWitnessRequest(host, 2)),
                 per_host(2, |host| D::DelayWitnessAnswer(host, 2)),
             ],
         )
     };
-    vec![two, two_deep, three, three_deep, three_and_witness, split]
+    vec![
+        two_hosts,
+        two_hosts_with_slow_bmcs,
+        three_hosts,
+        three_hosts_with_slow_bmcs,
+        three_hosts_with_witness,
+        partitioned_pair,
+    ]
 }
 
 /// Scenes with BMCs that are slow or give one wrong reading.
 fn unreliable_bmc_scenes() -> Vec<Scene> {
     let false_readings = per_host(2, D::FalseOffReading);
-    let by_turns = scene(
+    let freezes_during_power_off = scene(
         "by-turns",
         "two hosts and the witness, a slow BMC each, and an order for a under way: freezes, crashes, a wrong reading",
         2,
         2,
-        [formed(), slow_bmcs(2), vec![(Some(D::Freeze(0, SHORT_FAULT_STEPS + 2)), 1)]].concat(),
+        [form_cluster(), delay_next_power_offs(2), vec![(Some(D::Freeze(0, SHORT_FAULT_STEPS + 2)), 1)]]
+            .concat(),
         vec![
             per_host(2, |host| D::Freeze(host, SHORT_FAULT_STEPS + 2)),
             per_host(2, |host| D::AgentCrash(host, 1)),
             false_readings.clone(),
         ],
     );
-    let booted = scene(
+    let false_reading_after_fence = scene(
         "off-for-a-moment",
         "the link is broken, and the fenced host has booted and reads the BMC of the other one",
         2,
         2,
-        [formed(), vec![(Some(D::Partition(ALL_SEPARATE)), 20)]].concat(),
+        [form_cluster(), vec![(Some(D::Partition(ALL_SEPARATE)), 20)]].concat(),
         vec![
             false_readings,
             partitions(2),
@@ -308,20 +320,20 @@ fn unreliable_bmc_scenes() -> Vec<Scene> {
             per_host(2, |host| D::DelayBmcAnswer(host, SHORT_FAULT_STEPS)),
         ],
     );
-    vec![by_turns, booted]
+    vec![freezes_during_power_off, false_reading_after_fence]
 }
 
 /// Scenes in which a host joins an existing cluster.
 fn join_scenes() -> Vec<Scene> {
-    let joining = [formed(), vec![(Some(D::Reboot(2, 1)), 4)]].concat();
-    let wide = Scene {
+    let reboot_third_host = [form_cluster(), vec![(Some(D::Reboot(2, 1)), 4)]].concat();
+    let join_with_many_faults = Scene {
         has_witness: true,
         ..scene(
             "growth-three",
             "a third host joins an electorate of two, with a witness",
             3,
             2,
-            joining.clone(),
+            reboot_third_host.clone(),
             vec![
                 partitions(3),
                 per_link(3, D::CutLinkBriefly),
@@ -332,37 +344,37 @@ fn join_scenes() -> Vec<Scene> {
             ],
         )
     };
-    let deep = Scene {
+    let join_with_few_faults = Scene {
         has_witness: true,
         ..scene(
             "growth-deep",
             "a third host joins an electorate of two, with a witness: splits, reboots, crashes",
             3,
             2,
-            joining,
+            reboot_third_host,
             vec![partitions(3), per_host(3, |host| D::Reboot(host, 1)), vec![D::AgentCrash(2, 1)]],
         )
     };
-    // The others accept d as a voter while d receives nothing. Then b receives nothing, but still counts the
-    // votes of a and c for a while.
-    let counted: Prelude = vec![
+    // The others accept `d` as a voter while `d` receives nothing. Then `b` receives nothing, but still
+    // counts the votes of `a` and `c` for a while.
+    let accept_d_then_cut_off_b: Prelude = vec![
         (None, 40),
         (Some(D::Reboot(3, 1)), 7),
         (Some(D::DropIncoming(3, 3)), 2),
         (Some(D::DropIncoming(1, SHORT_FAULT_STEPS)), 1),
     ];
-    let leaving = Scene {
+    let leave_during_join = Scene {
         has_witness: true,
         ..scene(
             "growth-leaving",
             "a fourth host joins three, and one of them leaves while another does not hear it",
             4,
             2,
-            counted,
+            accept_d_then_cut_off_b,
             vec![per_host(4, |host| D::Leave(host, 2)), per_host(4, |host| D::Reboot(host, 1))],
         )
     };
-    vec![wide, deep, leaving]
+    vec![join_with_many_faults, join_with_few_faults, leave_during_join]
 }
 
 /// Scenes that start before the cluster has formed.
@@ -380,39 +392,39 @@ fn cold_start_scenes() -> Vec<Scene> {
             per_host(hosts, |host| D::DelayBmcAnswer(host, SHORT_FAULT_STEPS)),
         ]
     };
-    let boots = || vec![(None, 1)];
+    let boot_hosts = || vec![(None, 1)];
     vec![
-        scene("cold-two-witness", "two hosts found an electorate", 2, 2, boots(), deviations(2)),
-        scene("cold-three", "three hosts found an electorate", 3, 2, boots(), deviations(3)),
+        scene("cold-two-witness", "two hosts found an electorate", 2, 2, boot_hosts(), deviations(2)),
+        scene("cold-three", "three hosts found an electorate", 3, 2, boot_hosts(), deviations(3)),
     ]
 }
 
 /// Scenes in which packets from an earlier cluster or an earlier boot are still in flight.
 fn stale_packet_scenes() -> Vec<Scene> {
-    // Host c is cut off and fenced, and then a loses power. This leaves b alone with the witness, while a and
-    // c boot without reaching anyone.
-    let alone: Prelude = vec![
+    // Host `c` is cut off and fenced, and then `a` loses power. This leaves `b` alone with the witness, while
+    // `a` and `c` boot without reaching anyone.
+    let leave_b_as_only_member: Prelude = vec![
         (None, 40),
         (Some(D::Partition(C_AB)), 16),
         (Some(D::Partition(ALL_SEPARATE)), 1),
         (Some(D::PowerLoss(0)), 18),
         (Some(D::PowerOn(0)), 12),
     ];
-    // Host b accepts c as a voter. The heartbeat that announces this is held back, and b loses power.
-    let counted: Prelude = vec![
+    // Host `b` accepts `c` as a voter. The heartbeat that announces this is held back, and `b` loses power.
+    let hold_back_acceptance_of_c: Prelude = vec![
         (Some(D::Partition(A_BC)), 5),
         (Some(D::HoldPackets(1, 2)), 4),
         (Some(D::PowerLoss(1)), 1),
         (Some(D::Partition(CONNECTED)), 1),
     ];
-    let old_lineage = Scene {
+    let stale_acceptance = Scene {
         has_witness: true,
         ..scene(
             "old-lineage",
             "a cold start while a dead lineage's word is under way to one of its hosts",
             3,
             2,
-            [alone.clone(), counted].concat(),
+            [leave_b_as_only_member.clone(), hold_back_acceptance_of_c].concat(),
             vec![
                 vec![
                     D::ReleaseFirstPacket(1, 2),
@@ -432,16 +444,18 @@ fn stale_packet_scenes() -> Vec<Scene> {
             ],
         )
     };
-    let old_silence = Scene {
+    let stale_acceptance_and_silent_peer = Scene {
         name: "old-silence",
         description: "the same, and the decider is no longer heard just before it forms the cluster",
         allowed_deviations: vec![D::ReleaseFirstPacket(1, 2), D::ReleaseFirstPacket(0, 2)],
-        prelude: [old_lineage.prelude.clone(), vec![(None, 12), (Some(D::HoldPackets(0, 2)), 1)]].concat(),
-        ..old_lineage.clone()
+        prelude: [stale_acceptance.prelude.clone(), vec![(None, 12), (Some(D::HoldPackets(0, 2)), 1)]]
+            .concat(),
+        ..stale_acceptance.clone()
     };
-    // Hosts b and d accept c as a voter and then lose power, each with a heartbeat still in flight. Also in
-    // flight is a's first heartbeat after its reboot, sent before a committed to its own cold start.
-    let before_lock: Prelude = vec![
+    // Hosts `b` and `d` accept `c` as a voter and then lose power, each with a heartbeat still in flight.
+    // Also in flight is `a`'s first heartbeat after its reboot, sent before `a` committed to its own cold
+    // start.
+    let delay_heartbeats_to_c: Prelude = vec![
         (None, 40),
         (Some(D::Partition([0, 1, 2, 1])), 20),
         (Some(D::Partition([0, 1, 1, 1])), 5),
@@ -453,34 +467,34 @@ fn stale_packet_scenes() -> Vec<Scene> {
         (Some(D::Reboot(0, 1)), 3),
         (Some(D::DelayPackets(0, 2, 19)), 1),
     ];
-    let old_unlocked = Scene {
+    let stale_uncommitted_heartbeat = Scene {
         has_witness: true,
         ..scene(
             "old-unlocked",
             "a decider's word from before it decided is under way to one that is locked on it",
             4,
             2,
-            before_lock,
+            delay_heartbeats_to_c,
             vec![vec![D::CutLinkBriefly(0, 2), D::AgentCrash(2, 1), D::AgentCrash(0, 1)]],
         )
     };
-    // Host c commits to a's cold start, but the heartbeat that announces this is held back. Then c reboots
-    // and joins b, which begins to leave.
-    let locked: Prelude = vec![
+    // Host `c` commits to `a`'s cold start, but the heartbeat that announces this is held back. Then `c`
+    // reboots and joins `b`, which begins to leave.
+    let hold_back_commitment_of_c: Prelude = vec![
         (Some(D::Partition(B_AC)), 6),
         (Some(D::HoldPackets(2, 0)), 2),
         (Some(D::Partition(A_BC)), 1),
         (Some(D::Reboot(2, 1)), 14),
         (Some(D::Leave(1, LONG_FAULT_STEPS)), 1),
     ];
-    let old_lock = Scene {
+    let stale_commitment = Scene {
         has_witness: true,
         ..scene(
             "old-lock",
             "an old life's word of its lock is under way while its host's new life is a member elsewhere",
             3,
             2,
-            [alone, locked].concat(),
+            [leave_b_as_only_member, hold_back_commitment_of_c].concat(),
             vec![
                 vec![
                     D::ReleaseFirstPacket(2, 0),
@@ -493,8 +507,8 @@ fn stale_packet_scenes() -> Vec<Scene> {
             ],
         )
     };
-    // Host a is not a member and has heard c leave. Then a is cut off, before c rejoins b.
-    let left: Prelude = vec![
+    // Host `a` is not a member and has heard `c` leave. Then `a` is cut off, before `c` rejoins `b`.
+    let cut_off_a_after_c_leaves: Prelude = vec![
         (None, 40),
         (Some(D::Partition(A_BC)), 16),
         (Some(D::CutLinkBriefly(0, 1)), 1),
@@ -502,16 +516,16 @@ fn stale_packet_scenes() -> Vec<Scene> {
         (Some(D::Leave(2, 8)), 2),
         (Some(D::Partition(A_BC)), 2),
     ];
-    // This scene has no witness, because the witness's vote for the remaining member would by itself keep a
-    // from forming a cluster.
-    let leaving = Scene {
+    // This scene has no witness. A witness would vote for the remaining member, which would prevent host `a`
+    // from forming a second cluster and so hide any bug in the hosts' own logic.
+    let stale_leave = Scene {
         has_witness: false,
         ..scene(
             "leaving",
             "a host has left, and comes back unheard by one that heard it leave",
             3,
             2,
-            left,
+            cut_off_a_after_c_leaves,
             vec![
                 partitions(3),
                 per_host(3, |host| D::Leave(host, 2)),
@@ -523,20 +537,20 @@ fn stale_packet_scenes() -> Vec<Scene> {
             ],
         )
     };
-    // Host a asks the witness to support it alone, and reboots. By the time the request arrives, a is a
-    // member again.
-    let asked: Prelude = vec![
+    // Host `a` asks the witness for a vote while cut off from `b`, and reboots. By the time the request
+    // arrives, host `a` is a member again.
+    let delay_request_and_reboot_a: Prelude = vec![
         (None, 40),
         (Some(D::CutLinkBriefly(0, 1)), 5),
         (Some(D::DelayWitnessRequest(0, 25)), 1),
         (Some(D::Reboot(0, 1)), 1),
     ];
-    let old_ask = scene(
+    let stale_witness_request = scene(
         "old-ask",
         "a dead life's ask to the witness is under way",
         2,
         2,
-        asked,
+        delay_request_and_reboot_a,
         vec![
             partitions(2),
             packet_delays(2),
@@ -547,14 +561,21 @@ fn stale_packet_scenes() -> Vec<Scene> {
             vec![D::WitnessRestart(1)],
         ],
     );
-    vec![old_lineage, old_silence, old_unlocked, old_lock, leaving, old_ask]
+    vec![
+        stale_acceptance,
+        stale_acceptance_and_silent_peer,
+        stale_uncommitted_heartbeat,
+        stale_commitment,
+        stale_leave,
+        stale_witness_request,
+    ]
 }
 
 /// Scenes with heartbeats and power readings that were once true and are now out of date.
 fn stale_knowledge_scenes() -> Vec<Scene> {
-    // Host a accepts c as a voter, tells only c, and loses power. Then b admits the rebooted a, while c hears
-    // from no other host.
-    let counted_by_one: Prelude = vec![
+    // Host `a` accepts `c` as a voter, tells only `c`, and loses power. Then `b` admits the rebooted `a`,
+    // while `c` hears from no other host.
+    let lose_a_after_it_accepts_c: Prelude = vec![
         (None, 40),
         (Some(D::Reboot(2, 1)), 8),
         (Some(D::CutLink(0, 1)), 1),
@@ -563,14 +584,14 @@ fn stale_knowledge_scenes() -> Vec<Scene> {
         (Some(D::PowerOn(0)), 5),
         (Some(D::RestoreLink(0, 1)), 18),
     ];
-    let lost_word = Scene {
+    let lost_acceptance = Scene {
         has_witness: true,
         ..scene(
             "lost-word",
             "a host was counted by one that is lost, and the others go on without its word",
             3,
             2,
-            counted_by_one,
+            lose_a_after_it_accepts_c,
             vec![
                 partitions(3),
                 per_host(3, |host| D::Reboot(host, 1)),
@@ -579,8 +600,9 @@ fn stale_knowledge_scenes() -> Vec<Scene> {
             ],
         )
     };
-    // Host a reads c as off. Then c is powered on and joins b, while a hears from neither.
-    let read_off: Prelude = vec![
+    // Host `a` reads `off` from the BMC of `c`. Then `c` is powered on and joins `b`, while `a` hears from
+    // neither.
+    let power_on_c_after_off_reading: Prelude = vec![
         (None, 40),
         (Some(D::Partition(C_AB)), 16),
         (Some(D::Partition(ALL_SEPARATE)), 1),
@@ -590,14 +612,14 @@ fn stale_knowledge_scenes() -> Vec<Scene> {
         (Some(D::PowerOn(2)), 1),
         (Some(D::Partition(A_BC)), 12),
     ];
-    let old_reading = Scene {
+    let stale_off_reading = Scene {
         has_witness: true,
         ..scene(
             "old-reading",
             "a host was read off by one that hears nobody, and is a member elsewhere since",
             3,
             2,
-            read_off,
+            power_on_c_after_off_reading,
             vec![
                 partitions(3),
                 per_host(3, |host| D::Reboot(host, 1)),
@@ -607,7 +629,7 @@ fn stale_knowledge_scenes() -> Vec<Scene> {
             ],
         )
     };
-    vec![lost_word, old_reading]
+    vec![lost_acceptance, stale_off_reading]
 }
 
 /// Scenes in which no host may be fenced: restarts, planned leaves, and delays below the `suspect` timeout.
@@ -624,16 +646,16 @@ fn harmless_scenes() -> Vec<Scene> {
     };
     let with_all_hosts_spared =
         |scene: Scene| Scene { spared_hosts: (0..scene.host_count).collect(), ..scene };
-    // Host d has booted and is about to become a voter.
-    let joins: Prelude = vec![(None, 40), (Some(D::Reboot(3, 1)), 4)];
-    let joining = Scene {
+    // Host `d` has booted and is about to become a voter.
+    let reboot_fourth_host: Prelude = vec![(None, 40), (Some(D::Reboot(3, 1)), 4)];
+    let restarts_during_join = Scene {
         has_witness: true,
         ..with_all_hosts_spared(scene(
             "harmless-join",
             "a fourth host joins three, agents are restarted, and words between it and them are late",
             4,
             2,
-            joins,
+            reboot_fourth_host,
             vec![
                 per_host(4, |host| D::AgentRestart(host, 1)),
                 vec![D::DelayPackets(3, 0, 2), D::DelayPackets(3, 0, 3)],
@@ -642,13 +664,13 @@ fn harmless_scenes() -> Vec<Scene> {
         ))
     };
     vec![
-        joining,
+        restarts_during_join,
         with_all_hosts_spared(scene(
             "harmless-two",
             "nothing happens to two that should cost a host its power",
             2,
             2,
-            formed(),
+            form_cluster(),
             deviations(2),
         )),
         with_all_hosts_spared(scene(
@@ -656,7 +678,7 @@ fn harmless_scenes() -> Vec<Scene> {
             "nothing happens to three that should cost a host its power",
             3,
             2,
-            formed(),
+            form_cluster(),
             deviations(3),
         )),
     ]
@@ -664,7 +686,7 @@ fn harmless_scenes() -> Vec<Scene> {
 
 /// Scenes with a `fence_delay`, and with faults that are shorter or longer than that delay.
 fn fence_delay_scenes() -> Vec<Scene> {
-    let tolerated = |name, hosts| {
+    let short_fault_scene = |name, hosts| {
         let deviations = vec![
             per_link(hosts, D::CutLinkBriefly),
             per_host(hosts, |host| D::DropIncoming(host, SHORT_FAULT_STEPS)),
@@ -675,7 +697,7 @@ fn fence_delay_scenes() -> Vec<Scene> {
         Scene {
             spared_hosts: (0..hosts).collect(),
             fence_delay_ms: 1500,
-            ..scene(name, description, hosts, 2, formed(), deviations)
+            ..scene(name, description, hosts, 2, form_cluster(), deviations)
         }
     };
     let deviations = vec![
@@ -688,9 +710,9 @@ fn fence_delay_scenes() -> Vec<Scene> {
     ];
     let description =
         "two hosts and the witness keep their workload without a quorum: splits, reboots, crashes";
-    let longer =
-        Scene { fence_delay_ms: 200, ..scene("delayed-two", description, 2, 2, formed(), deviations) };
-    vec![tolerated("borne-two", 2), tolerated("borne-three", 3), longer]
+    let long_fault_scene =
+        Scene { fence_delay_ms: 200, ..scene("delayed-two", description, 2, 2, form_cluster(), deviations) };
+    vec![short_fault_scene("borne-two", 2), short_fault_scene("borne-three", 3), long_fault_scene]
 }
 
 /// Scenes with replicated data.
@@ -704,12 +726,13 @@ fn replication_scenes() -> Vec<Scene> {
             vec![D::Partition(ALL_SEPARATE), D::Partition(CONNECTED)],
         ]
     };
-    let scene = |name, description, hosts| Scene {
+    let replication_scene = |name, description, hosts| Scene {
         has_replication: true,
-        ..scene(name, description, hosts, 2, formed(), deviations(hosts))
+        ..scene(name, description, hosts, 2, form_cluster(), deviations(hosts))
     };
-    let two = scene("migration", "a guest with copies begins to migrate between two hosts", 2);
-    let more = [
+    let base_scene =
+        replication_scene("migration", "a guest with copies begins to migrate between two hosts", 2);
+    let migration_deviations = [
         per_link(2, D::CutLinkBriefly),
         packet_delays(2),
         per_host(2, |host| D::Freeze(host, SHORT_FAULT_STEPS)),
@@ -717,14 +740,14 @@ fn replication_scenes() -> Vec<Scene> {
     ];
     let migration = Scene {
         has_migrating_guest: true,
-        allowed_deviations: [two.allowed_deviations.clone(), more.concat()].concat(),
+        allowed_deviations: [base_scene.allowed_deviations.clone(), migration_deviations.concat()].concat(),
         // The move is the last step of the prelude, so that a deviation can hit every step of the migration.
-        prelude: [formed(), vec![(Some(D::MoveGuest(0)), 1)]].concat(),
-        ..two
+        prelude: [form_cluster(), vec![(Some(D::MoveGuest(0)), 1)]].concat(),
+        ..base_scene
     };
     vec![
         migration,
-        scene("copies-two", "two hosts and the witness copy a database", 2),
-        scene("copies-three", "three hosts copy a database", 3),
+        replication_scene("copies-two", "two hosts and the witness copy a database", 2),
+        replication_scene("copies-three", "three hosts copy a database", 3),
     ]
 }

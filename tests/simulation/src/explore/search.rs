@@ -1,9 +1,10 @@
-//! The search of the model checker: visits every history of a scene, up to a maximum number of injected
-//! faults (*deviations*).
+//! The search of the model checker: visits every history of a *scene* (a small cluster and its allowed
+//! faults), up to a maximum number of injected faults (*deviations*).
 //!
-//! From each state, the world runs without faults until it reaches a state that was already visited with no
-//! more deviations. Each new state on the way is saved as a job, and a worker later tries every deviation
-//! from it. When a history enters a cycle, all faults are repaired and the cluster must recover.
+//! From each state, the world runs without faults until it reaches a state that the search has already
+//! visited with the same number of deviations or fewer. Each new state on the way is saved as a job, and a
+//! worker later tries every deviation from it. When a history enters a cycle, all faults are repaired and the
+//! cluster must recover.
 //!
 //! The invariants I4 and I6 are defined in `witness/proto/PROTOCOL.md`.
 
@@ -29,15 +30,15 @@ const LONG_QUEUE_LENGTH: usize = 20_000;
 
 /// A linked list of the deviations that led to a state, newest first. `index` refers to the scene's list of
 /// allowed deviations.
-struct Path {
-    before: Option<Arc<Path>>,
+struct DeviationPath {
+    previous: Option<Arc<DeviationPath>>,
     step_number: u64,
     index: usize,
 }
 
 struct Job {
     snapshot: WorldSnapshot,
-    path: Option<Arc<Path>>,
+    path: Option<Arc<DeviationPath>>,
 }
 
 #[derive(Default)]
@@ -107,9 +108,9 @@ pub fn replay(scene: &Scene, path: &[(u64, usize)]) -> (Vec<String>, Option<Stri
     let cluster = scene_setup(scene).to_config();
     let mut world = scene.initial_world(&cluster, true);
     let first_step = world.state.step_count;
-    let last = path.iter().map(|(step_number, _)| *step_number).max().unwrap_or(0);
+    let last_deviation_step = path.iter().map(|(step_number, _)| *step_number).max().unwrap_or(0);
     let mut buffers = FingerprintBuffers::default();
-    let mut chain = HashSet::new();
+    let mut seen_states = HashSet::new();
     let mut steps = 0;
     while world.failure.is_none() {
         let step_number = world.state.step_count - first_step;
@@ -119,11 +120,11 @@ pub fn replay(scene: &Scene, path: &[(u64, usize)]) -> (Vec<String>, Option<Stri
             .and_then(|(_, index)| scene.allowed_deviations.get(*index));
         world.step(deviation.copied());
         check_spared_hosts(scene, &mut world);
-        if step_number < last {
+        if step_number < last_deviation_step {
             continue;
         }
         steps += 1;
-        if !chain.insert(world.fingerprint(&mut buffers)) || steps > MAX_STEPS_TO_SETTLE {
+        if !seen_states.insert(world.fingerprint(&mut buffers)) || steps > MAX_STEPS_TO_SETTLE {
             check_recovery(&mut world, &mut buffers, &Mutex::default());
             break;
         }
@@ -131,7 +132,8 @@ pub fn replay(scene: &Scene, path: &[(u64, usize)]) -> (Vec<String>, Option<Stri
     (world.trace_lines.take().unwrap_or_default(), world.failure)
 }
 
-/// Checks that no spared host was fenced, and that the workload kept running if the scene requires that.
+/// Checks that none of the hosts that must never be fenced (`spared_hosts`) was fenced, and that the workload
+/// kept running if the scene requires that.
 fn check_spared_hosts(scene: &Scene, world: &mut ModelWorld) {
     let must_keep_running = scene.fence_delay_ms > 0 && !scene.spared_hosts.is_empty();
     if must_keep_running && world.state.machines.iter().all(|machine| machine.running_workloads.is_empty()) {
@@ -156,28 +158,28 @@ fn check_recovery(
         world.trace(|| "=== everything is mended".to_owned());
         world.repair_all();
     }
-    let mut chain = Vec::new();
-    let mut this_run = HashSet::new();
+    let mut visited_in_order = Vec::new();
+    let mut visited = HashSet::new();
     loop {
         let fingerprint = world.fingerprint(buffers);
         if recovering_states.lock().expect("nobody panicked").contains(&fingerprint) {
             break;
         }
-        if !this_run.insert(fingerprint) || chain.len() as u64 > MAX_STEPS_TO_SETTLE {
+        if !visited.insert(fingerprint) || visited_in_order.len() as u64 > MAX_STEPS_TO_SETTLE {
             if let Some(problem) = world.liveness_problem() {
                 world.fail(format!("I4: everything is mended, and for good {problem}"));
-                return chain.len() as u64;
+                return visited_in_order.len() as u64;
             }
             break;
         }
-        chain.push(fingerprint);
+        visited_in_order.push(fingerprint);
         world.step(None);
         if world.failure.is_some() {
-            return chain.len() as u64;
+            return visited_in_order.len() as u64;
         }
     }
-    let steps = chain.len() as u64;
-    recovering_states.lock().expect("nobody panicked").extend(chain);
+    let steps = visited_in_order.len() as u64;
+    recovering_states.lock().expect("nobody panicked").extend(visited_in_order);
     steps
 }
 
@@ -203,7 +205,7 @@ impl Search<'_> {
                     continue;
                 }
                 let step_number = world.state.step_count - self.scene.setup_steps();
-                let path = Arc::new(Path { before: job.path.clone(), step_number, index });
+                let path = Arc::new(DeviationPath { previous: job.path.clone(), step_number, index });
                 world.step(Some(*deviation));
                 self.transitions.fetch_add(1, Ordering::Relaxed);
                 self.run_until_known_state(&mut world, &mut buffers, deviations_used + 1, Some(&path));
@@ -246,9 +248,9 @@ impl Search<'_> {
         world: &mut ModelWorld,
         buffers: &mut FingerprintBuffers,
         deviations_used: u8,
-        path: Option<&Arc<Path>>,
+        path: Option<&Arc<DeviationPath>>,
     ) {
-        let mut this_run = HashSet::new();
+        let mut visited_in_this_run = HashSet::new();
         for _ in 0..MAX_STEPS_TO_SETTLE {
             check_spared_hosts(self.scene, world);
             if let Some(violation) = world.failure.take() {
@@ -256,7 +258,7 @@ impl Search<'_> {
             }
             let fingerprint = world.fingerprint(buffers);
             if self.was_seen(fingerprint, deviations_used) {
-                if this_run.contains(&fingerprint) {
+                if visited_in_this_run.contains(&fingerprint) {
                     let steps = check_recovery(world, buffers, &self.recovering_states);
                     self.transitions.fetch_add(steps, Ordering::Relaxed);
                     if let Some(violation) = world.failure.take() {
@@ -265,7 +267,7 @@ impl Search<'_> {
                 }
                 return;
             }
-            this_run.insert(fingerprint);
+            visited_in_this_run.insert(fingerprint);
             self.max_depth.fetch_max(world.state.step_count - self.scene.setup_steps(), Ordering::Relaxed);
             if deviations_used < self.bounds.max_deviations {
                 let job = Job { snapshot: world.snapshot(), path: path.cloned() };
@@ -284,12 +286,14 @@ impl Search<'_> {
         );
     }
 
+    /// Records a visit to a state. Returns whether the state was already visited with at most
+    /// `deviations_used` deviations.
     fn was_seen(&self, fingerprint: u64, deviations_used: u8) -> bool {
         let mut seen = self.seen[(fingerprint % SHARDS) as usize].lock().expect("nobody panicked");
         match seen.get_mut(&fingerprint) {
-            Some(before) if *before <= deviations_used => true,
-            Some(before) => {
-                *before = deviations_used;
+            Some(fewest_deviations) if *fewest_deviations <= deviations_used => true,
+            Some(fewest_deviations) => {
+                *fewest_deviations = deviations_used;
                 false
             }
             None => {
@@ -307,12 +311,12 @@ impl Search<'_> {
         self.jobs_changed.notify_all();
     }
 
-    fn report_failure(&self, violation: String, path: Option<&Arc<Path>>) {
+    fn report_failure(&self, violation: String, path: Option<&Arc<DeviationPath>>) {
         let mut steps = Vec::new();
-        let mut last = path;
-        while let Some(path) = last {
+        let mut next_node = path;
+        while let Some(path) = next_node {
             steps.push((path.step_number, path.index));
-            last = path.before.as_ref();
+            next_node = path.previous.as_ref();
         }
         steps.reverse();
         let mut failure = self.failure.lock().expect("nobody panicked");

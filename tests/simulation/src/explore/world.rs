@@ -175,7 +175,7 @@ pub(super) struct ModelMachine {
     /// The next reading of the BMC says `off`, even if the host has power.
     #[serde(rename = "reads_off")]
     pub(super) next_reading_says_off: bool,
-    /// The host is off because an agent powered it off.
+    /// Whether the host is off because an agent powered it off.
     #[serde(rename = "is_cut")]
     pub(super) is_off_by_order: bool,
     /// The host has lost its power, and never gets it back.

@@ -1,8 +1,9 @@
 //! Carries out the engines' actions in the simulated world, in place of the real daemon.
 //!
-//! Actions are executed in order, and the agent may crash between any two. This file also models how
-//! workloads and fence devices respond. A fence device is either a BMC, which switches a host's power, or an
-//! isolation device, which cuts the host off from the network or storage.
+//! An *engine* is the decision logic of one host's agent. Actions are executed in order, and the agent may
+//! crash between any two. This file also models how workloads and fence devices respond. A fence device is
+//! either a BMC, which switches a host's power, or an isolation device, which cuts the host off from the
+//! network or storage.
 
 use palisade_core::Engine;
 use palisade_core::action::{DeviceOrder, EngineAction, WorkloadAction, WorkloadReport};
@@ -91,7 +92,7 @@ impl SimWorld {
                 if matches!(*event, Record::Admitted { .. }) {
                     self.machines[host].journal_says_admitted = true;
                     // The new member's firewall must also block every host that is isolated.
-                    (0..self.machines.len()).for_each(|other| self.check_opened_path(other));
+                    (0..self.machines.len()).for_each(|other| self.check_isolation_may_end(other));
                 }
                 if let (Some(ticket), Some(process)) = (ticket, &mut self.machines[host].process) {
                     let intent = match &*event {
@@ -109,8 +110,9 @@ impl SimWorld {
                     if is_fence_intent && let Some(length) = self.machines[host].freezes_at_intent.take() {
                         self.freeze(host, length);
                     }
-                    let slow = if !self.is_measuring() && self.rng.chance(20) { ms(400) } else { 1500 };
-                    let after = self.rng.range(200, slow);
+                    let max_latency =
+                        if !self.is_measuring() && self.rng.chance(20) { ms(400) } else { 1500 };
+                    let after = self.rng.range(200, max_latency);
                     self.queue.push(self.now + after, event);
                 }
             }
@@ -143,7 +145,7 @@ impl SimWorld {
     /// Records whether `host` knows that a fence powered off the given incarnation (one run of a host). A
     /// host knows this if it ran the fence itself, or got the proof from a host that knew.
     fn note_death(&mut self, host: usize, incarnation_id: &str, basis: Option<&ProofBasis>) {
-        let knows = match basis {
+        let knows_of_fence = match basis {
             Some(ProofBasis::DevicesReadOff { was_already_off, .. }) => !was_already_off,
             Some(ProofBasis::ReportedByPeer { reported_by }) => {
                 let from = HOST_NAMES.iter().position(|name| name == reported_by);
@@ -153,7 +155,7 @@ impl SimWorld {
             }
             _ => false,
         };
-        if knows {
+        if knows_of_fence {
             self.machines[host].known_fenced_incarnations.insert(incarnation_id.to_owned());
         }
     }
@@ -171,8 +173,8 @@ impl SimWorld {
             WorkloadAction::Start => {
                 self.check_start(host, id);
                 self.check_site_of_start(host, id);
-                let slow = !self.is_measuring() && self.rng.chance(50);
-                (RunPhase::Starting, if slow { ms(self.rng.log_range(20, 3000)) } else { START_DURATION })
+                let is_slow = !self.is_measuring() && self.rng.chance(50);
+                (RunPhase::Starting, if is_slow { ms(self.rng.log_range(20, 3000)) } else { START_DURATION })
             }
             WorkloadAction::Restart { .. } => {
                 self.check_restart(host, id);
@@ -260,9 +262,9 @@ impl SimWorld {
 
     // BMCs.
 
-    /// Returns the live incarnation of `victim` in the electorate of `sender`. A fence by `sender` is aimed
-    /// at this incarnation.
-    pub(super) fn counted_incarnation(&self, sender: usize, victim: usize) -> Option<Incarnation> {
+    /// Returns the incarnation of `victim` that `sender` has as a voter and does not know to be dead. A fence
+    /// by `sender` is aimed at this incarnation.
+    pub(super) fn voting_incarnation(&self, sender: usize, victim: usize) -> Option<Incarnation> {
         let engine = &self.machines[sender].process.as_ref()?.engine;
         let dead: Vec<Incarnation> = engine.dead_incarnations().collect();
         let mut counted = engine.voters().iter().filter(|incarnation| incarnation.host.index() == victim);
@@ -299,7 +301,7 @@ impl SimWorld {
         let deadline = self.machines[sender].clock.true_time_at(order.deadline).max(self.now);
         let victim = order.host.index();
         // If the victim was off a moment ago, the sender may have read it as off. Such a fence does not count
-        // against the fence budget, even if the power has returned since.
+        // against the fence budget (the limit on fences per period), even if the power has returned since.
         let machine = &self.machines[victim];
         let was_on_for_long =
             machine.has_power && self.now >= machine.power_since + ms(self.setup.bmc_deadline_ms);
@@ -314,7 +316,7 @@ impl SimWorld {
             issued_at: self.now,
             sender_boot: self.machines[sender].boot_count,
             victim_boot: was_on_for_long.then_some(self.machines[victim].boot_count),
-            victim: self.counted_incarnation(sender, victim).or(self.machines[victim].incarnation),
+            victim: self.voting_incarnation(sender, victim).or(self.machines[victim].incarnation),
             is_site_lost: self.has_lost_site_of(sender, victim),
         };
         let mode = match self.is_isolation_order(&order) {
@@ -378,12 +380,12 @@ impl SimWorld {
                 SimEvent::BmcExecutes { sender, process, order, context, answer_at },
             );
         }
-        if let BmcMode::ActsTwice(later) = mode
+        if let BmcMode::ActsTwice(repeat_delay) = mode
             && is_switch_command
         {
             let repetition =
                 SimEvent::BmcExecutes { sender, process, order, context, answer_at: Micros::MAX };
-            self.queue.push(self.now + later, repetition);
+            self.queue.push(self.now + repeat_delay, repetition);
         }
         let answer = match (answer_time, fake_answer) {
             (Some(at), Some(answer)) => Some((at, answer)),
@@ -439,7 +441,7 @@ impl SimWorld {
             DeviceCommand::On => {
                 self.trace(|| format!("{}: lets {} through", HOST_NAMES[sender], HOST_NAMES[victim]));
                 self.machines[sender].firewalled_hosts.remove(&victim);
-                self.check_opened_path(victim);
+                self.check_isolation_may_end(victim);
                 DeviceResponse::Acknowledged
             }
             DeviceCommand::Read | DeviceCommand::VerifyPath => {
@@ -471,21 +473,21 @@ impl SimWorld {
 
     /// Executes a command on the device that cuts the network or storage of `host`.
     fn execute_isolation_command(&mut self, host: usize, command: DeviceCommand) -> DeviceResponse {
-        let (open, from) = (self.machines[host].is_isolation_path_open, self.setup.isolated_from);
+        let (was_open, from) = (self.machines[host].is_isolation_path_open, self.setup.isolated_from);
         match command {
             DeviceCommand::Off => {
                 self.trace(|| format!("{}: {from:?} is cut", HOST_NAMES[host]));
                 self.set_path_open(host, false);
-                if open { DeviceResponse::Acknowledged } else { DeviceResponse::AlreadyInState }
+                if was_open { DeviceResponse::Acknowledged } else { DeviceResponse::AlreadyInState }
             }
             DeviceCommand::On => {
                 self.trace(|| format!("{}: {from:?} is open", HOST_NAMES[host]));
                 self.set_path_open(host, true);
-                self.check_opened_path(host);
+                self.check_isolation_may_end(host);
                 DeviceResponse::Acknowledged
             }
             DeviceCommand::Read | DeviceCommand::VerifyPath => {
-                DeviceResponse::Reading(if open { DeviceReading::On } else { DeviceReading::Off })
+                DeviceResponse::Reading(if was_open { DeviceReading::On } else { DeviceReading::Off })
             }
         }
     }
@@ -519,8 +521,8 @@ impl SimWorld {
                 self.begin_power_switch(host, sender, order.command == DeviceCommand::On, context);
                 DeviceResponse::Acknowledged
             }
-            // A reading whose answer is lost is skipped. Otherwise it could use up the correct reading that
-            // must separate two periods of false readings.
+            // Skip a reading whose answer is lost. The model puts one correct reading between two periods of
+            // false readings, and the sender must get to see that correct reading.
             DeviceCommand::Read | DeviceCommand::VerifyPath if answer_at == Micros::MAX => return,
             DeviceCommand::Read | DeviceCommand::VerifyPath => {
                 DeviceResponse::Reading(self.read_power(host, sender, context))

@@ -41,29 +41,29 @@ pub(super) struct BmcReadingsByHost(BTreeMap<usize, ReaderState>);
 #[derive(Default)]
 struct ReaderState {
     /// The number of readings since this host's last power-off order, if it has sent one.
-    readings: Option<u32>,
+    readings_since_order: Option<u32>,
     /// When the current period of false readings ends. `None` if the last reading was correct.
-    wrong_until: Option<Micros>,
+    false_readings_until: Option<Micros>,
     /// Whether the current period of false readings began before the power-off order.
-    was_wrong_before: bool,
+    was_false_before_order: bool,
     /// Whether the last reading before the power-off order was false.
-    seemed_off: bool,
+    seemed_off_before_order: bool,
 }
 
 impl BmcReadingsByHost {
-    /// Counts a command. Returns whether it is the second reading after an order to power off.
+    /// Records a command from `sender`. Returns whether it is the second reading after an order to power off.
     pub(super) fn record_command(&mut self, sender: usize, command: DeviceCommand) -> bool {
         let reader = self.0.entry(sender).or_default();
         if command == DeviceCommand::Off {
-            reader.was_wrong_before = reader.wrong_until.is_some();
-            reader.seemed_off = reader.was_wrong_before;
+            reader.was_false_before_order = reader.false_readings_until.is_some();
+            reader.seemed_off_before_order = reader.was_false_before_order;
         }
-        reader.readings = if command == DeviceCommand::Off {
+        reader.readings_since_order = if command == DeviceCommand::Off {
             Some(0)
         } else {
-            reader.readings.map(|readings| readings + 1)
+            reader.readings_since_order.map(|readings_since_order| readings_since_order + 1)
         };
-        reader.readings == Some(2)
+        reader.readings_since_order == Some(2)
     }
 }
 
@@ -75,6 +75,7 @@ pub(super) struct PowerOffCause {
 }
 
 impl SimWorld {
+    /// Returns the power state that the BMC of `host` reports to `sender`, which may be a false `off`.
     pub(super) fn read_power(&mut self, host: usize, sender: usize, context: OrderContext) -> DeviceReading {
         let (now, mut rng) = (self.now, self.rng.fork(self.now));
         // The reading host measures this duration with its own clock, which may be fast.
@@ -83,16 +84,17 @@ impl SimWorld {
             - ms(2);
         let machine = &mut self.machines[host];
         let reader = machine.bmc_readers.0.entry(sender).or_default();
-        reader.was_wrong_before &= reader.wrong_until.is_some() && self.setup.suspect_ms >= 1000;
-        let must_be_true = context.is_second_reading && !reader.was_wrong_before;
-        reader.wrong_until = match reader.wrong_until {
+        reader.was_false_before_order &=
+            reader.false_readings_until.is_some() && self.setup.suspect_ms >= 1000;
+        let must_be_correct = context.is_second_reading && !reader.was_false_before_order;
+        reader.false_readings_until = match reader.false_readings_until {
             _ if !machine.has_power => None,
-            Some(until) => (now < until && !must_be_true).then_some(until),
+            Some(until) => (now < until && !must_be_correct).then_some(until),
             None => rng
                 .chance(self.setup.bmc_behavior.false_off_permille)
                 .then(|| now + rng.below(max_false_duration)),
         };
-        if reader.wrong_until.is_some() {
+        if reader.false_readings_until.is_some() {
             self.trace(|| format!("{}: its BMC reads off for a moment", HOST_NAMES[host]));
             return DeviceReading::Off;
         }
@@ -135,14 +137,19 @@ impl SimWorld {
             let is_in_time = self.now < context.issued_at + ms(self.setup.power_timeout_ms) * 9 / 10;
             let is_covered_by_i5 =
                 is_in_time && self.is_drift_within_bound() && !self.truth.was_fenced_by_operator(host);
-            self.machines[host].cut_by = is_covered_by_i5.then_some(PowerOffCause { host: sender, context });
-            // With a `suspect` timeout this short, false readings last longer than the protocol assumes. The
-            // sender may then believe that the host was already off, and need not power it on again.
+            self.machines[host].cause_for_stay_on_check =
+                is_covered_by_i5.then_some(PowerOffCause { host: sender, context });
+            // If silent hosts are suspected in under a second, false readings can last longer than the
+            // protocol assumes. The sender may then believe that the host was already off, and need not power
+            // it on again.
             let reader = self.machines[host].bmc_readers.0.get(&sender);
-            let seemed_off = self.setup.suspect_ms < 1000 && reader.is_some_and(|reader| reader.seemed_off);
-            let is_covered_by_i7 =
-                !seemed_off && is_in_time && self.is_drift_within_bound() && context.victim_boot.is_some();
-            self.machines[host].switched_off_by =
+            let seemed_off_before_order =
+                self.setup.suspect_ms < 1000 && reader.is_some_and(|reader| reader.seemed_off_before_order);
+            let is_covered_by_i7 = !seemed_off_before_order
+                && is_in_time
+                && self.is_drift_within_bound()
+                && context.victim_boot.is_some();
+            self.machines[host].cause_for_power_on_check =
                 is_covered_by_i7.then_some(PowerOffCause { host: sender, context });
             self.check_one_stays_on(host);
         }
@@ -151,12 +158,12 @@ impl SimWorld {
     /// I7: whether an agent has powered `host` off and is still obliged to power it on again. The simulated
     /// operator leaves such a host alone, so that the test fails if no agent does it.
     ///
-    /// There is no obligation if a setting or an operator keeps the host off. There is none either after any
-    /// host is permanently lost, because the cluster may then lack the quorum.
+    /// No agent has to power the host on if a setting or an operator keeps it off. Nor does any agent have to
+    /// once some host is permanently lost, because the cluster may then lack a quorum.
     pub(super) fn has_pending_power_on(&self, host: usize) -> bool {
         let machine = &self.machines[host];
-        // The sender has seen the host rejoin and has rebooted since. See `witness/proto/PROTOCOL.md`,
-        // "Power", rule 6.
+        // The sender of the power-off is no longer responsible if it has seen the host rejoin and has
+        // rebooted since. See `witness/proto/PROTOCOL.md`, "Power", rule 6.
         let is_forgotten = |cause: PowerOffCause| {
             self.machines[cause.host].boot_count != cause.context.sender_boot
                 && machine.seen_rejoined_by.contains(&cause.host)
@@ -173,13 +180,14 @@ impl SimWorld {
         };
         let is_sender_unable = |cause: PowerOffCause| {
             let sender = &self.machines[cause.host];
-            (!sender.has_power && sender.switched_off_by.is_some())
+            (!sender.has_power && sender.cause_for_power_on_check.is_some())
                 || (self.is_repaired_for(ms(20_000))
                     && !is_admitted(cause.host)
                     && self.machines.iter().any(lacks_quorum))
         };
-        // The other site cannot prove that the host is off. It therefore admits no host from this site, and
-        // only those hosts could reach the BMC.
+        // If BMCs are reachable only from their own site, the cluster can get stuck. The other site admits no
+        // host from this site until it has proof that `host` is off, but only a member at this site could
+        // reach the BMC of `host`.
         let waits_for_proof = |member: usize| {
             let process = self.machines[member].process.as_ref().filter(|_| is_admitted(member));
             process.is_some_and(|agent| {
@@ -192,7 +200,7 @@ impl SimWorld {
                     && !sites.hosts_at(sites.site_of(host), self.machines.len()).any(is_admitted)
                     && (0..self.machines.len()).any(waits_for_proof)
             });
-        machine.switched_off_by.is_some_and(|cause| !is_forgotten(cause) && !is_sender_unable(cause))
+        machine.cause_for_power_on_check.is_some_and(|cause| !is_forgotten(cause) && !is_sender_unable(cause))
             && !is_out_of_reach
             && !machine.has_power
             && !machine.is_kept_off
@@ -214,26 +222,27 @@ impl SimWorld {
     }
 
     /// I5: the agents' own orders never leave a cluster without a powered host.
-    fn check_one_stays_on(&mut self, last: usize) {
+    fn check_one_stays_on(&mut self, last_host: usize) {
         let cause_of = |host: usize| {
             self.machines[host]
-                .cut_by
+                .cause_for_stay_on_check
                 .filter(|cause| self.machines[cause.host].boot_count == cause.context.sender_boot)
         };
-        let orders = std::iter::successors(cause_of(last), |cause| cause_of(cause.host));
+        let orders = std::iter::successors(cause_of(last_host), |cause| cause_of(cause.host));
         let orders: Vec<PowerOffCause> = orders.take(self.machines.len() + 1).collect();
         let first_order_at = orders
             .iter()
             .map(|cause| cause.context.issued_at)
             .min()
             .filter(|_| orders.len() > self.machines.len());
-        // The agents are not to blame if a host failed by itself after the first order, because that host may
-        // have been meant to stay on.
+        // The agents are not to blame if a host failed by itself after the first order, because the agents
+        // may have relied on that host staying on.
         let is_off = |machine: &super::machine::SimMachine| {
-            !machine.has_power && (machine.cut_by.is_some() || Some(machine.power_lost_at) < first_order_at)
+            !machine.has_power
+                && (machine.cause_for_stay_on_check.is_some() || Some(machine.power_lost_at) < first_order_at)
         };
         if first_order_at.is_some() && self.machines.iter().all(is_off) {
-            self.fail(format!("I5: the hosts have powered each other off, {} last", HOST_NAMES[last]));
+            self.fail(format!("I5: the hosts have powered each other off, {} last", HOST_NAMES[last_host]));
         }
     }
 }

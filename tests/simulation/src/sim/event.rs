@@ -19,14 +19,14 @@ pub(super) struct OrderContext {
     pub(super) sender_boot: u64,
     /// The victim's boot count, or `None` if the victim was off or had only just been powered on.
     pub(super) victim_boot: Option<u64>,
-    /// The incarnation (run of the victim) that the order was aimed at. This is the one in the sender's
-    /// electorate, or else the one that was running.
+    /// The incarnation (one run of the target host) that the order was aimed at. This is the incarnation that
+    /// the sender had as a voter, or else the one that was running.
     pub(super) victim: Option<Incarnation>,
     /// Whether the sender had lost contact with all hosts at the victim's site.
     pub(super) is_site_lost: bool,
     /// Whether the sender was a member.
     pub(super) is_from_member: bool,
-    /// Whether it is the second reading after an order to power off.
+    /// Whether the order is the second reading after an order to power off.
     pub(super) is_second_reading: bool,
 }
 
@@ -94,12 +94,13 @@ pub(super) enum SimEvent {
     MigrationEnds {
         step: u64,
     },
-    /// The feeder of a watchdog wakes up.
+    /// The task that feeds a watchdog with a short timeout wakes up.
     FeederWakes {
         host: usize,
         boot: u64,
     },
-    /// The watchdog is fed after its deadline, and `extra_feeds` more feeds will follow.
+    /// The watchdog is fed although the feeder's deadline has passed, and `extra_feeds` more feeds will
+    /// follow.
     LateWatchdogFeed {
         host: usize,
         boot: u64,
@@ -118,6 +119,7 @@ pub(super) enum SimEvent {
         host: usize,
     },
     ReplicationStep,
+    /// A host loses power while orders to the replicas are in progress.
     PowerLossAmidOrders {
         host: usize,
         back_after: Micros,
@@ -152,7 +154,7 @@ pub(super) enum SimEvent {
     BrokerRestored,
     Fault(usize),
     CheckLiveness,
-    /// Compares a pending forecast with the actual state.
+    /// The cluster's prediction that it survives a host loss is due to be compared with the actual state.
     CompareForecast,
 }
 

@@ -66,7 +66,7 @@ impl ForecastStats {
 #[derive(Debug, Default)]
 pub(super) struct ForecastComparison {
     /// The time by which the hosts can have noticed all faults so far.
-    known_from: Micros,
+    all_faults_known_at: Micros,
     pending_promise: Option<Promise>,
     /// Set by [`Fault::FinalHostLoss`]. The history ends as soon as no promise is pending.
     pub(super) is_last_loss: bool,
@@ -90,7 +90,7 @@ impl ForecastComparison {
         let is_unrealistic = setup.replication_interval_ms.is_some()
             && setup.sites.is_some_and(|sites| sites.has_async_replication);
         Self {
-            known_from: if setup.exceeds_drift_bound || is_unrealistic { Micros::MAX } else { 0 },
+            all_faults_known_at: if setup.exceeds_drift_bound || is_unrealistic { Micros::MAX } else { 0 },
             ..Self::default()
         }
     }
@@ -101,7 +101,7 @@ impl ForecastComparison {
 
     /// Records a fault that the hosts can notice at `known_at`. Returns whether this voids a pending promise.
     fn note_fault(&mut self, known_at: Micros) -> bool {
-        self.known_from = self.known_from.max(known_at);
+        self.all_faults_known_at = self.all_faults_known_at.max(known_at);
         self.pending_promise.take().is_some()
     }
 }
@@ -109,15 +109,17 @@ impl ForecastComparison {
 impl SimWorld {
     /// Injects a fault. If the fault is a loss of hosts, the members are first asked for their forecasts.
     pub(super) fn inject(&mut self, fault: Fault) {
-        let is_knowable = self.now >= self.forecast_comparison.known_from && !self.hides_a_fault();
+        let is_knowable =
+            self.now >= self.forecast_comparison.all_faults_known_at && !self.has_unnoticed_journal_fault();
         let known_at =
             Self::detection_delay(&self.setup, &fault).map_or(Micros::MAX, |after| self.now + after);
         self.report.forecasts.voided += u64::from(self.forecast_comparison.note_fault(known_at));
-        let promise = self.loss_in(&fault).and_then(|(hosts, departure)| self.ask_members(&hosts, departure));
+        let promise =
+            self.host_loss_of(&fault).and_then(|(hosts, departure)| self.ask_members(&hosts, departure));
         self.libvirt.note_disturbance();
         self.apply_fault(fault);
         match promise {
-            Some(promise) if is_knowable && self.has_begun(&promise) => {
+            Some(promise) if is_knowable && self.has_loss_begun(&promise) => {
                 self.trace(|| format!("forecast: yes: {:?}", promise.forecast));
                 self.forecast_comparison.pending_promise = Some(promise);
                 self.queue.push(self.now + COMPARE_INTERVAL, SimEvent::CompareForecast);
@@ -154,7 +156,7 @@ impl SimWorld {
 
     /// Whether a host has a failing journal whose effects are not visible yet. Either its agent has not
     /// written to the journal so far, or the agent is waiting for the disk in order to restart.
-    fn hides_a_fault(&self) -> bool {
+    fn has_unnoticed_journal_fault(&self) -> bool {
         self.machines.iter().filter(|machine| machine.journal_fails).any(|machine| {
             let engine = machine.process.as_ref().map(|process| &process.engine);
             engine.is_none_or(|engine| {
@@ -197,7 +199,7 @@ impl SimWorld {
         }
     }
 
-    fn loss_in(&self, fault: &Fault) -> Option<(Vec<usize>, DepartureKind)> {
+    fn host_loss_of(&self, fault: &Fault) -> Option<(Vec<usize>, DepartureKind)> {
         Some(match fault {
             Fault::FinalHostLoss { hosts, departure, .. } => (hosts.clone(), *departure),
             Fault::PowerLoss { host, .. } => (vec![*host], DepartureKind::Crash),
@@ -216,8 +218,8 @@ impl SimWorld {
     fn ask_members(&mut self, hosts: &[usize], departure: DepartureKind) -> Option<Promise> {
         let ids: Vec<HostId> = hosts.iter().filter_map(|host| HostId::new(*host as u8)).collect();
         let agents = || {
-            let awake = self.machines.iter().filter(|machine| !machine.is_frozen);
-            awake
+            let unfrozen = self.machines.iter().filter(|machine| !machine.is_frozen);
+            unfrozen
                 .filter_map(|machine| Some((&machine.process.as_ref()?.engine, machine.clock.time(self.now))))
         };
         let reports: Vec<Status> =
@@ -233,12 +235,12 @@ impl SimWorld {
         let promise = first_yes.map(|(engine, forecast)| {
             let lost = engine.voters().iter().copied().filter(|incarnation| ids.contains(&incarnation.host)).collect();
             let survivors = engine.view().iter().copied().filter(|incarnation| !ids.contains(&incarnation.host)).collect();
-            let stopped = |id: &WorkloadId| {
+            let is_stopped = |id: &WorkloadId| {
                 let saved = self.machines[engine.me().host.index()].saved_state.as_ref();
                 saved.is_some_and(|saved| saved.stopped_by_operator.contains(id))
             };
             let desired =
-                self.cluster.workloads.iter().map(|workload| workload.id).filter(|id| !stopped(id)).collect();
+                self.cluster.workloads.iter().map(|workload| workload.id).filter(|id| !is_stopped(id)).collect();
             // The destinations are unpredictable if several workloads stop and are placed one by one, if
             // drained hosts or lagging replicas compete for a workload, or if probes change the health of
             // hosts.
@@ -246,9 +248,10 @@ impl SimWorld {
                 || (hosts.len() == 1 && !departure.is_planned()))
                 && engine.admin_state().drained_host_mask == 0
                 && !self.setup.has_probes
-                // A workload that still stops may free a better host.
-                && self.machines.iter().all(|machine| !machine.workload_runs.keys().any(stopped))
-                // A restarted agent may be the better host once it has read the state of its replicas.
+                // A workload that is still stopping may free up a host that is a better destination.
+                && self.machines.iter().all(|machine| !machine.workload_runs.keys().any(is_stopped))
+                // A restarted agent may make its host the best destination once it has read the state of its
+                // replicas.
                 && self.machines.iter().all(|machine| machine.process_ended_at == 0 || self.now > machine.process_ended_at + MAX_FIRST_POLL_DELAY)
                 && forecast.workloads.iter().all(|workload| workload.fate == WorkloadFate::Starts)
                 && engine.view().len() == reports.len()
@@ -271,7 +274,7 @@ impl SimWorld {
 
     /// Whether the predicted loss is really happening. An order for a drain or a maintenance may have been
     /// refused.
-    fn has_begun(&self, promise: &Promise) -> bool {
+    fn has_loss_begun(&self, promise: &Promise) -> bool {
         let engines = || self.machines.iter().filter_map(|machine| Some(&machine.process.as_ref()?.engine));
         promise.lost.iter().all(|incarnation| match promise.forecast.departure {
             DepartureKind::Drain => engines()
@@ -301,13 +304,13 @@ impl SimWorld {
                 self.forecast_comparison.pending_promise = Some(promise);
                 self.queue.push(self.now + COMPARE_INTERVAL, SimEvent::CompareForecast);
             }
-            None => self.compare_hosts(&promise),
+            None => self.compare_destinations(&promise),
         }
     }
 
-    /// Whether a lost host became a voter after its loss, which can happen for up to `suspect` after its last
-    /// heartbeat. Such a host has no watchdog yet, so only its BMC could prove it off. The manual lists this
-    /// gap in `limits.md`.
+    /// Whether a lost host became a voter after it was lost. This can happen until the other hosts notice
+    /// that its heartbeats have stopped. Such a host has no watchdog yet, so only its BMC could prove that it
+    /// is off. The manual lists this limitation in `limits.md`.
     fn has_joined_after_its_loss(&self, promise: &Promise) -> bool {
         let engines = self.machines.iter().filter_map(|machine| Some(&machine.process.as_ref()?.engine));
         let mut voters = engines
@@ -357,10 +360,11 @@ impl SimWorld {
         })
     }
 
-    fn compare_hosts(&mut self, promise: &Promise) {
+    fn compare_destinations(&mut self, promise: &Promise) {
         self.report.forecasts.fulfilled += 1;
         self.report.forecasts.moved += promise.forecast.workloads.len() as u64;
-        // Except after a final loss, a lost host may return before its workloads have started.
+        // Only compare after a permanent loss. Otherwise the lost host may return and take its workloads
+        // back.
         let is_compared = promise.has_exact_destinations && self.forecast_comparison.is_last_loss;
         for workload in promise.forecast.workloads.iter().filter(|_| is_compared) {
             let id = self.cluster.workload_named(&workload.name).expect("configured").id;

@@ -18,7 +18,8 @@ use super::{ClusterSetup, HOST_NAMES, Micros, Rng, ms};
 /// If a host polls one guest more often than this while nothing changes, two hosts are triggering each
 /// other's polls in a loop.
 const MAX_IDLE_POLLS: u32 = 12;
-const NOTICED_WITHIN_MS: u64 = 900;
+/// The longest time until the destination notices that a migration has begun or ended.
+const MAX_DETECTION_DELAY_MS: u64 = 900;
 
 /// The state of libvirt on all machines.
 #[derive(Debug, Default)]
@@ -37,7 +38,8 @@ struct Migration {
     to: (usize, u64),
 }
 
-/// Adds operator commands that move, stop and drain. Half of the histories also get mixed faults.
+/// Adds operator commands that move, stop and drain. Half of the histories also get random faults of all
+/// kinds.
 pub(super) fn add_guest_faults(
     rng: &mut Rng,
     setup: &ClusterSetup,
@@ -75,7 +77,7 @@ impl SimLibvirt {
     }
 
     /// Ends the process that is receiving the guest on `host`, as any start, stop or kill there does. The
-    /// impossible boot count makes the migration fail.
+    /// destination's boot count is set to a value that never matches, which makes the migration fail.
     pub(super) fn end_incoming_migration(&mut self, host: usize, id: WorkloadId) {
         self.migrations
             .iter_mut()
@@ -109,8 +111,8 @@ impl SimWorld {
     /// reports a change.
     fn schedule_poll(&mut self, host: usize, id: WorkloadId, within_ms: u64) {
         let Some(process) = self.machines[host].process.as_ref().map(|process| process.id) else { return };
-        let takes = ms(self.rng.log_range(5, within_ms));
-        self.queue.push(self.now + takes, SimEvent::GuestPolled { host, process, id });
+        let delay = ms(self.rng.log_range(5, within_ms));
+        self.queue.push(self.now + delay, SimEvent::GuestPolled { host, process, id });
     }
 
     pub(super) fn report_guest_state(&mut self, host: usize, process: u64, id: WorkloadId) {
@@ -144,9 +146,9 @@ impl SimWorld {
             .workload_runs
             .entry(id)
             .and_modify(|workload_run| workload_run.awaited_step = step);
-        self.schedule_poll(to, id, NOTICED_WITHIN_MS);
-        let takes = ms(self.rng.log_range(50, 8000));
-        self.queue.push(self.now + takes, SimEvent::MigrationEnds { step });
+        self.schedule_poll(to, id, MAX_DETECTION_DELAY_MS);
+        let duration = ms(self.rng.log_range(50, 8000));
+        self.queue.push(self.now + duration, SimEvent::MigrationEnds { step });
     }
 
     pub(super) fn end_migration(&mut self, step: u64) {
@@ -156,7 +158,7 @@ impl SimWorld {
         let Migration { id, from: (from, boot), to: (to, destination_boot), .. } =
             self.libvirt.migrations.remove(index);
         self.libvirt.note_disturbance();
-        self.schedule_poll(to, id, NOTICED_WITHIN_MS);
+        self.schedule_poll(to, id, MAX_DETECTION_DELAY_MS);
         if self.machines[from].boot_count == boot && !self.machines[from].workload_runs.contains_key(&id) {
             return self.with_engine(from, |engine, now| {
                 engine.handle_workload_report(id, WorkloadReport::Stopped, now)

@@ -50,7 +50,7 @@ struct PowerCut {
     is_site_fence: bool,
     /// The pairs `(a, b)` of hosts at different sites where `b` was missing from the view of `a` at that
     /// time.
-    lost: Vec<(usize, usize)>,
+    lost_contacts: Vec<(usize, usize)>,
 }
 
 /// The facts that the simulation records in order to check the invariants.
@@ -59,7 +59,7 @@ pub(super) struct GroundTruth {
     /// The votes that each host counts.
     pub(super) counted_votes: Vec<CountedVotes>,
     /// Every incarnation that has ever been in the electorate of a member.
-    pub(super) ever_counted: BTreeSet<Incarnation>,
+    pub(super) all_past_voters: BTreeSet<Incarnation>,
     /// For each host, the proofs of death that have already been checked.
     checked_deaths: Vec<BTreeSet<Incarnation>>,
     witness_leases: Vec<WitnessLease>,
@@ -79,7 +79,7 @@ impl GroundTruth {
         Self {
             quorums: (0..hosts).map(|_| None).collect(),
             counted_votes: (0..hosts).map(|_| CountedVotes::default()).collect(),
-            ever_counted: BTreeSet::new(),
+            all_past_voters: BTreeSet::new(),
             checked_deaths: vec![BTreeSet::new(); hosts],
             witness_leases: Vec::new(),
             fenced_by_operator: BTreeSet::new(),
@@ -189,11 +189,11 @@ impl GroundTruth {
 
     /// Records the current health, and returns the time since which the cluster has been healthy without a
     /// new power cut.
-    pub(super) fn note_health(&mut self, is_healthy: bool, cuts: u64, now: Micros) -> Option<Micros> {
+    pub(super) fn note_health(&mut self, is_healthy: bool, power_cuts: u64, now: Micros) -> Option<Micros> {
         match (is_healthy, self.healthy_since) {
             (false, _) => self.healthy_since = None,
-            (true, Some((_, before))) if before == cuts => {}
-            (true, Some(_) | None) => self.healthy_since = Some((now, cuts)),
+            (true, Some((_, previous_power_cuts))) if previous_power_cuts == power_cuts => {}
+            (true, Some(_) | None) => self.healthy_since = Some((now, power_cuts)),
         }
         self.healthy_since.map(|(since, _)| since)
     }
@@ -233,8 +233,8 @@ impl SimWorld {
     /// Whether the clocks obey the drift bound. If they do not, the guarantees about quorum, leases and
     /// `grace` do not apply.
     pub(super) fn is_drift_within_bound(&self) -> bool {
-        let settled = ms(self.setup.lease_ms * 20);
-        !self.setup.exceeds_drift_bound || self.is_repaired_for(settled)
+        let settling_time = ms(self.setup.lease_ms * 20);
+        !self.setup.exceeds_drift_bound || self.is_repaired_for(settling_time)
     }
 
     /// I1: if two hosts have a quorum at the same true time, each is in the other's view.
@@ -280,17 +280,17 @@ impl SimWorld {
             if !engine.map_or(saved.admitted, |engine| engine.admitted()) {
                 continue;
             }
-            let they_count =
+            let peer_has_us_as_voter =
                 engine.map_or_else(|| saved.electorate.contains(&me), |engine| engine.voters().contains(&me));
-            let we_count = self.machines[host]
+            let we_have_peer_as_voter = self.machines[host]
                 .process
                 .as_ref()
                 .is_some_and(|process| process.engine.voters().contains(&peer));
-            if !they_count || !we_count {
-                let (counter, left_out) = if they_count { (me, peer) } else { (peer, me) };
+            if !peer_has_us_as_voter || !we_have_peer_as_voter {
+                let (member, left_out) = if peer_has_us_as_voter { (me, peer) } else { (peer, me) };
                 violation = Some(format!(
                     "I0: {} does not count {}, and both live and are admitted",
-                    format_incarnation(counter),
+                    format_incarnation(member),
                     format_incarnation(left_out)
                 ));
             }
@@ -331,21 +331,22 @@ impl SimWorld {
             return;
         }
         if let Some(until) = process.engine.admin_state().disarmed_until {
-            self.machines[host].disarmed_at = machine.clock.true_time_at(until).max(self.now);
+            self.machines[host].last_disarmed_until = machine.clock.true_time_at(until).max(self.now);
             return;
         }
         // The host's clock may be slow by half of the drift bound.
         let grace = ms(cluster.timing.quorum_loss_grace.0) * (1_000_000 + self.setup.drift_ppm) / 1_000_000
             + GRACE_SLACK;
         let Some(since) = process.admitted_at.map(|at| at.max(process.unquorate_since)) else { return };
-        // A watchdog that `disarm` has stopped is armed again only with a quorum.
-        if cluster.stop_implied_by_watchdog && machine.watchdog.is_none() && machine.disarmed_at > 0 {
+        // The host relies on its watchdog to end its workloads. If an operator has disarmed fencing, that
+        // watchdog was stopped, and it is only armed again once the host has a quorum.
+        if cluster.stop_implied_by_watchdog && machine.watchdog.is_none() && machine.last_disarmed_until > 0 {
             return;
         }
-        let is_overdue = !quorate && self.now > since.max(machine.disarmed_at) + grace;
-        let killed = |phase: RunPhase| matches!(phase, RunPhase::CleaningUp | RunPhase::Killing);
-        let runs = machine.workload_runs.values().any(|run| !killed(run.phase));
-        if is_overdue && runs && self.is_drift_within_bound() {
+        let is_overdue = !quorate && self.now > since.max(machine.last_disarmed_until) + grace;
+        let is_being_killed = |phase: RunPhase| matches!(phase, RunPhase::CleaningUp | RunPhase::Killing);
+        let has_running_workload = machine.workload_runs.values().any(|run| !is_being_killed(run.phase));
+        if is_overdue && has_running_workload && self.is_drift_within_bound() {
             self.fail(format!(
                 "SAFE-3: {} has had no quorum for {} ms and does not kill a workload",
                 HOST_NAMES[host],
@@ -358,9 +359,11 @@ impl SimWorld {
     /// state or because clients reach its virtual IP. See `witness/proto/PROTOCOL.md`, "Isolation".
     fn can_harm(&self, host: usize, id: WorkloadId) -> bool {
         let machine = &self.machines[host];
-        let reaches = self.reaches_shared_state(host) || !self.setup.is_isolatable(usize::from(id.0));
-        let runs = machine.workload_runs.get(&id).is_some_and(|run| run.has_program && !run.is_stray);
-        (reaches && runs) || (self.serves_clients(host, id) && !self.may_share_address(host, id))
+        let reaches_shared_state =
+            self.reaches_shared_state(host) || !self.setup.is_isolatable(usize::from(id.0));
+        let is_running = machine.workload_runs.get(&id).is_some_and(|run| run.has_program && !run.is_stray);
+        (reaches_shared_state && is_running)
+            || (self.serves_clients(host, id) && !self.may_share_address(host, id))
     }
 
     /// Whether `host` can reach shared state. With isolation by firewalls, one member that does not block the
@@ -376,7 +379,7 @@ impl SimWorld {
     }
 
     /// I2: ending the isolation of `host` must not reconnect a workload that also runs elsewhere.
-    pub(super) fn check_opened_path(&mut self, host: usize) {
+    pub(super) fn check_isolation_may_end(&mut self, host: usize) {
         let ids: Vec<WorkloadId> = self.machines[host].workload_runs.keys().copied().collect();
         for id in ids.into_iter().filter(|id| self.can_harm(host, *id)).collect::<Vec<_>>() {
             let other = (0..self.machines.len()).find(|other| *other != host && self.can_harm(*other, id));
@@ -398,11 +401,11 @@ impl SimWorld {
     ) {
         let Some(host) = HOST_NAMES.iter().position(|name| *name == victim.host) else { return };
         let machine = &self.machines[host];
-        let lives = machine
+        let is_alive = machine
             .live_incarnation()
             .is_some_and(|(incarnation, _)| incarnation.id.to_string() == victim.life);
         if !matches!(basis, Some(ProofBasis::ReportedByPeer { .. }))
-            && lives
+            && is_alive
             && self.reaches_shared_state(host)
         {
             self.fail(format!(
@@ -414,7 +417,7 @@ impl SimWorld {
 
     /// I2: when `host` starts a workload or takes its virtual IP, no conflicting instance may exist
     /// elsewhere.
-    pub(super) fn check_sole_runner(&mut self, host: usize, id: WorkloadId) {
+    pub(super) fn check_no_other_instance(&mut self, host: usize, id: WorkloadId) {
         let elsewhere = (0..self.machines.len()).find(|other| *other != host && self.can_harm(*other, id));
         if let Some(other) = elsewhere {
             let conflict =
@@ -438,15 +441,15 @@ impl SimWorld {
     /// any start.
     pub(super) fn check_restart(&mut self, host: usize, id: WorkloadId) {
         self.check_start_preconditions(host, id);
-        // Use the quorum from before this input. The same input may admit a host, whose vote is then briefly
-        // missing.
+        // Use the quorum from before this input. The input may also have admitted a new member, and the
+        // quorum then lapses briefly until that member has voted.
         if self.truth.quorums[host].as_ref().is_none_or(|quorum| quorum.until <= self.now) {
             self.fail(format!("SAFE-3: {} starts w{id} again without a quorum", HOST_NAMES[host]));
         }
     }
 
     fn check_start_preconditions(&mut self, host: usize, id: WorkloadId) {
-        self.check_sole_runner(host, id);
+        self.check_no_other_instance(host, id);
         let process = self.machines[host].process.as_ref();
         let admitted = process.is_some_and(|process| process.engine.admitted());
         let intended =
@@ -475,7 +478,7 @@ impl SimWorld {
     }
 
     /// Checks a power cut. No host may be fenced in a healthy cluster (I4), and no host may exceed the fence
-    /// budget (SAFE-8).
+    /// budget, the limit on fences per period (SAFE-8).
     ///
     /// The budget covers the fences that `sender` has ordered since its boot or has heard about. Fences by an
     /// operator or during a cold start are exempt. Each victim incarnation counts once, even if the device
@@ -503,7 +506,7 @@ impl SimWorld {
         };
         let is_site_fence = context.is_site_lost;
         if !self.truth.cuts.iter().any(is_same_fence) {
-            let (sender_boot, lost) = (context.sender_boot, self.lost_across_sites());
+            let (sender_boot, lost_contacts) = (context.sender_boot, self.lost_cross_site_contacts());
             self.truth.cuts.push(PowerCut {
                 host,
                 boot,
@@ -512,27 +515,28 @@ impl SimWorld {
                 sender_boot,
                 at,
                 is_site_fence,
-                lost,
+                lost_contacts,
             });
         }
-        // Another host may have fenced the first host of a site that this one had already lost.
+        // Another host may have fenced a host at the victim's site while `sender` had already lost contact
+        // with the victim. That earlier fence also belongs to the loss of the whole site.
         let sites = self.setup.sites.filter(|_| is_site_fence);
-        for cut in self.truth.cuts.iter_mut().filter(|cut| cut.lost.contains(&(sender, host))) {
+        for cut in self.truth.cuts.iter_mut().filter(|cut| cut.lost_contacts.contains(&(sender, host))) {
             cut.is_site_fence |= sites.is_some_and(|sites| sites.site_of(cut.host) == sites.site_of(host));
         }
-        // A little less than the hosts' window, whose clocks drift.
+        // Use a slightly shorter window than the hosts do, because their clocks drift.
         let window = ms(self.setup.budget_window_ms) * 9 / 10;
-        let counted = self.truth.cuts.iter().filter(|cut| {
-            let known = (cut.sender == sender && cut.sender_boot == machine.boot_count)
+        let cuts_in_window = self.truth.cuts.iter().filter(|cut| {
+            let is_known_to_sender = (cut.sender == sender && cut.sender_boot == machine.boot_count)
                 || cut
                     .victim
                     .is_some_and(|victim| machine.known_fenced_incarnations.contains(&victim.id.to_string()));
-            known && cut.at + window > at && cut.at <= at
+            is_known_to_sender && cut.at + window > at && cut.at <= at
         });
         // All fences of one lost site count as a single fence. See `witness/proto/PROTOCOL.md`, "Sites", rule
         // 6.
         let (site_fences, host_fences): (Vec<&PowerCut>, Vec<&PowerCut>) =
-            counted.partition(|cut| cut.is_site_fence);
+            cuts_in_window.partition(|cut| cut.is_site_fence);
         let (counted, budget) =
             (host_fences.len() + site_fences.len().min(1), self.setup.fence_budget as usize);
         if counted > budget && self.is_drift_within_bound() {
@@ -543,7 +547,8 @@ impl SimWorld {
         }
     }
 
-    /// SAFE-2: an automatic fence command is sent only by the coordinator of a quorate view, or in a cold start.
+    /// SAFE-2: an automatic fence command is sent only by the coordinator of a quorate view, or in a cold
+    /// start.
     pub(super) fn check_fence_order(&mut self, sender: usize, order: &DeviceOrder) {
         if !matches!(order.command, DeviceCommand::Off | DeviceCommand::On) {
             return;
@@ -563,8 +568,8 @@ impl SimWorld {
         let Some(process) = &self.machines[sender].process else { return };
         let engine = &process.engine;
         let victim = order.host.index();
-        // An order that merely confirms two `off` readings is allowed if the host was off at the first
-        // reading.
+        // After two `off` readings, an agent sends a power-off order as a precaution. That order is allowed
+        // if the host really was off at the first reading.
         let machine = &self.machines[victim];
         let readings_duration = ms(self.setup.rejoin_hold_ms + 2 * self.setup.bmc_deadline_ms + 2000);
         let was_off = !machine.has_power
@@ -572,10 +577,10 @@ impl SimWorld {
         let allowed = if self.is_local_firewall_order(order) {
             // A joining host copies the members' firewall blocks. A member may block a host that is missing
             // from its view or is known to be isolated.
-            let lost = engine.is_quorate(now)
+            let is_victim_unreachable = engine.is_quorate(now)
                 && engine.view().iter().all(|incarnation| incarnation.host != order.host);
             !engine.admitted()
-                || lost
+                || is_victim_unreachable
                 || engine.isolated_incarnations().any(|incarnation| incarnation.host == order.host)
         } else if !engine.admitted() {
             was_off || self.truth.has_cold_start_consent(engine.me(), self.now)
@@ -605,12 +610,15 @@ impl SimWorld {
     /// Marks the unfinished fences at a site that `sender` has lost entirely, so that they count as one fence
     /// of that site. See `witness/proto/PROTOCOL.md`, "Sites", rule 6.
     pub(super) fn note_lost_site(&mut self, sender: usize) {
-        let is_open = |cut: &PowerCut| {
-            self.has_lost_site_of(sender, cut.host)
-                && self.counted_incarnation(sender, cut.host) == cut.victim
+        let is_unfinished = |cut: &PowerCut| {
+            self.has_lost_site_of(sender, cut.host) && self.voting_incarnation(sender, cut.host) == cut.victim
         };
-        let open: Vec<bool> = self.truth.cuts.iter().map(is_open).collect();
-        self.truth.cuts.iter_mut().zip(open).for_each(|(cut, is_open)| cut.is_site_fence |= is_open);
+        let unfinished: Vec<bool> = self.truth.cuts.iter().map(is_unfinished).collect();
+        self.truth
+            .cuts
+            .iter_mut()
+            .zip(unfinished)
+            .for_each(|(cut, is_unfinished)| cut.is_site_fence |= is_unfinished);
     }
 
     pub(super) fn note_recovery(&mut self, id: WorkloadId) {

@@ -62,7 +62,7 @@ impl SimWorld {
         if !same_voters {
             previous.voters = engine.voters().clone();
         }
-        self.truth.ever_counted.extend(&previous.voters);
+        self.truth.all_past_voters.extend(&previous.voters);
         self.truth.counted_votes[host] = CountedVotes { votes, ..previous };
         if let Some(failure) = failure.flatten() {
             self.fail(failure);
@@ -78,8 +78,8 @@ impl SimWorld {
             {
                 continue;
             }
-            let running: Vec<_> = self.unexpired_votes(other).map(|vote| vote.voter).collect();
-            if let Some(vote) = votes.iter().find(|vote| running.contains(&vote.voter)) {
+            let voters_of_other: Vec<_> = self.unexpired_votes(other).map(|vote| vote.voter).collect();
+            if let Some(vote) = votes.iter().find(|vote| voters_of_other.contains(&vote.voter)) {
                 return Some(format!(
                     "Vote: {} counts the vote of {} for {}, and so does {} for {}",
                     HOST_NAMES[host],
@@ -142,13 +142,13 @@ impl SimWorld {
         &self,
         host: usize,
         own_engine: &Engine,
-        before: &BTreeSet<Incarnation>,
+        previous_voters: &BTreeSet<Incarnation>,
     ) -> Option<String> {
         let newcomer = own_engine
             .voters()
-            .difference(&self.truth.ever_counted)
+            .difference(&self.truth.all_past_voters)
             .find(|incarnation| **incarnation != own_engine.me())?;
-        let absent = before.iter().find(|incarnation| {
+        let absent = previous_voters.iter().find(|incarnation| {
             own_engine.voters().contains(incarnation) && !own_engine.view().contains(incarnation)
         })?;
         Some(format!(
@@ -184,7 +184,7 @@ impl SimWorld {
         };
         let problem = match lease {
             None => "has no lease for it".to_owned(),
-            Some((_, bound)) if bound < until => "is bound for a shorter time".to_owned(),
+            Some((_, lease_end)) if lease_end < until => "is bound for a shorter time".to_owned(),
             Some((view, _)) if view.iter().any(|incarnation| !own_engine.view().contains(incarnation)) => {
                 format!("is bound to {}", format_incarnations(view.iter().copied()))
             }

@@ -2,7 +2,8 @@
 //! storage.
 //!
 //! A host whose storage hangs cannot kill its guests, so it *withdraws*: it gives up its membership in order
-//! to be fenced. However many hosts are affected, this must never cost the quorum or exceed the fence budget.
+//! to be fenced. However many hosts are affected, withdrawals must never cause a loss of quorum or exceed the
+//! fence budget (the limit on fences per period).
 
 use std::collections::BTreeMap;
 
@@ -30,12 +31,13 @@ pub(super) struct SimStorage {
     losses: BTreeMap<usize, bool>,
     /// The host index, boot count and time of each withdrawal.
     withdrawals: Vec<(usize, u64, Micros)>,
-    /// The history has faults that can cost a quorum or spend the budget by themselves.
+    /// Whether the history has other faults, which could by themselves cause a loss of quorum or use up the
+    /// fence budget.
     pub(super) has_other_faults: bool,
 }
 
-/// Whether the history of `seed` also gets mixed faults. The other half of the histories only adds faults
-/// that are harmless on their own.
+/// Whether the history of `seed` also gets random faults of all kinds. The other half of the histories only
+/// adds faults that are harmless on their own.
 pub(super) fn has_other_faults(seed: u64) -> bool {
     seed % 4 >= 2
 }
@@ -96,7 +98,8 @@ impl SimStorage {
 }
 
 impl SimWorld {
-    /// Reports each guest as `palisade keep-guests` would.
+    /// Reports the storage state of each guest to the agent, as the `palisade keep-guests` process does in
+    /// production.
     pub(super) fn read_guest_storage(&mut self, host: usize, process: u64) {
         if !self.is_current_process(host, process) {
             return;
@@ -123,7 +126,7 @@ impl SimWorld {
         self.queue.push(self.now + READ_INTERVAL, SimEvent::ReadGuestStorage { host, process });
     }
 
-    /// A member may be without a quorum only for as long as a change of the view takes.
+    /// Checks that a member lacks a quorum for no longer than a membership change takes.
     fn check_quorum_survives(&mut self, host: usize) {
         let machine = &self.machines[host];
         let Some(process) = &machine.process else { return };
@@ -142,7 +145,7 @@ impl SimWorld {
         if !matches!(event, Record::SelfFenced(fenced) if fenced.reason.contains("lost the storage")) {
             return;
         }
-        // A little less than the hosts' window, because their clocks drift.
+        // Use a slightly shorter budget window than the hosts do, because their clocks drift.
         let window = ms(self.setup.budget_window_ms) * 9 / 10;
         let uses_budget = |(other, boot, at): &&(usize, u64, Micros)| {
             let was_reset = self.machines[*other].boot_count != *boot || !self.machines[*other].is_up;

@@ -21,8 +21,8 @@ pub(super) struct LyingBmcState {
     ran_twice_at_repair: bool,
 }
 
-/// Cuts one host off. Either the other hosts wrongly believe that they have fenced it, or it reboots and
-/// wrongly reads them as off.
+/// Cuts one host off from the network, and makes BMCs lie. Either that host freezes and its BMC tells the
+/// others that it is off, or it reboots and the other hosts' BMCs tell it that they are off.
 pub(super) fn add_lying_bmc(
     rng: &mut Rng,
     setup: &ClusterSetup,
@@ -59,7 +59,7 @@ impl SimWorld {
         self.lying_bmc.ran_twice_at_repair = self.runs_twice();
     }
 
-    pub(super) fn check_damage_ends(&mut self) {
+    pub(super) fn check_split_brain_has_ended(&mut self) {
         if self.lying_bmc.has_lied && self.runs_twice() {
             self.fail(format!(
                 "Split brain: a workload still runs twice, {} s after the repair",

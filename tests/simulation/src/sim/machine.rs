@@ -53,7 +53,8 @@ pub(super) struct AgentProcess {
     pub(super) next_tick_at: Micros,
     /// The true time at which the last quorum ended, or at which the current quorum will expire.
     pub(super) unquorate_since: Micros,
-    /// When this process last became a member. The `grace` period cannot begin earlier.
+    /// When this process last became a member. The time that its workloads may run without a quorum is
+    /// counted from here at the earliest.
     pub(super) admitted_at: Option<Micros>,
     /// The intents that were submitted to the journal and are not durable yet.
     pub(super) intents: BTreeMap<JournalTicket, JournaledIntent>,
@@ -61,11 +62,12 @@ pub(super) struct AgentProcess {
     pub(super) probes: Option<HostProbes>,
     /// Whether the engine has received the first probe results.
     pub(super) has_sampled: bool,
-    /// The intent that has just become durable. Only set while the engine handles that news.
+    /// The intent that has just become durable. Only set while the engine handles that notification.
     pub(super) durable_intent: Option<JournaledIntent>,
 }
 
-/// An action that must be recorded in the journal before it is carried out (SAFE-5).
+/// An action that must be recorded in the journal before it is carried out (SAFE-5 in
+/// `agent/ARCHITECTURE.md`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum JournaledIntent {
     /// Send this command to the fence device of the named host.
@@ -77,7 +79,8 @@ pub(super) enum JournaledIntent {
 pub(super) struct SimWatchdog {
     pub(super) timeout: Micros,
     pub(super) last_feed_id: u64,
-    /// The time until which the feeder may feed the watchdog. Only set if the watchdog has a short timeout.
+    /// The time until which a separate task (the *feeder*) may feed the watchdog. Only set if the watchdog
+    /// has a short timeout.
     pub(super) deadline: Option<Micros>,
     pub(super) has_feeder: bool,
 }
@@ -96,10 +99,10 @@ pub(super) struct SimMachine {
     /// When the machine last lost power.
     pub(super) power_lost_at: Micros,
     /// The order that powered the machine off, if I5 (one host always stays on) applies to that order.
-    pub(super) cut_by: Option<PowerOffCause>,
+    pub(super) cause_for_stay_on_check: Option<PowerOffCause>,
     /// The order that powered the machine off, if I7 (a fenced host is powered on again) applies to that
     /// order.
-    pub(super) switched_off_by: Option<PowerOffCause>,
+    pub(super) cause_for_power_on_check: Option<PowerOffCause>,
     /// The hosts that have seen this machine rejoin after they powered it off.
     pub(super) seen_rejoined_by: BTreeSet<usize>,
     /// An operator has at some time confirmed this machine as off, or ordered its maintenance.
@@ -107,7 +110,7 @@ pub(super) struct SimMachine {
     /// The host's BMC has reported another host's identity, so agents no longer use that BMC.
     pub(super) had_wrong_identity: bool,
     /// The time until which this machine's agent last regarded fencing as disarmed.
-    pub(super) disarmed_at: Micros,
+    pub(super) last_disarmed_until: Micros,
     /// The hosts that this machine still has to power on, according to its journal.
     pub(super) journal_pending_power_on: BTreeSet<HostId>,
     pub(super) bmc_readers: BmcReadingsByHost,
@@ -174,12 +177,12 @@ impl SimMachine {
             has_power: false,
             power_since: 0,
             power_lost_at: 0,
-            cut_by: None,
-            switched_off_by: None,
+            cause_for_stay_on_check: None,
+            cause_for_power_on_check: None,
             seen_rejoined_by: BTreeSet::new(),
             is_kept_off: false,
             had_wrong_identity: false,
-            disarmed_at: 0,
+            last_disarmed_until: 0,
             journal_pending_power_on: BTreeSet::new(),
             bmc_readers: BmcReadingsByHost::default(),
             is_broken: false,

@@ -94,9 +94,9 @@ impl SimWorld {
         }
     }
 
-    /// Checks that a host which knows of a maintenance neither powers the maintained host on, nor powers it
-    /// off during a cold start. A member may still fence the maintained host if that host has not left the
-    /// cluster yet.
+    /// Checks that an agent which knows that a host is in maintenance never powers that host on, and never
+    /// powers it off before the agent itself is a member. A member may still fence a host in maintenance that
+    /// has not left the cluster yet.
     pub(super) fn check_maintenance(&mut self, sender: usize, order: &DeviceOrder) {
         let Some(process) = &self.machines[sender].process else { return };
         let engine = &process.engine;

@@ -168,7 +168,7 @@ fn build_world(history: HistorySpec, keeps_fault: impl Fn(usize) -> bool, tracin
         Some(Plot::Forecast) => {
             ClusterSetup { bmc_behavior: BmcBehavior::default(), ..setup.with_constraints(&rng) }
         }
-        Some(Plot::ToleratedFaults) => setup.varied_without_probes(&rng),
+        Some(Plot::ToleratedFaults) => setup.for_tolerated_faults(&rng),
         Some(Plot::SingleFailure) => ClusterSetup { isolation: None, ..setup.without_probes(&rng) },
         _ => setup,
     };
@@ -198,6 +198,6 @@ fn build_world(history: HistorySpec, keeps_fault: impl Fn(usize) -> bool, tracin
     world.has_time_limits |= history.plot == Some(Plot::SingleFailure);
     world.storage.has_other_faults = lost_storage::has_other_faults(history.seed);
     world.expects_no_harm = history.plot == Some(Plot::ToleratedFaults);
-    world.expects_no_common_cause = history.plot == Some(Plot::ProbeFailures);
+    world.checks_common_cause = history.plot == Some(Plot::ProbeFailures);
     world
 }

@@ -16,7 +16,7 @@ use super::{HistorySpec, Plot, run};
 pub struct MutantSearch {
     /// The disabled rule.
     pub mutant: Mutant,
-    /// The plot to use, or `None` to let each seed choose.
+    /// The fault pattern to use, or `None` to let each seed choose.
     pub plot: Option<Plot>,
     /// The seed that last detected the mutant. This seed is tried first.
     pub known_seed: u64,
@@ -33,8 +33,8 @@ pub struct Detection {
     pub seed: u64,
 }
 
-/// Returns a search for each mutant that random histories detect. The limits leave a margin, because a change
-/// to the engine shifts the seeds.
+/// Returns a search for each mutant that random histories detect. The seed limits leave a margin, because any
+/// change to the production code can change which seeds fail.
 ///
 /// The other mutants are detected by the model checker ([`crate::explore::DETECTED_MUTANTS`]) or by the
 /// engine's regression tests ([`Mutant::IN_REGRESSION_TESTS`]).
@@ -85,7 +85,7 @@ fn search_parameters(mutant: Mutant) -> Option<(Option<Plot>, u64, u64)> {
         M::AcceptHalfAsQuorum => (None, 2, 300),
         M::VoteBeforeAdmission => (None, 4, 300),
         M::AdmitOnMajorityConfirmation => (None, 4, 300),
-        M::AddVoterWhileMembersMissing => (Some(Plot::JoinBesideLoss), 0, 100),
+        M::AddVoterWhileMembersMissing => (Some(Plot::JoinDuringHostLoss), 0, 100),
         M::ApplyDeathToAllIncarnations => (None, 1, 300),
         M::AcceptAcknowledgementAsProof => (None, 2, 300),
         M::SkipQuorumRecheckBeforeOrder => (Some(Plot::FrozenHosts), 15, 2000),

@@ -2,14 +2,14 @@
 //!
 //! This tests invariant I9 of `witness/proto/PROTOCOL.md`: if every silent host reads `off` and the running
 //! hosts can reach each other, the workloads run again without an operator. The simulated operator never
-//! confirms a host whose BMC a running host can read, so the cluster has to recover by itself.
+//! confirms a host as dead if a running host can read its BMC, so the cluster has to recover by itself.
 
 use super::faults::{Fault, FaultTimeline};
 use super::timeline::add_mixed_faults;
 use super::world::SimWorld;
 use super::{ClusterSetup, HOST_NAMES, Micros, Rng, ms};
 
-/// Adds the faults of the plot `power-dip`: a dip, and in half of the histories mixed faults too.
+/// Adds a power dip, and in half of the cases random faults of all kinds too.
 pub(super) fn power_dip(
     rng: &mut Rng,
     setup: &ClusterSetup,
@@ -32,10 +32,10 @@ pub(super) fn add_dip(
     length: Micros,
     timeline: &mut FaultTimeline,
 ) {
-    let dip = begin + rng.below(length / 2);
+    let dip_at = begin + rng.below(length / 2);
     let survivor = rng.index(setup.host_count);
     for host in (0..setup.host_count).filter(|host| *host != survivor) {
-        let at = dip + rng.below(ms(setup.lease_ms * 2).min(length / 2));
+        let at = dip_at + rng.below(ms(setup.lease_ms * 2).min(length / 2));
         match rng.below(5) {
             0 => {}
             1 => timeline
@@ -58,7 +58,7 @@ impl SimWorld {
 
     /// Whether a working host can read the BMC of `victim`, so that no operator is needed to confirm it as
     /// off.
-    pub(super) fn can_be_read_off(&self, victim: usize) -> bool {
+    pub(super) fn is_bmc_readable(&self, victim: usize) -> bool {
         if self.machines[victim].had_wrong_identity {
             return false;
         }
@@ -78,7 +78,7 @@ impl SimWorld {
             engines.any(|engine| engine.voters().iter().any(|incarnation| incarnation.host.index() == host))
         };
         let hosts = (0..self.machines.len())
-            .filter(|host| self.machines[*host].is_broken && self.can_be_read_off(*host));
+            .filter(|host| self.machines[*host].is_broken && self.is_bmc_readable(*host));
         let names: Vec<&str> = hosts.filter(|host| is_voter(*host)).map(|host| HOST_NAMES[host]).collect();
         if names.is_empty() { None } else { Some(names.join(", ")) }
     }

@@ -92,7 +92,7 @@ impl SimWorld {
         if !self.is_current_process(host, process) {
             return;
         }
-        let (fails, now) =
+        let (failing_since, now) =
             (self.machines[host].probe_failing_since, self.machines[host].clock.time(self.now));
         let has_disk = self.machines[host].is_isolation_path_open;
         let Some(agent) = &mut self.machines[host].process else { return };
@@ -100,14 +100,15 @@ impl SimWorld {
         let probes: Vec<_> = host_probes.probes().map(|probe| (probe.id, probe.clone())).collect();
         let mut changed = false;
         for (id, probe) in probes {
-            let failing = (0..PROBE_COUNT).any(|at| fails[at].is_some() && probe.name == format!("p{at}"));
+            let failing =
+                (0..PROBE_COUNT).any(|at| failing_since[at].is_some() && probe.name == format!("p{at}"));
             let sample = match &probe.kind {
                 _ if failing => ProbeSample::Refused("drawn".to_owned()),
                 ProbeKind::Storage(_) if has_disk => ProbeSample::FileWritten { took_us: 1 },
                 ProbeKind::Storage(_) => ProbeSample::Refused("it is cut off".to_owned()),
                 ProbeKind::Capacity(_) => ProbeSample::Capacity(CapacitySample::default()),
-                ProbeKind::ClusterProbe(asked) => {
-                    ProbeSample::Cluster(agent.engine.status(now).answer_probe(*asked))
+                ProbeKind::ClusterProbe(query) => {
+                    ProbeSample::Cluster(agent.engine.status(now).answer_probe(*query))
                 }
                 ProbeKind::Clock(_) => ProbeSample::Clock { synchronised: true, max_error_us: 0 },
                 _ => ProbeSample::Answered { took_us: 1 },
@@ -142,28 +143,31 @@ impl SimWorld {
         let Some(probe) = (0..PROBE_COUNT).find(|at| reason.contains(&format!("p{at} has failed"))) else {
             return;
         };
-        // News from before this time has had enough time to reach `host`.
-        let news_cutoff =
+        // Anything that happened before this time has had enough time to become known to `host`.
+        let propagation_cutoff =
             self.now.saturating_sub(ms(PROBE_INTERVAL_MS + self.setup.suspect_ms + self.setup.heartbeat_ms));
         // `host` has certainly heard from each agent that has been sending for a while, even a non-member. It
         // may also have heard from agents that have just started or ended, so those count towards the total.
-        let process = |at: usize| self.machines[at].process.as_ref();
-        let heard = |at: usize| {
-            at == host
-                || process(at)
+        let process = |peer: usize| self.machines[peer].process.as_ref();
+        let was_heard = |peer: usize| {
+            peer == host
+                || process(peer)
                     .and_then(|process| process.first_heartbeat_at)
-                    .is_some_and(|at| at < news_cutoff)
+                    .is_some_and(|sent_at| sent_at < propagation_cutoff)
         };
-        let may_be_heard =
-            |at: usize| process(at).is_some() || self.machines[at].process_ended_at >= news_cutoff;
-        let all = 0..self.machines.len();
-        let total_count = all.clone().filter(|at| heard(*at) || may_be_heard(*at)).count();
-        let fails = |at: usize| {
-            at == host
-                || self.machines[at].probe_failing_since[probe].is_some_and(|since| since < news_cutoff)
+        let may_have_been_heard = |peer: usize| {
+            process(peer).is_some() || self.machines[peer].process_ended_at >= propagation_cutoff
         };
-        let failing = all.filter(|at| heard(*at) && fails(*at)).count();
-        if self.expects_no_common_cause && failing >= 2 && failing * 2 >= total_count {
+        let all_hosts = 0..self.machines.len();
+        let total_count =
+            all_hosts.clone().filter(|peer| was_heard(*peer) || may_have_been_heard(*peer)).count();
+        let has_failing_probe = |peer: usize| {
+            peer == host
+                || self.machines[peer].probe_failing_since[probe]
+                    .is_some_and(|since| since < propagation_cutoff)
+        };
+        let failing = all_hosts.filter(|peer| was_heard(*peer) && has_failing_probe(*peer)).count();
+        if self.checks_common_cause && failing >= 2 && failing * 2 >= total_count {
             self.fail(format!(
                 "SAFE-8: {} acts on p{probe}, which fails on {failing} of {} hosts: {reason}",
                 HOST_NAMES[host], total_count

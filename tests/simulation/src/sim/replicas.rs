@@ -50,7 +50,7 @@ struct SimReplica {
     rebuilding_process: Option<u64>,
     /// The keeper has reported that this standby cannot follow the primary.
     asks_to_reinitialise: bool,
-    /// An operator has ordered a rebuild. Until then, this replica follows no primary.
+    /// An operator has ordered a rebuild. Until the rebuild begins, this replica follows no primary.
     is_marked_for_rebuild: bool,
     /// The primary that this standby was told to follow.
     followed_primary: Option<usize>,
@@ -97,14 +97,16 @@ pub(super) struct SimDatabase {
     max_batch_size: u64,
     /// The probability that a host loses power soon after an order to a replica.
     power_loss_permille: u64,
-    has_lost_a_disk: bool,
+    /// Whether no replica may lose its disk, either because this history allows no such loss or because one
+    /// has already happened.
+    is_disk_loss_ruled_out: bool,
     /// Replication uses a separate network, which never fails.
     has_own_network: bool,
     write_times: BTreeMap<u32, Micros>,
     last_acknowledged_write_at: Micros,
     /// A host that will be lost permanently once the cluster has recovered.
-    lost_for_good: Option<usize>,
-    /// When the primary was lost for good.
+    host_to_lose: Option<usize>,
+    /// When the primary was lost permanently.
     primary_lost_at: Option<Micros>,
     generations: generations::GenerationState,
     stats: ReplicationStats,
@@ -125,9 +127,9 @@ pub struct ReplicationStats {
     pub failed_disks: u64,
     /// Writes that were acknowledged.
     pub acknowledged_writes: u64,
-    /// Losses that an operator accepted.
+    /// Data losses that an operator accepted.
     pub operator_accepted_losses: u64,
-    /// Losses that the configuration accepted.
+    /// Data losses that the `max_loss` setting allowed.
     pub config_allowed_losses: u64,
     /// Restores, rollbacks and setups that were completed.
     pub data_replacements: u64,
@@ -169,9 +171,10 @@ impl SimDatabase {
     /// Creates the database, or returns `None` if the cluster has no replicas.
     pub(super) fn new(setup: &ClusterSetup, rng: &Rng) -> Option<Self> {
         // With periodic replication, only the first replica is in sync.
-        let complete = if setup.replication_interval_ms.is_some() { 1 } else { setup.replica_count as u8 };
+        let in_sync_count =
+            if setup.replication_interval_ms.is_some() { 1 } else { setup.replica_count as u8 };
         let incarnations =
-            (0..complete).filter_map(|host| Some(Incarnation::new(HostId::new(host)?, [0; 8])));
+            (0..in_sync_count).filter_map(|host| Some(Incarnation::new(HostId::new(host)?, [0; 8])));
         let sync_set = SyncSet { term: 1, complete_replicas: incarnations.collect(), ..SyncSet::default() };
         let replica = |_| SimReplica {
             writes: Vec::new(),
@@ -200,13 +203,14 @@ impl SimDatabase {
             max_batch_size: rng.pick(&[1, 2, 1000, 1000]),
             loss_acceptances: BTreeSet::new(),
             last_writable_at: 0,
-            // The plot `forecast`, the only one with placement constraints, must have no unplanned losses.
+            // Histories that test forecasts must have no unplanned power losses. Only those histories have
+            // placement constraints.
             power_loss_permille: rng.pick(&[0, 30, 100, 300]) * u64::from(setup.constraints.is_empty()),
-            has_lost_a_disk: !rng.chance(100),
+            is_disk_loss_ruled_out: !rng.chance(100),
             has_own_network: rng.chance(400),
             write_times: BTreeMap::new(),
             last_acknowledged_write_at: 0,
-            lost_for_good: rng.chance(600).then(|| rng.index(setup.host_count)),
+            host_to_lose: rng.chance(600).then(|| rng.index(setup.host_count)),
             primary_lost_at: None,
             generations: generations::GenerationState::default(),
             stats: ReplicationStats::default(),
@@ -248,7 +252,7 @@ impl SimWorld {
 
     pub(super) fn queue_replica_order(&mut self, host: usize, order: ReplicaOrder) {
         self.trace(|| format!("{}: copy: {}", HOST_NAMES[host], describe_order(&order)));
-        self.note_generation_out_of_reach();
+        self.note_quorum_without_generation();
         self.count_standby_timeouts(host, &order);
         self.lose_power_amid_orders(host);
         let max_delay = if self.rng.chance(50) { ms(1500) } else { ms(3) };
@@ -296,7 +300,7 @@ impl SimWorld {
                     report => Some(report),
                 };
                 if let Some(report) = report.filter(|_| self.is_current_process(host, process)) {
-                    self.note_needed_replicas(host, &report);
+                    self.note_sync_set_at_disk_failure(host, &report);
                     self.with_engine(host, |engine, now| {
                         engine.handle_replica_report(REPLICATED_WORKLOAD, report, now)
                     });
@@ -314,7 +318,7 @@ impl SimWorld {
         order: ReplicaOrder,
     ) -> Option<ReplicaReport> {
         let is_alive = self.is_current_process(host, process);
-        self.check_needed_replicas(host, &order);
+        self.check_no_replica_removed(host, &order);
         if order == ReplicaOrder::OpenForMigration {
             return self.open_replica(host);
         }
@@ -406,13 +410,13 @@ impl SimWorld {
         let Some(database) = &mut self.database else { return };
         let has_replica =
             |(other, replica): (usize, &SimReplica)| other != host && replica.state == ReplicaState::Usable;
-        if database.has_lost_a_disk
+        if database.is_disk_loss_ruled_out
             || host >= database.replicas.len()
             || !database.replicas.iter().enumerate().any(has_replica)
         {
             return;
         }
-        database.has_lost_a_disk = true;
+        database.is_disk_loss_ruled_out = true;
         let replica = &mut database.replicas[host];
         replica.writes.clear();
         replica.state = ReplicaState::Absent;
@@ -425,8 +429,8 @@ impl SimWorld {
     pub(super) fn operator_repairs_replicas(&mut self) {
         let Some(database) = &self.database else { return };
         if let Some(primary) = (0..database.replicas.len()).find(|host| self.is_primary(*host)) {
-            let own = &database.replicas[primary].sync_set;
-            let has_diverged = |replica: &SimReplica| !own.descends_from(&replica.sync_set);
+            let primary_sync_set = &database.replicas[primary].sync_set;
+            let has_diverged = |replica: &SimReplica| !primary_sync_set.descends_from(&replica.sync_set);
             if self.has_diverged_alarm(primary)
                 || self.eligible_replicas().any(|(_, replica)| has_diverged(replica))
             {
@@ -445,7 +449,8 @@ impl SimWorld {
             Some(host) => {
                 let is_accepted = self.operator_accepts_loss(host);
                 if !is_accepted && self.has_diverged_alarm(host) {
-                    // The agent has named another host whose replica is in sync.
+                    // The agent has refused, because another host has a replica that is in sync. Try each
+                    // host.
                     let _ = (0..self.setup.replica_count).any(|other| self.operator_accepts_loss(other));
                 }
             }
@@ -478,16 +483,16 @@ impl SimWorld {
         if self.machines[host].is_frozen {
             return false;
         }
-        let loss = self.rng.next_u64();
+        let loss_id = self.rng.next_u64();
         let mut answer = None;
         if let Some(database) = &mut self.database {
-            database.loss_acceptances.insert(loss as u32);
+            database.loss_acceptances.insert(loss_id as u32);
         }
         self.with_engine(host, |engine, now| {
             let (reason, ordered_by) = ("the other copy is lost".to_owned(), "root".to_owned());
             let order = OrderRequest::AcceptLoss {
                 workload: REPLICATED_WORKLOAD,
-                generation_nonce: loss,
+                generation_nonce: loss_id,
                 reason,
                 ordered_by,
             };
@@ -551,7 +556,7 @@ impl SimWorld {
     /// Applies the permanent host loss that was drawn for this history, to test D3: a database whose replicas
     /// are all in sync survives the loss of any host. Returns whether a host was lost.
     pub(super) fn lose_host_permanently(&mut self) -> bool {
-        let Some(host) = self.database.as_mut().and_then(|database| database.lost_for_good.take()) else {
+        let Some(host) = self.database.as_mut().and_then(|database| database.host_to_lose.take()) else {
             return false;
         };
         self.trace(|| format!("--- {} is lost for good", HOST_NAMES[host]));
@@ -590,32 +595,34 @@ impl SimWorld {
         // A workload keeps running on a host that was removed from its host list.
         let is_configured = |host: usize| self.setup.removed_replica_host != Some(host) || host == primary;
         let has_replica = |host: &usize| !self.machines[*host].is_broken && is_configured(*host);
-        let living: Vec<usize> = (0..database.replicas.len()).filter(has_replica).collect();
+        let live_hosts: Vec<usize> = (0..database.replicas.len()).filter(has_replica).collect();
         let is_in_sync_set = |host: usize| {
-            let is_this = |incarnation: &Incarnation| {
+            let is_current_incarnation = |incarnation: &Incarnation| {
                 incarnation.host.index() == host && self.machines[host].incarnation == Some(*incarnation)
             };
-            sync_set.complete_replicas.iter().any(is_this)
+            sync_set.complete_replicas.iter().any(is_current_incarnation)
         };
-        if sync_set.complete_replicas.len() > living.len() {
+        if sync_set.complete_replicas.len() > live_hosts.len() {
             return Some("a lost copy still counts".to_owned());
         }
         // A periodic or asynchronous replica is not in the sync set, but must still be usable if the primary
         // is lost.
         let is_healthy = |host: &usize| {
             let (replica, writes) = (&database.replicas[*host], &database.replicas[primary].writes);
-            let is_far = |sites: SimSites| {
+            let is_async_remote = |sites: SimSites| {
                 sites.has_async_replication && sites.site_of(*host) != sites.site_of(primary)
             };
-            match self.setup.replication_interval_ms.is_some() || self.setup.sites.is_some_and(is_far) {
+            match self.setup.replication_interval_ms.is_some()
+                || self.setup.sites.is_some_and(is_async_remote)
+            {
                 true => replica.state == ReplicaState::Usable && writes.starts_with(&replica.writes),
                 false => is_in_sync_set(*host),
             }
         };
-        let lacking = living
+        let unhealthy_host = live_hosts
             .into_iter()
             .find(|host| !is_healthy(host) || database.replicas[*host].is_marked_for_rebuild);
-        lacking.map(|host| format!("the copy of {} does not count", HOST_NAMES[host]))
+        unhealthy_host.map(|host| format!("the copy of {} does not count", HOST_NAMES[host]))
     }
 }
 

@@ -65,9 +65,9 @@ pub struct ClusterSetup {
     pub heartbeat_ms: u64,
     /// How long a vote is valid.
     pub lease_ms: u64,
-    /// After how much silence a host is suspected.
+    /// How long a host may be silent before it is suspected of having failed.
     pub suspect_ms: u64,
-    /// The drift bound, in parts per million.
+    /// The drift bound: the largest assumed difference between two clock rates, in parts per million.
     pub drift_ppm: u64,
     /// The `rejoin_hold` setting.
     pub rejoin_hold_ms: u64,
@@ -77,8 +77,8 @@ pub struct ClusterSetup {
     pub boot_wait_ms: u64,
     /// The `restart_hold` setting.
     pub restart_hold_ms: u64,
-    /// The `cold_off_wait` setting, in milliseconds.
-    pub cold_off_wait: u64,
+    /// The `cold_off_wait` setting.
+    pub cold_off_wait_ms: u64,
     /// How long workloads may run without a quorum.
     pub grace_ms: u64,
     /// How long an unreachable host has to return before it is fenced.
@@ -99,7 +99,7 @@ pub struct ClusterSetup {
     pub bmc_deadline_ms: u64,
     /// How long an agent waits for the power to change.
     pub power_timeout_ms: u64,
-    /// How the BMCs switch and read.
+    /// How quickly the BMCs switch power, and how often their readings are wrong.
     pub bmc_behavior: BmcBehavior,
     /// The number of workloads.
     pub workload_count: usize,
@@ -116,7 +116,7 @@ pub struct ClusterSetup {
     pub accepts_storage_proof: bool,
     /// All workloads are virtual machines that migrate.
     pub has_guests: bool,
-    /// The hosts read the disks of these guests, and may lose them.
+    /// Whether the hosts monitor the shared storage of the VMs, and may lose access to it.
     pub has_storage_losses: bool,
     /// Each host runs two probes. A failure of the first drains the host, and a failure of the second makes
     /// it fence itself.
@@ -142,7 +142,8 @@ pub struct ClusterSetup {
     pub removed_replica_host: Option<usize>,
     /// Set if the hosts are spread over two sites.
     pub sites: Option<SimSites>,
-    /// One for each workload in the plot `forecast`, whose hosts have 8 GiB of memory. Empty in the other plots.
+    /// The placement rules of each workload. Only set for `Plot::Forecast`, where each host also gets 8 GiB
+    /// of memory.
     pub constraints: Vec<PlacementConstraints>,
 }
 
@@ -163,7 +164,7 @@ impl ClusterSetup {
             join_timeout_ms: 10_000,
             boot_wait_ms: 2000,
             restart_hold_ms: 5000,
-            cold_off_wait: 600_000,
+            cold_off_wait_ms: 600_000,
             grace_ms: 3000,
             fence_delay_ms: 0,
             watchdog_timeout_s: None,
@@ -201,9 +202,9 @@ impl ClusterSetup {
     /// but the settings still pass validation.
     #[must_use]
     pub fn draw(rng: &mut Rng) -> Self {
-        let large = rng.below(LARGE_CLUSTER_ODDS) == 0;
+        let is_large = rng.below(LARGE_CLUSTER_ODDS) == 0;
         let small_host_count = rng.pick(&[2, 2, 2, 2, 2, 3, 3, 3, 3, 3, 3, 3, 4, 4, 4, 4, 5, 5, 6, 7]);
-        let hosts: usize = if large { palisade_proto::MAX_HOSTS } else { small_host_count };
+        let hosts: usize = if is_large { palisade_proto::MAX_HOSTS } else { small_host_count };
         let witness = if hosts.is_multiple_of(2) { rng.chance(850) } else { rng.chance(400) };
         let drift_ppm = rng.pick(&[10_000, 10_000, 50_000]);
         let (heartbeat, lease): (u64, u64) =
@@ -222,12 +223,12 @@ impl ClusterSetup {
         // The ratio of two rates stays within the bound: (1+r)/(1-r) <= 1+drift.
         let max_drift_ppm = (drift_ppm * 1_000_000 / (2_000_000 + drift_ppm)) as i64 - 1;
         let max_drift_ppm = if exceeds_drift_bound { EXCESSIVE_DRIFT_PPM } else { max_drift_ppm };
-        let extreme = rng.chance(300);
-        let mut clock = |_| match extreme {
+        let has_extreme_drifts = rng.chance(300);
+        let mut draw_drift = |_| match has_extreme_drifts {
             true => rng.pick(&[-max_drift_ppm, max_drift_ppm]),
             false => rng.range(0, 2 * max_drift_ppm as u64) as i64 - max_drift_ppm,
         };
-        let clock_ppm = (0..=hosts).map(&mut clock).collect();
+        let clock_ppm = (0..=hosts).map(&mut draw_drift).collect();
         let bmc_behavior = BmcBehavior::draw(rng.fork(20));
         Self {
             bmc_behavior,
@@ -243,7 +244,7 @@ impl ClusterSetup {
             join_timeout_ms: rng.pick(&[3000, 5000, 10_000]),
             boot_wait_ms: rng.pick(&[500, 1000, 2000]),
             restart_hold_ms: watchdog.map_or(3000, |timeout| (timeout * 1000 - 1).min(3000)),
-            cold_off_wait: rng.pick(&[5000, 20_000, 600_000]),
+            cold_off_wait_ms: rng.pick(&[5000, 20_000, 600_000]),
             grace_ms: grace,
             fence_delay_ms: 0,
             watchdog_timeout_s: watchdog,
@@ -310,7 +311,7 @@ impl ClusterSetup {
         has_address.then_some(if self.has_shared_address { 1 } else { workload + 1 })
     }
 
-    /// Whether there is a shared storage that can be taken from a host.
+    /// Whether the cluster has shared storage from which a host can be cut off.
     #[must_use]
     pub fn has_shared_disk(&self) -> bool {
         self.isolation.is_some() && self.isolated_from == IsolatedFrom::Storage
@@ -341,7 +342,7 @@ impl ClusterSetup {
             ("join_timeout", self.join_timeout_ms),
             ("boot_wait", self.boot_wait_ms),
             ("restart_hold", self.restart_hold_ms),
-            ("cold_off_wait", self.cold_off_wait),
+            ("cold_off_wait", self.cold_off_wait_ms),
             ("order_deadline", self.bmc_deadline_ms * 3 + 1000),
             ("broker_round_trip", self.lease_ms / if self.sites.is_some() { 4 } else { 5 }),
         ] {
@@ -437,9 +438,9 @@ impl ClusterSetup {
             let is_replicated = id == 0 && self.replica_count > 0;
             let hosts = if is_replicated { self.replica_count } else { self.host_count };
             let constraints = self.constraints.get(id);
-            let listed =
+            let listed_host_count =
                 constraints.filter(|_| !is_replicated).map_or(hosts, |constraints| constraints.host_count);
-            let order = (0..listed).map(|n| (id + n) % hosts);
+            let order = (0..listed_host_count).map(|n| (id + n) % hosts);
             let order = order.filter(|host| !is_replicated || self.removed_replica_host != Some(*host));
             let order: Vec<String> = order.map(|host| format!("\"{}\"", HOST_NAMES[host])).collect();
             let proofs = match (self.is_isolatable(id), self.has_shared_disk()) {
@@ -493,7 +494,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_drawn_cluster_is_one_that_the_configuration_accepts() {
+    fn generated_configurations_are_valid() {
         for seed in 0..500 {
             let setup = ClusterSetup::draw(&mut Rng::new(seed));
             assert_eq!(setup.to_config().hosts.len(), setup.host_count);

@@ -39,7 +39,7 @@ pub(super) fn draw_timeline(rng: &mut Rng, setup: &ClusterSetup) -> (Vec<Micros>
         (0 | 1, _) => timeline.push((at, Fault::PowerLoss { host, back_after: None })),
         (2, _) => {
             timeline.push((at, Fault::OperatorFences { issued_on: survivor, victim: host }));
-            // The host fails when its power goes.
+            // Measure from the moment at which the BMC actually cuts the power.
             measured_from += ms(setup.bmc_behavior.power_off_ms);
         }
         (3, _) => {
@@ -65,7 +65,7 @@ pub(super) fn draw_timeline(rng: &mut Rng, setup: &ClusterSetup) -> (Vec<Micros>
             time_limit += length;
         }
         1 => {
-            // The restarted agent begins its wait again.
+            // A restarted agent starts its timeouts from zero, so measure from the restart.
             measured_from += suspect * 4 + rng.below(time_limit);
             timeline.push((measured_from, restart(rng, survivor)));
             time_limit += suspect + ms(setup.restart_hold_ms);
@@ -82,16 +82,18 @@ pub(super) fn draw_timeline(rng: &mut Rng, setup: &ClusterSetup) -> (Vec<Micros>
 }
 
 impl SimWorld {
-    /// Postpones the recovery deadline after a power-off order was lost. A BMC may answer such an order only
-    /// once it has switched, so the agent waits longer for it than the deadline allows for.
+    /// Postpones the recovery deadline after a power-off order was lost. Some BMCs only answer a power-off
+    /// once they have switched, so the agent waits longer for this answer (`waited`) than the normal BMC
+    /// timeout that the deadline includes.
     pub(super) fn allow_for_lost_power_off(&mut self, waited: Micros) {
-        let is_earlier = |(_, fault): &&mut (Micros, Fault)| !matches!(fault, Fault::RecoveryIsDue { .. });
-        for (at, _) in self.timeline.iter_mut().skip_while(is_earlier) {
+        let is_before_deadline =
+            |(_, fault): &&mut (Micros, Fault)| !matches!(fault, Fault::RecoveryIsDue { .. });
+        for (at, _) in self.timeline.iter_mut().skip_while(is_before_deadline) {
             *at += waited.saturating_sub(ms(self.setup.bmc_deadline_ms));
         }
     }
 
-    pub(super) fn check_recovered(&mut self, failed: usize) {
+    pub(super) fn check_recovered(&mut self, failed_host: usize) {
         let cluster = std::sync::Arc::clone(&self.cluster);
         for workload in
             cluster.workloads.iter().filter(|workload| cluster.workload_hazard(workload.id).is_none())
@@ -107,8 +109,8 @@ impl SimWorld {
             }
         }
         // Reset a frozen host, as an operator would.
-        if self.machines[failed].is_frozen {
-            self.reset(failed);
+        if self.machines[failed_host].is_frozen {
+            self.reset(failed_host);
         }
     }
 }

@@ -10,7 +10,7 @@ use palisade_proto::{Duration, WorkloadId};
 use super::world::SimWorld;
 use super::{ClusterSetup, HOST_NAMES, Micros, Rng};
 
-/// The names of the sites, by their number.
+/// The names of the sites, by index.
 const SITES: [&str; 2] = ["north", "south"];
 
 /// The assignment of hosts to sites, and the settings that depend on it.
@@ -19,11 +19,11 @@ pub struct SimSites {
     /// A bitmask of the hosts at the second site. Zero means that the sites were removed from the
     /// configuration.
     pub south_hosts: u32,
-    /// The site that goes on if the link breaks.
+    /// The site that keeps running if the link between the sites breaks.
     pub preferred_site: Option<usize>,
     /// BMCs can be reached only from their own site.
     pub has_site_local_bmcs: bool,
-    /// The second workload leaves its home only by an operator's order.
+    /// Whether the second workload is *pinned*: it leaves its home site only on an operator's order.
     pub has_pinned_workload: bool,
     /// Writes do not wait for replicas at the other site.
     pub has_async_replication: bool,
@@ -124,24 +124,24 @@ impl SimWorld {
 
     /// At the end of a history, drains a site that has lost a host permanently or that a pinned workload has
     /// to leave.
-    pub(super) fn order_lost_site_away(&mut self) {
+    pub(super) fn drain_lost_site(&mut self) {
         let Some(sites) = self.setup.sites else { return };
         let is_broken = |host: &usize| self.machines[*host].is_broken;
         let is_site_lost = |host: &usize| {
             sites.hosts_at(sites.site_of(*host), self.machines.len()).all(|other| is_broken(&other))
         };
         let hosts = 0..self.machines.len();
-        let lost = hosts.clone().find(is_site_lost).or_else(|| hosts.clone().find(is_broken));
-        let is_late = self.is_repaired_for(super::ms(60_000));
+        let lost_host = hosts.clone().find(is_site_lost).or_else(|| hosts.clone().find(is_broken));
+        let is_overdue = self.is_repaired_for(super::ms(60_000));
         let pinned_workload =
-            self.cluster.workloads.iter().find(|workload| workload.stays_at_home_site && is_late);
+            self.cluster.workloads.iter().find(|workload| workload.stays_at_home_site && is_overdue);
         // The newest replica may be at the other site, where a pinned workload only starts after this order.
         let is_stranded =
-            |workload: &&Workload| workload.stays_at_home_site && is_late && self.has_no_primary();
-        let stranded =
+            |workload: &&Workload| workload.stays_at_home_site && is_overdue && self.has_no_primary();
+        let stranded_home_host =
             self.cluster.workloads.first().filter(is_stranded).map(|workload| workload.hosts[0].index());
-        let Some(site) = stranded
-            .or(lost)
+        let Some(site) = stranded_home_host
+            .or(lost_host)
             .or(pinned_workload.map(|workload| workload.hosts[0].index()))
             .map(|host| sites.site_of(host))
         else {
@@ -168,7 +168,7 @@ impl SimWorld {
     }
 
     /// Returns the pairs `(a, b)` of hosts at different sites where `a` has lost contact with `b`.
-    pub(super) fn lost_across_sites(&self) -> Vec<(usize, usize)> {
+    pub(super) fn lost_cross_site_contacts(&self) -> Vec<(usize, usize)> {
         let has_lost = |(one, other): &(usize, usize)| {
             let process = self.machines[*one].process.as_ref();
             process.is_some_and(|process| {
@@ -179,12 +179,12 @@ impl SimWorld {
         pairs.flat_map(|(one, other)| [(one, other), (other, one)]).filter(has_lost).collect()
     }
 
-    /// Checks rule 12: with site-local BMCs, a host never uses a BMC at the other site.
+    /// Checks rule 12 of "Sites": with site-local BMCs, a host never uses a BMC at the other site.
     pub(super) fn check_bmc_reachable(&mut self, sender: usize, order: &DeviceOrder) {
         let host = order.host.index();
-        let is_far =
+        let is_unreachable =
             |sites: SimSites| sites.has_site_local_bmcs && sites.site_of(sender) != sites.site_of(host);
-        if self.setup.sites.is_some_and(is_far) && !self.is_isolation_order(order) {
+        if self.setup.sites.is_some_and(is_unreachable) && !self.is_isolation_order(order) {
             self.fail(format!(
                 "Sites: {} uses the BMC of {}, which it cannot reach",
                 HOST_NAMES[sender], HOST_NAMES[host]
@@ -192,8 +192,8 @@ impl SimWorld {
         }
     }
 
-    /// Counts a start, and checks rule 13: a pinned workload leaves its home site only on an operator's
-    /// order.
+    /// Counts a start, and checks rule 13 of "Sites": a pinned workload leaves its home site only on an
+    /// operator's order.
     pub(super) fn check_site_of_start(&mut self, host: usize, id: WorkloadId) {
         let (Some(sites), Some(workload)) = (self.setup.sites, self.cluster.workload(id)) else { return };
         *self.start_counts.entry(id).or_default() += 1;

@@ -62,7 +62,7 @@ impl ClusterSetup {
     }
 
     /// Removes the probes, and sometimes adds replicas or sites. Four in five clusters get a `fence_delay`.
-    pub(super) fn varied_without_probes(self, rng: &Rng) -> Self {
+    pub(super) fn for_tolerated_faults(self, rng: &Rng) -> Self {
         let mut forked_rng = rng.fork(101);
         let setup = Self {
             has_probes: false,
@@ -95,12 +95,13 @@ pub(super) fn draw_timeline(rng: &mut Rng, setup: &ClusterSetup) -> (Vec<Micros>
         timeline.push((from, Fault::WitnessLinkCut { host, is_cut: true }));
         timeline.push((until, Fault::WitnessLinkCut { host, is_cut: false }));
     };
-    let up_to = |rng: &mut Rng, max: Micros| if rng.chance(500) { max } else { rng.below(max + 1) };
+    let draw_up_to = |rng: &mut Rng, max: Micros| if rng.chance(500) { max } else { rng.below(max + 1) };
     let (mut previous_outage, mut end) = (0, FAULTS_START);
     for _ in 0..rng.pick(&[1, 1, 1, 1, 1, 1, 2, 3]) {
-        // Wait until earlier outages no longer shorten the fence delay.
+        // Hosts shorten the fence delay for a while after an outage, so wait until the full delay applies
+        // again.
         let at = end + previous_outage * 10 + rng.below(ms(1000));
-        let (host, outage) = (rng.index(setup.host_count), up_to(rng, max_host_outage));
+        let (host, outage) = (rng.index(setup.host_count), draw_up_to(rng, max_host_outage));
         let mut length = outage;
         previous_outage = outage + ms(setup.suspect_ms);
         match (rng.below(7), setup.sites) {
@@ -111,20 +112,20 @@ pub(super) fn draw_timeline(rng: &mut Rng, setup: &ClusterSetup) -> (Vec<Micros>
                 .cross_site_pairs(setup.host_count)
                 .for_each(|(one, other)| cut_link(one, other, at, at + length, &mut timeline)),
             (2, _) => {
-                length = up_to(rng, ms(30_000));
+                length = draw_up_to(rng, ms(30_000));
                 timeline.push((at, Fault::WitnessRestart { downtime: length }));
             }
             // The switch restarts, and its ports return one by one.
             (3 | 4, _) if setup.fence_delay_ms > 0 && max_network_outage > ms(setup.suspect_ms * 5) => {
-                length = up_to(rng, max_network_outage).max(ms(setup.suspect_ms * 5));
+                length = draw_up_to(rng, max_network_outage).max(ms(setup.suspect_ms * 5));
                 let spread = max_port_delay.min(length - ms(setup.suspect_ms * 5));
                 (0..setup.host_count).for_each(|host| {
-                    unplug(host, at, at + length - up_to(rng, spread) * rng.below(2), &mut timeline)
+                    unplug(host, at, at + length - draw_up_to(rng, spread) * rng.below(2), &mut timeline)
                 });
             }
             // Planned network work with fencing disarmed, which may outlast every timeout.
             (5, _) => {
-                let (from, work_duration) = (at + ms(2000), up_to(rng, ms(setup.grace_ms + 45_000)));
+                let (from, work_duration) = (at + ms(2000), draw_up_to(rng, ms(setup.grace_ms + 45_000)));
                 length = work_duration + ms(10_000);
                 timeline.push((at, Fault::OperatorDisarms { issued_on: host, duration: length }));
                 let is_whole_switch = rng.chance(600);
@@ -146,8 +147,8 @@ pub(super) fn draw_timeline(rng: &mut Rng, setup: &ClusterSetup) -> (Vec<Micros>
     ((0..setup.host_count).map(|_| rng.below(ms(300))).collect(), timeline)
 }
 
-/// Adds disarm orders and changes of `grace` just before other faults. Both change how long a host without a
-/// quorum feeds its watchdog.
+/// Just before other faults, adds orders that disarm fencing and changes of `grace` (how long workloads may
+/// run without a quorum). Both change how long a host without a quorum feeds its watchdog.
 pub(super) fn add_watchdog_changes(rng: &mut Rng, setup: &ClusterSetup, timeline: &mut FaultTimeline) {
     let end = timeline.last().map_or(0, |(at, _)| *at);
     for _ in 0..rng.below(4) {
@@ -165,6 +166,7 @@ pub(super) fn add_watchdog_changes(rng: &mut Rng, setup: &ClusterSetup, timeline
 }
 
 impl SimWorld {
+    /// Fails the history if it has only tolerated faults. The caller has observed `harm` on `host`.
     pub(super) fn check_fault_tolerated(&mut self, host: usize, harm: &str) {
         // A history with replicas ends with the permanent loss of a host, which is allowed to do harm.
         if self.expects_no_harm

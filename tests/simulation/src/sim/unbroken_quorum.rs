@@ -23,8 +23,8 @@ struct GapAllowance {
 }
 
 impl SimWorld {
-    /// Sets the expectation for a new fault. There only is one if the cluster was completely healthy until
-    /// now.
+    /// Sets the expectation for a new fault. Nothing is expected unless the cluster was completely healthy
+    /// until now.
     pub(super) fn update_quorum_expectation(&mut self, fault: &Fault) {
         if self.quorum_expectation.is_none() {
             return;
@@ -33,13 +33,14 @@ impl SimWorld {
         // votes.
         let (heartbeat, lease) = (ms(self.setup.heartbeat_ms), ms(self.setup.lease_ms));
         let gap_if_announced = heartbeat;
-        // A crashed voter's last vote may be two heartbeat intervals old. The witness is only asked once the
-        // restarted voter has announced that it cannot vote yet.
+        // A crashed voter's last vote may already be two heartbeat intervals old. The other hosts only ask
+        // the witness for a replacement vote once the restarted agent has announced that it cannot vote yet.
+        // The quorum lapses if the old vote expires before the witness answers.
         let gap_after_crash = |downtime: Micros| {
             let drift = self.setup.drift_ppm;
-            let until_asked =
+            let time_until_witness_vote =
                 (heartbeat * 31 / 10 + downtime + BROKER_ROUND_TRIP) * (1_000_000 + drift) / 1_000_000;
-            until_asked.saturating_sub(lease)
+            time_until_witness_vote.saturating_sub(lease)
         };
         let affected_host = match *fault {
             Fault::AgentCrash { host, downtime, .. } => Some((Some(host), gap_after_crash(downtime))),
@@ -50,9 +51,9 @@ impl SimWorld {
             }
             _ => None,
         };
-        let others_suffice = self.setup.host_count > 2 || self.setup.has_witness;
+        let can_others_keep_quorum = self.setup.host_count > 2 || self.setup.has_witness;
         let allowance = affected_host
-            .filter(|_| others_suffice && self.is_network_healthy() && self.is_undisturbed())
+            .filter(|_| can_others_keep_quorum && self.is_network_healthy() && self.is_undisturbed())
             .map(|(affected_host, max_gap)| GapAllowance { affected_host, max_gap });
         self.quorum_expectation = Some(QuorumExpectation { allowance });
     }

@@ -1,7 +1,8 @@
 //! Models the hardware watchdog, which resets its host unless it is fed in time.
 //!
 //! With a short timeout, a separate *feeder* feeds the watchdog until a deadline that the agent keeps
-//! renewing. The model produces the latest feeds that `witness/proto/PROTOCOL.md`, "The watchdog", allows.
+//! renewing. The model feeds the watchdog as late as the protocol allows (`witness/proto/PROTOCOL.md`, "The
+//! watchdog").
 
 use super::event::SimEvent;
 use super::machine::SimWatchdog;
@@ -70,7 +71,8 @@ impl SimWorld {
             self.queue
                 .push(deadline.min(self.now + watchdog.timeout / 4), SimEvent::FeederWakes { host, boot });
         }
-        // At the deadline, the feeder may hang between its check and its feed, and the close of the device may feed once more.
+        // Up to two feeds can follow the deadline: the feeder may stall between checking the deadline and
+        // feeding, and closing the device may feed the watchdog once more.
         let extra_feeds = if watchdog.has_feeder { 0 } else { self.rng.below(3) };
         self.feed_late(host, boot, extra_feeds);
     }

@@ -125,7 +125,7 @@ impl SimWorld {
             return false;
         }
         if self.clients_reach(host) && !self.may_share_address(host, id) {
-            self.check_sole_runner(host, id);
+            self.check_no_other_instance(host, id);
         }
         if let Some(run) = self.machines[host].workload_runs.get_mut(&id) {
             run.has_address = true;
@@ -152,8 +152,8 @@ impl SimWorld {
         is_accepted && !self.machines[host].is_isolation_path_open
     }
 
-    /// Whether clients reach a machine at all. Clients are not members: they also reach a host that only members block, and a host without its
-    /// storage.
+    /// Whether clients can reach `host`. Only isolation from the whole network stops them, because neither
+    /// the members' firewalls nor storage isolation affect clients.
     fn clients_reach(&self, host: usize) -> bool {
         self.setup.isolated_from != IsolatedFrom::Network || self.machines[host].is_isolation_path_open
     }
@@ -180,8 +180,8 @@ impl SimWorld {
         runs.filter(|run| run.phase == RunPhase::Running).for_each(|run| run.hangs = true);
     }
 
-    /// Returns the health check result if the workload hangs. In about a third of the cases, it has never
-    /// responded since its start.
+    /// Returns the health check result if the workload hangs. In about a third of the cases, the result says
+    /// that the workload has never responded since its start.
     pub(super) fn service_health(&self, host: usize, id: WorkloadId) -> Option<ServiceHealth> {
         let run = self.machines[host].workload_runs.get(&id).filter(|run| run.hangs)?;
         Some(ServiceHealth::Unresponsive {
@@ -213,8 +213,8 @@ impl SimWorld {
         self.machines[host]
             .workload_runs
             .insert(id, SimWorkloadRun { awaited_step: step, has_address: address, ..run });
-        let takes = ms(self.rng.log_range(1, 50));
-        self.queue.push(self.now + takes, SimEvent::WorkloadDone { host, boot, id, step, fails: false });
+        let duration = ms(self.rng.log_range(1, 50));
+        self.queue.push(self.now + duration, SimEvent::WorkloadDone { host, boot, id, step, fails: false });
         None
     }
 
@@ -222,24 +222,25 @@ impl SimWorld {
 
     /// Ends the isolation of members that no host regards as isolated. This can happen after a cold start, if
     /// the previous cluster had isolated the host. In production, an alarm tells the operator to do this.
-    pub(super) fn operator_opens_paths(&mut self) {
+    pub(super) fn operator_ends_stale_isolation(&mut self) {
         let engine = |host: usize| self.machines[host].process.as_ref().map(|process| &process.engine);
         let hosts = 0..self.machines.len();
-        let is_cut = |incarnation| {
+        let is_known_as_isolated = |incarnation| {
             hosts
                 .clone()
                 .filter_map(engine)
-                .any(|engine| engine.isolated_incarnations().any(|cut| cut == incarnation))
+                .any(|engine| engine.isolated_incarnations().any(|isolated| isolated == incarnation))
         };
-        let is_shut_out = |host: &usize| {
+        let is_wrongly_isolated = |host: &usize| {
             let member = engine(*host).filter(|engine| engine.admitted());
-            !self.machines[*host].is_isolation_path_open && member.is_some_and(|member| !is_cut(member.me()))
+            !self.machines[*host].is_isolation_path_open
+                && member.is_some_and(|member| !is_known_as_isolated(member.me()))
         };
-        let shut_out: Vec<usize> = hosts.clone().filter(is_shut_out).collect();
-        for host in shut_out {
+        let wrongly_isolated: Vec<usize> = hosts.clone().filter(is_wrongly_isolated).collect();
+        for host in wrongly_isolated {
             self.trace(|| format!("{}: an operator ends its isolation", HOST_NAMES[host]));
             self.set_path_open(host, true);
-            self.check_opened_path(host);
+            self.check_isolation_may_end(host);
         }
     }
 

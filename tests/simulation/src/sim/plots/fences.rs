@@ -143,10 +143,10 @@ pub(super) fn watchdog_only(
         timeline.push((at + timeout * 5, Fault::WitnessLinkCut { host: victim, is_cut: false }));
     }
     if rng.chance(600) {
-        let before = ms(rng.below(setup.lease_ms * 2));
+        let lead_time = ms(rng.below(setup.lease_ms * 2));
         let duration = timeout.saturating_sub(ms(rng.log_range(1, 1000)));
         timeline.push((
-            (at + ms(setup.lease_ms)).saturating_sub(before),
+            (at + ms(setup.lease_ms)).saturating_sub(lead_time),
             Fault::FreezeAtFeed { host: victim, duration },
         ));
     }

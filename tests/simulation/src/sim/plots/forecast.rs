@@ -55,14 +55,14 @@ impl ClusterSetup {
 
 /// Draws the boot time of each host, and the timeline.
 pub(in crate::sim) fn draw_timeline(rng: &mut Rng, setup: &ClusterSetup) -> (Vec<Micros>, FaultTimeline) {
-    let boots = (0..setup.host_count).map(|_| rng.below(ms(100))).collect();
-    let formed = ms(setup.lease_ms * 2 + 1000);
-    let (mut timeline, mut all_known_at) = (FaultTimeline::new(), formed);
+    let boot_times = (0..setup.host_count).map(|_| rng.below(ms(100))).collect();
+    let formed_at = ms(setup.lease_ms * 2 + 1000);
+    let (mut timeline, mut all_known_at) = (FaultTimeline::new(), formed_at);
     let mut host = rng.index(setup.host_count);
     for _ in 0..rng.below(4) {
         // Favour the same host again, because one weakness of a host can mask another.
         host = if rng.chance(500) { host } else { rng.index(setup.host_count) };
-        let at = formed + rng.below(ms(setup.lease_ms));
+        let at = formed_at + rng.below(ms(setup.lease_ms));
         for fault in draw_weakness(rng, setup, host) {
             all_known_at = all_known_at.max(at + SimWorld::detection_delay(setup, &fault).unwrap_or(0));
             timeline.push((at, fault));
@@ -74,14 +74,15 @@ pub(in crate::sim) fn draw_timeline(rng: &mut Rng, setup: &ClusterSetup) -> (Vec
     let at = all_known_at + 1 + rng.below(ms(if has_reboot { setup.rejoin_hold_ms + 2000 } else { 1500 }));
     timeline.push((at, draw_final_loss(rng, setup)));
     timeline.sort_by_key(|(at, _)| *at);
-    (boots, timeline)
+    (boot_times, timeline)
 }
 
 fn draw_weakness(rng: &mut Rng, setup: &ClusterSetup, host: usize) -> Vec<Fault> {
-    let (issued_on, all) = (rng.index(setup.host_count), 0..setup.host_count);
+    let (issued_on, all_hosts) = (rng.index(setup.host_count), 0..setup.host_count);
     vec![match rng.below(15) {
         0..=1 => Fault::OperatorDrains { issued_on, host, drain: true },
-        // In the host's heartbeats, the drain masks the failed journal as a reason to refuse workloads.
+        // Both faults make the host refuse workloads. The other hosts know about the drain, so they cannot
+        // tell from that refusal that the journal has failed too.
         2 => {
             return vec![
                 Fault::OperatorDrains { issued_on, host, drain: true },
@@ -92,8 +93,8 @@ fn draw_weakness(rng: &mut Rng, setup: &ClusterSetup, host: usize) -> Vec<Fault>
         4 => Fault::PowerLoss { host, back_after: rng.chance(600).then(|| ms(rng.log_range(50, 2000))) },
         5 => Fault::JournalFails { host, fails: true },
         6 if setup.has_witness => Fault::WitnessLinkCut { host, is_cut: true },
-        7 => return all.map(|other| Fault::BmcLinkCut { from: host, host: other }).collect(),
-        8 => return all.map(|from| Fault::BmcLinkCut { from, host }).collect(),
+        7 => return all_hosts.map(|other| Fault::BmcLinkCut { from: host, host: other }).collect(),
+        8 => return all_hosts.map(|from| Fault::BmcLinkCut { from, host }).collect(),
         9 => Fault::OperatorDisarms { issued_on, duration: FOREVER },
         10 => Fault::OperatorSetsDesired {
             issued_on,

@@ -30,9 +30,9 @@ pub(super) fn restarts(
         ));
         if rng.chance(600) {
             // Partition the network around the time of the restart.
-            let (before, duration) =
+            let (lead_time, duration) =
                 (ms(rng.below(setup.lease_ms)), ms(rng.log_range(setup.lease_ms / 8, setup.lease_ms * 3)));
-            add_partition(rng, setup, at.saturating_sub(before), duration, timeline);
+            add_partition(rng, setup, at.saturating_sub(lead_time), duration, timeline);
         }
     }
 }
@@ -60,8 +60,8 @@ pub(super) fn deaths_in_a_row(
         ));
         if rng.chance(500) {
             let duration = ms(rng.log_range(setup.lease_ms / 8, setup.lease_ms * 4));
-            let later = at + ms(rng.below(setup.lease_ms));
-            add_partition(rng, setup, later, duration, timeline);
+            let partition_at = at + ms(rng.below(setup.lease_ms));
+            add_partition(rng, setup, partition_at, duration, timeline);
         }
         if rng.chance(300) {
             let (host, downtime) = (rng.index(setup.host_count), ms(rng.log_range(20, setup.lease_ms)));
@@ -92,7 +92,8 @@ pub(super) fn cold_start_chaos(
     }
 }
 
-/// Hosts freeze at critical moments, and miss another fault in the meantime.
+/// Hosts freeze, sometimes just before they fence another host, and another fault occurs while they are
+/// frozen.
 pub(super) fn frozen_hosts(
     rng: &mut Rng,
     setup: &ClusterSetup,
@@ -102,17 +103,17 @@ pub(super) fn frozen_hosts(
 ) {
     for _ in 0..rng.range(1, 4) {
         let at = begin + rng.below(length);
-        let (host, lost) = pick_two_hosts(rng, setup);
+        let (host, cut_off_host) = pick_two_hosts(rng, setup);
         let length = ms(rng.log_range(setup.lease_ms / 2, setup.lease_ms * 12));
         if rng.chance(250) {
             timeline.push((at, Fault::FreezeAtIntent { host, duration: length }));
-            isolate(setup, at, at + length, lost, timeline);
+            isolate(setup, at, at + length, cut_off_host, timeline);
         } else {
             timeline.push((at, Fault::Freeze { host, duration: length }));
         }
         let kind = rng.pick(&[0, 1, 2, 3, 4, 10, 10]);
-        let later = at + ms(rng.below(setup.lease_ms * 2));
-        draw_fault(rng, setup, later, kind, timeline);
+        let fault_at = at + ms(rng.below(setup.lease_ms * 2));
+        draw_fault(rng, setup, fault_at, kind, timeline);
         if rng.chance(400) {
             // The frozen host cannot be powered off, so it resumes with its old state.
             timeline.push((
@@ -168,7 +169,7 @@ pub(super) fn late_join(
 }
 
 /// A host leaves and rejoins at about the time at which another host is lost together with its BMC.
-pub(super) fn join_beside_loss(
+pub(super) fn join_during_host_loss(
     rng: &mut Rng,
     setup: &ClusterSetup,
     begin: Micros,
@@ -211,10 +212,10 @@ pub(super) fn stray_workloads(
 pub(in crate::sim) fn harmless_events(
     rng: &mut Rng,
     setup: &ClusterSetup,
-    formed: Micros,
+    formed_at: Micros,
     timeline: &mut FaultTimeline,
 ) -> Micros {
-    let mut at = formed;
+    let mut at = formed_at;
     if rng.chance(300) {
         // With these delays, a vote request, the wait for the next heartbeat and the answer still fit into
         // one lease.

@@ -5,7 +5,7 @@ use super::super::faults::{BmcMode, Fault, FaultTimeline, NetworkConditions};
 use super::super::timeline::{add_echo, add_partition};
 use super::super::{ClusterSetup, Micros, Rng, ms};
 
-/// Partitions change faster than a lease expires, so that votes for earlier memberships are still valid.
+/// Partitions change faster than votes expire, so that votes for earlier memberships are still valid.
 pub(super) fn flapping(
     rng: &mut Rng,
     setup: &ClusterSetup,
@@ -85,8 +85,8 @@ pub(super) fn even_splits(
             if rng.chance(400) {
                 let (echo_duration, delay) =
                     (ms(rng.log_range(50, setup.lease_ms * 2)), ms(rng.log_range(50, setup.lease_ms * 4)));
-                let later = at + rng.below(duration);
-                timeline.push((later, Fault::HeartbeatEcho { host, duration: echo_duration, delay }));
+                let echo_at = at + rng.below(duration);
+                timeline.push((echo_at, Fault::HeartbeatEcho { host, duration: echo_duration, delay }));
             }
         }
         at += duration;
@@ -109,15 +109,15 @@ pub(super) fn wrong_confirmations(
         timeline.push((begin, Fault::BmcModeChanges { host, mode: BmcMode::Dead }));
         timeline.push((begin, Fault::IsolationModeChanges { host, mode: BmcMode::Dead }));
     }
-    let first = rng.range(1, setup.host_count as u64) as usize;
+    let left_size = rng.range(1, setup.host_count as u64) as usize;
     let mut order: Vec<usize> = (0..setup.host_count).collect();
     for last in (1..order.len()).rev() {
         order.swap(last, rng.index(last + 1));
     }
-    let (left, right) = order.split_at(first);
+    let (left, right) = order.split_at(left_size);
     for (one, other) in left.iter().flat_map(|one| right.iter().map(move |other| (*one, *other))) {
         cut_link(one, other, begin, begin + length, timeline);
-        // By then, one part has a quorum and the other has lost it.
+        // Wait until one part has a quorum and the other part has lost its quorum.
         let mut at = begin + ms(rng.range(5000, 20_000));
         while at < begin + length {
             timeline.push((at, Fault::OperatorConfirmsWrongly { issued_on: one, victim: other }));
@@ -145,12 +145,12 @@ pub(super) fn alternating_majority(
     }
     cut_link(one, other, begin, begin + length, timeline);
     let mut at = begin;
-    let mut turn = one;
+    let mut cut_off_host = one;
     while at < begin + length {
         // Losing a quorum takes one lease, and regaining it takes another.
         let duration = ms(setup.lease_ms * 2) + rng.below(timeout / 2);
-        cut_link(turn, third, at, at + duration, timeline);
-        turn = if turn == one { other } else { one };
+        cut_link(cut_off_host, third, at, at + duration, timeline);
+        cut_off_host = if cut_off_host == one { other } else { one };
         at += duration;
     }
 }
@@ -180,8 +180,8 @@ pub(super) fn stale_heartbeats(
         ));
         if rng.chance(500) {
             let duration = ms(rng.log_range(setup.lease_ms / 8, setup.lease_ms * 4));
-            let later = at + ms(rng.below(setup.lease_ms * 2));
-            add_partition(rng, setup, later, duration, timeline);
+            let partition_at = at + ms(rng.below(setup.lease_ms * 2));
+            add_partition(rng, setup, partition_at, duration, timeline);
         }
         at += ms(rng.log_range(setup.lease_ms, setup.lease_ms * 8));
         if at > begin + length {
@@ -209,10 +209,10 @@ pub(in crate::sim) fn isolate(
     setup: &ClusterSetup,
     from: Micros,
     until: Micros,
-    one: usize,
+    host: usize,
     timeline: &mut FaultTimeline,
 ) {
-    for other in (0..setup.host_count).filter(|other| *other != one) {
-        cut_link(one, other, from, until, timeline);
+    for other in (0..setup.host_count).filter(|other| *other != host) {
+        cut_link(host, other, from, until, timeline);
     }
 }

@@ -65,12 +65,13 @@ pub(super) fn disk_failures(
         let at = begin + rng.below(length);
         timeline.push((at, Fault::PrimaryDiskFails { duration: ms(rng.log_range(50, 20_000)) }));
         if rng.chance(600) {
-            let before = ms(rng.below(setup.lease_ms * 2)).min(at - begin);
-            replica_failures(rng, setup, at - before, ms(setup.lease_ms * 3), timeline);
+            let lead_time = ms(rng.below(setup.lease_ms * 2)).min(at - begin);
+            replica_failures(rng, setup, at - lead_time, ms(setup.lease_ms * 3), timeline);
         }
     }
 }
 
+/// Adds a random mix of power losses, hanging standbys, moves, partitions and lost replicas.
 pub(super) fn replica_failures(
     rng: &mut Rng,
     setup: &ClusterSetup,
@@ -112,8 +113,8 @@ pub(super) fn replica_failures(
                     Fault::StandbyHangs { host: rng.index(setup.replica_count), duration: length },
                 ));
                 let kind = rng.pick(&[1, 2, 3, 3, 4, 5, 7]);
-                let later = at + ms(rng.below(lease * 3));
-                draw_fault(rng, setup, later, kind, timeline);
+                let fault_at = at + ms(rng.below(lease * 3));
+                draw_fault(rng, setup, fault_at, kind, timeline);
             }
             7 => {
                 let to = rng.chance(500).then(|| rng.index(setup.replica_count));
@@ -162,7 +163,7 @@ pub(super) fn data_replacements(
             }
             4 => timeline.push((at, Fault::DataReplaced { replacement: DataReplacement::Setup, host })),
             5 => timeline.push((at, Fault::OperatorRebuilds { host })),
-            _ => give_up_primary(rng, setup, at, host, timeline),
+            _ => lose_primary_and_accept_loss(rng, setup, at, host, timeline),
         }
         let fault_at = at + ms(rng.log_range(100, 8000));
         match rng.below(4) {
@@ -180,7 +181,7 @@ pub(super) fn data_replacements(
 
 /// The primary stops waiting for the standby on `host`, and then fails. An operator accepts the data loss on
 /// `host`, and afterwards all hosts may lose power.
-fn give_up_primary(
+fn lose_primary_and_accept_loss(
     rng: &mut Rng,
     setup: &ClusterSetup,
     at: Micros,
@@ -205,7 +206,8 @@ fn cut_power_of_all_hosts(rng: &mut Rng, setup: &ClusterSetup, at: Micros, timel
     );
 }
 
-/// A host falls silent together with its BMC, for about `standby_timeout`. Often the primary is lost just before the host returns.
+/// A host and its BMC stop responding for about `standby_timeout`. The primary often loses power just before
+/// the host returns.
 pub(super) fn silent_standby(
     rng: &mut Rng,
     setup: &ClusterSetup,
@@ -251,8 +253,8 @@ pub(super) fn silent_standby(
         }
         if rng.chance(400) {
             let kind = rng.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 12]);
-            let during = at + rng.below(silence);
-            draw_fault(rng, setup, during, kind, timeline);
+            let fault_at = at + rng.below(silence);
+            draw_fault(rng, setup, fault_at, kind, timeline);
         }
     }
     if rng.chance(300) {
@@ -260,7 +262,8 @@ pub(super) fn silent_standby(
     }
 }
 
-/// Cuts one host off from the others, and often from the witness. Now and then all other hosts lose the witness instead.
+/// Cuts one host off from the others, and often from the witness. Now and then all other hosts lose the
+/// witness instead.
 fn cut_off_host(
     rng: &mut Rng,
     setup: &ClusterSetup,

@@ -1,5 +1,5 @@
-//! The plot for clusters with two sites. Sites lose power, the link between them breaks, and their UPS runs
-//! out. Operators also drain sites and reassign hosts.
+//! Generates the faults for clusters with two sites. A site loses power, its UPS battery runs out, or the
+//! link between the sites breaks. Operators also drain sites and reassign hosts.
 
 use super::Plot;
 use super::network::cut_link;
@@ -23,13 +23,13 @@ pub(super) fn site_failures(
             Fault::SiteNetworkChanges(NetworkConditions::long_distance(round_trip, rng.pick(&[0, 10, 50]))),
         ));
     }
-    // Often add a plot that does not involve sites as well.
+    // Often also add the faults of another plot (fault pattern) that does not involve sites.
     let other_plot = if setup.replica_count > 0 { Plot::Replicas } else { rng.pick(&Plot::RANDOM_POOL) };
-    let with_other = rng.chance(500) && (other_plot.applies_to(setup) || setup.replica_count > 0);
-    if with_other {
+    let adds_other_plot = rng.chance(500) && (other_plot.applies_to(setup) || setup.replica_count > 0);
+    if adds_other_plot {
         other_plot.add_faults(rng, setup, begin, length, timeline);
     }
-    for _ in 0..rng.range(u64::from(!with_other), 3) {
+    for _ in 0..rng.range(u64::from(!adds_other_plot), 3) {
         let (at, site, issued_on) = (begin + rng.below(length), rng.index(2), rng.index(setup.host_count));
         let site_hosts: Vec<usize> = sites.hosts_at(site, setup.host_count).collect();
         let until = at + ms(rng.log_range(lease / 2, lease * 12));
@@ -37,12 +37,12 @@ pub(super) fn site_failures(
         if forked_rng.chance(150) {
             add_ups_failure(&mut forked_rng, setup, &site_hosts, at, timeline);
         }
-        // Hosts may only change sites if no other setting depends on the sites, and the fence budget is large
-        // enough for any assignment.
-        let may_change =
+        // Hosts may only change sites if no other setting depends on the sites, and the limit on fences is
+        // high enough for any assignment of hosts to sites.
+        let may_change_sites =
             !(sites.has_site_local_bmcs || sites.has_pinned_workload || sites.has_async_replication)
                 && setup.fence_budget > 8;
-        for _ in 0..if may_change { forked_rng.below(3) } else { 0 } {
+        for _ in 0..if may_change_sites { forked_rng.below(3) } else { 0 } {
             let south_hosts = if forked_rng.chance(400) {
                 0
             } else {
@@ -63,10 +63,10 @@ pub(super) fn site_failures(
                 }
             }
             4..=5 => {
-                let with_bmcs = rng.chance(500);
+                let bmcs_fail_too = rng.chance(500);
                 for host in site_hosts {
                     timeline.extend(
-                        with_bmcs.then_some((at, Fault::BmcModeChanges { host, mode: BmcMode::Dead })),
+                        bmcs_fail_too.then_some((at, Fault::BmcModeChanges { host, mode: BmcMode::Dead })),
                     );
                     let back_after = Some(ms(rng.log_range(50, 20_000)));
                     timeline.push((at + ms(rng.log_range(1, lease)), Fault::PowerLoss { host, back_after }));
@@ -83,7 +83,8 @@ pub(super) fn site_failures(
                     },
                 ));
             }
-            // A host is cut off, and does not hear that another one leaves. The others have no witness.
+            // One host is cut off, and so misses that another host leaves. All other hosts lose their
+            // connection to the witness.
             7 => {
                 let leaving_host = rng.index(setup.host_count);
                 for host in (0..setup.host_count).filter(|host| *host != issued_on) {
@@ -104,7 +105,8 @@ pub(super) fn site_failures(
     }
 }
 
-/// The UPS of some hosts runs out. At any moment after that, each of them shuts down, loses its power, or gets the mains back.
+/// The UPS battery of one site, or of all hosts, runs low. At a random time afterwards, each affected host
+/// shuts down, loses power, or gets mains power back.
 fn add_ups_failure(
     rng: &mut Rng,
     setup: &ClusterSetup,
@@ -112,16 +114,16 @@ fn add_ups_failure(
     at: Micros,
     timeline: &mut FaultTimeline,
 ) {
-    let (within, all) = (ms(rng.log_range(1000, 20_000)), rng.chance(300));
-    for host in (0..setup.host_count).filter(|host| all || site_hosts.contains(host)) {
+    let (within, affects_all_hosts) = (ms(rng.log_range(1000, 20_000)), rng.chance(300));
+    for host in (0..setup.host_count).filter(|host| affects_all_hosts || site_hosts.contains(host)) {
         timeline.push((at + ms(rng.below(500)), Fault::PowerDown { host, within }));
         let back_after = Some(ms(rng.log_range(50, 20_000)));
-        let end = match rng.below(3) {
+        let outcome = match rng.below(3) {
             0 => Fault::Leave { host, back_after },
             1 => Fault::PowerLoss { host, back_after },
             _ => Fault::PowerDown { host, within: 0 },
         };
-        timeline.push((at + ms(500 + rng.below(6000)), end));
+        timeline.push((at + ms(500 + rng.below(6000)), outcome));
     }
 }
 

@@ -51,17 +51,17 @@ impl SimWorld {
             return;
         }
         let pairs = replica.writes.iter().zip(&database.acknowledged_writes);
-        let common = pairs.take_while(|(one, other)| one == other).count();
-        let oldest = database
+        let common_prefix_len = pairs.take_while(|(one, other)| one == other).count();
+        let oldest_lost_write_at = database
             .acknowledged_writes
-            .get(common)
+            .get(common_prefix_len)
             .and_then(|write| database.write_times.get(write))
             .copied();
         let by_operator = new_losses.iter().any(|loss| database.loss_acceptances.contains(&(*loss as u32)))
             || std::mem::take(&mut database.generations.is_replacing);
         database.used_loss_acceptances.extend(new_losses);
         database.stats.operator_accepted_losses += 1;
-        database.acknowledged_writes.truncate(common);
+        database.acknowledged_writes.truncate(common_prefix_len);
         if by_operator {
             return self.complete_generation(primary, None);
         }
@@ -74,10 +74,10 @@ impl SimWorld {
         database.stats.config_allowed_losses += 1;
         // Allow for clock drift.
         let bound = max_loss + max_loss / 50 + ms(5);
-        if let Some(oldest) =
-            oldest.filter(|oldest| !exceeds_drift_bound && oldest + bound < database.last_writable_at)
-        {
-            let lost_ms = (database.last_writable_at - oldest) / 1000;
+        if let Some(oldest_lost_write_at) = oldest_lost_write_at.filter(|oldest_lost_write_at| {
+            !exceeds_drift_bound && oldest_lost_write_at + bound < database.last_writable_at
+        }) {
+            let lost_ms = (database.last_writable_at - oldest_lost_write_at) / 1000;
             self.fail(format!(
                 "D1: writes of {lost_ms} ms are lost, and the configuration accepts {}",
                 max_loss / 1000

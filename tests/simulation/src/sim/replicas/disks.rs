@@ -74,7 +74,8 @@ impl SimWorld {
         }
     }
 
-    pub(super) fn note_needed_replicas(&mut self, host: usize, report: &ReplicaReport) {
+    /// Records the current sync set when the agent on `host` learns that its disk has failed.
+    pub(super) fn note_sync_set_at_disk_failure(&mut self, host: usize, report: &ReplicaReport) {
         let engine = self.machines[host].process.as_ref().map(|process| &process.engine);
         let failure =
             self.database.as_mut().and_then(|database| database.replicas[host].disk_failure.as_mut());
@@ -83,8 +84,8 @@ impl SimWorld {
         }
     }
 
-    /// Checks D4.
-    pub(super) fn check_needed_replicas(&mut self, host: usize, order: &ReplicaOrder) {
+    /// Checks D4: a primary whose disk has failed must not remove any replica from the sync set.
+    pub(super) fn check_no_replica_removed(&mut self, host: usize, order: &ReplicaOrder) {
         let failure =
             self.database.as_ref().and_then(|database| database.replicas[host].disk_failure.as_ref());
         let (Some(before), ReplicaOrder::StoreSyncSet(after)) =

@@ -37,7 +37,7 @@ pub enum DataReplacement {
 #[derive(Debug, Default)]
 pub(super) struct GenerationState {
     command: Option<Command>,
-    /// A command has begun to replace the data, so the operator has given up the present writes.
+    /// A command has begun to replace the data, so the operator accepts the loss of the current writes.
     pub(super) is_replacing: bool,
     /// The marker write of the last completed command.
     marker: Option<u32>,
@@ -50,11 +50,12 @@ pub(super) struct GenerationState {
 #[derive(Debug)]
 struct Generation {
     sync_set: SyncSet,
-    /// For each replica, whether it may legitimately start with older data: its host was absent, or its sync
-    /// set does not list the host of the new generation.
+    /// For each replica, whether it may legitimately start with older data. This is the case if its host was
+    /// not a member when the generation was completed, or if its sync set does not list the host that has the
+    /// new data.
     may_start_alone: Vec<bool>,
     /// Some host has had a quorum in which no member had this generation on its disk.
-    was_out_of_reach: bool,
+    was_missing_from_a_quorum: bool,
 }
 
 #[derive(Debug)]
@@ -139,7 +140,8 @@ impl SimWorld {
         let replication = status.replication.as_ref()?;
         let is_stopped = !status.should_run()
             && self.machines.iter().all(|machine| !machine.workload_runs.contains_key(&REPLICATED_WORKLOAD));
-        // This mutant simulates a product without generations, whose command would not wait for one either.
+        // This mutant (a deliberately injected bug) creates no new generation, so the command must not wait
+        // for one.
         let is_generation_missing = !replication.has_generation_after(command.generation_before)
             && !mutant::is_active(Mutant::KeepGenerationWhenDataReplaced);
         match command.step {
@@ -150,9 +152,9 @@ impl SimWorld {
                 Some(Step::Storing)
             }
             Step::Stopping if is_stopped && command.replacement != DataReplacement::Setup => {
-                let is_live =
+                let is_live_data =
                     status.check_restore_on(HOST_NAMES[host], true) == Ok(RestoredDataRole::LiveData);
-                if !is_live || !self.order_generation(host) {
+                if !is_live_data || !self.order_generation(host) {
                     return Some(Step::Stopping);
                 }
                 command.generation_before = replication.data_generation;
@@ -273,7 +275,8 @@ impl SimWorld {
         let writes = self.database.as_ref().map(|database| database.replicas[host].writes.clone());
         let origin = SyncSet::for_origin(HostId::new(host as u8).expect("few hosts"));
         self.replace_data(host, writes.unwrap_or_default(), origin.clone());
-        // The keeper of a new workload reports before the engine decides anything about it.
+        // Deliver the report at once, because in production the agent decides nothing about a new workload
+        // until its keeper has reported.
         let found = ReplicaReport::FoundOnDisk { state: ReplicaState::Usable, sync_set: origin };
         if let Some(database) = &mut self.database {
             database.replicas[host].reports.clear();
@@ -281,8 +284,8 @@ impl SimWorld {
         self.with_engine(host, |engine, now| engine.handle_replica_report(REPLICATED_WORKLOAD, found, now));
     }
 
-    /// Replaces the data on `host` and appends a marker write. The operator has given up the writes that the
-    /// new data lacks.
+    /// Replaces the data on `host` and appends a marker write. The operator accepts the loss of the writes
+    /// that the new data lacks.
     fn replace_data(&mut self, host: usize, mut writes: Vec<u32>, sync_set: SyncSet) {
         let Some(database) = &mut self.database else { return };
         let common =
@@ -302,7 +305,7 @@ impl SimWorld {
     /// Records the generation on the disk of `host` as complete. From now on, no host may start with older
     /// data.
     pub(super) fn complete_generation(&mut self, host: usize, marker: Option<u32>) {
-        let members = self.living_members(host);
+        let members = self.live_members(host);
         let Some(database) = &mut self.database else { return };
         let sync_set = database.replicas[host].sync_set.clone();
         let id = HostId::new(host as u8).expect("few hosts");
@@ -313,13 +316,13 @@ impl SimWorld {
         database.used_loss_acceptances.extend(&sync_set.generations);
         let is_forked = database.generations.is_forked
             && database.replicas.iter().any(|replica| !sync_set.descends_from(&replica.sync_set));
-        let current = Some(Generation { sync_set, may_start_alone, was_out_of_reach: false });
+        let current = Some(Generation { sync_set, may_start_alone, was_missing_from_a_quorum: false });
         let command = database.generations.command.take();
         database.generations = GenerationState { command, is_replacing: false, marker, current, is_forked };
     }
 
     /// Returns the hosts whose current incarnations are live voters according to `host`.
-    fn living_members(&self, host: usize) -> Vec<usize> {
+    fn live_members(&self, host: usize) -> Vec<usize> {
         let Some(engine) = self.machines[host].process.as_ref().map(|process| &process.engine) else {
             return Vec::new();
         };
@@ -333,10 +336,11 @@ impl SimWorld {
             .collect()
     }
 
-    pub(super) fn note_generation_out_of_reach(&mut self) {
+    /// Records whether some host has a quorum in which no member has the current generation on its disk.
+    pub(super) fn note_quorum_without_generation(&mut self) {
         let Some(database) = &self.database else { return };
         let Some(current) =
-            database.generations.current.as_ref().filter(|generation| !generation.was_out_of_reach)
+            database.generations.current.as_ref().filter(|generation| !generation.was_missing_from_a_quorum)
         else {
             return;
         };
@@ -346,17 +350,17 @@ impl SimWorld {
                 database.replicas.get(*host).filter(|_| self.setup.removed_replica_host != Some(*host));
             replica.is_some_and(|replica| replica.sync_set.descends_from(&current.sync_set))
         };
-        let is_alone = |host: usize| {
+        let has_quorum_without_generation = |host: usize| {
             let machine = &self.machines[host];
             let now = machine.clock.time(self.now);
             machine.process.as_ref().is_some_and(|process| process.engine.is_quorate(now))
-                && !self.living_members(host).iter().any(has_generation)
+                && !self.live_members(host).iter().any(has_generation)
         };
-        let was_out_of_reach = (0..database.replicas.len()).any(is_alone);
+        let was_missing_from_a_quorum = (0..database.replicas.len()).any(has_quorum_without_generation);
         if let Some(current) =
             self.database.as_mut().and_then(|database| database.generations.current.as_mut())
         {
-            current.was_out_of_reach = was_out_of_reach;
+            current.was_missing_from_a_quorum = was_missing_from_a_quorum;
         }
     }
 
@@ -367,7 +371,7 @@ impl SimWorld {
         let (replica, generations) = (&database.replicas[primary], &mut database.generations);
         let has_started_alone = generations.current.as_ref().is_some_and(|current| {
             !replica.sync_set.descends_from(&current.sync_set)
-                && current.was_out_of_reach
+                && current.was_missing_from_a_quorum
                 && current.may_start_alone[primary]
         });
         if has_started_alone && !std::mem::replace(&mut generations.is_forked, true) {
@@ -426,8 +430,8 @@ impl SimWorld {
                 && !engine.view().contains(incarnation)
                 && engine.dead_incarnations().all(|dead| dead != *incarnation)
         };
-        let mut before = database.replicas[host].sync_set.complete_replicas.iter();
-        if before
+        let mut previous_replicas = database.replicas[host].sync_set.complete_replicas.iter();
+        if previous_replicas
             .any(|incarnation| !sync_set.complete_replicas.contains(incarnation) && is_silent(incarnation))
         {
             database.stats.standby_timeouts += 1;

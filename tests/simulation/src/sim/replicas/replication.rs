@@ -23,9 +23,9 @@ impl SimWorld {
             .iter()
             .enumerate()
             .find(|(index, write)| writes.get(*index) != Some(write));
-        let last =
+        let oldest_missing_at =
             missing.and_then(|(_, write)| database.write_times.get(write)).copied().unwrap_or(self.now);
-        Some(ReplicaReport::LagMeasured { lag_ms: (self.now - last).div_ceil(1000) + 1 })
+        Some(ReplicaReport::LagMeasured { lag_ms: (self.now - oldest_missing_at).div_ceil(1000) + 1 })
     }
 
     /// Advances the database by one step, and schedules the next step.
@@ -33,7 +33,7 @@ impl SimWorld {
         let after = self.rng.range(ms(5), ms(60));
         self.queue.push(self.now + after, SimEvent::ReplicationStep);
         self.end_runs_without_disk();
-        self.note_generation_out_of_reach();
+        self.note_quorum_without_generation();
         self.continue_replacement();
         self.check_replicas();
         let Some(mut database) = self.database.take() else { return };
@@ -68,14 +68,14 @@ impl SimWorld {
         let is_linked = database.has_own_network || !self.is_link_cut(primary, standby);
         let is_standby_working =
             machine.is_up && !machine.is_frozen && database.replicas[standby].can_take_writes(self.now);
-        let follows_primary = database.replicas[standby].followed_primary == Some(primary);
+        let is_told_to_follow = database.replicas[standby].followed_primary == Some(primary);
         let is_reached = is_linked
             && is_standby_working
-            && follows_primary
+            && is_told_to_follow
             && !machine.workload_runs.contains_key(&REPLICATED_WORKLOAD);
         let primary_writes = database.replicas[primary].writes.clone();
         let mut writes = std::mem::take(&mut database.replicas[standby].writes);
-        let mut follows = false;
+        let mut is_following = false;
         // With periodic replication, a transfer is only due in some steps.
         let is_due = self
             .setup
@@ -84,7 +84,7 @@ impl SimWorld {
         let is_usable = database.replicas[standby].state == ReplicaState::Usable
             && !database.replicas[standby].is_marked_for_rebuild;
         if is_reached && is_usable && primary_writes.starts_with(&writes) {
-            follows = is_due;
+            is_following = is_due;
             let missing_count = if is_due { primary_writes.len() - writes.len() } else { 0 } as u64;
             let sent_count =
                 if self.rng.chance(700) { missing_count } else { self.rng.below(missing_count + 1) }
@@ -110,19 +110,21 @@ impl SimWorld {
         }
         let replica = &mut database.replicas[standby];
         replica.writes = writes;
-        if follows && self.setup.max_loss_ms > 0 {
+        if is_following && self.setup.max_loss_ms > 0 {
             reports.push((standby, ReplicaReport::LagMeasured { lag_ms: 0 }));
         }
         if self.setup.replication_interval_ms.is_some() {
             return;
         }
-        replica.last_reached_at = if follows { self.now } else { replica.last_reached_at };
-        let lags = !follows && self.now > replica.last_reached_at + LAGS_AFTER;
+        replica.last_reached_at = if is_following { self.now } else { replica.last_reached_at };
+        let is_lagging = !is_following && self.now > replica.last_reached_at + LAGS_AFTER;
         // The report is repeated occasionally, because a restarted agent has forgotten it.
-        if (follows || lags) && (replica.reported_following != Some(follows) || self.rng.chance(20)) {
-            replica.reported_following = Some(follows);
+        if (is_following || is_lagging)
+            && (replica.reported_following != Some(is_following) || self.rng.chance(20))
+        {
+            replica.reported_following = Some(is_following);
             let host = HostId::new(standby as u8).expect("few hosts");
-            let report = if follows {
+            let report = if is_following {
                 ReplicaReport::StandbyConnected(host)
             } else {
                 ReplicaReport::StandbyLagging(host)
@@ -137,12 +139,12 @@ impl SimWorld {
         if !writes.starts_with(&database.acknowledged_writes) {
             return;
         }
-        let on_disk = |host: &usize| {
+        let replicated_count = |host: &usize| {
             let replica = &database.replicas[*host];
             let is_prefix = replica.state == ReplicaState::Usable && writes.starts_with(&replica.writes);
             if is_prefix { replica.writes.len() } else { 0 }
         };
-        let slowest_standby_count = database.replicas[primary].waits_for.iter().map(on_disk).min();
+        let slowest_standby_count = database.replicas[primary].waits_for.iter().map(replicated_count).min();
         let count_without_standbys =
             if database.replicas[primary].runs_without_disk() { 0 } else { writes.len() };
         let acknowledged_count = slowest_standby_count.unwrap_or(count_without_standbys).min(writes.len());
@@ -150,9 +152,10 @@ impl SimWorld {
             database.stats.acknowledged_writes +=
                 (acknowledged_count - database.acknowledged_writes.len()) as u64;
             database.acknowledged_writes = writes[..acknowledged_count].to_vec();
-            let last = database.acknowledged_writes.last().and_then(|write| database.write_times.get(write));
+            let last_write_at =
+                database.acknowledged_writes.last().and_then(|write| database.write_times.get(write));
             database.last_acknowledged_write_at =
-                last.copied().unwrap_or(database.last_acknowledged_write_at);
+                last_write_at.copied().unwrap_or(database.last_acknowledged_write_at);
             if let Some(lost_at) = database.primary_lost_at.take() {
                 let pause = (self.now - lost_at) / 1000;
                 database.stats.lost_primaries += 1;

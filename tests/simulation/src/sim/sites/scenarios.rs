@@ -58,7 +58,7 @@ const SCENARIOS: [Scenario; 9] = [
         name: "a cut shorter than `grace`: all are members",
         min_hosts_per_site: 1,
         has_site_local_bmcs: Some(false),
-        script: short_cut,
+        script: brief_link_outage,
     },
     Scenario {
         name: "one host dies, BMCs only from their site",
@@ -76,13 +76,13 @@ const SCENARIOS: [Scenario; 9] = [
         name: "`site away`: all has moved, once",
         min_hosts_per_site: 2,
         has_site_local_bmcs: None,
-        script: site_away,
+        script: site_is_drained,
     },
     Scenario {
         name: "the link breaks, and the loser confirms",
         min_hosts_per_site: 1,
         has_site_local_bmcs: None,
-        script: loser_confirms,
+        script: losing_site_confirms_wrongly,
     },
 ];
 
@@ -151,8 +151,8 @@ pub fn run(seed: u64, tracing: bool) -> ScenarioResult {
 
 fn site_dies(cluster: &mut ScenarioWorld) -> Outcome {
     let site = cluster.rng.index(2);
-    let (others, elapsed) = (cluster.workloads_at(1 - site), cluster.lose_site(site)?);
-    cluster.were_not_interrupted(&others)?;
+    let (other_site_workloads, elapsed) = (cluster.workloads_at(1 - site), cluster.lose_site(site)?);
+    cluster.require_uninterrupted(&other_site_workloads)?;
     cluster.inject_at_site(site, |host| Fault::BmcModeChanges { host, mode: BmcMode::Healthy(ms(10)) });
     cluster.inject_at_site(site, |host| Fault::PowerLoss { host, back_after: Some(ms(500)) });
     cluster.wait("the site has not returned", 20_000, ScenarioWorld::is_healthy)?;
@@ -170,15 +170,15 @@ fn site_dies_during_maintenance(cluster: &mut ScenarioWorld) -> Outcome {
 }
 
 fn link_breaks(cluster: &mut ScenarioWorld) -> Outcome {
-    let (preferred, boots) = (cluster.preferred, cluster.boots());
+    let (preferred, boots) = (cluster.preferred, cluster.boot_counts());
     let preferred_site_workloads = cluster.workloads_at(preferred);
     cluster.cut_link(true);
     let elapsed =
         cluster.wait("not all run at the preferred site", 8000, |cluster| cluster.all_run_at(preferred))?;
     cluster.advance_by(ms(12_000));
-    cluster.were_not_interrupted(&preferred_site_workloads)?;
+    cluster.require_uninterrupted(&preferred_site_workloads)?;
     require(
-        cluster.boots() == boots && cluster.world.report.power_cuts == 0,
+        cluster.boot_counts() == boots && cluster.world.report.power_cuts == 0,
         "a host was reset or powered off",
     )?;
     Ok(elapsed)
@@ -190,14 +190,15 @@ fn link_returns(cluster: &mut ScenarioWorld) -> Outcome {
     let length = ms(cluster.rng.log_range(3000, 30_000));
     cluster.advance_by(length);
     cluster.cut_link(false);
-    // A host may still be about to leave.
+    // A host that lost its quorum during the outage may still be about to leave the cluster, so wait before
+    // checking.
     cluster.advance_by(ms(3000));
     let elapsed = cluster.wait("not all are members", 12_000, ScenarioWorld::is_healthy)?;
-    cluster.were_not_interrupted(&preferred_site_workloads)?;
+    cluster.require_uninterrupted(&preferred_site_workloads)?;
     Ok(elapsed + ms(3000))
 }
 
-fn short_cut(cluster: &mut ScenarioWorld) -> Outcome {
+fn brief_link_outage(cluster: &mut ScenarioWorld) -> Outcome {
     cluster.cut_link(true);
     let length = ms(cluster.rng.range(500, cluster.world.setup.grace_ms - 1));
     cluster.advance_by(length);
@@ -232,20 +233,21 @@ fn host_hangs_after_site_fence(cluster: &mut ScenarioWorld) -> Outcome {
     cluster.wait("the host was not powered off", 5000, |cluster| cluster.world.report.power_cuts > cuts)
 }
 
-fn site_away(cluster: &mut ScenarioWorld) -> Outcome {
+fn site_is_drained(cluster: &mut ScenarioWorld) -> Outcome {
     let (site, issued_on) = (cluster.rng.index(2), cluster.rng.index(cluster.hosts));
     cluster.world.apply_fault(Fault::OperatorOrdersSite { issued_on, site, is_away: true });
     let elapsed = cluster.wait("not all have moved", 10_000, |cluster| cluster.all_run_at(1 - site))?;
     require(cluster.world.start_counts.values().all(|starts| *starts == 1), "a workload moved twice")?;
-    // The site that has the workloads goes on, whichever is preferred.
+    // After a link failure, the site that has the workloads must keep running, even if it is not the
+    // preferred site.
     cluster.world.start_counts.clear();
     cluster.cut_link(true);
     cluster.advance_by(ms(10_000));
-    cluster.were_not_interrupted(&cluster.workloads().collect::<Vec<_>>())?;
+    cluster.require_uninterrupted(&cluster.workloads().collect::<Vec<_>>())?;
     Ok(elapsed)
 }
 
-fn loser_confirms(cluster: &mut ScenarioWorld) -> Outcome {
+fn losing_site_confirms_wrongly(cluster: &mut ScenarioWorld) -> Outcome {
     let preferred = cluster.preferred;
     cluster.cut_link(true);
     let elapsed =
@@ -281,8 +283,8 @@ impl ScenarioWorld {
     /// Waits until the cluster has formed. A random extra wait varies the phase of the heartbeats.
     fn form_cluster(&mut self) -> Result<(), String> {
         self.wait("the cluster has not formed", 40_000, Self::is_healthy)?;
-        let quiet = ms(6000) + self.rng.below(ms(1000));
-        self.advance_by(quiet);
+        let extra_wait = ms(6000) + self.rng.below(ms(1000));
+        self.advance_by(extra_wait);
         self.world.start_counts.clear();
         Ok(())
     }
@@ -296,15 +298,15 @@ impl ScenarioWorld {
     /// Runs until `done` holds, and returns the elapsed time. Fails with `failure_message` after
     /// `timeout_ms`.
     fn wait(&mut self, failure_message: &str, timeout_ms: u64, done: impl Fn(&Self) -> bool) -> Outcome {
-        let since = self.world.now;
+        let started_at = self.world.now;
         while !done(self) {
             require(
-                self.world.now - since < ms(timeout_ms),
+                self.world.now - started_at < ms(timeout_ms),
                 &format!("after {timeout_ms} ms, {failure_message}"),
             )?;
             self.advance_by(POLL_INTERVAL);
         }
-        Ok(self.world.now - since)
+        Ok(self.world.now - started_at)
     }
 
     fn inject_at_site(&mut self, site: usize, fault: impl Fn(usize) -> Fault) {
@@ -361,11 +363,11 @@ impl ScenarioWorld {
         self.world.liveness_problem().is_none()
     }
 
-    fn boots(&self) -> Vec<u64> {
+    fn boot_counts(&self) -> Vec<u64> {
         self.world.machines.iter().map(|machine| if machine.is_up { machine.boot_count } else { 0 }).collect()
     }
 
-    fn were_not_interrupted(&self, workloads: &[WorkloadId]) -> Result<(), String> {
+    fn require_uninterrupted(&self, workloads: &[WorkloadId]) -> Result<(), String> {
         for id in workloads {
             let host = self.runs_on(*id).ok_or_else(|| format!("w{id} runs nowhere"))?;
             require(

@@ -19,8 +19,9 @@ impl SimWorld {
             if self.link_cuts[from][to] > 0 || !self.machines[to].is_up {
                 continue;
             }
-            let is_far = self.setup.sites.is_some_and(|sites| sites.site_of(from) != sites.site_of(to));
-            let conditions = self.site_network.filter(|_| is_far).unwrap_or(self.network);
+            let is_cross_site =
+                self.setup.sites.is_some_and(|sites| sites.site_of(from) != sites.site_of(to));
+            let conditions = self.site_network.filter(|_| is_cross_site).unwrap_or(self.network);
             self.transmit(conditions, || SimEvent::Packet { to, heartbeat: Arc::clone(heartbeat) });
         }
     }
@@ -33,7 +34,7 @@ impl SimWorld {
         }
     }
 
-    /// Relays the news that `from` has left to every host that can reach the broker. The witness is not
+    /// Tells every host that can reach the broker that `from` has left the cluster. The witness is not
     /// involved.
     pub(in crate::sim) fn relay_leave_notice(&mut self, from: usize) {
         let Some(incarnation) = self.machines[from].incarnation else { return };
@@ -90,7 +91,7 @@ impl SimWorld {
     }
 
     /// Tells the witness that it has reconnected to the broker, and may therefore have missed messages
-    /// (SAFE-11).
+    /// (SAFE-11 in `agent/ARCHITECTURE.md`).
     pub(in crate::sim) fn restore_broker(&mut self) {
         let now = self.witness_clock.time(self.now);
         if self.broker_outage.is_some_and(|(outage_end, _)| self.now >= outage_end)
